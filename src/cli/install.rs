@@ -1,7 +1,7 @@
 //! Brings the managed plugin into Docker, and waits until containers can use it.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, File, TryLockError};
 use std::io;
 use std::net::{Ipv6Addr, SocketAddr, TcpListener};
 use std::time::Duration;
@@ -10,10 +10,10 @@ use tokio::time::{Instant, sleep};
 
 use super::client::Client;
 use super::error::CommandError;
-use super::launch::{NAME, VERSION};
+use super::launch::{NAME, VERSION, find};
 use super::{bundle, docker_env, plugin, terminal};
 use crate::config::{Paths, Settings, Told};
-use crate::docker::engine::{Engine, Plugin};
+use crate::docker::engine::{Engine, EngineError};
 use crate::ipam::pools::DEFAULT_NETWORK;
 use crate::store::{Store, StoreError};
 
@@ -26,8 +26,23 @@ const LOOK: Duration = Duration::from_millis(50);
 /// How many lines of the log are shown where the plugin does not start.
 const LOG_LINES: usize = 20;
 
+/// How long Docker may be busy with what somebody else asked it to do to the plugin, and the pause between two tries.
+const BUSY: Duration = Duration::from_secs(120);
+const RETRY: Duration = Duration::from_millis(500);
+
 /// The document with the settings of a plugin that is being replaced: from its removal until the new one has them.
 const REPLACED: &str = "replaced-plugin";
+
+/// Waits until no other `weave launch` runs, and keeps others waiting until the result is dropped: each begins with the
+/// settings that the one before has left.
+pub(super) fn take_turn(store: &Store) -> io::Result<File> {
+    let directory = File::open(store.dir())?;
+    if let Err(TryLockError::WouldBlock) = directory.try_lock() {
+        eprintln!("weave: waiting for another `weave launch` on this host to end");
+        directory.lock()?;
+    }
+    Ok(directory)
+}
 
 /// Keeps what the plugin was told while it is replaced: Docker forgets the settings together with the old one.
 fn note(told: &Told, paths: &Paths) -> Result<(), StoreError> {
@@ -39,52 +54,111 @@ pub(super) fn interrupted(paths: &Paths) -> Result<Option<BTreeMap<String, Strin
     Store::at(paths.state()).load(REPLACED)
 }
 
-/// Brings the plugin into this state and enables it. A new `program` means a new plugin: Docker replaces nothing in one
-/// that was not pulled from a registry. `settings` are those of `told` that the plugin does not have yet.
+/// The settings as Docker has them: `NAME=VALUE`.
+pub(super) fn environment(told: &Told) -> Vec<String> {
+    let variables = told.variables().into_iter();
+    let variables = variables.map(|(name, value)| format!("{name}={value}"));
+    variables.collect()
+}
+
+/// Repeats a change of the plugin while Docker is busy with another one: Docker goes on with a call whose command was
+/// interrupted. Each try has to find out anew in which state the plugin is.
+pub(super) async fn retry<T>(
+    change: impl AsyncFn() -> Result<T, CommandError>,
+) -> Result<T, CommandError> {
+    let deadline = Instant::now() + BUSY;
+    loop {
+        match change().await {
+            Err(CommandError::Engine(error))
+                if is_overtaken(&error) && Instant::now() < deadline =>
+            {
+                terminal::progress(&format!("trying again: {error}"));
+                sleep(RETRY).await;
+            }
+            result => return result,
+        }
+    }
+}
+
+/// Whether Docker refused because of another call: the plugin has been removed (404); made, enabled or disabled (409); or is
+/// being made (503). Settings for an enabled plugin are refused without a status of their own (moby, `plugin/v2/plugin.go`).
+fn is_overtaken(error: &EngineError) -> bool {
+    matches!(error, EngineError::Refused { status, message, .. }
+        if matches!(status, 404 | 409 | 503) || message.contains("on an active plugin"))
+}
+
+/// Starts the plugin anew, with this program and these settings.
 pub(super) async fn install(
     engine: &Engine,
-    there: Option<&Plugin>,
-    program: Option<&[u8]>,
+    program: &[u8],
     told: &Told,
-    settings: &[String],
     paths: &Paths,
 ) -> Result<(), CommandError> {
-    let name = there.map_or(NAME, |plugin| &plugin.name);
-    if let Some(plugin) = there
-        && plugin.enabled
-    {
-        terminal::progress("stopping the daemon that runs");
-        engine.disable_plugin(name).await?;
-    }
-    if let Some(program) = program {
-        terminal::progress("making the plugin");
-        let archive = bundle::archive(program);
-        if there.is_some() {
+    let first = find(engine).await?;
+    // One from a registry keeps its name, by which networks know their driver.
+    let name = first.as_ref().map_or(NAME, |plugin| &plugin.name);
+    let installed = retry(async || {
+        prepare(engine, name, program, told, paths).await?;
+        enable(engine, name, first.is_none(), paths).await
+    });
+    installed.await.map_err(|error| match interrupted(paths) {
+        Ok(Some(_)) => CommandError::Refused(format!(
+            "{error}\nno plugin runs now; `weave launch` makes it with its former settings"
+        )),
+        _ => error,
+    })
+}
+
+/// Sees to it that there is a disabled plugin with this program and these settings. Another program means a new plugin:
+/// Docker replaces nothing in one that was not pulled from a registry.
+async fn prepare(
+    engine: &Engine,
+    name: &str,
+    program: &[u8],
+    told: &Told,
+    paths: &Paths,
+) -> Result<(), CommandError> {
+    let mut is_same = false;
+    if let Some(plugin) = find(engine).await? {
+        is_same = bundle::is_in(&plugin, program, engine, paths).await?;
+        if plugin.enabled {
+            terminal::progress("stopping the daemon that runs");
+            engine.disable_plugin(name).await?;
+        }
+        if !is_same {
             // Only now: the next launch sets up a plugin that is disabled or gone, and then forgets the note.
             note(told, paths)?;
             engine.remove_plugin(name).await?;
         }
-        let created = engine.create_plugin(name, archive.into()).await;
-        created.map_err(|error| match there {
-            None => CommandError::from(error),
-            Some(_) => CommandError::Refused(format!(
-                "{error}\nthere is no plugin now; `weave launch` makes it with its former settings"
-            )),
-        })?;
     }
-    engine.set_plugin(name, settings).await?;
-    Store::at(paths.state()).remove(REPLACED)?;
+    if !is_same {
+        terminal::progress("making the plugin");
+        let archive = bundle::archive(program);
+        engine.create_plugin(name, archive.into()).await?;
+    }
+    engine.set_plugin(name, &environment(told)).await?;
+    Ok(Store::at(paths.state()).remove(REPLACED)?)
+}
+
+/// Enables the plugin. The first one on a host is removed again if it does not start.
+async fn enable(
+    engine: &Engine,
+    name: &str,
+    is_first: bool,
+    paths: &Paths,
+) -> Result<(), CommandError> {
     terminal::progress("starting the daemon");
     // If the plugin does not start, the end of its log is shown: it must not be that of the daemon before.
     let _ = fs::remove_file(plugin::log_file(paths));
-    let Err(error) = engine.enable_plugin(name).await else {
-        return Ok(());
+    let error = match engine.enable_plugin(name).await {
+        Err(error) if !error.is_conflict() => error,
+        enabled => return Ok(enabled?),
     };
     let mut text = format!("the plugin does not start: {error}\n{}", end_of_log(paths));
-    match there {
+    match is_first {
         // The reason is told, whether or not Docker removes the plugin again.
-        None => drop(engine.remove_plugin(name).await),
-        Some(_) => {
+        true => drop(engine.remove_plugin(name).await),
+        false => {
             text += "\nthe plugin is disabled: containers cannot start on its networks until `weave launch` succeeds";
         }
     }

@@ -112,6 +112,8 @@ impl Launch {
         let docker_socket = settings.docker_socket.as_ref().or(of_client.as_ref());
         let paths = &paths.clone().with_docker_socket(docker_socket);
         let engine = Engine::new(paths.docker_socket());
+        let store = Store::open(paths.state())?;
+        let _turn = install::take_turn(&store)?;
         let there = find(&engine).await?;
         if there.is_some() && settings.password_old.is_some() && settings.password.is_none() {
             let text = "expected the new password beside the old one: set WEAVE_PASSWORD as well";
@@ -149,26 +151,21 @@ impl Launch {
             true => install::must_not_be_later(client).await?,
             false => install::must_be_free(client, &in_force).await?,
         }
-        let store = Store::open(paths.state())?;
         let (told, is_new_password) = hide_password(told, &in_force, paths)?;
         // Whoever names peers does without those that earlier commands named.
         let is_new_choice =
             !settings.peers.is_empty() && !words.resume && !Targets::load(&store)?.is_empty();
-        // A new plugin has none of them.
-        let env = there
-            .as_ref()
-            .filter(|_| is_same)
-            .map(|plugin| &plugin.settings.env);
-        let variables = told.variables().into_iter();
-        let changes = variables.map(|(name, value)| format!("{name}={value}"));
-        let changes = changes.filter(|change| !env.is_some_and(|env| env.contains(change)));
-        let changes: Vec<String> = changes.collect();
+        let has = |setting| {
+            there
+                .iter()
+                .any(|plugin| plugin.settings.env.contains(&setting))
+        };
+        let is_set = install::environment(&told).into_iter().all(has);
         if is_new_choice {
             Targets::forget_all(&store)?;
         }
-        if !is_enabled || !is_same || !changes.is_empty() || is_new_password || is_new_choice {
-            let program = (!is_same).then_some(program.as_slice());
-            install::install(&engine, there.as_ref(), program, &told, &changes, paths).await?;
+        if !is_enabled || !is_same || !is_set || is_new_password || is_new_choice {
+            install::install(&engine, &program, &told, paths).await?;
         }
         install::wait_for_daemon(client, paths).await?;
         if in_force.password.is_none() && engine.info().await?.swarm.is_member() != Some(true) {
@@ -207,10 +204,14 @@ pub(super) async fn find(engine: &Engine) -> Result<Option<Plugin>, EngineError>
 /// Makes the plugin unless it is there, and launches nothing.
 pub(super) async fn setup(paths: &Paths, client: &Client) -> Result<(), CommandError> {
     let engine = engine(paths, client).await;
-    if find(&engine).await?.is_none() {
-        let archive = bundle::archive(&fs::read("/proc/self/exe")?);
-        engine.create_plugin(NAME, archive.into()).await?;
-    }
+    install::retry(async || {
+        if find(&engine).await?.is_none() {
+            let archive = bundle::archive(&fs::read("/proc/self/exe")?);
+            engine.create_plugin(NAME, archive.into()).await?;
+        }
+        Ok(())
+    })
+    .await?;
     Ok(terminal::print(&format!(
         "the plugin {NAME} is ready; next: weave launch [peers...]\n"
     ))?)

@@ -3,9 +3,11 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use bytes::Bytes;
-use hyper::header;
+use bytes::{Buf, Bytes, BytesMut};
+use futures_util::{Stream, StreamExt};
+use hyper::{StatusCode, header};
 use hyper_util::server::graceful::GracefulShutdown;
+use serde_json::json;
 use tokio::net::UnixListener;
 use tokio::time::timeout;
 use warp::Filter;
@@ -18,6 +20,8 @@ pub use crate::docker::socket_file::SocketError;
 use crate::docker::socket_file::SocketFile;
 use crate::http_server;
 
+/// The largest request read: the Engine's have some kilobytes, with many published ports more.
+const MAX_REQUEST: usize = 4 << 20;
 /// How long calls that are being answered may delay the end.
 const FAREWELL: Duration = Duration::from_secs(2);
 
@@ -43,7 +47,7 @@ impl PluginSocket {
         let Self { listener, file } = self;
         let routes = warp::post()
             .and(warp::path::full())
-            .and(warp::body::bytes())
+            .and(warp::body::stream())
             .then(move |path: FullPath, body| {
                 let calls = calls.clone();
                 async move { answer(&calls, path.as_str(), body).await }
@@ -59,10 +63,31 @@ impl PluginSocket {
     }
 }
 
-async fn answer(calls: &Calls, path: &str, body: Bytes) -> Response {
-    let (status, answer) = calls.answer(path, body).await;
+async fn answer(
+    calls: &Calls,
+    path: &str,
+    body: impl Stream<Item = Result<impl Buf, warp::Error>>,
+) -> Response {
+    let (status, answer) = match read(body).await {
+        Ok(body) => calls.answer(path, body).await,
+        Err(error) => (StatusCode::PAYLOAD_TOO_LARGE, json!({ "Err": error })),
+    };
     let answer = reply::with_status(reply::json(&answer), status);
     reply::with_header(answer, header::CONTENT_TYPE, CONTENT_TYPE).into_response()
+}
+
+async fn read(body: impl Stream<Item = Result<impl Buf, warp::Error>>) -> Result<Bytes, String> {
+    let mut body = std::pin::pin!(body);
+    let mut read = BytesMut::new();
+    while let Some(part) = body.next().await {
+        let mut part = part.map_err(|error| format!("the request ended early: {error}"))?;
+        let size = part.remaining();
+        if read.len() + size > MAX_REQUEST {
+            return Err(format!("expected a request of at most {MAX_REQUEST} bytes"));
+        }
+        read.extend_from_slice(&part.copy_to_bytes(size));
+    }
+    Ok(read.freeze())
 }
 
 #[cfg(test)]
@@ -75,11 +100,11 @@ mod tests {
     use tokio::sync::{oneshot, watch};
 
     use super::*;
-    use crate::config::Scope;
+    use crate::docker::plugin::scope::Scope;
 
     fn calls() -> Calls {
         let drivers = watch::channel(None).1;
-        Calls::new(watch::channel(Some(Scope::Local)).1, drivers)
+        Calls::new(Scope::Local.known(), drivers)
     }
 
     async fn exchange(path: &Path, message: &[u8]) -> String {
@@ -168,5 +193,12 @@ mod tests {
             .unwrap()
             .unwrap();
         assert!(!path.exists());
+    }
+
+    #[tokio::test]
+    async fn a_request_that_is_too_large_is_refused() {
+        let body = futures_util::stream::iter((0..5).map(|_| Ok(Bytes::from(vec![b' '; 1 << 20]))));
+        let answer = answer(&calls(), "/Plugin.Activate", body).await;
+        assert_eq!(answer.status(), 413);
     }
 }

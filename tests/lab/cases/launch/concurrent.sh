@@ -1,0 +1,30 @@
+#!/usr/bin/env bash
+# `weave launch` succeeds while Docker still makes the plugin for an earlier command, and beside other launches.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$(dirname "$0")/../../lib/launch.sh"
+
+lab_up 1
+settings() { d 1 plugin inspect -f '{{.Settings.Env}}' "$PLUGIN"; }
+
+# The archive takes about eight seconds to arrive.
+archive=$WORK/plugin.tar
+tar -C "$BUNDLE" -cf "$archive" config.json rootfs
+on 1 curl -s --unix-socket /var/run/docker.sock --limit-rate $(($(stat -c %s "$archive") / 8)) \
+  -H 'Content-Type: application/x-tar' --data-binary "@$archive" "http://docker/plugins/create?name=$PLUGIN" &
+earlier=$!
+sleep 1
+launch 1 --nickname=first >/dev/null
+# On a busy machine the launch may have come first.
+wait $earlier || true
+plugin_enabled 1
+assert_contains "$(settings)" WEAVE_NICKNAME=first
+
+# No launch loses what another one has set.
+launch 1 --nickname=second >/dev/null &
+other=$!
+launch 1 --mtu=1300 >/dev/null
+wait $other
+assert_contains "$(settings)" WEAVE_NICKNAME=second
+assert_contains "$(settings)" WEAVE_MTU=1300
+weave 1 status >/dev/null
+launch_down
