@@ -311,7 +311,12 @@ impl Core {
             self.tick_at = now + TICK;
             self.ticked = true;
             // What may have waited for something else than updates of that peer.
-            self.follow_all();
+            let receivers = self.state.gifts.iter().map(|gift| gift.to.peer);
+            let open = self.view.latest().filter(|(peer, part)| {
+                *peer == self.config.me || !part.held.is_empty() || !part.gifts.is_empty()
+            });
+            self.changed
+                .extend(receivers.chain(open.map(|(peer, _)| peer)));
         }
     }
 

@@ -71,7 +71,9 @@ async fn ask_for(
     let (server, mut answer) = asked.ok()?;
     if client::is_truncated(&answer) {
         let asked = client::ask(&[server], &query, Transport::Tcp, time_limits, |_| ()).await;
-        answer = asked.map_or(answer, |(_, whole)| whole);
+        // Some of the addresses are better than a refusal.
+        let whole = asked.ok().filter(|(_, whole)| client::is_answer(whole));
+        answer = whole.map_or(answer, |(_, whole)| whole);
     }
     let refused = |reason: String| Answer::Refused(format!("{server}: {reason}"));
     let answer = match Message::from_vec(&answer) {

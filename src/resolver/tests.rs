@@ -2,7 +2,7 @@ use std::net::SocketAddr;
 use std::os::unix::fs::symlink;
 use std::time::Duration;
 
-use tokio::net::UdpSocket;
+use tokio::net::{TcpListener, UdpSocket};
 use tokio::time::sleep;
 
 use super::*;
@@ -12,6 +12,7 @@ use crate::stopwatch::Stopwatch;
 #[derive(Clone, Copy)]
 enum Behaviour {
     Answers(Option<[u8; 4]>),
+    AnswersInPart,
     SaysThereIsNone,
     Fails,
     IsSilent,
@@ -35,6 +36,10 @@ async fn server(ipv4: Behaviour, ipv6: Behaviour, pause: Duration) -> SocketAddr
                     answer[7] = 1;
                     answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4]);
                     answer.extend(address);
+                }
+                Behaviour::AnswersInPart => {
+                    (answer[2], answer[7]) = (0x83, 1);
+                    answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 192, 0, 2, 7]);
                 }
                 Behaviour::Answers(None) => {}
                 Behaviour::SaysThereIsNone => answer[3] |= 3,
@@ -86,6 +91,27 @@ async fn the_next_server_is_asked_where_one_fails_or_is_silent() {
         let bad = server(behaviour, behaviour, AT_ONCE).await;
         assert_answer(&[bad, good], "a.example.", found()).await;
     }
+}
+
+#[tokio::test]
+async fn a_truncated_answer_counts_where_the_server_refuses_over_tcp() {
+    // Another program may have the TCP port of the same number.
+    let (address, listener) = loop {
+        let address = server(Behaviour::AnswersInPart, Behaviour::Answers(None), AT_ONCE).await;
+        if let Ok(listener) = TcpListener::bind(address).await {
+            break (address, listener);
+        }
+    };
+    tokio::spawn(async move {
+        while let Ok((mut stream, _)) = listener.accept().await {
+            if let Ok(mut message) = client::read_message(&mut stream).await {
+                // A response with the code REFUSED.
+                message[2..4].copy_from_slice(&[0x81, 0x85]);
+                let _ = client::write_message(&mut stream, &message).await;
+            }
+        }
+    });
+    assert_answer(&[address], "a.example.", found()).await;
 }
 
 #[tokio::test]

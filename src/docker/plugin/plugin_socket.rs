@@ -100,11 +100,11 @@ mod tests {
     use tokio::sync::{oneshot, watch};
 
     use super::*;
-    use crate::docker::plugin::scope::Scope;
+    use crate::config::Scope;
 
     fn calls() -> Calls {
         let drivers = watch::channel(None).1;
-        Calls::new(Scope::Local.known(), drivers)
+        Calls::new(watch::channel(Some(Scope::Local)).1, drivers)
     }
 
     async fn exchange(path: &Path, message: &[u8]) -> String {
