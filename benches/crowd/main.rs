@@ -8,15 +8,21 @@
 //! later happens there. A peer signs all that it says, so a change costs the others more where a host has more
 //! containers. With `names`, hosts also tell the names of their containers, as with WEAVE_DNS=true.
 //!
-//! It says `ready SECONDS` when all hosts know all containers. Then it answers commands, one in a line:
+//! Up to 13 hosts run the whole mesh, and are the neighbours of the host that is measured. A thousand of those would be
+//! too many for one machine, so all others are [`distant`]. All have [`transports`] that probe and answer probes.
+//!
+//! It says `ready SECONDS` when the neighbours know all containers. Then it answers commands, one in a line:
 //!
 //! | command | answer |
 //! |---|---|
-//! | `meet ADDRESS` | `ok`: the last host connects to this one, of which the others then hear |
+//! | `meet ADDRESS` | `ok`: the neighbours connect to this host |
 //! | `change MILLISECONDS COUNT` | when all is told: Ethernet address and second of the day (UTC) of each start |
 //! | `cpu PID` | nanoseconds of processor time that a process has had |
 //!
 //! `change` lets containers start and stop by turns, with this pause between two changes.
+
+mod distant;
+mod transports;
 
 use std::io::BufRead;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -26,8 +32,10 @@ use bytes::Bytes;
 use nix::time::ClockId;
 use nix::unistd::Pid;
 use tokio::time::sleep;
-use weave_net::mesh::{Incarnation, Key, Kind, Mesh, MeshConfig, codec};
+use weave_net::mesh::{Key, Kind, Mesh, MeshConfig, MeshEvent, codec};
 use weave_net::types::{Mac, SegmentId};
+
+use self::transports::Transports;
 
 /// The form of all records here: those of networks (`src/network/record.rs`) and of names (`src/dns/record.rs`).
 const FORM: u8 = 1;
@@ -38,8 +46,11 @@ const NAMED_AFTER: Duration = Duration::from_millis(400);
 /// How many more containers the last host has than it was told: some that can stop.
 const SPARE: u32 = 12;
 
-/// A daemon's start, in the records of names.
-const INCARNATION: u64 = 1;
+/// How many hosts run the whole mesh: a host of a large mesh has 8 to 16 neighbours.
+const NEIGHBOURS: u32 = 13;
+
+/// The port of the mesh and of the tunnel.
+const PORT: u16 = 6783;
 
 /// A container: its number in the whole crowd says everything about it.
 #[derive(Clone, Copy)]
@@ -90,13 +101,10 @@ fn records(
 ) -> Vec<(Key, Bytes)> {
     let (underlay_mtu, mtu, encrypted) = (1500_u16, 1450_u16, false);
     let takes_part = codec::encode(FORM, &(underlay_mtu, mtu, host, encrypted));
-    let mut records = vec![
-        (
-            Key::new(Kind::SEGMENT, segment().as_str().to_owned()),
-            takes_part,
-        ),
-        Incarnation::new(INCARNATION).record(Kind::BACKEND),
-    ];
+    let mut records = vec![(
+        Key::new(Kind::SEGMENT, segment().as_str().to_owned()),
+        takes_part,
+    )];
     for container in containers {
         records.push(container.endpoint(true));
         records.extend(names.then(|| container.names()));
@@ -104,27 +112,57 @@ fn records(
     records
 }
 
-/// Starts host `number` of the crowd, which is told of the first.
-fn start(first: Ipv4Addr, number: u32, containers: std::ops::Range<u32>, names: bool) -> Mesh {
-    let nickname = format!("crowd{number}");
-    let config = MeshConfig {
-        bind: Some(Ipv4Addr::from(u32::from(first) + number).into()),
-        targets: vec![("settings".to_owned(), vec![IpAddr::from(first).into()])],
-        records: records(&nickname, containers.map(Container), names),
-        nickname,
-        ..MeshConfig::default()
-    };
-    Mesh::start(config, None)
+/// A host of the crowd.
+struct Host {
+    nickname: String,
+    address: IpAddr,
+    records: Vec<(Key, Bytes)>,
+    /// How many hosts the crowd has.
+    among: u32,
 }
 
-/// Waits until all hosts reach each other and know everything.
-async fn formed(hosts: &[Mesh], records: usize) {
-    for host in hosts {
+/// Starts a host that runs the whole mesh, and connects to these others.
+fn start(host: Host, others: &[(IpAddr, Mesh)]) -> Mesh {
+    let others = others.iter().map(|(address, _)| (*address).into());
+    let config = MeshConfig {
+        nickname: host.nickname,
+        bind: Some(host.address),
+        data_path: Some(host.address),
+        discovery: false,
+        conn_limit: usize::MAX,
+        targets: vec![("settings".to_owned(), others.collect())],
+        ..MeshConfig::default()
+    };
+    let mesh = Mesh::start(config, None);
+    for (key, value) in host.records {
+        publish(&mesh, key, Some(value));
+    }
+    let sender = mesh.clone();
+    let send = move |to, payload| {
+        sender
+            .send(to, Kind::TUNNEL, payload)
+            .expect("a short message")
+    };
+    let transports = Transports::start(mesh.tunnel_keys(), host.address, host.among, send);
+    let mut events = mesh.subscribe_to(&[Kind::TUNNEL]);
+    tokio::spawn(async move {
+        while let Some(event) = events.recv().await {
+            if let MeshEvent::Message { from, payload, .. } = event {
+                transports.handle_message(from, payload);
+            }
+        }
+    });
+    mesh
+}
+
+/// Waits until the neighbours reach so many hosts and know so many records.
+async fn formed(neighbours: &[(IpAddr, Mesh)], hosts: usize, records: usize) {
+    for (_, host) in neighbours {
         loop {
             let status = host.status();
             let reached = status.peers.iter().filter(|peer| peer.reachable);
             let known: usize = status.peers.iter().map(|peer| peer.records).sum();
-            if reached.count() >= hosts.len() && known >= records {
+            if reached.count() >= hosts && known >= records {
                 break;
             }
             sleep(Duration::from_millis(200)).await;
@@ -207,14 +245,31 @@ async fn main() {
     let of_others = containers - of_last;
     let others = hosts.saturating_sub(1).max(1);
     let share = |number: u32| (u64::from(of_others) * u64::from(number) / u64::from(others)) as u32;
-    let mut crowd = Vec::new();
-    for number in 0..others {
-        let range = share(number)..share(number + 1);
-        crowd.push(start(first, number, range, names));
+    let host = |number: u32| {
+        let nickname = format!("crowd{number}");
+        let end = if number == others {
+            containers
+        } else {
+            share(number + 1)
+        };
+        Host {
+            address: Ipv4Addr::from(u32::from(first) + number).into(),
+            records: records(&nickname, (share(number)..end).map(Container), names),
+            nickname,
+            among: hosts,
+        }
+    };
+    weave_net::linux::open_files::raise_limit();
+    let distant = hosts.saturating_sub(NEIGHBOURS);
+    let mut neighbours = Vec::new();
+    for host in (distant..=others).map(host) {
+        neighbours.push((host.address, start(host, &neighbours)));
     }
-    let last = start(first, others, of_others..containers, names);
-    crowd.push(last.clone());
-    formed(&crowd, containers as usize * (1 + usize::from(names))).await;
+    // The last host has no more records than a usual one.
+    let ((_, last), hubs) = neighbours.split_last().expect("a host");
+    distant::start((0..distant).map(host).collect(), hubs).await;
+    let records = containers as usize * (1 + usize::from(names));
+    formed(&neighbours, hosts as usize, records).await;
     println!("ready {:.1}", began.elapsed().as_secs_f64());
 
     let mut turn = Turn {
@@ -222,21 +277,22 @@ async fn main() {
         stops: false,
     };
     for _ in 0..SPARE {
-        begin(&last, Container(turn.next), names).await;
+        begin(last, Container(turn.next), names).await;
         turn.next += 1;
     }
     for line in std::io::stdin().lock().lines().map_while(Result::ok) {
         let words: Vec<&str> = line.split_whitespace().collect();
         let answer = match words[..] {
             ["meet", address] => {
-                let address = address.parse().expect("an address");
-                last.set_targets("command", vec![address]);
+                for (_, neighbour) in &neighbours {
+                    neighbour.set_targets("command", vec![address.parse().expect("an address")]);
+                }
                 "ok".to_owned()
             }
             ["change", pause, count] => {
                 let pause = Duration::from_millis(pause.parse().expect("milliseconds"));
                 let count = count.parse().expect("a number of changes");
-                change(&last, pause, count, &mut turn, names).await
+                change(last, pause, count, &mut turn, names).await
             }
             ["cpu", pid] => {
                 let pid = Pid::from_raw(pid.parse().expect("a process"));

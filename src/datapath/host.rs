@@ -5,7 +5,7 @@ mod devices;
 mod errors;
 mod forwarding;
 mod probe;
-mod probe_frame;
+pub mod probe_frame;
 mod remote_ports;
 mod underlay;
 

@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
-pub use host::{DatapathConfig, HostDatapath, NAMESPACE, ProbeWire};
+pub use host::{DatapathConfig, HostDatapath, NAMESPACE, ProbeWire, probe_frame};
 pub use ways::Ways;
 
 use crate::types::{EndpointId, Mac, PeerId, SegmentId, Vni};

@@ -13,7 +13,7 @@ const MAX_SENDERS: usize = 8192;
 
 /// Signs messages that others pass on, and checks those that others brought.
 #[derive(Debug)]
-pub(super) struct Relayed {
+pub struct Relayed {
     signer: Option<Arc<Signer>>,
     /// The number of the last message that was signed. A later start of this peer begins with a greater one.
     number: u64,
@@ -23,7 +23,7 @@ pub(super) struct Relayed {
 
 impl Relayed {
     /// `epoch` is that of the peer's records, and greater for a later start.
-    pub(super) fn new(signer: Option<Arc<Signer>>, epoch: u64) -> Self {
+    pub fn new(signer: Option<Arc<Signer>>, epoch: u64) -> Self {
         Self {
             signer,
             number: epoch,
@@ -38,7 +38,7 @@ impl Relayed {
     }
 
     /// Gives a message the next number and this peer's signature.
-    pub(super) fn sign(&mut self, message: &mut Routed) {
+    pub fn sign(&mut self, message: &mut Routed) {
         self.number += 1;
         message.number = self.number;
         let signer = self.signer.as_ref();

@@ -21,7 +21,7 @@ use crate::linux::link::{Family, VxlanSpec};
 use crate::linux::netns::NetNs;
 use crate::linux::packet::PacketSocket;
 use crate::lock::Mutex;
-use crate::types::{Mac, PeerId};
+use crate::types::PeerId;
 
 /// The names of the devices that send probes.
 const NAMES: [(Family, &str); 2] = [(Family::Ipv4, "vx-probe"), (Family::Ipv6, "vy-probe")];
@@ -81,8 +81,7 @@ impl ProbeWire {
 impl Wire for ProbeWire {
     fn send(&mut self, to: PeerId, probe: &Message, size: u16, offloads: bool) -> io::Result<()> {
         let device = self.device_to(to)?;
-        let ends = [mac_of(to), mac_of(self.me)];
-        let frame = probe_frame::encode(ends, self.me, probe, size, offloads);
+        let frame = probe_frame::encode(to, self.me, probe, size, offloads);
         let sent = self.socket(device)?.send(device, &frame);
         sent.map_err(|error| match error.raw_os_error() {
             Some(libc::EINVAL | libc::EOPNOTSUPP) => io::ErrorKind::Unsupported.into(),
@@ -140,7 +139,7 @@ impl Devices {
         }
         let entry = |(peer, address): (&PeerId, &IpAddr)| {
             Some(FdbEntry::Vxlan {
-                mac: mac_of(*peer),
+                mac: probe_frame::mac_of(*peer),
                 device: *devices.get(&family_of(address))?,
                 host: *address,
             })
@@ -183,10 +182,4 @@ fn family_of(address: &IpAddr) -> Family {
         IpAddr::V4(_) => Family::Ipv4,
         IpAddr::V6(_) => Family::Ipv6,
     }
-}
-
-/// A unicast address that no manufacturer gave.
-fn mac_of(peer: PeerId) -> Mac {
-    let [a, b, c, d, e, ..] = *peer.as_bytes();
-    Mac::new([2, a, b, c, d, e])
 }

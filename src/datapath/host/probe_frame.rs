@@ -20,22 +20,16 @@ const PORT: u16 = 9;
 /// Bytes at the end of a probe: the message and who sent it.
 const TRAILER: usize = Message::LEN + 16;
 
-/// A probe as a frame of `size` bytes between the addresses `to` and `from`, after its offload header. With `offloads` it
+/// A probe as a frame of `size` bytes from `me` to another peer, after its offload header. With `offloads` it
 /// is twice as large, and its checksum and its cutting into two such frames are left to the network card.
-pub(super) fn encode(
-    [to, from]: [Mac; 2],
-    me: PeerId,
-    probe: &Message,
-    size: u16,
-    offloads: bool,
-) -> Vec<u8> {
+pub fn encode(to: PeerId, me: PeerId, probe: &Message, size: u16, offloads: bool) -> Vec<u8> {
     let headers = ETHERNET + IP + TCP_HEADER;
     let segment = usize::from(size).saturating_sub(headers).max(TRAILER);
     let l4 = ETHERNET + IP;
     let payload = segment * if offloads { 2 } else { 1 };
     let mut frame = Vec::with_capacity(headers + payload);
-    frame.extend(to.octets());
-    frame.extend(from.octets());
+    frame.extend(mac_of(to).octets());
+    frame.extend(mac_of(me).octets());
     frame.extend([8, 0, 0x45, 0, 0, 0, 0, 0, 0x40, 0, 64, TCP, 0, 0]);
     frame.extend(SOURCE);
     frame.extend(DESTINATION);
@@ -88,12 +82,23 @@ pub(super) fn decode(bytes: &[u8]) -> Option<(Message, PeerId)> {
     if vnet.csum_start == 0 && !verify_checksum(frame, &layout) {
         return None;
     }
-    let trailer = frame[..end].last_chunk::<TRAILER>()?;
+    trailer(&frame[..end])
+}
+
+/// The message at the end of a probe, and who sent it.
+pub fn trailer(frame: &[u8]) -> Option<(Message, PeerId)> {
+    let trailer = frame.last_chunk::<TRAILER>()?;
     let (message, from) = trailer.split_at(Message::LEN);
     Some((
         Message::decode(message)?,
         PeerId::from_bytes(from.try_into().ok()?),
     ))
+}
+
+/// A peer's address in probes: a unicast address that no manufacturer gave.
+pub(super) fn mac_of(peer: PeerId) -> Mac {
+    let [a, b, c, d, e, ..] = *peer.as_bytes();
+    Mac::new([2, a, b, c, d, e])
 }
 
 #[cfg(test)]
@@ -109,8 +114,7 @@ mod tests {
             seq: 9,
             answer: false,
         };
-        let ends = [Mac::new([2, 0, 0, 0, 0, 1]), Mac::new([2, 0, 0, 0, 0, 2])];
-        (message, encode(ends, ME, &message, 1464, offloads))
+        (message, encode(ME, ME, &message, 1464, offloads))
     }
 
     #[test]

@@ -4,6 +4,6 @@ pub(crate) mod broadcast;
 pub mod message;
 mod owner;
 pub mod records;
-pub(crate) mod replica;
+pub mod replica;
 mod summary;
 pub(crate) mod topology;

@@ -57,7 +57,7 @@ pub(crate) enum Applied {
 
 /// The records of all peers as this one knows them.
 #[derive(Debug)]
-pub(crate) struct Replica {
+pub struct Replica {
     own: PeerId,
     owners: BTreeMap<PeerId, Owner>,
     tombstones: VecDeque<(Instant, u64)>,
@@ -69,7 +69,7 @@ pub(crate) struct Replica {
 impl Replica {
     /// Knows of nobody but this peer, which has said nothing yet. Without a signer nothing is signed, and
     /// nothing is checked.
-    pub(crate) fn new(own: PeerId, epoch: u64, signer: Option<Arc<Signer>>) -> Self {
+    pub fn new(own: PeerId, epoch: u64, signer: Option<Arc<Signer>>) -> Self {
         let owner = Owner::at(Position { epoch, version: 1 });
         Self {
             own,
@@ -127,7 +127,7 @@ impl Replica {
     }
 
     /// Sets or removes a record of this peer. Returns whether that changed anything.
-    pub(crate) fn publish(&mut self, key: &Key, value: Option<&[u8]>, now: Instant) -> bool {
+    pub fn publish(&mut self, key: &Key, value: Option<&[u8]>, now: Instant) -> bool {
         let owner = self.owners.entry(self.own).or_default();
         if owner.get(key) == value {
             return false;
@@ -355,7 +355,7 @@ impl Replica {
     }
 
     /// The records that somebody at this position lacks.
-    pub(crate) fn delta(&mut self, id: PeerId, theirs: Position) -> Option<Delta> {
+    pub fn delta(&mut self, id: PeerId, theirs: Position) -> Option<Delta> {
         let owner = self.owners.get_mut(&id)?;
         if theirs >= owner.position {
             return None;

@@ -45,7 +45,7 @@ pub(crate) struct Details {
 
 /// A password made slow to guess.
 #[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop)]
-pub(crate) struct StretchedPassword(pub(crate) [u8; 32]);
+pub struct StretchedPassword(pub(crate) [u8; 32]);
 
 impl StretchedPassword {
     /// Stretches with argon2id. Takes some 20 ms and 19 MiB, which are given back: not for the
@@ -80,7 +80,7 @@ impl fmt::Debug for StretchedPassword {
 
 /// What this peer uses in every handshake.
 #[derive(Debug, Clone)]
-pub(crate) struct Credentials {
+pub struct Credentials {
     /// The identity of this peer.
     pub(crate) identity: Identity,
     /// What it proves and wants proved, one of them: the password, and while it is changed the one before
@@ -93,7 +93,8 @@ pub(crate) struct Credentials {
 }
 
 impl Credentials {
-    pub(crate) fn new(
+    /// The credentials of a peer that is in no swarm, and listens on this TCP port.
+    pub fn new(
         identity: Identity,
         passwords: Vec<StretchedPassword>,
         nickname: &str,
@@ -112,7 +113,8 @@ impl Credentials {
         }
     }
 
-    pub(crate) fn tunnel_keys(&self) -> TunnelKeys {
+    /// What the tunnel's handshakes need.
+    pub fn tunnel_keys(&self) -> TunnelKeys {
         TunnelKeys {
             peer: self.identity.id(),
             static_key: Zeroizing::new(*self.identity.secret_key()),

@@ -28,7 +28,7 @@ const REKEY_EVERY: u64 = 1 << 14;
 /// What cannot be framed, or is no frame.
 #[derive(Debug, Error, PartialEq)]
 #[non_exhaustive]
-pub(crate) enum FrameError {
+pub enum FrameError {
     /// A message is larger than any that is sent.
     #[error("expected at most {MAX_MESSAGE} bytes in a message, got {0}")]
     TooLarge(usize),
@@ -41,7 +41,7 @@ pub(crate) enum FrameError {
 }
 
 /// Splits the keys of a session into its two directions.
-pub(crate) fn split(transport: TransportState, surplus: &[u8]) -> (Sealer, Opener) {
+pub fn split(transport: TransportState, surplus: &[u8]) -> (Sealer, Opener) {
     let transport = Arc::new(Mutex::new(transport));
     let sealer = Sealer {
         transport: Arc::clone(&transport),
@@ -58,7 +58,7 @@ pub(crate) fn split(transport: TransportState, surplus: &[u8]) -> (Sealer, Opene
 }
 
 /// The outbound direction of a session.
-pub(crate) struct Sealer {
+pub struct Sealer {
     transport: Arc<Mutex<TransportState>>,
     plain: BytesMut,
     sealed: u64,
@@ -70,7 +70,7 @@ impl Sealer {
     /// # Errors
     ///
     /// When it is larger than [`MAX_MESSAGE`].
-    pub(crate) fn push(&mut self, message: &[u8]) -> Result<(), FrameError> {
+    pub fn push(&mut self, message: &[u8]) -> Result<(), FrameError> {
         let len = match u32::try_from(message.len()) {
             Ok(len) if message.len() <= MAX_MESSAGE => len,
             _ => return Err(FrameError::TooLarge(message.len())),
@@ -90,7 +90,7 @@ impl Sealer {
     /// # Errors
     ///
     /// When the session has used up its nonces.
-    pub(crate) fn seal(&mut self, out: &mut Vec<u8>) -> Result<(), FrameError> {
+    pub fn seal(&mut self, out: &mut Vec<u8>) -> Result<(), FrameError> {
         let mut transport = self.transport.lock();
         for piece in self.plain.chunks(MAX_NOISE - TAG_LEN) {
             let len = piece.len() + TAG_LEN;
@@ -110,7 +110,7 @@ impl Sealer {
 }
 
 /// The inbound direction of a session.
-pub(crate) struct Opener {
+pub struct Opener {
     transport: Arc<Mutex<TransportState>>,
     cipher: BytesMut,
     plain: BytesMut,
@@ -119,7 +119,7 @@ pub(crate) struct Opener {
 
 impl Opener {
     /// Where the next bytes from the socket go.
-    pub(crate) fn buffer(&mut self) -> &mut BytesMut {
+    pub fn buffer(&mut self) -> &mut BytesMut {
         &mut self.cipher
     }
 
@@ -137,7 +137,7 @@ impl Opener {
     /// # Errors
     ///
     /// When what came is not what the other side sealed next; the session is of no use then.
-    pub(crate) fn next_message(&mut self) -> Result<Option<Bytes>, FrameError> {
+    pub fn next_message(&mut self) -> Result<Option<Bytes>, FrameError> {
         loop {
             if let Some(message) = self.take_message()? {
                 return Ok(Some(message));

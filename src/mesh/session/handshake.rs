@@ -93,7 +93,7 @@ const PASSWORDS: usize = 2;
 
 /// Which side of a connection this one is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Role {
+pub enum Role {
     /// This side dialled.
     Initiator,
     /// The other side dialled.
@@ -101,7 +101,7 @@ pub(crate) enum Role {
 }
 
 /// The result of a handshake.
-pub(crate) struct Established {
+pub struct Established {
     /// Who is at the other end: derived from the key it proved to hold.
     pub(crate) peer: PeerId,
     /// The node of this host's swarm that the peer belongs to, where that had to be proved.
@@ -109,9 +109,9 @@ pub(crate) struct Established {
     /// What the peer tells of itself.
     pub(crate) details: Details,
     /// The keys of the session.
-    pub(crate) transport: TransportState,
+    pub transport: TransportState,
     /// What came after the end of the handshake.
-    pub(crate) surplus: Vec<u8>,
+    pub surplus: Vec<u8>,
 }
 
 impl fmt::Debug for Established {
@@ -135,7 +135,7 @@ struct Hello {
 /// One handshake: bytes of the other side go in, bytes for it come out.
 ///
 /// Ephemeral keys come from the system's random generator; it has no other input.
-pub(crate) struct Handshake {
+pub struct Handshake {
     role: Role,
     local: Arc<Credentials>,
     /// When the handshake began, to check the dates of certificates.
@@ -174,7 +174,7 @@ enum Said {
 
 impl Handshake {
     /// Begins a handshake.
-    pub(crate) fn new(role: Role, local: Arc<Credentials>, now: UnixTime) -> Self {
+    pub fn new(role: Role, local: Arc<Credentials>, now: UnixTime) -> Self {
         let mut handshake = Self {
             role,
             local,
@@ -200,7 +200,7 @@ impl Handshake {
     ///
     /// When there will be no session. What [`poll_transmit`](Self::poll_transmit) then gives
     /// tells the other side.
-    pub(crate) fn handle_bytes(&mut self, bytes: &[u8]) -> Result<(), Refusal> {
+    pub fn handle_bytes(&mut self, bytes: &[u8]) -> Result<(), Refusal> {
         if let Phase::Refused(refusal) = &self.phase {
             return Err(refusal.clone());
         }
@@ -214,7 +214,7 @@ impl Handshake {
     }
 
     /// Returns the bytes that are to be sent.
-    pub(crate) fn poll_transmit(&mut self) -> Option<Vec<u8>> {
+    pub fn poll_transmit(&mut self) -> Option<Vec<u8>> {
         (!self.output.is_empty()).then(|| std::mem::take(&mut self.output))
     }
 
@@ -228,12 +228,12 @@ impl Handshake {
     }
 
     /// Whether [`into_established`](Self::into_established) returns a session.
-    pub(crate) fn is_done(&self) -> bool {
+    pub fn is_done(&self) -> bool {
         matches!(self.phase, Phase::Done(_))
     }
 
     /// The session, once the handshake is done.
-    pub(crate) fn into_established(self) -> Option<Established> {
+    pub fn into_established(self) -> Option<Established> {
         let (Phase::Done(details), Some(transport)) = (self.phase, self.channel) else {
             return None;
         };

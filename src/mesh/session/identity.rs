@@ -22,7 +22,7 @@ const DOCUMENT: &str = "identity";
 
 /// A peer's key and what tells this start of it from all others.
 #[derive(Clone)]
-pub(crate) struct Identity {
+pub struct Identity {
     /// What both forms of the key are made from.
     seed: SecretKey,
     secret: SecretKey,
@@ -115,17 +115,17 @@ impl Identity {
     }
 
     /// An identity that is stored nowhere.
-    pub(crate) fn generate() -> Self {
+    pub fn generate() -> Self {
         Self::new(rand::random(), 1, None)
     }
 
     /// The peer's name in the mesh.
-    pub(crate) fn id(&self) -> PeerId {
+    pub fn id(&self) -> PeerId {
         PeerId::of_public_key(&self.public)
     }
 
     /// What signs in the name of this peer.
-    pub(crate) fn signer(&self) -> &Arc<Signer> {
+    pub fn signer(&self) -> &Arc<Signer> {
         &self.signer
     }
 

@@ -2,10 +2,10 @@
 
 pub(crate) mod admission;
 pub(crate) mod connection;
-pub(crate) mod credentials;
-pub(crate) mod framing;
-pub(crate) mod handshake;
-pub(crate) mod identity;
+pub mod credentials;
+pub mod framing;
+pub mod handshake;
+pub mod identity;
 pub(crate) mod listener;
 pub(crate) mod membership;
 pub(crate) mod refusal;

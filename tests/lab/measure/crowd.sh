@@ -1,20 +1,21 @@
 #!/usr/bin/env bash
 # Measures what one host pays for many containers elsewhere: a real daemon and engine in a lab of its own, and a crowd
-# of hosts that are only played (benches/crowd.rs). All containers are on one network, which the host has, too.
+# of hosts that are only played (benches/crowd). All containers are on one network, which the host has, too.
 # usage: crowd.sh BINARY...      static `weave`s, measured one after the other
 #   CONTAINERS="0 1000 10000 100000"   how many containers there are elsewhere
-#   HOSTS=20         on how many hosts they are
+#   HOSTS=1000       on how many hosts they are
 #   NAMES=1          with weaveDNS on all hosts
 #   CHANGES=30       how many containers start or stop, one each second
-#   PROFILE=FILE     where the processor time of these changes goes, for `perf report -i FILE`; needs perf and symbols
+#   ENCRYPTED=1      the network is encrypted, so that its frames go by the tunnel
+#   PROFILES=DIR     where the processor time goes, for `perf report -i DIR/FILE`; needs perf and symbols
 set -euo pipefail
-(($# > 0)) || { sed -n '2,10s/^# //p' "$0" >&2; exit 2; }
+(($# > 0)) || { sed -n '2,11s/^# //p' "$0" >&2; exit 2; }
 cd "$(dirname "$0")/../../.."
 CONTAINERS=${CONTAINERS:-0 1000 10000 100000}
 if [[ -z ${CROWD:-} ]]; then
   CROWD=$(cargo test --locked --no-run --bench crowd --message-format=json 2>/dev/null |
     jq -r 'select(.target.name == "crowd").executable // empty')
-  [[ -n $CROWD ]] || { echo 'crowd.sh: benches/crowd.rs cannot be built: see `cargo test --no-run --bench crowd`' >&2; exit 1; }
+  [[ -n $CROWD ]] || { echo 'crowd.sh: benches/crowd cannot be built: see `cargo test --no-run --bench crowd`' >&2; exit 1; }
   export CROWD
 fi
 if (($# > 1)) || [[ $CONTAINERS == *' '* ]]; then
@@ -27,7 +28,7 @@ if (($# > 1)) || [[ $CONTAINERS == *' '* ]]; then
   exit
 fi
 binary=$(realpath "$1") count=$CONTAINERS
-hosts=${HOSTS:-20} changes=${CHANGES:-30}
+hosts=${HOSTS:-1000} changes=${CHANGES:-30}
 export LAB=${LAB:-crowd} PLUGIN=weaveworks/net-plugin:latest
 switch=weave-lab-$LAB peers=weave-lab-$LAB-peers work=$(mktemp -d)
 export BUNDLE=$work/bundle
@@ -61,9 +62,12 @@ ip -n "$switch" link add peers type veth peer name eth0 netns "$peers"
 ip -n "$switch" link set peers master br0 up
 ip -n "$peers" link set lo up
 ip -n "$peers" link set eth0 up
-for ((i = 0; i < hosts; i++)); do ip -n "$peers" addr add "192.168.77.$((i + 20))/24" dev eth0; done
+# All hosts of the crowd are behind one router.
+ip -n "$peers" addr add 192.168.77.20/24 dev eth0
+ip -n "$peers" route add local 192.168.80.0/20 dev lo
+on 1 ip route add 192.168.80.0/20 via 192.168.77.20
 mkfifo "$work/in" "$work/out"
-ip netns exec "$peers" "$CROWD" 192.168.77.20 "$hosts" "$count" ${NAMES:+names} <"$work/in" >"$work/out" 2>"$work/log" &
+ip netns exec "$peers" "$CROWD" 192.168.80.1 "$hosts" "$count" ${NAMES:+names} <"$work/in" >"$work/out" 2>"$work/log" &
 started+=($!)
 exec {to}>"$work/in" {from}<"$work/out"
 read -r _ ready <&"$from" || { cat "$work/log" >&2; exit 1; }
@@ -96,6 +100,15 @@ spent() { # [IDLE]
   calc "($answer - $spent) / 1000000 - ($EPOCHREALTIME - $since) * ${1:-0}" 1
 }
 
+profile() { # FILE CMD...
+  [[ -n ${PROFILES:-} ]] || { "${@:2}"; return; }
+  perf record -q -e cpu-clock -F 4999 -p "$daemon" -o "$PROFILES/$1" 2>/dev/null &
+  local profiler=$!
+  "${@:2}"
+  kill -INT $profiler
+  wait $profiler || true
+}
+
 idle() { begin; sleep 20; idle=$(calc "$(spent) / 20" 2); }
 
 # `each` is the processor time for each of so many changes, in milliseconds.
@@ -104,7 +117,7 @@ change() { # PAUSE CHANGES
   ask change "$1" "$2"
   starts=$answer
   rest
-  each=$(calc "$(spent "$idle") / $2" 1)
+  each=$(calc "$(spent "$idle") / $2" 2)
 }
 
 # How many seconds after a host of the crowd told of them containers were in the bridge: median and longest.
@@ -126,22 +139,26 @@ weave() { took on 1 "$BUNDLE/rootfs/weave" "$@"; }
 
 in_bridge() { nsenter --net="$namespace" bridge fdb | grep -c sticky || true; }
 
-on 1 docker network create -d "$PLUGIN" --subnet 10.0.0.0/8 --ip-range 10.255.0.0/16 crowd >/dev/null
+on 1 docker network create -d "$PLUGIN" ${ENCRYPTED:+-o encrypted} --subnet 10.0.0.0/8 --ip-range 10.255.0.0/16 crowd >/dev/null
 on 1 docker run -d --name here --network crowd lab >/dev/null
 namespace=/proc/$(<"$RUN/host1/pid")/root/run/netns/weave
+take_in() {
+  ask meet 192.168.77.1
+  rest
+  until (($(in_bridge) > count)); do sleep 1; busy=$(calc "$EPOCHREALTIME - $since" 1); done
+  took_in=$busy
+  # New hosts are probed each second for ten seconds.
+  sleep 12
+  rest
+}
 rest
 begin
-ask meet 192.168.77.1
-rest
-until (($(in_bridge) > count)); do sleep 1; busy=$(calc "$EPOCHREALTIME - $since" 1); done
-took_in=$busy
-# The crowd does not answer probes. So it takes ten seconds until the way to each host is chosen.
-sleep 12
-rest
+profile take-in take_in
 echo "all taken in: $took_in s, $(calc "$(spent) / 1000" 1) s of processor time"
-idle
-echo "at rest: $(calc "$idle / 10" 1) % of a processor, $(awk '/^VmRSS/ {rss = $2} /^VmHWM/ {most = $2}
+profile rest idle
+echo "at rest: $(calc "$idle / 10" 2) % of a processor, $(awk '/^VmRSS/ {rss = $2} /^VmHWM/ {most = $2}
   END {printf "%.0f MB, at most %.0f", rss / 1024, most / 1024}' "/proc/$daemon/status")"
+on 1 "$BUNDLE/rootfs/weave" status | grep -E 'Peers|Connections|Transport|Tunnel' || true
 
 TZ=UTC nsenter --net="$namespace" bridge -t monitor fdb >"$work/fdb" 2>/dev/null &
 started+=($!)
@@ -155,12 +172,7 @@ done
 starts=$alone
 echo "a container starts elsewhere: $(median <"$work/start") ms of processor time; in the bridge after $(delays)"
 echo "one stops: $(median <"$work/stop") ms"
-if [[ -n ${PROFILE:-} ]]; then
-  perf record -q -F 499 -g -p "$daemon" -o "$PROFILE" 2>/dev/null &
-  profiler=$!
-fi
-change 1000 "$changes"
-[[ -z ${profiler:-} ]] || { kill -INT "$profiler"; wait "$profiler" || true; }
+profile change change 1000 "$changes"
 echo "one starts or stops each second: $each ms each; in the bridge after $(delays)"
 change 50 20
 echo "20 start or stop in a second: $each ms each; in the bridge after $(delays)"
@@ -190,5 +202,5 @@ echo "without a container here, one starts or stops each second: $each ms each"
 on 1 docker network rm crowd >/dev/null
 rest
 idle
-change 1000 "$changes"
+profile without-network change 1000 "$changes"
 echo "without the network here: $each ms each"

@@ -1,0 +1,163 @@
+//! Hosts that are no neighbours of the one that is measured. To that host they look like any other. But they never ask for
+//! the records of others, so a thousand of them fit on one machine.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Instant;
+
+use bytes::Bytes;
+use rustls_pki_types::UnixTime;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::TcpStream;
+use tokio::sync::mpsc;
+use weave_net::lock::Mutex;
+use weave_net::mesh::gossip::message::{Message, Position, Routed};
+use weave_net::mesh::gossip::records::{LinkInfo, PeerInfo};
+use weave_net::mesh::gossip::replica::Replica;
+use weave_net::mesh::relayed::Relayed;
+use weave_net::mesh::session::credentials::Credentials;
+use weave_net::mesh::session::framing;
+use weave_net::mesh::session::handshake::{Established, Handshake, Role};
+use weave_net::mesh::session::identity::Identity;
+use weave_net::mesh::{Kind, Mesh};
+use weave_net::types::PeerId;
+
+use crate::transports::Transports;
+use crate::{Host, PORT};
+
+/// With how many of the hosts before it, and of those after it, a host claims to be connected: the records of connections
+/// are a tenth of all.
+const LINKS: usize = 5;
+
+/// The epoch of all records.
+const EPOCH: u64 = 1 << 32;
+
+/// The transports of all distant hosts. A message that one would pass on to another is delivered at once.
+type All = Arc<Mutex<BTreeMap<PeerId, Transports>>>;
+
+/// Starts these hosts, each with a session to one of the `hubs`.
+pub async fn start(hosts: Vec<Host>, hubs: &[(IpAddr, Mesh)]) {
+    let identities: Vec<_> = hosts.iter().map(|_| Identity::generate()).collect();
+    let addresses = hosts.iter().map(|host| host.address);
+    let peers: Vec<_> = identities.iter().map(Identity::id).zip(addresses).collect();
+    let all = All::default();
+    for (number, (host, identity)) in hosts.into_iter().zip(identities).enumerate() {
+        let (hub_address, hub) = &hubs[number % hubs.len()];
+        let mut links = peers[number.saturating_sub(LINKS)..number].to_vec();
+        links.extend(peers[number + 1..].iter().take(LINKS));
+        links.push((hub.id(), *hub_address));
+        let first = all_records(&host, &identity, &links);
+
+        let (outbox, queue) = mpsc::unbounded_channel();
+        let send = sender(&identity, outbox);
+        let credentials = Credentials::new(identity, Vec::new(), &host.nickname, PORT);
+        let keys = credentials.tunnel_keys();
+        let id = keys.peer;
+        let transports = Transports::start(keys, host.address, host.among, send);
+        all.lock().insert(id, transports);
+        let session = connect(*hub_address, credentials).await;
+        tokio::spawn(talk(session, first, queue, Arc::clone(&all)));
+    }
+}
+
+/// The message with all records of a host.
+fn all_records(host: &Host, identity: &Identity, links: &[(PeerId, IpAddr)]) -> Message {
+    let info = PeerInfo {
+        nickname: host.nickname.clone(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        addresses: vec![SocketAddr::new(host.address, PORT)],
+        instance: 1,
+        data_path: Some(host.address),
+        proof: None,
+    };
+    let mut records = vec![(PeerInfo::key(), info.encode())];
+    for (peer, address) in links {
+        let link = LinkInfo {
+            address: SocketAddr::new(*address, PORT),
+            dialled: true,
+        };
+        records.push((LinkInfo::key(*peer), link.encode()));
+    }
+    let mut replica = Replica::new(identity.id(), EPOCH, Some(Arc::clone(identity.signer())));
+    for (key, value) in records.iter().chain(&host.records) {
+        replica.publish(key, Some(value), Instant::now());
+    }
+    let delta = replica.delta(identity.id(), Position::default());
+    Message::Delta(delta.expect("some records"))
+}
+
+/// Returns a function that signs and queues a message of the tunnel.
+fn sender(
+    identity: &Identity,
+    outbox: mpsc::UnboundedSender<Message>,
+) -> impl Fn(PeerId, Bytes) + use<> {
+    let relayed = Mutex::new(Relayed::new(Some(Arc::clone(identity.signer())), EPOCH));
+    let from = identity.id();
+    move |to, payload| {
+        let mut routed = Routed {
+            from,
+            to,
+            ttl: 8,
+            kind: Kind::TUNNEL,
+            payload,
+            number: 0,
+            signature: None,
+        };
+        relayed.lock().sign(&mut routed);
+        outbox.send(Message::Routed(routed)).expect("a session");
+    }
+}
+
+async fn connect(hub: IpAddr, credentials: Credentials) -> (TcpStream, Established) {
+    let mut stream = TcpStream::connect((hub, PORT)).await.expect("a hub");
+    stream.set_nodelay(true).expect("a TCP socket");
+    let mut handshake = Handshake::new(Role::Initiator, Arc::new(credentials), UnixTime::now());
+    loop {
+        let bytes = handshake.poll_transmit().unwrap_or_default();
+        stream.write_all(&bytes).await.expect("a hub that reads");
+        if handshake.is_done() {
+            return (stream, handshake.into_established().expect("a session"));
+        }
+        let mut bytes = Vec::with_capacity(2048);
+        let length = stream.read_buf(&mut bytes).await.expect("an answer");
+        assert!(length > 0, "the hub has ended the handshake");
+        handshake.handle_bytes(&bytes).expect("a hub's handshake");
+    }
+}
+
+/// Sends the `first` message and those in the queue, answers heartbeats, and delivers the tunnel's messages.
+async fn talk(
+    (mut stream, session): (TcpStream, Established),
+    first: Message,
+    mut queue: mpsc::UnboundedReceiver<Message>,
+    all: All,
+) {
+    let (mut sealer, mut opener) = framing::split(session.transport, &session.surplus);
+    let mut unsent = vec![first];
+    loop {
+        while let Some(bytes) = opener.next_message().expect("a frame") {
+            match Message::decode(&bytes).expect("a message") {
+                Some(Message::Ping(number)) => unsent.push(Message::Pong(number)),
+                Some(Message::Routed(routed)) if routed.kind == Kind::TUNNEL => {
+                    if let Some(transports) = all.lock().get(&routed.to) {
+                        transports.handle_message(routed.from, routed.payload);
+                    }
+                }
+                _ => {}
+            }
+        }
+        for message in unsent.drain(..) {
+            let mut wire = Vec::new();
+            sealer.push(&message.encode()).expect("a short message");
+            sealer.seal(&mut wire).expect("keys");
+            stream.write_all(&wire).await.expect("a hub that reads");
+        }
+        tokio::select! {
+            message = queue.recv() => unsent.extend(message),
+            length = stream.read_buf(opener.buffer()) => {
+                assert!(length.is_ok_and(|length| length > 0), "the hub has ended the session");
+            }
+        }
+    }
+}
