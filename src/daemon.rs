@@ -40,7 +40,7 @@ use crate::docker::watch::certificate::Certificates;
 use crate::ipam::Ipam;
 use crate::linux::open_files;
 use crate::lock::Mutex;
-use crate::mesh::{Incarnation, Key, Kind, Mesh, MeshConfig};
+use crate::mesh::{Key, Kind, Mesh, MeshConfig};
 use crate::network::services::Services;
 use crate::network::transport::{self, Policy};
 use crate::network::{self, Networks, Stores};
@@ -66,6 +66,7 @@ struct Daemon {
     dns: Option<Dns>,
     proxy: Proxy,
     datapath: Arc<HostDatapath>,
+    path_mtus: tokio::sync::Mutex<path_mtus::PathMtus>,
     answers: report::Answers,
     attachments: Attachments,
     /// Held while the targets on disk are changed.
@@ -151,9 +152,7 @@ async fn build(
     // Containers are kept away from the mesh's port before it is open.
     let firewall = Firewall::start(settings, warnings.clone()).await;
     tasks.spawn(firewall.keep());
-    let incarnation = Incarnation::new(rand::random());
-    let records = vec![incarnation.record(Kind::BACKEND)];
-    let mesh = start_mesh(&front, &certificates, records);
+    let mesh = start_mesh(&front, &certificates);
     tasks.spawn(certificates.watch(
         front.docker.swarm.clone(),
         front.engine.clone(),
@@ -188,10 +187,10 @@ async fn build(
     let networks = start_networks(&front, policy, stores, &mesh, &datapath).await;
     let services = Services::start(
         mesh.id(),
-        incarnation,
+        mesh.instance(),
         front.paths.run(),
         networks.joined(),
-        mesh.subscribe_to(&[Kind::SERVICE, Kind::BACKEND]),
+        mesh.subscribe_to(&[Kind::PEER, Kind::SERVICE, Kind::BACKEND]),
         publisher(&mesh),
     );
     let ipam = addresses::start(&front, &mesh).beside(networks.clone());
@@ -227,6 +226,7 @@ async fn build(
         dns,
         proxy,
         datapath,
+        path_mtus: tokio::sync::Mutex::default(),
         answers: report::Answers::default(),
         attachments,
         targets: Mutex::new(()),
@@ -256,7 +256,7 @@ async fn open_datapath(front: &Front) -> HostDatapath {
     })
 }
 
-fn start_mesh(front: &Front, certificates: &Certificates, records: Vec<(Key, Bytes)>) -> Mesh {
+fn start_mesh(front: &Front, certificates: &Certificates) -> Mesh {
     let (settings, paths) = (&front.settings, &front.paths);
     let of_commands = Targets::load(&front.store).unwrap_or_else(|error| {
         let remedy = "repair or remove the file, then repeat `weave connect` and `weave forget`";
@@ -277,7 +277,6 @@ fn start_mesh(front: &Front, certificates: &Certificates, records: Vec<(Key, Byt
         conn_limit: settings.conn_limit.unwrap_or(usize::MAX),
         targets: control::targets(&of_commands, &settings.peers),
         resolver: Resolver::new(paths.clone()),
-        records,
         cache: Some(paths.run().join("weave/peers")),
         ..MeshConfig::default()
     };

@@ -225,14 +225,9 @@ async fn a_restarted_peer_is_the_same_and_back_with_what_it_then_says() {
     until(&mut at_one, lost(id)).await;
 
     // It is not told again where to go: it remembers.
-    let again = MeshConfig {
-        records: vec![(name("first"), Bytes::from("z"))],
-        ..config("two", None)
-    };
-    let two = Mesh::start(again, Some(store));
+    let two = Mesh::start(config("two", None), Some(store));
     assert_eq!(two.id(), id);
     publish(&two, "new", Some("y"));
-    until(&mut at_one, says(id, "first", Some("z"))).await;
     until(&mut at_one, says(id, "new", Some("y"))).await;
     let mut state = one.subscribe();
     until(&mut state, says(id, "new", Some("y"))).await;

@@ -8,7 +8,7 @@
 //! later happens there. A peer signs all that it says, so a change costs the others more where a host has more
 //! containers. With `names`, hosts also tell the names of their containers, as with WEAVE_DNS=true.
 //!
-//! Up to 13 hosts run the whole mesh, and are the neighbours of the host that is measured. A thousand of those would be
+//! The last host and the neighbours of the one that is measured run the whole mesh. A thousand of those would be
 //! too many for one machine, so all others are [`distant`]. All have [`transports`] that probe and answer probes.
 //!
 //! It says `ready SECONDS` when the neighbours know all containers. Then it answers commands, one in a line:
@@ -46,8 +46,8 @@ const NAMED_AFTER: Duration = Duration::from_millis(400);
 /// How many more containers the last host has than it was told: some that can stop.
 const SPARE: u32 = 12;
 
-/// How many hosts run the whole mesh: a host of a large mesh has 8 to 16 neighbours.
-const NEIGHBOURS: u32 = 13;
+/// How many neighbours the measured host gets: one of a large mesh has 8 to 16.
+const NEIGHBOURS: u32 = 12;
 
 /// The port of the mesh and of the tunnel.
 const PORT: u16 = 6783;
@@ -260,14 +260,14 @@ async fn main() {
         }
     };
     weave_net::linux::open_files::raise_limit();
-    let distant = hosts.saturating_sub(NEIGHBOURS);
+    let distant = hosts.saturating_sub(NEIGHBOURS + 1);
     let mut neighbours = Vec::new();
-    for host in (distant..=others).map(host) {
+    for host in (distant..others).map(host) {
         neighbours.push((host.address, start(host, &neighbours)));
     }
-    // The last host has no more records than a usual one.
-    let ((_, last), hubs) = neighbours.split_last().expect("a host");
-    distant::start((0..distant).map(host).collect(), hubs).await;
+    // In a large mesh most changes are made by hosts that are no neighbours, and that few of the neighbours are connected with.
+    let last = &start(host(others), &neighbours[..1]);
+    distant::start((0..distant).map(host).collect(), &neighbours).await;
     let records = containers as usize * (1 + usize::from(names));
     formed(&neighbours, hosts as usize, records).await;
     println!("ready {:.1}", began.elapsed().as_secs_f64());

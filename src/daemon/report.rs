@@ -217,7 +217,7 @@ impl Daemon {
         names: &Nicknames,
     ) -> DatapathStatus {
         let tunnel = tunnel_status::tunnel(&self.datapath, names).await;
-        tunnel_status::add_mtus(&mut transports, &self.datapath, tunnel.as_ref()).await;
+        tunnel_status::add_mtus(&mut transports, self, tunnel.as_ref()).await;
         let vxlan = self.datapath.vxlan_traffic().await.unwrap_or_default();
         DatapathStatus {
             tunnel,

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use super::Daemon;
 use super::report::Nicknames;
 use crate::datapath::tunnel::TunnelStatus;
 use crate::datapath::{HostDatapath, mtu};
@@ -29,27 +30,24 @@ pub(super) async fn tunnel(datapath: &HostDatapath, names: &Nicknames) -> Option
 /// Completes what is known of the transports by the largest packets that fit.
 pub(super) async fn add_mtus(
     transports: &mut [RouteStatus],
-    datapath: &HostDatapath,
+    daemon: &Daemon,
     tunnel: Option<&TunnelStatus>,
 ) {
     let uses_vxlan = |transport: &RouteStatus| transport.route.transport == Transport::Vxlan;
     let direct = transports.iter().filter(|transport| uses_vxlan(transport));
-    let addresses: Vec<_> = direct.filter_map(|transport| transport.address).collect();
-    // The kernel is asked about all of them at once: there can be a thousand.
-    let underlay = datapath.underlay_mtus(addresses.clone()).await;
-    let underlay = addresses.into_iter().zip(underlay.unwrap_or_default());
-    let underlay: BTreeMap<_, _> = underlay.gather();
+    let addresses = direct.filter_map(|transport| transport.address).gather();
+    let mut paths = daemon.path_mtus.lock().await;
+    let kernel = |to| daemon.datapath.underlay_mtus(to);
+    let underlay = paths.update(&addresses, kernel).await;
+    let peers = tunnel.iter().flat_map(|tunnel| &tunnel.peers);
+    let of_tunnel: BTreeMap<_, _> = peers.map(|peer| (peer.peer, peer.mtu)).gather();
     for transport in transports {
         transport.mtu = match transport.route.transport {
             Transport::Vxlan => transport.address.and_then(|to| {
-                let underlay = underlay.get(&to).copied().flatten()?;
+                let underlay = underlay?.get(&to).copied().flatten()?;
                 Some(mtu::through_vxlan(underlay, to))
             }),
-            Transport::Tunnel => {
-                let mut peers = tunnel.iter().flat_map(|tunnel| &tunnel.peers);
-                let peer = peers.find(|peer| peer.peer == transport.peer);
-                peer.and_then(|peer| peer.mtu)
-            }
+            Transport::Tunnel => of_tunnel.get(&transport.peer).copied().flatten(),
             Transport::None => None,
         };
     }

@@ -232,11 +232,11 @@ impl HostDatapath {
     /// The way of probes through VXLAN itself.
     ///
     /// # Errors
-    /// Where there is no datapath.
+    /// Where there is no datapath, or too many files are open.
     pub fn probe_wire(&self, me: PeerId) -> Result<ProbeWire, DatapathError> {
         let inner = self.inner()?;
         let (namespace, probed) = (inner.weave.clone(), Arc::clone(&inner.probed));
-        Ok(ProbeWire::new(me, namespace, probed))
+        ProbeWire::new(me, namespace, probed).map_err(unsupported("probes through VXLAN"))
     }
 
     /// Lets probes go to exactly these peers, at their underlay addresses.

@@ -11,7 +11,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender, channel};
+use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -24,11 +24,12 @@ pub const PROBE_VNI: Vni = Vni::LAST;
 
 /// The first bytes of each probe.
 const MAGIC: [u8; 4] = *b"wvxp";
-/// How long a command may have to wait.
-const TIMEOUT: Duration = Duration::from_millis(100);
-/// How long the probe of another host may have to wait while this one probes nobody: then they share no segment
-/// yet, or none any more.
-const IDLE: Duration = Duration::from_secs(1);
+/// The least time between two looks for probes that are overdue: there may be a thousand on their way.
+const PAUSE: Duration = Duration::from_millis(20);
+/// The longest wait for a probe, and so until the thread notices that it is to end.
+const IDLE: Duration = Duration::from_secs(2);
+/// The pause after the wire has failed.
+const RETRY: Duration = Duration::from_millis(100);
 /// How long probes that began anew may take to be answered.
 const BEGIN: Duration = Duration::from_secs(2);
 /// How long an answer proves that a peer is reached, although the peer seems not to be answered itself.
@@ -54,6 +55,9 @@ pub trait Wire: Send + 'static {
     /// # Errors
     /// `WouldBlock` when none came.
     fn receive(&mut self, time_limit: Duration) -> io::Result<(Message, PeerId)>;
+
+    /// Returns a function by which another thread ends the current or the next wait of [`receive`](Self::receive).
+    fn waker(&self) -> Box<dyn Fn() + Send + Sync>;
 }
 
 /// A probe or its answer.
@@ -122,6 +126,7 @@ enum Command {
 /// The running probes; they stop soon after this is dropped.
 pub struct VxlanProbes {
     commands: Sender<Command>,
+    wake: Box<dyn Fn() + Send + Sync>,
 }
 
 impl VxlanProbes {
@@ -134,6 +139,7 @@ impl VxlanProbes {
         output: impl Fn(PeerId, Finding) + Send + 'static,
     ) -> io::Result<Self> {
         let (commands, queue) = channel();
+        let wake = wire.waker();
         let state = State {
             wire,
             peers: BTreeMap::new(),
@@ -143,7 +149,7 @@ impl VxlanProbes {
         };
         let thread = thread::Builder::new().name("weave-vxlan".to_owned());
         thread.spawn(move || state.run(&queue))?;
-        Ok(Self { commands })
+        Ok(Self { commands, wake })
     }
 
     /// Probes exactly these peers: from the beginning where one is probed in another way than before.
@@ -159,6 +165,7 @@ impl VxlanProbes {
     fn command(&self, command: Command) {
         // The thread ends only when the sending half is gone.
         let _ = self.commands.send(command);
+        (self.wake)();
     }
 }
 
@@ -184,29 +191,32 @@ struct Peer {
 
 impl<W: Wire> State<W> {
     fn run(mut self, commands: &Receiver<Command>) {
-        let mut quiet = false;
+        let mut due = Instant::now();
         loop {
-            let mut wait = match quiet && self.peers.is_empty() {
-                true => IDLE,
-                false => Duration::ZERO,
-            };
-            loop {
-                match commands.recv_timeout(wait) {
-                    Ok(command) => self.handle_command(command, Instant::now()),
-                    Err(RecvTimeoutError::Timeout) => break,
-                    Err(RecvTimeoutError::Disconnected) => return,
-                }
-                wait = Duration::ZERO;
-            }
             let now = Instant::now();
-            let next = self.work(now);
-            let received = self.wire.receive(next.saturating_duration_since(now));
-            quiet = received.is_err();
-            match received {
-                Ok((probe, from)) => self.handle_probe(probe, from, Instant::now()),
+            match commands.try_recv() {
+                Ok(command) => {
+                    self.handle_command(command, now);
+                    due = now;
+                    continue;
+                }
+                Err(TryRecvError::Empty) => {}
+                Err(TryRecvError::Disconnected) => return,
+            }
+            if due <= now {
+                let busy = std::mem::take(&mut self.busy).into_iter();
+                let timeouts = busy.filter_map(|id| self.work(id, now));
+                due = timeouts.fold(now + IDLE, Instant::min).max(now + PAUSE);
+            }
+            match self.wire.receive(due.saturating_duration_since(now)) {
+                Ok((probe, from)) => {
+                    let now = Instant::now();
+                    self.handle_probe(probe, from, now);
+                    due = self.work(from, now).map_or(due, |at| at.min(due));
+                }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 // The device may have gone down; it must not keep a processor busy.
-                Err(_) => thread::sleep(TIMEOUT),
+                Err(_) => thread::sleep(RETRY),
             }
         }
     }
@@ -272,30 +282,18 @@ impl<W: Wire> State<W> {
             }
             peer.ask(now);
         }
-        self.busy.insert(from);
     }
 
-    /// Sends what is due and tells what changed; returns when there is something to do again.
-    fn work(&mut self, now: Instant) -> Instant {
-        // Without peers, the wait for commands is wait enough.
-        let mut next = match self.peers.is_empty() {
-            true => now,
-            false => now + TIMEOUT,
-        };
-        let (peers, wire, output) = (&mut self.peers, &mut self.wire, &self.output);
-        self.busy.retain(|id| {
-            let Some(peer) = peers.get_mut(id) else {
-                return false;
-            };
-            peer.probe(*id, wire, now);
-            if let Some(finding) = peer.finding(now) {
-                output(*id, finding);
-            }
-            let timeout = peer.poll_timeout();
-            next = timeout.map_or(next, |at| next.min(at));
-            timeout.is_some()
-        });
-        next
+    /// Sends what is due to a peer and tells what changed; returns when there is something to do for it again.
+    fn work(&mut self, id: PeerId, now: Instant) -> Option<Instant> {
+        let peer = self.peers.get_mut(&id)?;
+        peer.probe(id, &mut self.wire, now);
+        if let Some(finding) = peer.finding(now) {
+            (self.output)(id, finding);
+        }
+        let timeout = peer.poll_timeout()?;
+        self.busy.insert(id);
+        Some(timeout)
     }
 }
 
@@ -392,9 +390,14 @@ mod tests {
         }
 
         fn receive(&mut self, time_limit: Duration) -> io::Result<(Message, PeerId)> {
-            let probe = self.from.recv_timeout(time_limit);
+            let probe = self.from.recv_timeout(time_limit.min(PAUSE));
             let probe = probe.map_err(|_| io::Error::from(io::ErrorKind::WouldBlock))?;
             Ok((probe, self.peer))
+        }
+
+        /// No wait is long.
+        fn waker(&self) -> Box<dyn Fn() + Send + Sync> {
+            Box::new(|| ())
         }
     }
 

@@ -1,6 +1,5 @@
 //! The ways to many MAC addresses, of which each part of the daemon may have a copy.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -10,7 +9,8 @@ use crate::types::Mac;
 /// A part has the addresses that end in one byte.
 const PARTS: usize = 256;
 
-type Part = Arc<BTreeMap<Mac, Via>>;
+/// In the order of the addresses, and in one piece of memory, which is quick to copy and to compare.
+type Part = Arc<Vec<(Mac, Via)>>;
 
 /// Ways by MAC address. Copies share what they have in common: there may be 100,000 addresses, and a change copies
 /// one of 256 parts.
@@ -20,7 +20,8 @@ pub struct Ways(Arc<[Part; PARTS]>);
 impl Ways {
     /// The way to an address.
     pub fn get(&self, mac: Mac) -> Option<Via> {
-        self.0[place(mac)].get(&mac).copied()
+        let part = &self.0[place(mac)];
+        Some(part[find(part, mac).ok()?].1)
     }
 
     /// Sets the way to an address, or removes it. Returns whether that changes anything.
@@ -29,10 +30,15 @@ impl Ways {
             return false;
         }
         let part = Arc::make_mut(&mut Arc::make_mut(&mut self.0)[place(mac)]);
-        match via {
-            Some(via) => part.insert(mac, via),
-            None => part.remove(&mac),
-        };
+        match (find(part, mac), via) {
+            (Ok(at), Some(via)) => part[at].1 = via,
+            (Err(at), Some(via)) => {
+                // A copy has no spare room, and would double in size.
+                part.reserve_exact(1);
+                part.insert(at, (mac, via));
+            }
+            (_, None) => part.retain(|(other, _)| *other != mac),
+        }
         true
     }
 
@@ -40,13 +46,7 @@ impl Ways {
     pub fn differences<'a>(&'a self, other: &'a Self) -> impl Iterator<Item = Mac> {
         let parts = self.0.iter().zip(other.0.iter());
         let parts = parts.filter(|(ours, theirs)| !Arc::ptr_eq(ours, theirs));
-        parts.flat_map(|(ours, theirs)| {
-            let changed = ours
-                .iter()
-                .filter(|(mac, via)| theirs.get(mac) != Some(via));
-            let gone = theirs.keys().filter(|mac| !ours.contains_key(mac));
-            changed.map(|(mac, _)| *mac).chain(gone.copied())
-        })
+        parts.flat_map(|(ours, theirs)| differences(ours, theirs))
     }
 
     /// All addresses with their ways, in no particular order.
@@ -54,6 +54,27 @@ impl Ways {
         let all = self.0.iter().flat_map(|part| part.iter());
         all.map(|(mac, via)| (*mac, *via))
     }
+}
+
+/// The addresses for which two parts differ.
+fn differences(ours: &[(Mac, Via)], theirs: &[(Mac, Via)]) -> Vec<Mac> {
+    let mut theirs = theirs.iter().peekable();
+    let mut differences = Vec::new();
+    for way @ (mac, _) in ours {
+        while let Some((gone, _)) = theirs.next_if(|(other, _)| other < mac) {
+            differences.push(*gone);
+        }
+        if theirs.next_if(|(other, _)| other == mac) != Some(way) {
+            differences.push(*mac);
+        }
+    }
+    differences.extend(theirs.map(|(gone, _)| *gone));
+    differences
+}
+
+/// Where an address is in a part, or else where it belongs.
+fn find(part: &[(Mac, Via)], mac: Mac) -> Result<usize, usize> {
+    part.binary_search_by_key(&mac, |(mac, _)| *mac)
 }
 
 /// The part in which an address is.
@@ -87,6 +108,8 @@ impl fmt::Debug for Ways {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeMap;
+
     use proptest::collection::btree_map;
     use proptest::prelude::*;
 

@@ -8,8 +8,10 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use nix::errno::Errno;
 use nix::libc;
 use nix::sys::socket::{AddressFamily, SockFlag, SockType, socket};
+use socket2::SockRef;
 
 use super::netns::NetNs;
+use super::udp;
 
 /// A socket that sends whole frames out of the devices of one namespace. Unless told to listen it
 /// receives nothing, and so costs nothing.
@@ -46,6 +48,8 @@ impl PacketSocket {
             )
         };
         Errno::result(result)?;
+        // A thousand hosts may probe or answer at once. The usual buffers take about a hundred frames.
+        udp::enlarge_buffers(&SockRef::from(&socket));
         socket.bind(interface, libc::ETH_P_IP as u16)?;
         Ok(socket)
     }

@@ -561,7 +561,7 @@ fn parse_address(storage: &libc::sockaddr_storage) -> SocketAddr {
     }
 }
 
-fn enlarge_buffers(socket: &Socket) {
+pub(super) fn enlarge_buffers(socket: &Socket) {
     #[expect(clippy::cast_possible_wrap, reason = "16 MiB")]
     #[expect(clippy::cast_possible_truncation, reason = "16 MiB")]
     let size = SOCKET_BUFFER as libc::c_int;

@@ -552,7 +552,7 @@ impl Core {
                 None => Hint::Seen,
             };
             self.connector.learn(peer, address, hint, now);
-            self.persist_at.get_or_insert(now + PERSIST_WAIT);
+            self.persist_soon(now);
         }
     }
 
@@ -821,6 +821,11 @@ impl Core {
         }
     }
 
+    /// Has the peers' addresses written to disk, because they may have changed.
+    pub(super) fn persist_soon(&mut self, now: Instant) {
+        self.persist_at.get_or_insert(now + PERSIST_WAIT);
+    }
+
     fn persist(&mut self) {
         let mut peers = self.connector.known();
         peers.retain(|known| {
@@ -856,7 +861,6 @@ impl Core {
             self.forgotten_at.remove(&peer);
             self.replica.drop_forgotten(peer);
         }
-        self.persist_at.get_or_insert(now + PERSIST_WAIT);
         if self.topology.is_improvable() {
             self.find_ways(now);
         }
@@ -999,7 +1003,7 @@ impl Core {
         }
         self.event(MeshEvent::Forgotten { peer });
         self.touched.insert(peer);
-        self.persist_at.get_or_insert(now + PERSIST_WAIT);
+        self.persist_soon(now);
     }
 
     /// Says goodbye on all sessions, because the daemon stops.

@@ -80,8 +80,6 @@ pub struct MeshConfig {
     pub targets: Vec<(String, Vec<PeerAddress>)>,
     /// What finds the addresses of the names among them.
     pub resolver: Resolver,
-    /// What this peer publishes before it meets another one.
-    pub records: Vec<(Key, Bytes)>,
     /// The directory in which is kept what other peers said, until the host stops: nowhere when there is none.
     pub cache: Option<PathBuf>,
 }
@@ -102,7 +100,6 @@ impl Default for MeshConfig {
             conn_limit: 200,
             targets: Vec::new(),
             resolver: Resolver::new(Paths::of_host()),
-            records: Vec::new(),
             cache: None,
         }
     }
@@ -183,6 +180,12 @@ impl Mesh {
     /// The identifier of this peer.
     pub fn id(&self) -> PeerId {
         self.0.id
+    }
+
+    /// The number of this start of the daemon. Others know it from the record of [`Kind::PEER`], which is among the first that
+    /// they get.
+    pub fn instance(&self) -> u64 {
+        self.lock().credentials.identity.instance()
     }
 
     /// Waits until this host has made a new key, because another machine has the same. It is used after the daemon's next

@@ -124,11 +124,6 @@ impl Shell {
             is_current: false,
             config,
         };
-        for (key, value) in std::mem::take(&mut shell.config.records) {
-            if let Err(error) = shell.core.publish(key, Some(value), Instant::now()) {
-                tracing::error!(%error, "a record was not published");
-            }
-        }
         shell.renew_membership();
         if let Some(cache) = &shell.config.cache {
             cache::forget_others(cache, shell.credentials.identity.id());

@@ -141,7 +141,8 @@ struct Endpoint {
 struct Peer {
     reachable: bool,
     address: Option<IpAddr>,
-    endpoints: BTreeMap<Bytes, EndpointRecord>,
+    /// Boxed, because a map's nodes may be half empty, and all peers together may have 100,000.
+    endpoints: BTreeMap<Box<[u8]>, Box<EndpointRecord>>,
     segments: BTreeMap<SegmentId, SegmentRecord>,
     /// How frames reach it, once its probes have found that out.
     route: Option<Route>,
@@ -558,8 +559,12 @@ impl Core {
     /// Sets how frames reach a peer from now on.
     pub(super) fn handle_route(&mut self, id: PeerId, route: Route) {
         if let Some(peer) = self.peers.get_mut(&id) {
+            let before = peer.via(id, &self.config.policy);
             peer.route = Some(route);
-            self.peer_changed(id);
+            match peer.via(id, &self.config.policy) == before {
+                true => self.remember_ways(),
+                false => self.peer_changed(id),
+            }
         }
     }
 
@@ -744,14 +749,18 @@ impl Core {
 
     /// The way to a peer may have changed: so may the forwarding of its segments.
     fn peer_changed(&mut self, id: PeerId) {
-        if !std::mem::replace(&mut self.is_remembering, true) {
-            self.actions.push_back(Action::Remember);
-        }
+        self.remember_ways();
         let elsewhere = self.elsewhere.iter();
         let names = elsewhere.filter(|(_, elsewhere)| elsewhere.has(id));
         let names: Vec<_> = names.map(|(name, _)| name.clone()).collect();
         for name in names {
             self.forwarding_changed(&name, true, []);
+        }
+    }
+
+    fn remember_ways(&mut self) {
+        if !std::mem::replace(&mut self.is_remembering, true) {
+            self.actions.push_back(Action::Remember);
         }
     }
 

@@ -35,7 +35,7 @@ use crate::types::{EndpointId, Mac, NetworkId, PeerId};
 /// How many events of the mesh are taken in at a time: there may be 100,000, for which no call of Docker's waits.
 const MESH_EVENTS: usize = 1000;
 
-/// The pause after each time, in which others get at the networks: a lock that is taken again at once is theirs only by
+/// The pause before more are taken in, in which others get at the networks: a lock that is taken again at once is theirs only by
 /// luck.
 const MESH_PAUSE: Duration = Duration::from_millis(1);
 
@@ -330,7 +330,9 @@ impl Networks {
                 return;
             }
             self.with_core(|_| ());
-            sleep(MESH_PAUSE).await;
+            if !self.state().mesh_events.is_empty() {
+                sleep(MESH_PAUSE).await;
+            }
         }
     }
 

@@ -1,7 +1,7 @@
 //! Which entries the forwarding databases of a segment should have, and how to get there.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 
 use crate::datapath::{Forwarding, Via, tap_name};
 use crate::gather::Gather;
@@ -75,7 +75,14 @@ impl Ports {
 
 /// The remote ports that this forwarding uses.
 pub(super) fn ports_used(forwarding: &Forwarding) -> BTreeSet<RemotePort> {
-    let ways = forwarding.flood.iter();
+    // The ways are ordered by their ports: VXLAN over IPv4, VXLAN over IPv6, the tunnel. There may be a thousand.
+    let flood = &forwarding.flood;
+    let after_ipv4 = flood
+        .range(Via::Vxlan(Ipv6Addr::UNSPECIFIED.into())..)
+        .next();
+    let ways = [flood.first(), after_ipv4, flood.last()]
+        .into_iter()
+        .flatten();
     ways.map(|via| RemotePort::towards(*via).0).gather()
 }
 

@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, poll};
+use nix::sys::eventfd::{EfdFlags, EventFd};
 use nix::sys::socket::{MsgFlags, recv};
 
 use super::devices::Devices;
@@ -36,6 +37,8 @@ pub(super) struct Probed {
     /// daemon may have left some.
     devices: Option<BTreeMap<Family, u32>>,
     peers: BTreeMap<PeerId, IpAddr>,
+    /// Whether the devices have an entry for each of these peers.
+    is_complete: bool,
 }
 
 /// The way of probes through the devices.
@@ -47,17 +50,24 @@ pub struct ProbeWire {
     sockets: BTreeMap<u32, PacketSocket>,
     probed: Arc<Mutex<Probed>>,
     buffer: Vec<u8>,
+    wake: Arc<EventFd>,
 }
 
 impl ProbeWire {
-    pub(super) fn new(me: PeerId, namespace: NetNs, probed: Arc<Mutex<Probed>>) -> Self {
-        Self {
+    pub(super) fn new(
+        me: PeerId,
+        namespace: NetNs,
+        probed: Arc<Mutex<Probed>>,
+    ) -> nix::Result<Self> {
+        let wake = EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC)?;
+        Ok(Self {
             me,
             namespace,
             sockets: BTreeMap::new(),
             probed,
             buffer: vec![0; BUFFER],
-        }
+            wake: Arc::new(wake),
+        })
     }
 
     /// The device by which a peer is probed.
@@ -102,16 +112,29 @@ impl Wire for ProbeWire {
         }
         let sockets = self.sockets.values().map(AsFd::as_fd);
         let mut ready: Vec<_> = sockets
+            .chain([self.wake.as_fd()])
             .map(|fd| PollFd::new(fd, PollFlags::POLLIN))
             .collect();
-        let time_limit = u16::try_from(time_limit.as_millis()).unwrap_or(u16::MAX);
-        poll(&mut ready, time_limit.max(1))?;
+        let time_limit = u16::try_from(time_limit.as_millis() + 1).unwrap_or(u16::MAX);
+        poll(&mut ready, time_limit)?;
         let came = ready.iter().position(|fd| fd.any() == Some(true));
-        let came = came.and_then(|at| self.sockets.values().nth(at));
-        let socket = came.ok_or(io::ErrorKind::WouldBlock)?.as_fd().as_raw_fd();
+        let Some(socket) = came.and_then(|at| self.sockets.values().nth(at)) else {
+            // It fails where the time is over and nobody has woken the thread.
+            let _ = self.wake.read();
+            return Err(io::ErrorKind::WouldBlock.into());
+        };
+        let socket = socket.as_fd().as_raw_fd();
         let length = recv(socket, &mut self.buffer, MsgFlags::MSG_DONTWAIT)?;
         let probe = probe_frame::decode(&self.buffer[..length]);
         probe.ok_or_else(|| io::ErrorKind::WouldBlock.into())
+    }
+
+    fn waker(&self) -> Box<dyn Fn() + Send + Sync> {
+        let wake = Arc::clone(&self.wake);
+        Box::new(move || {
+            // It fails only after 2^64 times that the thread has not noticed.
+            let _ = wake.write(1);
+        })
     }
 }
 
@@ -122,9 +145,10 @@ impl Devices {
         probed: &Mutex<Probed>,
         peers: BTreeMap<PeerId, IpAddr>,
     ) -> Result<(), DatapathError> {
-        let (known, before) = {
-            let probed = probed.lock();
-            (probed.devices.clone(), probed.peers.clone())
+        let (known, before, was_complete) = {
+            let mut probed = probed.lock();
+            let was_complete = std::mem::take(&mut probed.is_complete);
+            (probed.devices.clone(), probed.peers.clone(), was_complete)
         };
         let mut devices = known.unwrap_or_default();
         for (family, name) in NAMES {
@@ -149,13 +173,22 @@ impl Devices {
             now.is_none_or(|now| family_of(now) != family_of(address))
         });
         let removed = gone.filter_map(entry).map(FdbChange::Remove);
-        let added = peers.iter().filter_map(entry).map(FdbChange::Set);
+        // After a failure it is not known which entries the kernel has.
+        let is_new = |(peer, address): &(&PeerId, &IpAddr)| {
+            !was_complete || before.get(*peer) != Some(*address)
+        };
+        let added = peers
+            .iter()
+            .filter(is_new)
+            .filter_map(entry)
+            .map(FdbChange::Set);
         let changes: Vec<_> = removed.chain(added).collect();
         let changed = self.fdb.change(&changes);
         let mut probed = probed.lock();
         probed.devices = Some(devices);
         changed.map_err(step(|| "set up probes through VXLAN".to_owned()))?;
         probed.peers = peers;
+        probed.is_complete = true;
         Ok(())
     }
 

@@ -16,7 +16,7 @@ use crate::datapath::tunnel::io::receiver::seal_probe;
 use crate::datapath::tunnel::io::stream::StreamAddresses;
 use crate::datapath::tunnel::packet::wire::{BodyKind, MAX_HOPS, Probe, RelayHeader};
 use crate::datapath::tunnel::path::probe::{BASE, MAX, Prober};
-use crate::datapath::tunnel::path::table::{Path, PeerEntry, ReceiveEntry, Segment, Shared, Table};
+use crate::datapath::tunnel::path::table::{Path, PeerEntry, Segment, Shared};
 use crate::linux::udp::UdpSocket;
 use crate::types::{PeerId, SegmentId};
 
@@ -89,6 +89,7 @@ pub(super) struct Control {
     pub(super) busy: BTreeSet<PeerId>,
     /// When the keys are to be looked at.
     pub(super) keys_at: Option<Instant>,
+    /// Whether the published table lacks a change of the peers or their keys.
     pub(super) dirty: bool,
 }
 
@@ -149,8 +150,8 @@ impl Control {
             self.probe(*peer, now);
             self.renew(*peer, now);
         }
-        if std::mem::take(&mut self.dirty) {
-            self.publish();
+        if self.dirty {
+            self.publish_peers();
         }
         let mut next = self.keys_at.unwrap_or(now + Duration::from_secs(60));
         for peer in busy {
@@ -178,12 +179,12 @@ impl Control {
 
     pub(super) fn set_segment(&mut self, id: SegmentId, segment: Segment) {
         self.segments.insert(id, segment);
-        self.dirty = true;
+        self.publish_segments();
     }
 
     pub(super) fn remove_segment(&mut self, id: &SegmentId) {
         self.segments.remove(id);
-        self.dirty = true;
+        self.publish_segments();
     }
 
     pub(super) fn handle_message(&mut self, from: PeerId, payload: &[u8], now: Instant) {
@@ -336,7 +337,7 @@ impl Control {
         // Keys before messages and probes: as soon as the peer has one, it may use what was agreed
         // on, and asks for answers.
         if keys_changed {
-            self.publish();
+            self.publish_peers();
         }
         while let Some((peer, message)) = self.keys.poll_message() {
             (self.output)(Output::Message(peer, message.into()));
@@ -426,26 +427,17 @@ impl Control {
         self.dirty = true;
     }
 
-    fn publish(&mut self) {
-        let mut table = Table::default();
-        for (id, peer) in &self.peers {
-            table.slots.insert(*id, table.peers.len());
-            table.sources.extend(peer.entry.address);
-            table.sources.extend(peer.entry.stream);
-            table.peers.push(peer.entry.clone());
-        }
-        for (index, key) in &self.receive {
-            if let Some(&slot) = table.slots.get(&key.peer()) {
-                let key = key.clone();
-                table.receive.insert(*index, ReceiveEntry { key, slot });
-            }
-        }
-        for (index, segment) in self.segments.values().enumerate() {
-            table.vnis.insert(segment.vni.get(), index);
-            table.taps.insert(segment.tap.descriptor(), index);
-            table.segments.push(segment.clone());
-        }
+    fn publish_peers(&mut self) {
+        self.dirty = false;
+        let peers = self.peers.values().map(|peer| peer.entry.clone()).collect();
+        let table = self.shared.latest().with_peers(peers, &self.receive);
         self.shared.publish(table);
+    }
+
+    fn publish_segments(&self) {
+        let segments = self.segments.values().cloned().collect();
+        self.shared
+            .publish(self.shared.latest().with_segments(segments));
     }
 
     pub(super) fn peer_statuses(&self, now: Instant) -> Vec<TunnelPeerStatus> {

@@ -330,6 +330,7 @@ impl Core {
         match value.and_then(|value| PeerInfo::decode(value)) {
             Some(info) => {
                 self.connector.advertise(owner, &info.addresses, now);
+                self.persist_soon(now);
                 self.infos.insert(owner, info);
             }
             None => {
@@ -370,6 +371,7 @@ impl Core {
                 Hint::Seen
             };
             self.connector.learn(of, info.address, hint, now);
+            self.persist_soon(now);
         }
     }
 

@@ -61,6 +61,8 @@ pub(super) struct Owner {
     records: BTreeMap<Name, Record>,
     /// The bytes in all names and values.
     bytes: usize,
+    /// How many of the records are removed ones that are still remembered, by kind.
+    tombstones: BTreeMap<Kind, usize>,
     leftovers_since: Option<Instant>,
     leftovers_until: Option<Instant>,
 }
@@ -121,14 +123,12 @@ impl Owner {
 
     /// How many records are there.
     pub(super) fn count(&self) -> usize {
-        let records = self.records.values();
-        records.filter(|record| record.value.is_some()).count()
+        self.records.len() - self.tombstones.values().sum::<usize>()
     }
 
-    /// The kinds of the removed records that are still remembered.
-    pub(super) fn tombstones(&self) -> impl Iterator<Item = Kind> {
-        let gone = self.records.iter().filter(|(_, r)| r.value.is_none());
-        gone.map(|(name, _)| name.kind())
+    /// How many removed records are still remembered, of each kind that has some.
+    pub(super) fn tombstones(&self) -> impl Iterator<Item = (&Kind, &usize)> {
+        self.tombstones.iter().filter(|(_, count)| **count > 0)
     }
 
     /// About how much memory it takes.
@@ -247,7 +247,10 @@ impl Owner {
     }
 
     fn insert(&mut self, name: Name, version: u64, value: Option<&[u8]>) {
+        let tombstones = self.tombstones.entry(name.kind()).or_default();
+        *tombstones += usize::from(value.is_none());
         if let Some(before) = self.records.remove(&name) {
+            *tombstones -= usize::from(before.value.is_none());
             self.bytes -= before.size(&name);
         }
         let value = value.map(Box::from);
@@ -263,6 +266,7 @@ impl Owner {
             .extract_if(.., |name, record| is_gone(name, record));
         let keys = gone.map(|(name, record)| {
             self.bytes -= record.size(&name);
+            *self.tombstones.entry(name.kind()).or_default() -= usize::from(record.value.is_none());
             name.key()
         });
         keys.collect()
@@ -352,7 +356,7 @@ impl Owner {
     /// Whether what is counted beside the records agrees with them.
     pub(super) fn is_in_order(&self) -> bool {
         let sizes = self.records.iter().map(|(name, record)| record.size(name));
-        self.bytes == sizes.sum::<usize>()
+        self.bytes == sizes.sum::<usize>() && self.count() == self.visible().count()
     }
 
     /// How many records are remembered, those that were removed among them.

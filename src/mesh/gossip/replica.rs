@@ -120,8 +120,8 @@ impl Replica {
     /// The number of removed records of all owners that are still remembered, by kind.
     pub(crate) fn tombstones(&self) -> BTreeMap<u8, usize> {
         let mut tombstones = BTreeMap::new();
-        for kind in self.owners.values().flat_map(Owner::tombstones) {
-            *tombstones.entry(kind.0).or_default() += 1;
+        for (kind, count) in self.owners.values().flat_map(Owner::tombstones) {
+            *tombstones.entry(kind.0).or_default() += count;
         }
         tombstones
     }

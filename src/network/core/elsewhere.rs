@@ -4,8 +4,6 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use bytes::Bytes;
-
 use super::{Core, holder_of};
 use crate::gather::Gather;
 use crate::network::record::EndpointRecord;
@@ -133,8 +131,9 @@ impl Core {
                 .endpoints
                 .iter()
                 .filter(move |(_, record)| has_it(record));
-            endpoints
-                .map(move |(id, record)| (holder_of(id, record.container.as_ref()), host, record))
+            endpoints.map(move |(id, record)| {
+                (holder_of(id, record.container.as_ref()), host, &**record)
+            })
         })
     }
 
@@ -142,11 +141,11 @@ impl Core {
     pub(super) fn set_endpoint_elsewhere(
         &mut self,
         owner: PeerId,
-        id: &Bytes,
+        id: &[u8],
         record: Option<EndpointRecord>,
     ) {
         let peer = self.peers.entry(owner).or_default();
-        if peer.endpoints.get(id) == record.as_ref() {
+        if peer.endpoints.get(id).map(Box::as_ref) == record.as_ref() {
             return;
         }
         let before = peer.endpoints.remove(id);
@@ -157,7 +156,7 @@ impl Core {
             }
             self.change_elsewhere(owner, &record, Elsewhere::add);
             let peer = self.peers.entry(owner).or_default();
-            peer.endpoints.insert(id.clone(), record);
+            peer.endpoints.insert(id.into(), Box::new(record));
         }
         // Last: a peer whose only endpoint has changed never seems to have none, for which all ways are looked at.
         if let Some(before) = before {

@@ -16,7 +16,8 @@ use super::record::{
 };
 use super::status::{BackendStatus, Certainty, ServiceStatus};
 use crate::gather::Gather;
-use crate::mesh::{Incarnation, Key, Kind, MeshEvent};
+use crate::mesh::gossip::records::PeerInfo;
+use crate::mesh::{Key, Kind, MeshEvent};
 use crate::network::record::Record;
 use crate::types::{EndpointId, NetworkId, PeerId};
 
@@ -45,8 +46,8 @@ struct Peer {
     retired: BTreeMap<ServiceId, Service>,
     /// The nodes of the swarm that the peer, as a manager, says are down.
     down: BTreeSet<String>,
-    /// The incarnation of the node's daemon, as soon as the daemon has told it.
-    incarnation: Option<Incarnation>,
+    /// The number of the current start of the node's daemon, as soon as the daemon has told it.
+    instance: Option<u64>,
     backends: BTreeMap<Bytes, Told>,
 }
 
@@ -61,7 +62,7 @@ struct Dirty {
 #[derive(Debug)]
 pub(super) struct Core {
     id: PeerId,
-    incarnation: Incarnation,
+    instance: u64,
     peers: BTreeMap<PeerId, Peer>,
     /// The subnets of the networks that containers of this host are on.
     subnets: BTreeMap<NetworkId, Vec<IpNet>>,
@@ -79,17 +80,16 @@ pub(super) struct Core {
 }
 
 impl Core {
-    /// Makes the state of the peer `id`. The incarnation differs from those of its earlier starts, and the other peers
-    /// hear of it before they hear of anything else.
-    pub(super) fn new(id: PeerId, incarnation: Incarnation) -> Self {
+    /// Makes the state of the peer `id`. `instance` is the number of this start of its daemon.
+    pub(super) fn new(id: PeerId, instance: u64) -> Self {
         let here = Peer {
             reachable: true,
-            incarnation: Some(incarnation),
+            instance: Some(instance),
             ..Peer::default()
         };
         Self {
             id,
-            incarnation,
+            instance,
             peers: [(id, here)].into_iter().gather(),
             subnets: BTreeMap::new(),
             placed: BTreeMap::new(),
@@ -114,14 +114,11 @@ impl Core {
 
     /// Takes the tasks that run on this host: all of them, by endpoint.
     pub(super) fn handle_tasks(&mut self, tasks: BTreeMap<EndpointId, Backend>) {
-        let incarnation = self.incarnation;
+        let instance = self.instance;
         let tasks: BTreeMap<Bytes, Told> = tasks
             .into_iter()
             .map(|(endpoint, backend)| {
-                let told = Told {
-                    incarnation,
-                    backend,
-                };
+                let told = Told { instance, backend };
                 (Backend::key(&endpoint).id, told)
             })
             .gather();
@@ -190,6 +187,10 @@ impl Core {
     pub(super) fn handle_mesh_event(&mut self, event: MeshEvent) {
         match event {
             MeshEvent::Record { owner, key, value } if owner != self.id => match key.kind {
+                Kind::PEER => {
+                    let info = value.and_then(|value| PeerInfo::decode(&value));
+                    self.set_instance(owner, info.map(|info| info.instance));
+                }
                 Kind::SERVICE => self.handle_service_record(owner, &key.id, value.as_deref()),
                 Kind::BACKEND => self.handle_backend_record(owner, key.id, value.as_deref()),
                 _ => {}
@@ -328,11 +329,7 @@ impl Core {
 
     fn handle_backend_record(&mut self, owner: PeerId, id: Bytes, value: Option<&[u8]>) {
         // One that cannot be read is a later version's.
-        if Incarnation::is_named(&id) {
-            if let Ok(incarnation) = value.map(Incarnation::decode).transpose() {
-                self.set_incarnation(owner, incarnation);
-            }
-        } else if let Ok(told) = value.map(Told::decode).transpose() {
+        if let Ok(told) = value.map(Told::decode).transpose() {
             self.set_backend(owner, id, told);
         }
     }
@@ -399,9 +396,9 @@ impl Core {
         self.dirty.services.insert(before);
     }
 
-    fn set_incarnation(&mut self, peer: PeerId, incarnation: Option<Incarnation>) {
+    fn set_instance(&mut self, peer: PeerId, instance: Option<u64>) {
         let known = self.peers.entry(peer).or_default();
-        known.incarnation = incarnation;
+        known.instance = instance;
         self.dirty.services.extend(known.backed());
     }
 
@@ -526,7 +523,7 @@ impl Peer {
     }
 
     fn certainty(&self, told: &Told) -> Certainty {
-        match self.incarnation == Some(told.incarnation) {
+        match self.instance == Some(told.instance) {
             _ if !self.reachable => Certainty::Unreachable,
             true => Certainty::Confirmed,
             false => Certainty::Remembered,
@@ -636,7 +633,7 @@ mod tests {
         exchange(&mut worker, &mut client);
         assert_eq!(given_up(&mut client), (3, [].into()));
         // A host that has started again does not know the tasks of before.
-        exchange(&mut Core::new(peer, Incarnation::new(99)), &mut client);
+        exchange(&mut Core::new(peer, 99), &mut client);
         assert_eq!(given_up(&mut client), (1, [ip(3)].into()));
     }
 
@@ -675,7 +672,7 @@ mod tests {
         exchange(&mut manager, &mut worker);
         assert_eq!(addresses(&mut manager), [3, 4, 5]);
         // The mesh still has what it said before its restart.
-        let mut again = Core::new(worker.id, Incarnation::new(99));
+        let mut again = Core::new(worker.id, 99);
         exchange(&mut manager, &mut again);
         assert_eq!(addresses(&mut manager), [3]);
         manager.handle_tasks(BTreeMap::new());
@@ -689,10 +686,7 @@ mod tests {
         third.handle_tasks(tasks(&[("e4", 6)]));
         exchange(&mut manager, &mut third);
         manager.handle_mesh_event(MeshEvent::Unreachable { peer: third.id });
-        exchange(
-            &mut manager,
-            &mut Core::new(worker.id, Incarnation::new(100)),
-        );
+        exchange(&mut manager, &mut Core::new(worker.id, 100));
         assert_eq!(addresses(&mut manager), [4, 5]);
     }
 
@@ -853,7 +847,7 @@ mod tests {
 
     fn core(number: u8) -> Core {
         let id = PeerId::from_bytes([number; 16]);
-        let mut core = Core::new(id, Incarnation::new(number.into()));
+        let mut core = Core::new(id, number.into());
         core.handle_subnets(subnets("10.0.1.0/24"));
         core
     }
@@ -916,7 +910,15 @@ mod tests {
                 peer: from,
                 address,
             });
-            let (first, value) = sender.incarnation.record(Kind::BACKEND);
+            let info = PeerInfo {
+                nickname: String::new(),
+                version: String::new(),
+                addresses: Vec::new(),
+                instance: sender.instance,
+                data_path: None,
+                proof: None,
+            };
+            let (first, value) = (PeerInfo::key(), info.encode());
             let records = published(sender);
             for (key, value) in [(first, Some(value))].into_iter().chain(records) {
                 let owner = from;

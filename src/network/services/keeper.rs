@@ -20,7 +20,7 @@ use crate::gather::Gather;
 use crate::linux::conntrack::{self, Flow};
 use crate::linux::netns::NetNs;
 use crate::lock::Mutex;
-use crate::mesh::{Incarnation, Key, MeshEvents};
+use crate::mesh::{Key, MeshEvents};
 use crate::network::JoinedEndpoints;
 use crate::task;
 use crate::types::{EndpointId, NetworkId, PeerId};
@@ -102,19 +102,18 @@ struct Job {
 }
 
 impl Services {
-    /// Begins with the containers of an earlier start of the daemon, where the host's `/run` is seen at `run_dir`. The
-    /// mesh has told of the `incarnation` before it met another peer: until then others would take the tasks that an
-    /// earlier start told of for running.
+    /// Begins with the containers of an earlier start of the daemon, where the host's `/run` is seen at `run_dir`.
+    /// `instance` is the mesh's number for this start.
     pub fn start(
         id: PeerId,
-        incarnation: Incarnation,
+        instance: u64,
         run_dir: PathBuf,
         mut joined: watch::Receiver<JoinedEndpoints>,
         mesh_events: MeshEvents,
         publish: impl Fn(Key, Option<Bytes>) + Send + Sync + 'static,
     ) -> Self {
         let mut state = State {
-            core: Core::new(id, incarnation),
+            core: Core::new(id, instance),
             started: Instant::now(),
             joined: JoinedEndpoints::new(),
             tasks: None,
@@ -583,14 +582,7 @@ mod tests {
         let (tell, joined) = watch::channel(JoinedEndpoints::new());
         let (_mesh, mesh_events) = mpsc::channel(1);
         let id = PeerId::from_bytes([1; 16]);
-        let services = Services::start(
-            id,
-            Incarnation::new(1),
-            "/run".into(),
-            joined,
-            mesh_events,
-            |_, _| (),
-        );
+        let services = Services::start(id, 1, "/run".into(), joined, mesh_events, |_, _| ());
         services.services(Some(BTreeMap::from([
             service("s1", "n1", [10, 0, 1, 2]),
             service("s2", "n2", [10, 0, 2, 2]),

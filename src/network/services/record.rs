@@ -4,7 +4,7 @@ use std::net::Ipv4Addr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::mesh::{Incarnation, Key, Kind};
+use crate::mesh::{Key, Kind};
 use crate::types::{EndpointId, NetworkId};
 
 /// Swarm's identifier of a service.
@@ -51,11 +51,11 @@ pub enum TaskState {
     Stopping,
 }
 
-/// What a node tells of a task, and in which incarnation. Until it is said again after the daemon's next start,
+/// What a node tells of a task, and in which start of its daemon. Until it is said again after the next start,
 /// nobody knows whether the task still runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Told {
-    pub(super) incarnation: Incarnation,
+    pub(super) instance: u64,
     pub(super) backend: Backend,
 }
 
@@ -103,14 +103,14 @@ mod tests {
             network in "[a-z0-9]{25}",
             address: Ipv4Addr,
             state in proptest::sample::select(vec![TaskState::Ready, TaskState::Stopping]),
-            incarnation: u64,
+            instance: u64,
         ) {
             let network: NetworkId = network.parse().unwrap();
             let service = Service { name: name.clone(), vips: vec![(network.clone(), address)] };
             prop_assert_eq!(Service::decode(&service.encode()), Ok(service));
             let (node, slot) = (name.clone(), name.clone());
             let backend = Backend { service: ServiceId(name), network, address, state, node, slot };
-            let told = Told { incarnation: Incarnation::new(incarnation), backend };
+            let told = Told { instance, backend };
             prop_assert_eq!(Told::decode(&told.encode()), Ok(told));
         }
 

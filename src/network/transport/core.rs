@@ -32,6 +32,10 @@ const SETTLE: Duration = Duration::from_millis(100);
 /// tell, and more updates while it forms.
 const SETTLE_PER_PEER: Duration = Duration::from_millis(5);
 
+/// The least time between two rounds of decisions, for each full hundred of peers. A round looks at all of them, and a host
+/// that joins a large mesh has several updates about each.
+const PAUSE_PER_HUNDRED: Duration = Duration::from_millis(25);
+
 /// How long probes of VXLAN that could not be set up wait for the next try.
 const PROBE_RETRY: Duration = Duration::from_secs(5);
 
@@ -140,6 +144,8 @@ pub(super) struct Core {
     changed: bool,
     /// When a decision may be another although nothing else changes.
     decide_at: Option<Instant>,
+    /// The earliest time of the next round of decisions.
+    pause_until: Option<Instant>,
     /// The hosts with which VXLAN is allowed.
     senders: BTreeSet<IpAddr>,
     /// When `senders` may change again.
@@ -168,6 +174,7 @@ impl Core {
             asked_last: None,
             changed: false,
             decide_at: None,
+            pause_until: None,
             actions: VecDeque::new(),
         }
     }
@@ -339,7 +346,10 @@ impl Core {
     #[must_use]
     pub(super) fn poll_action(&mut self, now: Instant) -> Option<Action> {
         // Once for all the updates that came together.
-        if std::mem::take(&mut self.changed) {
+        if self.changed && self.pause_until.is_some_and(|until| now < until) {
+            self.decide_at = self.pause_until;
+        } else if std::mem::take(&mut self.changed) {
+            self.pause_until = Some(now + PAUSE_PER_HUNDRED * (self.peers.len() / 100) as u32);
             self.update(now);
         }
         self.actions.pop_front()

@@ -1,7 +1,7 @@
 //! Whom this host asks whether frames still get through: the peers in use every second, all others in turn. So hosts
 //! that share a network without talking to each other cost each other next to nothing, however many there are.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::Bound;
 use std::time::{Duration, Instant};
@@ -40,28 +40,40 @@ impl Core {
             None => true,
         };
         let routed = self.peers.iter().filter(|(_, peer)| peer.route.is_some());
-        let (mut asked, mut others, mut lost) = (BTreeSet::new(), BTreeSet::new(), 0);
+        let (mut asked, mut lost) = (BTreeSet::new(), 0);
         for (id, peer) in routed {
             let changed = recent(peer.changed_at);
             lost += usize::from(changed && self.is_silent(*id, peer));
-            let due = changed || used.tunnel.contains(id) || by_vxlan(peer);
-            if due { &mut asked } else { &mut others }.insert(*id);
+            if changed || used.tunnel.contains(id) || by_vxlan(peer) {
+                asked.insert(*id);
+            }
         }
         let count = match lost {
             0 | 1 => AT_A_TIME,
             _ => AT_A_TIME_IN_DOUBT,
         };
-        asked.extend(in_turn(&others, &mut self.asked_last, count));
+        let is_other = |id: &PeerId, peer: &Peer| peer.route.is_some() && !asked.contains(id);
+        let others = in_turn(&self.peers, &mut self.asked_last, count, is_other);
+        asked.extend(others);
         asked
     }
 }
 
-/// The next `count` of all, or all where there are fewer; `last` is the last one of the time before.
-pub fn in_turn<T: Ord + Copy>(all: &BTreeSet<T>, last: &mut Option<T>, count: usize) -> Vec<T> {
+/// The next `count` keys of the entries that take part, or all where there are fewer; `last` is the last one of the time
+/// before.
+pub fn in_turn<K: Ord + Copy, V>(
+    all: &BTreeMap<K, V>,
+    last: &mut Option<K>,
+    count: usize,
+    takes_part: impl Fn(&K, &V) -> bool,
+) -> Vec<K> {
     let after = last.map_or(Bound::Unbounded, Bound::Excluded);
-    let rest = all.range((after, Bound::Unbounded));
-    let turn = rest.chain(all).take(count.min(all.len()));
-    let turn: Vec<_> = turn.copied().collect();
+    let round = all
+        .range((after, Bound::Unbounded))
+        .chain(all)
+        .take(all.len());
+    let turn = round.filter(|(key, value)| takes_part(key, value));
+    let turn: Vec<_> = turn.take(count).map(|(key, _)| *key).collect();
     *last = turn.last().copied().or(*last);
     turn
 }

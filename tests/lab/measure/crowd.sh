@@ -7,7 +7,7 @@
 #   NAMES=1          with weaveDNS on all hosts
 #   CHANGES=30       how many containers start or stop, one each second
 #   ENCRYPTED=1      the network is encrypted, so that its frames go by the tunnel
-#   PROFILES=DIR     where the processor time goes, for `perf report -i DIR/FILE`; needs perf and symbols
+#   PROFILES=DIR     where the processor time goes, for `perf report -i DIR/FILE --symfs DIR`; needs perf and symbols
 set -euo pipefail
 (($# > 0)) || { sed -n '2,11s/^# //p' "$0" >&2; exit 2; }
 cd "$(dirname "$0")/../../.."
@@ -36,7 +36,7 @@ export BUNDLE=$work/bundle
 lab() { tests/lab/lab.sh "$@"; }
 . tests/lab/lib/enter.sh
 
-started=() alone=
+started=()
 clean() {
   trap - EXIT INT TERM
   ((${#started[@]} == 0)) || kill "${started[@]}" 2>/dev/null || true
@@ -102,6 +102,7 @@ spent() { # [IDLE]
 
 profile() { # FILE CMD...
   [[ -n ${PROFILES:-} ]] || { "${@:2}"; return; }
+  install -D "$binary" "$PROFILES/weave"
   perf record -q -e cpu-clock -F 4999 -p "$daemon" -o "$PROFILES/$1" 2>/dev/null &
   local profiler=$!
   "${@:2}"
@@ -109,7 +110,7 @@ profile() { # FILE CMD...
   wait $profiler || true
 }
 
-idle() { begin; sleep 20; idle=$(calc "$(spent) / 20" 2); }
+idle() { begin; sleep 30; idle=$(calc "$(spent) / 30" 2); }
 
 # `each` is the processor time for each of so many changes, in milliseconds.
 change() { # PAUSE CHANGES
@@ -145,8 +146,8 @@ namespace=/proc/$(<"$RUN/host1/pid")/root/run/netns/weave
 take_in() {
   ask meet 192.168.77.1
   rest
-  until (($(in_bridge) > count)); do sleep 1; busy=$(calc "$EPOCHREALTIME - $since" 1); done
   took_in=$busy
+  until (($(in_bridge) > count)); do sleep 1; took_in=$(calc "$EPOCHREALTIME - $since" 1); done
   # New hosts are probed each second for ten seconds.
   sleep 12
   rest
@@ -158,24 +159,14 @@ echo "all taken in: $took_in s, $(calc "$(spent) / 1000" 1) s of processor time"
 profile rest idle
 echo "at rest: $(calc "$idle / 10" 2) % of a processor, $(awk '/^VmRSS/ {rss = $2} /^VmHWM/ {most = $2}
   END {printf "%.0f MB, at most %.0f", rss / 1024, most / 1024}' "/proc/$daemon/status")"
-on 1 "$BUNDLE/rootfs/weave" status | grep -E 'Peers|Connections|Transport|Tunnel' || true
+on 1 "$BUNDLE/rootfs/weave" status | grep -E 'Peers|Connections|Transports' || true
 
 TZ=UTC nsenter --net="$namespace" bridge -t monitor fdb >"$work/fdb" 2>/dev/null &
 started+=($!)
-for ((i = 0; i < 3; i++)); do
-  change 0 1
-  echo "$each" >>"$work/start"
-  alone+=" $starts"
-  change 0 1
-  echo "$each" >>"$work/stop"
-done
-starts=$alone
-echo "a container starts elsewhere: $(median <"$work/start") ms of processor time; in the bridge after $(delays)"
-echo "one stops: $(median <"$work/stop") ms"
-profile change change 1000 "$changes"
+change 1000 "$changes"
 echo "one starts or stops each second: $each ms each; in the bridge after $(delays)"
-change 50 20
-echo "20 start or stop in a second: $each ms each; in the bridge after $(delays)"
+profile change change 100 200
+echo "ten start or stop each second: $each ms each; in the bridge after $(delays)"
 
 for ((i = 0; i < 10; i++)); do run none >>"$work/none"; run crowd >>"$work/run"; done
 rest
@@ -183,11 +174,11 @@ begin
 run crowd >/dev/null
 rest
 echo "docker run --rm: $(median <"$work/run") ms, without a network $(median <"$work/none") ms; $(spent "$idle") ms of the daemon's processor time"
-echo "change 1000 20" >&"$to"
+echo "change 100 100" >&"$to"
 for ((i = 0; i < 7; i++)); do run crowd; done >"$work/run"
 read -r answer <&"$from"
 rest
-echo "docker run --rm while one starts or stops elsewhere each second: $(median <"$work/run") ms, at most $(sort -n "$work/run" | tail -n 1) ms"
+echo "docker run --rm while ten start or stop elsewhere each second: $(median <"$work/run") ms, at most $(sort -n "$work/run" | tail -n 1) ms"
 for command in status ps report; do
   begin
   for ((i = 0; i < 5; i++)); do weave $command; done >"$work/command"
@@ -195,12 +186,10 @@ for command in status ps report; do
 done
 
 on 1 docker rm -f here >/dev/null
-rest
-idle
-change 1000 "$changes"
-echo "without a container here, one starts or stops each second: $each ms each"
 on 1 docker network rm crowd >/dev/null
 rest
 idle
-profile without-network change 1000 "$changes"
-echo "without the network here: $each ms each"
+change 1000 "$changes"
+echo "without the network here, one starts or stops each second: $each ms each"
+profile without-network change 100 200
+echo "without the network here, ten each second: $each ms each"

@@ -232,8 +232,9 @@ impl PeerKeys {
     /// Does what is due. Packets are no event: to be called every few seconds under traffic, so
     /// that keys are replaced before they are used up.
     pub fn handle_timeout(&mut self, now: Instant) {
-        let peers: Vec<PeerId> = self.peers.keys().copied().collect();
-        for peer in peers {
+        let is_due = |peer: &Peer| peer.used_up() || peer.deadline().is_some_and(|at| at <= now);
+        let due = self.peers.iter().filter(|(_, peer)| is_due(peer));
+        for peer in due.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.retry(peer, now);
             self.replace(peer, now);
             self.expire(peer, now);
@@ -256,15 +257,7 @@ impl PeerKeys {
     /// When [`handle_timeout`](Self::handle_timeout) is due.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let deadlines = self.peers.values().flat_map(|peer| {
-            let handshake = match &peer.attempt {
-                Some(attempt) => Some(attempt.retry_at),
-                None => peer.rekey_at(),
-            };
-            let expire = peer.retiring.front().map(|old| old.until);
-            [handshake, expire].into_iter().flatten()
-        });
-        deadlines.min()
+        self.peers.values().filter_map(Peer::deadline).min()
     }
 
     /// Begins a handshake, and tries again after this wait.
@@ -539,6 +532,15 @@ impl PeerKeys {
 }
 
 impl Peer {
+    fn deadline(&self) -> Option<Instant> {
+        let handshake = match &self.attempt {
+            Some(attempt) => Some(attempt.retry_at),
+            None => self.rekey_at(),
+        };
+        let expire = self.retiring.front().map(|old| old.until);
+        handshake.into_iter().chain(expire).min()
+    }
+
     fn start_grace(&mut self, key: Arc<ReceiveKey>, now: Instant) {
         self.retiring.push_back(Retiring {
             opened: key.opened(),

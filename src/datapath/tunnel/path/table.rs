@@ -3,7 +3,7 @@
 //! A table is never changed: the control thread makes a new one, and each datapath thread takes
 //! it up before its next batch. Looking something up takes no lock.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::os::fd::RawFd;
 use std::sync::Arc;
@@ -23,18 +23,62 @@ use crate::types::{PeerId, Vni};
 /// A peer's place in [`Table::peers`].
 pub(crate) type Slot = usize;
 
-/// Everything that a frame or a packet may need.
-#[derive(Debug, Default)]
+/// Everything that a frame or a packet may need. What it has about the peers is shared with the next table if only a
+/// segment changes, as one does with each container that starts elsewhere.
+#[derive(Debug, Clone, Default)]
 pub(crate) struct Table {
     pub(crate) segments: Vec<Segment>,
     pub(crate) vnis: HashMap<u32, usize>,
     /// The index in `segments` of each TAP device's descriptor.
     pub(crate) taps: HashMap<RawFd, usize>,
-    pub(crate) peers: Vec<PeerEntry>,
-    pub(crate) slots: HashMap<PeerId, Slot>,
-    pub(crate) receive: HashMap<u32, ReceiveEntry>,
+    pub(crate) peers: Arc<[PeerEntry]>,
+    pub(crate) slots: Arc<HashMap<PeerId, Slot>>,
+    pub(crate) receive: Arc<HashMap<u32, ReceiveEntry>>,
     /// The addresses from which packets are accepted that are to be passed on.
-    pub(crate) sources: HashSet<SocketAddr>,
+    pub(crate) sources: Arc<HashSet<SocketAddr>>,
+}
+
+impl Table {
+    /// The same table with these segments.
+    pub(crate) fn with_segments(&self, segments: Vec<Segment>) -> Self {
+        let numbered = || segments.iter().zip(0..);
+        Self {
+            vnis: numbered().map(|(one, at)| (one.vni.get(), at)).collect(),
+            taps: numbered()
+                .map(|(one, at)| (one.tap.descriptor(), at))
+                .collect(),
+            segments,
+            ..self.clone()
+        }
+    }
+
+    /// The same table with these peers, and with those of the keys that are theirs.
+    pub(crate) fn with_peers(
+        &self,
+        peers: Arc<[PeerEntry]>,
+        keys: &BTreeMap<u32, Arc<ReceiveKey>>,
+    ) -> Self {
+        let slots: HashMap<_, _> = peers.iter().map(|peer| peer.id).zip(0..).collect();
+        let mut sources = HashSet::with_capacity(peers.len());
+        sources.extend(
+            peers
+                .iter()
+                .flat_map(|peer| [peer.address, peer.stream])
+                .flatten(),
+        );
+        let mut receive = HashMap::with_capacity(keys.len());
+        receive.extend(keys.iter().filter_map(|(index, key)| {
+            let (key, slot) = (Arc::clone(key), *slots.get(&key.peer())?);
+            Some((*index, ReceiveEntry { key, slot }))
+        }));
+        Self {
+            peers,
+            slots: Arc::new(slots),
+            receive: Arc::new(receive),
+            sources: Arc::new(sources),
+            ..self.clone()
+        }
+    }
 }
 
 /// A segment on this host.
