@@ -10,10 +10,10 @@ use tokio::time::{Instant, sleep};
 
 use super::client::Client;
 use super::error::CommandError;
-use super::launch::{NAME, VERSION, find};
+use super::launch::{NAME, VERSION};
 use super::{bundle, docker_env, plugin, terminal};
 use crate::config::{Paths, Settings, Told};
-use crate::docker::engine::{Engine, EngineError};
+use crate::docker::engine::{Engine, EngineError, Plugin};
 use crate::ipam::pools::DEFAULT_NETWORK;
 use crate::store::{Store, StoreError};
 
@@ -30,6 +30,9 @@ const LOG_LINES: usize = 20;
 const BUSY: Duration = Duration::from_secs(120);
 const RETRY: Duration = Duration::from_millis(500);
 
+/// How long Docker may take to enable a plugin.
+const STARTING: Duration = Duration::from_secs(30);
+
 /// The document with the settings of a plugin that is being replaced: from its removal until the new one has them.
 const REPLACED: &str = "replaced-plugin";
 
@@ -37,11 +40,40 @@ const REPLACED: &str = "replaced-plugin";
 /// settings that the one before has left.
 pub(super) fn take_turn(store: &Store) -> io::Result<File> {
     let directory = File::open(store.dir())?;
+    // A file system without locks keeps nobody from launching.
     if let Err(TryLockError::WouldBlock) = directory.try_lock() {
         eprintln!("weave: waiting for another `weave launch` on this host to end");
         directory.lock()?;
     }
     Ok(directory)
+}
+
+/// The managed plugin, wherever it came from. One that Docker is enabling is waited for: it is listed as disabled for half a
+/// second or more while its daemon runs. The directory of its socket is there from the beginning.
+pub(super) async fn find(engine: &Engine, paths: &Paths) -> Result<Option<Plugin>, EngineError> {
+    let from_registry = format!("/{NAME}");
+    let is_ours = |plugin: &Plugin| plugin.name == NAME || plugin.name.ends_with(&from_registry);
+    let is_starting = |plugin: &Plugin| {
+        let socket = paths.managed_socket(&plugin.id);
+        // A start that has failed may have left the directory.
+        let age = || {
+            socket
+                .parent()?
+                .metadata()
+                .ok()?
+                .modified()
+                .ok()?
+                .elapsed()
+                .ok()
+        };
+        !plugin.enabled && age().is_some_and(|age| age < STARTING)
+    };
+    loop {
+        match engine.plugins().await?.into_iter().find(is_ours) {
+            Some(plugin) if is_starting(&plugin) => sleep(LOOK).await,
+            found => return Ok(found),
+        }
+    }
 }
 
 /// Keeps what the plugin was told while it is replaced: Docker forgets the settings together with the old one.
@@ -81,10 +113,12 @@ pub(super) async fn retry<T>(
 }
 
 /// Whether Docker refused because of another call: the plugin has been removed (404); made, enabled or disabled (409); or is
-/// being made (503). Settings for an enabled plugin are refused without a status of their own (moby, `plugin/v2/plugin.go`).
+/// being made (503). Two such refusals have no status of their own: of settings for an enabled plugin, and of a plugin whose
+/// name was taken while its archive arrived (moby, `plugin/v2/plugin.go` and `plugin/manager_linux.go`).
 fn is_overtaken(error: &EngineError) -> bool {
+    let texts = ["on an active plugin", "already exists"];
     matches!(error, EngineError::Refused { status, message, .. }
-        if matches!(status, 404 | 409 | 503) || message.contains("on an active plugin"))
+        if matches!(status, 404 | 409 | 503) || texts.iter().any(|text| message.contains(text)))
 }
 
 /// Starts the plugin anew, with this program and these settings.
@@ -94,7 +128,7 @@ pub(super) async fn install(
     told: &Told,
     paths: &Paths,
 ) -> Result<(), CommandError> {
-    let first = find(engine).await?;
+    let first = find(engine, paths).await?;
     // One from a registry keeps its name, by which networks know their driver.
     let name = first.as_ref().map_or(NAME, |plugin| &plugin.name);
     let installed = retry(async || {
@@ -119,7 +153,7 @@ async fn prepare(
     paths: &Paths,
 ) -> Result<(), CommandError> {
     let mut is_same = false;
-    if let Some(plugin) = find(engine).await? {
+    if let Some(plugin) = find(engine, paths).await? {
         is_same = bundle::is_in(&plugin, program, engine, paths).await?;
         if plugin.enabled {
             terminal::progress("stopping the daemon that runs");

@@ -14,7 +14,7 @@ use crate::config::{
 };
 use crate::control::report::no_password;
 use crate::control::{Command, Part, Targets};
-use crate::docker::engine::{Engine, EngineError, Plugin, daemon_tls};
+use crate::docker::engine::{Engine, daemon_tls};
 use crate::store::{self, Store};
 use crate::types::Secret;
 
@@ -114,7 +114,7 @@ impl Launch {
         let engine = Engine::new(paths.docker_socket());
         let store = Store::open(paths.state())?;
         let _turn = install::take_turn(&store)?;
-        let there = find(&engine).await?;
+        let there = install::find(&engine, paths).await?;
         if there.is_some() && settings.password_old.is_some() && settings.password.is_none() {
             let text = "expected the new password beside the old one: set WEAVE_PASSWORD as well";
             return Err(CommandError::Refused(text.to_owned()));
@@ -194,18 +194,11 @@ pub(super) async fn engine(paths: &Paths, client: &Client) -> Engine {
     Engine::new(paths.docker_socket())
 }
 
-/// The managed plugin, wherever it came from.
-pub(super) async fn find(engine: &Engine) -> Result<Option<Plugin>, EngineError> {
-    let from_registry = format!("/{NAME}");
-    let mut plugins = engine.plugins().await?.into_iter();
-    Ok(plugins.find(|plugin| plugin.name == NAME || plugin.name.ends_with(&from_registry)))
-}
-
 /// Makes the plugin unless it is there, and launches nothing.
 pub(super) async fn setup(paths: &Paths, client: &Client) -> Result<(), CommandError> {
     let engine = engine(paths, client).await;
     install::retry(async || {
-        if find(&engine).await?.is_none() {
+        if install::find(&engine, paths).await?.is_none() {
             let archive = bundle::archive(&fs::read("/proc/self/exe")?);
             engine.create_plugin(NAME, archive.into()).await?;
         }
@@ -220,7 +213,10 @@ pub(super) async fn setup(paths: &Paths, client: &Client) -> Result<(), CommandE
 /// Stops the plugin; running containers keep talking.
 pub(super) async fn stop(paths: &Paths, client: &Client) -> Result<(), CommandError> {
     let engine = engine(paths, client).await;
-    if let Some(plugin) = find(&engine).await?.filter(|plugin| plugin.enabled) {
+    if let Some(plugin) = install::find(&engine, paths)
+        .await?
+        .filter(|plugin| plugin.enabled)
+    {
         return Ok(engine.disable_plugin(&plugin.name).await?);
     }
     match client.get("/healthz").await {

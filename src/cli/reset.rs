@@ -8,7 +8,7 @@ use clap::Args;
 
 use super::client::Client;
 use super::error::CommandError;
-use super::{launch, terminal};
+use super::{install, launch, terminal};
 use crate::config::Paths;
 use crate::control::{AttachCommand, Command};
 use crate::datapath::{NAMESPACE, firewall};
@@ -46,7 +46,7 @@ impl Reset {
             Err(error) => return Err(error),
         }
         let engine = launch::engine(paths, client).await;
-        let plugin = launch::find(&engine).await?;
+        let plugin = install::find(&engine, paths).await?;
         let is_enabled = plugin.as_ref().is_some_and(|plugin| plugin.enabled);
         if !is_enabled && client.get("/healthz").await.is_ok() {
             return Ok(terminal::print(

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# `weave launch` succeeds while Docker still makes the plugin for an earlier command, and beside other launches.
+# `weave launch` succeeds while Docker still makes or enables the plugin for an earlier command, and beside other launches.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
 
@@ -18,6 +18,14 @@ launch 1 --nickname=first >/dev/null
 wait $earlier || true
 plugin_enabled 1
 assert_contains "$(settings)" WEAVE_NICKNAME=first
+
+# The daemon runs before Docker says that the plugin is enabled.
+weave 1 stop
+d 1 plugin enable "$PLUGIN" >/dev/null &
+earlier=$!
+# shellcheck disable=SC2016
+on 1 timeout 300 sh -c 'until "$0" status >/dev/null 2>&1; do sleep 0.01; done; exec "$0" launch' "$WEAVE" >/dev/null
+wait $earlier
 
 # No launch loses what another one has set.
 launch 1 --nickname=second >/dev/null &
