@@ -150,6 +150,26 @@ fn who_waited_for_the_ring_is_told_in_time_who_gave_nothing() {
     );
 }
 
+#[test]
+fn a_late_founder_follows_what_it_heard_before_it_began() {
+    let begin = Instant::now();
+    let [now, later] = [20, 40].map(|seconds| begin + Duration::from_secs(seconds));
+    let founders = || Init::Seed(vec!["host1".to_owned(), "host2".to_owned()]);
+    let gone = Life {
+        peer: id(3),
+        incarnation: 1,
+    };
+    let mut state = State::new(id(1), range(), 1);
+    state.removed.insert(gone);
+    state.announced.insert(gone);
+    let mut first = Peer::with(state, 1, founders(), begin);
+    first.wait_until(now);
+    let mut late = Peer::start(2, founders(), now);
+    first.tell(&mut late, now);
+    hears_nothing(&mut late, now, later);
+    assert!(late.core.state().removed.contains(&gone));
+}
+
 /// Lets time pass for a peer that hears nothing, one timeout after the other.
 fn hears_nothing(peer: &mut Peer, from: Instant, until: Instant) {
     let mut now = from;

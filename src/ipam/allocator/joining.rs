@@ -167,12 +167,13 @@ impl Core {
             settled: matches!(self.config.init, Init::Seed(_) | Init::Observer),
         });
         self.find_slot();
-        self.follow_all();
     }
 
     fn begin(&mut self, born: Born) {
         self.note_contact();
         self.persist(Entry::Born(born));
+        // Parts that were heard before there was a ring have not been followed.
+        self.follow_all();
         self.wait_for_space();
     }
 
