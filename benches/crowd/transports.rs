@@ -83,13 +83,13 @@ async fn probe(me: PeerId, address: IpAddr, period: Duration, tunnel: Arc<Tunnel
                     continue;
                 };
                 heard = Some((peer, from.ip()));
-                if !message.answer {
-                    send((peer, from.ip()), message.seq, true).await;
+                match message.answer {
+                    true => tunnel.ask([peer].into()),
+                    false => send((peer, from.ip()), message.seq, true).await,
                 }
             }
-            _ = turns.tick() => if let Some((peer, at)) = heard.take() {
-                send((peer, at), ROUTINE, false).await;
-                tunnel.ask([peer].into());
+            _ = turns.tick() => if let Some(to) = heard.take() {
+                send(to, ROUTINE, false).await;
             },
         }
     }

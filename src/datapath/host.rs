@@ -27,7 +27,7 @@ use crate::linux::link::LinkTraffic;
 use crate::linux::netlink::{self, Netlink, NetlinkError};
 use crate::linux::netns::NetNs;
 use crate::linux::packet::PacketSocket;
-use crate::linux::sysctl;
+use crate::linux::{memory, sysctl};
 use crate::lock::Mutex;
 use crate::task::spawn_blocking;
 use crate::types::{Mac, PeerId, SegmentId};
@@ -318,7 +318,12 @@ impl Inner {
         let unread = self.devices().want_forwarding(segment, forwarding)?;
         let found = unread.map(|bridge| netlink.fdb(bridge)).transpose();
         let found = found.map_err(step(|| format!("read the forwarding of {segment}")))?;
-        self.devices().forward(segment, found)
+        let forwarded = self.devices().forward(segment, found);
+        if unread.is_some() {
+            // Reading and comparing the entries of 100,000 containers takes 40 MB.
+            memory::release();
+        }
+        forwarded
     }
 
     /// What containers use beside the addresses of their endpoints, after these changes. Without them the kernel is

@@ -14,3 +14,9 @@ pub fn share_heap() {
     // It fails only for parameters that the C library does not know; then all is as before.
     unsafe { libc::mallopt(libc::M_ARENA_MAX, 1) };
 }
+
+/// Gives the memory that was freed back to the system. By itself the C library does that only at the end of the heap.
+pub fn release() {
+    // SAFETY: the call takes a number, and touches only memory that is not allocated (`malloc_trim(3)`).
+    unsafe { libc::malloc_trim(0) };
+}

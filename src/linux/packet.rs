@@ -35,21 +35,10 @@ impl PacketSocket {
     /// When the kernel has no such sockets, or the device is gone.
     pub fn open_with_offloads(namespace: &NetNs, interface: u32) -> io::Result<Self> {
         let socket = Self::open(namespace)?;
-        let on: libc::c_int = 1;
-        // SAFETY: the pointer and the length describe `on`, which outlives the call; the kernel only
-        // reads it.
-        let result = unsafe {
-            libc::setsockopt(
-                socket.fd.as_raw_fd(),
-                libc::SOL_PACKET,
-                libc::PACKET_VNET_HDR,
-                (&raw const on).cast(),
-                size_of_val(&on) as libc::socklen_t,
-            )
-        };
-        Errno::result(result)?;
+        let options = SockRef::from(&socket);
+        udp::set_option(&options, libc::SOL_PACKET, libc::PACKET_VNET_HDR, 1)?;
         // A thousand hosts may probe or answer at once. The usual buffers take about a hundred frames.
-        udp::enlarge_buffers(&SockRef::from(&socket));
+        udp::enlarge_buffers(&options);
         socket.bind(interface, libc::ETH_P_IP as u16)?;
         Ok(socket)
     }

@@ -574,7 +574,7 @@ pub(super) fn enlarge_buffers(socket: &Socket) {
     }
 }
 
-fn set_option(
+pub(super) fn set_option(
     socket: &Socket,
     level: libc::c_int,
     name: libc::c_int,

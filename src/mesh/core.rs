@@ -865,6 +865,8 @@ impl Core {
             self.find_ways(now);
         }
         if self.tidied.is_multiple_of(COMPARE_ROUNDS) && !self.active.is_empty() {
+            // Addresses that could not be dialled may have been given up.
+            self.persist_soon(now);
             let chosen = self.rng.random_range(0..self.active.len());
             if let Some(conn) = self.active.values().nth(chosen).copied() {
                 self.send_summary(conn);

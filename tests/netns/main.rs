@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use lab::{A_WHILE, Container, Lab, SOON, VXLAN_PORT, count, forbid_fragments, ip, links, soon};
-use weave_net::datapath::vxlan_probe::{Finding, Target, VxlanProbes};
+use weave_net::datapath::vxlan_probe::{Finding, Message, Target, VxlanProbes, Wire};
 use weave_net::datapath::{
     Arrival, Datapath, DatapathError, Forwarding, Goal, Learned, PortSpec, SegmentSpec, Via, Ways,
     host_name, mtu, port_name, tap_name,
@@ -593,6 +593,32 @@ async fn probes_find_out_what_vxlan_carries() {
         ask(1);
         let (at, finding) = findings.recv_timeout(A_WHILE).ok()?;
         (at == 1 && finding.answered_since.is_none()).then_some(())
+    });
+}
+
+#[tokio::test]
+async fn a_thousand_probes_that_come_at_once_are_all_received() {
+    let lab = Lab::new(2);
+    let peers = [1, 2].map(|number| PeerId::from_bytes([number; 16]));
+    let mut wires = Vec::new();
+    for at in 0..2 {
+        let (datapath, other) = (&lab.hosts[at].datapath, 1 - at);
+        let addresses = [(peers[other], lab.hosts[other].address)].into();
+        datapath.set_probed(addresses).await.unwrap();
+        wires.push(datapath.probe_wire(peers[at]).unwrap());
+    }
+    let probe = |seq| Message { seq, answer: false };
+    soon("the hosts know each other", || {
+        wires[0].send(peers[1], &probe(0), 1464, false).ok()?;
+        wires[1].receive(A_WHILE).ok()
+    });
+    // The kernel's own queues may drop some on a busy machine.
+    soon("none of a thousand is lost", || {
+        for seq in 1..=1000 {
+            wires[0].send(peers[1], &probe(seq), 1464, false).ok()?;
+        }
+        let received = std::iter::from_fn(|| wires[1].receive(A_WHILE).ok());
+        (received.count() >= 1000).then_some(())
     });
 }
 

@@ -43,7 +43,7 @@
 //! stole the derived key from a running peer's memory.
 //!
 //! **In a swarm** without a password each side shows a certificate and what its key signed: see
-//! [`membership`](super::membership). Whoever reaches the port can see it, as at swarm's own port.
+//! [`Membership`](crate::mesh::Membership). Whoever reaches the port can see it, as at swarm's own port.
 //!
 //! Without a password and a swarm the channel is encrypted against listeners, and whoever reaches the port
 //! may join.

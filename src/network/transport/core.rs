@@ -25,6 +25,10 @@ use crate::types::PeerId;
 /// How often the mesh is asked for ways around, while a peer does not answer itself.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 
+/// How much longer that is for each full hundred of peers: the answer is about all of them, and among a thousand there is
+/// often one that does not answer.
+const LOOK_INTERVAL_PER_HUNDRED: Duration = Duration::from_secs(3);
+
 /// How long updates of the mesh are collected before it is asked.
 const SETTLE: Duration = Duration::from_millis(100);
 
@@ -137,6 +141,8 @@ pub(super) struct Core {
     probed: Option<BTreeMap<PeerId, Target>>,
     /// When they are requested again, because they could not be set up.
     probe_again: Option<Instant>,
+    /// The last generation of probes that was given to a peer. One that is removed and comes back gets another.
+    generations: u64,
     look_at: Option<Instant>,
     /// The last one of the peers that were asked in turn.
     pub(super) asked_last: Option<PeerId>,
@@ -170,6 +176,7 @@ impl Core {
             mapping: None,
             probed: None,
             probe_again: None,
+            generations: 0,
             look_at: None,
             asked_last: None,
             changed: false,
@@ -193,6 +200,8 @@ impl Core {
     pub(super) fn handle_mesh_event(&mut self, event: MeshEvent, now: Instant) {
         match event {
             MeshEvent::Reachable { peer, address } => {
+                self.generations += 1;
+                let generation = self.generations;
                 let known = self.peer(peer, now);
                 known.reached_since.get_or_insert(now);
                 if address.is_some() && known.address != address {
@@ -200,7 +209,7 @@ impl Core {
                     // What was found out of another address says nothing of this one.
                     known.reached_since = Some(now);
                 }
-                known.generation += 1;
+                known.generation = generation;
                 known.changed_at = now;
                 // The tunnel sees to its keys with the peer again.
                 let route = known.route.map(|route| Action::Route(peer, route));
@@ -349,7 +358,7 @@ impl Core {
         if self.changed && self.pause_until.is_some_and(|until| now < until) {
             self.decide_at = self.pause_until;
         } else if std::mem::take(&mut self.changed) {
-            self.pause_until = Some(now + PAUSE_PER_HUNDRED * (self.peers.len() / 100) as u32);
+            self.pause_until = Some(now + PAUSE_PER_HUNDRED * self.hundreds());
             self.update(now);
         }
         self.actions.pop_front()
@@ -357,6 +366,10 @@ impl Core {
 
     fn peer(&mut self, id: PeerId, now: Instant) -> &mut Peer {
         self.peers.entry(id).or_insert_with(|| Peer::new(now))
+    }
+
+    fn hundreds(&self) -> u32 {
+        (self.peers.len() / 100) as u32
     }
 
     fn look_soon(&mut self, now: Instant) {
@@ -384,6 +397,7 @@ impl Core {
                 relays.insert(*id, relay);
             }
         }
+        let look_later = LOOK_INTERVAL_PER_HUNDRED * self.hundreds();
         let passing: BTreeSet<_> = relays.values().map(|(relay, _)| *relay).gather();
         for (id, peer) in &mut self.peers {
             let shares = self.shared.contains_key(id);
@@ -411,7 +425,8 @@ impl Core {
                     true => LOOK_INTERVAL,
                     false => left.min(LOOK_INTERVAL),
                 };
-                bring_forward(&mut self.look_at, Some(now + wait));
+                bring_forward(&mut self.decide_at, Some(now + wait));
+                bring_forward(&mut self.look_at, Some(now + wait + look_later));
             }
             peer.relay = relays.get(id).copied();
             let route = PeerRoute {

@@ -194,6 +194,30 @@ fn at_home() -> PathState {
 }
 
 #[test]
+fn a_peer_that_is_excluded_and_back_at_once_is_probed_anew() {
+    let mut host = Host::new(ME, false);
+    let before = host.probed[&PEER];
+    host.core
+        .handle_mesh_event(MeshEvent::Excluded { peer: PEER }, host.now);
+    host.reach(PEER, ADDRESS);
+    assert_ne!(host.probed[&PEER], before);
+}
+
+#[test]
+fn among_many_peers_updates_are_collected_and_none_is_left_out() {
+    let mut host = Host::new(ME, false);
+    for number in 10..210 {
+        host.reach(PeerId::from_bytes([number; 16]), [10, 1, 0, number].into());
+    }
+    host.find(true, true);
+    assert!(host.chosen.is_empty());
+    host.wait(SECOND / 10);
+    assert_eq!(host.last().0, Transport::Vxlan);
+    host.wait(SECOND);
+    assert!(host.admitted.contains(&[10, 1, 0, 209].into()));
+}
+
+#[test]
 fn vxlan_is_probed_to_peers_with_shared_segments_and_taken_when_it_works() {
     let mut host = Host::new(ME, false);
     assert_eq!(host.probed[&PEER].size, 1464);

@@ -79,16 +79,15 @@ ask() { echo "$*" >&"$to"; read -r answer <&"$from"; }
 calc() { awk "BEGIN {printf \"%.${2:-0}f\", $1}"; }
 median() { sort -n | awk '{v[NR] = $1} END {print NR ? v[int((NR + 1) / 2)] : "?"}'; }
 
-# Waits until the daemon has been at rest for three seconds; `busy` is how long it was not.
+# Waits until the daemon has been at rest for three seconds.
 rest() {
-  local before begin=$EPOCHREALTIME quiet=0
-  busy=0
+  local before quiet=0
   ask cpu "$daemon"
   while ((quiet < 6)); do
     before=$answer
     sleep 0.5
     ask cpu "$daemon"
-    if ((answer - before > 25000000)); then quiet=0 busy=$(calc "$EPOCHREALTIME - $begin" 1); else quiet=$((quiet + 1)); fi
+    if ((answer - before > 25000000)); then quiet=0; else quiet=$((quiet + 1)); fi
   done
 }
 
@@ -131,23 +130,29 @@ delays() {
 
 took() { # CMD...: milliseconds
   local begin=$EPOCHREALTIME
-  "$@" >/dev/null 2>&1 || true
+  "$@" >/dev/null 2>&1 || echo "failed: $*" >&2
   calc "($EPOCHREALTIME - $begin) * 1000"
   echo
 }
 run() { took on 1 docker run --rm --network "$1" lab true; }
 weave() { took on 1 "$BUNDLE/rootfs/weave" "$@"; }
 
-in_bridge() { nsenter --net="$namespace" bridge fdb | grep -c sticky || true; }
+# Whether the bridge has every 97th container, and so one of each host. Listing all would hold the daemon up for seconds.
+in_bridge() {
+  local bridge
+  bridge=$(nsenter --net="$namespace" ip -br link show type bridge | cut -d' ' -f1)
+  awk -v count="$count" -v bridge="$bridge" 'BEGIN {for (n = count + 2; n >= 2; n -= 97)
+    printf "fdb get 02:77:0a:%02x:%02x:%02x br %s\n", int(n / 65536), int(n / 256) % 256, n % 256, bridge}' |
+    nsenter --net="$namespace" bridge -batch - >/dev/null 2>&1
+}
 
 on 1 docker network create -d "$PLUGIN" ${ENCRYPTED:+-o encrypted} --subnet 10.0.0.0/8 --ip-range 10.255.0.0/16 crowd >/dev/null
 on 1 docker run -d --name here --network crowd lab >/dev/null
 namespace=/proc/$(<"$RUN/host1/pid")/root/run/netns/weave
 take_in() {
   ask meet 192.168.77.1
-  rest
-  took_in=$busy
-  until (($(in_bridge) > count)); do sleep 1; took_in=$(calc "$EPOCHREALTIME - $since" 1); done
+  until in_bridge; do sleep 0.2; done
+  took_in=$(calc "$EPOCHREALTIME - $since" 1)
   # New hosts are probed each second for ten seconds.
   sleep 12
   rest
@@ -174,11 +179,13 @@ begin
 run crowd >/dev/null
 rest
 echo "docker run --rm: $(median <"$work/run") ms, without a network $(median <"$work/none") ms; $(spent "$idle") ms of the daemon's processor time"
-echo "change 100 100" >&"$to"
-for ((i = 0; i < 7; i++)); do run crowd; done >"$work/run"
+# The crowd takes processor time from all containers, also from those without a network.
+echo "change 100 150" >&"$to"
+rm "$work/none" "$work/run"
+for ((i = 0; i < 10; i++)); do run none >>"$work/none"; run crowd >>"$work/run"; done
 read -r answer <&"$from"
 rest
-echo "docker run --rm while ten start or stop elsewhere each second: $(median <"$work/run") ms, at most $(sort -n "$work/run" | tail -n 1) ms"
+echo "docker run --rm while ten start or stop elsewhere each second: $(median <"$work/run") ms, at most $(sort -n "$work/run" | tail -n 1) ms; without a network $(median <"$work/none") ms"
 for command in status ps report; do
   begin
   for ((i = 0; i < 5; i++)); do weave $command; done >"$work/command"
