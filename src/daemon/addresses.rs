@@ -187,7 +187,7 @@ async fn in_use(front: &Front, drivers: &BTreeSet<String>) -> Result<InUse, Engi
         return std::future::pending().await;
     };
     let swarm = docker.swarm.wait_for(Option::is_some).await;
-    let leads = swarm.is_ok_and(|swarm| swarm.as_ref().is_some_and(Swarm::leads));
+    let leads = swarm.is_ok_and(|swarm| swarm.as_ref().and_then(Swarm::leads) == Some(true));
     let networks = engine.all_networks().await?;
     let services = match leads {
         true => Some(engine.services().await?),
@@ -215,10 +215,7 @@ async fn name_of_plugin(engine: &Engine, id: &str) -> String {
 /// Lets the swarm allocate the networks of this plugin that it could not while the plugin was disabled.
 pub(super) async fn allocate_networks(daemon: Arc<Daemon>) {
     let (engine, swarm) = (&daemon.front.engine, &daemon.front.docker.swarm);
-    // An Engine that starts together with the plugin does not answer yet, and allocates when it does.
-    if let Some(plugin) = &daemon.front.plugin
-        && engine.info().await.is_ok()
-    {
+    if let Some(plugin) = &daemon.front.plugin {
         let driver = name_of_plugin(engine, plugin).await;
         allocation::repeat(engine.clone(), driver, swarm.clone()).await;
     }

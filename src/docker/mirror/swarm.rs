@@ -47,11 +47,15 @@ impl Swarm {
             .gather()
     }
 
-    /// Whether this node is the manager that leads its swarm: it alone allocates networks and addresses.
-    pub fn leads(&self) -> bool {
-        let leads = |node: &Node| node.manager_status.as_ref().is_some_and(|m| m.leader);
-        let mut nodes = self.nodes.iter().flatten();
-        nodes.any(|node| node.id == self.info.node_id && leads(node))
+    /// Whether this node is the manager that leads its swarm: it alone allocates networks and addresses. `None` where
+    /// that is not known: the Engine is starting or locked, has no quorum, or did not list the nodes in time.
+    pub fn leads(&self) -> Option<bool> {
+        if self.has_no_manager_here() {
+            return Some(false);
+        }
+        let leads = |node: &&Node| node.manager_status.as_ref().is_some_and(|m| m.leader);
+        let leader = self.nodes.iter().flatten().find(leads)?;
+        Some(leader.id == self.info.node_id)
     }
 
     /// Whether the Engine is certainly no manager: one that is starting, or locked, may be one later.
@@ -183,10 +187,11 @@ mod tests {
             1,
         );
         for (info, nodes, expected) in [
-            (MANAGER, leading.as_str(), true),
-            (WORKER, &leading, false),
-            (MANAGER, NODES, false),
-            (MANAGER, "null", false),
+            (MANAGER, leading.as_str(), Some(true)),
+            (WORKER, "null", Some(false)),
+            (LONE, "null", Some(false)),
+            (MANAGER, NODES, None),
+            (MANAGER, "null", None),
         ] {
             assert_eq!(swarm(info, nodes).leads(), expected, "{info} {nodes}");
         }

@@ -1,16 +1,35 @@
 #!/usr/bin/env bash
 # A swarm's manager that starts while the plugin is disabled does not allocate the plugin's networks, and would try
 # again only after five minutes. They are usable seconds after the plugin is enabled, and nothing is left of what that took.
+# That holds as well where the engine is too busy to answer the plugin's first questions.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 swarm_up 1
 network 1 web --attachable
-lab plugin 1 disable -f
-lab dockerd 1 restart
-allocation_fails() { lab log 1 | grep -q 'failed allocating network .*found but disabled'; }
-wait_for 20 allocation_fails
-lab plugin 1 enable
-wait_for 40 plugin_known_to_swarm 1
+
+allocation_failures() { lab log 1 | grep -c 'failed allocating network .*found but disabled.*existingOnly=false' || true; }
+allocation_failed_again() { (($(allocation_failures) > $1)); }
 joins() { d 1 run --rm --network web lab true; }
-wait_for 60 joins
-assert_eq "$(d 1 network ls -q -f name=weave-allocation | wc -l)" 0 'networks left behind'
+nothing_left() { [[ -z $(d 1 network ls -q -f name=weave-allocation) ]]; }
+
+# Stops the engine as soon as the plugin has begun, for longer than the plugin waits for an answer.
+stall_engine() {
+  # shellcheck disable=SC2016
+  on 1 timeout 300 bash -c 'until pgrep -f "^/weave plugin" >/dev/null; do sleep 0.005; done
+    engine=$(</run/docker.pid); kill -STOP "$engine"; sleep 8; kill -CONT "$engine"'
+  # The engine's parent, nsenter, has stopped itself with it.
+  kill -CONT "$(<"$RUN/host1/dockerd.outer")"
+}
+
+for meanwhile in true stall_engine; do
+  before=$(allocation_failures)
+  lab plugin 1 disable -f
+  lab dockerd 1 restart
+  wait_for 20 allocation_failed_again "$before"
+  $meanwhile &
+  lab plugin 1 enable
+  wait $!
+  wait_for 40 plugin_known_to_swarm 1
+  wait_for 60 joins
+  wait_for 20 nothing_left
+done
