@@ -5,13 +5,12 @@
 
 mod commands;
 pub mod daemon_tls;
+mod events;
 mod model;
 
-use std::future::pending;
-use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use http_body_util::{BodyExt, Limited};
@@ -23,12 +22,12 @@ use hyper::{Method, Request, Response};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use thiserror::Error;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::UnixStream;
 use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
+pub use events::Events;
 pub use model::*;
 
 use crate::http_client;
@@ -45,8 +44,6 @@ const STOPPING: Duration = Duration::from_secs(120);
 const LIST_DEADLINE: Duration = Duration::from_secs(30);
 /// The largest reply read into memory: a list of 50,000 containers, which have one or two kilobytes each.
 const MAX_REPLY: usize = 128 << 20;
-/// The longest event read: one carries the labels of its container.
-const MAX_EVENT: usize = 1 << 20;
 /// The content type of most request bodies.
 const JSON: &str = "application/json";
 
@@ -242,47 +239,6 @@ impl Engine {
         self.get(&format!("/containers/{name}/json")).await
     }
 
-    /// What happens from now on to objects of these types (`container`, `network`, ...).
-    ///
-    /// The stream ends with the Engine; reconnecting, and asking for what was missed, is up to
-    /// the caller.
-    pub async fn events(&self, types: &[&str]) -> Result<Events, EngineError> {
-        // The Engine begins its answer a moment before it listens to itself (moby, `getEvents`). It remembers what happened
-        // in between, and tells it to those who say since when they want to know.
-        let since = SystemTime::now().duration_since(UNIX_EPOCH);
-        let since = since.unwrap_or_default();
-        let path = format!(
-            "/events?since={}.{:09}&filters={}",
-            since.as_secs(),
-            since.subsec_nanos(),
-            filters("type", types)
-        );
-        let response = self.open(Method::GET, &path, JSON, Bytes::new());
-        let response = self.within(&path, response).await?;
-        *self.ended.lock().await = None;
-        let started = self.started();
-        let idle = match started {
-            Some(_) => self.idle().await.ok(),
-            None => None,
-        };
-        Ok(Events {
-            body: response.into_body(),
-            buffer: Vec::new(),
-            started,
-            idle,
-            ended: Arc::clone(&self.ended),
-        })
-    }
-
-    /// A connection on which nothing more is asked. The Engine closes it as soon as it begins to stop, and takes no calls from
-    /// then on (moby, `daemon/command/daemon.go`, `httpServer.Shutdown`); its events end only with itself.
-    async fn idle(&self) -> io::Result<UnixStream> {
-        let mut stream = UnixStream::connect(&self.socket).await?;
-        let ping = b"GET /_ping HTTP/1.1\r\nHost: localhost\r\n\r\n";
-        stream.write_all(ping).await?;
-        Ok(stream)
-    }
-
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, EngineError> {
         let answer = self.call(Method::GET, path, JSON, Bytes::new()).await?;
         serde_json::from_slice(&answer).map_err(|error| malformed(path, error))
@@ -429,70 +385,6 @@ async fn read(call: &str, body: Incoming) -> Result<Bytes, EngineError> {
     Ok(whole.to_bytes())
 }
 
-/// A stream of events.
-#[derive(Debug)]
-pub struct Events {
-    body: Incoming,
-    buffer: Vec<u8>,
-    /// When the Engine has started.
-    started: Option<SystemTime>,
-    idle: Option<UnixStream>,
-    ended: Ended,
-}
-
-impl Events {
-    /// The next event; `None` when the Engine has ended the stream.
-    ///
-    /// Dropping the future loses nothing.
-    pub async fn next(&mut self) -> Result<Option<Event>, EngineError> {
-        loop {
-            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.buffer.drain(..=end).collect();
-                if line.trim_ascii().is_empty() {
-                    continue;
-                }
-                return serde_json::from_slice(&line)
-                    .map(Some)
-                    .map_err(|error| malformed("/events", error));
-            }
-            if self.buffer.len() > MAX_EVENT {
-                let error = format!("an event of more than {MAX_EVENT} bytes");
-                return Err(malformed("/events", error));
-            }
-            let frame = tokio::select! {
-                frame = self.body.frame() => frame,
-                () = closed(&mut self.idle) => {
-                    self.note_end().await;
-                    self.idle = None;
-                    continue;
-                }
-            };
-            let Some(Ok(frame)) = frame else {
-                self.note_end().await;
-                return match frame {
-                    Some(Err(error)) => Err(malformed("/events", error)),
-                    _ => Ok(None),
-                };
-            };
-            if let Some(data) = frame.data_ref() {
-                self.buffer.extend_from_slice(data);
-            }
-        }
-    }
-
-    async fn note_end(&self) {
-        *self.ended.lock().await = self.started.map(|started| (started, Instant::now()));
-    }
-}
-
-/// Waits until the Engine has closed a connection, if there is one.
-async fn closed(connection: &mut Option<UnixStream>) {
-    match connection {
-        Some(stream) => while matches!(stream.read(&mut [0; 512]).await, Ok(1..)) {},
-        None => pending().await,
-    }
-}
-
 fn malformed(call: &str, reason: impl ToString) -> EngineError {
     EngineError::Malformed {
         call: call.to_owned(),
@@ -535,6 +427,7 @@ fn escape(text: &str) -> String {
 #[cfg(test)]
 pub(super) mod tests {
     use hyper_util::server::graceful::GracefulShutdown;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
     use warp::Filter;
 
     use crate::http_server;
@@ -672,86 +565,6 @@ pub(super) mod tests {
         let engine = Engine::new(path).with_deadline(Duration::from_millis(20));
         let error = engine.info().await.unwrap_err();
         assert!(matches!(error, EngineError::Timeout { .. }), "{error}");
-    }
-
-    #[tokio::test]
-    async fn events_come_one_by_one_until_the_stream_ends() {
-        let fake = FakeEngine::start(
-            Some("1.41"),
-            [(
-                "/events",
-                concat!(
-                    r#"{"Type":"container","Action":"start","Actor":{"ID":"c1","#,
-                    r#""Attributes":{"name":"web"}},"timeNano":7}"#,
-                    "\n\n",
-                    r#"{"Type":"network","Action":"connect"}"#,
-                    "\n"
-                ),
-            )],
-        );
-        let mut events = fake.engine().events(&["container"]).await.unwrap();
-        let first = events.next().await.unwrap().unwrap();
-        assert_eq!(first.action, "start");
-        assert_eq!(first.actor.attributes["name"], "web");
-        assert_eq!(events.next().await.unwrap().unwrap().kind, "network");
-        assert!(events.next().await.unwrap().is_none());
-    }
-
-    /// A socket of systemd's, which starts the Engine for whoever connects, and what the Engine has written beside it.
-    #[tokio::test(start_paused = true)]
-    async fn an_engine_that_was_stopped_is_not_started_again() {
-        use tokio::time::timeout;
-
-        let hour = Duration::from_secs(3600);
-        let dir = tempfile::tempdir().unwrap();
-        let [socket, process] = ["d.sock", "d.pid"].map(|name| dir.path().join(name));
-        let listener = tokio::net::UnixListener::bind(&socket).unwrap();
-        // Whether the Engine writes a file, leaves it when it ends, and is tried again all the same.
-        for (writes, leaves, is_tried) in [
-            (false, false, true),
-            (true, true, true),
-            (true, false, false),
-        ] {
-            if writes {
-                std::fs::write(&process, "7").unwrap();
-            }
-            let engine = Engine::new(&socket);
-            let asking = engine.clone();
-            let following = tokio::spawn(async move {
-                let mut events = asking.events(&[]).await.unwrap();
-                events.next().await
-            });
-            let mut connections = Vec::new();
-            for _ in 0..2 + usize::from(writes) {
-                let (mut stream, _) = listener.accept().await.unwrap();
-                let _ = stream.read(&mut [0; 4096]).await.unwrap();
-                let answer = b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n";
-                stream.write_all(answer).await.unwrap();
-                connections.push(stream);
-            }
-            if writes {
-                // It takes no calls any more, ends its containers, and tells of that.
-                connections.pop();
-                sleep(RETRY).await;
-                engine.version().await.unwrap_err();
-                let stopping = timeout(Duration::from_secs(60), listener.accept());
-                assert!(stopping.await.is_err(), "{leaves}");
-            }
-            drop(connections);
-            assert!(following.await.unwrap().unwrap().is_none());
-            let waiting = engine.clone();
-            let back = tokio::spawn(async move { waiting.back().await });
-            if writes && !leaves {
-                std::fs::remove_file(&process).unwrap();
-            }
-            let asked = engine.version().await;
-            let tried = timeout(hour, listener.accept()).await;
-            assert_eq!(tried.is_ok(), is_tried, "{leaves}: {asked:?}");
-            std::fs::write(&process, "8").unwrap();
-            back.await.unwrap();
-            while timeout(hour, listener.accept()).await.is_ok() {}
-            std::fs::remove_file(&process).unwrap();
-        }
     }
 
     #[test]
