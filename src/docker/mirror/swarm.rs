@@ -186,8 +186,11 @@ mod tests {
             r#""ManagerStatus":{"Leader":true,"#,
             1,
         );
+        let follower = MANAGER.replacen(r#""NodeID":"m""#, r#""NodeID":"n""#, 1);
         for (info, nodes, expected) in [
             (MANAGER, leading.as_str(), Some(true)),
+            (follower.as_str(), &leading, Some(false)),
+            (WORKER, &leading, Some(false)),
             (WORKER, "null", Some(false)),
             (LONE, "null", Some(false)),
             (MANAGER, NODES, None),

@@ -369,7 +369,14 @@ clean_host() { # N: no containers, no networks of ours
   ids=$(d "$1" ps -aq)
   # shellcheck disable=SC2086
   [[ -z $ids ]] || d "$1" rm -f $ids >/dev/null
-  ids=$(d "$1" network ls -q -f "driver=$PLUGIN" -f scope=local)
+  remove_networks "$1" -f scope=local
+}
+
+# Removes the networks of our driver. They are listed anew for each try: a plugin that has just started makes a network and
+# removes it itself.
+remove_networks() { # N [FILTERS...]
+  local ids
+  ids=$(d "$1" network ls -q -f "driver=$PLUGIN" "${@:2}") || return 1
   # shellcheck disable=SC2086
   [[ -z $ids ]] || d "$1" network rm $ids >/dev/null
 }
@@ -386,21 +393,13 @@ residue_check() {
     wait_for 20 clean_host "$number"
   done
   if [[ -n ${ids:-} ]]; then wait_for 20 no_tasks_left; fi
-  if [[ $(d 1 info -f '{{.Swarm.ControlAvailable}}' 2>/dev/null) == true ]]; then wait_for 20 remove_swarm_networks; fi
+  if [[ $(d 1 info -f '{{.Swarm.ControlAvailable}}' 2>/dev/null) == true ]]; then wait_for 20 remove_networks 1; fi
   for number in $(host_numbers); do
     on "$number" docker version >/dev/null 2>&1 || continue
     wait_for 5 no_links_left "$number"
     wait_for 5 no_veths_left "$number"
     wait_for 5 no_zombies_left "$number"
   done
-}
-
-# They are listed anew each time: a plugin that has just started makes a network and removes it itself.
-remove_swarm_networks() {
-  local ids
-  ids=$(d 1 network ls -q -f "driver=$PLUGIN") || return 1
-  # shellcheck disable=SC2086
-  [[ -z $ids ]] || d 1 network rm $ids
 }
 
 no_tasks_left() {

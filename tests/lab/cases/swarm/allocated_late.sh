@@ -10,7 +10,10 @@ network 1 web --attachable
 allocation_failures() { lab log 1 | grep -c 'failed allocating network .*found but disabled.*existingOnly=false' || true; }
 allocation_failed_again() { (($(allocation_failures) > $1)); }
 joins() { d 1 run --rm --network web lab true; }
-nothing_left() { [[ -z $(d 1 network ls -q -f name=weave-allocation) ]]; }
+nothing_left() {
+  local ids
+  ids=$(d 1 network ls -q -f name=weave-allocation) && [[ -z $ids ]]
+}
 
 # Stops the engine as soon as the plugin has begun, for longer than the plugin waits for an answer.
 stall_engine() {
