@@ -322,9 +322,8 @@ pub(super) fn summary(
     let changed = changes.iter().map(|entry| (Name::new(&entry.key), entry));
     let changed: BTreeMap<_, _> = changed.gather();
     let kept = before.into_iter().flat_map(|owner| &owner.records);
-    // Removed records are left out before names are compared: there may be many more of them than of the others.
+    let kept = kept.filter(|(name, r)| r.version > 0 && !changed.contains_key(name));
     let kept = kept.filter_map(|(n, record)| Some((n, record.version, record.value.as_deref()?)));
-    let kept = kept.filter(|(name, version, _)| *version > 0 && !changed.contains_key(name));
     let new = changed.iter();
     let new = new.filter_map(|(n, entry)| Some((n, entry.version, entry.value.as_deref()?)));
     let mut live: Vec<_> = kept.chain(new).collect();
