@@ -1,8 +1,11 @@
-//! Fuzz targets for everything that takes bytes from the network. `fuzz/` runs them under libFuzzer; the tests below
-//! run them on inputs that libFuzzer found, and on valid ones.
+//! Fuzz targets for all code that parses network input.
 //!
-//! Whoever can send to a port, or is a peer, reaches this code. It must not panic, loop, or take much more memory than
-//! the input. What was decoded must mean the same after it is encoded again.
+//! `fuzz/` runs the targets under libFuzzer. The tests below replay the corpus, which holds valid
+//! inputs and inputs that libFuzzer found.
+//!
+//! Any peer, or any host that can reach one of our ports, can exercise this code. It must not
+//! panic, hang or allocate much more memory than the size of the input. Decoded values must survive
+//! an encoding round trip.
 
 use std::io::IoSlice;
 use std::time::Instant;
@@ -33,7 +36,7 @@ use crate::mesh::fuzz as mesh;
 use crate::network::fuzz as network;
 use crate::types::PeerId;
 
-/// Takes any bytes; panics where something is wrong.
+/// A fuzz target. Accepts arbitrary bytes and panics if an invariant is violated.
 pub type Target = fn(&[u8]);
 
 /// All fuzz targets, each with the name of its corpus.
@@ -52,7 +55,7 @@ pub const TARGETS: [(&str, Target); 12] = [
     ("dns_record", dns::record),
 ];
 
-/// A datagram from anybody, up to the point where it proves not to be authentic.
+/// Processes an untrusted tunnel datagram, up to the point where authentication fails.
 pub fn tunnel_datagram(datagram: &[u8]) {
     match Outer::decode(datagram) {
         Some(Outer::Sealed(header)) => {
@@ -66,7 +69,7 @@ pub fn tunnel_datagram(datagram: &[u8]) {
     }
 }
 
-/// What a peer sealed: bodies one after the other, each after two bytes with its length.
+/// Processes decrypted tunnel bodies. Each body in the input has a two-byte length prefix.
 pub fn tunnel_bodies(bytes: &[u8]) {
     let mut sink = Sink::default();
     let mut coalescer = Coalescer::new();
@@ -95,11 +98,11 @@ pub fn tunnel_bodies(bytes: &[u8]) {
         }
     }
     coalescer.flush(&mut sink);
-    // What is delivered came in; only headers are repeated, once for each frame.
+    // The output is no larger than the input plus one set of headers per frame.
     assert!(sink.bytes <= bytes.len() + sink.frames * (MAX_HEADERS + 10));
 }
 
-/// A frame with its offload header: from a container, or opened and about to be cut again.
+/// Parses and segments a frame with a virtio-net header, as received from a container or a peer.
 pub fn tunnel_frame(bytes: &[u8]) {
     let Some((vnet, rest)) = bytes.split_first_chunk() else {
         return;
@@ -123,7 +126,7 @@ pub fn tunnel_frame(bytes: &[u8]) {
     if let Plan::Segments(segments) | Plan::DatagramsTooLarge(segments) = plan {
         let mut out = vec![0; frame.len()];
         let mut payload = 0;
-        // A frame of 64 KiB cut into single bytes would take a second each.
+        // Limit the count: splitting 64 KiB into one-byte segments would take a second per input.
         for index in 0..segments.count().min(200) {
             let len = segments.len(index);
             assert!(len <= capacity || matches!(plan, Plan::DatagramsTooLarge(_)));
@@ -135,7 +138,7 @@ pub fn tunnel_frame(bytes: &[u8]) {
     }
 }
 
-/// Fragments one after the other: index, count, two bytes with the length, the piece.
+/// Reassembles fragments. Each is encoded as index, count, two-byte length and payload.
 pub fn tunnel_fragments(bytes: &[u8]) {
     let mut reassembler = Reassembler::default();
     let mut rest = bytes;
@@ -152,7 +155,7 @@ pub fn tunnel_fragments(bytes: &[u8]) {
     }
 }
 
-/// A message from a peer about the keys of the tunnel.
+/// Processes a tunnel handshake message.
 pub fn tunnel_handshake(bytes: &[u8]) {
     if let Ok(message) = TunnelMessage::decode(bytes) {
         let again = TunnelMessage::decode(&message.encode());
@@ -166,12 +169,12 @@ pub fn tunnel_handshake(bytes: &[u8]) {
     let mut sessions = PeerKeys::new(identity, ChaCha20Rng::seed_from_u64(1));
     let (now, peer) = (Instant::now(), PeerId::from_bytes([3; 16]));
     sessions.want(peer, now);
-    // Nobody has keys with a peer whose key is not that of its name.
+    // The handshake must fail, because no key in the input matches the peer ID.
     let _ = sessions.handle_message(peer, bytes, now);
     assert!(sessions.established_at(peer).is_none());
 }
 
-/// A probe by way of VXLAN.
+/// Decodes a VXLAN probe.
 pub fn vxlan_probe(bytes: &[u8]) {
     if let Some(message) = vxlan_probe::Message::decode(bytes) {
         let again = vxlan_probe::Message::decode(&message.encode());
@@ -179,7 +182,7 @@ pub fn vxlan_probe(bytes: &[u8]) {
     }
 }
 
-/// What a peer sends and publishes about addresses.
+/// Decodes IPAM messages and records.
 pub fn ipam_message(bytes: &[u8]) {
     if let Some(message) = ipam::decode::<ipam::Letter>(bytes) {
         let again = ipam::decode::<ipam::Letter>(&ipam::encode(&message));
@@ -227,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_in_the_corpora_breaks_anything() {
+    fn corpus_inputs_pass() {
         for (name, target) in TARGETS {
             let inputs = corpus(name);
             assert!(!inputs.is_empty(), "{name} has no corpus");
@@ -237,11 +240,13 @@ mod tests {
         }
     }
 
-    /// Runs each target with randomly changed inputs for `FUZZ_SECONDS` (10 by default): `cargo test --release --lib
-    /// fuzz -- --ignored --nocapture`. The seed is printed and can be set with `FUZZ_SEED`.
+    /// Runs each target on mutated inputs for `FUZZ_SECONDS` (default 10).
+    ///
+    /// Run with `cargo test --release --lib fuzz -- --ignored --nocapture`. The seed is printed,
+    /// and can be set with `FUZZ_SEED`.
     #[test]
-    #[ignore = "takes as long as it is told to"]
-    fn changed_inputs_break_nothing() {
+    #[ignore = "runs for FUZZ_SECONDS per target"]
+    fn mutated_inputs_pass() {
         let setting = |name: &str, default: u64| {
             std::env::var(name).map_or(default, |text| text.parse().unwrap())
         };
@@ -257,10 +262,10 @@ mod tests {
                 for _ in 0..256 {
                     let at = rng.random_range(0..inputs.len());
                     let other = rng.random_range(0..inputs.len());
-                    let input = changed(&inputs[at], &inputs[other], &mut rng);
+                    let input = mutated(&inputs[at], &inputs[other], &mut rng);
                     target(&input);
                     runs += 1;
-                    // Changes pile up, on few inputs at a time.
+                    // Keep a few mutated inputs, so that mutations accumulate.
                     if rng.random_range(0..64) == 0 && input.len() < 4096 {
                         if inputs.len() < 256 {
                             inputs.push(input);
@@ -274,28 +279,28 @@ mod tests {
         }
     }
 
-    fn changed(input: &[u8], other: &[u8], rng: &mut ChaCha20Rng) -> Vec<u8> {
-        let mut changed = input.to_vec();
+    fn mutated(input: &[u8], other: &[u8], rng: &mut ChaCha20Rng) -> Vec<u8> {
+        let mut mutated = input.to_vec();
         for _ in 0..rng.random_range(1..6) {
-            let len = changed.len();
+            let len = mutated.len();
             let at = rng.random_range(0..=len);
             match rng.random_range(0..7) {
-                0 if at < len => changed[at] ^= 1 << rng.random_range(0..8),
-                1 if at < len => changed[at] = rng.random(),
-                2 if at < len => changed[at] = [0, 1, 0x7f, 0x80, 0xff][rng.random_range(0..5)],
-                3 => changed.truncate(at),
-                4 => changed.insert(at, rng.random()),
+                0 if at < len => mutated[at] ^= 1 << rng.random_range(0..8),
+                1 if at < len => mutated[at] = rng.random(),
+                2 if at < len => mutated[at] = [0, 1, 0x7f, 0x80, 0xff][rng.random_range(0..5)],
+                3 => mutated.truncate(at),
+                4 => mutated.insert(at, rng.random()),
                 5 => {
                     let from = rng.random_range(0..=other.len());
                     let to = rng.random_range(from..=other.len());
-                    changed.splice(at..at, other[from..to].iter().copied());
+                    mutated.splice(at..at, other[from..to].iter().copied());
                 }
                 _ if at < len => {
-                    changed.remove(at);
+                    mutated.remove(at);
                 }
                 _ => {}
             }
         }
-        changed
+        mutated
     }
 }

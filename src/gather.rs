@@ -1,7 +1,9 @@
-//! How maps and sets are made.
+//! A replacement for `collect` that generates less code for B-tree maps and sets.
 
-/// Makes a map or a set out of an iterator, entry by entry. `collect` sorts all entries first, and the compiler adds a
-/// sorting algorithm to the program for each type of entry: 4 KB each, 0.4 MB for all.
+/// Builds a map or set by inserting entries one at a time.
+///
+/// `collect` sorts the entries first, which instantiates a sorting algorithm for every entry type.
+/// That costs 4 KB per type, or 0.4 MB for the whole binary.
 pub(crate) trait Gather: Iterator + Sized {
     fn gather<C>(self) -> C
     where

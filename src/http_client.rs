@@ -1,4 +1,4 @@
-//! HTTP/1 requests over unix sockets.
+//! An HTTP/1 client for Unix sockets.
 
 use std::error::Error;
 use std::io;
@@ -14,41 +14,41 @@ use hyper_util::rt::TokioExecutor;
 use hyperlocal::{UnixConnector, Uri};
 use thiserror::Error;
 
-/// Why a request has no answer.
+/// An error from sending a request.
 #[derive(Debug, Error)]
-pub(crate) enum AskError {
-    /// Nobody listens on the socket, or this process may not open it.
+pub(crate) enum RequestError {
+    /// Connecting failed, for example because nothing is listening or permission was denied.
     #[error(transparent)]
     NotConnected(io::Error),
-    /// The connection ended, or what came is no answer.
+    /// The connection closed early, or the response was malformed.
     #[error(transparent)]
     Broken(legacy::Error),
 }
 
-/// Sends a request on a connection of its own, and returns the answer as soon as its head is there.
-pub(crate) async fn ask(
+/// Sends a request on a new connection and returns the response once its headers have arrived.
+pub(crate) async fn request(
     socket: &Path,
     request: Request<Bytes>,
-) -> Result<Response<Incoming>, AskError> {
+) -> Result<Response<Incoming>, RequestError> {
     let mut request = request.map(Full::new);
     let target = request.uri().path_and_query();
     let target = target.map_or("/", |target| target.as_str());
     *request.uri_mut() = Uri::new(socket, target).into();
-    // Docker refuses HTTP/1.1 without a host; which one is of no importance.
+    // Docker rejects HTTP/1.1 requests without a `Host` header, but ignores its value.
     let host = request.headers_mut().entry(HOST);
     host.or_insert(HeaderValue::from_static("localhost"));
     let client = legacy::Client::builder(TokioExecutor::new())
         .pool_max_idle_per_host(0)
         .build(UnixConnector);
-    let answer = client.request(request).await;
-    answer.map_err(|error| match refusal(&error) {
-        Some(reason) => AskError::NotConnected(reason),
-        None => AskError::Broken(error),
+    let response = client.request(request).await;
+    response.map_err(|error| match connect_error(&error) {
+        Some(reason) => RequestError::NotConnected(reason),
+        None => RequestError::Broken(error),
     })
 }
 
-/// What the system said when there was no connection.
-fn refusal(error: &legacy::Error) -> Option<io::Error> {
+/// Extracts the underlying I/O error if `error` is a failure to connect.
+fn connect_error(error: &legacy::Error) -> Option<io::Error> {
     if !error.is_connect() {
         return None;
     }

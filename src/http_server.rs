@@ -1,4 +1,6 @@
-//! An HTTP/1 server for any listener. warp's own server would add HTTP/2 to the program, which no client here uses.
+//! An HTTP/1 server for TCP and Unix listeners.
+//!
+//! Used instead of warp's server, which would link in HTTP/2 support that no client needs.
 
 use std::convert::Infallible;
 use std::io;
@@ -23,23 +25,23 @@ use warp::reply::{Reply, Response};
 
 use crate::task;
 
-/// The pause after a connection could not be accepted, as when all file descriptors are in use.
-const RETRY: Duration = Duration::from_millis(100);
+/// Delay after a failed `accept`, for example when the process is out of file descriptors.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// What clients may take of a server.
+/// Limits on the resources that clients can consume.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Limits {
-    /// How many connections are served at once; more wait in the kernel's queue.
+    /// Maximum number of concurrent connections. Further ones wait in the listen backlog.
     pub(crate) connections: usize,
-    /// How long a connection may last, so that silent clients leave room for others.
-    pub(crate) connection_time: Duration,
-    /// How long a client may take over a request's head.
-    pub(crate) head_time: Duration,
-    /// The largest request head in bytes; hyper accepts no less than 8192.
-    pub(crate) head_size: usize,
+    /// Maximum lifetime of a connection, so that idle clients cannot occupy all slots.
+    pub(crate) connection_lifetime: Duration,
+    /// Timeout for reading the request headers.
+    pub(crate) header_timeout: Duration,
+    /// Maximum size of the request headers in bytes. hyper requires at least 8192.
+    pub(crate) max_header_size: usize,
 }
 
-/// A listening socket of any kind.
+/// A listening socket.
 pub(crate) trait Listener: Send + 'static {
     /// Accepts the next connection.
     fn accept(&self) -> impl Future<Output = io::Result<Connection>> + Send;
@@ -57,75 +59,74 @@ impl Listener for UnixListener {
     }
 }
 
-/// A connection of any kind: hyper's code is compiled once for all.
+/// A type-erased connection, so that hyper's generic code is instantiated only once.
 pub(crate) type Connection = Box<dyn Stream>;
 
 pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
-/// What answers requests, of one type for the same reason.
-pub(crate) type Service = Box<dyn Fn(Request<Incoming>) -> Answer + Send + Sync>;
+/// A request handler, type-erased for the same reason as [`Connection`].
+pub(crate) type Service = Box<dyn Fn(Request<Incoming>) -> ResponseFuture + Send + Sync>;
 
-type Answer = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
+type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
 
-/// Serves connections for as long as it is polled. The requests at hand can be brought to their end with
-/// `at_hand`.
+/// Serves connections until the future is dropped. Use `graceful` to drain in-flight requests.
 pub(crate) async fn serve<R: Reply + 'static>(
     listener: impl Listener,
     routes: BoxedFilter<(R,)>,
     limits: Option<Limits>,
-    at_hand: &GracefulShutdown,
+    graceful: &GracefulShutdown,
 ) -> ! {
-    // One type of answer for all servers, too.
+    // Erase the reply type too, so that all servers share one instantiation.
     let routes = routes.map(Reply::into_response).boxed();
-    let most = limits.map_or(Semaphore::MAX_PERMITS, |limits| limits.connections);
-    let longest = limits.map_or(Duration::MAX, |limits| limits.connection_time);
+    let max_connections = limits.map_or(Semaphore::MAX_PERMITS, |limits| limits.connections);
+    let max_lifetime = limits.map_or(Duration::MAX, |limits| limits.connection_lifetime);
     let mut http = http1::Builder::new();
     if let Some(limits) = limits {
         http.timer(TokioTimer::new())
-            .header_read_timeout(limits.head_time)
-            .max_buf_size(limits.head_size);
+            .header_read_timeout(limits.header_timeout)
+            .max_buf_size(limits.max_header_size);
     }
-    let slots = Arc::new(Semaphore::new(most));
+    let slots = Arc::new(Semaphore::new(max_connections));
     loop {
-        // The semaphore is never closed, so there is always a permit in the end.
+        // Acquiring cannot fail, because the semaphore is never closed.
         let slot = slots.clone().acquire_owned().await.ok();
         let stream = match listener.accept().await {
             Ok(stream) => stream,
             Err(error) => {
                 tracing::debug!("cannot accept a connection: {error}");
-                sleep(RETRY).await;
+                sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             }
         };
         let routes = TowerToHyperService::new(warp::service(routes.clone()));
         let service: Service = Box::new(move |request| {
-            let answer = routes.call(request);
-            Box::pin(answer)
+            let response = routes.call(request);
+            Box::pin(response)
         });
         let connection = http.serve_connection(TokioIo::new(stream), service_fn(service));
-        let connection = at_hand.watch(connection);
+        let connection = graceful.watch(connection);
         task::spawn(async move {
-            if let Ok(Err(error)) = timeout(longest, connection).await {
-                tracing::debug!("a request failed: {error}");
+            if let Ok(Err(error)) = timeout(max_lifetime, connection).await {
+                tracing::debug!("HTTP connection failed: {error}");
             }
             drop(slot);
         });
     }
 }
 
-/// Returns the status and the body with which routes answer a request, without a connection.
+/// Passes a request directly to `routes` and returns the response's status and body.
 #[cfg(test)]
-pub(crate) async fn answer<R: Reply + 'static>(
+pub(crate) async fn respond<R: Reply + 'static>(
     routes: &BoxedFilter<(R,)>,
     request: warp::http::Request<String>,
 ) -> (warp::http::StatusCode, bytes::Bytes) {
     use http_body_util::BodyExt;
 
     let service = TowerToHyperService::new(warp::service(routes.clone()));
-    let Ok(answer) = service.call(request).await;
-    let status = answer.status();
-    let body = answer.into_body().collect().await.unwrap();
+    let Ok(response) = service.call(request).await;
+    let status = response.status();
+    let body = response.into_body().collect().await.unwrap();
     (status, body.to_bytes())
 }

@@ -1,18 +1,20 @@
 //! Multi-host container networking for Docker.
 //!
-//! The program has six layers; a module imports from layers below its own.
+//! The crate has six layers. A module never imports from a higher layer.
 //!
-//! | layer | modules | what they know |
+//! | Layer | Modules | Responsibility |
 //! |---|---|---|
-//! | 6 | `main.rs` | the command line's first word |
-//! | 5 | `cli`, `daemon` (and `fuzz`, in tests) | what a person types; how the parts are put together |
-//! | 4 | `docker`, `control`, `attach` | what Docker asks of us and we of it; status; `weave attach` and `weave expose` |
-//! | 3 | [`network`], `ipam`, `dns` | segments, endpoints, addresses, names |
-//! | 2 | [`mesh`], [`datapath`] | peers and their records; the devices that carry frames |
-//! | 1 | `linux`, `config`, `gather`, `http_client`, `http_server`, [`lock`], [`resolver`], [`store`], [`task`], [`types`], [`warnings`] | the kernel, the settings, how maps and sets are made, HTTP over sockets, locks, names of hosts, the disk, tasks, the values, what is wrong |
+//! | 6 | `main.rs` | Entry point |
+//! | 5 | `cli`, `daemon`, `fuzz` (tests only) | Command line; wiring of the subsystems |
+//! | 4 | `docker`, `control`, `attach` | Docker APIs; status; `weave attach` and `weave expose` |
+//! | 3 | [`network`], `ipam`, `dns` | Segments, endpoints, IP addresses and names |
+//! | 2 | [`mesh`], [`datapath`] | Peers and their records; packet forwarding |
+//! | 1 | `linux`, `config`, [`resolver`], [`store`] | Kernel APIs, settings, DNS lookups, state |
+//! | 1 | `http_client`, `http_server` | HTTP/1 |
+//! | 1 | `gather`, [`lock`], [`task`], [`types`], [`warnings`] | Shared utilities and types |
 //!
-//! Protocols and state machines are pure: events and `now` go in, actions and the next deadline
-//! come out. Sockets, clocks, randomness and tasks live in thin shells around them.
+//! Protocols are sans-IO state machines: they take events and the current time, and return actions
+//! and a deadline. Thin shells around them own the sockets, clocks, randomness and tasks.
 
 #![deny(unsafe_code)]
 #![warn(missing_docs, unreachable_pub)]

@@ -1,23 +1,25 @@
-//! The lock of all parts.
+//! The mutex used throughout the crate.
 
 use std::sync::{self, MutexGuard, PoisonError};
 
-/// A [`std::sync::Mutex`] that asks nobody whether another thread has panicked with it: a panic ends the daemon, and tests
-/// go on.
+/// A [`std::sync::Mutex`] that ignores poisoning.
+///
+/// A panic terminates the daemon, so only tests can see a poisoned lock, and they should continue.
 #[derive(Debug, Default)]
 pub struct Mutex<T>(sync::Mutex<T>);
 
 impl<T> Mutex<T> {
-    /// A lock around a value.
+    /// Creates an unlocked mutex.
     pub const fn new(value: T) -> Self {
         Self(sync::Mutex::new(value))
     }
 
-    /// Waits until nobody else has the value, and takes it.
+    /// Acquires the lock, blocking until it is available.
     pub fn lock(&self) -> MutexGuard<'_, T> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
-    /// Takes the value if nobody else has it.
+
+    /// Acquires the lock if it is available, without blocking.
     pub fn try_lock(&self) -> Option<MutexGuard<'_, T>> {
         self.0.try_lock().ok()
     }

@@ -1,5 +1,7 @@
-//! Names of other hosts, looked up by the rules of the C library, in the host's files as they are
-//! now. The C library itself is not asked: a static binary has no NSS.
+//! A stub resolver for the host names of peers.
+//!
+//! It follows glibc's lookup rules, and rereads the host's `/etc/hosts` and `/etc/resolv.conf` for
+//! every lookup. The C library's resolver is not used, because a static binary has no NSS.
 
 pub(crate) mod client;
 mod files;
@@ -14,82 +16,80 @@ use thiserror::Error;
 
 use self::files::Configuration;
 pub use self::files::{DNS_PORT, MAX_SERVERS, name_servers};
-use self::servers::Answer;
+use self::servers::Lookup;
 use crate::config::Paths;
 
-/// The host's resolver configuration, which names its DNS servers.
+/// The host's resolver configuration (resolv.conf(5)).
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
-/// The host's own table of names and addresses (hosts(5)).
+/// The host's static table of host names (hosts(5)).
 const HOSTS: &str = "/etc/hosts";
 
-/// Why a name has no address.
+/// An error from resolving a host name.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ResolveError {
-    /// The name servers answer that there is no such name, or that it has no address.
-    #[error("{0} does not resolve: the host's name servers and /etc/hosts do not know it")]
+    /// The name does not exist or has no addresses.
+    #[error("cannot resolve {0}: not found in /etc/hosts or DNS")]
     Unknown(String),
-    /// A name server refuses to answer, or cannot tell whether the name exists.
-    #[error("{name} does not resolve: the host's name server refuses to answer: {reason}")]
+    /// A DNS server refused the query or could not determine whether the name exists.
+    #[error("cannot resolve {name}: DNS query failed: {reason}")]
     Refused {
-        /// The name.
+        /// The name being resolved.
         name: String,
-        /// The reason.
+        /// The server and its error.
         reason: String,
     },
-    /// The name servers do not answer.
-    #[error(
-        "{name} does not resolve: it is not in /etc/hosts, and no name server of the host answers: \
-         {servers}"
-    )]
-    Silent {
-        /// The name.
+    /// No DNS server responded.
+    #[error("cannot resolve {name}: not in /etc/hosts, and no DNS server responded: {servers}")]
+    NoResponse {
+        /// The name being resolved.
         name: String,
-        /// The name servers that were asked.
+        /// The servers that were queried, separated by commas.
         servers: String,
     },
 }
 
-/// Looks names up as the host does.
+/// Resolves host names using the host's configuration.
 #[derive(Debug, Clone)]
 pub struct Resolver {
     paths: Paths,
 }
 
 impl Resolver {
-    /// A resolver that reads the files of the host at these paths.
+    /// Creates a resolver that locates the host's files through `paths`.
     pub const fn new(paths: Paths) -> Self {
         Self { paths }
     }
 
-    /// The host's resolver configuration as it is now; empty where there is none.
+    /// Returns the current contents of the host's `resolv.conf`, or an empty string if it is
+    /// unreadable.
     pub fn resolv_conf(&self) -> String {
         self.read(RESOLV_CONF)
     }
 
-    /// The addresses of a name.
+    /// Resolves `name` to its IPv4 and IPv6 addresses.
     ///
     /// # Errors
-    /// When the name has none, or nobody answers.
+    /// Fails if the name has no addresses, or if the DNS servers fail or do not respond.
     pub async fn look_up(&self, name: &str) -> Result<BTreeSet<IpAddr>, ResolveError> {
-        // A name in the hosts file has the addresses there and no others, of either family.
-        let of_hosts = files::addresses_in(&self.read(HOSTS), name);
-        if !of_hosts.is_empty() {
-            return Ok(of_hosts);
+        // An entry in the hosts file overrides DNS for both address families.
+        let from_hosts = files::addresses_in(&self.read(HOSTS), name);
+        if !from_hosts.is_empty() {
+            return Ok(from_hosts);
         }
         let hostname = nix::unistd::gethostname().unwrap_or_default();
         let configuration = Configuration::parse(&self.resolv_conf(), &hostname.to_string_lossy());
         let mut refusal = None;
         for full_name in configuration.full_names(name) {
-            match servers::ask(&configuration.servers, &full_name).await {
-                Answer::Found(addresses) => return Ok(addresses),
-                Answer::Nothing => {}
-                Answer::Refused(reason) => refusal = Some(reason),
-                // They will not answer for another domain either.
-                Answer::Silent => {
+            match servers::look_up(&configuration.servers, &full_name).await {
+                Lookup::Found(addresses) => return Ok(addresses),
+                Lookup::NotFound => {}
+                Lookup::Refused(reason) => refusal = Some(reason),
+                // Trying the remaining search domains would only time out again.
+                Lookup::NoResponse => {
                     let servers = configuration.servers.iter().map(|s| s.ip().to_string());
-                    return Err(ResolveError::Silent {
+                    return Err(ResolveError::NoResponse {
                         name: name.to_owned(),
                         servers: servers.collect::<Vec<_>>().join(", "),
                     });

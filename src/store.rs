@@ -1,4 +1,7 @@
-//! Durable state: small JSON documents that are on disk before their change is acknowledged.
+//! Durable state, stored as small JSON documents.
+//!
+//! A document is written to a temporary file, synced and renamed into place. It is on disk before
+//! [`Store::save`] returns, so callers can then acknowledge the change.
 
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
@@ -13,22 +16,22 @@ use thiserror::Error;
 use crate::lock::Mutex;
 use crate::task::run_blocking;
 
-/// Why a document could not be read or kept.
+/// An error from loading, saving or removing a document.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum StoreError {
-    /// The file system refused. What was stored before is still there.
+    /// A file system operation failed. Existing data has not been lost.
     #[error("cannot {what} {path}: {source}", path = path.display())]
     Io {
-        /// The step that failed.
+        /// The operation that failed.
         what: &'static str,
-        /// The file or the directory.
+        /// The affected file or directory.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying error.
         source: io::Error,
     },
-    /// The document is there and is not what it should be. It has been left untouched.
-    #[error("{path} does not hold what this version expects: {source}", path = path.display())]
+    /// The document does not have the expected format. The file has not been modified.
+    #[error("invalid state file {path}: {source}", path = path.display())]
     Malformed {
         /// The file.
         path: PathBuf,
@@ -37,22 +40,20 @@ pub enum StoreError {
     },
 }
 
-/// A directory of documents, one file each.
+/// A directory with one file per document. Clones refer to the same directory.
 ///
-/// Writing replaces a document whole: either the old or the new one is there, whenever the power
-/// goes. Cloning gives another handle to the same directory.
+/// Writes are atomic: after a power failure, a file holds either the old or the new document.
 ///
-/// A disk can take a minute to write. Whoever has something written waits for it; other tasks of the async runtime do
-/// not.
+/// A write can take a minute on a slow disk. It blocks the caller, but not other async tasks.
 #[derive(Debug, Clone)]
 pub struct Store {
     dir: Arc<Path>,
-    /// Held while a document is replaced: two writers would take each other's new file away.
+    /// Serialises writers, which would otherwise clobber each other's temporary file.
     saving: Arc<Mutex<()>>,
 }
 
 impl Store {
-    /// The directory, which is made when something is first saved there.
+    /// Returns a store whose directory is created by the first save.
     pub fn at(dir: impl AsRef<Path>) -> Self {
         Self {
             dir: dir.as_ref().into(),
@@ -60,19 +61,19 @@ impl Store {
         }
     }
 
-    /// Opens the directory, making it if need be, readable for root alone.
+    /// Opens a store, creating its directory with mode 0700 if necessary.
     pub fn open(dir: impl AsRef<Path>) -> Result<Self, StoreError> {
         let store = Self::at(dir);
-        run_blocking(|| store.make_dir())?;
+        run_blocking(|| store.create_dir())?;
         Ok(store)
     }
 
-    /// The directory of the store.
+    /// Returns the store's directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// Reads a document, `None` when it was never written.
+    /// Loads a document, or returns `None` if it does not exist.
     pub fn load<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, StoreError> {
         let path = self.path(name);
         let text = match fs::read(&path) {
@@ -85,7 +86,7 @@ impl Store {
             .map_err(|source| StoreError::Malformed { path, source })
     }
 
-    /// Replaces a document, if it is another than before, and returns when it is on the disk.
+    /// Saves a document and waits until it is on disk. An unchanged document is not rewritten.
     pub fn save<T: Serialize + ?Sized>(&self, name: &str, document: &T) -> Result<(), StoreError> {
         let path = self.path(name);
         let text = serde_json::to_vec_pretty(document).map_err(|source| StoreError::Malformed {
@@ -96,18 +97,19 @@ impl Store {
     }
 
     fn replace(&self, path: &Path, text: &[u8]) -> Result<(), StoreError> {
-        let _one_at_a_time = self.saving.lock();
+        let _guard = self.saving.lock();
         if !fs::read(path).is_ok_and(|before| before == text) {
-            self.make_dir()?;
+            self.create_dir()?;
             replace(path, text).map_err(io_error("write", path))?;
         }
-        // The rename itself lives in the directory: this one, or one after which this failed before.
+        // Sync the directory to make the rename durable. Do so even if the document is unchanged,
+        // because an earlier save may have failed at this step.
         File::open(&self.dir)
             .and_then(|dir| dir.sync_all())
             .map_err(io_error("sync", &self.dir))
     }
 
-    /// Removes a document; one that is not there is as good as removed.
+    /// Removes a document. Succeeds if it does not exist.
     pub fn remove(&self, name: &str) -> Result<(), StoreError> {
         let path = self.path(name);
         match run_blocking(|| fs::remove_file(&path)) {
@@ -118,12 +120,12 @@ impl Store {
         }
     }
 
-    fn make_dir(&self) -> Result<(), StoreError> {
+    fn create_dir(&self) -> Result<(), StoreError> {
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(&self.dir)
-            .map_err(io_error("make", &self.dir))
+            .map_err(io_error("create", &self.dir))
     }
 
     fn path(&self, name: &str) -> PathBuf {
@@ -131,10 +133,10 @@ impl Store {
     }
 }
 
-/// Writes a file that only its owner can read, in place of the one before it. Returns it, to go on writing.
+/// Atomically replaces a file, with mode 0600, and returns it open for further writes.
 ///
 /// # Errors
-/// What the system says. The file is as it was before.
+/// Returns any I/O error. The original file is then unchanged.
 pub fn replace(path: &Path, text: &[u8]) -> io::Result<File> {
     let new = path.with_extension("new");
     let write = || {
@@ -144,7 +146,7 @@ pub fn replace(path: &Path, text: &[u8]) -> io::Result<File> {
             .truncate(true)
             .mode(0o600)
             .open(&new)?;
-        // One that was left may have another mode.
+        // A leftover temporary file may have a different mode.
         file.set_permissions(Permissions::from_mode(0o600))?;
         file.write_all(text)?;
         file.sync_all()?;
@@ -152,7 +154,7 @@ pub fn replace(path: &Path, text: &[u8]) -> io::Result<File> {
         Ok(file)
     };
     write().inspect_err(|_| {
-        // It may have taken the last room on the disk.
+        // Free the space, in case the disk is full.
         let _ = fs::remove_file(&new);
     })
 }
@@ -169,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn documents_come_back_after_reopening() {
+    fn documents_persist_across_reopening() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path().join("deep/er")).unwrap();
         assert_eq!(store.load::<u32>("number").unwrap(), None);
@@ -186,7 +188,7 @@ mod tests {
     fn a_document_that_has_not_changed_is_not_written_again() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
-        // Each time it is written it is another file.
+        // Every write creates a new inode.
         let file_after = |number| {
             store.save("number", &number).unwrap();
             fs::metadata(store.path("number")).unwrap().ino()
@@ -197,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn many_may_save_one_document_at_once() {
+    fn concurrent_saves_succeed() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
         std::thread::scope(|threads| {
@@ -210,10 +212,10 @@ mod tests {
     }
 
     #[test]
-    fn other_tasks_go_on_while_the_disk_does_not_answer() {
+    fn stalled_disk_does_not_block_other_tasks() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
-        // Nobody reads it, so opening it for writing waits as for a disk.
+        // Opening a FIFO that has no reader blocks, which simulates a stalled disk.
         let stuck = dir.path().join("number.new");
         nix::unistd::mkfifo(&stuck, nix::sys::stat::Mode::S_IRWXU).unwrap();
         let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -225,12 +227,12 @@ mod tests {
             (store.save("number", &1).is_ok(), other.is_finished())
         });
         std::thread::sleep(std::time::Duration::from_millis(100));
-        let (tell, told) = std::sync::mpsc::channel();
-        runtime.spawn(async move { tell.send(()).unwrap() });
-        let went_on = told.recv_timeout(std::time::Duration::from_secs(10));
+        let (sender, receiver) = std::sync::mpsc::channel();
+        runtime.spawn(async move { sender.send(()).unwrap() });
+        let progress = receiver.recv_timeout(std::time::Duration::from_secs(10));
         drop(File::open(&stuck).unwrap());
-        let (_, other_went_on) = runtime.block_on(saving).unwrap();
-        assert!(went_on.is_ok() && other_went_on);
+        let (_, other_finished) = runtime.block_on(saving).unwrap();
+        assert!(progress.is_ok() && other_finished);
     }
 
     #[test]

@@ -1,5 +1,7 @@
-//! Starts tasks. Their work is boxed first, because the runtime's own code is compiled once for every type of work:
-//! that would be a hundred copies of the same.
+//! Wrappers for spawning Tokio tasks.
+//!
+//! Futures and closures are boxed before they are spawned. Tokio's task code is generic, and would
+//! otherwise be instantiated about a hundred times.
 
 use std::future::pending;
 use std::panic::resume_unwind;
@@ -8,20 +10,20 @@ use std::pin::Pin;
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{AbortHandle, JoinError, JoinHandle, JoinSet};
 
-/// What a task does, of whatever type it was.
+/// A boxed future.
 pub type Work<T> = Pin<Box<dyn Future<Output = T> + Send>>;
 
-/// Work for a runtime of which there is only the handle.
+/// Boxes a future, for example to spawn it through a runtime [`Handle`].
 pub fn boxed<T>(work: impl Future<Output = T> + Send + 'static) -> Work<T> {
     Box::pin(work)
 }
 
-/// Starts a task, as [`tokio::spawn`] does.
+/// Spawns a task, like [`tokio::spawn`].
 pub fn spawn<T: Send + 'static>(work: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
     tokio::spawn(boxed(work))
 }
 
-/// Runs what blocks on a thread for that, as [`tokio::task::spawn_blocking`] does.
+/// Runs a closure on the blocking thread pool, like [`tokio::task::spawn_blocking`].
 pub fn spawn_blocking<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> JoinHandle<T> {
@@ -29,21 +31,23 @@ pub fn spawn_blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work)
 }
 
-/// Runs what blocks on a thread for that, and waits for it.
+/// Runs a closure on the blocking thread pool and returns its result. Panics are propagated.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     match spawn_blocking(work).await {
         Ok(done) => done,
         Err(error) => match error.try_into_panic() {
             Ok(panic) => resume_unwind(panic),
-            // The runtime is about to end.
+            // The task was cancelled because the runtime is shutting down.
             Err(_) => pending().await,
         },
     }
 }
 
-/// Runs what has to wait for a disk. There are as few workers of the async runtime as processors: on one of them, the
-/// other tasks go on in another thread meanwhile. Each of these threads keeps memory, so this is not for what is done
-/// every second, nor for reading what the system has in memory.
+/// Runs blocking disk I/O on the current thread without stalling other tasks.
+///
+/// The runtime has only one worker per CPU, so a worker that calls this hands its tasks to another
+/// thread. Each such thread retains memory. Avoid this function for work that runs every second,
+/// and for reading data that the kernel holds in memory.
 pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     let flavor = Handle::try_current().map(|runtime| runtime.runtime_flavor());
     match flavor {
@@ -52,7 +56,7 @@ pub fn run_blocking<T>(work: impl FnOnce() -> T) -> T {
     }
 }
 
-/// Tasks that end with their owner, as in a [`JoinSet`].
+/// A set of tasks that are aborted when it is dropped, like a [`JoinSet`].
 #[derive(Debug)]
 pub struct Tasks<T = ()>(JoinSet<T>);
 
@@ -63,22 +67,22 @@ impl<T> Default for Tasks<T> {
 }
 
 impl<T: Send + 'static> Tasks<T> {
-    /// Starts a task.
+    /// Spawns a task into the set.
     pub fn spawn(&mut self, work: impl Future<Output = T> + Send + 'static) -> AbortHandle {
         self.0.spawn(boxed(work))
     }
 
-    /// Waits until a task has ended and returns its result; `None` when there are no tasks.
+    /// Waits for a task to finish and returns its result, or `None` if the set is empty.
     pub async fn join_next(&mut self) -> Option<Result<T, JoinError>> {
         self.0.join_next().await
     }
 
-    /// Returns the result of a task that has ended, if there is one.
+    /// Returns the result of a finished task, if there is one, without waiting.
     pub fn try_join_next(&mut self) -> Option<Result<T, JoinError>> {
         self.0.try_join_next()
     }
 
-    /// Aborts all and waits until they have ended.
+    /// Aborts all tasks and waits for them to finish.
     pub async fn shutdown(&mut self) {
         self.0.shutdown().await;
     }

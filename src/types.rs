@@ -1,4 +1,4 @@
-//! The values that all layers use. They are parsed once, and valid from then on.
+//! Value types shared by all layers. They are validated when parsed.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
@@ -9,18 +9,18 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 use sha2::{Digest, Sha256};
 use thiserror::Error;
 
-/// A text that is not the value it should be.
+/// An error from parsing a value.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 #[error("expected {expected}, got {got:?}")]
 pub struct ParseError {
-    /// The expected text.
+    /// A description of the expected format.
     pub expected: &'static str,
-    /// The text that came.
+    /// The rejected input.
     pub got: String,
 }
 
 impl ParseError {
-    /// An error that says what was expected and what came.
+    /// Creates an error from the expected format and the rejected input.
     pub fn new(expected: &'static str, got: impl Into<String>) -> Self {
         Self {
             expected,
@@ -29,7 +29,7 @@ impl ParseError {
     }
 }
 
-/// Implements serde's traits for types that are written as text, and parsed.
+/// Implements `Serialize` and `Deserialize` in terms of `Display` and `FromStr`.
 macro_rules! as_text {
     ($($name:ty),+) => {$(
         impl serde::Serialize for $name {
@@ -49,7 +49,7 @@ macro_rules! as_text {
 
 pub(crate) use as_text;
 
-/// Implements serde's traits for an identifier: as text in formats for people, as bytes in all others.
+/// Serialises an identifier as text in human-readable formats, and as bytes in binary formats.
 macro_rules! text_or_bytes {
     ($name:ident) => {
         impl Serialize for $name {
@@ -73,14 +73,14 @@ macro_rules! text_or_bytes {
     };
 }
 
-/// The name of a peer in the mesh: the first 16 bytes of the SHA-256 of its public key.
+/// A peer's identity: the first 16 bytes of the SHA-256 hash of its public key.
 ///
-/// Being derived from the key, it cannot be claimed by anyone who does not hold that key.
+/// Only the holder of the corresponding private key can authenticate with this ID.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerId([u8; 16]);
 
 impl PeerId {
-    /// The identity that belongs to an X25519 public key.
+    /// Derives the ID from an X25519 public key.
     pub fn of_public_key(key: &[u8; 32]) -> Self {
         let digest = Sha256::digest(key);
         let mut id = [0; 16];
@@ -88,22 +88,23 @@ impl PeerId {
         Self(id)
     }
 
-    /// The identity with exactly these bytes, as it came over the wire.
+    /// Creates an ID from its wire representation.
     pub const fn from_bytes(bytes: [u8; 16]) -> Self {
         Self(bytes)
     }
 
-    /// The bytes that go over the wire.
+    /// Returns the wire representation.
     pub const fn as_bytes(&self) -> &[u8; 16] {
         &self.0
     }
 
-    /// The first 10 hexadecimal digits: enough to tell peers apart by eye.
+    /// Returns the first 10 hexadecimal digits, for display.
     pub fn short(&self) -> String {
         self.to_string()[..10].to_owned()
     }
 
-    /// The peer for people: `host1 (3f70e96fa3)`, or its first digits alone while it has no nickname.
+    /// Returns a display name such as `host1 (3f70e96fa3)`, or only the short ID if `nickname` is
+    /// empty.
     pub fn called(&self, nickname: &str) -> String {
         match nickname {
             "" => self.short(),
@@ -149,13 +150,13 @@ text_or_bytes!(PeerId);
 pub struct Vni(u32);
 
 impl Vni {
-    /// The largest identifier that fits into 24 bits.
+    /// The largest value that fits in 24 bits.
     pub const MAX: u32 = (1 << 24) - 1;
 
-    /// The identifier with that number.
+    /// The VNI with the value [`Self::MAX`].
     pub const LAST: Self = Self(Self::MAX);
 
-    /// The number as the kernel takes it.
+    /// Returns the numeric value.
     pub const fn get(self) -> u32 {
         self.0
     }
@@ -197,30 +198,31 @@ impl FromStr for Vni {
     }
 }
 
-/// An Ethernet address.
+/// An Ethernet MAC address.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Mac([u8; 6]);
 
 impl Mac {
-    /// The address with exactly these bytes.
+    /// Creates an address from its octets.
     pub const fn new(bytes: [u8; 6]) -> Self {
         Self(bytes)
     }
 
-    /// The bytes in the order of the wire.
+    /// Returns the octets in transmission order.
     pub const fn octets(&self) -> [u8; 6] {
         self.0
     }
 
-    /// Whether one interface can have this address: not a group address, not all zero.
+    /// Returns whether the address can be assigned to an interface: it is neither multicast nor all
+    /// zeros.
     pub fn is_unicast(&self) -> bool {
         self.0[0] & 1 == 0 && self.0 != [0; 6]
     }
 
-    /// The address of the container that has this IP address.
+    /// Derives a container's MAC address from its IP address.
     ///
-    /// Being the same wherever an address turns up again, it keeps neighbours' ARP caches right
-    /// when a container is recreated, on this host or on another.
+    /// The mapping is deterministic, so ARP caches stay valid when a container is recreated with
+    /// the same IP address, even on another host.
     pub fn of_ip(ip: IpAddr) -> Self {
         match ip {
             IpAddr::V4(ip) => Self::of_ipv4(ip),
@@ -273,7 +275,7 @@ impl FromStr for Mac {
 
 text_or_bytes!(Mac);
 
-/// Longest identifier taken from Docker; its own have 25 (swarm) or 64 characters.
+/// Maximum accepted length of a Docker ID. Docker generates 25 (swarm) or 64 characters.
 const MAX_DOCKER_ID: usize = 128;
 
 macro_rules! docker_id {
@@ -283,12 +285,12 @@ macro_rules! docker_id {
         pub struct $name(String);
 
         impl $name {
-            /// The identifier as Docker wrote it.
+            /// Returns the full ID.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
 
-            /// The first 12 characters, as `docker ps` shows identifiers.
+            /// Returns the first 12 characters, as shown by `docker ps`.
             pub fn short(&self) -> &str {
                 &self.0[..self.0.len().min(12)]
             }
@@ -317,39 +319,40 @@ macro_rules! docker_id {
 }
 
 docker_id!(
-    /// Docker's identifier of a network: 64 hexadecimal digits, or 25 letters and digits in swarm.
+    /// A Docker network ID: 64 hexadecimal digits, or 25 letters and digits in a swarm.
     NetworkId,
     "a network id of letters and digits"
 );
 docker_id!(
-    /// Docker's identifier of an endpoint: one container's attachment to one network.
+    /// A Docker endpoint ID, which identifies one container's attachment to one network.
     EndpointId,
     "an endpoint id of letters and digits"
 );
 
-/// The name by which all peers know one layer-2 segment. Copies share their text.
+/// The mesh-wide name of a layer 2 segment. Cheap to clone.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct SegmentId(Arc<str>);
 
 impl SegmentId {
-    /// The segment of a network that swarm's managers define.
+    /// Returns the segment of a swarm-scope network.
     pub fn of_swarm_network(id: &NetworkId) -> Self {
         Self(format!("swarm:{id}").into())
     }
 
-    /// The segment that local-scope networks name with `works.weave.network`.
+    /// Returns the segment of local-scope networks that set `works.weave.network` to `name`.
     pub fn of_name(name: &str) -> Self {
         Self(format!("name:{name}").into())
     }
 
-    /// The segment of the local-scope networks that have these subnets and name no other.
+    /// Returns the segment of local-scope networks that have these subnets and no explicit segment
+    /// name.
     pub fn of_subnets(subnets: impl IntoIterator<Item = ipnet::IpNet>) -> Self {
         let mut subnets: Vec<_> = subnets.into_iter().map(|s| s.trunc().to_string()).collect();
         subnets.sort();
         Self(format!("subnet:{}", subnets.join("+")).into())
     }
 
-    /// The segment with this name, as another peer wrote it.
+    /// Parses a segment name received from a peer. Fails if its prefix is unknown.
     pub fn parse(text: &str) -> Result<Self, ParseError> {
         let known = ["swarm:", "name:", "subnet:"];
         if !known.iter().any(|kind| text.starts_with(kind)) {
@@ -361,18 +364,18 @@ impl SegmentId {
         Ok(Self(text.into()))
     }
 
-    /// Whether the swarm's managers define the network.
+    /// Returns whether the segment belongs to a swarm-scope network.
     pub fn is_swarm(&self) -> bool {
         self.0.starts_with("swarm:")
     }
 
-    /// The name as text.
+    /// Returns the name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// A number made from the name: in the names of the segment's devices, and what its VNI is made
-    /// from.
+    /// Returns a 32-bit hash of the name, from which the segment's device names and VNI are
+    /// derived.
     pub fn tag(&self) -> u32 {
         let digest = Sha256::digest(self.0.as_bytes());
         u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]])
@@ -385,17 +388,17 @@ impl fmt::Display for SegmentId {
     }
 }
 
-/// Text that must not be shown: passwords and keys.
+/// A password or key. Redacted in `Debug` output and zeroed on drop.
 #[derive(Clone, PartialEq, Eq, zeroize::Zeroize, zeroize::ZeroizeOnDrop)]
 pub struct Secret(String);
 
 impl Secret {
-    /// Makes a secret from a text.
+    /// Wraps a string as a secret.
     pub fn new(text: impl Into<String>) -> Self {
         Self(text.into())
     }
 
-    /// The text, for the one place that needs it.
+    /// Returns the secret in plaintext.
     pub fn reveal(&self) -> &str {
         &self.0
     }
@@ -413,34 +416,35 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// Longest name of DNS, as text without the final dot (RFC 1035, section 2.3.4).
+/// Maximum length of a DNS name in text form, without the trailing dot (RFC 1035, section 2.3.4).
 const MAX_DNS_NAME: usize = 253;
 
-/// Longest label of such a name.
+/// Maximum length of a DNS label.
 const MAX_DNS_LABEL: usize = 63;
 
-/// A name of DNS: lower case, without the final dot, of letters, digits, `-` and `_`.
+/// A DNS name in lower case, without the trailing dot. Labels consist of letters, digits, `-` and
+/// `_`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DnsName(Box<str>);
 
 impl DnsName {
-    /// The text of the name.
+    /// Returns the name as a string.
     pub fn as_str(&self) -> &str {
         &self.0
     }
 
-    /// Whether it is this domain's name or lies below it.
+    /// Returns whether this name is `domain` or a subdomain of it.
     pub fn is_within(&self, domain: &Self) -> bool {
         let above = self.0.strip_suffix(&*domain.0);
         above.is_some_and(|above| above.is_empty() || above.ends_with('.'))
     }
 
-    /// This name, which may have several labels, below a domain; `None` when that is too long.
+    /// Appends `domain` to this name. Returns `None` if the result is too long.
     pub fn below(&self, domain: &Self) -> Option<Self> {
         format!("{self}.{domain}").parse().ok()
     }
 
-    /// The labels of the name, in order.
+    /// Returns the labels from left to right.
     pub fn labels(&self) -> impl DoubleEndedIterator<Item = &str> {
         self.0.split('.')
     }
@@ -465,7 +469,7 @@ impl FromStr for DnsName {
         let name = text.strip_suffix('.').unwrap_or(text);
         if name.len() > MAX_DNS_NAME || !name.split('.').all(label) {
             return Err(ParseError::new(
-                "a DNS name of labels of letters, digits, `-` and `_`, like `foo.weave.local`",
+                "a DNS name such as `foo.weave.local`, with labels of letters, digits, `-` and `_`",
                 text,
             ));
         }
@@ -510,19 +514,19 @@ mod tests {
     }
 
     #[test]
-    fn secrets_do_not_show() {
+    fn secrets_are_redacted() {
         assert_eq!(format!("{:?}", Secret::new("hunter2")), "***");
     }
 
     proptest! {
         #[test]
-        fn macs_survive_text(bytes: [u8; 6]) {
+        fn macs_round_trip_through_text(bytes: [u8; 6]) {
             let mac = Mac::new(bytes);
             prop_assert_eq!(mac.to_string().parse(), Ok(mac));
         }
 
         #[test]
-        fn peer_ids_and_macs_survive_documents_and_the_wire(id: [u8; 16], mac: [u8; 6]) {
+        fn peer_ids_and_macs_round_trip_through_json_and_postcard(id: [u8; 16], mac: [u8; 6]) {
             let both = (PeerId::from_bytes(id), Mac::new(mac));
             let document = serde_json::to_string(&both).unwrap();
             prop_assert_eq!(serde_json::from_str::<(PeerId, Mac)>(&document).unwrap(), both);
@@ -537,7 +541,7 @@ mod tests {
         }
 
         #[test]
-        fn no_text_makes_a_parser_panic(text in ".*") {
+        fn parsers_do_not_panic(text in ".*") {
             let _ = text.parse::<PeerId>();
             let _ = text.parse::<Mac>();
             let _ = text.parse::<Vni>();

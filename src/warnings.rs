@@ -1,4 +1,4 @@
-//! What an operator should know, kept for as long as it is true.
+//! Warnings for the operator, which stay active until their cause is resolved.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -8,17 +8,17 @@ use serde::{Deserialize, Serialize};
 
 use crate::lock::Mutex;
 
-/// Something that is not as it should be.
+/// A problem that needs the operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Warning {
-    /// The problem.
+    /// A description of the problem.
     pub what: String,
-    /// What to do about the problem.
+    /// How to resolve the problem. May be empty.
     pub remedy: String,
 }
 
 impl Warning {
-    /// A warning with its remedy.
+    /// Creates a warning.
     pub fn new(what: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self {
             what: what.into(),
@@ -29,21 +29,22 @@ impl Warning {
 
 impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self.remedy.is_empty() {
-            true => f.write_str(&self.what),
-            false => write!(f, "{}; {}", self.what, self.remedy),
+        if self.remedy.is_empty() {
+            f.write_str(&self.what)
+        } else {
+            write!(f, "{}; {}", self.what, self.remedy)
         }
     }
 }
 
-/// The warnings that hold now, by topic; cloning gives another handle to the same ones.
+/// The active warnings, at most one per topic. Clones share the same set.
 #[derive(Debug, Clone, Default)]
 pub struct Warnings {
     by_topic: Arc<Mutex<BTreeMap<&'static str, Warning>>>,
 }
 
 impl Warnings {
-    /// Warns of something until it is cleared; logs it when it is new.
+    /// Sets the warning for `topic`, and logs it if it is new or has changed.
     pub fn set(&self, topic: &'static str, warning: Warning) {
         let mut by_topic = self.by_topic.lock();
         if by_topic.get(topic) != Some(&warning) {
@@ -52,14 +53,14 @@ impl Warnings {
         }
     }
 
-    /// Removes the warning under this topic, because its cause is gone.
+    /// Clears the warning for `topic`, if any, and logs that it is resolved.
     pub fn clear(&self, topic: &'static str) {
         if let Some(warning) = self.by_topic.lock().remove(topic) {
             tracing::info!("no longer a problem: {}", warning.what);
         }
     }
 
-    /// Sets the warning under this topic if there is one, and removes it otherwise.
+    /// Sets the warning for `topic`, or clears it if `warning` is `None`.
     pub fn note(&self, topic: &'static str, warning: Option<Warning>) {
         match warning {
             Some(warning) => self.set(topic, warning),
@@ -67,7 +68,7 @@ impl Warnings {
         }
     }
 
-    /// Returns all current warnings.
+    /// Returns all active warnings, ordered by topic.
     pub fn all(&self) -> Vec<Warning> {
         self.by_topic.lock().values().cloned().collect()
     }

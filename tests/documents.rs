@@ -1,16 +1,16 @@
-//! The documents: no link is dead, and commands name the driver as Docker knows it.
+//! Checks the Markdown files for broken links and for driver names that lack a tag.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::{env, fs};
 
-/// Directories that are built, not written.
-const BUILT: [&str; 3] = ["target", "plugin", "plugin.new"];
+/// Directories that hold build output.
+const BUILD_DIRS: [&str; 3] = ["target", "plugin", "plugin.new"];
 
-/// Before the name of a driver in `docker network create`.
+/// The flags of `docker network create` that take a driver name.
 const DRIVER_FLAGS: [&str; 3] = ["-d", "--driver", "--ipam-driver"];
 
-/// The project's directory, without links in its path.
+/// Returns the canonical path of the project directory.
 fn root() -> PathBuf {
     let root = env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| ".".into());
     Path::new(&root).canonicalize().unwrap()
@@ -20,7 +20,7 @@ fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// All Markdown files below a directory, with their text.
+/// Reads all Markdown files under a directory, recursively.
 fn documents(directory: &Path) -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
     for entry in fs::read_dir(directory).unwrap() {
@@ -30,7 +30,7 @@ fn documents(directory: &Path) -> BTreeMap<PathBuf, String> {
             continue;
         }
         if path.is_dir() {
-            if !BUILT.contains(&name.as_ref()) {
+            if !BUILD_DIRS.contains(&name.as_ref()) {
                 found.extend(documents(&path));
             }
         } else if name.ends_with(".md") {
@@ -41,7 +41,7 @@ fn documents(directory: &Path) -> BTreeMap<PathBuf, String> {
     found
 }
 
-/// The lines that are prose, without what is code.
+/// Returns the lines outside fenced code blocks.
 fn prose(text: &str) -> impl Iterator<Item = &str> {
     let mut in_code = false;
     text.lines().filter(move |line| {
@@ -51,7 +51,7 @@ fn prose(text: &str) -> impl Iterator<Item = &str> {
     })
 }
 
-/// Where the links of a document lead.
+/// Returns the link targets in a document.
 fn links(text: &str) -> Vec<String> {
     let mut links = Vec::new();
     for line in prose(text) {
@@ -62,7 +62,7 @@ fn links(text: &str) -> Vec<String> {
     links
 }
 
-/// The anchors of a document's headings, as GitHub makes them.
+/// Returns the anchors that GitHub generates for a document's headings.
 fn anchors(text: &str) -> BTreeSet<String> {
     let mut anchors = BTreeSet::new();
     for line in prose(text).filter(|line| line.starts_with('#')) {
@@ -81,8 +81,12 @@ fn anchors(text: &str) -> BTreeSet<String> {
     anchors
 }
 
-/// Why a link from a document leads nowhere, if so.
-fn dead(from: &Path, link: &str, documents: &BTreeMap<PathBuf, String>) -> Option<&'static str> {
+/// Returns the reason why a link is broken, or `None` if it is valid.
+fn broken_link_reason(
+    from: &Path,
+    link: &str,
+    documents: &BTreeMap<PathBuf, String>,
+) -> Option<&'static str> {
     if link.contains("://") || link.starts_with("mailto:") {
         return None;
     }
@@ -92,14 +96,14 @@ fn dead(from: &Path, link: &str, documents: &BTreeMap<PathBuf, String>) -> Optio
         file => from.parent()?.join(file),
     };
     let Ok(path) = path.canonicalize() else {
-        return Some("there is no such file");
+        return Some("no such file");
     };
     let text = documents.get(&path);
-    let is_there = anchor.is_empty() || text.is_none_or(|text| anchors(text).contains(anchor));
-    (!is_there).then_some("there is no such heading")
+    let exists = anchor.is_empty() || text.is_none_or(|text| anchors(text).contains(anchor));
+    (!exists).then_some("no such heading")
 }
 
-/// The drivers of ours that commands name without a tag.
+/// Returns the references to our driver that lack a tag.
 fn drivers_without_tag(text: &str) -> Vec<&str> {
     let words: Vec<&str> = text
         .split(|c: char| c.is_whitespace() || "`='\"".contains(c))
@@ -115,33 +119,33 @@ fn drivers_without_tag(text: &str) -> Vec<&str> {
 }
 
 #[test]
-fn every_link_leads_somewhere() {
+fn no_link_is_broken() {
     let documents = documents(&root());
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for (path, text) in &documents {
         for link in links(text) {
-            if let Some(reason) = dead(path, &link, &documents) {
-                wrong.push(format!("{}: {link}: {reason}", path.display()));
+            if let Some(reason) = broken_link_reason(path, &link, &documents) {
+                violations.push(format!("{}: {link}: {reason}", path.display()));
             }
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]
 fn commands_name_the_driver_with_its_tag() {
     for (path, text) in documents(&root()) {
-        let wrong = drivers_without_tag(&text);
+        let violations = drivers_without_tag(&text);
         let path = path.display();
         assert!(
-            wrong.is_empty(),
-            "{path}: Docker knows the driver only with its tag: {wrong:?}"
+            violations.is_empty(),
+            "{path}: Docker requires the driver name to include its tag: {violations:?}"
         );
     }
 }
 
 #[test]
-fn what_is_wrong_is_found() {
+fn checks_detect_violations() {
     let text = "# The `weave` command: how?\n[a](b.md#c) `[no](link)` [`d`](#e)\n```\n# no\n```\n# A\n# A\n";
     assert_eq!(links(text), ["b.md#c", "#e"]);
     let found = anchors(text);
@@ -151,10 +155,10 @@ fn what_is_wrong_is_found() {
     );
     let from = root().join("README.md");
     let known = BTreeMap::from([(from.clone(), text.to_owned())]);
-    assert!(dead(&from, "no-such-file.md", &known).is_some());
-    assert!(dead(&from, "#b", &known).is_some());
-    assert!(dead(&from, "README.md#a-1", &known).is_none());
-    assert!(dead(&from, "https://example.com/x", &known).is_none());
+    assert!(broken_link_reason(&from, "no-such-file.md", &known).is_some());
+    assert!(broken_link_reason(&from, "#b", &known).is_some());
+    assert!(broken_link_reason(&from, "README.md#a-1", &known).is_none());
+    assert!(broken_link_reason(&from, "https://example.com/x", &known).is_none());
     let commands =
         "docker network create -d a.example:5000/x/net-plugin --ipam-driver=x/net-plugin:latest w";
     assert_eq!(

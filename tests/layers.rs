@@ -1,9 +1,10 @@
-//! The order of the modules: each imports only from those before it, so there are no circles.
+//! Enforces the module layering: a module may import only from earlier ones, which rules out
+//! cycles.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The top-level modules in the order of their layers, the lowest first.
+/// The top-level modules, from the lowest layer to the highest.
 const ORDER: [&str; 22] = [
     "gather",
     "lock",
@@ -29,43 +30,38 @@ const ORDER: [&str; 22] = [
     "main",
 ];
 
-/// Where the tests of a file begin; they may use anything.
-const TESTS: &str = "#[cfg(test)]\nmod tests {";
+/// Marks the start of a file's unit tests, which may import anything.
+const TESTS_MARKER: &str = "#[cfg(test)]\nmod tests {";
 
-fn place(module: &str) -> Option<usize> {
+fn rank(module: &str) -> Option<usize> {
     ORDER.iter().position(|known| *known == module)
 }
 
-/// All files below a directory that are part of the program.
+/// Returns all non-test files under a directory, recursively.
 fn files(directory: &Path) -> Vec<PathBuf> {
     let entries = fs::read_dir(directory).unwrap();
     let mut files = Vec::new();
     for path in entries.map(|entry| entry.unwrap().path()) {
         let name = path.file_stem().unwrap().to_string_lossy().into_owned();
-        match path.is_dir() {
-            true => files.extend(files_unless_test(&path, &name)),
-            false if is_test(&name) => {}
-            false => files.push(path),
+        if is_test(&name) {
+            continue;
+        }
+        if path.is_dir() {
+            files.extend(self::files(&path));
+        } else {
+            files.push(path);
         }
     }
     files
-}
-
-fn files_unless_test(path: &Path, name: &str) -> Vec<PathBuf> {
-    if is_test(name) {
-        Vec::new()
-    } else {
-        files(path)
-    }
 }
 
 fn is_test(name: &str) -> bool {
     ["tests", "fuzz", "lib"].contains(&name)
 }
 
-/// The modules that a file names by their path from the root.
+/// Returns the top-level modules that a file refers to through `crate::` paths.
 fn imports(text: &str) -> impl Iterator<Item = &str> {
-    let program = text.split(TESTS).next().unwrap_or_default();
+    let program = text.split(TESTS_MARKER).next().unwrap_or_default();
     let code = program
         .lines()
         .filter(|line| !line.trim_start().starts_with("//"));
@@ -77,23 +73,23 @@ fn imports(text: &str) -> impl Iterator<Item = &str> {
 }
 
 #[test]
-fn modules_import_only_from_those_before_them() {
+fn modules_import_only_from_lower_layers() {
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
-    let mut wrong = Vec::new();
+    let mut violations = Vec::new();
     for file in files(&source) {
         let inside = file.strip_prefix(&source).unwrap();
         let first = Path::new(inside.iter().next().unwrap())
             .file_stem()
             .unwrap();
         let own = first.to_string_lossy();
-        let place_of_own = place(&own).unwrap_or_else(|| panic!("{own} has no place in ORDER"));
+        let own_rank = rank(&own).unwrap_or_else(|| panic!("{own} is missing from ORDER"));
         let text = fs::read_to_string(&file).unwrap();
-        let later = |module: &&str| place(module).is_some_and(|place| place > place_of_own);
+        let later = |module: &&str| rank(module).is_some_and(|rank| rank > own_rank);
         for module in imports(&text).filter(later) {
-            wrong.push(format!("{} imports {module}", inside.display()));
+            violations.push(format!("{} imports {module}", inside.display()));
         }
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
+    assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]

@@ -19,7 +19,7 @@ use crate::PORT;
 
 const VXLAN_PORT: u16 = PORT + 1;
 
-/// A daemon probes five of the peers that it does not use each second (`src/network/transport/turns.rs`).
+/// A daemon probes five of the peers that it does not use each second (`src/network/transport/probe_schedule.rs`).
 const TURN: Duration = Duration::from_millis(200);
 
 /// The number of a probe on a path that is known to work (`src/datapath/vxlan_probe.rs`), and the size of its frame.

@@ -13,7 +13,7 @@ use tokio::time::timeout;
 use super::error::CommandError;
 use crate::control::render::Section;
 use crate::control::{COMMAND_DEADLINE, Command, Report};
-use crate::http_client::{self, AskError};
+use crate::http_client::{self, RequestError};
 
 /// How long to wait for an answer: longer than the daemon itself lets a request take.
 const TIMEOUT: Duration = COMMAND_DEADLINE.saturating_add(Duration::from_secs(3));
@@ -64,10 +64,10 @@ impl Client {
         let failed = |reason: String| CommandError::Refused(format!("{url} failed: {reason}"));
         let request = request.map_err(|error| failed(error.to_string()))?;
         let exchange = async {
-            let response = http_client::ask(&self.path, request).await;
+            let response = http_client::request(&self.path, request).await;
             let response = response.map_err(|error| match error {
-                AskError::NotConnected(reason) => self.unreachable(reason),
-                AskError::Broken(error) => failed(error.to_string()),
+                RequestError::NotConnected(reason) => self.unreachable(reason),
+                RequestError::Broken(error) => failed(error.to_string()),
             })?;
             let status = response.status();
             // There is no limit: the report of a large mesh is long, and the daemon is trusted.

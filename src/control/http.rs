@@ -276,12 +276,12 @@ mod tests {
             ("/report", Section::value_variants().to_vec()),
         ] {
             let request = Request::get(path).body(String::new());
-            let (status, _) = http_server::answer(&routes, request.unwrap()).await;
+            let (status, _) = http_server::respond(&routes, request.unwrap()).await;
             assert_eq!(status, StatusCode::OK, "{path}");
             assert_eq!(*fake.sections.lock().unwrap(), sections, "{path}");
         }
         let request = Request::get("/report?only=all").body(String::new());
-        let (status, _) = http_server::answer(&routes, request.unwrap()).await;
+        let (status, _) = http_server::respond(&routes, request.unwrap()).await;
         assert_eq!(status, StatusCode::NOT_FOUND);
     }
 
@@ -351,7 +351,7 @@ mod tests {
         let routes = routes(Arc::new(fake));
         let ask = async |path: &str| {
             let request = Request::get(path).body(String::new());
-            http_server::answer(&routes, request.unwrap()).await
+            http_server::respond(&routes, request.unwrap()).await
         };
         let (status, body) = ask("/healthz").await;
         assert_eq!(status, StatusCode::OK);

@@ -11,9 +11,9 @@ use crate::http_server::{self, Limits, Listener};
 
 const LIMITS: Limits = Limits {
     connections: 64,
-    connection_time: Duration::from_secs(60),
-    head_time: Duration::from_secs(5),
-    head_size: 8192,
+    connection_lifetime: Duration::from_secs(60),
+    header_timeout: Duration::from_secs(5),
+    max_header_size: 8192,
 };
 
 /// Largest request body in bytes.

@@ -263,7 +263,7 @@ pub(crate) mod tests {
         let body = r#""reset""#.to_owned();
         let request = Request::post("/command").header(CONTENT_LENGTH, body.len());
         let request = request.body(body);
-        let (status, _) = http_server::answer(&routes(Arc::new(fake)), request.unwrap()).await;
+        let (status, _) = http_server::respond(&routes(Arc::new(fake)), request.unwrap()).await;
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     }
 }

@@ -233,11 +233,8 @@ fn report(peers: usize) -> Report {
         .map(|n| {
             let (transport, reason) = match (reachable(n), n % 4) {
                 (false, _) => (Transport::None, "it cannot be reached"),
-                (true, 0) => (Transport::Tunnel, "UDP 6784 does not get through"),
-                (true, _) => (
-                    Transport::Vxlan,
-                    "no password is set and UDP 6784 gets through",
-                ),
+                (true, 0) => (Transport::Tunnel, "UDP 6784 is blocked"),
+                (true, _) => (Transport::Vxlan, "no password is set and UDP 6784 is open"),
             };
             RouteStatus {
                 peer: id(n),

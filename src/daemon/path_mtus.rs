@@ -9,7 +9,7 @@ use super::Daemon;
 use crate::datapath::{DatapathError, HostDatapath, mtu};
 use crate::gather::Gather;
 use crate::mesh::MeshEvent;
-use crate::network::transport::in_turn;
+use crate::network::transport::round_robin;
 use crate::types::PeerId;
 
 /// How often the kernel is asked for the MTU of the ways to the peers: links change, and nobody
@@ -41,7 +41,7 @@ impl PathMtus {
         addresses: &BTreeSet<IpAddr>,
         kernel: impl Fn(Vec<IpAddr>) -> F,
     ) -> Option<&Mtus> {
-        let mut asked = in_turn(&self.known, &mut self.sampled, SAMPLE, |_, _| true);
+        let mut asked = round_robin(&self.known, &mut self.sampled, SAMPLE, |_, _| true);
         asked.extend(addresses.iter().filter(|to| !self.known.contains_key(to)));
         let mut mtus = kernel(asked.clone()).await.ok()?;
         let has_changed = |(to, mtu)| self.known.get(to).is_some_and(|known| known != mtu);

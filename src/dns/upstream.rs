@@ -96,9 +96,9 @@ impl Upstreams {
             return Err(UpstreamError::NoServers);
         }
         let failed = |server| *self.known.lock().failures.entry(server).or_default() += 1;
-        let asked = client::ask(&servers, query, transport, &TIME_LIMITS, failed).await;
+        let asked = client::send_query(&servers, query, transport, &TIME_LIMITS, failed).await;
         let (server, answer) = asked.map_err(UpstreamError::Silent)?;
-        if client::is_answer(&answer) {
+        if client::is_conclusive(&answer) {
             self.known.lock().preferred = Some(server);
         }
         Ok(answer)

@@ -344,7 +344,7 @@ impl Engine {
         if self.is_stopped().await {
             return Err(unreachable("it was stopped".to_owned()));
         }
-        let answer = http_client::ask(&self.socket, request).await;
+        let answer = http_client::request(&self.socket, request).await;
         answer.map_err(|error| unreachable(root_cause(&error)))
     }
 }

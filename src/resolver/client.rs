@@ -1,4 +1,4 @@
-//! The client of name servers: it asks one after another until one has answered.
+//! A DNS client that fails over between servers. Shared by the resolver and weaveDNS.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -11,38 +11,40 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-/// The length of a message's header (RFC 1035, section 4.1.1).
+/// Length of a DNS message header in bytes (RFC 1035, section 4.1.1).
 pub(crate) const HEADER: usize = 12;
 
-/// The largest message (RFC 1035, section 4.2.2).
-const MAX_MESSAGE: usize = u16::MAX as usize;
+/// Maximum length of a DNS message in bytes (RFC 1035, section 4.2.2).
+const MAX_MESSAGE_LEN: usize = u16::MAX as usize;
 
 /// The transport of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Transport {
-    /// The query goes in a UDP datagram.
+    /// DNS over UDP.
     Udp,
-    /// The query goes over a TCP connection.
+    /// DNS over TCP.
     Tcp,
 }
 
-/// Asks the servers in their order, with each of these time limits once. Returns the first answer, as it came but for
-/// the message's number, and its server. Where all that say something refuse to answer, this is the last refusal.
-/// `failed` is told of each server that did not answer.
+/// Sends `query` to each server in order, making one pass for each entry of `timeouts`.
+///
+/// Returns the first conclusive response (see [`is_conclusive`]) and the server that sent it. The
+/// response is unmodified, except that it carries the ID of `query`. If a pass yields only error
+/// responses, the last of them is returned. `failed` is called for every unsuccessful attempt.
 ///
 /// # Errors
-/// Why nothing came from the server that was asked last.
-pub(crate) async fn ask(
+/// If no server responds, returns a description of the last failure.
+pub(crate) async fn send_query(
     servers: &[SocketAddr],
     query: &[u8],
     transport: Transport,
-    time_limits: &[Duration],
+    timeouts: &[Duration],
     mut failed: impl FnMut(SocketAddr),
 ) -> Result<(SocketAddr, Vec<u8>), String> {
     let question = question_of(query).unwrap_or_default();
     let mut refusal = None;
     let mut reason = String::new();
-    for time_limit in time_limits {
+    for server_timeout in timeouts {
         for server in servers {
             let exchange = async {
                 match transport {
@@ -50,12 +52,17 @@ pub(crate) async fn ask(
                     Transport::Tcp => over_tcp(*server, query, question).await,
                 }
             };
-            match timeout(*time_limit, exchange).await {
-                Ok(Ok(answer)) if is_answer(&answer) => return Ok((*server, answer)),
-                // Another server may know better; if none does, this is what they say.
-                Ok(Ok(answer)) => refusal = Some((*server, answer)),
+            match timeout(*server_timeout, exchange).await {
+                Ok(Ok(response)) if is_conclusive(&response) => return Ok((*server, response)),
+                // Try the other servers, but keep this response in case they all fail.
+                Ok(Ok(response)) => refusal = Some((*server, response)),
                 Ok(Err(error)) => reason = format!("{server}: {error}"),
-                Err(_) => reason = format!("{server} is silent for {} ms", time_limit.as_millis()),
+                Err(_) => {
+                    reason = format!(
+                        "{server}: timed out after {} ms",
+                        server_timeout.as_millis()
+                    )
+                }
             }
             failed(*server);
         }
@@ -71,15 +78,15 @@ async fn over_udp(server: SocketAddr, query: &[u8], question: &[u8]) -> io::Resu
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    // A port of its own for each query makes forged answers hopeless.
+    // A new source port for each query protects against spoofed responses.
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
-    let (renumbered, number) = renumbered(query);
-    socket.send(&renumbered).await?;
-    let mut buffer = vec![0; MAX_MESSAGE];
+    let (with_random_id, id) = with_random_id(query);
+    socket.send(&with_random_id).await?;
+    let mut buffer = vec![0; MAX_MESSAGE_LEN];
     loop {
         let length = socket.recv(&mut buffer).await?;
-        if belongs(&buffer[..length], number, question) {
+        if matches_query(&buffer[..length], id, question) {
             buffer.truncate(length);
             buffer[..2].copy_from_slice(&query[..2]);
             return Ok(buffer);
@@ -89,18 +96,18 @@ async fn over_udp(server: SocketAddr, query: &[u8], question: &[u8]) -> io::Resu
 
 async fn over_tcp(server: SocketAddr, query: &[u8], question: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
-    let (renumbered, number) = renumbered(query);
-    write_message(&mut stream, &renumbered).await?;
-    let mut answer = read_message(&mut stream).await?;
-    if !belongs(&answer, number, question) {
-        let text = "expected the answer to the query, got something else";
+    let (with_random_id, id) = with_random_id(query);
+    write_message(&mut stream, &with_random_id).await?;
+    let mut response = read_message(&mut stream).await?;
+    if !matches_query(&response, id, question) {
+        let text = "the response does not match the query";
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
-    answer[..2].copy_from_slice(&query[..2]);
-    Ok(answer)
+    response[..2].copy_from_slice(&query[..2]);
+    Ok(response)
 }
 
-/// Reads one message with its length (RFC 1035, section 4.2.2).
+/// Reads one length-prefixed message (RFC 1035, section 4.2.2).
 pub(crate) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
     let length = stream.read_u16().await?;
     let mut message = vec![0; usize::from(length)];
@@ -108,7 +115,7 @@ pub(crate) async fn read_message(stream: &mut TcpStream) -> io::Result<Vec<u8>> 
     Ok(message)
 }
 
-/// Writes one message with its length.
+/// Writes one length-prefixed message.
 pub(crate) async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(io::Error::other)?;
     let mut bytes = length.to_be_bytes().to_vec();
@@ -116,15 +123,15 @@ pub(crate) async fn write_message(stream: &mut TcpStream, message: &[u8]) -> io:
     stream.write_all(&bytes).await
 }
 
-fn renumbered(query: &[u8]) -> (Vec<u8>, [u8; 2]) {
-    let number: [u8; 2] = rand::random();
+fn with_random_id(query: &[u8]) -> (Vec<u8>, [u8; 2]) {
+    let id: [u8; 2] = rand::random();
     let mut query = query.to_owned();
-    query[..2].copy_from_slice(&number);
-    (query, number)
+    query[..2].copy_from_slice(&id);
+    (query, id)
 }
 
-/// Whether a server has answered, and not only said that it cannot or does not want to.
-pub(crate) fn is_answer(message: &[u8]) -> bool {
+/// Returns whether the response code is anything other than SERVFAIL, REFUSED or NOTIMP.
+pub(crate) fn is_conclusive(message: &[u8]) -> bool {
     let code = message[3] & 0x0f;
     ![
         ResponseCode::ServFail,
@@ -135,22 +142,21 @@ pub(crate) fn is_answer(message: &[u8]) -> bool {
     .any(|refusal| refusal.low() == code)
 }
 
-/// Whether an answer was cut off, as it was too long for a datagram.
-pub(crate) fn is_truncated(answer: &[u8]) -> bool {
-    answer[2] & 0x02 != 0
+/// Returns whether the TC (truncated) bit is set.
+pub(crate) fn is_truncated(response: &[u8]) -> bool {
+    response[2] & 0x02 != 0
 }
 
-/// Whether a message answers the query with this number and question.
-fn belongs(answer: &[u8], number: [u8; 2], question: &[u8]) -> bool {
-    answer.len() >= HEADER
-        && answer[..2] == number
-        && answer[2] & 0x80 != 0
-        // Servers that do not understand a query leave its question out.
-        && question_of(answer).is_none_or(|theirs| theirs.eq_ignore_ascii_case(question))
+/// Returns whether a message is the response to the query with this ID and question.
+fn matches_query(response: &[u8], id: [u8; 2], question: &[u8]) -> bool {
+    response.len() >= HEADER
+        && response[..2] == id
+        && response[2] & 0x80 != 0
+        // A server that cannot parse a query omits the question from its response.
+        && question_of(response).is_none_or(|theirs| theirs.eq_ignore_ascii_case(question))
 }
 
-/// The bytes of a message's only question, where it has one that can be read and be part of another
-/// message as such.
+/// Returns the raw question section, if it holds exactly one valid, uncompressed question.
 pub(crate) fn question_of(message: &[u8]) -> Option<&[u8]> {
     let mut decoder = BinDecoder::new(message);
     let header = Header::read(&mut decoder).ok()?;
@@ -159,23 +165,23 @@ pub(crate) fn question_of(message: &[u8]) -> Option<&[u8]> {
     }
     let question = Query::read(&mut decoder).ok()?;
     let written = message.get(HEADER..decoder.index())?;
-    is_whole(written, &question.name).then_some(written)
+    is_uncompressed(written, &question.name).then_some(written)
 }
 
-/// Whether a question names all of its name: one that goes on elsewhere would say something else
-/// in another message.
-pub(crate) fn is_whole(question: &[u8], name: &Name) -> bool {
+/// Returns whether a raw question spells out `name` in full. A compression pointer would change its
+/// meaning when the question is copied into another message.
+pub(crate) fn is_uncompressed(question: &[u8], name: &Name) -> bool {
     let name: usize = name.iter().map(|label| label.len() + 1).sum();
-    // The root, the type and the class.
+    // One byte for the root label, and four for QTYPE and QCLASS.
     question.len() == name + 1 + 4
 }
 
-/// Looks at what came from a server as an answer, for [`crate::fuzz`].
+/// Runs the response checks on arbitrary input, for [`crate::fuzz`].
 #[cfg(any(test, fuzzing))]
-pub(crate) fn check(answer: &[u8], query: &[u8]) {
+pub(crate) fn check(response: &[u8], query: &[u8]) {
     let question = question_of(query).unwrap_or_default();
-    let number = query.first_chunk().copied().unwrap_or_default();
-    if belongs(answer, number, question) {
-        let _ = is_answer(answer);
+    let id = query.first_chunk().copied().unwrap_or_default();
+    if matches_query(response, id, question) {
+        let _ = is_conclusive(response);
     }
 }

@@ -1,4 +1,4 @@
-//! What `/etc/hosts` and `/etc/resolv.conf` say (hosts(5), resolv.conf(5)).
+//! Parsers for `/etc/hosts` and `/etc/resolv.conf` (hosts(5), resolv.conf(5)).
 
 use crate::gather::Gather;
 use std::collections::BTreeSet;
@@ -6,16 +6,16 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 
 use nix::net::if_::if_nametoindex;
 
-/// The port of DNS.
+/// The standard DNS port.
 pub const DNS_PORT: u16 = 53;
 
-/// How many name servers are asked: as many as glibc does (`MAXNS`).
+/// Maximum number of name servers to use (glibc's `MAXNS`).
 pub const MAX_SERVERS: usize = 3;
 
-/// The most dots that a name may need to be asked for as it is (glibc's `RES_MAXNDOTS`).
+/// Upper limit of the `ndots` option (glibc's `RES_MAXNDOTS`).
 const MAX_NDOTS: usize = 15;
 
-/// The addresses that a hosts file has for a name; none where the name is not in it.
+/// Returns all addresses that a hosts file lists for `name`, ignoring case.
 pub(super) fn addresses_in(hosts: &str, name: &str) -> BTreeSet<IpAddr> {
     let lines = hosts.lines().filter_map(|line| {
         let line = line.split('#').next()?;
@@ -28,41 +28,40 @@ pub(super) fn addresses_in(hosts: &str, name: &str) -> BTreeSet<IpAddr> {
     lines.gather()
 }
 
-/// The addresses of the name servers in a resolver configuration, in their order.
+/// Returns the name servers listed in a `resolv.conf`, in order.
 pub fn name_servers(resolv_conf: &str) -> impl Iterator<Item = SocketAddr> {
     let lines = resolv_conf.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
         (words.next() == Some("nameserver")).then(|| words.next())?
     });
-    // Like glibc, which ignores what is no address.
+    // Skip invalid addresses, as glibc does.
     lines.filter_map(name_server)
 }
 
-/// The name server at an address. One that is valid on a single link has the interface behind it, by name or number:
-/// `fe80::1%eth0` (RFC 4007, section 11).
+/// Parses a name server address. A link-local address can have a zone, which is an interface name
+/// or index, as in `fe80::1%eth0` (RFC 4007, section 11).
 fn name_server(text: &str) -> Option<SocketAddr> {
     let Some((address, interface)) = text.split_once('%') else {
         return Some(SocketAddr::new(text.parse().ok()?, DNS_PORT));
     };
-    let number = if_nametoindex(interface).ok();
-    let number = number.or_else(|| interface.parse().ok())?;
-    Some(SocketAddrV6::new(address.parse().ok()?, DNS_PORT, 0, number).into())
+    let index = if_nametoindex(interface).ok();
+    let index = index.or_else(|| interface.parse().ok())?;
+    Some(SocketAddrV6::new(address.parse().ok()?, DNS_PORT, 0, index).into())
 }
 
 /// The resolver configuration of the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Configuration {
-    /// The name servers, in the order in which they are asked.
+    /// The name servers, in query order.
     pub(super) servers: Vec<SocketAddr>,
-    /// The domains in which short names are looked for.
+    /// The search domains.
     pub(super) search: Vec<String>,
-    /// How many dots a name has that is asked for as it is first.
+    /// Names with at least this many dots are tried as absolute names before the search domains.
     pub(super) ndots: usize,
 }
 
 impl Configuration {
-    /// Reads a resolver configuration. `hostname` is this host's: its domain is searched where the
-    /// configuration names none.
+    /// Parses a `resolv.conf`. The search list defaults to the domain part of `hostname`.
     pub(super) fn parse(resolv_conf: &str, hostname: &str) -> Self {
         let mut servers: Vec<_> = name_servers(resolv_conf).take(MAX_SERVERS).collect();
         if servers.is_empty() {
@@ -78,9 +77,9 @@ impl Configuration {
                 Some("search") => search = words.map(str::to_owned).collect(),
                 Some("domain") => search = words.take(1).map(str::to_owned).collect(),
                 Some("options") => {
-                    let mut told =
+                    let mut values =
                         words.filter_map(|word| word.strip_prefix("ndots:")?.parse().ok());
-                    ndots = told.next_back().unwrap_or(ndots);
+                    ndots = values.next_back().unwrap_or(ndots);
                 }
                 _ => {}
             }
@@ -92,23 +91,23 @@ impl Configuration {
         }
     }
 
-    /// The full names that a name may stand for, in the order in which they are asked for.
+    /// Returns the fully qualified names to try for `name`, in order.
     pub(super) fn full_names(&self, name: &str) -> Vec<String> {
         if name.ends_with('.') {
             return vec![name.to_owned()];
         }
-        let as_it_is = format!("{name}.");
+        let absolute = format!("{name}.");
         let searched = self.search.iter().map(|domain| {
             let domain = domain.trim_matches('.');
             match domain {
-                "" => as_it_is.clone(),
+                "" => absolute.clone(),
                 _ => format!("{name}.{domain}."),
             }
         });
         let mut names: Vec<String> = searched.collect();
         let is_first = name.matches('.').count() >= self.ndots;
-        let place = if is_first { 0 } else { names.len() };
-        names.insert(place, as_it_is);
+        let position = if is_first { 0 } else { names.len() };
+        names.insert(position, absolute);
         names
     }
 }
@@ -118,7 +117,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_hosts_file_gives_all_addresses_of_a_name_whatever_its_case() {
+    fn hosts_lookup_returns_all_addresses_and_ignores_case() {
         let hosts = "127.0.0.1 localhost\n192.0.2.2\thost2.example Host2 # 192.0.2.9 other\n\
                      # 192.0.2.3 host2\nfd00::2 host2\nnonsense host2\n";
         let of = |name| addresses_in(hosts, name);
@@ -128,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_is_read_as_glibc_does() {
+    fn resolv_conf_is_parsed_like_glibc() {
         let text = "# nameserver 192.0.2.9\ndomain a.example\nsearch b.example c.example.\n\
                     nameserver 192.0.2.1\nnameserver fd00::1\nnameserver nonsense\n\
                     nameserver 192.0.2.2\nnameserver 192.0.2.3\noptions edns0 ndots:2\n";
@@ -144,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_server_on_a_link_is_asked_by_its_interface() {
+    fn link_local_name_server_keeps_its_zone() {
         let text = "nameserver fe80::1%lo\nnameserver fe80::2%7\nnameserver fe80::3%nonsense\n\
                     nameserver 192.0.2.1%lo\n";
         let expected = ["[fe80::1%1]:53", "[fe80::2%7]:53"];
@@ -153,7 +152,7 @@ mod tests {
     }
 
     #[test]
-    fn short_names_are_looked_for_in_the_domains_first() {
+    fn short_names_try_the_search_domains_first() {
         let configuration = Configuration::parse("search a.example", "host1");
         let names = |name| configuration.full_names(name);
         assert_eq!(names("host2"), ["host2.a.example.", "host2."]);

@@ -1,5 +1,4 @@
-//! The addresses that name servers have for a name, as the C library asks for them: the first server that knows
-//! whether there is such a name decides.
+//! A and AAAA lookups. As in glibc, the first server to give a conclusive response decides.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
@@ -11,83 +10,90 @@ use hickory_proto::rr::{Name, RecordType};
 use super::client::{self, Transport};
 use crate::gather::Gather;
 
-/// How long a server may take in each round. The C library's own 5 s are left to servers that are
-/// slow: where one is dead, the next has answered long before.
-const TIME_LIMITS: [Duration; 2] = [Duration::from_millis(1500), Duration::from_secs(5)];
+/// Per-server timeout for each pass. The short first pass skips dead servers quickly. The second
+/// gives slow servers glibc's default of 5 s.
+const TIMEOUTS: [Duration; 2] = [Duration::from_millis(1500), Duration::from_secs(5)];
 
-/// How long IPv4 addresses wait for those of IPv6: some servers never answer when asked for these.
-const IPV6_WAIT: Duration = Duration::from_millis(500);
+/// Timeout for the AAAA query once IPv4 addresses are known. Some servers never respond to AAAA
+/// queries.
+const AAAA_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// The answer of the name servers.
+/// The outcome of a lookup.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Answer {
+pub(super) enum Lookup {
     /// The name has these addresses.
     Found(BTreeSet<IpAddr>),
-    /// There is no such name, or it has no address.
-    Nothing,
-    /// The server cannot tell.
+    /// The name does not exist or has no addresses.
+    NotFound,
+    /// The server failed or refused the query.
     Refused(String),
-    /// No name server answered.
-    Silent,
+    /// No server responded.
+    NoResponse,
 }
 
-/// Asks these servers for the addresses of a full name, of both families.
-pub(super) async fn ask(servers: &[SocketAddr], name: &str) -> Answer {
+/// Looks up the IPv4 and IPv6 addresses of a fully qualified name.
+pub(super) async fn look_up(servers: &[SocketAddr], name: &str) -> Lookup {
     let Ok(name) = Name::from_ascii(name) else {
-        return Answer::Nothing;
+        return Lookup::NotFound;
     };
-    let Some((server, ipv4)) = ask_for(RecordType::A, servers, &name, &TIME_LIMITS).await else {
-        return Answer::Silent;
+    let Some((server, ipv4)) = query_records(RecordType::A, servers, &name, &TIMEOUTS).await else {
+        return Lookup::NoResponse;
     };
     let waits = match ipv4 {
-        Answer::Found(_) => &[IPV6_WAIT][..],
-        _ => &TIME_LIMITS,
+        Lookup::Found(_) => &[AAAA_TIMEOUT][..],
+        _ => &TIMEOUTS,
     };
-    // Another server may know a different host by this name.
-    let ipv6 = ask_for(RecordType::AAAA, &[server], &name, waits).await;
+    // Use the same server, because another one might map the name to a different host.
+    let ipv6 = query_records(RecordType::AAAA, &[server], &name, waits).await;
     match (ipv4, ipv6) {
-        (Answer::Found(mut addresses), Some((_, Answer::Found(more)))) => {
+        (Lookup::Found(mut addresses), Some((_, Lookup::Found(more)))) => {
             addresses.extend(more);
-            Answer::Found(addresses)
+            Lookup::Found(addresses)
         }
-        (_, Some((_, found @ Answer::Found(_)))) => found,
-        (Answer::Nothing, None) => Answer::Refused(format!("{server} does not answer for IPv6")),
+        (_, Some((_, found @ Lookup::Found(_)))) => found,
+        (Lookup::NotFound, None) => Lookup::Refused(format!("{server}: no response to AAAA query")),
         (ipv4, _) => ipv4,
     }
 }
 
-/// Asks for the addresses of one family. Returns the server that has answered as well; `None` where none has.
-async fn ask_for(
+/// Queries one record type. Returns the server and the outcome, or `None` if no usable response
+/// arrived.
+async fn query_records(
     family: RecordType,
     servers: &[SocketAddr],
     name: &Name,
-    time_limits: &[Duration],
-) -> Option<(SocketAddr, Answer)> {
+    timeouts: &[Duration],
+) -> Option<(SocketAddr, Lookup)> {
     let mut query = Message::query();
     query.metadata.recursion_desired = true;
     query.add_query(Query::query(name.clone(), family));
     let query = query.to_vec().ok()?;
-    let asked = client::ask(servers, &query, Transport::Udp, time_limits, |_| ()).await;
-    let (server, mut answer) = asked.ok()?;
-    if client::is_truncated(&answer) {
-        let asked = client::ask(&[server], &query, Transport::Tcp, time_limits, |_| ()).await;
-        // Some of the addresses are better than a refusal.
-        let whole = asked.ok().filter(|(_, whole)| client::is_answer(whole));
-        answer = whole.map_or(answer, |(_, whole)| whole);
+    let result = client::send_query(servers, &query, Transport::Udp, timeouts, |_| ()).await;
+    let (server, mut response) = result.ok()?;
+    if client::is_truncated(&response) {
+        let result = client::send_query(&[server], &query, Transport::Tcp, timeouts, |_| ()).await;
+        // If the TCP query fails, use the addresses in the truncated response.
+        let whole = result
+            .ok()
+            .filter(|(_, whole)| client::is_conclusive(whole));
+        response = whole.map_or(response, |(_, whole)| whole);
     }
-    let refused = |reason: String| Answer::Refused(format!("{server}: {reason}"));
-    let answer = match Message::from_vec(&answer) {
-        Ok(answer) => answer,
+    let refused = |reason: String| Lookup::Refused(format!("{server}: {reason}"));
+    let response = match Message::from_vec(&response) {
+        Ok(response) => response,
         Err(error) => return Some((server, refused(error.to_string()))),
     };
-    let addresses = answer.answers.iter().filter_map(|r| r.data.ip_addr());
-    let addresses: BTreeSet<_> = addresses.gather();
-    let answer = match answer.metadata.response_code {
-        ResponseCode::NoError if !addresses.is_empty() => Answer::Found(addresses),
-        // The addresses are in the part that was cut off.
-        _ if answer.metadata.truncation => return None,
-        ResponseCode::NoError | ResponseCode::NXDomain => Answer::Nothing,
+    let addresses: BTreeSet<_> = response
+        .answers
+        .iter()
+        .filter_map(|r| r.data.ip_addr())
+        .gather();
+    let response = match response.metadata.response_code {
+        ResponseCode::NoError if !addresses.is_empty() => Lookup::Found(addresses),
+        // Truncation may have removed all addresses.
+        _ if response.metadata.truncation => return None,
+        ResponseCode::NoError | ResponseCode::NXDomain => Lookup::NotFound,
         code => refused(code.to_string()),
     };
-    Some((server, answer))
+    Some((server, response))
 }

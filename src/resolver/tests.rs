@@ -8,18 +8,18 @@ use tokio::time::sleep;
 use super::*;
 use crate::stopwatch::Stopwatch;
 
-/// What a server in these tests does with a question for IPv4 or IPv6.
+/// How the test server handles a query.
 #[derive(Clone, Copy)]
 enum Behaviour {
     Answers(Option<[u8; 4]>),
-    AnswersInPart,
-    SaysThereIsNone,
+    Truncates,
+    NxDomain,
     Fails,
-    IsSilent,
+    Ignores,
 }
 
-/// A name server that does this when asked for IPv4 and that when asked for IPv6, after a pause.
-async fn server(ipv4: Behaviour, ipv6: Behaviour, pause: Duration) -> SocketAddr {
+/// Starts a name server with the given behaviours for A and AAAA queries and a response delay.
+async fn server(ipv4: Behaviour, ipv6: Behaviour, delay: Duration) -> SocketAddr {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     let address = socket.local_addr().unwrap();
     tokio::spawn(async move {
@@ -27,77 +27,77 @@ async fn server(ipv4: Behaviour, ipv6: Behaviour, pause: Duration) -> SocketAddr
         while let Ok((length, from)) = socket.recv_from(&mut buffer).await {
             let name = buffer[12..length].iter().position(|byte| *byte == 0);
             let end = 12 + name.unwrap() + 5;
-            let mut answer = buffer[..end].to_owned();
+            let mut response = buffer[..end].to_owned();
             // A response to one question, without the additional records of the query.
-            answer[2..12].copy_from_slice(&[0x81, 0x80, 0, 1, 0, 0, 0, 0, 0, 0]);
+            response[2..12].copy_from_slice(&[0x81, 0x80, 0, 1, 0, 0, 0, 0, 0, 0]);
             let behaviour = if buffer[end - 3] == 1 { ipv4 } else { ipv6 };
             match behaviour {
                 Behaviour::Answers(Some(address)) => {
-                    answer[7] = 1;
-                    answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4]);
-                    answer.extend(address);
+                    response[7] = 1;
+                    response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4]);
+                    response.extend(address);
                 }
-                Behaviour::AnswersInPart => {
-                    (answer[2], answer[7]) = (0x83, 1);
-                    answer.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 192, 0, 2, 7]);
+                Behaviour::Truncates => {
+                    (response[2], response[7]) = (0x83, 1);
+                    response.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 9, 0, 4, 192, 0, 2, 7]);
                 }
                 Behaviour::Answers(None) => {}
-                Behaviour::SaysThereIsNone => answer[3] |= 3,
-                Behaviour::Fails => answer[3] |= 2,
-                Behaviour::IsSilent => continue,
+                Behaviour::NxDomain => response[3] |= 3,
+                Behaviour::Fails => response[3] |= 2,
+                Behaviour::Ignores => continue,
             }
-            sleep(pause).await;
-            let _ = socket.send_to(&answer, from).await;
+            sleep(delay).await;
+            let _ = socket.send_to(&response, from).await;
         }
     });
     address
 }
 
-const AT_ONCE: Duration = Duration::ZERO;
+const NO_DELAY: Duration = Duration::ZERO;
 
-async fn with_address(pause: Duration) -> SocketAddr {
+async fn with_address(delay: Duration) -> SocketAddr {
     let ipv4 = Behaviour::Answers(Some([192, 0, 2, 7]));
-    server(ipv4, Behaviour::Answers(None), pause).await
+    server(ipv4, Behaviour::Answers(None), delay).await
 }
 
-fn found() -> Answer {
-    Answer::Found(["192.0.2.7".parse().unwrap()].into())
+fn found() -> Lookup {
+    Lookup::Found(["192.0.2.7".parse().unwrap()].into())
 }
 
-/// Asks these servers. A busy machine may stop them for longer than they are waited for: then they are asked again.
-async fn assert_answer(servers: &[SocketAddr], name: &str, expected: Answer) {
-    let mut answer = servers::ask(servers, name).await;
+/// Asserts the outcome of a lookup. Retries, because queries can time out on a busy machine.
+async fn assert_lookup(servers: &[SocketAddr], name: &str, expected: Lookup) {
+    let mut response = servers::look_up(servers, name).await;
     for _ in 0..10 {
-        if answer != expected {
-            answer = servers::ask(servers, name).await;
+        if response != expected {
+            response = servers::look_up(servers, name).await;
         }
     }
-    assert_eq!(answer, expected, "{name}");
+    assert_eq!(response, expected, "{name}");
 }
 
 #[tokio::test]
-async fn the_first_server_that_answers_decides_and_not_the_fastest() {
+async fn first_server_takes_precedence_over_a_faster_one() {
     let slow = with_address(Duration::from_millis(300)).await;
-    let no = Behaviour::SaysThereIsNone;
-    let fast = server(no, no, AT_ONCE).await;
-    assert_answer(&[slow, fast], "a.example.", found()).await;
-    assert_answer(&[fast, slow], "a.example.", Answer::Nothing).await;
+    let no = Behaviour::NxDomain;
+    let fast = server(no, no, NO_DELAY).await;
+    assert_lookup(&[slow, fast], "a.example.", found()).await;
+    assert_lookup(&[fast, slow], "a.example.", Lookup::NotFound).await;
 }
 
 #[tokio::test]
-async fn the_next_server_is_asked_where_one_fails_or_is_silent() {
-    let good = with_address(AT_ONCE).await;
-    for behaviour in [Behaviour::Fails, Behaviour::IsSilent] {
-        let bad = server(behaviour, behaviour, AT_ONCE).await;
-        assert_answer(&[bad, good], "a.example.", found()).await;
+async fn fails_over_after_an_error_or_timeout() {
+    let good = with_address(NO_DELAY).await;
+    for behaviour in [Behaviour::Fails, Behaviour::Ignores] {
+        let bad = server(behaviour, behaviour, NO_DELAY).await;
+        assert_lookup(&[bad, good], "a.example.", found()).await;
     }
 }
 
 #[tokio::test]
-async fn a_truncated_answer_counts_where_the_server_refuses_over_tcp() {
-    // Another program may have the TCP port of the same number.
+async fn truncated_response_is_used_if_tcp_is_refused() {
+    // Another process may already use the TCP port with the same number.
     let (address, listener) = loop {
-        let address = server(Behaviour::AnswersInPart, Behaviour::Answers(None), AT_ONCE).await;
+        let address = server(Behaviour::Truncates, Behaviour::Answers(None), NO_DELAY).await;
         if let Ok(listener) = TcpListener::bind(address).await {
             break (address, listener);
         }
@@ -111,40 +111,40 @@ async fn a_truncated_answer_counts_where_the_server_refuses_over_tcp() {
             }
         }
     });
-    assert_answer(&[address], "a.example.", found()).await;
+    assert_lookup(&[address], "a.example.", found()).await;
 }
 
 #[tokio::test]
 async fn one_server_decides_for_both_families() {
     let ipv4 = Behaviour::Answers(Some([192, 0, 2, 7]));
-    let half = server(ipv4, Behaviour::Fails, AT_ONCE).await;
+    let half = server(ipv4, Behaviour::Fails, NO_DELAY).await;
     let of_another_host = Behaviour::Answers(Some([192, 0, 2, 8]));
-    let public = server(of_another_host, of_another_host, AT_ONCE).await;
-    assert_answer(&[half, public], "a.example.", found()).await;
+    let public = server(of_another_host, of_another_host, NO_DELAY).await;
+    assert_lookup(&[half, public], "a.example.", found()).await;
 }
 
 #[tokio::test]
-async fn addresses_of_one_family_do_not_wait_for_a_server_that_is_silent_about_the_other() {
+async fn ipv4_addresses_are_returned_if_the_aaaa_query_times_out() {
     let ipv4 = Behaviour::Answers(Some([192, 0, 2, 7]));
-    let half = server(ipv4, Behaviour::IsSilent, AT_ONCE).await;
-    assert_answer(&[half], "a.example.", found()).await;
+    let half = server(ipv4, Behaviour::Ignores, NO_DELAY).await;
+    assert_lookup(&[half], "a.example.", found()).await;
 }
 
 #[tokio::test]
-async fn whether_there_is_a_name_is_open_while_a_server_is_silent_about_one_family() {
-    let half = server(Behaviour::Answers(None), Behaviour::IsSilent, AT_ONCE).await;
-    let open = Answer::Refused(format!("{half} does not answer for IPv6"));
-    assert_answer(&[half], "a.example.", open).await;
+async fn lookup_is_inconclusive_without_ipv4_addresses_or_an_aaaa_response() {
+    let half = server(Behaviour::Answers(None), Behaviour::Ignores, NO_DELAY).await;
+    let open = Lookup::Refused(format!("{half}: no response to AAAA query"));
+    assert_lookup(&[half], "a.example.", open).await;
 }
 
 #[tokio::test]
-async fn the_hosts_files_are_read_as_they_are_now() {
+async fn files_are_reread_for_every_lookup() {
     let root = tempfile::tempdir().unwrap();
     let at = |path: &str| root.path().join(path);
     fs::create_dir_all(at("etc")).unwrap();
     fs::create_dir_all(at("run/systemd")).unwrap();
     let resolver = Resolver::new(Paths::below(root.path()));
-    // Nobody answers there: a name in the hosts file must not need a name server.
+    // This server does not exist. Names in the hosts file must resolve without DNS.
     fs::write(at("run/systemd/stub"), "nameserver 192.0.2.1\n").unwrap();
     symlink("../run/systemd/stub", at("etc/resolv.conf")).unwrap();
     assert_eq!(resolver.resolv_conf(), "nameserver 192.0.2.1\n");
@@ -160,9 +160,9 @@ async fn the_hosts_files_are_read_as_they_are_now() {
 }
 
 #[tokio::test]
-async fn names_of_other_scripts_and_with_underscores_are_asked_for_as_dns_writes_them() {
-    let good = with_address(AT_ONCE).await;
+async fn punycode_and_underscores_are_accepted() {
+    let good = with_address(NO_DELAY).await;
     for name in ["xn--mnchen-3ya.example.", "host_2.example."] {
-        assert_answer(&[good], name, found()).await;
+        assert_lookup(&[good], name, found()).await;
     }
 }

@@ -1,10 +1,13 @@
-//! The clock for time limits in tests.
+//! A load-tolerant clock for test timeouts.
 
 use std::fs;
 use std::time::{Duration, Instant};
 
-/// Measures time for a limit: at a quarter of the speed while any program of this machine waits for a processor
-/// (Linux, Documentation/accounting/psi.rst). A limit that is right on a quiet machine holds on a busy one.
+/// Measures elapsed time, running at a quarter speed while any task on the machine is waiting for a
+/// CPU.
+///
+/// A timeout chosen for an idle machine then also holds on a busy one. The stall time comes from
+/// Linux's pressure stall information (Documentation/accounting/psi.rst).
 pub(crate) struct Stopwatch {
     begin: Instant,
     stalled: Duration,
@@ -24,7 +27,7 @@ impl Stopwatch {
     }
 }
 
-/// How long programs have waited for a processor since the machine's start; zero where the kernel does not tell.
+/// Returns the total CPU stall time since boot, or zero if the kernel does not report it.
 fn stalled() -> Duration {
     let pressure = fs::read_to_string("/proc/pressure/cpu").unwrap_or_default();
     let some = pressure.lines().next().unwrap_or_default();

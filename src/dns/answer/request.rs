@@ -4,7 +4,7 @@ use hickory_proto::op::{Header, Message, MessageType, OpCode, Query, ResponseCod
 use hickory_proto::rr::DNSClass;
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
 
-use crate::resolver::client::{HEADER, is_whole};
+use crate::resolver::client::{HEADER, is_uncompressed};
 
 /// A query with one question.
 #[derive(Debug)]
@@ -68,7 +68,7 @@ impl<'a> Request<'a> {
     /// EDNS: all of the query makes sense.
     pub(super) fn rest(&self) -> Result<(&'a [u8], Option<AskedEdns>), Misunderstood> {
         let malformed = Misunderstood::Refused(ResponseCode::FormErr);
-        if !is_whole(self.written, &self.question.name) {
+        if !is_uncompressed(self.written, &self.question.name) {
             return Err(malformed);
         }
         let counts = &self.header.counts;

@@ -1,9 +1,11 @@
-//! Which transport carries the frames for one peer, and why.
+//! Selects the transport for a single peer from probe results and the encryption policy.
 //!
-//! Pure: what probes found and what the settings allow goes in, the choice and its reason come
-//! out. Both transports are probed again and again, with packets like those that containers send: the
-//! tunnel inside itself, VXLAN through itself, by [`vxlan_probe`](crate::datapath::vxlan_probe). So
-//! what is found is what frames would find: the port, the firewall, the network cards and the MTU.
+//! VXLAN is preferred if the policy allows plaintext and its probes succeed. Otherwise the tunnel
+//! is used. VXLAN is never selected against the policy, even if the tunnel is down.
+//!
+//! Both transports are probed continuously and in-band (see
+//! [`vxlan_probe`](crate::datapath::vxlan_probe)). Probes therefore pass through the same ports,
+//! firewalls, NICs and MTU limits as container traffic.
 
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
@@ -13,75 +15,78 @@ use crate::datapath::tunnel::PathState;
 use crate::datapath::vxlan_probe::Finding;
 use crate::types::PeerId;
 
-/// How long VXLAN must have worked before it is taken again, so that a path which comes and goes
-/// does not move the traffic each time.
-pub(super) const STEADY: Duration = Duration::from_secs(5);
+/// How long VXLAN must work before traffic switches back to it. Dampens a flapping path.
+pub(super) const VXLAN_HOLD_DOWN: Duration = Duration::from_secs(5);
 
-/// How long after a peer was heard first VXLAN's probes may take until they count as not
-/// answered: they are sent only once the peer's devices are there too.
-pub(super) const GRACE: Duration = Duration::from_secs(3);
+/// Time allowed for the first VXLAN probe response after a peer becomes reachable. Probing cannot
+/// start until the peer has created its devices.
+pub(super) const FIRST_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// How long the tunnel's probes may be answered and VXLAN's not until these count as not answered: both are sent every
-/// second. When a network comes back, or a daemon without processor time falls silent, one of them is the first.
-pub(super) const RETURN: Duration = Duration::from_secs(2);
+/// How long only the tunnel's probes may succeed before VXLAN is considered blocked.
+///
+/// Both kinds of probe are sent once per second. When a network recovers or a CPU-starved daemon
+/// stalls, one of them always changes state before the other.
+pub(super) const MAX_PROBE_SKEW: Duration = Duration::from_secs(2);
 
-/// How long after a peer was heard first no transport may have been answered until that is said. A
-/// connection by TCP, the last resort, is up by then.
+/// Delay before a new peer is reported as unreachable on all transports. Long enough for the TCP
+/// fallback to connect.
 pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 
-/// What the settings of both sides say about traffic in the clear.
+/// Whether traffic to a peer may be unencrypted, given the settings of both hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Clearance {
-    /// No password is set: nothing asks for encryption.
-    NotAsked,
-    /// A password is set, but both sides trust the subnet between them.
+pub(super) enum PlaintextPolicy {
+    /// No password is set, so encryption is not required.
+    NoPassword,
+    /// A password is set, but both hosts trust the subnet between them.
     Trusted,
-    /// A password is set.
+    /// A password is set, and neither host trusts the subnet.
     Forbidden,
-    /// A password is set, and only this side trusts the subnet.
-    OnlyUs,
-    /// A password is set, and only the other side trusts the subnet.
-    OnlyThem,
+    /// A password is set, and only this host trusts the subnet.
+    LocalTrustOnly,
+    /// A password is set, and only the peer trusts the subnet.
+    RemoteTrustOnly,
 }
 
-impl Clearance {
-    /// What follows from the settings of both sides.
+impl PlaintextPolicy {
+    /// Derives the policy from the settings of both hosts.
     pub(super) const fn of(password: bool, we_trust: bool, they_trust: bool) -> Self {
         match (password, we_trust, they_trust) {
-            (false, ..) => Self::NotAsked,
+            (false, ..) => Self::NoPassword,
             (true, true, true) => Self::Trusted,
-            (true, true, false) => Self::OnlyUs,
-            (true, false, true) => Self::OnlyThem,
+            (true, true, false) => Self::LocalTrustOnly,
+            (true, false, true) => Self::RemoteTrustOnly,
             (true, false, false) => Self::Forbidden,
         }
     }
 
-    /// Whether frames may be sent unencrypted.
+    /// Returns whether frames may be sent unencrypted.
     pub(super) const fn allows(self) -> bool {
-        matches!(self, Self::NotAsked | Self::Trusted)
+        matches!(self, Self::NoPassword | Self::Trusted)
     }
 }
 
-/// Everything that the choice depends on.
+/// The inputs to transport selection for one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Evidence {
-    /// Since when the mesh has reached the peer. One that it does not reach may well carry on
-    /// without its daemon, and nobody there answers probes: its transport stays.
+    /// When the peer became reachable in the mesh, or `None` if it is unreachable.
+    ///
+    /// An unreachable peer keeps its transport. Its daemon may be down, and unable to respond to
+    /// probes, while its containers keep running.
     pub reached_since: Option<Instant>,
     /// Whether frames may be sent unencrypted.
-    pub clearance: Clearance,
-    /// The peer's underlay address, if it has one that is reached directly.
+    pub plaintext: PlaintextPolicy,
+    /// The peer's underlay address, if it has a directly reachable one.
     pub address: Option<IpAddr>,
-    /// Whether this host can send and probe VXLAN at all.
+    /// Whether this host can send and probe VXLAN.
     pub has_vxlan: bool,
-    /// What VXLAN's probes found.
+    /// Result of the VXLAN probes.
     pub vxlan: Finding,
-    /// What the tunnel's probes found.
+    /// Result of the tunnel probes.
     pub tunnel: PathState,
 }
 
 impl Evidence {
-    /// Whether the peer answers the tunnel's probes where a NAT has given it another address.
+    /// Returns whether the tunnel reaches the peer at a NAT address rather than at its own.
     fn is_behind_nat(&self) -> bool {
         let own = |to: SocketAddr| self.address.is_none_or(|address| address == to.ip());
         matches!(self.tunnel, PathState::Direct(to) if !own(to))
@@ -91,80 +96,75 @@ impl Evidence {
 /// Why a transport was chosen.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Reason {
-    /// No encryption is asked for, and VXLAN works.
-    Works,
-    /// Both sides trust the subnet, and VXLAN works.
+    /// Encryption is not required, and VXLAN works.
+    VxlanWorks,
+    /// Both hosts trust the subnet, and VXLAN works.
     TrustedSubnet,
     /// A password is set.
-    Encrypted(Clearance),
+    Encrypted(PlaintextPolicy),
     /// This host cannot send VXLAN.
     NoVxlan,
-    /// VXLAN's probes are not answered.
+    /// VXLAN probes get no response.
     VxlanBlocked,
-    /// Small probes of VXLAN are answered, large ones are not.
+    /// Small VXLAN probes succeed, but full-size probes are lost.
     VxlanTooSmall,
-    /// Packets arrive damaged whose checksums are left to the network card.
-    VxlanDamaged,
-    /// VXLAN works again, but not for long.
-    VxlanUnsteady,
-    /// The peer has no address that this host could send to.
+    /// Packets are corrupted when their checksum is offloaded to the NIC.
+    VxlanCorrupted,
+    /// VXLAN has recovered, but less than [`VXLAN_HOLD_DOWN`] ago.
+    VxlanUnstable,
+    /// No underlay address is known for the peer.
     NoAddress,
-    /// The peer is behind a NAT, which lets only the tunnel through.
+    /// The peer is behind a NAT, which only the tunnel can traverse.
     ThroughNat,
-    /// The peer answers by way of another only.
+    /// The peer is reachable only through this relay.
     Relayed(PeerId),
-    /// The peer answers over TCP only.
+    /// The peer is reachable only over TCP.
     OverTcp,
-    /// Neither transport is answered: the last one that was is kept.
+    /// Neither transport works, so the previous one stays in use.
     Unreachable,
 }
 
 impl Reason {
-    /// The reason as a part of a sentence. `card` is the network card by which the peer is reached, and `name` tells what
-    /// another peer is called.
+    /// Formats the reason for logs and status output.
+    ///
+    /// `nic` is the interface that leads to the peer, and `name` returns a peer's display name.
     pub(super) fn text(
         self,
         config: &Config,
-        card: Option<&str>,
+        nic: Option<&str>,
         name: impl Fn(PeerId) -> String,
     ) -> String {
         let (port, vxlan_port) = (config.port, config.vxlan_port);
         match self {
-            Self::Works => format!("no password is set and UDP {vxlan_port} gets through"),
+            Self::VxlanWorks => format!("no password is set and UDP {vxlan_port} is open"),
             Self::TrustedSubnet => "both hosts trust the subnet".to_owned(),
-            Self::Encrypted(Clearance::OnlyUs) => {
+            Self::Encrypted(PlaintextPolicy::LocalTrustOnly) => {
                 "a password is set and the other host does not trust the subnet".to_owned()
             }
-            Self::Encrypted(Clearance::OnlyThem) => {
+            Self::Encrypted(PlaintextPolicy::RemoteTrustOnly) => {
                 "a password is set and only the other host trusts the subnet".to_owned()
             }
             Self::Encrypted(_) => "a password is set".to_owned(),
             Self::NoVxlan => "this host cannot use VXLAN".to_owned(),
-            Self::VxlanBlocked => format!("UDP {vxlan_port} does not get through"),
-            Self::VxlanTooSmall => {
-                format!("large packets to UDP {vxlan_port} do not get through")
+            Self::VxlanBlocked => format!("UDP {vxlan_port} is blocked"),
+            Self::VxlanTooSmall => format!("large packets to UDP {vxlan_port} are dropped"),
+            Self::VxlanCorrupted => {
+                let nic = nic.unwrap_or("the NIC");
+                format!("{nic} corrupts VXLAN packets (checksum offload)")
             }
-            Self::VxlanDamaged => {
-                let card = card.unwrap_or("the network card");
-                format!("{card} damages packets inside VXLAN (checksum offload)")
-            }
-            Self::VxlanUnsteady => {
-                format!("UDP {vxlan_port} gets through again, but not for long")
-            }
-            Self::NoAddress => "no address of the peer is known".to_owned(),
+            Self::VxlanUnstable => format!("UDP {vxlan_port} is open again, but not yet stable"),
+            Self::NoAddress => "the peer has no known address".to_owned(),
             Self::ThroughNat => "the peer is behind a NAT".to_owned(),
-            Self::Relayed(relay) => {
-                format!("the peer is reached by way of {} only", name(relay))
-            }
-            Self::OverTcp => format!("no UDP gets through; TCP {port} carries the tunnel"),
+            Self::Relayed(relay) => format!("traffic is relayed via {}", name(relay)),
+            Self::OverTcp => format!("UDP is blocked; the tunnel uses TCP {port}"),
             Self::Unreachable => {
-                format!("the peer answers on neither UDP {port} nor UDP {vxlan_port}")
+                format!("the peer does not respond on UDP {port} or UDP {vxlan_port}")
             }
         }
     }
 }
 
-/// A transport and why.
+/// A selected transport and the reason for selecting it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Choice {
     /// The transport that carries frames to the peer.
@@ -173,20 +173,20 @@ pub(super) struct Choice {
     pub reason: Reason,
 }
 
-/// The choice for one peer.
+/// Selection state for one peer.
 #[derive(Debug, Default)]
 pub(super) struct Chooser {
     choice: Option<Choice>,
-    /// Since when the peer has answered the tunnel's probes itself, and not those of VXLAN.
-    tunnel_alone_since: Option<Instant>,
+    /// Start of the period in which direct tunnel probes have succeeded but VXLAN probes have not.
+    tunnel_only_since: Option<Instant>,
 }
 
 impl Chooser {
-    /// Chooses by what is known now; returns the choice when it or its reason changed.
+    /// Re-evaluates the choice, and returns it if the transport or the reason changed.
     pub(super) fn handle_evidence(&mut self, evidence: &Evidence, now: Instant) -> Option<Choice> {
-        self.tunnel_alone_since = match (evidence.tunnel, evidence.vxlan.answered_since) {
+        self.tunnel_only_since = match (evidence.tunnel, evidence.vxlan.answered_since) {
             (PathState::Direct(_), None) if !evidence.is_behind_nat() => {
-                self.tunnel_alone_since.or(Some(now))
+                self.tunnel_only_since.or(Some(now))
             }
             _ => None,
         };
@@ -198,20 +198,24 @@ impl Chooser {
         choice
     }
 
-    /// When the choice may change although no new evidence comes.
+    /// Returns the next time at which the choice can change without new evidence.
     pub(super) fn poll_timeout(&self, evidence: &Evidence, now: Instant) -> Option<Instant> {
-        if self.choice.map(|choice| choice.reason) == Some(Reason::VxlanUnsteady)
+        if self.choice.map(|choice| choice.reason) == Some(Reason::VxlanUnstable)
             && let Some(answered) = evidence.vxlan.answered_since
             && let Some(intact) = evidence.vxlan.intact_since
         {
-            let at = answered.max(intact) + STEADY;
-            // The choice stays beyond that time while the mesh does not reach the peer.
+            let at = answered.max(intact) + VXLAN_HOLD_DOWN;
+            // The deadline can be in the past, because an unreachable peer keeps its choice.
             return (at > now).then_some(at);
         }
         let since = evidence.reached_since?;
-        let alone = self.tunnel_alone_since.unwrap_or(since);
-        let times = [since + GRACE, alone + RETURN, since + UNREACHABLE_AFTER];
-        // What is over has been looked at.
+        let alone = self.tunnel_only_since.unwrap_or(since);
+        let times = [
+            since + FIRST_PROBE_TIMEOUT,
+            alone + MAX_PROBE_SKEW,
+            since + UNREACHABLE_AFTER,
+        ];
+        // Expired deadlines have already been handled.
         times.into_iter().find(|at| *at > now)
     }
 
@@ -226,53 +230,58 @@ impl Chooser {
             let since = evidence.reached_since;
             since.is_none_or(|since| now.saturating_duration_since(since) < time)
         };
-        let (early, new) = (within(GRACE), within(UNREACHABLE_AFTER));
-        let in_clear = |choice: Choice| choice.transport == Transport::Vxlan;
-        if !evidence.clearance.allows() {
+        let (early, new) = (within(FIRST_PROBE_TIMEOUT), within(UNREACHABLE_AFTER));
+        let is_plaintext = |choice: Choice| choice.transport == Transport::Vxlan;
+        if !evidence.plaintext.allows() {
             return match evidence.tunnel {
-                PathState::Down if self.choice.is_some_and(in_clear) => tunnel(Reason::Unreachable),
+                PathState::Down if self.choice.is_some_and(is_plaintext) => {
+                    tunnel(Reason::Unreachable)
+                }
                 PathState::Down if early || (self.choice.is_none() && new) => self.choice,
                 PathState::Down => tunnel(Reason::Unreachable),
-                PathState::Direct(_) => tunnel(Reason::Encrypted(evidence.clearance)),
+                PathState::Direct(_) => tunnel(Reason::Encrypted(evidence.plaintext)),
                 PathState::Relayed(via) => tunnel(Reason::Relayed(via)),
                 PathState::OverTcp => tunnel(Reason::OverTcp),
             };
         }
         let answered = evidence.vxlan.answered_since.is_some();
         let unclear = self
-            .tunnel_alone_since
-            .is_some_and(|since| now.saturating_duration_since(since) < RETURN);
-        let may_be_answered = early || (unclear && self.choice.is_none_or(in_clear));
+            .tunnel_only_since
+            .is_some_and(|since| now.saturating_duration_since(since) < MAX_PROBE_SKEW);
+        let may_be_answered = early || (unclear && self.choice.is_none_or(is_plaintext));
         let waiting = may_be_answered && evidence.has_vxlan && !answered;
         if evidence.reached_since.is_none() || waiting {
             return self.choice;
         }
-        let Some(against) = self.against_vxlan(evidence, now) else {
+        let Some(objection) = self.vxlan_objection(evidence, now) else {
             return Some(Choice {
                 transport: Transport::Vxlan,
-                reason: match evidence.clearance {
-                    Clearance::Trusted => Reason::TrustedSubnet,
-                    _ => Reason::Works,
+                reason: match evidence.plaintext {
+                    PlaintextPolicy::Trusted => Reason::TrustedSubnet,
+                    _ => Reason::VxlanWorks,
                 },
             });
         };
         match evidence.tunnel {
-            PathState::Direct(_) if against == Reason::VxlanBlocked && evidence.is_behind_nat() => {
+            PathState::Direct(_)
+                if objection == Reason::VxlanBlocked && evidence.is_behind_nat() =>
+            {
                 tunnel(Reason::ThroughNat)
             }
-            PathState::Direct(_) => tunnel(against),
+            PathState::Direct(_) => tunnel(objection),
             PathState::Relayed(via) => tunnel(Reason::Relayed(via)),
-            // A tunnel over TCP is slow, but better than VXLAN that damages packets or loses the large ones.
+            // The tunnel is slow over TCP, but still better than VXLAN that corrupts packets or
+            // drops large ones.
             PathState::OverTcp if !answered => tunnel(Reason::OverTcp),
-            PathState::OverTcp => tunnel(against),
+            PathState::OverTcp => tunnel(objection),
             PathState::Down if !answered && self.choice.is_none() && new => None,
-            PathState::Down => Some(self.choose_without_tunnel(evidence, against)),
+            PathState::Down => Some(self.choose_without_tunnel(evidence, objection)),
         }
     }
 
-    /// Chooses while the tunnel is down: VXLAN if it is answered, whatever its faults, otherwise what was chosen
-    /// before.
-    fn choose_without_tunnel(&self, evidence: &Evidence, against: Reason) -> Choice {
+    /// Selects a transport while the tunnel is down: VXLAN if it responds at all, even with faults,
+    /// and otherwise the previous transport.
+    fn choose_without_tunnel(&self, evidence: &Evidence, objection: Reason) -> Choice {
         if evidence.address.is_none() || evidence.vxlan.answered_since.is_none() {
             let before = self.choice.map(|choice| choice.transport);
             let first = match evidence.address {
@@ -286,15 +295,15 @@ impl Chooser {
         }
         Choice {
             transport: Transport::Vxlan,
-            reason: match against {
-                Reason::VxlanUnsteady => Reason::Works,
-                against => against,
+            reason: match objection {
+                Reason::VxlanUnstable => Reason::VxlanWorks,
+                objection => objection,
             },
         }
     }
 
-    /// What speaks against VXLAN, if anything does.
-    fn against_vxlan(&self, evidence: &Evidence, now: Instant) -> Option<Reason> {
+    /// Returns the reason not to use VXLAN, if there is one.
+    fn vxlan_objection(&self, evidence: &Evidence, now: Instant) -> Option<Reason> {
         let vxlan = &evidence.vxlan;
         if !evidence.has_vxlan {
             return Some(Reason::NoVxlan);
@@ -309,13 +318,13 @@ impl Chooser {
             return Some(Reason::VxlanTooSmall);
         }
         let Some(intact) = vxlan.intact_since else {
-            return Some(Reason::VxlanDamaged);
+            return Some(Reason::VxlanCorrupted);
         };
         let in_use = self
             .choice
             .is_none_or(|choice| choice.transport == Transport::Vxlan);
-        let steady = now.saturating_duration_since(answered.max(intact)) >= STEADY;
-        (!in_use && !steady).then_some(Reason::VxlanUnsteady)
+        let stable = now.saturating_duration_since(answered.max(intact)) >= VXLAN_HOLD_DOWN;
+        (!in_use && !stable).then_some(Reason::VxlanUnstable)
     }
 }
 
@@ -339,8 +348,8 @@ mod tests {
 
     fn evidence(since: Option<Instant>) -> Evidence {
         Evidence {
-            reached_since: Some(Instant::now() - GRACE * 2),
-            clearance: Clearance::NotAsked,
+            reached_since: Some(Instant::now() - FIRST_PROBE_TIMEOUT * 2),
+            plaintext: PlaintextPolicy::NoPassword,
             address: Some(address()),
             has_vxlan: true,
             vxlan: Finding {
@@ -353,77 +362,77 @@ mod tests {
     }
 
     #[test]
-    fn vxlan_is_taken_at_once_at_first_and_only_when_steady_afterwards() {
+    fn vxlan_is_selected_immediately_at_first_and_after_a_hold_down_later() {
         let start = Instant::now();
         let mut chooser = Chooser::default();
         let works = chooser.handle_evidence(&evidence(Some(start)), start);
         assert_eq!(works.unwrap().transport, Transport::Vxlan);
-        let silent = start + RETURN;
+        let silent = start + MAX_PROBE_SKEW;
         assert_eq!(chooser.handle_evidence(&evidence(None), silent), None);
         let start = chooser.poll_timeout(&evidence(None), silent).unwrap();
-        assert_eq!(start, silent + RETURN);
+        assert_eq!(start, silent + MAX_PROBE_SKEW);
         let blocked = chooser.handle_evidence(&evidence(None), start).unwrap();
         assert_eq!(
             (blocked.transport, blocked.reason),
             (Transport::Tunnel, Reason::VxlanBlocked)
         );
         let back = evidence(Some(start));
-        let unsteady = chooser.handle_evidence(&back, start).unwrap();
+        let unstable = chooser.handle_evidence(&back, start).unwrap();
         assert_eq!(
-            (unsteady.transport, unsteady.reason),
-            (Transport::Tunnel, Reason::VxlanUnsteady)
+            (unstable.transport, unstable.reason),
+            (Transport::Tunnel, Reason::VxlanUnstable)
         );
         let due = chooser.poll_timeout(&back, start).unwrap();
-        assert_eq!(due, start + STEADY);
+        assert_eq!(due, start + VXLAN_HOLD_DOWN);
         let again = chooser.handle_evidence(&back, due).unwrap();
         assert_eq!(
             (again.transport, again.reason),
-            (Transport::Vxlan, Reason::Works)
+            (Transport::Vxlan, Reason::VxlanWorks)
         );
     }
 
     #[test]
-    fn a_peer_that_is_lost_while_vxlan_is_unsteady_is_left_alone() {
+    fn peer_lost_during_the_hold_down_keeps_its_choice() {
         let start = Instant::now();
         let mut chooser = Chooser::default();
         let mut evidence = evidence(Some(start));
         evidence.vxlan.full_size = false;
         let _ = chooser.handle_evidence(&evidence, start);
         evidence.vxlan.full_size = true;
-        let unsteady = chooser.handle_evidence(&evidence, start).unwrap();
-        assert_eq!(unsteady.reason, Reason::VxlanUnsteady);
-        let later = start + STEADY;
+        let unstable = chooser.handle_evidence(&evidence, start).unwrap();
+        assert_eq!(unstable.reason, Reason::VxlanUnstable);
+        let later = start + VXLAN_HOLD_DOWN;
         evidence.reached_since = None;
         assert_eq!(chooser.handle_evidence(&evidence, later), None);
         assert_eq!(chooser.poll_timeout(&evidence, later), None);
-        // It is back, and VXLAN's probes have yet to be answered.
+        // The peer is reachable again, but has not responded to VXLAN probes yet.
         evidence.reached_since = Some(later);
         evidence.vxlan.answered_since = None;
         assert_eq!(chooser.handle_evidence(&evidence, later), None);
         let due = chooser.poll_timeout(&evidence, later).unwrap();
-        assert_eq!(due, later + GRACE);
+        assert_eq!(due, later + FIRST_PROBE_TIMEOUT);
     }
 
     #[test]
-    fn nothing_is_sent_in_the_clear_unless_both_sides_trust_the_subnet() {
+    fn plaintext_requires_both_hosts_to_trust_the_subnet() {
         let start = Instant::now();
         for we_trust in [false, true] {
             for they_trust in [false, true] {
                 let mut evidence = evidence(Some(start));
-                evidence.clearance = Clearance::of(true, we_trust, they_trust);
+                evidence.plaintext = PlaintextPolicy::of(true, we_trust, they_trust);
                 for tunnel in [PathState::Down, direct(), relayed()] {
                     evidence.tunnel = tunnel;
                     let mut chooser = Chooser::default();
-                    let _ = chooser.handle_evidence(&evidence, start + STEADY * 2);
-                    let in_clear = chooser.choice.unwrap().transport == Transport::Vxlan;
-                    assert_eq!(in_clear, we_trust && they_trust);
+                    let _ = chooser.handle_evidence(&evidence, start + VXLAN_HOLD_DOWN * 2);
+                    let is_plaintext = chooser.choice.unwrap().transport == Transport::Vxlan;
+                    assert_eq!(is_plaintext, we_trust && they_trust);
                 }
             }
         }
     }
 
     #[test]
-    fn large_packets_that_vanish_are_a_reason_for_the_tunnel() {
+    fn loss_of_large_packets_selects_the_tunnel() {
         let start = Instant::now();
         let mut evidence = evidence(Some(start));
         evidence.vxlan.full_size = false;
@@ -446,21 +455,24 @@ mod tests {
         let mut silent = evidence(None);
         silent.reached_since = None;
         silent.tunnel = PathState::Down;
-        assert_eq!(chooser.handle_evidence(&silent, start + STEADY), None);
-        // It is back; the tunnel answers before VXLAN's probes do.
-        let back = start + STEADY * 2;
+        assert_eq!(
+            chooser.handle_evidence(&silent, start + VXLAN_HOLD_DOWN),
+            None
+        );
+        // The peer is reachable again, and the tunnel responds before VXLAN does.
+        let back = start + VXLAN_HOLD_DOWN * 2;
         silent.reached_since = Some(back);
         silent.tunnel = direct();
         assert_eq!(chooser.handle_evidence(&silent, back), None);
         assert_eq!(chooser.choice, works);
         let due = chooser.poll_timeout(&silent, back).unwrap();
-        assert_eq!(due, back + GRACE);
+        assert_eq!(due, back + FIRST_PROBE_TIMEOUT);
         let choice = chooser.handle_evidence(&silent, due).unwrap();
         assert_eq!(choice.transport, Transport::Tunnel);
     }
 
     #[test]
-    fn when_nothing_is_answered_the_last_transport_is_kept() {
+    fn last_transport_is_kept_when_all_probes_fail() {
         let start = Instant::now();
         let mut chooser = Chooser::default();
         let _ = chooser.handle_evidence(&evidence(Some(start)), start);
@@ -474,42 +486,46 @@ mod tests {
     }
 
     #[test]
-    fn after_silence_vxlan_may_be_answered_later_than_the_tunnel() {
+    fn vxlan_may_recover_later_than_the_tunnel() {
         let start = Instant::now();
         let mut chooser = Chooser::default();
         let _ = chooser.handle_evidence(&evidence(Some(start)), start);
         let mut silent = evidence(None);
         silent.tunnel = PathState::Down;
-        let _ = chooser.handle_evidence(&silent, start + STEADY);
+        let _ = chooser.handle_evidence(&silent, start + VXLAN_HOLD_DOWN);
         let kept = chooser.choice;
-        let back = start + STEADY * 2;
+        let back = start + VXLAN_HOLD_DOWN * 2;
         assert_eq!(chooser.handle_evidence(&evidence(None), back), None);
         let both = chooser.handle_evidence(&evidence(Some(back)), back);
         assert_eq!(both.unwrap().transport, kept.unwrap().transport);
 
-        // It does not come back.
+        // This time VXLAN does not recover.
         let _ = chooser.handle_evidence(&silent, back);
         assert_eq!(chooser.handle_evidence(&evidence(None), back), None);
         let due = chooser.poll_timeout(&evidence(None), back).unwrap();
         let choice = chooser.handle_evidence(&evidence(None), due).unwrap();
         assert_eq!(
             (due, choice.transport, choice.reason),
-            (back + RETURN, Transport::Tunnel, Reason::VxlanBlocked)
+            (
+                back + MAX_PROBE_SKEW,
+                Transport::Tunnel,
+                Reason::VxlanBlocked
+            )
         );
     }
 
     #[test]
-    fn a_busy_peer_may_answer_the_tunnel_first() {
+    fn busy_peer_may_respond_on_the_tunnel_first() {
         let start = Instant::now();
         let mut chooser = Chooser::default();
         assert_eq!(chooser.handle_evidence(&evidence(None), start), None);
-        let later = start + RETURN / 2;
+        let later = start + MAX_PROBE_SKEW / 2;
         let choice = chooser.handle_evidence(&evidence(Some(later)), later);
-        assert_eq!(choice.unwrap().reason, Reason::Works);
+        assert_eq!(choice.unwrap().reason, Reason::VxlanWorks);
     }
 
     #[test]
-    fn a_peer_without_a_direct_path_is_reached_by_way_of_another() {
+    fn peer_without_a_direct_path_is_relayed() {
         let start = Instant::now();
         let mut evidence = evidence(None);
         evidence.tunnel = relayed();

@@ -1,80 +1,86 @@
-//! When a TCP connection carries the tunnel's datagrams: where no UDP is answered, and nobody relays.
+//! TCP fallback for the tunnel, used when a peer is reachable neither over UDP nor through a relay.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use super::core::{Action, Core};
 use super::relay::RELAY_TIMEOUT;
+use super::selector::{Action, PathSelector};
 use crate::datapath::tunnel::PathState;
 
-/// How long no UDP may be answered until a TCP connection carries the tunnel, where no peer could relay.
-const TCP_AFTER: Duration = Duration::from_millis(1500);
+/// How long UDP must be unresponsive before falling back to TCP, if there is no relay to try.
+const TCP_FALLBACK_DELAY: Duration = Duration::from_millis(1500);
 
-/// How much longer that is for each known peer while none answers over UDP yet: in a large mesh the first answers take
-/// longer, and many connections would be made for nothing.
-const TCP_AFTER_PER_PEER: Duration = Duration::from_millis(10);
+/// Additional delay per known peer while no peer responds over UDP yet. The first responses take
+/// longer in a large mesh, which would otherwise cause many needless connections.
+const TCP_FALLBACK_DELAY_PER_PEER: Duration = Duration::from_millis(10);
 
-/// How much longer the peer with the larger identifier waits before it connects, so that the other one can.
-const TCP_TURN: Duration = Duration::from_secs(2);
+/// Additional delay for the peer with the larger ID, so that both do not connect at once.
+const TCP_TIE_BREAK_DELAY: Duration = Duration::from_secs(2);
 
-/// How long a TCP connection that failed waits for the next try.
-const TCP_RETRY: Duration = Duration::from_secs(10);
+/// Delay before retrying a failed TCP connection.
+const TCP_RETRY_DELAY: Duration = Duration::from_secs(10);
 
-/// The connection for the tunnel's datagrams that this side makes.
+/// State of the outbound TCP connection to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Tcp {
+pub(super) enum TcpState {
     None,
     Open,
     FailedAt(Instant),
 }
 
-impl Core {
-    /// Where no UDP is answered, a TCP connection carries the tunnel's datagrams, until some is.
+impl PathSelector {
+    /// Opens TCP connections to peers that do not respond over UDP, and closes them once there is a
+    /// direct UDP path.
     pub(super) fn update_connections(&mut self, now: Instant) {
         let mut wanted = BTreeMap::new();
-        // A relay is as fast as UDP is, so two of them get their chance before, if any peer answers over UDP.
+        // Relays still use UDP and are faster than TCP. If UDP works with any peer, allow time to
+        // try two relays first.
         let mut paths = self.peers.values().map(|peer| peer.path);
-        let for_relays = match paths.any(|path| matches!(path, PathState::Direct(_))) {
-            true => RELAY_TIMEOUT * 2,
-            false => (TCP_AFTER_PER_PEER * self.peers.len() as u32).min(RELAY_TIMEOUT * 2),
+        let for_relays = if paths.any(|path| matches!(path, PathState::Direct(_))) {
+            RELAY_TIMEOUT * 2
+        } else {
+            (TCP_FALLBACK_DELAY_PER_PEER * self.peers.len() as u32).min(RELAY_TIMEOUT * 2)
         };
         for (id, peer) in &self.peers {
             let Some(reached_since) = peer.reached_since else {
                 continue;
             };
             let silent = now.saturating_duration_since(peer.silent_since);
-            // One that was away may answer over UDP now.
+            // Give UDP another chance when a peer has just become reachable again.
             let awaited = now.saturating_duration_since(reached_since).min(silent);
-            let talks = peer.shared_since.is_some();
-            if !talks || peer.path != PathState::Down || awaited < TCP_AFTER {
+            let shares_segment = peer.shared_since.is_some();
+            if !shares_segment || peer.path != PathState::Down || awaited < TCP_FALLBACK_DELAY {
                 continue;
             }
-            let relays = match self.relay_candidates(*id, peer).is_empty() {
-                true => Duration::ZERO,
-                false => for_relays,
-            };
-            let turn = if self.id < *id {
+            let relays = if self.relay_candidates(*id, peer).is_empty() {
                 Duration::ZERO
             } else {
-                TCP_TURN
+                for_relays
             };
-            if silent >= TCP_AFTER + relays + turn && awaited >= TCP_AFTER + turn {
+            let tie_break = if self.id < *id {
+                Duration::ZERO
+            } else {
+                TCP_TIE_BREAK_DELAY
+            };
+            if silent >= TCP_FALLBACK_DELAY + relays + tie_break
+                && awaited >= TCP_FALLBACK_DELAY + tie_break
+            {
                 wanted.extend(peer.address.map(|address| (*id, address)));
             }
         }
         for (id, peer) in &mut self.peers {
             let needed = peer.shared_since.is_some() && !matches!(peer.path, PathState::Direct(_));
             let ready = match peer.tcp {
-                Tcp::None => true,
-                Tcp::Open => false,
-                Tcp::FailedAt(at) => now.saturating_duration_since(at) >= TCP_RETRY,
+                TcpState::None => true,
+                TcpState::Open => false,
+                TcpState::FailedAt(at) => now.saturating_duration_since(at) >= TCP_RETRY_DELAY,
             };
-            if !needed && peer.tcp != Tcp::None {
-                peer.tcp = Tcp::None;
+            if !needed && peer.tcp != TcpState::None {
+                peer.tcp = TcpState::None;
                 self.actions.push_back(Action::Disconnect(*id));
             } else if ready && let Some(address) = wanted.get(id) {
-                peer.tcp = Tcp::Open;
+                peer.tcp = TcpState::Open;
                 let to = SocketAddr::new(*address, self.config.port);
                 self.actions.push_back(Action::Connect(*id, to));
             }

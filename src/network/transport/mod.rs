@@ -1,29 +1,31 @@
-//! How frames reach each peer: by which transport, by which way, and why.
+//! Transport selection: decides for each peer whether frames use VXLAN or the tunnel, and why.
 //!
-//! `core` decides and does nothing else: what the mesh, the tunnel and the probes say goes in, what is to
-//! be done comes out. `shell` does it. `choice` is the decision for one peer, `turns` says who is asked when whether
-//! frames still get through, `relay` finds a peer that passes frames on, `nat` finds peers behind NATs, and `connect`
-//! says when TCP is needed.
+//! - `selector` is the sans-IO state machine. It turns mesh events and probe results into actions,
+//!   which `shell` executes.
+//! - `choice` selects the transport for a single peer.
+//! - `probe_schedule` decides which peers are probed each second.
+//! - `nat`, `relay` and `connect` implement the fallbacks for peers that cannot be reached
+//!   directly: NAT traversal, relaying through a third peer, and TCP.
 //!
 //! ```text
-//! mesh events ----\                             /--> routes of the tunnel
-//! tunnel's paths --+--> core: one decision   --+---> peers whose VXLAN is probed
-//! VXLAN's probes --+    for each peer          +---> connections for datagrams over TCP
-//! shared segments /                             \--> transports, told to the networks
+//! mesh events -----\                        /--> tunnel routes
+//! tunnel paths -----+--> PathSelector: ----+---> VXLAN probe targets
+//! VXLAN probes -----+    one choice        +---> TCP fallback connections
+//! shared segments -/     per peer           \--> transport of each peer
 //! ```
 
 mod choice;
 mod connect;
-mod core;
 mod nat;
+mod probe_schedule;
 mod relay;
 mod route;
+mod selector;
 mod shell;
 #[cfg(test)]
 mod tests;
-mod turns;
 
-pub use self::core::Config;
+pub use self::probe_schedule::round_robin;
 pub use self::route::{Policy, Route, Transport};
+pub use self::selector::Config;
 pub use self::shell::run;
-pub use self::turns::in_turn;

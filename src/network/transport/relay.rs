@@ -1,33 +1,38 @@
-//! Which peer passes on the frames for one that does not answer itself.
+//! Relay selection for peers that have no direct tunnel path.
+//!
+//! Candidates are tried round-robin, each for [`RELAY_TIMEOUT`], until one works.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use super::core::{Core, Peer};
+use super::selector::{PathSelector, Peer};
 use crate::datapath::tunnel::PathState;
 use crate::gather::Gather;
 use crate::types::PeerId;
 
-/// How long a peer that has a session with this host may be silent before another passes on what
-/// is for it, and how long that one may take until the next is tried.
+/// How long a neighbour may be unresponsive before a relay is used, and how long each relay is
+/// tried.
 pub(super) const RELAY_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How long a peer without such a session may be silent. In a small mesh it could not be connected to, in a
-/// larger one that says nothing: its first answers take much less.
-const AWAY_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a peer that is not a neighbour may be unresponsive before a relay is used.
+///
+/// In a small mesh, having no session means that connecting failed. In a large mesh it is normal,
+/// but a reachable peer responds well within this time.
+const NON_NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a peer may be silent before another passes on what is for it.
-pub(super) fn silence_limit(id: PeerId, peer: &Peer) -> Duration {
-    match peer.next_hop == Some(id) {
-        true => RELAY_TIMEOUT,
-        false => AWAY_TIMEOUT,
+/// Returns how long a peer may be unresponsive before a relay is used.
+pub(super) fn direct_path_timeout(id: PeerId, peer: &Peer) -> Duration {
+    if peer.next_hop == Some(id) {
+        RELAY_TIMEOUT
+    } else {
+        NON_NEIGHBOUR_TIMEOUT
     }
 }
 
-impl Core {
-    /// Who passes on what is for a peer that does not answer itself, and since when.
+impl PathSelector {
+    /// Returns the relay to use for a peer, if any, and the time at which it was selected.
     pub(super) fn relay(&self, id: PeerId, peer: &Peer, now: Instant) -> Option<(PeerId, Instant)> {
-        let limit = silence_limit(id, peer);
+        let limit = direct_path_timeout(id, peer);
         let silent =
             peer.route.is_some() && now.saturating_duration_since(peer.silent_since) >= limit;
         match peer.path {
@@ -54,9 +59,12 @@ impl Core {
         candidates.get(at).map(|relay| (*relay, since))
     }
 
-    /// Who may pass on what is for a peer: the next on the mesh's way, then who is connected with
-    /// both, then whoever answers us. These may have found a way around themselves, which the mesh
-    /// does not know where its own connection stays up.
+    /// Returns the possible relays for a peer, in order of preference.
+    ///
+    /// 1. The next hop on the mesh route to the peer.
+    /// 2. Neighbours that this host and the peer have in common.
+    /// 3. Any other neighbour with a direct tunnel path. It may have found a relay of its own,
+    ///    which the topology does not show as long as the mesh sessions stay up.
     pub(super) fn relay_candidates(&self, id: PeerId, peer: &Peer) -> Vec<PeerId> {
         let hop = peer.next_hop.filter(|hop| *hop != id);
         let near = |link: &PeerId| {
@@ -64,10 +72,13 @@ impl Core {
             known.is_some_and(|known| known.next_hop == Some(*link))
         };
         let between = peer.links.iter().copied().filter(near);
-        let answers = |known: &Peer| matches!(known.path, PathState::Direct(_));
-        let answering = self.peers.iter().filter(|(_, known)| answers(known));
-        let answering = answering.map(|(known, _)| *known).filter(near);
-        let all = hop.into_iter().chain(between).chain(answering);
+        let responsive = self
+            .peers
+            .iter()
+            .filter(|(_, known)| matches!(known.path, PathState::Direct(_)))
+            .map(|(known, _)| *known)
+            .filter(near);
+        let all = hop.into_iter().chain(between).chain(responsive);
         let mut seen: BTreeSet<_> = [id].into_iter().gather();
         all.filter(|candidate| seen.insert(*candidate)).collect()
     }

@@ -1,4 +1,4 @@
-//! What the networks are told: which transport carries the frames for a peer, and why.
+//! The public result of transport selection, and the policy that constrains it.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -10,11 +10,11 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Transport {
-    /// The kernel's VXLAN, in the clear.
+    /// Unencrypted kernel VXLAN.
     Vxlan,
     /// The encrypted tunnel.
     Tunnel,
-    /// Nothing: the peer has no address that this host could send to.
+    /// No transport, because the peer has no usable address.
     None,
 }
 
@@ -28,7 +28,7 @@ impl fmt::Display for Transport {
     }
 }
 
-/// How frames reach a peer.
+/// The transport selected for a peer, with a human-readable reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Route {
     /// The transport that carries frames to the peer.
@@ -37,35 +37,36 @@ pub struct Route {
     pub reason: String,
 }
 
-/// What the operator's settings allow to carry frames.
+/// The configured encryption policy.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Policy {
-    /// Whether a password is set: then nothing travels in the clear, except between hosts that
-    /// both trust the subnet between them.
+    /// Whether a password is set. If so, all traffic is encrypted, except between hosts that both
+    /// trust the subnet between them.
     pub encrypt: bool,
-    /// The subnets that this host trusts although a password is set.
+    /// The subnets on which this host allows plaintext even though a password is set.
     pub trusted: Vec<IpNet>,
 }
 
 impl Policy {
-    /// Whether segments have devices that carry frames in the clear.
+    /// Returns whether VXLAN can be used at all, and segments therefore need VXLAN devices.
     pub fn allows_vxlan(&self) -> bool {
         !self.encrypt || !self.trusted.is_empty()
     }
 
-    /// Whether frames may go in the clear to a host with this address, if that host agrees.
+    /// Returns whether this host allows plaintext to `address`. The peer must allow it too.
     pub fn allows_vxlan_to(&self, address: IpAddr) -> bool {
         !self.encrypt || is_within(&self.trusted, address)
     }
 
-    /// How frames reach a peer of which no probe has said anything yet.
+    /// Returns the route to use for a peer until probe results are available.
     pub fn first_route(&self) -> Route {
-        let (transport, reason) = match self.encrypt {
-            true => (Transport::Tunnel, "a password is set"),
-            false => (
+        let (transport, reason) = if self.encrypt {
+            (Transport::Tunnel, "a password is set")
+        } else {
+            (
                 Transport::Vxlan,
-                "no password is set; no probe was answered yet",
-            ),
+                "no password is set; no probe response yet",
+            )
         };
         Route {
             transport,
@@ -74,7 +75,7 @@ impl Policy {
     }
 }
 
-/// Whether an address is in one of these subnets.
+/// Returns whether any of `subnets` contains `address`.
 pub(super) fn is_within(subnets: &[IpNet], address: IpAddr) -> bool {
     subnets.iter().any(|subnet| subnet.contains(&address))
 }

@@ -1,5 +1,7 @@
-//! Carries out what [`Core`] decides: keeps the tunnel and the probes of VXLAN running, and tells them, the
-//! mesh and the networks.
+//! The I/O shell around [`PathSelector`].
+//!
+//! Runs the tunnel, the VXLAN probes and the TCP fallback connections, feeds their events to the
+//! selector, and executes its actions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -14,8 +16,8 @@ use tracing::{debug, error, info};
 
 use super::Route;
 use super::choice::Reason;
-use super::core::{Action, Config, Core};
-use super::turns::{self, Used};
+use super::probe_schedule::{self, ActivePeers};
+use super::selector::{Action, Config, PathSelector};
 use crate::datapath::tunnel::io::stream::{DatagramStream, StreamAddresses};
 use crate::datapath::tunnel::{Output, TunnelConfig, TunnelError};
 use crate::datapath::vxlan_probe::{Finding, Target, VxlanProbes};
@@ -29,13 +31,13 @@ use crate::task::{self, Tasks, spawn_blocking};
 use crate::types::PeerId;
 use crate::warnings::{Warning, Warnings};
 
-/// How often it is looked whether the tunnel runs as it should.
-const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between attempts to start the tunnel while it is not running.
+const TUNNEL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// How long a peer may take to accept a TCP connection for datagrams.
+/// Timeout for opening a TCP fallback connection.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Works for ever; does nothing where there is no datapath.
+/// Runs transport selection until shutdown. Returns immediately if there is no datapath.
 pub async fn run(
     config: Config,
     mesh: Mesh,
@@ -48,18 +50,18 @@ pub async fn run(
     }
     let trusted = Some(&config.policy.trusted).filter(|subnets| !subnets.is_empty());
     publish(&mesh, Key::new(Kind::TRUST, "subnets"), trusted);
-    let (tell, updates) = mpsc::unbounded_channel();
+    let (updates_tx, updates) = mpsc::unbounded_channel();
     let mut shared = networks.shared();
     shared.mark_changed();
     let events = mesh.subscribe_to(&[Kind::TRUST, Kind::MAPPING, Kind::TUNNEL]);
     let accepted = mesh.datagram_streams();
     let shell = Shell {
-        core: Core::new(mesh.id(), config),
+        selector: PathSelector::new(mesh.id(), config),
         mesh,
         networks,
         datapath,
         warnings,
-        tell,
+        updates_tx,
         probes: None,
         streams: StreamAddresses::default(),
         connected: BTreeMap::new(),
@@ -69,7 +71,7 @@ pub async fn run(
     shell.run(events, shared, accepted, updates).await;
 }
 
-/// What the threads and tasks of this module tell.
+/// An event from one of the threads or tasks that the shell has started.
 enum Update {
     Tunnel(Output),
     Vxlan(PeerId, Finding),
@@ -77,18 +79,19 @@ enum Update {
 }
 
 struct Shell {
-    core: Core,
+    selector: PathSelector,
     mesh: Mesh,
     networks: Networks,
     datapath: Arc<HostDatapath>,
     warnings: Warnings,
-    tell: mpsc::UnboundedSender<Update>,
+    updates_tx: mpsc::UnboundedSender<Update>,
     probes: Option<VxlanProbes>,
     streams: StreamAddresses,
-    /// The TCP connections for datagrams that this host made.
+    /// Outbound TCP fallback connections.
     connected: BTreeMap<PeerId, AbortHandle>,
-    /// The TCP connections that other hosts opened, and the places that these take.
+    /// Inbound TCP fallback connections.
     accepted: Tasks,
+    /// Limits the number of inbound connections.
     places: Places,
 }
 
@@ -100,13 +103,13 @@ impl Shell {
         mut accepted: mpsc::Receiver<TcpStream>,
         mut updates: mpsc::UnboundedReceiver<Update>,
     ) {
-        let mut check = tokio::time::interval(CHECK_INTERVAL);
-        let mut turn = tokio::time::interval(turns::INTERVAL);
-        // First: containers' frames wait for it, and probes take their time.
+        let mut check = tokio::time::interval(TUNNEL_RETRY_INTERVAL);
+        let mut probe_round = tokio::time::interval(probe_schedule::PROBE_INTERVAL);
+        // Start the tunnel first: container traffic is waiting for it, and probing takes time.
         self.check_tunnel().await;
         loop {
-            self.act().await;
-            let timeout = self.core.poll_timeout();
+            self.run_actions().await;
+            let timeout = self.selector.poll_timeout();
             let wake = async {
                 match timeout {
                     Some(at) => tokio::time::sleep_until(at.into()).await,
@@ -131,13 +134,13 @@ impl Shell {
                     if changed.is_err() {
                         return;
                     }
-                    self.core.handle_shared(shared.borrow_and_update().clone());
+                    self.selector.handle_shared(shared.borrow_and_update().clone());
                 }
                 Some(stream) = accepted.recv() => self.accept(stream),
                 Some(_) = self.accepted.join_next() => {}
                 _ = check.tick() => self.check_tunnel().await,
-                _ = turn.tick() => self.ask().await,
-                () = wake => self.core.handle_timeout(Instant::now()),
+                _ = probe_round.tick() => self.send_probes().await,
+                () = wake => self.selector.handle_timeout(Instant::now()),
             }
         }
     }
@@ -151,7 +154,7 @@ impl Shell {
             } => self
                 .datapath
                 .tell_tunnel(|tunnel| tunnel.handle_mesh_message(from, payload)),
-            event => self.core.handle_mesh_event(event, Instant::now()),
+            event => self.selector.handle_mesh_event(event, Instant::now()),
         }
     }
 
@@ -160,25 +163,25 @@ impl Shell {
         match update {
             Update::Tunnel(Output::Message(to, payload)) => {
                 if let Err(error) = self.mesh.send(to, Kind::TUNNEL, payload) {
-                    error!(%error, "a handshake of the tunnel is not sent");
+                    error!(%error, "failed to send a tunnel handshake message");
                 }
             }
-            Update::Tunnel(Output::Path(peer, path)) => self.core.handle_path(peer, path, now),
-            Update::Tunnel(Output::Unrouted(peer)) => self.core.handle_unrouted(peer),
-            Update::Tunnel(Output::Seen(peer, at)) => self.core.handle_seen(peer, at),
-            Update::Vxlan(peer, finding) => self.core.handle_finding(peer, finding, now),
+            Update::Tunnel(Output::Path(peer, path)) => self.selector.handle_path(peer, path, now),
+            Update::Tunnel(Output::Unrouted(peer)) => self.selector.handle_unrouted(peer),
+            Update::Tunnel(Output::Seen(peer, at)) => self.selector.handle_seen(peer, at),
+            Update::Vxlan(peer, finding) => self.selector.handle_finding(peer, finding, now),
             Update::Disconnected(peer) => {
                 self.connected.remove(&peer);
-                self.core.handle_disconnected(peer, now);
+                self.selector.handle_disconnected(peer, now);
             }
         }
     }
 
-    /// Does what the core wants done.
-    async fn act(&mut self) {
-        while let Some(action) = self.core.poll_action(Instant::now()) {
+    /// Executes all pending actions of the selector.
+    async fn run_actions(&mut self) {
+        while let Some(action) = self.selector.poll_action(Instant::now()) {
             match action {
-                Action::Look => self.core.handle_mesh_status(self.mesh.status()),
+                Action::QueryTopology => self.selector.handle_mesh_status(self.mesh.status()),
                 Action::Route(peer, route) => {
                     self.datapath
                         .tell_tunnel(|tunnel| tunnel.set_peer(peer, route));
@@ -186,7 +189,7 @@ impl Shell {
                 Action::Unroute(peer) => {
                     self.datapath.tell_tunnel(|tunnel| tunnel.remove_peer(peer));
                 }
-                Action::Admit(senders) => self.admit(senders).await,
+                Action::AllowSenders(senders) => self.allow_senders(senders).await,
                 Action::Probe(peers) => self.set_probed(peers).await,
                 Action::Connect(peer, to) => self.connect(peer, to),
                 Action::Disconnect(peer) => {
@@ -197,14 +200,14 @@ impl Shell {
                 Action::PublishMapping(mapping) => {
                     publish(&self.mesh, Key::new(Kind::MAPPING, "udp"), mapping.as_ref());
                 }
-                Action::Choose(peer, choice) => {
-                    let card = match choice.reason {
-                        Reason::VxlanDamaged => self.card_to(peer).await,
+                Action::SetTransport(peer, choice) => {
+                    let nic = match choice.reason {
+                        Reason::VxlanCorrupted => self.nic_to(peer).await,
                         _ => None,
                     };
-                    let route = self.core.route(choice, card.as_deref());
+                    let route = self.selector.route(choice, nic.as_deref());
                     let Route { transport, reason } = &route;
-                    let name = self.core.name(peer);
+                    let name = self.selector.name(peer);
                     info!(peer = name, %transport, reason, "transport chosen");
                     self.networks.route(peer, route);
                 }
@@ -212,31 +215,31 @@ impl Shell {
         }
     }
 
-    /// The network card by which a peer is reached, for people.
-    async fn card_to(&self, peer: PeerId) -> Option<String> {
-        let address = self.core.peers.get(&peer)?.address?;
+    /// Returns the name of the interface that leads to a peer, for use in messages.
+    async fn nic_to(&self, peer: PeerId) -> Option<String> {
+        let address = self.selector.peers.get(&peer)?.address?;
         self.datapath.card_to(address).await
     }
 
-    /// Has those peers asked whose turn it is.
-    async fn ask(&mut self) {
+    /// Sends one round of probes.
+    async fn send_probes(&mut self) {
         let vxlan = match self.probes {
             Some(_) => spawn_blocking(vxlan_filter::used).await,
             None => Ok(Ok(BTreeSet::new())),
         };
         let tunnel = self.datapath.tunnel();
-        let used = Used {
+        let used = ActivePeers {
             tunnel: tunnel.map(|tunnel| tunnel.take_used()).unwrap_or_default(),
             vxlan: vxlan.ok().and_then(Result::ok),
         };
-        let peers = self.core.handle_use(&used, Instant::now());
+        let peers = self.selector.next_probe_round(&used, Instant::now());
         if let Some(probes) = &self.probes {
             probes.ask(peers.clone());
         }
         self.datapath.tell_tunnel(|tunnel| tunnel.ask(peers));
     }
 
-    /// Starts the tunnel if it does not run yet.
+    /// Starts the tunnel unless it is already running.
     async fn check_tunnel(&mut self) {
         if self.datapath.tunnel().is_some() {
             return;
@@ -245,20 +248,20 @@ impl Shell {
         let config = TunnelConfig {
             peer: keys.peer,
             static_key: keys.static_key,
-            address: self.core.config.address,
-            port: self.core.config.port,
+            address: self.selector.config.address,
+            port: self.selector.config.port,
             streams: self.streams.clone(),
         };
-        let (tell, datapath) = (self.tell.clone(), Arc::clone(&self.datapath));
+        let (updates_tx, datapath) = (self.updates_tx.clone(), Arc::clone(&self.datapath));
         let output = move |output| {
-            // Fails when the daemon stops.
-            let _ = tell.send(Update::Tunnel(output));
+            // Sending fails only during shutdown.
+            let _ = updates_tx.send(Update::Tunnel(output));
         };
         let started = spawn_blocking(move || datapath.start_tunnel(config, output)).await;
         match started.unwrap_or_else(|error| Err(TunnelError::Thread(error.into()))) {
             Ok(()) => {
                 self.warnings.clear("tunnel");
-                self.core.handle_tunnel(Instant::now());
+                self.selector.handle_tunnel(Instant::now());
             }
             Err(error) => {
                 let warning = Warning::new(error.to_string(), error.remedy());
@@ -267,14 +270,14 @@ impl Shell {
         }
     }
 
-    /// Lets VXLAN be probed to exactly these peers.
+    /// Replaces the VXLAN probe targets, and raises a warning if that fails.
     async fn set_probed(&mut self, wanted: BTreeMap<PeerId, Target>) {
         let set = self.try_to_probe(wanted).await;
-        self.core.handle_probed(set.is_ok(), Instant::now());
+        self.selector.handle_probed(set.is_ok(), Instant::now());
         match set {
             Ok(()) => self.warnings.clear("vxlan"),
             Err(problem) => {
-                let remedy = "the tunnel carries everything until then; it is tried again";
+                let remedy = "all traffic uses the tunnel until a retry succeeds";
                 self.warnings
                     .set("vxlan", Warning::new(problem.to_string(), remedy));
             }
@@ -289,13 +292,13 @@ impl Shell {
         self.datapath.set_probed(addresses.gather()).await?;
         if self.probes.is_none() && !wanted.is_empty() {
             let wire = self.datapath.probe_wire(self.mesh.id())?;
-            let tell = self.tell.clone();
+            let updates_tx = self.updates_tx.clone();
             let output = move |peer, finding| {
-                let _ = tell.send(Update::Vxlan(peer, finding));
+                let _ = updates_tx.send(Update::Vxlan(peer, finding));
             };
             let probes = VxlanProbes::start(wire, output);
             self.probes = Some(probes.map_err(|error| DatapathError::Unsupported {
-                what: "a thread that probes VXLAN",
+                what: "the VXLAN probe thread",
                 reason: error.to_string(),
             })?);
         }
@@ -305,45 +308,45 @@ impl Shell {
         Ok(())
     }
 
-    /// Allows VXLAN with these addresses alone.
-    async fn admit(&mut self, wanted: BTreeSet<IpAddr>) {
-        let port = self.core.config.vxlan_port;
+    /// Replaces the set of addresses that the VXLAN filter allows.
+    async fn allow_senders(&mut self, wanted: BTreeSet<IpAddr>) {
+        let port = self.selector.config.vxlan_port;
         let set = spawn_blocking(move || vxlan_filter::allow(port, &wanted)).await;
         if let Ok(Err(problem)) = set {
-            error!(%problem, "the filter of VXLAN is not changed; it is tried again every second");
+            error!(%problem, "failed to update the VXLAN filter; retrying every second");
         }
     }
 
-    /// Connects to a peer by TCP, for datagrams of the tunnel.
+    /// Opens a TCP connection to carry tunnel datagrams to a peer.
     fn connect(&mut self, peer: PeerId, to: SocketAddr) {
         let (datapath, streams) = (Arc::clone(&self.datapath), self.streams.clone());
-        let (address, port) = (self.core.config.address, self.core.config.port);
+        let (address, port) = (self.selector.config.address, self.selector.config.port);
         let carry = async move {
             let stream = timeout(CONNECT_TIMEOUT, datagrams::connect(to)).await??;
             let datagrams = DatagramStream::new(stream, address, port, streams).await?;
             datapath.tell_tunnel(|tunnel| tunnel.set_stream(peer, datagrams.address()));
             datagrams.run(|| true).await
         };
-        let tell = self.tell.clone();
+        let updates_tx = self.updates_tx.clone();
         let connection = task::spawn(async move {
             if let Err(error) = carry.await {
                 debug!(peer = %peer.short(), %to, %error, "the tunnel's TCP connection failed");
             }
-            let _ = tell.send(Update::Disconnected(peer));
+            let _ = updates_tx.send(Update::Disconnected(peer));
         });
         self.connected.insert(peer, connection.abort_handle());
     }
 
     fn accept(&mut self, stream: TcpStream) {
-        let place = { stream.peer_addr().ok() }.and_then(|remote| self.places.take(remote.ip()));
-        let Some(mut place) = place else {
-            debug!("too many connections for datagrams have proved nothing yet");
+        let remote = stream.peer_addr().ok();
+        let Some(mut place) = remote.and_then(|remote| self.places.take(remote.ip())) else {
+            debug!("rejected a tunnel TCP connection: too many unauthenticated connections");
             return;
         };
-        let (address, port) = (self.core.config.address, self.core.config.port);
+        let (address, port) = (self.selector.config.address, self.selector.config.port);
         let streams = self.streams.clone();
         self.accepted.spawn(async move {
-            // The other side says why it ends; it tries again if need be.
+            // The connecting side logs errors and reconnects if necessary.
             if let Ok(datagrams) = DatagramStream::new(stream, address, port, streams).await {
                 let _ = datagrams.run(|| place.prove()).await;
             }
@@ -351,9 +354,9 @@ impl Shell {
     }
 }
 
-/// Tells the other peers something about how this host is reached, or that it does not hold any more.
+/// Publishes a record about how to reach this host, or withdraws it if `value` is `None`.
 fn publish(mesh: &Mesh, key: Key, value: Option<&impl Record>) {
     if let Err(error) = mesh.publish(key, value.map(Record::encode)) {
-        error!(%error, "the other peers do not know how this host is reached");
+        error!(%error, "failed to advertise this host's trusted subnets or NAT mapping");
     }
 }

@@ -1,4 +1,4 @@
-//! One host's view of others, in made-up time.
+//! Tests of one host's `PathSelector` in simulated time.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -8,8 +8,8 @@ use bytes::Bytes;
 use ipnet::IpNet;
 use proptest::prelude::*;
 
-use super::core::{Action, Config, Core};
-use super::turns::Used;
+use super::probe_schedule::ActivePeers;
+use super::selector::{Action, Config, PathSelector};
 use super::{Policy, Route, Transport};
 use crate::datapath::tunnel::{PathState, PeerRoute};
 use crate::datapath::vxlan_probe::{Finding, Target};
@@ -22,16 +22,16 @@ const ME: PeerId = PeerId::from_bytes([1; 16]);
 const PEER: PeerId = PeerId::from_bytes([2; 16]);
 const OTHER: PeerId = PeerId::from_bytes([3; 16]);
 const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
-/// Where a host was when the daemon ended.
+/// The address of a host that was allowed before the daemon restarted.
 const FORMER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 99));
 const SECOND: Duration = Duration::from_secs(1);
 
 struct Host {
-    core: Core,
+    selector: PathSelector,
     now: Instant,
     route: BTreeMap<PeerId, PeerRoute>,
     probed: BTreeMap<PeerId, Target>,
-    admitted: BTreeSet<IpAddr>,
+    allowed: BTreeSet<IpAddr>,
     chosen: Vec<Route>,
     connections: Vec<Action>,
     mapping: Option<SocketAddr>,
@@ -52,11 +52,11 @@ impl Host {
         };
         let now = Instant::now();
         let mut host = Self {
-            core: Core::new(id, config),
+            selector: PathSelector::new(id, config),
             now,
             route: BTreeMap::new(),
             probed: BTreeMap::new(),
-            admitted: BTreeSet::from([FORMER]),
+            allowed: BTreeSet::from([FORMER]),
             chosen: Vec::new(),
             connections: Vec::new(),
             mapping: None,
@@ -70,37 +70,37 @@ impl Host {
     fn reach(&mut self, peer: PeerId, address: IpAddr) {
         let address = Some(address);
         let event = MeshEvent::Reachable { peer, address };
-        self.core.handle_mesh_event(event, self.now);
-        self.act();
+        self.selector.handle_mesh_event(event, self.now);
+        self.run_actions();
     }
 
-    /// The mesh does not reach the peer any more, and it answers nothing.
+    /// Makes the peer unreachable in both the mesh and the tunnel.
     fn lose(&mut self) {
         let event = MeshEvent::Unreachable { peer: PEER };
-        self.core.handle_mesh_event(event, self.now);
+        self.selector.handle_mesh_event(event, self.now);
         self.path(PEER, PathState::Down);
     }
 
-    /// The peer says something about how it is reached.
-    fn hear(&mut self, kind: Kind, value: Bytes) {
+    /// Delivers a record published by the peer.
+    fn receive_record(&mut self, kind: Kind, value: Bytes) {
         let event = MeshEvent::Record {
             owner: PEER,
             key: Key::new(kind, "any"),
             value: Some(value),
         };
-        self.core.handle_mesh_event(event, self.now);
-        self.act();
+        self.selector.handle_mesh_event(event, self.now);
+        self.run_actions();
     }
 
     fn share(&mut self) {
         let peers = SharedPeers::from([(PEER, 1450)]);
-        self.core.handle_shared(peers);
-        self.act();
+        self.selector.handle_shared(peers);
+        self.run_actions();
     }
 
     fn path(&mut self, peer: PeerId, path: PathState) {
-        self.core.handle_path(peer, path, self.now);
-        self.act();
+        self.selector.handle_path(peer, path, self.now);
+        self.run_actions();
     }
 
     fn find(&mut self, answered: bool, intact: bool) {
@@ -109,45 +109,45 @@ impl Host {
             full_size: answered,
             intact_since: intact.then_some(self.now),
         };
-        self.core.handle_finding(PEER, finding, self.now);
-        self.act();
+        self.selector.handle_finding(PEER, finding, self.now);
+        self.run_actions();
     }
 
-    /// Lets time pass, waking the core when it wants to be woken.
+    /// Advances the clock, firing the selector's timeouts on the way.
     fn wait(&mut self, duration: Duration) {
-        self.act();
+        self.run_actions();
         let end = self.now + duration;
-        while let Some(at) = self.core.poll_timeout()
+        while let Some(at) = self.selector.poll_timeout()
             && at <= end
         {
             self.now = at.max(self.now + Duration::from_millis(1));
-            self.core.handle_timeout(self.now);
-            self.act();
+            self.selector.handle_timeout(self.now);
+            self.run_actions();
         }
         self.now = end;
     }
 
-    fn act(&mut self) {
-        while let Some(action) = self.core.poll_action(self.now) {
+    fn run_actions(&mut self) {
+        while let Some(action) = self.selector.poll_action(self.now) {
             match action {
-                Action::Look => self.core.handle_mesh_status(self.status()),
+                Action::QueryTopology => self.selector.handle_mesh_status(self.status()),
                 Action::Route(peer, route) => drop(self.route.insert(peer, route)),
                 Action::Unroute(peer) => drop(self.route.remove(&peer)),
-                Action::Admit(senders) => self.admitted = senders,
+                Action::AllowSenders(senders) => self.allowed = senders,
                 Action::Probe(peers) => self.probed = peers,
                 Action::Connect(..) | Action::Disconnect(_) => self.connections.push(action),
                 Action::PublishMapping(mapping) => self.mapping = mapping,
-                Action::Choose(peer, choice) => {
-                    // The log names those peers that the mesh knows.
+                Action::SetTransport(peer, choice) => {
+                    // Peers that are in the topology must be logged with their nickname.
                     let known = self.status().peers.iter().any(|known| known.id == peer);
-                    assert!(!known || self.core.name(peer).starts_with("host"));
-                    self.chosen.push(self.core.route(choice, Some("eth0")));
+                    assert!(!known || self.selector.name(peer).starts_with("host"));
+                    self.chosen.push(self.selector.route(choice, Some("eth0")));
                 }
             }
         }
     }
 
-    /// All peers are connected with this host, and with those in `links`.
+    /// Returns a topology in which every peer is a neighbour of this host and of `links`.
     fn status(&self) -> MeshStatus {
         let peer = |id, address: [u8; 4]| PeerStatus {
             id,
@@ -189,22 +189,22 @@ fn direct(to: SocketAddr) -> PathState {
     PathState::Direct(to)
 }
 
-fn at_home() -> PathState {
+fn direct_to_own_address() -> PathState {
     direct(SocketAddr::new(ADDRESS, 7000))
 }
 
 #[test]
-fn a_peer_that_is_excluded_and_back_at_once_is_probed_anew() {
+fn excluded_peer_that_returns_gets_a_new_probe_generation() {
     let mut host = Host::new(ME, false);
     let before = host.probed[&PEER];
-    host.core
+    host.selector
         .handle_mesh_event(MeshEvent::Excluded { peer: PEER }, host.now);
     host.reach(PEER, ADDRESS);
     assert_ne!(host.probed[&PEER], before);
 }
 
 #[test]
-fn among_many_peers_updates_are_collected_and_none_is_left_out() {
+fn large_mesh_batches_updates_without_losing_any() {
     let mut host = Host::new(ME, false);
     for number in 10..210 {
         host.reach(PeerId::from_bytes([number; 16]), [10, 1, 0, number].into());
@@ -214,46 +214,49 @@ fn among_many_peers_updates_are_collected_and_none_is_left_out() {
     host.wait(SECOND / 10);
     assert_eq!(host.last().0, Transport::Vxlan);
     host.wait(SECOND);
-    assert!(host.admitted.contains(&[10, 1, 0, 209].into()));
+    assert!(host.allowed.contains(&[10, 1, 0, 209].into()));
 }
 
 #[test]
-fn vxlan_is_probed_to_peers_with_shared_segments_and_taken_when_it_works() {
+fn vxlan_is_probed_on_shared_segments_and_selected_when_it_works() {
     let mut host = Host::new(ME, false);
     assert_eq!(host.probed[&PEER].size, 1464);
-    host.path(PEER, at_home());
+    host.path(PEER, direct_to_own_address());
     host.find(true, true);
-    let reason = "no password is set and UDP 7001 gets through";
+    let reason = "no password is set and UDP 7001 is open";
     assert_eq!(host.last(), (Transport::Vxlan, reason));
-    host.core.handle_shared(SharedPeers::new());
-    host.act();
+    host.selector.handle_shared(SharedPeers::new());
+    host.run_actions();
     assert!(host.probed.is_empty() && host.route.is_empty());
-    // Nobody is told again what did not change.
+    // An unchanged choice is not reported again.
     host.share();
-    host.path(PEER, at_home());
+    host.path(PEER, direct_to_own_address());
     host.find(true, true);
     assert_eq!(host.chosen.len(), 1);
 }
 
 #[test]
-fn a_slow_look_at_the_mesh_leaves_time_for_other_events() {
+fn slow_topology_query_does_not_starve_other_events() {
     let mut host = Host::new(ME, false);
-    // The next look has been due for long when the one before is over.
+    // The next query is long overdue by the time the previous one completes.
     host.now += SECOND * 60;
-    host.core.handle_mesh_status(host.status());
-    let mut actions = std::iter::from_fn(|| host.core.poll_action(host.now));
-    assert!(actions.all(|action| action != Action::Look));
-    host.core.handle_timeout(host.now);
-    assert_eq!(host.core.poll_action(host.now), Some(Action::Look));
+    host.selector.handle_mesh_status(host.status());
+    let mut actions = std::iter::from_fn(|| host.selector.poll_action(host.now));
+    assert!(actions.all(|action| action != Action::QueryTopology));
+    host.selector.handle_timeout(host.now);
+    assert_eq!(
+        host.selector.poll_action(host.now),
+        Some(Action::QueryTopology)
+    );
 }
 
-/// A mesh of many hosts that share a segment and say nothing to each other: this one, and what was asked each second.
-struct Crowd {
+/// A host in a large mesh whose peers all share one segment.
+struct LargeMesh {
     host: Host,
     others: Vec<(PeerId, IpAddr)>,
 }
 
-impl Crowd {
+impl LargeMesh {
     fn new(count: u16) -> Self {
         let mut host = Host::new(ME, false);
         let other = |number: u16| {
@@ -265,151 +268,151 @@ impl Crowd {
         for (peer, address) in &others {
             let (peer, address) = (*peer, Some(*address));
             let event = MeshEvent::Reachable { peer, address };
-            host.core.handle_mesh_event(event, host.now);
+            host.selector.handle_mesh_event(event, host.now);
         }
         let shared = others.iter().map(|(id, _)| (*id, 1450)).collect();
-        host.core.handle_shared(shared);
-        host.act();
+        host.selector.handle_shared(shared);
+        host.run_actions();
         for (id, address) in &others {
             let path = direct(SocketAddr::new(*address, 7000));
-            host.core.handle_path(*id, path, host.now);
+            host.selector.handle_path(*id, path, host.now);
             let finding = Finding {
                 answered_since: Some(host.now),
                 full_size: true,
                 intact_since: Some(host.now),
             };
-            host.core.handle_finding(*id, finding, host.now);
+            host.selector.handle_finding(*id, finding, host.now);
         }
-        let mut crowd = Self { host, others };
-        crowd.seconds(12, &Used::default());
-        crowd
+        let mut mesh = Self { host, others };
+        mesh.seconds(12, &ActivePeers::default());
+        mesh
     }
 
     fn lose(&mut self, peer: PeerId) {
-        let (core, now) = (&mut self.host.core, self.host.now);
-        core.handle_path(peer, PathState::Down, now);
+        let (selector, now) = (&mut self.host.selector, self.host.now);
+        selector.handle_path(peer, PathState::Down, now);
     }
 
-    /// Lets time pass; returns whom the host asked in each second.
-    fn seconds(&mut self, count: u32, used: &Used) -> Vec<BTreeSet<PeerId>> {
-        let used = Used {
+    /// Runs `count` probe rounds and returns the peers probed in each.
+    fn seconds(&mut self, count: u32, used: &ActivePeers) -> Vec<BTreeSet<PeerId>> {
+        let used = ActivePeers {
             tunnel: used.tunnel.clone(),
             vxlan: Some(used.vxlan.clone().unwrap_or_default()),
         };
-        let asked = (0..count).map(|_| {
+        let probed = (0..count).map(|_| {
             self.host.wait(SECOND);
-            self.host.core.handle_use(&used, self.host.now)
+            self.host.selector.next_probe_round(&used, self.host.now)
         });
-        asked.collect()
+        probed.collect()
     }
 }
 
 #[test]
-fn peers_in_use_are_asked_every_second_and_hundreds_of_others_in_turn() {
-    let mut crowd = Crowd::new(300);
-    let idle = crowd.seconds(60, &Used::default());
-    assert!(idle.iter().all(|asked| asked.len() == 5));
+fn active_peers_are_probed_every_second_and_idle_peers_round_robin() {
+    let mut mesh = LargeMesh::new(300);
+    let idle = mesh.seconds(60, &ActivePeers::default());
+    assert!(idle.iter().all(|probed| probed.len() == 5));
     assert_eq!(idle.iter().flatten().collect::<BTreeSet<_>>().len(), 300);
-    let (by_vxlan, at) = crowd.others[7];
-    let (by_tunnel, _) = crowd.others[200];
-    let used = Used {
+    let (by_vxlan, at) = mesh.others[7];
+    let (by_tunnel, _) = mesh.others[200];
+    let used = ActivePeers {
         tunnel: BTreeSet::from([by_tunnel]),
         vxlan: Some(BTreeSet::from([at])),
     };
-    for asked in crowd.seconds(10, &used) {
-        assert!(asked.contains(&by_vxlan) && asked.contains(&by_tunnel));
-        assert!(asked.len() <= 7);
+    for probed in mesh.seconds(10, &used) {
+        assert!(probed.contains(&by_vxlan) && probed.contains(&by_tunnel));
+        assert!(probed.len() <= 7);
     }
 }
 
 #[test]
-fn in_a_small_mesh_all_are_asked_every_second() {
-    let mut crowd = Crowd::new(5);
-    let idle = crowd.seconds(10, &Used::default());
-    assert!(idle.iter().all(|asked| asked.len() == 5));
+fn small_mesh_probes_all_peers_every_second() {
+    let mut mesh = LargeMesh::new(5);
+    let idle = mesh.seconds(10, &ActivePeers::default());
+    assert!(idle.iter().all(|probed| probed.len() == 5));
 }
 
 #[test]
-fn where_the_kernel_does_not_tell_who_is_in_use_all_are_asked() {
-    let mut crowd = Crowd::new(100);
-    let (core, now) = (&mut crowd.host.core, crowd.host.now);
-    let asked = core.handle_use(&Used::default(), now);
-    assert_eq!(asked.len(), 100);
+fn all_peers_are_probed_if_the_kernel_does_not_report_activity() {
+    let mut mesh = LargeMesh::new(100);
+    let (selector, now) = (&mut mesh.host.selector, mesh.host.now);
+    let probed = selector.next_probe_round(&ActivePeers::default(), now);
+    assert_eq!(probed.len(), 100);
 }
 
 #[test]
-fn peers_that_are_lost_are_watched_and_all_others_asked_soon() {
-    let mut crowd = Crowd::new(300);
-    let [(one, _), (two, _)] = [crowd.others[100], crowd.others[200]];
-    crowd.lose(one);
-    let asked = crowd.seconds(5, &Used::default());
-    let watched = |asked: &BTreeSet<_>| asked.contains(&one) && asked.len() == 6;
-    assert!(asked.iter().all(watched));
-    // It may not be their fault.
-    crowd.lose(two);
-    let asked = crowd.seconds(4, &Used::default());
-    assert_eq!(asked.iter().flatten().collect::<BTreeSet<_>>().len(), 300);
+fn lost_peers_are_watched_and_speed_up_probing_of_the_rest() {
+    let mut mesh = LargeMesh::new(300);
+    let [(one, _), (two, _)] = [mesh.others[100], mesh.others[200]];
+    mesh.lose(one);
+    let probed = mesh.seconds(5, &ActivePeers::default());
+    let watched = |probed: &BTreeSet<_>| probed.contains(&one) && probed.len() == 6;
+    assert!(probed.iter().all(watched));
+    // A second failure suggests a common cause.
+    mesh.lose(two);
+    let probed = mesh.seconds(4, &ActivePeers::default());
+    assert_eq!(probed.iter().flatten().collect::<BTreeSet<_>>().len(), 300);
 }
 
 #[test]
-fn vxlan_is_taken_from_peers_before_any_is_sent_to_them_and_from_nobody_else() {
+fn vxlan_filter_allows_only_known_peers_and_former_senders() {
     let mut host = Host::new(ME, false);
-    // The mesh tells of the peers one after the other: traffic of those before the start goes on.
-    assert_eq!(host.admitted, BTreeSet::from([ADDRESS, FORMER]));
-    host.core.handle_shared(SharedPeers::new());
+    // Peers reappear gradually after a restart, so former senders stay allowed.
+    assert_eq!(host.allowed, BTreeSet::from([ADDRESS, FORMER]));
+    host.selector.handle_shared(SharedPeers::new());
     let other = IpAddr::from([192, 0, 2, 3]);
     host.reach(OTHER, other);
     host.wait(SECOND);
-    assert_eq!(host.admitted, BTreeSet::from([ADDRESS, other, FORMER]));
+    assert_eq!(host.allowed, BTreeSet::from([ADDRESS, other, FORMER]));
     host.wait(SECOND * 600);
-    assert_eq!(host.admitted, BTreeSet::from([ADDRESS, other]));
-    // One whose daemon restarts is none that has gone.
+    assert_eq!(host.allowed, BTreeSet::from([ADDRESS, other]));
+    // An unreachable peer stays allowed: its daemon may just be restarting.
     let event = MeshEvent::Unreachable { peer: PEER };
-    host.core.handle_mesh_event(event, host.now);
+    host.selector.handle_mesh_event(event, host.now);
     host.wait(SECOND);
-    assert_eq!(host.admitted, BTreeSet::from([ADDRESS, other]));
+    assert_eq!(host.allowed, BTreeSet::from([ADDRESS, other]));
     let event = MeshEvent::Forgotten { peer: PEER };
-    host.core.handle_mesh_event(event, host.now);
-    host.act();
-    assert_eq!(host.admitted, BTreeSet::from([other]));
+    host.selector.handle_mesh_event(event, host.now);
+    host.run_actions();
+    assert_eq!(host.allowed, BTreeSet::from([other]));
     let mut encrypting = Host::new(ME, true);
     encrypting.wait(SECOND * 600);
-    assert!(encrypting.admitted.is_empty());
+    assert!(encrypting.allowed.is_empty());
 }
 
 #[test]
-fn an_excluded_peer_is_no_former_sender_any_more() {
+fn excluded_peer_is_removed_from_the_former_senders() {
     let mut host = Host::new(ME, false);
     host.reach(OTHER, FORMER);
     host.wait(SECOND);
-    assert!(host.admitted.contains(&FORMER));
+    assert!(host.allowed.contains(&FORMER));
     let event = MeshEvent::Excluded { peer: OTHER };
-    host.core.handle_mesh_event(event, host.now);
+    host.selector.handle_mesh_event(event, host.now);
     host.wait(SECOND);
-    assert_eq!(host.admitted, BTreeSet::from([ADDRESS]));
+    assert_eq!(host.allowed, BTreeSet::from([ADDRESS]));
 }
 
 #[test]
-fn what_is_due_is_done_although_another_event_comes_first() {
+fn expired_deadline_is_handled_when_another_event_comes_first() {
     let mut host = Host::new(ME, false);
-    host.path(PEER, at_home());
+    host.path(PEER, direct_to_own_address());
     host.find(true, true);
     host.wait(SECOND * 599);
-    assert_eq!(host.admitted, BTreeSet::from([ADDRESS, FORMER]));
-    // The ten minutes end while the machine is busy.
+    assert_eq!(host.allowed, BTreeSet::from([ADDRESS, FORMER]));
+    // The ten-minute grace period expires while the machine is busy.
     host.now += SECOND * 2;
-    host.core.handle_unrouted(OTHER);
-    host.act();
+    host.selector.handle_unrouted(OTHER);
+    host.run_actions();
     host.wait(SECOND);
-    assert_eq!(host.admitted, BTreeSet::from([ADDRESS]));
+    assert_eq!(host.allowed, BTreeSet::from([ADDRESS]));
 }
 
 #[test]
-fn packets_that_a_network_card_damages_take_the_tunnel() {
+fn nic_corruption_selects_the_tunnel() {
     let mut host = Host::new(ME, false);
-    host.path(PEER, at_home());
+    host.path(PEER, direct_to_own_address());
     host.find(true, false);
-    let reason = "eth0 damages packets inside VXLAN (checksum offload)";
+    let reason = "eth0 corrupts VXLAN packets (checksum offload)";
     assert_eq!(host.last(), (Transport::Tunnel, reason));
     host.find(true, true);
     host.wait(SECOND * 6);
@@ -417,9 +420,9 @@ fn packets_that_a_network_card_damages_take_the_tunnel() {
 }
 
 #[test]
-fn a_peer_whose_daemon_stands_still_keeps_vxlan_whichever_probe_it_answered_last() {
+fn stalled_peer_keeps_vxlan_whichever_probe_fails_first() {
     let mut host = Host::new(ME, false);
-    host.path(PEER, at_home());
+    host.path(PEER, direct_to_own_address());
     host.find(true, true);
     host.wait(SECOND * 20);
     host.find(false, false);
@@ -434,9 +437,9 @@ fn a_peer_whose_daemon_stands_still_keeps_vxlan_whichever_probe_it_answered_last
 }
 
 #[test]
-fn with_a_password_nobody_is_probed_and_the_tunnel_is_taken() {
+fn password_disables_vxlan_probes_and_selects_the_tunnel() {
     let mut host = Host::new(ME, true);
-    host.path(PEER, at_home());
+    host.path(PEER, direct_to_own_address());
     assert!(host.probed.is_empty());
     assert_eq!(host.last(), (Transport::Tunnel, "a password is set"));
 }
@@ -445,26 +448,26 @@ fn with_a_password_nobody_is_probed_and_the_tunnel_is_taken() {
 fn with_a_password_vxlan_is_probed_where_both_hosts_trust_the_subnet() {
     let mut host = Host::new(ME, true);
     let subnets = |subnet: &str| -> Vec<IpNet> { vec![subnet.parse().unwrap()] };
-    host.core.config.policy.trusted = subnets("192.0.2.0/24");
+    host.selector.config.policy.trusted = subnets("192.0.2.0/24");
     host.wait(SECOND);
     assert!(host.probed.is_empty());
-    host.hear(Kind::TRUST, subnets("10.0.0.0/24").encode());
+    host.receive_record(Kind::TRUST, subnets("10.0.0.0/24").encode());
     assert!(host.probed.contains_key(&PEER));
-    host.hear(Kind::TRUST, subnets("10.0.1.0/24").encode());
+    host.receive_record(Kind::TRUST, subnets("10.0.1.0/24").encode());
     assert!(host.probed.is_empty());
 }
 
 proptest! {
     #[test]
-    fn no_record_of_a_peer_makes_decoding_panic(value: Vec<u8>) {
+    fn arbitrary_records_do_not_panic(value: Vec<u8>) {
         let mut host = Host::new(ME, true);
-        host.hear(Kind::TRUST, value.clone().into());
-        host.hear(Kind::MAPPING, value.into());
+        host.receive_record(Kind::TRUST, value.clone().into());
+        host.receive_record(Kind::MAPPING, value.into());
     }
 }
 
 #[test]
-fn where_no_udp_is_answered_tcp_is_the_last_resort() {
+fn tunnel_falls_back_to_tcp_when_udp_is_blocked() {
     let connect = Action::Connect(PEER, SocketAddr::new(ADDRESS, 7000));
     for encrypt in [false, true] {
         let mut host = Host::new(ME, encrypt);
@@ -473,15 +476,15 @@ fn where_no_udp_is_answered_tcp_is_the_last_resort() {
         let over_tcp = PathState::OverTcp;
         host.path(PEER, over_tcp);
         host.wait(SECOND * 2);
-        let reason = "no UDP gets through; TCP 7000 carries the tunnel";
+        let reason = "UDP is blocked; the tunnel uses TCP 7000";
         assert_eq!(host.last(), (Transport::Tunnel, reason));
         assert_eq!(host.chosen.len(), 1);
-        // The other host restarts, or is cut off for a while, which the kernel has not noticed yet.
+        // The peer restarts, or is partitioned without the kernel noticing.
         for has_ended in [true, false] {
             host.connections.clear();
             host.lose();
             if has_ended {
-                host.core.handle_disconnected(PEER, host.now);
+                host.selector.handle_disconnected(PEER, host.now);
             }
             host.wait(SECOND * 5);
             host.reach(PEER, ADDRESS);
@@ -490,27 +493,27 @@ fn where_no_udp_is_answered_tcp_is_the_last_resort() {
             assert_eq!(host.connections, again);
             host.path(PEER, over_tcp);
         }
-        // The first UDP probe that is answered ends it.
-        host.path(PEER, at_home());
+        // The first successful UDP probe closes the connection.
+        host.path(PEER, direct_to_own_address());
         assert_eq!(host.connections.last(), Some(&Action::Disconnect(PEER)));
     }
 }
 
 #[test]
-fn a_connection_is_made_by_one_side_first_and_tried_again() {
+fn larger_id_delays_connecting_and_retries_after_failure() {
     let mut later = Host::new(OTHER, false);
     later.wait(SECOND * 3);
     assert!(later.connections.is_empty());
     later.wait(SECOND * 3);
     assert_eq!(later.connections.len(), 1);
-    later.core.handle_disconnected(PEER, later.now);
+    later.selector.handle_disconnected(PEER, later.now);
     later.wait(SECOND * 13);
     assert_eq!(later.connections.len(), 2);
     assert_eq!(
         later.last().1,
-        "the peer answers on neither UDP 7000 nor UDP 7001"
+        "the peer does not respond on UDP 7000 or UDP 7001"
     );
-    // Both find each other again at the same time.
+    // Both peers become reachable to each other at the same time.
     later.lose();
     later.wait(SECOND * 60);
     later.connections.clear();
@@ -533,17 +536,17 @@ fn another_peer_relays_before_tcp_is_tried() {
     assert!(host.connections.is_empty());
     let relayed = PathState::Relayed(OTHER);
     host.path(PEER, relayed);
-    let reason = "the peer is reached by way of host3 (0303030303) only";
+    let reason = "traffic is relayed via host3 (0303030303)";
     assert_eq!(host.last(), (Transport::Tunnel, reason));
     host.wait(SECOND * 60);
     assert!(host.connections.is_empty());
 }
 
 #[test]
-fn a_peer_behind_a_nat_is_looked_for_where_others_see_it() {
+fn peer_behind_a_nat_is_tried_at_its_mapping() {
     let mut host = Host::new(ME, false);
     let mapping: SocketAddr = "198.51.100.9:40001".parse().unwrap();
-    host.hear(Kind::MAPPING, mapping.encode());
+    host.receive_record(Kind::MAPPING, mapping.encode());
     assert_eq!(host.route[&PEER].address, Some((ADDRESS, 7000).into()));
     host.wait(SECOND * 5);
     assert_eq!(host.route[&PEER].address, Some(mapping));
@@ -554,30 +557,30 @@ fn a_peer_behind_a_nat_is_looked_for_where_others_see_it() {
 }
 
 #[test]
-fn others_are_told_of_a_nat_and_of_nothing_else() {
+fn mapping_is_advertised_only_behind_a_nat() {
     let mut host = Host::new(ME, false);
     host.wait(SECOND);
-    host.core
+    host.selector
         .handle_seen(PEER, "10.0.0.1:7000".parse().unwrap());
-    host.act();
+    host.run_actions();
     assert_eq!(host.mapping, None);
     let mapping = "198.51.100.7:7000".parse().unwrap();
-    host.core.handle_seen(PEER, mapping);
-    host.act();
+    host.selector.handle_seen(PEER, mapping);
+    host.run_actions();
     assert_eq!(host.mapping, Some(mapping));
 }
 
 #[test]
 fn without_vxlan_the_tunnel_carries_the_traffic() {
     let mut host = Host::new(ME, false);
-    host.path(PEER, at_home());
-    host.core.handle_probed(false, host.now);
+    host.path(PEER, direct_to_own_address());
+    host.selector.handle_probed(false, host.now);
     host.wait(SECOND);
     assert_eq!(
         host.last(),
         (Transport::Tunnel, "this host cannot use VXLAN")
     );
-    // It is tried again.
+    // The probe setup is retried.
     host.probed.clear();
     host.wait(SECOND * 6);
     assert!(!host.probed.is_empty());

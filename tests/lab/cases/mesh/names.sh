@@ -36,7 +36,7 @@ launch 2 >/dev/null
 launch 1 alpha >/dev/null
 mesh_ready 2
 weave 1 connect beta
-wait_for 30 target_is 1 beta 'no name server of the host answers'
+wait_for 30 target_is 1 beta 'no DNS server responded'
 follows_the_files 1
 
 # The managed plugin does as well.

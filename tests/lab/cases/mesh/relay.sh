@@ -15,7 +15,7 @@ wait_for 15 reaches 2 c2 "${there[4]}"
 echo "relayed after $(($(now_ms) - begin)) ms"
 for way in '1 4' '4 1' '1 3' '2 4'; do
   # shellcheck disable=SC2086
-  wait_for 10 goes_by $way 'tunnel the peer is reached by way of'
+  wait_for 10 goes_by $way 'tunnel traffic is relayed via'
 done
 for way in '1 2' '2 1' '2 3' '3 2' '3 4' '4 3'; do
   # shellcheck disable=SC2086

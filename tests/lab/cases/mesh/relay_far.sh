@@ -15,8 +15,8 @@ sever 1 4 udp
 begin=$(now_ms)
 wait_for 15 reaches 1 c1 "${there[4]}"
 echo "cut: the ends talk after $(($(now_ms) - begin)) ms"
-wait_for 10 goes_by 1 4 'tunnel the peer is reached by way of'
-wait_for 10 last_logged 1 4 'tunnel.*by way of'
+wait_for 10 goes_by 1 4 'tunnel traffic is relayed via'
+wait_for 10 last_logged 1 4 'tunnel.*relayed via'
 has_connections 1 2 || fail "the mesh session is gone, so this was no test"
 all_reach_all 1:c1:"${there[1]}" 2:c2:"${there[2]}" 3:c3:"${there[3]}" 4:c4:"${there[4]}"
 all_hear_all_once 4

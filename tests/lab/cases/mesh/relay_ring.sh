@@ -16,8 +16,8 @@ ways() {
     for other in 1 2 3 4 5 6; do
       [[ $number != "$other" ]] || continue
       if [[ " ${ring[number]} " == *" $other "* ]]; then goes_by $number $other 'tunnel a password is set' || return 1; continue; fi
-      goes_by $number $other 'tunnel the peer is reached by way of' || return 1
-      last_logged $number $other 'tunnel.*by way of' || return 1
+      goes_by $number $other 'tunnel traffic is relayed via' || return 1
+      last_logged $number $other 'tunnel.*relayed via' || return 1
     done
   done
 }
@@ -57,9 +57,9 @@ ends_relayed() {
   local way
   for way in '1 6 2' '6 1 5'; do
     read -r number other via <<<"$way"
-    goes_by $number $other 'tunnel the peer is reached by way of' || return 1
+    goes_by $number $other 'tunnel traffic is relayed via' || return 1
     [[ $(report $number | jq -r ".tunnel.peers[] | select(.nickname == \"host$other\").via") == "host$via" ]] || return 1
-    last_logged $number $other 'tunnel.*by way of' || return 1
+    last_logged $number $other 'tunnel.*relayed via' || return 1
   done
 }
 wait_for 10 ends_relayed

@@ -46,7 +46,7 @@ transfer 1 c1 "${there[2]}" --bidir -b 20M -t 20 >"$WORK/iperf" 2>&1 &
 bulk=$!
 on 1 nft "add table inet block; add chain inet block in { type filter hook input priority -300; }; add chain inet block out { type filter hook output priority -300; }"
 on 1 nft "add rule inet block in ip saddr $UNDERLAY.2 udp dport 6783 drop; add rule inet block out ip daddr $UNDERLAY.2 udp dport 6783 drop"
-passed_on() { for way in '1 2' '2 1'; do goes_by $way 'tunnel the peer is reached by way of' || return 1; done; }
+passed_on() { for way in '1 2' '2 1'; do goes_by $way 'tunnel traffic is relayed via' || return 1; done; }
 wait_for 15 passed_on
 wait_for 10 fetch
 wait_for 10 heard 2

@@ -37,7 +37,7 @@ seen=([1]=0 [2]=0)
 
 wait_for 10 both_go_by vxlan
 wait_for 5 reaches 1 c1 "$there"
-wait_for 5 logged vxlan 'no password is set and UDP 6784 gets through'
+wait_for 5 logged vxlan 'no password is set and UDP 6784 is open'
 assert_eq "$(device_of 1 "$mac")" vx "port of c2 on host1"
 
 changes() { # SECONDS TRANSPORT REASON CMD...: after the command, on both hosts
@@ -56,22 +56,22 @@ changes() { # SECONDS TRANSPORT REASON CMD...: after the command, on both hosts
   done
 }
 
-changes 8 tunnel 'UDP 6784 does not get through' block 1 6784
+changes 8 tunnel 'UDP 6784 is blocked' block 1 6784
 assert_eq "$(device_of 1 "$mac")" vt "port of c2 on host1"
 wait_for 5 goes_by 1 3 vxlan
-changes 15 tunnel 'the peer is reached by way of' block 1 6783
+changes 15 tunnel 'traffic is relayed via' block 1 6783
 reaches 2 c2 "$(address 1 c1 web)"
 d 2 exec -d c2 iperf3 -s
 wait_for 5 d 1 exec c1 iperf3 -c "$there" -n 1K
 transfer 1 c1 "$there" -n 20M >/dev/null
 
-changes 15 vxlan 'no password is set and UDP 6784 gets through' unblock 1
+changes 15 vxlan 'no password is set and UDP 6784 is open' unblock 1
 assert_eq "$(device_of 1 "$mac")" vx "port of c2 on host1"
 
 # Where one host alone hears nothing both go another way.
-changes 8 tunnel 'UDP 6784 does not get through' block_in 1 6784
+changes 8 tunnel 'UDP 6784 is blocked' block_in 1 6784
 assert_eq "$(device_of 1 "$mac")" vt "port of c2 on host1"
 reaches 2 c2 "$(address 1 c1 web)"
-changes 15 vxlan 'no password is set and UDP 6784 gets through' unblock 1
+changes 15 vxlan 'no password is set and UDP 6784 is open' unblock 1
 # Host 3 reaches the others by VXLAN, as before.
 for number in 1 2; do wait_for 5 goes_by 3 $number vxlan; done

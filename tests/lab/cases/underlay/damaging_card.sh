@@ -11,5 +11,5 @@ background middle python3 "$LIB/../host/damaging_card.py" a b
 daemons 'a b' '100.64.0.1 100.64.0.2'
 expose a 10.40.0.1/16
 expose b 10.40.0.2/16
-wait_for 20 takes b 'tunnel eth0 damages packets inside VXLAN'
+wait_for 20 takes b 'tunnel eth0 corrupts VXLAN packets'
 all_passes 10.40.0.2

@@ -32,5 +32,5 @@ all_passes 10.40.0.2
 underlay_down
 
 behind_nats fully-random
-wait_for 60 takes b 'tunnel the peer is reached by way of c'
+wait_for 60 takes b 'tunnel traffic is relayed via c'
 all_passes 10.40.0.2

@@ -14,7 +14,7 @@ for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
   daemons 'a b' '100.64.0.1 100.64.0.2' $settings
   expose a 10.40.0.1/16
   expose b 10.40.0.2/16
-  wait_for 20 takes b 'tunnel no UDP gets through; TCP 6783 carries the tunnel'
+  wait_for 20 takes b 'tunnel UDP is blocked; the tunnel uses TCP 6783'
   all_passes 10.40.0.2
   inside middle nft delete table bridge t
   if [[ -z $settings ]]; then wait_for 20 takes b vxlan; else wait_for 20 takes b 'tunnel a password is set'; fi
@@ -23,7 +23,7 @@ for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
   stream=$!
   sleep 2 # into the stream
   drop_udp
-  wait_for 20 takes b 'tunnel no UDP gets through'
+  wait_for 20 takes b 'tunnel UDP is blocked'
   wait $stream || fail "the stream: $(jq -r .error "$STATE/stream")"
   jq -e '.intervals[-5:] | any(.sum.bytes > 0)' "$STATE/stream" >/dev/null || fail 'the stream stands still'
   underlay_down

@@ -1,8 +1,11 @@
-//! Decides how frames reach each peer.
+//! The sans-IO state machine that selects a transport and a tunnel path for each peer.
 //!
-//! Pure: there is no clock, socket or task inside. Call a `handle_*` function for each update, then draw
-//! what is to be done with [`Core::poll_action`] until there is nothing more, and call
-//! [`Core::handle_timeout`] when [`Core::poll_timeout`] says so.
+//! Pass each event to the matching `handle_*` method, then call [`PathSelector::poll_action`] until
+//! it returns `None`. Call [`PathSelector::handle_timeout`] at the deadline returned by
+//! [`PathSelector::poll_timeout`].
+//!
+//! Most events only mark the state as changed. Routes, TCP connections, the VXLAN filter, probe
+//! targets and transports are then recomputed for all peers in a single pass.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
@@ -10,8 +13,8 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 
-use super::choice::{Choice, Chooser, Clearance, Evidence};
-use super::connect::Tcp;
+use super::choice::{Choice, Chooser, Evidence, PlaintextPolicy};
+use super::connect::TcpState;
 use super::route::is_within;
 use super::{Policy, Route, relay};
 use crate::datapath::tunnel::{PathState, PeerRoute};
@@ -22,114 +25,114 @@ use crate::network::SharedPeers;
 use crate::network::record::Record;
 use crate::types::PeerId;
 
-/// How often the mesh is asked for ways around, while a peer does not answer itself.
-const LOOK_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval at which the mesh topology is polled for relays while a peer has no direct path.
+const TOPOLOGY_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How much longer that is for each full hundred of peers: the answer is about all of them, and among a thousand there is
-/// often one that does not answer.
-const LOOK_INTERVAL_PER_HUNDRED: Duration = Duration::from_secs(3);
+/// Added to the poll interval for every 100 peers. Each query returns all peers, and in a mesh of a
+/// thousand there is often one without a direct path.
+const TOPOLOGY_POLL_INTERVAL_PER_HUNDRED: Duration = Duration::from_secs(3);
 
-/// How long updates of the mesh are collected before it is asked.
-const SETTLE: Duration = Duration::from_millis(100);
+/// Debounce delay between a mesh event and the topology query that it triggers.
+const TOPOLOGY_DEBOUNCE: Duration = Duration::from_millis(100);
 
-/// How much longer updates of the mesh are collected for each known peer: in a large mesh there is more to
-/// tell, and more updates while it forms.
-const SETTLE_PER_PEER: Duration = Duration::from_millis(5);
+/// Added to the debounce delay for each known peer. In a large mesh, queries cost more and events
+/// are more frequent while it forms.
+const TOPOLOGY_DEBOUNCE_PER_PEER: Duration = Duration::from_millis(5);
 
-/// The least time between two rounds of decisions, for each full hundred of peers. A round looks at all of them, and a host
-/// that joins a large mesh has several updates about each.
-const PAUSE_PER_HUNDRED: Duration = Duration::from_millis(25);
+/// Minimum interval between recomputations, for every 100 peers. Each pass visits all peers, and a
+/// host that joins a large mesh receives several events per peer.
+const UPDATE_INTERVAL_PER_HUNDRED: Duration = Duration::from_millis(25);
 
-/// How long probes of VXLAN that could not be set up wait for the next try.
-const PROBE_RETRY: Duration = Duration::from_secs(5);
+/// Delay before retrying a failed setup of the VXLAN probes.
+const PROBE_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// The least time between two changes of whom VXLAN is allowed with: they come one after the other while a mesh forms. A new
-/// host is not heard meanwhile.
-const ADMIT_PAUSE: Duration = Duration::from_millis(500);
+/// Minimum interval between updates of the VXLAN filter, which come in bursts while a mesh forms.
+/// VXLAN from a new host is dropped until the next update.
+const FILTER_UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 
-/// How long VXLAN is still taken from the hosts that sent it before the daemon was started again, if the
-/// mesh does not tell of them: their daemons may be on their way up as well.
-const FORMER_FOR: Duration = Duration::from_secs(600);
+/// How long after startup VXLAN is still accepted from hosts that were allowed before the restart
+/// but have not reappeared in the mesh. Their daemons may be restarting too.
+const FORMER_SENDER_GRACE_PERIOD: Duration = Duration::from_secs(600);
 
-/// Bytes of an Ethernet header.
-const ETHERNET: u16 = 14;
+/// Length of an Ethernet header in bytes.
+const ETHERNET_HEADER_LEN: u16 = 14;
 
-/// The settings that decide about transports.
+/// Settings for transport selection.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// The address to listen on; all without it.
+    /// The address to listen on, or `None` for all addresses.
     pub address: Option<IpAddr>,
-    /// The port of all peers, for TCP and for the tunnel's UDP.
+    /// The port that all peers use for TCP and for the tunnel's UDP.
     pub port: u16,
-    /// The UDP port of VXLAN.
+    /// The VXLAN UDP port.
     pub vxlan_port: u16,
     /// Which transports may carry frames.
     pub policy: Policy,
-    /// With whom VXLAN was allowed when the daemon was started.
+    /// The hosts that the VXLAN filter allowed when the daemon started.
     pub former_senders: BTreeSet<IpAddr>,
 }
 
-/// What the shell has to do for the choice of transports.
+/// An operation that the shell must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Ask the mesh who is connected with whom.
-    Look,
-    /// Tell the tunnel how a peer is reached.
+    /// Query the mesh topology and pass it to [`PathSelector::handle_mesh_status`].
+    QueryTopology,
+    /// Set the tunnel's route to a peer.
     Route(PeerId, PeerRoute),
     /// Remove a peer from the tunnel.
     Unroute(PeerId),
-    /// Allow VXLAN with exactly these addresses.
-    Admit(BTreeSet<IpAddr>),
-    /// Probe VXLAN to exactly these peers.
+    /// Replace the set of addresses that the VXLAN filter allows.
+    AllowSenders(BTreeSet<IpAddr>),
+    /// Replace the set of VXLAN probe targets.
     Probe(BTreeMap<PeerId, Target>),
-    /// Connect to a peer by TCP, for the tunnel's datagrams.
+    /// Open a TCP connection to carry tunnel datagrams to a peer.
     Connect(PeerId, SocketAddr),
-    /// Ends the TCP connection that carried datagrams to a peer.
+    /// Close the TCP connection that carries tunnel datagrams to a peer.
     Disconnect(PeerId),
-    /// Tell the other peers where a NAT lets this host be seen.
+    /// Advertise this host's NAT mapping, or withdraw it.
     PublishMapping(Option<SocketAddr>),
-    /// Tell the networks what carries the frames for a peer from now on, as [`Core::route`] says it.
-    Choose(PeerId, Choice),
+    /// Notify the networks of a peer's new transport. See [`PathSelector::route`].
+    SetTransport(PeerId, Choice),
 }
 
-/// What is known of one peer.
+/// Per-peer state.
 pub(super) struct Peer {
     nickname: String,
     pub(super) address: Option<IpAddr>,
-    /// Where else it can be reached; what it sends may come from any of these.
-    others: BTreeSet<IpAddr>,
-    /// Where a NAT lets it be seen, as it says.
+    /// All addresses that the peer advertises. Its packets may come from any of them.
+    addresses: BTreeSet<IpAddr>,
+    /// The NAT mapping that the peer advertises.
     pub(super) mapping: Option<SocketAddr>,
     pub(super) reached_since: Option<Instant>,
     generation: u64,
-    /// Since when it has taken part in segments of this host.
+    /// When the peer started sharing a segment with this host.
     pub(super) shared_since: Option<Instant>,
-    /// Whether others want packets passed on to it.
-    passed_on: bool,
-    /// Who is connected with it, and the next on the mesh's way to it.
+    /// Whether this host relays packets to the peer on behalf of others.
+    is_relay_target: bool,
+    /// The peer's neighbours.
     pub(super) links: Vec<PeerId>,
+    /// The next hop on the mesh route to the peer.
     pub(super) next_hop: Option<PeerId>,
-    /// The subnets that it trusts.
+    /// The subnets that the peer trusts.
     trusted: Vec<IpNet>,
     pub(super) path: PathState,
     pub(super) silent_since: Instant,
-    /// When something changed last about how it is reached.
+    /// When the peer's reachability, route or probe results last changed.
     pub(super) changed_at: Instant,
     pub(super) relay: Option<(PeerId, Instant)>,
-    /// The route that the tunnel has for the peer.
+    /// The route currently installed in the tunnel.
     pub(super) route: Option<PeerRoute>,
-    pub(super) tcp: Tcp,
+    pub(super) tcp: TcpState,
     finding: Finding,
-    /// The address at which the peer sees this host's tunnel.
-    pub(super) sees_us: Option<SocketAddr>,
+    /// This host's tunnel address as observed by the peer.
+    pub(super) observed_address: Option<SocketAddr>,
     chooser: Chooser,
-    /// The choice that the networks were told last.
-    told: Option<Choice>,
+    /// The choice last reported to the networks.
+    reported: Option<Choice>,
 }
 
-/// Decides which transport carries frames to each peer. It is a state machine without input and output of its
-/// own.
-pub(super) struct Core {
+/// Selects the transport and the tunnel path for each peer.
+pub(super) struct PathSelector {
     pub(super) id: PeerId,
     pub(super) config: Config,
     pub(super) peers: BTreeMap<PeerId, Peer>,
@@ -137,37 +140,38 @@ pub(super) struct Core {
     /// The addresses at which other hosts reach this host.
     pub(super) own_addresses: Vec<IpAddr>,
     pub(super) mapping: Option<SocketAddr>,
-    /// The probes of VXLAN that were requested last.
+    /// The most recently requested VXLAN probe targets.
     probed: Option<BTreeMap<PeerId, Target>>,
-    /// When they are requested again, because they could not be set up.
-    probe_again: Option<Instant>,
-    /// The last generation of probes that was given to a peer. One that is removed and comes back gets another.
+    /// When to retry after the probes could not be set up.
+    probe_retry_at: Option<Instant>,
+    /// The last probe generation assigned. The counter is shared by all peers, so a peer that is
+    /// removed and added again gets a new generation.
     generations: u64,
-    look_at: Option<Instant>,
-    /// The last one of the peers that were asked in turn.
-    pub(super) asked_last: Option<PeerId>,
-    /// Whether anything has changed that decisions depend on.
+    query_at: Option<Instant>,
+    /// Round-robin cursor over the idle peers.
+    pub(super) probe_cursor: Option<PeerId>,
+    /// Whether any input has changed since the last recomputation.
     changed: bool,
-    /// When a decision may be another although nothing else changes.
+    /// When to recompute even if no input changes.
     decide_at: Option<Instant>,
-    /// The earliest time of the next round of decisions.
+    /// Earliest time of the next recomputation.
     pause_until: Option<Instant>,
-    /// The hosts with which VXLAN is allowed.
+    /// The hosts that the VXLAN filter allows.
     senders: BTreeSet<IpAddr>,
-    /// When `senders` may change again.
-    admit_at: Option<Instant>,
-    /// Until when those of before the start count among them; `None` before the first updates.
+    /// Earliest time of the next change to `senders`.
+    filter_update_at: Option<Instant>,
+    /// When [`Config::former_senders`] expires. `None` until the first recomputation.
     former_until: Option<Instant>,
     pub(super) actions: VecDeque<Action>,
 }
 
-impl Core {
-    /// Makes the state of a peer that knows nothing of others yet.
+impl PathSelector {
+    /// Creates a selector with no known peers.
     pub(super) fn new(id: PeerId, config: Config) -> Self {
         Self {
             id,
             senders: config.former_senders.clone(),
-            admit_at: None,
+            filter_update_at: None,
             former_until: None,
             config,
             peers: BTreeMap::new(),
@@ -175,10 +179,10 @@ impl Core {
             own_addresses: Vec::new(),
             mapping: None,
             probed: None,
-            probe_again: None,
+            probe_retry_at: None,
             generations: 0,
-            look_at: None,
-            asked_last: None,
+            query_at: None,
+            probe_cursor: None,
             changed: false,
             decide_at: None,
             pause_until: None,
@@ -186,7 +190,7 @@ impl Core {
         }
     }
 
-    /// Notes that the tunnel has started, which knows no peer yet.
+    /// Installs all routes in a newly started tunnel.
     pub(super) fn handle_tunnel(&mut self, now: Instant) {
         for (id, peer) in &mut self.peers {
             if let Some(route) = peer.route {
@@ -196,7 +200,7 @@ impl Core {
         }
     }
 
-    /// Handles an event of the mesh.
+    /// Handles a mesh event.
     pub(super) fn handle_mesh_event(&mut self, event: MeshEvent, now: Instant) {
         match event {
             MeshEvent::Reachable { peer, address } => {
@@ -206,40 +210,40 @@ impl Core {
                 known.reached_since.get_or_insert(now);
                 if address.is_some() && known.address != address {
                     known.address = address;
-                    // What was found out of another address says nothing of this one.
+                    // Probe results for the old address do not apply to the new one.
                     known.reached_since = Some(now);
                 }
                 known.generation = generation;
                 known.changed_at = now;
-                // The tunnel sees to its keys with the peer again.
+                // Setting the route again makes the tunnel recheck its keys with the peer.
                 let route = known.route.map(|route| Action::Route(peer, route));
-                // A connection that failed, or carries nothing any more, is made anew: it may be long until the kernel
-                // gives it up.
-                let carries = known.tcp == Tcp::Open && known.path != PathState::Down;
-                if !carries && known.tcp != Tcp::None {
-                    known.tcp = Tcp::None;
+                // Reset a TCP connection that has failed or stalled. The kernel could take a long
+                // time to time it out.
+                let carries = known.tcp == TcpState::Open && known.path != PathState::Down;
+                if !carries && known.tcp != TcpState::None {
+                    known.tcp = TcpState::None;
                     self.actions.push_back(Action::Disconnect(peer));
                 }
                 self.actions.extend(route);
-                self.look_soon(now);
+                self.schedule_query(now);
             }
             MeshEvent::Unreachable { peer } => {
                 if let Some(known) = self.peers.get_mut(&peer) {
                     known.reached_since = None;
-                    known.passed_on = false;
+                    known.is_relay_target = false;
                 }
-                self.look_soon(now);
+                self.schedule_query(now);
             }
             MeshEvent::Forgotten { peer } | MeshEvent::Excluded { peer } => {
                 if let Some(known) = self.peers.remove(&peer) {
-                    for address in known.others.iter().chain(&known.address) {
+                    for address in known.addresses.iter().chain(&known.address) {
                         self.config.former_senders.remove(address);
                     }
                     self.actions.push_back(Action::Unroute(peer));
                     self.actions.push_back(Action::Disconnect(peer));
                 }
             }
-            // There is one record of each of these kinds.
+            // A peer has at most one record of each of these kinds, so the name is ignored.
             MeshEvent::Record { owner, key, value } if key.kind == Kind::TRUST => {
                 let subnets = value.and_then(|value| Vec::decode(&value).ok());
                 self.peer(owner, now).trusted = subnets.unwrap_or_default();
@@ -253,7 +257,7 @@ impl Core {
         self.changed = true;
     }
 
-    /// Takes the answer to [`Action::Look`], which tells who is connected with whom.
+    /// Handles the result of [`Action::QueryTopology`].
     pub(super) fn handle_mesh_status(&mut self, status: MeshStatus) {
         for peer in status.peers {
             if peer.id == status.id {
@@ -262,7 +266,7 @@ impl Core {
             if let Some(known) = self.peers.get_mut(&peer.id) {
                 known.nickname = peer.nickname;
                 known.next_hop = peer.via;
-                known.others = peer.addresses.iter().map(SocketAddr::ip).gather();
+                known.addresses = peer.addresses.iter().map(SocketAddr::ip).gather();
                 known.links = peer.links;
             }
         }
@@ -270,20 +274,21 @@ impl Core {
         self.changed = true;
     }
 
-    /// Takes the peers that take part in segments of this host.
+    /// Sets the peers that share a segment with this host.
     pub(super) fn handle_shared(&mut self, shared: SharedPeers) {
         self.shared = shared;
         self.changed = true;
     }
 
-    /// Whether a peer does not answer by each transport that it is expected to answer by.
+    /// Returns whether the tunnel to a peer is down, or its VXLAN probes get no response.
     pub(super) fn is_silent(&self, id: PeerId, peer: &Peer) -> bool {
-        let mut probed = self.probed.iter();
-        let vxlan = peer.finding.answered_since.is_none();
-        peer.path == PathState::Down || (vxlan && probed.any(|probed| probed.contains_key(&id)))
+        let is_probed = |probed: &BTreeMap<_, _>| probed.contains_key(&id);
+        let vxlan_is_down =
+            peer.finding.answered_since.is_none() && self.probed.as_ref().is_some_and(is_probed);
+        peer.path == PathState::Down || vxlan_is_down
     }
 
-    /// Takes the path by which packets of the tunnel reach a peer.
+    /// Handles a change of the tunnel's path to a peer.
     pub(super) fn handle_path(&mut self, peer: PeerId, path: PathState, now: Instant) {
         let Some(known) = self.peers.get_mut(&peer) else {
             return;
@@ -294,33 +299,33 @@ impl Core {
         }
         known.changed_at = now;
         known.path = path;
-        self.look_soon(now);
+        self.schedule_query(now);
         self.changed = true;
     }
 
-    /// Notes that another host wants packets passed on to this peer.
+    /// Records that another host wants to relay packets to `peer` through this host.
     pub(super) fn handle_unrouted(&mut self, peer: PeerId) {
         if let Some(known) = self.peers.get_mut(&peer) {
-            known.passed_on = known.reached_since.is_some();
+            known.is_relay_target = known.reached_since.is_some();
             self.changed = true;
         }
     }
 
-    /// Notes the address at which another peer sees this host's tunnel.
+    /// Records this host's tunnel address as observed by another peer.
     pub(super) fn handle_seen(&mut self, by: PeerId, at: SocketAddr) {
         if let Some(known) = self.peers.get_mut(&by) {
-            known.sees_us = Some(at);
+            known.observed_address = Some(at);
             self.update_mapping();
         }
     }
 
-    /// Notes whether the probes of [`Action::Probe`] are set up. If not, they are requested again after a while.
+    /// Handles the result of [`Action::Probe`]. A failure is retried after [`PROBE_RETRY_DELAY`].
     pub(super) fn handle_probed(&mut self, are_set_up: bool, now: Instant) {
-        self.probe_again = (!are_set_up).then(|| now + PROBE_RETRY);
+        self.probe_retry_at = (!are_set_up).then(|| now + PROBE_RETRY_DELAY);
         self.changed = true;
     }
 
-    /// Takes the result of VXLAN's probes.
+    /// Handles a VXLAN probe result.
     pub(super) fn handle_finding(&mut self, peer: PeerId, finding: Finding, now: Instant) {
         if let Some(known) = self.peers.get_mut(&peer) {
             known.changed_at = now;
@@ -329,36 +334,37 @@ impl Core {
         }
     }
 
-    /// Notes that the connection of [`Action::Connect`] has ended, or could not be made.
+    /// Records that the connection requested by [`Action::Connect`] failed or was closed.
     pub(super) fn handle_disconnected(&mut self, peer: PeerId, now: Instant) {
         if let Some(known) = self.peers.get_mut(&peer) {
-            known.tcp = Tcp::FailedAt(now);
+            known.tcp = TcpState::FailedAt(now);
             self.changed = true;
         }
     }
 
-    /// Has everything worked out again; to be called at the time that [`poll_timeout`](Self::poll_timeout) returns.
+    /// Handles expiry of the deadline returned by [`poll_timeout`](Self::poll_timeout).
     pub(super) fn handle_timeout(&mut self, now: Instant) {
-        // Only here: what a look tells may have the next one due at once, and other events are to be handled in between.
-        if self.look_at.take_if(|at| *at <= now).is_some() {
-            self.actions.push_back(Action::Look);
+        // Queue periodic queries only here. The result of one query can make the next one due
+        // immediately, which would otherwise starve other events.
+        if self.query_at.take_if(|at| *at <= now).is_some() {
+            self.actions.push_back(Action::QueryTopology);
         }
         self.changed = true;
     }
 
-    /// When to call [`handle_timeout`](Self::handle_timeout) at the latest.
+    /// Returns the deadline for the next call to [`handle_timeout`](Self::handle_timeout).
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         self.decide_at
     }
 
-    /// Returns the next action for the shell. To be called after every other call until there is none.
+    /// Returns the next action. After each event, call this until it returns `None`.
     #[must_use]
     pub(super) fn poll_action(&mut self, now: Instant) -> Option<Action> {
-        // Once for all the updates that came together.
+        // Recompute once per batch of events.
         if self.changed && self.pause_until.is_some_and(|until| now < until) {
             self.decide_at = self.pause_until;
         } else if std::mem::take(&mut self.changed) {
-            self.pause_until = Some(now + PAUSE_PER_HUNDRED * self.hundreds());
+            self.pause_until = Some(now + UPDATE_INTERVAL_PER_HUNDRED * self.hundreds());
             self.update(now);
         }
         self.actions.pop_front()
@@ -372,12 +378,12 @@ impl Core {
         (self.peers.len() / 100) as u32
     }
 
-    fn look_soon(&mut self, now: Instant) {
-        let soon = now + SETTLE + SETTLE_PER_PEER * self.peers.len() as u32;
-        bring_forward(&mut self.look_at, Some(soon));
+    fn schedule_query(&mut self, now: Instant) {
+        let soon = now + TOPOLOGY_DEBOUNCE + TOPOLOGY_DEBOUNCE_PER_PEER * self.peers.len() as u32;
+        bring_forward(&mut self.query_at, Some(soon));
     }
 
-    /// Works out everything that may follow from what has just changed.
+    /// Recomputes all derived state and queues the resulting actions.
     fn update(&mut self, now: Instant) {
         self.decide_at = None;
         self.update_routes(now);
@@ -385,27 +391,24 @@ impl Core {
         self.update_senders(now);
         self.update_probes(now);
         self.update_choices(now);
-        bring_forward(&mut self.decide_at, self.look_at);
+        bring_forward(&mut self.decide_at, self.query_at);
     }
 
-    /// The peers that the tunnel should have keys for, and how they are reached.
+    /// Updates the set of peers for which the tunnel needs keys, and the route to each.
     fn update_routes(&mut self, now: Instant) {
         let mut relays = BTreeMap::new();
         for (id, peer) in &self.peers {
-            let wanted = self.shared.contains_key(id) || peer.passed_on;
+            let wanted = self.shared.contains_key(id) || peer.is_relay_target;
             if wanted && let Some(relay) = self.relay(*id, peer, now) {
                 relays.insert(*id, relay);
             }
         }
-        let look_later = LOOK_INTERVAL_PER_HUNDRED * self.hundreds();
-        let passing: BTreeSet<_> = relays.values().map(|(relay, _)| *relay).gather();
+        let extra_delay = TOPOLOGY_POLL_INTERVAL_PER_HUNDRED * self.hundreds();
+        let relays_in_use: BTreeSet<_> = relays.values().map(|(relay, _)| *relay).gather();
         for (id, peer) in &mut self.peers {
             let shares = self.shared.contains_key(id);
-            match shares {
-                true => peer.shared_since = peer.shared_since.or(Some(now)),
-                false => peer.shared_since = None,
-            }
-            if !(shares || peer.passed_on || passing.contains(id)) {
+            peer.shared_since = shares.then(|| peer.shared_since.unwrap_or(now));
+            if !(shares || peer.is_relay_target || relays_in_use.contains(id)) {
                 if peer.route.take().is_some() {
                     self.actions.push_back(Action::Unroute(*id));
                     peer.path = PathState::Down;
@@ -420,13 +423,14 @@ impl Core {
             let direct = matches!(peer.path, PathState::Direct(_));
             if !direct && peer.reached_since.is_some() {
                 let silent = now.saturating_duration_since(peer.silent_since);
-                let left = relay::silence_limit(*id, peer).saturating_sub(silent);
-                let wait = match left.is_zero() {
-                    true => LOOK_INTERVAL,
-                    false => left.min(LOOK_INTERVAL),
+                let left = relay::direct_path_timeout(*id, peer).saturating_sub(silent);
+                let wait = if left.is_zero() {
+                    TOPOLOGY_POLL_INTERVAL
+                } else {
+                    left.min(TOPOLOGY_POLL_INTERVAL)
                 };
                 bring_forward(&mut self.decide_at, Some(now + wait));
-                bring_forward(&mut self.look_at, Some(now + wait + look_later));
+                bring_forward(&mut self.query_at, Some(now + wait + extra_delay));
             }
             peer.relay = relays.get(id).copied();
             let route = PeerRoute {
@@ -441,16 +445,23 @@ impl Core {
         }
     }
 
-    /// VXLAN may come from all peers that it may be used with: each of them chooses for itself how its frames
-    /// travel, and may do so before this host does. One that cannot be reached may only be restarting its
-    /// daemon, while its containers go on talking.
+    /// Updates the VXLAN filter to allow every peer for which the policy permits plaintext.
+    ///
+    /// Each peer selects its transport independently and may switch to VXLAN before this host does.
+    /// Unreachable peers stay allowed, because their containers keep sending while their daemon
+    /// restarts.
     fn update_senders(&mut self, now: Instant) {
-        let peers = self.peers.values();
-        let peers = peers.filter(|peer| self.clearance(peer).allows());
-        let addresses = peers.flat_map(|peer| peer.others.iter().chain(&peer.address));
-        let allowed = |address: &IpAddr| self.config.policy.allows_vxlan_to(*address);
-        let mut senders: BTreeSet<IpAddr> = addresses.copied().filter(allowed).gather();
-        let former_until = *self.former_until.get_or_insert(now + FORMER_FOR);
+        let mut senders: BTreeSet<IpAddr> = self
+            .peers
+            .values()
+            .filter(|peer| self.plaintext(peer).allows())
+            .flat_map(|peer| peer.addresses.iter().chain(&peer.address))
+            .copied()
+            .filter(|address| self.config.policy.allows_vxlan_to(*address))
+            .gather();
+        let former_until = *self
+            .former_until
+            .get_or_insert(now + FORMER_SENDER_GRACE_PERIOD);
         if now < former_until {
             senders.extend(&self.config.former_senders);
             bring_forward(&mut self.decide_at, Some(former_until));
@@ -458,20 +469,20 @@ impl Core {
         if self.senders == senders {
             return;
         }
-        let pause = self.admit_at.filter(|at| *at > now);
+        let pause = self.filter_update_at.filter(|at| *at > now);
         bring_forward(&mut self.decide_at, pause);
         if pause.is_none() {
-            self.admit_at = Some(now + ADMIT_PAUSE);
+            self.filter_update_at = Some(now + FILTER_UPDATE_INTERVAL);
             self.senders = senders.clone();
-            self.actions.push_back(Action::Admit(senders));
+            self.actions.push_back(Action::AllowSenders(senders));
         }
     }
 
-    /// VXLAN is probed to the peers whose frames it may carry.
+    /// Updates the VXLAN probe targets: peers that share a segment and may use plaintext.
     fn update_probes(&mut self, now: Instant) {
-        let is_due = self.probe_again.is_some_and(|at| at <= now);
-        if self.probe_again.is_some() && !is_due {
-            return bring_forward(&mut self.decide_at, self.probe_again);
+        let is_due = self.probe_retry_at.is_some_and(|at| at <= now);
+        if self.probe_retry_at.is_some() && !is_due {
+            return bring_forward(&mut self.decide_at, self.probe_retry_at);
         }
         let wanted: BTreeMap<_, _> = self
             .shared
@@ -479,8 +490,8 @@ impl Core {
             .filter_map(|(id, exchanged)| {
                 let peer = self.peers.get(id)?;
                 let target = Target {
-                    address: peer.address.filter(|_| self.clearance(peer).allows())?,
-                    size: exchanged.saturating_add(ETHERNET),
+                    address: peer.address.filter(|_| self.plaintext(peer).allows())?,
+                    size: exchanged.saturating_add(ETHERNET_HEADER_LEN),
                     generation: peer.generation,
                 };
                 Some((*id, target))
@@ -494,8 +505,8 @@ impl Core {
                 peer.finding = Finding::default();
             }
         }
-        // It does not work yet, until that is said.
-        self.probe_again = is_due.then(|| now + PROBE_RETRY);
+        // During a retry, VXLAN counts as unavailable until the shell reports success.
+        self.probe_retry_at = is_due.then(|| now + PROBE_RETRY_DELAY);
         self.probed = Some(wanted.clone());
         self.actions.push_back(Action::Probe(wanted));
     }
@@ -514,54 +525,57 @@ impl Core {
             let choice = peer.chooser.handle_evidence(&evidence, now);
             let timeout = peer.chooser.poll_timeout(&evidence, now);
             bring_forward(&mut self.decide_at, timeout);
-            // A peer whose last container left and that has one again is reached as before.
-            if let Some(choice) = choice.filter(|choice| peer.told != Some(*choice)) {
-                peer.told = Some(choice);
+            // Do not report an unchanged choice, as when a peer leaves all shared segments and
+            // later rejoins one.
+            if let Some(choice) = choice.filter(|choice| peer.reported != Some(*choice)) {
+                peer.reported = Some(choice);
                 are_named &= !peer.nickname.is_empty();
-                choices.push(Action::Choose(id, choice));
+                choices.push(Action::SetTransport(id, choice));
             }
         }
-        // The log names the peers, and the mesh knows what they are called.
+        // Fetch missing nicknames first, so that the log can show them.
         if !are_named {
-            self.actions.push_back(Action::Look);
+            self.actions.push_back(Action::QueryTopology);
         }
         self.actions.extend(choices);
     }
 
-    /// What the choice for a peer depends on; nothing where there is nothing to choose.
+    /// Returns the selection inputs for a peer, or `None` if it shares no segment with this host.
     fn evidence(&self, peer: &Peer) -> Option<Evidence> {
         let shared_since = peer.shared_since?;
         Some(Evidence {
             reached_since: peer.reached_since.map(|since| since.max(shared_since)),
-            clearance: self.clearance(peer),
+            plaintext: self.plaintext(peer),
             address: peer.address,
-            has_vxlan: self.probe_again.is_none(),
+            has_vxlan: self.probe_retry_at.is_none(),
             vxlan: peer.finding,
             tunnel: peer.path,
         })
     }
 
-    fn clearance(&self, peer: &Peer) -> Clearance {
+    fn plaintext(&self, peer: &Peer) -> PlaintextPolicy {
         let policy = &self.config.policy;
         let we_trust = peer
             .address
             .is_some_and(|to| is_within(&policy.trusted, to));
-        let mut own = self.own_addresses.iter();
-        let they_trust = own.any(|address| is_within(&peer.trusted, *address));
-        Clearance::of(policy.encrypt, we_trust, they_trust)
+        let they_trust = self
+            .own_addresses
+            .iter()
+            .any(|address| is_within(&peer.trusted, *address));
+        PlaintextPolicy::of(policy.encrypt, we_trust, they_trust)
     }
 
-    /// A choice as the networks and people are told of it. `card` is the network card by which the peer is reached.
-    pub(super) fn route(&self, choice: Choice, card: Option<&str>) -> Route {
+    /// Converts a choice to its public form. `nic` is the interface that leads to the peer.
+    pub(super) fn route(&self, choice: Choice, nic: Option<&str>) -> Route {
         Route {
             transport: choice.transport,
             reason: choice
                 .reason
-                .text(&self.config, card, |relay| self.name(relay)),
+                .text(&self.config, nic, |relay| self.name(relay)),
         }
     }
 
-    /// A peer as people know it.
+    /// Returns a peer's display name.
     pub(super) fn name(&self, id: PeerId) -> String {
         let nickname = self.peers.get(&id).map_or("", |peer| &peer.nickname);
         id.called(nickname)
@@ -573,12 +587,12 @@ impl Peer {
         Self {
             nickname: String::new(),
             address: None,
-            others: BTreeSet::new(),
+            addresses: BTreeSet::new(),
             mapping: None,
             reached_since: None,
             generation: 0,
             shared_since: None,
-            passed_on: false,
+            is_relay_target: false,
             links: Vec::new(),
             next_hop: None,
             trusted: Vec::new(),
@@ -587,16 +601,16 @@ impl Peer {
             changed_at: now,
             relay: None,
             route: None,
-            tcp: Tcp::None,
+            tcp: TcpState::None,
             finding: Finding::default(),
-            sees_us: None,
+            observed_address: None,
             chooser: Chooser::default(),
-            told: None,
+            reported: None,
         }
     }
 }
 
-/// Moves a deadline to this time, if that is earlier.
+/// Moves `deadline` to `to` if that is earlier. `None` means no deadline.
 fn bring_forward(deadline: &mut Option<Instant>, to: Option<Instant>) {
     *deadline = [*deadline, to].into_iter().flatten().min();
 }
