@@ -8,17 +8,17 @@ use ipnet::{IpNet, Ipv4Net};
 
 use crate::datapath::firewall::{self, EXPOSED as TABLE, Rules};
 use crate::linux::nftables::{
-    Batch, ChainKind, Family, Hook, NftError, PRIORITY_SOURCE_NAT, Step, Verdict,
+    Batch, ChainKind, Expr, Family, Hook, NftError, PRIORITY_SOURCE_NAT, Verdict,
 };
 
 const CHAIN: &str = "postrouting";
 
 /// Where addresses are in the header of IPv4 (RFC 791, section 3.1).
-const SOURCE: Step = Step::NetworkHeader {
+const SOURCE: Expr = Expr::NetworkHeader {
     offset: 12,
     length: 4,
 };
-const DESTINATION: Step = Step::NetworkHeader {
+const DESTINATION: Expr = Expr::NetworkHeader {
     offset: 16,
     length: 4,
 };
@@ -52,31 +52,31 @@ pub(super) fn masquerade(subnets: &BTreeSet<IpNet>) -> Result<(), NftError> {
 fn fill(batch: &mut Batch, subnets: &[Ipv4Net]) {
     let (kind, hook) = (ChainKind::Nat, Hook::Postrouting);
     batch.add_base_chain(CHAIN, kind, hook, PRIORITY_SOURCE_NAT);
-    let mut rule = |steps: &[Step]| batch.add_rule(CHAIN, steps);
+    let mut rule = |steps: &[Expr]| batch.add_rule(CHAIN, steps);
     let multicast = Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4);
     let is_multicast = [
         DESTINATION,
         mask(multicast),
-        Step::Equals(network(multicast)),
+        Expr::Equals(network(multicast)),
     ];
-    rule(&[&is_multicast[..], &[Step::Verdict(Verdict::Return)]].concat());
+    rule(&[&is_multicast[..], &[Expr::Verdict(Verdict::Return)]].concat());
     for subnet in subnets {
         for (inside, outside) in [(SOURCE, DESTINATION), (DESTINATION, SOURCE)] {
             rule(&[
                 inside,
                 mask(*subnet),
-                Step::Equals(network(*subnet)),
+                Expr::Equals(network(*subnet)),
                 outside,
                 mask(*subnet),
-                Step::Differs(network(*subnet)),
-                Step::Masquerade,
+                Expr::NotEquals(network(*subnet)),
+                Expr::Masquerade,
             ]);
         }
     }
 }
 
-fn mask(net: Ipv4Net) -> Step {
-    Step::Mask(net.netmask().octets().to_vec())
+fn mask(net: Ipv4Net) -> Expr {
+    Expr::Mask(net.netmask().octets().to_vec())
 }
 
 fn network(net: Ipv4Net) -> Vec<u8> {

@@ -15,7 +15,7 @@ use crate::datapath::tunnel::packet::frame::{TCP, UDP};
 use crate::gather::Gather;
 use crate::linux::interfaces::is_docker_bridge;
 use crate::linux::nftables::{
-    ChainKind, Element, Family, Hook, KeyType, NftError, PRIORITY_FILTER, PRIORITY_RAW, Step,
+    ChainKind, Element, Expr, Family, Hook, KeyType, NftError, PRIORITY_FILTER, PRIORITY_RAW,
     Verdict,
 };
 
@@ -76,11 +76,11 @@ impl Ports {
             interfaces,
             is_of_containers,
         );
-        let from_containers = [Step::InputInterface, is_in(CONTAINERS)];
+        let from_containers = [Expr::InputInterface, is_in(CONTAINERS)];
         // Containers may use the same ports among themselves.
-        let to_others = [Step::OutputInterface, is_not_in(CONTAINERS)];
-        let drop = [Step::Count, Step::Verdict(Verdict::Drop)];
-        let mut rule = |chain, steps: &[&[Step]]| {
+        let to_others = [Expr::OutputInterface, is_not_in(CONTAINERS)];
+        let drop = [Expr::Counter, Expr::Verdict(Verdict::Drop)];
+        let mut rule = |chain, steps: &[&[Expr]]| {
             rules.batch.add_rule(chain, &steps.concat());
         };
         rule("prerouting", &[&from_containers, &to_loopback(), &drop]);
@@ -95,25 +95,25 @@ impl Ports {
     fn close_bridge_ports(self, rules: &mut Rules, interfaces: &BTreeSet<String>) {
         let is_other = |name: &str| name.starts_with(PORT) && !is_containers_port(name);
         begin(rules, Family::Bridge, OTHERS, interfaces, is_other);
-        let is_of_container = |interface: Step| {
-            let begins = Step::Equals(PORT.as_bytes().to_vec());
+        let is_of_container = |interface: Expr| {
+            let begins = Expr::Equals(PORT.as_bytes().to_vec());
             [interface.clone(), begins, interface, is_not_in(OTHERS)]
         };
-        let from_container = is_of_container(Step::InputInterface);
-        let to_container = is_of_container(Step::OutputInterface);
-        let drop = [Step::Count, Step::Verdict(Verdict::Drop)];
+        let from_container = is_of_container(Expr::InputInterface);
+        let to_container = is_of_container(Expr::OutputInterface);
+        let drop = [Expr::Counter, Expr::Verdict(Verdict::Drop)];
         rules.batch.add_chain(OUTWARDS);
-        let mut rule = |chain, steps: &[&[Step]]| {
+        let mut rule = |chain, steps: &[&[Expr]]| {
             rules.batch.add_rule(chain, &steps.concat());
         };
         rule("prerouting", &[&to_loopback(), &from_container, &drop]);
         // Containers may use the same ports among themselves.
         rule(
             OUTWARDS,
-            &[&to_container, &[Step::Verdict(Verdict::Return)]],
+            &[&to_container, &[Expr::Verdict(Verdict::Return)]],
         );
         rule(OUTWARDS, &[&drop]);
-        let judge = [Step::Verdict(Verdict::Jump(OUTWARDS.to_owned()))];
+        let judge = [Expr::Verdict(Verdict::Jump(OUTWARDS.to_owned()))];
         for port in self.steps() {
             for chain in ["input", "forward"] {
                 rule(chain, &[&port, &from_container, &judge]);
@@ -122,9 +122,9 @@ impl Ports {
     }
 
     /// For each closed port the steps that only packets to it pass.
-    fn steps(self) -> [[Step; 4]; 3] {
+    fn steps(self) -> [[Expr; 4]; 3] {
         let ports = [(TCP, self.control), (UDP, self.control), (UDP, self.vxlan)];
-        ports.map(|(protocol, port)| Step::to_port(protocol, port))
+        ports.map(|(protocol, port)| Expr::to_port(protocol, port))
     }
 }
 
@@ -154,27 +154,27 @@ fn begin(
 
 /// The steps that only packets to 127.0.0.0/8 pass. The kernel drops them by itself, but not where Docker has
 /// `--userland-proxy=false`, which sets `route_localnet`.
-fn to_loopback() -> [Step; 4] {
+fn to_loopback() -> [Expr; 4] {
     [
-        Step::EtherType,
-        Step::Equals(vec![8, 0]),
-        Step::NetworkHeader {
+        Expr::EtherType,
+        Expr::Equals(vec![8, 0]),
+        Expr::NetworkHeader {
             offset: 16,
             length: 1,
         },
-        Step::Equals(vec![127]),
+        Expr::Equals(vec![127]),
     ]
 }
 
-fn is_in(set: &str) -> Step {
-    Step::InSet {
+fn is_in(set: &str) -> Expr {
+    Expr::InSet {
         set: set.to_owned(),
         inverted: false,
     }
 }
 
-fn is_not_in(set: &str) -> Step {
-    Step::InSet {
+fn is_not_in(set: &str) -> Expr {
+    Expr::InSet {
         set: set.to_owned(),
         inverted: true,
     }

@@ -14,7 +14,7 @@ use crate::datapath::tunnel::packet::frame::UDP;
 use crate::datapath::vxlan_probe::PROBE_VNI;
 use crate::gather::Gather;
 use crate::linux::nftables::{
-    ChainKind, Element, Family, Hook, KeyType, NftError, PRIORITY_FILTER, Step, Verdict, keys,
+    ChainKind, Element, Expr, Family, Hook, KeyType, NftError, PRIORITY_FILTER, Verdict, keys,
 };
 
 const SET: &str = "peers";
@@ -84,7 +84,7 @@ fn filter(rules: &mut Rules, family: Family, port: u16, addresses: &BTreeSet<IpA
         Family::Ipv6 => (8, 24, 16, KeyType::Ipv6),
         _ => (12, 16, 4, KeyType::Ipv4),
     };
-    let is_vxlan = Step::to_port(UDP, port);
+    let is_vxlan = Expr::to_port(UDP, port);
     let of_family = { addresses.iter() }.filter(|ip| ip.is_ipv6() == (family == Family::Ipv6));
     let peers = of_family.map(|ip| Element::address(*ip)).gather();
     rules.begin(family);
@@ -96,11 +96,11 @@ fn filter(rules: &mut Rules, family: Family, port: u16, addresses: &BTreeSet<IpA
     }
     // What this host sends to that port need not be VXLAN: behind a router it may be another host's tunnel, or a client's port.
     let begins_as_vxlan = [
-        Step::TransportHeader {
+        Expr::TransportHeader {
             offset: 8,
             length: 4,
         },
-        Step::Equals(VXLAN_FLAGS.to_vec()),
+        Expr::Equals(VXLAN_FLAGS.to_vec()),
     ];
     let sent = [&is_vxlan[..], &begins_as_vxlan].concat();
     for (chain, datagrams, offset) in [
@@ -108,36 +108,36 @@ fn filter(rules: &mut Rules, family: Family, port: u16, addresses: &BTreeSet<IpA
         (USED_CHAIN, &sent, destination),
     ] {
         let refuse = [
-            Step::NetworkHeader { offset, length },
-            Step::InSet {
+            Expr::NetworkHeader { offset, length },
+            Expr::InSet {
                 set: SET.to_owned(),
                 inverted: true,
             },
-            Step::Count,
-            Step::Verdict(Verdict::Drop),
+            Expr::Counter,
+            Expr::Verdict(Verdict::Drop),
         ];
         batch.add_rule(chain, &[datagrams, &refuse].concat());
     }
-    batch.add_recent_set(USED, key, USED_FOR);
+    batch.add_dynamic_set(USED, key, USED_FOR);
     let remember = [
         // The VNI, after the headers of UDP (8 bytes) and VXLAN's flags.
-        Step::TransportHeader {
+        Expr::TransportHeader {
             offset: 12,
             length: 3,
         },
-        Step::Differs(PROBE_VNI.get().to_be_bytes()[1..].to_vec()),
+        Expr::NotEquals(PROBE_VNI.get().to_be_bytes()[1..].to_vec()),
         // Whether the frame is for one address: the lowest bit of its first byte.
-        Step::TransportHeader {
+        Expr::TransportHeader {
             offset: 16,
             length: 1,
         },
-        Step::Mask(vec![1]),
-        Step::Equals(vec![0]),
-        Step::NetworkHeader {
+        Expr::Mask(vec![1]),
+        Expr::Equals(vec![0]),
+        Expr::NetworkHeader {
             offset: destination,
             length,
         },
-        Step::Remember(USED.to_owned()),
+        Expr::Dynset(USED.to_owned()),
     ];
     let remember = [&sent[..], &remember].concat();
     batch.add_rule(USED_CHAIN, &remember);

@@ -1,4 +1,4 @@
-//! Giving a device its place: namespace, name, addresses, routes.
+//! Configures a device's namespace, name, addresses and routes.
 
 use std::net::IpAddr;
 use std::os::fd::AsRawFd;
@@ -18,10 +18,10 @@ use super::netlink::{Message, Netlink, NetlinkError, Result};
 use super::netns::NetNs;
 
 impl Netlink {
-    /// Moves a device, given by name, into a namespace, where it has another name.
+    /// Moves a device to another namespace and renames it.
     ///
     /// # Errors
-    /// `ENODEV` when there is no such device, `EEXIST` when the new name is taken.
+    /// Returns `ENODEV` if the device does not exist, or `EEXIST` if the new name is in use.
     pub fn move_link(&mut self, name: &str, to: &NetNs, new_name: &str) -> Result<()> {
         let link = self.existing_link(name)?;
         let mut message = LinkMessage::default();
@@ -33,11 +33,12 @@ impl Netlink {
         self.request((Message::SetLink(message), 0)).map(drop)
     }
 
-    /// Gives a device an address and switches it on; then adds routes that need no next hop. What is
-    /// there already stays as it is. Returns whether anything was missing.
+    /// Assigns an address, brings the device up, and adds on-link routes.
+    ///
+    /// This is idempotent. Returns whether anything had to be changed.
     ///
     /// # Errors
-    /// `ENODEV` when there is no such device.
+    /// Returns `ENODEV` if the device does not exist.
     pub fn bring_up(&mut self, name: &str, address: IpNet, routes: &[IpNet]) -> Result<bool> {
         let link = self.existing_link(name)?;
         let address = Message::NewAddress(address_message(link.index, address));
@@ -51,7 +52,7 @@ impl Netlink {
             was_missing = true;
         }
         for route in routes {
-            // The namespace may have that route by another device.
+            // The route may already exist through another device.
             was_missing |=
                 self.add_missing(Message::NewRoute(route_message(link.index, *route)))?;
         }
@@ -66,7 +67,7 @@ impl Netlink {
         self.link(name)?.ok_or_else(missing)
     }
 
-    /// Adds something unless it is there; returns whether it was not.
+    /// Creates an object unless it exists, and returns whether it was created.
     fn add_missing(&mut self, message: Message) -> Result<bool> {
         match self.request((message, NLM_F_CREATE | NLM_F_EXCL)) {
             Err(error) if error.is(Errno::EEXIST) => Ok(false),
@@ -80,8 +81,8 @@ fn address_message(index: u32, address: IpNet) -> AddressMessage {
     message.header.index = index;
     message.header.prefix_len = address.prefix_len();
     message.header.family = family(address.addr());
-    // The allocator has made sure that nobody else has the address. The kernel would ask around for a second, take the
-    // announcement of the address itself for another host's, and never use the address.
+    // Skip duplicate address detection, since IPAM guarantees uniqueness. DAD would take a second,
+    // mistake our own announcement of the address for a conflict, and leave the address unusable.
     message.header.flags = AddressHeaderFlags::Nodad;
     message.attributes = vec![
         AddressAttribute::Local(address.addr()),
@@ -164,14 +165,15 @@ mod tests {
         assert!(shown.contains("224.0.0.0/4 dev ethwe"), "{shown}");
         assert!(shown.contains("10.9.0.0/16 dev ethwe"), "{shown}");
 
-        // Nobody else has an address that was allocated for the device: it can be used at once.
+        // Without duplicate address detection, the address is usable immediately.
         let second = "fd00:9::2/64".parse().unwrap();
         inside.bring_up("ethwe", second, &[]).unwrap();
         let shown = ip(&container, "-6 addr show ethwe");
         let line = shown.lines().find(|line| line.contains("fd00:9::2/64"));
         assert!(line.is_some_and(|l| !l.contains("tentative")), "{shown}");
 
-        // What others take away is noticed; the connected route counts as one that was asked for.
+        // External changes are detected and repaired. The connected route satisfies the requested
+        // one.
         let routes = [address.trunc()];
         assert!(!inside.bring_up("ethwe", address, &routes).unwrap());
         for taken in [

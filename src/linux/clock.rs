@@ -1,5 +1,4 @@
-//! The host's clocks: which start of the host it is, how long ago that was, and whether the time of day can
-//! be believed.
+//! The host's boot ID, uptime, clock synchronisation status and hardware clock.
 
 #![allow(unsafe_code)]
 
@@ -10,32 +9,31 @@ use std::time::Duration;
 use nix::libc;
 use nix::time::{ClockId, clock_gettime};
 
-/// Where the kernel shows the clocks that go on while the host is off.
+/// The sysfs directory of real-time clocks (RTCs), which keep running while the host is off.
 const HARDWARE_CLOCKS: &str = "/sys/class/rtc";
 
-/// What distinguishes this start of the host from all others; `None` where the kernel does not tell.
+/// Returns the unique ID of the current boot, or `None` if it is unavailable.
 pub fn boot_id() -> Option<u128> {
     let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     u128::from_str_radix(&text.trim().replace('-', ""), 16).ok()
 }
 
-/// The time since the host started, with the time that it slept.
+/// Returns the time since boot, including time spent suspended.
 pub fn uptime() -> Duration {
-    // Every kernel since 2.6.39 has this clock.
+    // Available since Linux 2.6.39.
     clock_gettime(ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, Duration::from)
 }
 
-/// Whether a program that knows the time from other hosts keeps the time of day right, as all NTP clients
-/// tell the kernel.
+/// Returns whether the system clock is synchronised, as reported to the kernel by an NTP client.
 pub fn is_synchronized() -> bool {
     let mut timex = MaybeUninit::<libc::timex>::zeroed();
-    // SAFETY: zero is a valid value of every field, and says that nothing is to be changed; the kernel writes
-    // into the structure, which outlives the call.
+    // SAFETY: all zeroes is a valid `timex` and requests no changes. The kernel writes to the
+    // structure, which outlives the call.
     let state = unsafe { libc::adjtimex(timex.as_mut_ptr()) };
     state != -1 && state != libc::TIME_ERROR
 }
 
-/// The time since 1970 by the clock from which the kernel took the time of day when the host started.
+/// Returns the current Unix time of the RTC that set the system clock at boot.
 pub fn hardware_time() -> Option<Duration> {
     let clocks = fs::read_dir(HARDWARE_CLOCKS).ok()?;
     let read = |clock: fs::DirEntry| {
@@ -52,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_start_has_a_name_and_its_time_goes_on() {
+    fn boot_id_is_stable_and_uptime_advances() {
         assert_eq!(boot_id(), boot_id());
         assert!(boot_id().is_some());
         let before = uptime();

@@ -1,12 +1,14 @@
-//! The kernel's table of flows (`linux/netfilter/nfnetlink_conntrack.h`): read, and cut short where
-//! a flow goes on to an address that nobody has any more.
+//! Lists and deletes connection tracking entries (`linux/netfilter/nfnetlink_conntrack.h`).
+//!
+//! An entry must be deleted when its NAT target disappears. Otherwise the flow keeps going to the
+//! old address.
 
 use std::io;
 use std::net::Ipv4Addr;
 use std::os::fd::OwnedFd;
 
 use super::nfnetlink::{
-    Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, ask, attributes, inner, message, open,
+    Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, message, open, query,
 };
 
 const SUBSYSTEM: u16 = 1;
@@ -23,68 +25,70 @@ const REPLY: u16 = 2;
 const STATUS: u16 = 3;
 const PROTOCOL_STATE: u16 = 4;
 const ID: u16 = 12;
-/// The status bit of a connection that was answered (`IPS_SEEN_REPLY`).
+/// The status bit that is set once a reply has been seen (`IPS_SEEN_REPLY`).
 const SEEN_REPLY: u32 = 2;
-/// `TCP_CONNTRACK_SYN_SENT` and `TCP_CONNTRACK_LAST_ACK`: the states between are open as well.
+/// `TCP_CONNTRACK_SYN_SENT` and `TCP_CONNTRACK_LAST_ACK`: the first and last states that count as
+/// open.
 const TCP_SYN_SENT: u8 = 1;
 const TCP_LAST_ACK: u8 = 6;
 
-/// Protocols whose two ends keep a connection between them, and notice when one is gone.
-const CONNECTIONS: [u8; 3] = [
+/// Connection-oriented protocols, whose endpoints detect a dead peer themselves.
+const CONNECTION_ORIENTED: [u8; 3] = [
     libc::IPPROTO_TCP as u8,
     libc::IPPROTO_DCCP as u8,
     libc::IPPROTO_SCTP as u8,
 ];
 
-/// A flow of packets and its answers, as the namespace that sent the first one sees it.
+/// A connection tracking entry, as seen from the namespace that initiated the flow.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Flow {
-    /// The number of its transport protocol.
+    /// The layer 4 protocol number.
     pub protocol: u8,
-    /// The address to which the connection's packets are sent.
+    /// The original destination address, before NAT.
     pub destination: Ipv4Addr,
-    /// Where they go after translation, and answers come from.
-    pub answers_from: Ipv4Addr,
-    /// Whether the other side has answered.
+    /// The source address of replies, which is the destination after NAT.
+    pub reply_source: Ipv4Addr,
+    /// Whether a reply has been seen.
     pub answered: bool,
-    /// Whether the connection is open.
+    /// Whether the connection is open. Always true for protocols other than TCP.
     pub open: bool,
-    /// The attribute that identifies the connection to the kernel.
+    /// The encoded original tuple, which identifies the entry to the kernel.
     original: Vec<u8>,
     id: Vec<u8>,
 }
 
 impl Flow {
-    /// Whether its ends hold a connection, rather than sending each packet for itself.
+    /// Returns whether the protocol is connection-oriented.
     pub fn is_connection(&self) -> bool {
-        CONNECTIONS.contains(&self.protocol)
+        CONNECTION_ORIENTED.contains(&self.protocol)
     }
 
     fn decode(body: &[u8]) -> Option<Self> {
         let mut flow = Self {
             protocol: 0,
             destination: Ipv4Addr::UNSPECIFIED,
-            answers_from: Ipv4Addr::UNSPECIFIED,
+            reply_source: Ipv4Addr::UNSPECIFIED,
             answered: false,
             open: true,
             original: Vec::new(),
             id: Vec::new(),
         };
-        // The body begins with `struct nfgenmsg`.
+        // Skip `struct nfgenmsg`.
         for (kind, content) in attributes(body.get(4..)?) {
             match kind {
                 ORIGINAL => {
                     flow.destination = address(content, 2)?;
-                    flow.protocol = *inner(inner(content, 2)?, 1)?.first()?;
+                    flow.protocol = *find_attribute(find_attribute(content, 2)?, 1)?.first()?;
                     flow.original = content.to_vec();
                 }
-                REPLY => flow.answers_from = address(content, 1)?,
+                REPLY => flow.reply_source = address(content, 1)?,
                 STATUS => {
                     let status = u32::from_be_bytes(*content.first_chunk()?);
                     flow.answered = status & SEEN_REPLY != 0;
                 }
                 PROTOCOL_STATE => {
-                    let state = inner(content, 1).and_then(|tcp| inner(tcp, 1)?.first());
+                    let state =
+                        find_attribute(content, 1).and_then(|tcp| find_attribute(tcp, 1)?.first());
                     flow.open = state.is_none_or(|s| (TCP_SYN_SENT..=TCP_LAST_ACK).contains(s));
                 }
                 ID => flow.id = content.to_vec(),
@@ -95,19 +99,20 @@ impl Flow {
     }
 }
 
-/// All IPv4 flows of the calling thread's namespace.
+/// Returns all IPv4 flows in the calling thread's network namespace.
 ///
 /// # Errors
-/// When the kernel does not tell them.
+/// Fails if the table cannot be dumped.
 pub fn flows() -> io::Result<Vec<Flow>> {
     let socket = open()?;
     let mut flows = Vec::new();
-    // All namespaces share one table, and walking it takes some milliseconds.
+    // Avoid the dump if possible. It walks a table shared by all namespaces, which takes
+    // milliseconds.
     if is_empty(&socket).is_ok_and(|empty| empty) {
         return Ok(flows);
     }
     let request = message(GET, FLAG_REQUEST | FLAG_DUMP, libc::AF_INET as u8, 0, &[]);
-    ask(&socket, &request, |kind, body| {
+    query(&socket, &request, |kind, body| {
         if kind == NEW {
             flows.extend(Flow::decode(body));
         }
@@ -115,11 +120,11 @@ pub fn flows() -> io::Result<Vec<Flow>> {
     Ok(flows)
 }
 
-/// Forgets these flows of the calling thread's namespace: the next packet of each is judged anew.
-/// Those that are gone already are passed over.
+/// Deletes flows in the calling thread's network namespace, so that the NAT rules apply to their
+/// next packets. Flows that no longer exist are skipped.
 ///
 /// # Errors
-/// When the kernel refuses one; those before it are forgotten.
+/// Stops at the first failure. Earlier deletions remain in effect.
 pub fn forget<'a>(flows: impl IntoIterator<Item = &'a Flow>) -> io::Result<()> {
     let socket = open()?;
     for flow in flows {
@@ -129,7 +134,7 @@ pub fn forget<'a>(flows: impl IntoIterator<Item = &'a Flow>) -> io::Result<()> {
             .bytes(ID, &flow.id);
         let family = libc::AF_INET as u8;
         let request = message(DELETE, FLAG_REQUEST | FLAG_ACK, family, 0, &body.0);
-        match ask(&socket, &request, |_, _| ()) {
+        match query(&socket, &request, |_, _| ()) {
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
             other => other?,
         }
@@ -137,22 +142,22 @@ pub fn forget<'a>(flows: impl IntoIterator<Item = &'a Flow>) -> io::Result<()> {
     Ok(())
 }
 
-/// Whether the namespace has no flows at all.
+/// Returns whether the namespace has no flows.
 fn is_empty(socket: &OwnedFd) -> io::Result<bool> {
     let request = message(GET_STATISTICS, FLAG_REQUEST | FLAG_ACK, 0, 0, &[]);
     let mut empty = false;
-    ask(socket, &request, |_, body| {
+    query(socket, &request, |_, body| {
         let entries = body
             .get(4..)
-            .and_then(|attributes| inner(attributes, ENTRIES));
+            .and_then(|attributes| find_attribute(attributes, ENTRIES));
         empty |= entries == Some(&[0; 4]);
     })?;
     Ok(empty)
 }
 
-/// `CTA_IP_V4_SRC` (1) or `CTA_IP_V4_DST` (2) of a tuple.
+/// Returns a tuple's `CTA_IP_V4_SRC` (1) or `CTA_IP_V4_DST` (2) attribute.
 fn address(tuple: &[u8], kind: u16) -> Option<Ipv4Addr> {
-    let octets = inner(inner(tuple, 1)?, kind)?.first_chunk::<4>()?;
+    let octets = find_attribute(find_attribute(tuple, 1)?, kind)?.first_chunk::<4>()?;
     Some(Ipv4Addr::from(*octets))
 }
 
@@ -167,7 +172,7 @@ mod tests {
     use crate::linux::netns::tests::in_namespace;
 
     #[test]
-    fn flows_are_seen_and_forgotten() {
+    fn flows_are_listed_and_deleted() {
         in_namespace(|| {
             let rules = "table ip t {
                 chain c {
@@ -189,7 +194,7 @@ mod tests {
             let flow = &found[0];
             assert_eq!(flow.protocol, 17);
             assert_eq!(flow.destination, Ipv4Addr::new(127, 0, 0, 9));
-            assert_eq!(flow.answers_from, Ipv4Addr::LOCALHOST);
+            assert_eq!(flow.reply_source, Ipv4Addr::LOCALHOST);
             assert!(!flow.answered && !flow.is_connection() && flow.open);
 
             server
@@ -204,7 +209,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_answer_makes_decoding_panic(body: Vec<u8>) {
+        fn decoding_does_not_panic(body: Vec<u8>) {
             let _ = Flow::decode(&body);
         }
     }

@@ -1,5 +1,4 @@
-//! Forwarding databases: which port of a bridge, and which host behind a VXLAN device, has an
-//! Ethernet address.
+//! Forwarding databases (FDBs), which map MAC addresses to bridge ports and to remote VXLAN hosts.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,73 +23,75 @@ use super::notifications::KernelNotifications;
 use crate::gather::Gather;
 use crate::types::Mac;
 
-/// The address of frames for nobody known, in a VXLAN device: its hosts get them all.
+/// The all-zeros MAC address. A VXLAN device floods frames without a matching entry to every host
+/// listed under it.
 pub const FLOOD: Mac = Mac::new([0; 6]);
 
-/// How many changes go in one message. The refusals of all, 768 bytes each in the kernel, must fit into the socket's
-/// receive buffer (`net.core.rmem_default`, 208 KiB).
-const AT_ONCE: usize = 256;
+/// Maximum number of changes per `send`. If all of them fail, the errors (768 bytes each in the
+/// kernel) must fit in the socket's receive buffer (`net.core.rmem_default`, 208 KiB).
+const MAX_BATCH: usize = 256;
 
-/// An entry of a forwarding database.
+/// An FDB entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum FdbEntry {
-    /// The bridge sends frames for the address out of this port. The entry does not age.
+    /// Maps an address to a bridge port. The entry does not expire.
     Bridge {
         /// The MAC address.
         mac: Mac,
-        /// The number of the port.
+        /// The interface index of the port.
         port: u32,
-        /// What becomes of it when the address speaks at another port.
-        hold: Hold,
+        /// What happens if the address appears on another port.
+        on_move: MovePolicy,
     },
-    /// The VXLAN device sends frames for the address to this host; there may be several hosts for
-    /// [`FLOOD`] alone.
+    /// Maps an address to a remote VXLAN host. Only [`FLOOD`] can have more than one host.
     Vxlan {
         /// The MAC address.
         mac: Mac,
-        /// The number of the device.
+        /// The interface index of the VXLAN device.
         device: u32,
         /// The underlay address of the host.
         host: IpAddr,
     },
 }
 
-/// What becomes of an entry when its address speaks at another port of the bridge.
+/// What happens to a bridge entry when a frame from its address arrives on another port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Hold {
-    /// The entry stays as it is. Before Linux 4.20 it moves to that port, and does not age.
+pub enum MovePolicy {
+    /// The entry stays on its port. Before Linux 4.20, it moves but still does not expire.
     Sticky,
-    /// The entry moves to that port, and ages there like everything that the bridge learns.
-    UntilHeard,
+    /// The entry moves to the new port and then ages like a learned entry (`extern_learn`).
+    Movable,
 }
 
-/// An address that a bridge learned from frames.
+/// A MAC address that a bridge has learned from traffic.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Learned {
-    /// The number of the bridge.
+    /// The interface index of the bridge.
     pub bridge: u32,
     /// The MAC address.
     pub mac: Mac,
 }
 
-/// Tells what the bridges of a namespace learn and forget.
+/// A subscription to the addresses that a namespace's bridges learn and expire.
 #[derive(Debug)]
 pub struct Learning(KernelNotifications);
 
 impl Learning {
-    /// Listens from now on. Must be called within the async runtime.
+    /// Subscribes to changes. Must be called within the async runtime.
     ///
     /// # Errors
-    /// When the kernel has no such notifications.
+    /// Fails if the netlink subscription cannot be set up.
     pub fn listen(namespace: &NetNs) -> io::Result<Self> {
         KernelNotifications::of_bridges(namespace).map(Self)
     }
 
-    /// Waits for changes, and returns the addresses in the order of time, each with whether it is known now. `None`
-    /// where some were lost: then [`Netlink::learned`] has all.
+    /// Waits for changes and returns them in order, with `true` for added and `false` for removed
+    /// addresses.
+    ///
+    /// Returns `None` if notifications were lost. Use [`Netlink::learned`] to resynchronise.
     ///
     /// # Errors
-    /// When the kernel does not tell any more.
+    /// Fails if the netlink socket cannot be read.
     pub async fn changes(&self) -> io::Result<Option<Vec<(Learned, bool)>>> {
         let messages = self.0.messages().await?;
         Ok(messages.map(|messages| messages.iter().filter_map(|m| change(m)).collect()))
@@ -111,8 +112,9 @@ fn change(message: &[u8]) -> Option<(Learned, bool)> {
 }
 
 impl Netlink {
-    /// What all bridges of the namespace learned by themselves and still know. Isolated ports learn nothing, and may
-    /// have 100,000 entries that others made: only the rest are asked.
+    /// Returns the learned entries of all bridges in the namespace.
+    ///
+    /// Isolated ports are skipped. They do not learn, and can have 100,000 installed entries.
     pub fn learned(&mut self) -> Result<Vec<Learned>> {
         let mut learned = Vec::new();
         for port in self.links(None)? {
@@ -120,57 +122,63 @@ impl Netlink {
                 let mut message = NeighbourMessage::default();
                 message.header.family = AddressFamily::Bridge;
                 message.header.ifindex = port.index;
-                let answers = self.dump(&Message::GetNeighbour(message))?;
-                learned.extend(answers.iter().filter_map(parse_learned));
+                let responses = self.dump(&Message::GetNeighbour(message))?;
+                learned.extend(responses.iter().filter_map(parse_learned));
             }
         }
         Ok(learned)
     }
 
-    /// The lasting entries of a bridge and of the VXLAN devices plugged into it.
+    /// Returns the non-expiring entries of a bridge and its VXLAN ports.
     pub fn fdb(&mut self, bridge: u32) -> Result<BTreeSet<FdbEntry>> {
         let mut message = NeighbourMessage::default();
         message.header.family = AddressFamily::Bridge;
         message
             .attributes
             .push(NeighbourAttribute::Controller(bridge));
-        let answers = self.dump(&Message::GetNeighbour(message))?;
-        let entries = answers.iter().filter_map(|answer| parse(answer, bridge));
+        let responses = self.dump(&Message::GetNeighbour(message))?;
+        let entries = responses
+            .iter()
+            .filter_map(|response| parse(response, bridge));
         Ok(entries.gather())
     }
 }
 
-/// What changes the forwarding databases of a network namespace. Many changes go in one message, where [`Netlink`] has
-/// an answer to each: on a large network there are 100,000 at once.
+/// Applies bulk changes to the FDBs of a network namespace.
+///
+/// A large network needs 100,000 changes at once. Unlike [`Netlink`], this sends them in batches
+/// with one ACK per batch.
 #[derive(Debug)]
 pub struct FdbWriter {
     socket: OwnedFd,
-    /// The number of the last change. The kernel's refusals name it.
+    /// Sequence number of the last change sent. Errors refer to changes by their sequence number.
     last: u32,
 }
 
 impl FdbWriter {
-    /// Opens the way to the databases of this namespace.
+    /// Opens a writer for `namespace`.
     ///
     /// # Errors
-    /// When there is no netlink.
+    /// Fails if the netlink socket cannot be opened.
     pub fn open(namespace: &NetNs) -> Result<Self> {
         let socket = namespace.run(|| nfnetlink::connect(SockProtocol::NetlinkRoute))?;
         let socket = socket.map_err(io::Error::from)?;
         Ok(Self { socket, last: 0 })
     }
 
-    /// Makes changes, in order. What is already there, or already gone, is no error.
+    /// Applies changes in order. Adding an existing entry or removing a missing one succeeds.
     ///
     /// # Errors
-    /// The first one. The other changes may be made.
+    /// Returns the first error. The other changes may still have been applied.
     pub fn change(&mut self, changes: &[FdbChange]) -> Result<()> {
-        let parts = changes.chunks(AT_ONCE).map(|part| self.change_part(part));
-        // None of them is left out after an error.
-        parts.fold(Ok(()), Result::and)
+        let results = changes
+            .chunks(MAX_BATCH)
+            .map(|batch| self.send_batch(batch));
+        // Do not short-circuit: every batch is sent even after an error.
+        results.fold(Ok(()), Result::and)
     }
 
-    fn change_part(&mut self, changes: &[FdbChange]) -> Result<()> {
+    fn send_batch(&mut self, changes: &[FdbChange]) -> Result<()> {
         let first = self.last.wrapping_add(1);
         self.last = self.last.wrapping_add(changes.len() as u32);
         let mut bytes = Vec::new();
@@ -179,7 +187,7 @@ impl FdbWriter {
             let mut message = NetlinkMessage::from(message);
             message.header.flags = NLM_F_REQUEST | flags;
             message.header.sequence_number = first.wrapping_add(number);
-            // Beside refusals only the last is answered.
+            // Only the last change requests an ACK. The others get a response only on failure.
             if message.header.sequence_number == self.last {
                 message.header.flags |= NLM_F_ACK;
             }
@@ -191,7 +199,7 @@ impl FdbWriter {
         let mut result = Ok(());
         nfnetlink::send_all(&self.socket, &bytes, self.last, |number, code| {
             let errno = Errno::from_raw(code);
-            // An answer that came too late for an earlier call is about none of these.
+            // Late responses to an earlier call are out of range and ignored.
             let change = changes.get(number.wrapping_sub(first) as usize);
             if change.is_some_and(|change| !change.tolerates(errno)) && result.is_ok() {
                 let message = String::new();
@@ -203,22 +211,22 @@ impl FdbWriter {
     }
 }
 
-/// A change of a forwarding database.
+/// A change to an FDB.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FdbChange {
-    /// Adds the entry. It takes the place of another for the same address, without a gap, except
-    /// that [`FLOOD`] collects.
+    /// Adds an entry, atomically replacing any other for the same address. [`FLOOD`] entries are
+    /// appended instead.
     Set(FdbEntry),
     /// Removes an entry.
     Remove(FdbEntry),
 }
 
 impl FdbChange {
-    /// Whether a refusal with this error number means that the change is already made.
+    /// Returns whether `errno` means that the change is already in effect.
     fn tolerates(&self, errno: Errno) -> bool {
         match self {
             Self::Set(_) => errno == Errno::EEXIST,
-            // Entries go with their ports.
+            // Deleting a port also deletes its entries.
             Self::Remove(_) => errno == Errno::ENOENT || errno == Errno::ENODEV,
         }
     }
@@ -241,14 +249,14 @@ fn message(entry: FdbEntry) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
     let (mac, index) = match entry {
-        FdbEntry::Bridge { mac, port, hold } => {
-            // A bridge takes `Permanent` for an address of the host itself.
-            let (state, hold) = match hold {
-                Hold::Sticky => (NeighbourState::Noarp, NeighbourFlags::Sticky),
-                Hold::UntilHeard => (NeighbourState::Reachable, NeighbourFlags::ExtLearned),
+        FdbEntry::Bridge { mac, port, on_move } => {
+            // Avoid `Permanent`, which a bridge interprets as an address of the host itself.
+            let (state, on_move) = match on_move {
+                MovePolicy::Sticky => (NeighbourState::Noarp, NeighbourFlags::Sticky),
+                MovePolicy::Movable => (NeighbourState::Reachable, NeighbourFlags::ExtLearned),
             };
             message.header.state = state;
-            message.header.flags = NeighbourFlags::Controller | hold;
+            message.header.flags = NeighbourFlags::Controller | on_move;
             (mac, port)
         }
         FdbEntry::Vxlan { mac, device, host } => {
@@ -280,9 +288,9 @@ fn parse(message: &Message, bridge: u32) -> Option<FdbEntry> {
     let index = message.header.ifindex;
     match (master, host) {
         (Some(master), None) if master == bridge => {
-            let hold = hold_of(message)?;
+            let on_move = move_policy_of(message)?;
             let port = index;
-            Some(FdbEntry::Bridge { mac, port, hold })
+            Some(FdbEntry::Bridge { mac, port, on_move })
         }
         (None, Some(host)) => Some(FdbEntry::Vxlan {
             mac,
@@ -301,20 +309,21 @@ fn parse_learned(message: &Message) -> Option<Learned> {
 }
 
 fn learned(entry: &NeighbourMessage) -> Option<Learned> {
-    let is_ours = hold_of(entry).is_some() || entry.header.state == NeighbourState::Permanent;
+    let is_ours =
+        move_policy_of(entry).is_some() || entry.header.state == NeighbourState::Permanent;
     let bridge = bridge_of(entry).filter(|_| !is_ours)?;
     let mac = mac_of(entry)?;
     Some(Learned { bridge, mac })
 }
 
-/// What happens to an entry when its address moves to another port; `None` for what the bridge learned itself, and for
-/// the addresses of its own ports.
-fn hold_of(message: &NeighbourMessage) -> Option<Hold> {
+/// Returns the move policy of an installed entry, or `None` for learned entries and the addresses
+/// of the bridge's own ports.
+fn move_policy_of(message: &NeighbourMessage) -> Option<MovePolicy> {
     let is_ours = message.header.flags.contains(NeighbourFlags::ExtLearned);
     match message.header.state {
-        NeighbourState::Noarp => Some(Hold::Sticky),
+        NeighbourState::Noarp => Some(MovePolicy::Sticky),
         NeighbourState::Permanent => None,
-        _ => is_ours.then_some(Hold::UntilHeard),
+        _ => is_ours.then_some(MovePolicy::Movable),
     }
 }
 
@@ -332,7 +341,8 @@ fn bridge_of(message: &NeighbourMessage) -> Option<u32> {
     })
 }
 
-/// Reads the IP address of an entry. In this family it may be IPv4 or IPv6, which only its length tells.
+/// Parses an entry's IP address. In the bridge family, only its length distinguishes IPv4 from
+/// IPv6.
 fn parse_address(address: &NeighbourAddress) -> Option<IpAddr> {
     match address {
         NeighbourAddress::Inet(ip) => Some((*ip).into()),
@@ -354,7 +364,7 @@ mod tests {
     use crate::linux::netns::tests::in_namespace;
 
     #[test]
-    fn only_what_a_bridge_has_learned_is_told() {
+    fn only_learned_entries_are_reported() {
         in_namespace(|| {
             let run = |line: &str| {
                 let words: Vec<_> = line.split(' ').collect();
@@ -364,7 +374,7 @@ mod tests {
             run("ip link add br0 type bridge");
             run("ip link add port0 type veth peer name other0");
             run("ip link set port0 master br0");
-            // A port that is off learns nothing.
+            // A port learns only while it is up.
             for device in ["br0", "port0", "other0"] {
                 run(&format!("ip link set {device} up"));
             }
@@ -374,8 +384,10 @@ mod tests {
                 .link("br0")
                 .unwrap()
                 .unwrap();
-            let runtime = tokio::runtime::Builder::new_current_thread();
-            let runtime = { runtime }.enable_all().build().unwrap();
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .unwrap();
             runtime.block_on(async {
                 let learning = Learning::listen(&namespace).unwrap();
                 run("ip addr add 192.0.2.1/24 dev br0");
@@ -383,7 +395,7 @@ mod tests {
                 run("bridge fdb add 02:00:00:00:00:01 dev port0 master static");
                 run("bridge fdb add 02:00:00:00:00:02 dev port0 master extern_learn");
                 run("bridge fdb add 02:00:00:00:00:03 dev port0 master dynamic");
-                // The kernel's own packets are learned from as well.
+                // Skip addresses learned from the kernel's own packets.
                 let next = async || loop {
                     let changes = learning.changes().await.unwrap().unwrap();
                     let mut changes = changes.into_iter();

@@ -1,4 +1,4 @@
-//! The interfaces in this process's network namespace, and their addresses.
+//! Lists the interfaces and addresses in this process's network namespace.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -9,16 +9,16 @@ use nix::ifaddrs::getifaddrs;
 use nix::net::if_::if_nameindex;
 use nix::sys::socket::SockaddrStorage;
 
-/// The bridges where containers find the host, the best first: Docker's default one, and the one
-/// of containers whose networks have no gateway.
+/// The bridges through which containers reach the host, in order of preference: Docker's default
+/// bridge, then the one for containers whose networks have no gateway.
 pub const DOCKER_BRIDGES: [&str; 2] = ["docker0", "docker_gwbridge"];
 
-/// How the names of Docker's bridges of user-defined networks begin; this many digits of the network's
-/// identifier follow.
+/// Docker names the bridge of a user-defined network with this prefix and the first 12 digits of
+/// the network ID.
 const USER_BRIDGE: &str = "br-";
 const USER_BRIDGE_DIGITS: usize = 12;
 
-/// An address and where it is.
+/// An address assigned to an interface.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InterfaceAddress {
     /// The name of the interface.
@@ -28,21 +28,22 @@ pub struct InterfaceAddress {
 }
 
 impl InterfaceAddress {
-    /// Whether Docker made the interface, as a bridge for containers.
+    /// Returns whether the interface is one of Docker's bridges.
     pub fn is_of_docker(&self) -> bool {
         is_docker_bridge(&self.interface)
     }
 }
 
-/// Whether Docker gives a bridge for containers this name by itself. An operator's own bridge, `br-lan`
-/// for example, may be the host's way to other hosts.
+/// Returns whether `name` is a bridge name that Docker generates.
+///
+/// Other bridges, such as `br-lan`, must not match, because they may be the host's uplink.
 pub fn is_docker_bridge(name: &str) -> bool {
     let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
     let of_network = |id: &str| id.len() == USER_BRIDGE_DIGITS && id.bytes().all(is_digit);
     DOCKER_BRIDGES.contains(&name) || name.strip_prefix(USER_BRIDGE).is_some_and(of_network)
 }
 
-/// The names of all interfaces now; none where the kernel does not tell.
+/// Returns the names of all interfaces, or an empty set on error.
 pub fn names() -> BTreeSet<String> {
     let Ok(interfaces) = if_nameindex() else {
         return BTreeSet::new();
@@ -51,7 +52,7 @@ pub fn names() -> BTreeSet<String> {
     names.map(|name| name.into_owned()).gather()
 }
 
-/// All addresses now; none where the kernel does not tell.
+/// Returns the addresses of all interfaces, or an empty list on error.
 pub fn addresses() -> Vec<InterfaceAddress> {
     let Ok(interfaces) = getifaddrs() else {
         return Vec::new();
@@ -80,7 +81,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bridges_of_docker_are_told_from_those_of_operators() {
+    fn only_generated_names_are_docker_bridges() {
         for name in ["docker0", "docker_gwbridge", "br-0123456789ab"] {
             assert!(is_docker_bridge(name), "{name}");
         }

@@ -1,4 +1,4 @@
-//! Network devices: bridges, veth pairs, VXLAN.
+//! Creates, configures and inspects network devices: bridges, veth pairs and VXLAN devices.
 
 use std::collections::BTreeMap;
 use std::net::Ipv6Addr;
@@ -18,75 +18,75 @@ use super::netns::NetNs;
 use crate::gather::Gather;
 use crate::types::{Mac, Vni};
 
-/// The longest alias, with the kernel's end of text (`IFALIASZ`, linux/if.h).
-const ALIAS: usize = 255;
+/// Maximum length of an alias, excluding the terminating NUL (`IFALIASZ - 1`, linux/if.h).
+const MAX_ALIAS_LEN: usize = 255;
 
-/// The smallest MTU of an Ethernet device (`ETH_MIN_MTU`, linux/if_ether.h).
-const SMALLEST_MTU: u16 = 68;
+/// Minimum MTU of an Ethernet device (`ETH_MIN_MTU`, linux/if_ether.h).
+const MIN_MTU: u16 = 68;
 
-/// The largest MTU of a VXLAN device over either family: 65535 less headers of 70 bytes.
-const VXLAN_MTU: u16 = 65_465;
+/// Maximum MTU of a VXLAN device over both IPv4 and IPv6: 65,535 minus 70 bytes of headers.
+const MAX_VXLAN_MTU: u16 = 65_465;
 
-/// How many addresses a bridge learns at most: a container may make up any number of them, and each takes time. Frames
-/// for further ones go out of all ports.
-const MOST_LEARNED: u32 = 2048;
+/// Maximum number of addresses that a bridge learns. A container can spoof any number of them, and
+/// each takes time to process. Frames to further addresses are flooded.
+const MAX_LEARNED: u32 = 2048;
 
-/// A device as the kernel describes it.
+/// A network device, as reported by the kernel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Link {
     /// The index of the device in its namespace.
     pub index: u32,
     /// The name of the device.
     pub name: String,
-    /// `bridge`, `veth`, `vxlan`, ...; empty for hardware.
+    /// The device type, such as `bridge`, `veth` or `vxlan`. Empty for physical devices.
     pub kind: String,
-    /// The bridge it is plugged into.
+    /// The index of the bridge to which the device is attached.
     pub master: Option<u32>,
-    /// The largest IP packet, in bytes.
+    /// The MTU in bytes.
     pub mtu: u32,
     /// Whether the device is up.
     pub up: bool,
-    /// The text that this daemon wrote on the device, for people and for itself after a restart.
+    /// The alias. The daemon uses it to label devices for operators and to recognise them after a
+    /// restart.
     pub alias: String,
-    /// Whether its bridge keeps it apart from other isolated ports, and learns nothing of what
-    /// comes from it.
+    /// Whether the device is an isolated bridge port with learning disabled.
     pub isolated: bool,
-    /// The identifier and the port of a VXLAN device.
+    /// The VNI and UDP port of a VXLAN device.
     pub vxlan: Option<VxlanSpec>,
-    /// The UDP port of a VXLAN device, also of one that has no identifier of its own.
+    /// The UDP port of a VXLAN device, even if it has no VNI of its own.
     pub vxlan_port: Option<u16>,
 }
 
-/// What a VXLAN device is made with, and keeps for life.
+/// The parameters of a VXLAN device that are fixed at creation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VxlanSpec {
-    /// The identifier on the wire.
+    /// The VXLAN network identifier.
     pub vni: Vni,
-    /// The UDP port, here and at the other hosts.
+    /// The local and remote UDP port.
     pub port: u16,
 }
 
-/// Traffic in one direction until one moment.
+/// Cumulative traffic counters for one direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Traffic {
-    /// The number of packets. For the tunnel these are UDP datagrams, for devices frames.
+    /// The number of UDP datagrams for the tunnel, or of frames for a device.
     pub packets: u64,
-    /// The number of bytes: of the datagrams' payload for the tunnel, of the frames for devices.
+    /// The number of UDP payload bytes for the tunnel, or of frame bytes for a device.
     pub bytes: u64,
 }
 
-/// What passed through a device since it was made.
+/// A device's traffic counters since it was created.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkTraffic {
-    /// What it sent.
+    /// Transmitted traffic.
     pub sent: Traffic,
-    /// What it received.
+    /// Received traffic.
     pub received: Traffic,
-    /// Packets of either direction that it dropped, or could not send.
+    /// Drops and errors in both directions.
     pub dropped: u64,
 }
 
-/// Whether a VXLAN device's outer packets are IPv4 or IPv6: it speaks one of them alone.
+/// The underlay address family of a VXLAN device. Each device supports only one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Family {
     /// Outer packets are IPv4 (RFC 791).
@@ -95,29 +95,29 @@ pub enum Family {
     Ipv6,
 }
 
-/// A veth pair to be made.
+/// The parameters of a new veth pair.
 #[derive(Debug)]
 pub struct VethSpec<'a> {
-    /// The name of the end that is plugged into the bridge.
+    /// The name of the bridge end.
     pub port: &'a str,
-    /// The largest IP packet of that end.
+    /// The MTU of the bridge end.
     pub port_mtu: u16,
-    /// The alias of the port.
+    /// The alias of the bridge end.
     pub alias: &'a str,
-    /// The bridge, by number.
+    /// The interface index of the bridge.
     pub bridge: u32,
     /// The namespace of the other end.
     pub peer_namespace: &'a NetNs,
     /// The name of the other end.
     pub peer: &'a str,
-    /// The address of the other end.
+    /// The MAC address of the other end.
     pub peer_mac: Mac,
-    /// The largest IP packet of the other end.
+    /// The MTU of the other end.
     pub peer_mtu: u16,
 }
 
 impl LinkTraffic {
-    /// Adds what passed through another device.
+    /// Adds another device's counters to these.
     pub fn add(&mut self, other: Self) {
         let of_both = [
             (&mut self.sent, other.sent),
@@ -132,14 +132,14 @@ impl LinkTraffic {
 }
 
 impl Netlink {
-    /// The device of this name.
+    /// Looks up a device by name.
     pub fn link(&mut self, name: &str) -> Result<Option<Link>> {
         let [link] = self.links_named([name])?;
         Ok(link)
     }
 
-    /// The device of this number.
-    pub fn link_numbered(&mut self, index: u32) -> Result<Option<Link>> {
+    /// Looks up a device by index.
+    pub fn link_by_index(&mut self, index: u32) -> Result<Option<Link>> {
         let mut message = LinkMessage::default();
         message.header.index = index;
         match self.request((Message::GetLink(message), 0)) {
@@ -148,7 +148,7 @@ impl Netlink {
         }
     }
 
-    /// The devices of these names, in the same order.
+    /// Looks up several devices by name, and returns the results in the same order.
     pub fn links_named<const N: usize>(&mut self, names: [&str; N]) -> Result<[Option<Link>; N]> {
         let results = self.batch(names.map(get_request).into())?;
         let mut found = [const { None }; N];
@@ -161,7 +161,7 @@ impl Netlink {
         Ok(found)
     }
 
-    /// All devices of the namespace, or those plugged into one bridge.
+    /// Lists all devices in the namespace, or only the ports of `bridge`.
     pub fn links(&mut self, bridge: Option<u32>) -> Result<Vec<Link>> {
         let mut message = LinkMessage::default();
         message
@@ -170,46 +170,49 @@ impl Netlink {
         message
             .attributes
             .extend(bridge.map(LinkAttribute::Controller));
-        let answers = self.dump(&Message::GetLink(message))?;
-        let links = answers.iter().filter_map(parse);
-        // A kernel without strict checks ignores the filter.
+        let responses = self.dump(&Message::GetLink(message))?;
+        let links = responses.iter().filter_map(parse);
+        // Filter again, because a kernel without strict checking ignores the request's filter.
         Ok(links
             .filter(|link| bridge.is_none() || link.master == bridge)
             .collect())
     }
 
-    /// What passed through all devices of the namespace, by their names.
+    /// Returns the traffic counters of all devices in the namespace, by name.
     pub fn traffic(&mut self) -> Result<BTreeMap<String, LinkTraffic>> {
         let all = Message::GetLink(LinkMessage::default());
-        let answers = self.dump(&all)?;
-        Ok(answers.iter().filter_map(parse_traffic).gather())
+        let responses = self.dump(&all)?;
+        Ok(responses.iter().filter_map(parse_traffic).gather())
     }
 
-    /// Makes a bridge that forwards at once and everything: no spanning tree, no multicast
-    /// snooping (without a querier it would cut off listeners), no VLANs of its own. It learns a limited number of
+    /// Creates a bridge without STP, VLANs or multicast snooping, and with a limit on learned
     /// addresses.
     ///
-    /// Its MTU is the smallest there is and must be set: one that was not changed after the making
-    /// is taken from the ports.
+    /// Snooping is disabled because it would cut off listeners when there is no querier.
+    ///
+    /// The bridge starts with the minimum MTU, and the caller must set the real one. Unless its MTU
+    /// is changed after creation, a bridge inherits it from its ports.
     pub fn add_bridge(&mut self, name: &str) -> Result<()> {
         let data = InfoData::Bridge(vec![
             InfoBridge::StpState(BridgeStpState::Disabled),
             InfoBridge::ForwardDelay(0),
             InfoBridge::MulticastSnooping(false),
             InfoBridge::VlanDefaultPvid(0),
-            // Kernels before 6.7 do not know it, and ignore it.
-            InfoBridge::FdbMaxLearned(MOST_LEARNED),
+            // Ignored before Linux 6.7.
+            InfoBridge::FdbMaxLearned(MAX_LEARNED),
         ]);
-        self.add(named(name, SMALLEST_MTU), InfoKind::Bridge, Some(data))
+        self.add(named(name, MIN_MTU), InfoKind::Bridge, Some(data))
     }
 
-    /// Makes a VXLAN device whose socket is in this socket's namespace and which itself is in
-    /// `home`. It learns nothing: it sends where it is told.
+    /// Creates a VXLAN device in `home`, with learning disabled. Its UDP socket stays in this
+    /// connection's namespace.
     ///
-    /// Its own MTU is no limit, so that a packet too large for the path is not dropped silently by
-    /// the bridge but refused by this device, which tells the sender (Linux 5.9).
-    /// Outer IPv4 packets may be fragmented on the way: where a router's complaints are filtered,
-    /// that is slower instead of a black hole.
+    /// The device has the maximum MTU, so the bridge never drops an oversized packet silently.
+    /// Instead, the VXLAN device rejects it and sends an ICMP error to the sender (since Linux
+    /// 5.9).
+    ///
+    /// Outer IPv4 packets do not set DF. Where ICMP is filtered, a small path MTU then causes
+    /// fragmentation rather than a black hole.
     pub fn add_vxlan(
         &mut self,
         name: &str,
@@ -222,26 +225,27 @@ impl Netlink {
             InfoVxlan::Port(spec.port),
             InfoVxlan::Learning(false),
             InfoVxlan::Df(VxlanDf::Unset),
-            // With an outer checksum the receiver need not verify the inner ones, and the
-            // sender's costs next to nothing (Linux, networking/checksum-offloads).
+            // An outer checksum lets the receiver skip the inner ones, and is almost free for the
+            // sender (Linux, networking/checksum-offloads).
             InfoVxlan::UDPCsum(true),
         ];
-        // "Any" fixes no address, yet makes it a device for IPv6.
+        // The unspecified address selects IPv6 without fixing a source address.
         if family == Family::Ipv6 {
             data.push(InfoVxlan::Local6(Ipv6Addr::UNSPECIFIED));
         }
-        let mut message = named(name, VXLAN_MTU);
+        let mut message = named(name, MAX_VXLAN_MTU);
         message
             .attributes
             .push(LinkAttribute::NetNsFd(home.as_raw_fd()));
         self.add(message, InfoKind::Vxlan, Some(InfoData::Vxlan(data)))
     }
 
-    /// Makes a veth pair, one end in the bridge and switched on, the other as it should come into
-    /// the container; returns the number of the former.
+    /// Creates a veth pair for a container, and returns the index of the bridge end, which is
+    /// attached and up.
     ///
     /// # Errors
-    /// `EEXIST` when either name is taken; `EINVAL` or `ENODEV` when the bridge is gone.
+    /// Returns `EEXIST` if either name is in use, and `EINVAL` or `ENODEV` if the bridge does not
+    /// exist.
     pub fn add_veth(&mut self, spec: &VethSpec<'_>) -> Result<u32> {
         let mut peer = named(spec.peer, spec.peer_mtu);
         peer.attributes
@@ -256,37 +260,40 @@ impl Netlink {
                 LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(peer))),
             ]),
         ]);
-        let [quiet, up] = switch_on(spec.port, spec.alias);
-        let requests = vec![create(message), quiet, up, get_request(spec.port)];
+        let [no_addrgen, up] = set_link_up(spec.port, spec.alias);
+        let requests = vec![create(message), no_addrgen, up, get_request(spec.port)];
         let results = self.batch(requests)?;
-        let expected = "an answer to each request";
-        let Ok([created, quiet, up, found]) = <[_; 4]>::try_from(results) else {
+        let expected = "one response per request";
+        let Ok([created, no_addrgen, up, found]) = <[_; 4]>::try_from(results) else {
             return Err(NetlinkError::Malformed { expected });
         };
         created?;
-        tolerate(quiet, Errno::EAFNOSUPPORT)?;
+        tolerate(no_addrgen, Errno::EAFNOSUPPORT)?;
         up?;
         let port = found?.iter().find_map(parse);
         let port = port.ok_or(NetlinkError::Malformed { expected })?;
         Ok(port.index)
     }
 
-    /// Switches a device on, with an alias, and without IPv6 addresses of its own: it would
-    /// announce them to the containers.
-    pub fn switch_on(&mut self, name: &str, alias: &str) -> Result<()> {
-        let results = self.batch(switch_on(name, alias).into())?;
+    /// Sets a device's alias and brings it up. IPv6 address generation is disabled, because the
+    /// device would announce its addresses to the containers.
+    pub fn set_link_up(&mut self, name: &str, alias: &str) -> Result<()> {
+        let results = self.batch(set_link_up(name, alias).into())?;
         for result in results {
-            // A kernel without IPv6 makes no addresses anyway.
+            // A kernel without IPv6 generates no addresses anyway.
             tolerate(result, Errno::EAFNOSUPPORT)?;
         }
         Ok(())
     }
 
-    /// Plugs a device into a bridge as a way to other hosts: what comes from one such way never
-    /// leaves by another. Nothing is learned from it: a host that is answered by one way while it
-    /// still speaks by the other must not move its containers' addresses there.
-    pub fn plug_isolated(&mut self, name: &str, bridge: u32) -> Result<()> {
-        let plug = about(name, [LinkAttribute::Controller(bridge)]);
+    /// Attaches a device that leads to other hosts to a bridge, as an isolated port without
+    /// learning.
+    ///
+    /// Isolation prevents forwarding from one such port to another. Learning is disabled because
+    /// the two directions can use different transports, and incoming frames must not move FDB
+    /// entries to the wrong port.
+    pub fn attach_isolated(&mut self, name: &str, bridge: u32) -> Result<()> {
+        let plug = link_message(name, [LinkAttribute::Controller(bridge)]);
         let port = InfoPortData::BridgePort(vec![
             InfoBridgePort::Isolated(true),
             InfoBridgePort::Learning(false),
@@ -295,7 +302,7 @@ impl Netlink {
             LinkInfo::PortKind(InfoPortKind::Bridge),
             LinkInfo::PortData(port),
         ];
-        let isolate = about(name, [LinkAttribute::LinkInfo(port)]);
+        let isolate = link_message(name, [LinkAttribute::LinkInfo(port)]);
         let isolate = (Message::NewLink(isolate), 0);
         for result in self.batch(vec![set_request(plug), isolate])? {
             result?;
@@ -303,7 +310,7 @@ impl Netlink {
         Ok(())
     }
 
-    /// Sets the largest IP packet of several devices, given by number.
+    /// Sets the MTU of the devices with these indices. Missing devices are skipped.
     pub fn set_mtu(&mut self, indices: &[u32], mtu: u16) -> Result<()> {
         let requests = indices.iter().map(|index| {
             let mut message = LinkMessage::default();
@@ -317,17 +324,19 @@ impl Netlink {
         Ok(())
     }
 
-    /// Removes a device; one that is not there is as good as removed.
+    /// Deletes a device. Succeeds if it does not exist.
     pub fn delete_link(&mut self, name: &str) -> Result<()> {
-        let result = self.request((Message::DelLink(about(name, [])), 0));
+        let result = self.request((Message::DelLink(link_message(name, [])), 0));
         tolerate(result, Errno::ENODEV)
     }
 
-    /// Whether the kernel can make devices of this kind, found without making one: it is asked
-    /// for a device with a group address, which it refuses only after it has found the kind.
+    /// Checks whether the kernel supports a device type, without creating a device.
+    ///
+    /// The request has a multicast MAC address, which the kernel rejects only after it has looked
+    /// up the type.
     ///
     /// # Errors
-    /// `EOPNOTSUPP` when it cannot; `EPERM` when we may not.
+    /// Returns `EOPNOTSUPP` if the type is unsupported, or `EPERM` if permission is denied.
     pub fn probe(&mut self, kind: InfoKind) -> Result<()> {
         let mut message = named("weave-probe", 1500);
         message
@@ -349,7 +358,7 @@ impl Netlink {
     }
 }
 
-/// Takes one kind of refusal for success.
+/// Treats the error `reason` as success.
 fn tolerate<T>(result: Result<T>, reason: Errno) -> Result<()> {
     match result {
         Err(error) if !error.is(reason) => Err(error),
@@ -357,8 +366,8 @@ fn tolerate<T>(result: Result<T>, reason: Errno) -> Result<()> {
     }
 }
 
-/// A message about the device of this name.
-fn about<const N: usize>(name: &str, attributes: [LinkAttribute; N]) -> LinkMessage {
+/// Builds a message that identifies a device by name.
+fn link_message<const N: usize>(name: &str, attributes: [LinkAttribute; N]) -> LinkMessage {
     let mut message = LinkMessage::default();
     message.attributes = vec![LinkAttribute::IfName(name.to_owned())];
     message.attributes.extend(attributes);
@@ -366,7 +375,7 @@ fn about<const N: usize>(name: &str, attributes: [LinkAttribute; N]) -> LinkMess
 }
 
 fn named(name: &str, mtu: u16) -> LinkMessage {
-    about(name, [LinkAttribute::Mtu(mtu.into())])
+    link_message(name, [LinkAttribute::Mtu(mtu.into())])
 }
 
 fn create(message: LinkMessage) -> Request {
@@ -376,24 +385,28 @@ fn create(message: LinkMessage) -> Request {
 
 fn get_request(name: &str) -> Request {
     let without_stats = LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]);
-    (Message::GetLink(about(name, [without_stats])), 0)
+    (Message::GetLink(link_message(name, [without_stats])), 0)
 }
 
 fn set_request(message: LinkMessage) -> Request {
     (Message::SetLink(message), 0)
 }
 
-/// Makes the two requests that switch a device on. In a single one, the kernel would switch the device on and give it
-/// an address before it read that it should not.
-fn switch_on(name: &str, alias: &str) -> [Request; 2] {
+/// Builds the two requests that bring a device up. If they were combined, the kernel would bring
+/// the device up and generate an address before applying the generation mode.
+fn set_link_up(name: &str, alias: &str) -> [Request; 2] {
     let no_addresses = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
     let no_addresses = vec![AfSpecUnspec::Inet6(vec![no_addresses])];
-    let quiet = about(name, [LinkAttribute::AfSpecUnspec(no_addresses)]);
-    let alias = alias.chars().filter(char::is_ascii).take(ALIAS).collect();
-    let mut up = about(name, [LinkAttribute::IfAlias(alias)]);
+    let no_addrgen = link_message(name, [LinkAttribute::AfSpecUnspec(no_addresses)]);
+    let alias = alias
+        .chars()
+        .filter(char::is_ascii)
+        .take(MAX_ALIAS_LEN)
+        .collect();
+    let mut up = link_message(name, [LinkAttribute::IfAlias(alias)]);
     up.header.flags = LinkFlags::Up;
     up.header.change_mask = LinkFlags::Up;
-    [quiet, up].map(set_request)
+    [no_addrgen, up].map(set_request)
 }
 
 fn parse(message: &Message) -> Option<Link> {
@@ -485,7 +498,7 @@ mod tests {
     use crate::linux::packet::PacketSocket;
 
     #[test]
-    fn addresses_that_a_container_makes_up_do_not_fill_a_bridge() {
+    fn spoofed_addresses_do_not_exceed_the_learning_limit() {
         in_namespace(|| {
             let [here, container] =
                 [NetNs::current(), NetNs::anonymous()].map(|namespace| namespace.unwrap());
@@ -493,7 +506,7 @@ mod tests {
             netlink.add_bridge("br0").unwrap();
             let bridge = netlink.link("br0").unwrap().unwrap().index;
             netlink.set_mtu(&[bridge], 1500).unwrap();
-            netlink.switch_on("br0", "").unwrap();
+            netlink.set_link_up("br0", "").unwrap();
             let port = VethSpec {
                 port: "port",
                 port_mtu: 1500,
@@ -506,17 +519,17 @@ mod tests {
             };
             netlink.add_veth(&port).unwrap();
             let mut inside = Netlink::open(&container).unwrap();
-            inside.switch_on("eth0", "").unwrap();
+            inside.set_link_up("eth0", "").unwrap();
             let eth0 = inside.link("eth0").unwrap().unwrap().index;
             let socket = PacketSocket::open(&container).unwrap();
-            // A busy machine loses some frames.
+            // Repeat, because a busy machine drops some frames.
             let end = Instant::now() + Duration::from_secs(60);
             let mut learned = 0;
-            while learned < MOST_LEARNED as usize && Instant::now() < end {
-                for number in 0..MOST_LEARNED as u16 + 500 {
+            while learned < MAX_LEARNED as usize && Instant::now() < end {
+                for number in 0..MAX_LEARNED as u16 + 500 {
                     let [high, low] = number.to_be_bytes();
-                    let made_up = [2, 0, 0, 1, high, low];
-                    let frame = [&[0xff; 6][..], &made_up, &[0x88, 0xb5], &[0; 46]].concat();
+                    let spoofed = [2, 0, 0, 1, high, low];
+                    let frame = [&[0xff; 6][..], &spoofed, &[0x88, 0xb5], &[0; 46]].concat();
                     socket.send(eth0, &frame).unwrap();
                 }
                 learned = netlink.learned().unwrap().len();
@@ -526,9 +539,9 @@ mod tests {
             let mut numbers = release.split('.').map_while(|n| n.parse::<u32>().ok());
             let version = (numbers.next(), numbers.next());
             if version >= (Some(6), Some(7)) {
-                assert_eq!(learned, MOST_LEARNED as usize);
+                assert_eq!(learned, MAX_LEARNED as usize);
             } else {
-                assert!(learned >= MOST_LEARNED as usize);
+                assert!(learned >= MAX_LEARNED as usize);
             }
         });
     }

@@ -1,4 +1,6 @@
-//! The kernel: namespaces, netlink, raw frames. The only modules that may use `unsafe`.
+//! Linux kernel interfaces: namespaces, netlink, nftables, TAP devices and sockets.
+//!
+//! These are the only modules that may use `unsafe`.
 
 pub mod address;
 pub mod clock;

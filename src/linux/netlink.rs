@@ -1,7 +1,8 @@
-//! Requests to the kernel's routing subsystem (rtnetlink(7)), and its answers.
+//! A blocking client for rtnetlink(7).
 //!
-//! The kernel works inside `send`, and removing a device takes it tens of milliseconds there. So each connection has
-//! a thread of its own, and callers wait for it: no worker of the async runtime should.
+//! The kernel processes a request synchronously inside `send`, and deleting a device takes tens of
+//! milliseconds. Each connection therefore has a dedicated thread. Callers block until that thread
+//! responds, so they should not run on an async worker.
 
 use std::io;
 use std::sync::mpsc;
@@ -24,83 +25,83 @@ use tokio::time::timeout;
 
 use super::netns::NetNs;
 
-/// How long the kernel may take for one answer, or for the next part of one.
-const DEADLINE: Duration = Duration::from_secs(10);
+/// Timeout for a response, or for each part of a multipart response.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How many requests wait for their answers at the same time. The answers must fit into the socket's receive buffer
+/// Maximum number of requests in flight. Their responses must fit in the socket's receive buffer
 /// (`net.core.rmem_default`, 208 KiB).
-const AT_ONCE: usize = 32;
+const MAX_IN_FLIGHT: usize = 32;
 
-/// `struct nlmsghdr` (linux/netlink.h), which an error repeats of the request.
-const HEADER: usize = 16;
+/// Size of `struct nlmsghdr` (linux/netlink.h). An error message echoes the request's header.
+const HEADER_LEN: usize = 16;
 
-/// The attribute of an error that holds the kernel's own words (linux/netlink.h, `enum nlmsgerr_attrs`).
+/// The extended ACK attribute that holds the error text (`enum nlmsgerr_attrs`, linux/netlink.h).
 const NLMSGERR_ATTR_MSG: u16 = 1;
 
-/// A dump that changed while it was read is read again this often.
-const DUMP_TRIES: usize = 5;
+/// Maximum number of attempts at a dump that concurrent changes keep interrupting.
+const MAX_DUMP_ATTEMPTS: usize = 5;
 
-/// Why a request to the kernel failed.
+/// An error from a netlink request.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum NetlinkError {
-    /// The kernel refused the request.
+    /// The kernel rejected the request.
     #[error("{}{}", .errno.desc(), if .message.is_empty() { String::new() } else { format!(" ({})", .message) })]
     Refused {
         /// The kernel's error number.
         errno: Errno,
-        /// The kernel's error text; empty if there is none.
+        /// The extended ACK message, or an empty string.
         message: String,
     },
-    /// The kernel did not answer in time, or the socket failed.
+    /// The request timed out, or the socket failed.
     #[error("netlink: {0}")]
     Io(#[from] io::Error),
-    /// The answer is not what it should be.
-    #[error("netlink: expected {expected}, got something else")]
+    /// The kernel sent an unexpected response.
+    #[error("netlink: unexpected response, expected {expected}")]
     Malformed {
-        /// The expected answer.
+        /// A description of the expected response.
         expected: &'static str,
     },
 }
 
 impl NetlinkError {
-    /// Whether the kernel refused the request with this error number.
+    /// Returns whether the kernel rejected the request with this error number.
     pub fn is(&self, reason: Errno) -> bool {
         matches!(self, Self::Refused { errno, .. } if *errno == reason)
     }
 }
 
-/// A result whose error is one the kernel, or the way to it, gave.
+/// The result of a netlink operation.
 pub type Result<T> = std::result::Result<T, NetlinkError>;
 
-/// One request with its flags beyond `NLM_F_REQUEST` and `NLM_F_ACK`.
+/// A request and the flags to set in addition to `NLM_F_REQUEST` and `NLM_F_ACK`.
 pub type Request = (Message, u16);
 
-/// A connection to the kernel in one network namespace.
+/// An rtnetlink connection in one network namespace.
 #[derive(Debug)]
 pub struct Netlink {
     calls: mpsc::Sender<Call>,
 }
 
-/// Requests for the thread of a connection, and where it puts their answers.
+/// A batch of requests for the connection's thread, with a channel for the responses.
 #[derive(Debug)]
 struct Call {
     requests: Vec<Request>,
-    answers: mpsc::Sender<Answers>,
+    responses: mpsc::Sender<Responses>,
 }
 
-/// An answer to each request, or why there is none.
-type Answers = Result<Vec<Result<Answer>>>;
+/// One result per request, or an error that affected the whole batch.
+type Responses = Result<Vec<Result<Response>>>;
 
 #[derive(Debug, Default)]
-struct Answer {
+struct Response {
     messages: Vec<Message>,
-    /// Whether something changed while the kernel listed it.
+    /// Whether a concurrent change made the dump inconsistent (`NLM_F_DUMP_INTR`).
     is_interrupted: bool,
 }
 
 impl Netlink {
-    /// Opens a connection in this namespace.
+    /// Opens a connection in `namespace`.
     pub fn open(namespace: &NetNs) -> Result<Self> {
         let (calls, queue) = mpsc::channel();
         let (opened, result) = mpsc::channel();
@@ -114,52 +115,60 @@ impl Netlink {
                 }
                 Err(error) => drop(opened.send(Err(error))),
             })?;
-        result.recv().map_err(|_| ended())??;
+        result.recv().map_err(|_| closed())??;
         Ok(Self { calls })
     }
 
-    /// Sends one request and returns what it is answered, beyond the acknowledgement.
+    /// Sends one request and returns the response messages, excluding the ACK.
     pub fn request(&mut self, request: Request) -> Result<Vec<Message>> {
-        let expected = "one answer";
-        let answer = self.batch(vec![request])?.pop();
-        answer.ok_or(NetlinkError::Malformed { expected }).flatten()
+        let expected = "one response";
+        let response = self.batch(vec![request])?.pop();
+        response
+            .ok_or(NetlinkError::Malformed { expected })
+            .flatten()
     }
 
-    /// Sends many requests; they are done in order, and a refused one stops none of the others. Each has
-    /// its own result.
+    /// Sends several requests and returns one result for each.
+    ///
+    /// The requests are processed in order, and a failure does not affect the others.
     pub fn batch(&mut self, requests: Vec<Request>) -> Result<Vec<Result<Vec<Message>>>> {
-        let requests = requests.into_iter();
-        let requests = requests.map(|(message, flags)| (message, flags | NLM_F_ACK));
-        let answers = self.call(requests.collect())?;
-        Ok(answers
+        let requests = requests
             .into_iter()
-            .map(|answer| answer.map(|answer| answer.messages))
+            .map(|(message, flags)| (message, flags | NLM_F_ACK))
+            .collect();
+        let responses = self.call(requests)?;
+        Ok(responses
+            .into_iter()
+            .map(|response| response.map(|response| response.messages))
             .collect())
     }
 
-    /// Asks for everything of a kind.
+    /// Dumps all objects of one type, retrying if the dump is interrupted.
     pub fn dump(&mut self, message: &Message) -> Result<Vec<Message>> {
-        for _ in 0..DUMP_TRIES {
-            let mut answers = self.call(vec![(message.clone(), NLM_F_DUMP)])?;
-            let answer = answers.pop().transpose()?.unwrap_or_default();
-            if !answer.is_interrupted {
-                return Ok(answer.messages);
+        for _ in 0..MAX_DUMP_ATTEMPTS {
+            let mut responses = self.call(vec![(message.clone(), NLM_F_DUMP)])?;
+            let response = responses.pop().transpose()?.unwrap_or_default();
+            if !response.is_interrupted {
+                return Ok(response.messages);
             }
         }
         Err(NetlinkError::Malformed {
-            expected: "a dump that no change interrupts",
+            expected: "an uninterrupted dump",
         })
     }
 
-    fn call(&self, requests: Vec<Request>) -> Answers {
-        let (answers, result) = mpsc::channel();
-        let call = Call { requests, answers };
-        self.calls.send(call).map_err(|_| ended())?;
-        result.recv().map_err(|_| ended())?
+    fn call(&self, requests: Vec<Request>) -> Responses {
+        let (responses, result) = mpsc::channel();
+        let call = Call {
+            requests,
+            responses,
+        };
+        self.calls.send(call).map_err(|_| closed())?;
+        result.recv().map_err(|_| closed())?
     }
 }
 
-/// Moves the calling thread into the namespace until the thread ends.
+/// Permanently moves the calling thread into `namespace`, and creates a runtime for it.
 fn enter(namespace: &NetNs) -> Result<runtime::Runtime> {
     namespace.enter()?;
     Ok(runtime::Builder::new_current_thread()
@@ -167,73 +176,76 @@ fn enter(namespace: &NetNs) -> Result<runtime::Runtime> {
         .build()?)
 }
 
-/// A handle for requests, and the task that sends them.
+/// A request handle and the task that drives the connection.
 type Connected = (Handle, JoinHandle<()>);
 
-/// Answers calls until nobody is left who could make one.
+/// Processes calls until the [`Netlink`] is dropped.
 async fn serve(calls: &mpsc::Receiver<Call>) {
     let mut connection = None;
     for call in calls {
-        let answers = answer(&mut connection, call.requests).await;
-        let _ = call.answers.send(answers);
+        let responses = execute(&mut connection, call.requests).await;
+        let _ = call.responses.send(responses);
     }
 }
 
-async fn answer(connection: &mut Option<Connected>, requests: Vec<Request>) -> Answers {
-    // A connection that missed an answer, for want of memory, has ended itself.
+async fn execute(connection: &mut Option<Connected>, requests: Vec<Request>) -> Responses {
+    // The connection task exits if it loses a response to a buffer overrun. Reconnect in that case.
     let connected = connection.take().filter(|(_, task)| !task.is_finished());
     let (handle, _) = connection.insert(match connected {
         Some(connected) => connected,
         None => connect()?,
     });
-    let asked = stream::iter(requests).map(|request| ask(handle, request));
-    Ok(asked.buffered(AT_ONCE).collect().await)
+    let pending = stream::iter(requests).map(|request| send_request(handle, request));
+    Ok(pending.buffered(MAX_IN_FLIGHT).collect().await)
 }
 
 fn connect() -> io::Result<Connected> {
-    // Nothing comes that was not asked for.
+    // No multicast groups are joined, so there are no unsolicited messages.
     let (mut connection, handle, _) = rtnetlink::new_connection()?;
     connection.set_forward_ack(true);
     connection.set_forward_done(true);
     let socket = connection.socket_mut().socket_mut();
-    // Old kernels lack these (4.12, 4.20): errors are then terser and dumps unfiltered.
+    // These options need Linux 4.12 or 4.20. Without them, errors have no text and dumps are not
+    // filtered.
     let _ = socket.set_ext_ack(true);
     let _ = socket.set_cap_ack(true);
     let _ = socket.set_netlink_get_strict_chk(true);
     Ok((handle, tokio::spawn(connection)))
 }
 
-/// Sends a request at once; what is returned waits for the answer.
-fn ask(
+/// Sends a request immediately and returns a future for its response.
+fn send_request(
     handle: &mut Handle,
     (message, flags): Request,
-) -> impl Future<Output = Result<Answer>> + use<> {
+) -> impl Future<Output = Result<Response>> + use<> {
     let mut request = NetlinkMessage::from(message);
     request.header.flags = NLM_F_REQUEST | flags;
-    let answers = handle.request(request);
-    async move { collect(answers.map_err(|_| ended())?).await }
+    let responses = handle.request(request);
+    async move { collect(responses.map_err(|_| closed())?).await }
 }
 
-/// Reads until the request is acknowledged, refused or done.
-async fn collect(answers: impl Stream<Item = NetlinkMessage<Message>>) -> Result<Answer> {
-    let mut answers = std::pin::pin!(answers);
-    let mut answer = Answer::default();
+/// Collects response messages up to the ACK, error or end of dump.
+async fn collect(responses: impl Stream<Item = NetlinkMessage<Message>>) -> Result<Response> {
+    let mut responses = std::pin::pin!(responses);
+    let mut response = Response::default();
     loop {
-        let message = timeout(DEADLINE, answers.next()).await.map_err(|_| {
-            let text = format!("no answer within {} s", DEADLINE.as_secs());
-            io::Error::new(io::ErrorKind::TimedOut, text)
-        })?;
-        let message = message.ok_or_else(ended)?;
-        answer.is_interrupted |= message.header.flags & NLM_F_DUMP_INTR != 0;
+        let message = timeout(RESPONSE_TIMEOUT, responses.next())
+            .await
+            .map_err(|_| {
+                let text = format!("request timed out after {} s", RESPONSE_TIMEOUT.as_secs());
+                io::Error::new(io::ErrorKind::TimedOut, text)
+            })?;
+        let message = message.ok_or_else(closed)?;
+        response.is_interrupted |= message.header.flags & NLM_F_DUMP_INTR != 0;
         match message.payload {
-            NetlinkPayload::InnerMessage(message) => answer.messages.push(message),
+            NetlinkPayload::InnerMessage(message) => response.messages.push(message),
             NetlinkPayload::Done(done) if done.code < 0 => {
                 return Err(refused(done.code, String::new()));
             }
-            NetlinkPayload::Done(_) => return Ok(answer),
+            NetlinkPayload::Done(_) => return Ok(response),
             NetlinkPayload::Error(error) => {
                 return match error.code {
-                    None => Ok(answer),
+                    None => Ok(response),
                     Some(code) => Err(refused(code.get(), reason(&error, message.header.flags))),
                 };
             }
@@ -249,14 +261,14 @@ fn refused(code: i32, message: String) -> NetlinkError {
     }
 }
 
-fn ended() -> NetlinkError {
-    io::Error::other("the connection to the kernel has ended").into()
+fn closed() -> NetlinkError {
+    io::Error::other("connection closed").into()
 }
 
-/// The text behind the copy of the request's header; empty where there is none.
+/// Returns the extended ACK message of an error, or an empty string.
 fn reason(error: &ErrorMessage, flags: u16) -> String {
     let has_text = flags & (NLM_F_CAPPED | NLM_F_ACK_TLVS) == NLM_F_CAPPED | NLM_F_ACK_TLVS;
-    let attributes = error.header.get(HEADER..).filter(|_| has_text);
+    let attributes = error.header.get(HEADER_LEN..).filter(|_| has_text);
     let attributes = NlasIterator::new(attributes.unwrap_or_default());
     let text = attributes
         .flatten()
@@ -274,34 +286,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_kernel_s_own_words_are_found_behind_the_request() {
+    fn extended_ack_message_is_extracted() {
         let mut error = ErrorMessage::default();
-        error.header = vec![0; HEADER];
+        error.header = vec![0; HEADER_LEN];
         error.header.extend(7_u16.to_ne_bytes());
         error.header.extend(NLMSGERR_ATTR_MSG.to_ne_bytes());
         error.header.extend(b"no\0\0");
         let text = reason(&error, NLM_F_CAPPED | NLM_F_ACK_TLVS);
         assert_eq!(refused(-17, text).to_string(), "File exists (no)");
         assert_eq!(reason(&error, NLM_F_CAPPED), "");
-        error.header.truncate(HEADER + 5);
+        error.header.truncate(HEADER_LEN + 5);
         assert_eq!(reason(&error, NLM_F_CAPPED | NLM_F_ACK_TLVS), "");
     }
 
     #[test]
-    fn each_request_has_its_own_answer() {
+    fn each_request_gets_its_own_response() {
         let mut netlink = Netlink::open(&NetNs::current().unwrap()).unwrap();
         let named = |name: &str| {
             let mut message = LinkMessage::default();
             message.attributes = vec![LinkAttribute::IfName(name.to_owned())];
             (Message::GetLink(message), 0)
         };
-        let names = ["lo", "nobody", "lo"].repeat(AT_ONCE);
-        let answers = netlink.batch(names.iter().map(|name| named(name)).collect());
-        for (name, answer) in names.iter().zip(answers.unwrap()) {
-            match (*name, answer) {
-                ("lo", Ok(answer)) => assert_eq!(answer.len(), 1),
+        let names = ["lo", "nobody", "lo"].repeat(MAX_IN_FLIGHT);
+        let responses = netlink.batch(names.iter().map(|name| named(name)).collect());
+        for (name, response) in names.iter().zip(responses.unwrap()) {
+            match (*name, response) {
+                ("lo", Ok(response)) => assert_eq!(response.len(), 1),
                 (_, Err(error)) => assert!(error.is(Errno::ENODEV), "{error}"),
-                (name, answer) => panic!("{name}: {answer:?}"),
+                (name, response) => panic!("{name}: {response:?}"),
             }
         }
         let all = netlink.dump(&Message::GetLink(LinkMessage::default()));

@@ -1,5 +1,7 @@
-//! Messages to the kernel (netlink(7)) and its answers, byte by byte: those to its netfilter subsystems
-//! (`linux/netfilter/nfnetlink.h`) go no other way.
+//! Low-level encoding and transport of netlink(7) messages.
+//!
+//! Used for the netfilter subsystems (`linux/netfilter/nfnetlink.h`), which the rtnetlink client
+//! does not cover, and for bulk FDB updates.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -10,23 +12,23 @@ use nix::sys::socket::{
 };
 use nix::sys::time::TimeVal;
 
-/// How long the kernel may take to answer; it answers within the call as a rule.
-const DEADLINE_SECONDS: i64 = 5;
+/// Receive timeout. The kernel normally responds before `send` returns.
+const TIMEOUT_SECONDS: i64 = 5;
 
-/// The room for the kernel's answers: refusals of messages, some with texts; a dump comes in parts
-/// of 32 KiB at most.
+/// Size of the receive buffer. Error messages may include text, and each part of a dump is at most
+/// 32 KiB.
 const RECEIVE_BUFFER: usize = 64 * 1024;
 
 pub(super) const FLAG_REQUEST: u16 = libc::NLM_F_REQUEST as u16;
 pub(super) const FLAG_ACK: u16 = libc::NLM_F_ACK as u16;
 pub(super) const FLAG_DUMP: u16 = libc::NLM_F_DUMP as u16;
 
-/// A socket for the netfilter subsystems, in the namespace of the calling thread.
+/// Opens a netfilter socket in the calling thread's network namespace.
 pub(super) fn open() -> nix::Result<OwnedFd> {
     connect(SockProtocol::NetlinkNetFilter)
 }
 
-/// A socket for one of the kernel's subsystems, in the namespace of the calling thread.
+/// Opens a netlink socket in the calling thread's network namespace.
 pub(super) fn connect(protocol: SockProtocol) -> nix::Result<OwnedFd> {
     let socket = socket(
         AddressFamily::Netlink,
@@ -35,14 +37,14 @@ pub(super) fn connect(protocol: SockProtocol) -> nix::Result<OwnedFd> {
         protocol,
     )?;
     bind(socket.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
-    let deadline = TimeVal::new(DEADLINE_SECONDS, 0);
+    let deadline = TimeVal::new(TIMEOUT_SECONDS, 0);
     setsockopt(&socket, sockopt::ReceiveTimeout, &deadline)?;
-    // All messages of a large batch may be refused before the first answer is read.
+    // Every message of a large batch may fail before the first error is read.
     let _ = setsockopt(&socket, sockopt::RcvBufForce, &(4 * 1024 * 1024));
     Ok(socket)
 }
 
-/// `struct nlmsghdr` and `struct nfgenmsg` before the attributes.
+/// Builds a message from `struct nlmsghdr`, `struct nfgenmsg` and the attributes in `body`.
 pub(super) fn message(kind: u16, flags: u16, family: u8, resource: u16, body: &[u8]) -> Vec<u8> {
     let length = 16 + 4 + body.len();
     let mut bytes = Vec::with_capacity(length);
@@ -56,18 +58,18 @@ pub(super) fn message(kind: u16, flags: u16, family: u8, resource: u16, body: &[
     bytes
 }
 
-/// Puts its sequence number, which the answer repeats, into a message.
-pub(super) fn number(message: &mut [u8], sequence: u32) {
+/// Sets a message's sequence number, which the kernel echoes in its response.
+pub(super) fn set_sequence(message: &mut [u8], sequence: u32) {
     message[8..12].copy_from_slice(&sequence.to_ne_bytes());
 }
 
-/// Asks for an answer to a message that is not refused as well.
-pub(super) fn acknowledge(message: &mut [u8]) {
+/// Sets `NLM_F_ACK`, so that the kernel also responds on success.
+pub(super) fn request_ack(message: &mut [u8]) {
     let flags = u16::from_ne_bytes([message[6], message[7]]) | FLAG_ACK;
     message[6..8].copy_from_slice(&flags.to_ne_bytes());
 }
 
-/// Type, sequence number and body of each message.
+/// Iterates over the type, sequence number and body of each message.
 fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
     std::iter::from_fn(move || {
         let header = bytes.first_chunk::<16>()?;
@@ -80,8 +82,8 @@ fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
     })
 }
 
-/// Sends a request, and hands over type and body of each message that the kernel answers.
-pub(super) fn ask(
+/// Sends a request and calls `handle` with the type and body of each response message.
+pub(super) fn query(
     socket: &OwnedFd,
     request: &[u8],
     mut handle: impl FnMut(u16, &[u8]),
@@ -105,8 +107,11 @@ pub(super) fn ask(
     }
 }
 
-/// Sends many messages at once, of which the last alone asks for an answer in any case, and waits for that. `refused` gets
-/// the number of each message that the kernel refuses, with its error number, and says whether to go on waiting.
+/// Sends a batch and waits for the response to its last message, which has the sequence number
+/// `last`.
+///
+/// Only the last message should request an ACK. `refused` is called with the sequence number and
+/// errno of each rejected message, and returns whether to keep waiting.
 pub(super) fn send_all(
     socket: &OwnedFd,
     messages: &[u8],
@@ -129,13 +134,14 @@ pub(super) fn send_all(
     }
 }
 
-/// The error number that an answer (`struct nlmsgerr`) tells; 0 when there was none.
+/// Returns the errno in a `struct nlmsgerr`, or 0 for an ACK.
 fn error_number(body: &[u8]) -> i32 {
     let code = body.first_chunk::<4>();
     code.map_or(0, |bytes| i32::from_ne_bytes(*bytes).saturating_neg())
 }
 
-/// Netlink attributes: length and type (16 bits each), content, padding to 4 bytes.
+/// A builder for netlink attributes. Each has a 16-bit length, a 16-bit type and a payload padded
+/// to 4 bytes.
 #[derive(Debug, Clone, Default)]
 pub(super) struct Attributes(pub(super) Vec<u8>);
 
@@ -166,7 +172,7 @@ impl Attributes {
     }
 }
 
-/// Type and content of each attribute.
+/// Iterates over the type and payload of each attribute.
 pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])> {
     std::iter::from_fn(move || {
         let [l0, l1, k0, k1] = *bytes.first_chunk::<4>()?;
@@ -178,8 +184,8 @@ pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
     })
 }
 
-/// The content of the first attribute of this type.
-pub(super) fn inner(bytes: &[u8], kind: u16) -> Option<&[u8]> {
+/// Returns the payload of the first attribute of type `kind`.
+pub(super) fn find_attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     let mut found = attributes(bytes).filter(|(k, _)| *k == kind);
     found.next().map(|(_, content)| content)
 }
@@ -205,7 +211,7 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_are_cut_off_are_left_out() {
+    fn truncated_messages_are_skipped() {
         assert_eq!(messages(&[1, 2, 3]).count(), 0);
         let whole = message(2, 0, 0, 0, &[0; 8]);
         assert_eq!(messages(&whole).count(), 1);
@@ -214,7 +220,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_answer_makes_reading_panic(bytes: Vec<u8>) {
+        fn parsing_does_not_panic(bytes: Vec<u8>) {
             messages(&bytes).count();
             attributes(&bytes).count();
             error_number(&bytes);

@@ -1,8 +1,9 @@
-//! Packet filtering and address translation in tables of our own: the kernel's nf_tables over
-//! netlink (`linux/netfilter/nf_tables.h`), so that no `nft` program is needed.
+//! A minimal nftables client for packet filtering and NAT.
 //!
-//! A [`Batch`] is applied whole or not at all. Chains and maps of other programs are never
-//! touched.
+//! It speaks the kernel's netlink protocol (`linux/netfilter/nf_tables.h`), so the `nft` program is
+//! not required. A [`Batch`] is applied atomically and modifies only its own table.
+
+mod constants;
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -11,22 +12,23 @@ use std::time::Duration;
 use nix::sys::socket::{setsockopt, sockopt};
 use thiserror::Error;
 
+use self::constants::*;
 use super::nfnetlink::{
-    self, Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, acknowledge, attributes, inner, message,
-    number, open,
+    self, Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, message, open,
+    request_ack, set_sequence,
 };
 
-/// Why the kernel did not take a batch. Nothing of it is in force.
+/// An error from an nftables request. A rejected batch has no effect.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum NftError {
-    /// There is no netlink socket for nf_tables here.
-    #[error("cannot talk to nf_tables: {0}")]
+    /// The netlink socket could not be opened or used.
+    #[error("cannot communicate with nf_tables: {0}")]
     Socket(#[source] io::Error),
-    /// The kernel refused a message.
-    #[error("nf_tables refuses {what}: {source}")]
+    /// The kernel rejected a message.
+    #[error("nf_tables rejected {what}: {source}")]
     Refused {
-        /// The refused message.
+        /// A description of the rejected message.
         what: String,
         /// The kernel's error.
         source: io::Error,
@@ -34,7 +36,7 @@ pub enum NftError {
 }
 
 impl NftError {
-    /// Whether the kernel lacks what was asked for.
+    /// Returns whether the error means that the kernel lacks a required feature.
     pub fn is_unsupported(&self) -> bool {
         let (Self::Socket(error) | Self::Refused { source: error, .. }) = self;
         matches!(
@@ -53,7 +55,7 @@ pub enum Family {
     Ipv6 = 10,
     /// Rules for IPv4 and IPv6.
     Inet = 1,
-    /// Rules for what passes through bridges, and for what comes from their ports to the host.
+    /// Rules for bridged frames, including those delivered from a bridge port to the host.
     Bridge = 7,
 }
 
@@ -62,7 +64,7 @@ impl Family {
     pub const ALL: [Self; 4] = [Self::Ipv4, Self::Ipv6, Self::Inet, Self::Bridge];
 }
 
-/// The purpose of a base chain (`NFTA_CHAIN_TYPE`).
+/// The type of a base chain (`NFTA_CHAIN_TYPE`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChainKind {
     /// The chain accepts or drops packets.
@@ -71,7 +73,7 @@ pub enum ChainKind {
     Nat,
 }
 
-/// Where in a packet's way a base chain stands (`enum nf_inet_hooks`).
+/// The netfilter hook to which a base chain is attached (`enum nf_inet_hooks`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hook {
     /// The chain sees packets before routing.
@@ -86,39 +88,39 @@ pub enum Hook {
     Postrouting = 4,
 }
 
-/// Priority before all translation and connection tracking (`NF_IP_PRI_RAW`); on bridges as well
-/// (`NF_BR_PRI_NAT_DST_BRIDGED`).
+/// Priority before connection tracking and NAT (`NF_IP_PRI_RAW`, or `NF_BR_PRI_NAT_DST_BRIDGED` on
+/// bridges).
 pub const PRIORITY_RAW: i32 = -300;
-/// Priority of destination translation (`NF_IP_PRI_NAT_DST`).
+/// Priority of destination NAT (`NF_IP_PRI_NAT_DST`).
 pub const PRIORITY_DESTINATION_NAT: i32 = -100;
 /// Priority of filtering (`NF_IP_PRI_FILTER`).
 pub const PRIORITY_FILTER: i32 = 0;
-/// Priority of source translation (`NF_IP_PRI_NAT_SRC`).
+/// Priority of source NAT (`NF_IP_PRI_NAT_SRC`).
 pub const PRIORITY_SOURCE_NAT: i32 = 100;
 
-/// The type of a set's keys, with its length.
+/// The data type of a set's keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyType {
-    /// Keys or values are IPv4 addresses.
+    /// An IPv4 address.
     Ipv4,
-    /// Keys or values are IPv6 addresses.
+    /// An IPv6 address.
     Ipv6,
-    /// A number, as generators make them.
+    /// A 32-bit integer, as produced by [`Expr::Numgen`].
     Number,
-    /// The name of an interface.
+    /// An interface name.
     Interface,
 }
 
-/// What becomes of a packet, or where it is judged next.
+/// A verdict, which drops a packet or transfers control to another chain.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Verdict {
-    /// The packet is dropped.
+    /// Drops the packet.
     Drop,
-    /// The chain that called this one goes on.
+    /// Returns to the calling chain.
     Return,
-    /// Another chain decides about the packet, and this one if that does not.
+    /// Evaluates another chain, and continues in this one if that chain returns.
     Jump(String),
-    /// Another chain decides about the packet.
+    /// Evaluates another chain without returning to this one.
     Goto(String),
 }
 
@@ -134,23 +136,26 @@ pub enum Data {
 /// An element of a set or map.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Element {
-    /// The key, in the byte order of the wire (numbers from generators: of the machine).
+    /// The key. Addresses are in network byte order, and integers in host byte order.
     pub key: Vec<u8>,
-    /// What it stands for; `None` in a set.
+    /// The value in a map, or `None` in a set.
     pub data: Option<Data>,
 }
 
-/// One step of a rule; a step that does not match ends the rule.
+/// An expression in a rule.
+///
+/// Expressions are evaluated in order and share one register (`NFT_REG_1`). Evaluation of the rule
+/// stops at the first expression that does not match.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Step {
-    /// Loads bytes of the network header.
+pub enum Expr {
+    /// Loads bytes from the network header.
     NetworkHeader {
         /// The offset of the first byte.
         offset: u32,
         /// The number of bytes.
         length: u32,
     },
-    /// Loads bytes of the transport header.
+    /// Loads bytes from the transport header.
     TransportHeader {
         /// The offset of the first byte.
         offset: u32,
@@ -159,144 +164,123 @@ pub enum Step {
     },
     /// Loads the EtherType.
     EtherType,
-    /// Loads the transport protocol's number.
+    /// Loads the layer 4 protocol number.
     Protocol,
-    /// Loads the name of the interface that the packet came from.
+    /// Loads the name of the input interface.
     InputInterface,
-    /// Loads the name of the interface that the packet goes to.
+    /// Loads the name of the output interface.
     OutputInterface,
-    /// Keeps the bits of what was loaded that the mask has.
+    /// Applies a bitwise AND to the register.
     Mask(Vec<u8>),
-    /// Goes on when what was loaded is this.
+    /// Matches if the register equals this value.
     Equals(Vec<u8>),
-    /// Goes on when what was loaded is something else.
-    Differs(Vec<u8>),
-    /// Goes on when what was loaded is in the set, or is not.
+    /// Matches if the register does not equal this value.
+    NotEquals(Vec<u8>),
+    /// Matches if the register's value is in a set.
     InSet {
         /// The name of the set.
         set: String,
-        /// Whether the packet must not be in the set.
+        /// Whether to invert the match.
         inverted: bool,
     },
-    /// Puts what was loaded into a set of [`Batch::add_recent_set`].
-    Remember(String),
-    /// Judges by what the map says of what was loaded.
-    VerdictOf(String),
-    /// Replaces what was loaded by what the map says of it.
-    Translate(String),
-    /// Loads a random number below this.
-    Random(u32),
+    /// Adds the register's value to a set created with [`Batch::add_dynamic_set`].
+    Dynset(String),
+    /// Looks up the register's value in a verdict map and applies the verdict.
+    VerdictMap(String),
+    /// Looks up the register's value in a map and loads the result.
+    Lookup(String),
+    /// Loads a random integer less than this modulus.
+    Numgen(u32),
     /// Loads this address.
     Address(IpAddr),
-    /// Sends the packet to the address that was loaded.
+    /// Rewrites the destination address to the address in the register.
     DestinationNat(Family),
-    /// Gives the packet the address of the interface that it leaves by.
+    /// Rewrites the source address to that of the output interface.
     Masquerade,
     /// Counts packets and bytes.
-    Count,
-    /// Decides about the packet.
+    Counter,
+    /// Applies a verdict.
     Verdict(Verdict),
 }
 
-/// Changes of one table that come into force together.
+/// A transaction: changes to one table that are applied atomically.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Batch {
-    /// The family whose rules are changed by what follows.
+    /// The address family of subsequently added changes.
     pub family: Family,
     table: &'static str,
     messages: Vec<(Vec<u8>, String)>,
 }
 
-const SUBSYSTEM: u16 = 10;
-const BATCH_BEGIN: u16 = 0x10;
-const BATCH_END: u16 = 0x11;
-const NEW_TABLE: u16 = 0;
-const GET_TABLE: u16 = 1;
-const DELETE_TABLE: u16 = 2;
-const NEW_CHAIN: u16 = 3;
-const DELETE_CHAIN: u16 = 5;
-const NEW_RULE: u16 = 6;
-const DELETE_RULE: u16 = 8;
-const NEW_SET: u16 = 9;
-const DELETE_SET: u16 = 11;
-const NEW_ELEMENTS: u16 = 12;
-const GET_ELEMENTS: u16 = 13;
-const DELETE_ELEMENTS: u16 = 14;
-
 const FLAG_CREATE: u16 = libc::NLM_F_CREATE as u16;
 const FLAG_APPEND: u16 = libc::NLM_F_APPEND as u16;
 
-/// The register that every step loads to and looks at: one is enough, since steps follow one
-/// another (`NFT_REG_1`).
-const REGISTER: u32 = 1;
-const VERDICT_REGISTER: u32 = 0;
-
-const SET_IS_MAP: u32 = 8;
-/// Elements end (`NFT_SET_TIMEOUT`), and rules add them (`NFT_SET_EVAL`).
-const SET_IS_RECENT: u32 = 0x10 | 0x20;
-/// Tells `nft list` that the keys have the byte order of the machine: type 0
-/// (`NFTNL_UDATA_SET_KEYBYTEORDER` of libnftnl), 4 bytes, the number 1.
-const MACHINE_BYTE_ORDER: [u8; 6] = if cfg!(target_endian = "little") {
+/// Set user data that makes `nft list` display keys in host byte order. It is a TLV with type 0
+/// (libnftnl's `NFTNL_UDATA_SET_KEYBYTEORDER`), length 4 and value 1.
+const HOST_BYTE_ORDER: [u8; 6] = if cfg!(target_endian = "little") {
     [0, 4, 1, 0, 0, 0]
 } else {
     [0, 4, 0, 0, 0, 1]
 };
-/// The type of values that are verdicts (`NFT_DATA_VERDICT`).
-const VERDICT_DATA: u32 = 0xffff_ff00;
 
-/// Whether there is a table of this name in the namespace of the calling thread.
+/// Returns whether a table exists in the calling thread's network namespace.
 ///
 /// # Errors
-/// When the kernel does not tell.
+/// Fails if the kernel cannot be queried.
 pub fn has_table(family: Family, table: &str) -> Result<bool, NftError> {
-    let body = Attributes::new().text(1, table);
-    match ask(GET_TABLE, FLAG_ACK, family, &body, |_| ()) {
+    let body = Attributes::new().text(NFTA_TABLE_NAME, table);
+    match query(NFT_MSG_GETTABLE, FLAG_ACK, family, &body, |_| ()) {
         Err(source) if source.raw_os_error() == Some(libc::ENOENT) => Ok(false),
         Err(source) => {
-            let what = format!("to look for table {table}");
+            let what = format!("the lookup of table {table}");
             Err(NftError::Refused { what, source })
         }
         Ok(()) => Ok(true),
     }
 }
 
-/// The keys that are in a set, in the namespace of the calling thread.
+/// Returns the keys of a set in the calling thread's network namespace.
 ///
 /// # Errors
-/// When there is no such set.
+/// Fails if the set does not exist.
 pub fn keys(family: Family, table: &str, set: &str) -> Result<Vec<Vec<u8>>, NftError> {
-    let body = Attributes::new().text(1, table).text(2, set);
+    let body = Attributes::new()
+        .text(NFTA_SET_ELEM_LIST_TABLE, table)
+        .text(NFTA_SET_ELEM_LIST_SET, set);
     let mut keys = Vec::new();
-    let all = ask(GET_ELEMENTS, FLAG_DUMP, family, &body, |body| {
-        // The body begins with `struct nfgenmsg`.
-        let list = body.get(4..).and_then(|body| inner(body, 3));
+    let all = query(NFT_MSG_GETSETELEM, FLAG_DUMP, family, &body, |body| {
+        // Skip `struct nfgenmsg`.
+        let list = body
+            .get(4..)
+            .and_then(|body| find_attribute(body, NFTA_SET_ELEM_LIST_ELEMENTS));
         for (_, element) in attributes(list.unwrap_or_default()) {
-            let key = inner(element, 1).and_then(|key| inner(key, 1));
+            let key = find_attribute(element, NFTA_SET_ELEM_KEY)
+                .and_then(|key| find_attribute(key, NFTA_DATA_VALUE));
             keys.extend(key.map(<[u8]>::to_vec));
         }
     });
     all.map_err(|source| {
-        let what = format!("to list {set}");
+        let what = format!("the listing of set {set}");
         NftError::Refused { what, source }
     })?;
     Ok(keys)
 }
 
-/// Asks a question, and hands over the body of each message that answers it.
-fn ask(
+/// Sends a query and calls `handle` with the body of each response message.
+fn query(
     kind: u16,
     flags: u16,
     family: Family,
     body: &Attributes,
     mut handle: impl FnMut(&[u8]),
 ) -> io::Result<()> {
-    let kind = (SUBSYSTEM << 8) | kind;
+    let kind = (NFNL_SUBSYS_NFTABLES << 8) | kind;
     let request = message(kind, FLAG_REQUEST | flags, family as u8, 0, &body.0);
-    nfnetlink::ask(&open()?, &request, |_, body| handle(body))
+    nfnetlink::query(&open()?, &request, |_, body| handle(body))
 }
 
 impl Batch {
-    /// Makes an empty batch for a table.
+    /// Creates an empty batch for a table.
     pub fn new(family: Family, table: &'static str) -> Self {
         Self {
             family,
@@ -305,169 +289,190 @@ impl Batch {
         }
     }
 
-    /// The size of the batch in bytes.
+    /// Returns the size of the batch in bytes.
     #[cfg(test)]
     pub fn size(&self) -> usize {
         self.messages.iter().map(|(message, _)| message.len()).sum()
     }
 
-    /// Makes the table; one that is there stays as it is.
+    /// Creates the table unless it exists.
     pub fn add_table(&mut self) {
         let what = format!("table {}", self.table);
-        self.push(NEW_TABLE, FLAG_CREATE, self.about(), what);
+        self.push(NFT_MSG_NEWTABLE, FLAG_CREATE, self.table_attribute(), what);
     }
 
-    /// Removes the table with all that is in it. It must be there: see [`Batch::replace_table`].
+    /// Deletes the table and its contents. The table must exist; see [`Batch::replace_table`].
     pub fn delete_table(&mut self) {
         let what = format!("the removal of table {}", self.table);
-        self.push(DELETE_TABLE, 0, self.about(), what);
+        self.push(NFT_MSG_DELTABLE, 0, self.table_attribute(), what);
     }
 
-    /// Makes the table anew and empty, whether there was one before or not.
+    /// Creates an empty table, replacing any existing one.
     pub fn replace_table(&mut self) {
         self.add_table();
         self.delete_table();
         self.add_table();
     }
 
-    /// Makes a chain that others jump to; one that is there stays as it is.
+    /// Creates a regular chain unless it exists.
     pub fn add_chain(&mut self, chain: &str) {
-        let body = self.about().text(3, chain);
-        self.push(NEW_CHAIN, FLAG_CREATE, body, format!("chain {chain}"));
+        let body = self.table_attribute().text(NFTA_CHAIN_NAME, chain);
+        self.push(
+            NFT_MSG_NEWCHAIN,
+            FLAG_CREATE,
+            body,
+            format!("chain {chain}"),
+        );
     }
 
-    /// Makes a chain that packets come to by themselves, accepting what it does not judge.
+    /// Creates a base chain with the `accept` policy.
     pub fn add_base_chain(&mut self, chain: &str, kind: ChainKind, hook: Hook, priority: i32) {
         let kind = match kind {
             ChainKind::Filter => "filter",
             ChainKind::Nat => "nat",
         };
-        let place = Attributes::new()
-            .number(1, hook as u32)
-            .number(2, priority as u32);
+        let hook_attributes = Attributes::new()
+            .number(NFTA_HOOK_HOOKNUM, hook as u32)
+            .number(NFTA_HOOK_PRIORITY, priority as u32);
         let body = self
-            .about()
-            .text(3, chain)
-            .nested(4, &place)
-            .number(5, libc::NF_ACCEPT as u32)
-            .text(7, kind);
-        self.push(NEW_CHAIN, FLAG_CREATE, body, format!("chain {chain}"));
+            .table_attribute()
+            .text(NFTA_CHAIN_NAME, chain)
+            .nested(NFTA_CHAIN_HOOK, &hook_attributes)
+            .number(NFTA_CHAIN_POLICY, libc::NF_ACCEPT as u32)
+            .text(NFTA_CHAIN_TYPE, kind);
+        self.push(
+            NFT_MSG_NEWCHAIN,
+            FLAG_CREATE,
+            body,
+            format!("chain {chain}"),
+        );
     }
 
-    /// Removes a chain and its rules; nothing may jump to it any more.
+    /// Deletes a chain and its rules. The chain must no longer be referenced.
     pub fn delete_chain(&mut self, chain: &str) {
         self.flush_chain(chain);
-        let body = self.about().text(3, chain);
+        let body = self.table_attribute().text(NFTA_CHAIN_NAME, chain);
         self.push(
-            DELETE_CHAIN,
+            NFT_MSG_DELCHAIN,
             0,
             body,
             format!("the removal of chain {chain}"),
         );
     }
 
-    /// Removes the rules of a chain.
+    /// Deletes all rules in a chain.
     pub fn flush_chain(&mut self, chain: &str) {
-        let body = self.about().text(2, chain);
-        self.push(DELETE_RULE, 0, body, format!("the flush of chain {chain}"));
+        let body = self.table_attribute().text(NFTA_RULE_CHAIN, chain);
+        self.push(
+            NFT_MSG_DELRULE,
+            0,
+            body,
+            format!("the flush of chain {chain}"),
+        );
     }
 
-    /// Adds a rule at the end of a chain.
-    pub fn add_rule(&mut self, chain: &str, steps: &[Step]) {
-        let list = steps.iter().fold(Attributes::new(), |list, step| {
-            list.nested(1, &step.encode())
+    /// Appends a rule to a chain.
+    pub fn add_rule(&mut self, chain: &str, exprs: &[Expr]) {
+        let list = exprs.iter().fold(Attributes::new(), |list, expr| {
+            list.nested(NFTA_LIST_ELEM, &expr.encode())
         });
-        let body = self.about().text(2, chain).nested(4, &list);
+        let body = self
+            .table_attribute()
+            .text(NFTA_RULE_CHAIN, chain)
+            .nested(NFTA_RULE_EXPRESSIONS, &list);
         let what = format!("a rule of chain {chain}");
-        self.push(NEW_RULE, FLAG_CREATE | FLAG_APPEND, body, what);
+        self.push(NFT_MSG_NEWRULE, FLAG_CREATE | FLAG_APPEND, body, what);
     }
 
-    /// Makes a set of keys; one that is there stays as it is.
+    /// Creates a set unless it exists.
     pub fn add_set(&mut self, set: &str, key: KeyType) {
-        let mut body = self.set(set, key).number(3, 0);
+        let mut body = self.set(set, key).number(NFTA_SET_FLAGS, 0);
         if key == KeyType::Interface {
-            // Without this `nft list` shows no names.
-            body = body.bytes(13, &MACHINE_BYTE_ORDER);
+            // Without this, `nft list` does not display the names.
+            body = body.bytes(NFTA_SET_USERDATA, &HOST_BYTE_ORDER);
         }
-        self.push(NEW_SET, FLAG_CREATE, body, format!("set {set}"));
+        self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("set {set}"));
     }
 
-    /// Makes a set of keys that rules put there, each of which is forgotten after a while; one that is there stays
-    /// as it is.
-    pub fn add_recent_set(&mut self, set: &str, key: KeyType, keep: Duration) {
-        let keep = u64::try_from(keep.as_millis()).unwrap_or(u64::MAX);
+    /// Creates a dynamic set unless it exists. Rules add its elements, which expire after
+    /// `timeout`.
+    pub fn add_dynamic_set(&mut self, set: &str, key: KeyType, timeout: Duration) {
+        let timeout = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         let body = self
             .set(set, key)
-            .number(3, SET_IS_RECENT)
-            .bytes(11, &keep.to_be_bytes());
-        self.push(NEW_SET, FLAG_CREATE, body, format!("set {set}"));
+            .number(NFTA_SET_FLAGS, NFT_SET_TIMEOUT | NFT_SET_EVAL)
+            .bytes(NFTA_SET_TIMEOUT, &timeout.to_be_bytes());
+        self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("set {set}"));
     }
 
-    /// Makes a map from keys to verdicts; one that is there stays as it is.
+    /// Creates a verdict map unless it exists.
     pub fn add_verdict_map(&mut self, map: &str, key: KeyType) {
         let body = self
             .set(map, key)
-            .number(3, SET_IS_MAP)
-            .number(6, VERDICT_DATA)
-            .number(7, 16);
-        self.push(NEW_SET, FLAG_CREATE, body, format!("map {map}"));
+            .number(NFTA_SET_FLAGS, NFT_SET_MAP)
+            .number(NFTA_SET_DATA_TYPE, NFT_DATA_VERDICT)
+            .number(NFTA_SET_DATA_LEN, NFT_REG_SIZE);
+        self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("map {map}"));
     }
 
-    /// Makes a map from numbers to IPv4 addresses; one that is there stays as it is.
+    /// Creates a map from integers to IPv4 addresses unless it exists.
     pub fn add_address_map(&mut self, map: &str) {
         let (kind, length) = KeyType::Ipv4.encode();
         let body = self
             .set(map, KeyType::Number)
-            .number(3, SET_IS_MAP)
-            .number(6, kind)
-            .number(7, length)
-            .bytes(13, &MACHINE_BYTE_ORDER);
-        self.push(NEW_SET, FLAG_CREATE, body, format!("map {map}"));
+            .number(NFTA_SET_FLAGS, NFT_SET_MAP)
+            .number(NFTA_SET_DATA_TYPE, kind)
+            .number(NFTA_SET_DATA_LEN, length)
+            .bytes(NFTA_SET_USERDATA, &HOST_BYTE_ORDER);
+        self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("map {map}"));
     }
 
-    /// Removes a set or map; no rule may look into it any more.
+    /// Deletes a set or map. It must no longer be referenced by any rule.
     pub fn delete_set(&mut self, set: &str) {
-        let body = self.about().text(2, set);
-        self.push(DELETE_SET, 0, body, format!("the removal of {set}"));
+        let body = self.table_attribute().text(NFTA_SET_NAME, set);
+        self.push(NFT_MSG_DELSET, 0, body, format!("the removal of {set}"));
     }
 
     /// Adds elements to a set or map.
     pub fn add_elements(&mut self, set: &str, elements: &[Element]) {
-        self.elements(NEW_ELEMENTS, FLAG_CREATE, set, elements);
+        self.elements(NFT_MSG_NEWSETELEM, FLAG_CREATE, set, elements);
     }
 
-    /// Removes elements, which must be there, from a set or map.
+    /// Deletes elements from a set or map. All of them must exist.
     pub fn delete_elements(&mut self, set: &str, elements: &[Element]) {
-        self.elements(DELETE_ELEMENTS, 0, set, elements);
+        self.elements(NFT_MSG_DELSETELEM, 0, set, elements);
     }
 
-    /// Brings the changes into force in the namespace of the calling thread.
+    /// Commits the batch in the calling thread's network namespace.
     ///
     /// # Errors
-    /// Names what the kernel refused; nothing is changed then.
+    /// If the kernel rejects a change, the error identifies it and nothing is modified.
     pub fn apply(&self) -> Result<(), NftError> {
         let Some(last) = self.messages.len().checked_sub(1) else {
             return Ok(());
         };
         let socket = open().map_err(|error| NftError::Socket(error.into()))?;
-        let mut bytes = envelope(BATCH_BEGIN, 0);
+        let mut bytes = batch_delimiter(NFNL_MSG_BATCH_BEGIN, 0);
         for (index, (message, _)) in self.messages.iter().enumerate() {
             let mut message = message.clone();
-            // Sequence numbers tell which message an answer is about.
-            number(&mut message, index as u32 + 1);
+            // The sequence number maps an error back to its message.
+            set_sequence(&mut message, index as u32 + 1);
             if index == last {
-                acknowledge(&mut message);
+                request_ack(&mut message);
             }
             bytes.extend(message);
         }
-        bytes.extend(envelope(BATCH_END, self.messages.len() as u32 + 1));
+        bytes.extend(batch_delimiter(
+            NFNL_MSG_BATCH_END,
+            self.messages.len() as u32 + 1,
+        ));
         let length = bytes.len();
         if setsockopt(&socket, sockopt::SndBufForce, &(2 * length)).is_err() {
-            // Without the privilege the default has to do, and does for all but large batches.
+            // Forcing requires privileges. The normal limit is enough for all but large batches.
             let _ = setsockopt(&socket, sockopt::SndBuf, &(2 * length));
         }
         let mut refusal = None;
-        // The first refusal voids the rest.
+        // The first error aborts the whole transaction.
         let sent = nfnetlink::send_all(&socket, &bytes, last as u32 + 1, |number, code| {
             refusal = Some((number, code));
             false
@@ -483,46 +488,50 @@ impl Batch {
         })
     }
 
-    /// What begins a message about the table, or something in it.
-    fn about(&self) -> Attributes {
-        Attributes::new().text(1, self.table)
+    /// Returns the attribute that names the table. It has the same type in all messages
+    /// (`NFTA_CHAIN_TABLE`, `NFTA_SET_TABLE` and so on).
+    fn table_attribute(&self) -> Attributes {
+        Attributes::new().text(NFTA_TABLE_NAME, self.table)
     }
 
     fn set(&self, set: &str, key: KeyType) -> Attributes {
         let (kind, length) = key.encode();
-        self.about()
-            .text(2, set)
-            .number(4, kind)
-            .number(5, length)
-            // Identifies the set to rules of the same batch.
-            .number(10, self.messages.len() as u32 + 1)
+        self.table_attribute()
+            .text(NFTA_SET_NAME, set)
+            .number(NFTA_SET_KEY_TYPE, kind)
+            .number(NFTA_SET_KEY_LEN, length)
+            // Lets rules in the same batch refer to the set.
+            .number(NFTA_SET_ID, self.messages.len() as u32 + 1)
     }
 
     fn elements(&mut self, message: u16, flags: u16, set: &str, elements: &[Element]) {
-        // One attribute has 16 bits for its length: large sets take several messages.
-        for part in elements.chunks(500) {
-            let list = part
-                .iter()
-                .fold(Attributes::new(), |list, e| list.nested(1, &e.encode()));
-            let body = self.about().text(2, set).nested(3, &list);
+        // An attribute's length field has 16 bits, so large sets need several messages.
+        for chunk in elements.chunks(500) {
+            let list = chunk.iter().fold(Attributes::new(), |list, e| {
+                list.nested(NFTA_LIST_ELEM, &e.encode())
+            });
+            let body = self
+                .table_attribute()
+                .text(NFTA_SET_ELEM_LIST_SET, set)
+                .nested(NFTA_SET_ELEM_LIST_ELEMENTS, &list);
             self.push(message, flags, body, format!("elements of {set}"));
         }
     }
 
     fn push(&mut self, kind: u16, flags: u16, body: Attributes, what: String) {
-        let (kind, flags) = ((SUBSYSTEM << 8) | kind, FLAG_REQUEST | flags);
+        let (kind, flags) = ((NFNL_SUBSYS_NFTABLES << 8) | kind, FLAG_REQUEST | flags);
         let message = message(kind, flags, self.family as u8, 0, &body.0);
         self.messages.push((message, what));
     }
 }
 
 impl Element {
-    /// An IPv4 address in a set.
+    /// Creates an element of an IPv4 address set.
     pub fn ipv4(address: Ipv4Addr) -> Self {
         Self::address(address.into())
     }
 
-    /// An address in a set of its family.
+    /// Creates an element of an IPv4 or IPv6 address set.
     pub fn address(address: IpAddr) -> Self {
         let key = match address {
             IpAddr::V4(ip) => ip.octets().to_vec(),
@@ -531,14 +540,14 @@ impl Element {
         Self { key, data: None }
     }
 
-    /// The name of an interface in a set.
+    /// Creates an element of an interface name set.
     pub fn interface(name: &str) -> Self {
         let mut key = name.as_bytes().to_vec();
         key.resize(libc::IFNAMSIZ, 0);
         Self { key, data: None }
     }
 
-    /// A number, as [`Step::Random`] makes it, that stands for something.
+    /// Creates a map element with an integer key, for use with [`Expr::Numgen`].
     pub fn number(number: u32, data: Data) -> Self {
         Self {
             key: number.to_ne_bytes().to_vec(),
@@ -546,26 +555,30 @@ impl Element {
         }
     }
 
-    /// Returns the same element with a value, for a map.
+    /// Turns a set element into a map element with this value.
     pub fn to(mut self, data: Data) -> Self {
         self.data = Some(data);
         self
     }
 
     fn encode(&self) -> Attributes {
-        let element = Attributes::new().nested(1, &value(&self.key));
+        let element = Attributes::new().nested(NFTA_SET_ELEM_KEY, &value(&self.key));
         match &self.data {
             None => element,
-            Some(Data::Verdict(verdict)) => element.nested(2, &verdict.encode()),
-            Some(Data::Address(IpAddr::V4(ip))) => element.nested(2, &value(&ip.octets())),
-            Some(Data::Address(IpAddr::V6(ip))) => element.nested(2, &value(&ip.octets())),
+            Some(Data::Verdict(verdict)) => element.nested(NFTA_SET_ELEM_DATA, &verdict.encode()),
+            Some(Data::Address(IpAddr::V4(ip))) => {
+                element.nested(NFTA_SET_ELEM_DATA, &value(&ip.octets()))
+            }
+            Some(Data::Address(IpAddr::V6(ip))) => {
+                element.nested(NFTA_SET_ELEM_DATA, &value(&ip.octets()))
+            }
         }
     }
 }
 
 impl KeyType {
-    /// The type that `nft list` shows (its own numbering; the kernel keeps it unread) and the
-    /// length in bytes.
+    /// Returns the data type ID and the length in bytes. The IDs are defined by `nft` for display,
+    /// and are opaque to the kernel.
     const fn encode(self) -> (u32, u32) {
         match self {
             Self::Ipv4 => (7, 4),
@@ -579,22 +592,22 @@ impl KeyType {
 impl Verdict {
     fn encode(&self) -> Attributes {
         let (code, chain) = match self {
-            Self::Drop => (0, None),
-            Self::Jump(chain) => (-3_i32, Some(chain)),
-            Self::Goto(chain) => (-4, Some(chain)),
-            Self::Return => (-5, None),
+            Self::Drop => (NF_DROP, None),
+            Self::Jump(chain) => (NFT_JUMP, Some(chain)),
+            Self::Goto(chain) => (NFT_GOTO, Some(chain)),
+            Self::Return => (NFT_RETURN, None),
         };
-        let verdict = Attributes::new().number(1, code as u32);
+        let verdict = Attributes::new().number(NFTA_VERDICT_CODE, code as u32);
         let verdict = match chain {
-            Some(chain) => verdict.text(2, chain),
+            Some(chain) => verdict.text(NFTA_VERDICT_CHAIN, chain),
             None => verdict,
         };
-        Attributes::new().nested(2, &verdict)
+        Attributes::new().nested(NFTA_DATA_VERDICT, &verdict)
     }
 }
 
-impl Step {
-    /// The steps that only packets of a protocol to one of its ports pass.
+impl Expr {
+    /// Returns expressions that match a layer 4 protocol and destination port.
     pub fn to_port(protocol: u8, port: u16) -> [Self; 4] {
         [
             Self::Protocol,
@@ -608,94 +621,123 @@ impl Step {
     }
 
     fn encode(&self) -> Attributes {
-        let load = Attributes::new().number(1, REGISTER);
         match self {
-            Self::NetworkHeader { offset, length } => payload(1, *offset, *length),
-            Self::TransportHeader { offset, length } => payload(2, *offset, *length),
-            Self::EtherType => expression("meta", &load.number(2, 1)),
-            Self::Protocol => expression("meta", &load.number(2, 16)),
-            Self::InputInterface => expression("meta", &load.number(2, 6)),
-            Self::OutputInterface => expression("meta", &load.number(2, 7)),
+            Self::NetworkHeader { offset, length } => {
+                payload(NFT_PAYLOAD_NETWORK_HEADER, *offset, *length)
+            }
+            Self::TransportHeader { offset, length } => {
+                payload(NFT_PAYLOAD_TRANSPORT_HEADER, *offset, *length)
+            }
+            Self::EtherType => meta(NFT_META_PROTOCOL),
+            Self::Protocol => meta(NFT_META_L4PROTO),
+            Self::InputInterface => meta(NFT_META_IIFNAME),
+            Self::OutputInterface => meta(NFT_META_OIFNAME),
             Self::Mask(mask) => {
                 let body = Attributes::new()
-                    .number(1, REGISTER)
-                    .number(2, REGISTER)
-                    .number(3, mask.len() as u32)
-                    .nested(4, &value(mask))
-                    .nested(5, &value(&vec![0; mask.len()]));
+                    .number(NFTA_BITWISE_SREG, NFT_REG_1)
+                    .number(NFTA_BITWISE_DREG, NFT_REG_1)
+                    .number(NFTA_BITWISE_LEN, mask.len() as u32)
+                    .nested(NFTA_BITWISE_MASK, &value(mask))
+                    .nested(NFTA_BITWISE_XOR, &value(&vec![0; mask.len()]));
                 expression("bitwise", &body)
             }
-            Self::Equals(data) => compare(0, data),
-            Self::Differs(data) => compare(1, data),
+            Self::Equals(data) => compare(NFT_CMP_EQ, data),
+            Self::NotEquals(data) => compare(NFT_CMP_NEQ, data),
             Self::InSet { set, inverted } => {
-                let body = Attributes::new().text(1, set).number(2, REGISTER);
-                expression("lookup", &body.number(5, u32::from(*inverted)))
+                let body = Attributes::new()
+                    .text(NFTA_LOOKUP_SET, set)
+                    .number(NFTA_LOOKUP_SREG, NFT_REG_1);
+                let flags = if *inverted { NFT_LOOKUP_F_INV } else { 0 };
+                expression("lookup", &body.number(NFTA_LOOKUP_FLAGS, flags))
             }
-            Self::Remember(set) => {
-                let body = Attributes::new().text(1, set).number(3, 0);
-                expression("dynset", &body.number(4, REGISTER))
+            Self::Dynset(set) => {
+                let body = Attributes::new()
+                    .text(NFTA_DYNSET_SET_NAME, set)
+                    .number(NFTA_DYNSET_OP, NFT_DYNSET_OP_ADD);
+                expression("dynset", &body.number(NFTA_DYNSET_SREG_KEY, NFT_REG_1))
             }
-            Self::VerdictOf(map) => lookup(map, VERDICT_REGISTER),
-            Self::Translate(map) => lookup(map, REGISTER),
-            Self::Random(below) => expression("numgen", &load.number(2, *below).number(3, 1)),
+            Self::VerdictMap(map) => lookup(map, NFT_REG_VERDICT),
+            Self::Lookup(map) => lookup(map, NFT_REG_1),
+            Self::Numgen(modulus) => {
+                let body = Attributes::new()
+                    .number(NFTA_NG_DREG, NFT_REG_1)
+                    .number(NFTA_NG_MODULUS, *modulus)
+                    .number(NFTA_NG_TYPE, NFT_NG_RANDOM);
+                expression("numgen", &body)
+            }
             Self::Address(address) => {
                 let octets = match address {
                     IpAddr::V4(ip) => value(&ip.octets()),
                     IpAddr::V6(ip) => value(&ip.octets()),
                 };
-                expression("immediate", &load.nested(2, &octets))
+                let body = Attributes::new().number(NFTA_IMMEDIATE_DREG, NFT_REG_1);
+                expression("immediate", &body.nested(NFTA_IMMEDIATE_DATA, &octets))
             }
             Self::DestinationNat(family) => {
                 let body = Attributes::new()
-                    .number(1, 1)
-                    .number(2, *family as u32)
-                    .number(3, REGISTER);
+                    .number(NFTA_NAT_TYPE, NFT_NAT_DNAT)
+                    .number(NFTA_NAT_FAMILY, *family as u32)
+                    .number(NFTA_NAT_REG_ADDR_MIN, NFT_REG_1);
                 expression("nat", &body)
             }
             Self::Masquerade => expression("masq", &Attributes::new()),
-            Self::Count => expression("counter", &Attributes::new()),
+            Self::Counter => expression("counter", &Attributes::new()),
             Self::Verdict(verdict) => {
-                let body = Attributes::new().number(1, VERDICT_REGISTER);
-                expression("immediate", &body.nested(2, &verdict.encode()))
+                let body = Attributes::new().number(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT);
+                expression(
+                    "immediate",
+                    &body.nested(NFTA_IMMEDIATE_DATA, &verdict.encode()),
+                )
             }
         }
     }
 }
 
+fn meta(key: u32) -> Attributes {
+    let body = Attributes::new()
+        .number(NFTA_META_DREG, NFT_REG_1)
+        .number(NFTA_META_KEY, key);
+    expression("meta", &body)
+}
+
 fn payload(base: u32, offset: u32, length: u32) -> Attributes {
     let body = Attributes::new()
-        .number(1, REGISTER)
-        .number(2, base)
-        .number(3, offset)
-        .number(4, length);
+        .number(NFTA_PAYLOAD_DREG, NFT_REG_1)
+        .number(NFTA_PAYLOAD_BASE, base)
+        .number(NFTA_PAYLOAD_OFFSET, offset)
+        .number(NFTA_PAYLOAD_LEN, length);
     expression("payload", &body)
 }
 
 fn compare(operation: u32, data: &[u8]) -> Attributes {
-    let body = Attributes::new().number(1, REGISTER).number(2, operation);
-    expression("cmp", &body.nested(3, &value(data)))
+    let body = Attributes::new()
+        .number(NFTA_CMP_SREG, NFT_REG_1)
+        .number(NFTA_CMP_OP, operation);
+    expression("cmp", &body.nested(NFTA_CMP_DATA, &value(data)))
 }
 
 fn lookup(map: &str, destination: u32) -> Attributes {
     let body = Attributes::new()
-        .text(1, map)
-        .number(2, REGISTER)
-        .number(3, destination);
+        .text(NFTA_LOOKUP_SET, map)
+        .number(NFTA_LOOKUP_SREG, NFT_REG_1)
+        .number(NFTA_LOOKUP_DREG, destination);
     expression("lookup", &body)
 }
 
 fn expression(name: &str, body: &Attributes) -> Attributes {
-    Attributes::new().text(1, name).nested(2, body)
+    Attributes::new()
+        .text(NFTA_EXPR_NAME, name)
+        .nested(NFTA_EXPR_DATA, body)
 }
 
 fn value(bytes: &[u8]) -> Attributes {
-    Attributes::new().bytes(1, bytes)
+    Attributes::new().bytes(NFTA_DATA_VALUE, bytes)
 }
 
-/// Makes the message that begins or ends a batch. Both name the subsystem.
-fn envelope(kind: u16, sequence: u32) -> Vec<u8> {
-    let mut bytes = message(kind, FLAG_REQUEST, 0, SUBSYSTEM, &[]);
-    number(&mut bytes, sequence);
+/// Builds the message that begins or ends a batch. Both carry the subsystem ID.
+fn batch_delimiter(kind: u16, sequence: u32) -> Vec<u8> {
+    let mut bytes = message(kind, FLAG_REQUEST, 0, NFNL_SUBSYS_NFTABLES, &[]);
+    set_sequence(&mut bytes, sequence);
     bytes
 }
 
@@ -707,7 +749,7 @@ mod tests {
     use crate::linux::netns::tests::in_namespace;
 
     #[test]
-    fn the_kernel_takes_a_balancer_and_shows_it() {
+    fn load_balancer_rules_appear_in_nft_list() {
         in_namespace(|| {
             let mut batch = Batch::new(Family::Ipv4, "weave");
             batch.replace_table();
@@ -717,9 +759,9 @@ mod tests {
             let task = |n, last| Element::number(n, Data::Address([10, 0, 0, last].into()));
             batch.add_elements("tasks", &[task(0, 3), task(1, 4)]);
             let balance = [
-                Step::Random(2),
-                Step::Translate("tasks".to_owned()),
-                Step::DestinationNat(Family::Ipv4),
+                Expr::Numgen(2),
+                Expr::Lookup("tasks".to_owned()),
+                Expr::DestinationNat(Family::Ipv4),
             ];
             batch.add_rule("web", &balance);
             let vip = Element::ipv4([10, 0, 0, 2].into());
@@ -731,11 +773,11 @@ mod tests {
                 Hook::Output,
                 PRIORITY_DESTINATION_NAT,
             );
-            let destination = Step::NetworkHeader {
+            let destination = Expr::NetworkHeader {
                 offset: 16,
                 length: 4,
             };
-            let dispatch = [destination, Step::VerdictOf("services".to_owned())];
+            let dispatch = [destination, Expr::VerdictMap("services".to_owned())];
             batch.add_rule("out", &dispatch);
             batch.apply().unwrap();
 
@@ -752,7 +794,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_is_named_and_changes_nothing() {
+    fn rejected_batch_names_the_cause_and_has_no_effect() {
         in_namespace(|| {
             let mut batch = Batch::new(Family::Ipv4, "weave");
             batch.add_table();

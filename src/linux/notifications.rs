@@ -1,4 +1,4 @@
-//! Tells when the kernel changes something: what bridges have learned, interfaces, the firewall's tables.
+//! Netlink notifications about bridge FDB entries, interfaces, routes and nftables tables.
 
 #![allow(unsafe_code)]
 
@@ -19,85 +19,89 @@ use tokio::time::timeout;
 
 use super::netns::NetNs;
 
-/// The kernel's notifications of links, of neighbours and forwarding databases, and of IPv4 routes: for each group of
-/// `enum rtnetlink_groups` the bit of its number less one (linux/rtnetlink.h).
+/// Multicast group masks for links, neighbours (including FDB entries) and IPv4 routes. Group `n`
+/// of `enum rtnetlink_groups` is bit `n - 1` (linux/rtnetlink.h).
 const GROUP_LINKS: u32 = 1 << 0;
 const GROUP_NEIGHBOURS: u32 = 1 << 2;
 const GROUP_ROUTES: u32 = 1 << 6;
 
-/// The notifications of nf_tables: bit `NFNLGRP_NFTABLES` - 1 (linux/netfilter/nfnetlink.h).
+/// Multicast group mask for `NFNLGRP_NFTABLES` (linux/netfilter/nfnetlink.h).
 const GROUP_NFTABLES: u32 = 1 << 6;
 
 /// `NFNL_SUBSYS_NFTABLES` and `NFT_MSG_DELTABLE` (linux/netfilter/nf_tables.h).
 const TABLE_REMOVED: u16 = (10 << 8) | 2;
 
-/// The states and flags of entries that no bridge learned: of a port itself, static, a VXLAN
-/// device's, and told by us (linux/neighbour.h).
+/// States and flags of FDB entries that a bridge did not learn itself: port addresses, static
+/// entries, VXLAN entries and entries that we installed (linux/neighbour.h).
 const NUD_NOARP_OR_PERMANENT: u8 = 0x40 | 0x80;
 const NTF_SELF_OR_EXT_LEARNED: u8 = 0x02 | 0x10;
 
-/// Where these are in a message: after its header of 16 bytes, in `struct ndmsg` (linux/neighbour.h). Of the state, the
-/// lower byte matters.
-const FAMILY: u32 = 16;
-const STATE: u32 = 24 + cfg!(target_endian = "big") as u32;
-const FLAGS: u32 = 26;
+/// Offsets of `struct ndmsg` fields (linux/neighbour.h), including the 16-byte netlink header. Only
+/// the low byte of the state is needed.
+const FAMILY_OFFSET: u32 = 16;
+const STATE_OFFSET: u32 = 24 + cfg!(target_endian = "big") as u32;
+const FLAGS_OFFSET: u32 = 26;
 
-/// The room for notifications of what bridges learn, in bytes: for several thousand of them.
-const ROOM: usize = 4 * 1024 * 1024;
+/// Receive buffer size for FDB notifications, in bytes. Holds several thousand of them.
+const FDB_RECEIVE_BUFFER: usize = 4 * 1024 * 1024;
 
-/// How long [`wait`] lasts at most, where the kernel tells of every change and where it does not.
-const LONGEST: Duration = Duration::from_secs(30);
-const UNTOLD: Duration = Duration::from_secs(1);
+/// Timeout of [`wait`] when all subscriptions work.
+const MAX_WAIT: Duration = Duration::from_secs(30);
+/// Polling interval of [`wait`] when a subscription has failed.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Notifications of one kind from one network namespace.
+/// A subscription to one kind of notification in one network namespace.
 #[derive(Debug)]
 pub struct KernelNotifications {
     socket: AsyncFd<OwnedFd>,
-    /// Whether messages of this type are meant.
-    is_meant: fn(u16) -> bool,
+    /// Selects the message types of interest.
+    is_wanted: fn(u16) -> bool,
 }
 
 impl KernelNotifications {
-    /// Listens for what bridges learn and forget. Like all of these, must be called within the async runtime.
+    /// Subscribes to learned and expired bridge FDB entries.
+    ///
+    /// Like the other constructors, this must be called within the async runtime.
     pub fn of_bridges(namespace: &NetNs) -> io::Result<Self> {
         let socket = namespace.run(|| open(SockProtocol::NetlinkRoute, GROUP_NEIGHBOURS))??;
-        // Our own changes are many, and would fill the queue.
-        keep_to_learned(&socket)?;
-        // A container may use thousands of addresses at once. After each loss, all is read anew.
-        let _ = setsockopt(&socket, sockopt::RcvBufForce, &ROOM);
+        // Filter out our own FDB updates, which would overflow the queue.
+        attach_learned_filter(&socket)?;
+        // A container can use thousands of addresses at once, and every overflow forces a full
+        // dump.
+        let _ = setsockopt(&socket, sockopt::RcvBufForce, &FDB_RECEIVE_BUFFER);
         Self::new(socket, |_| true)
     }
 
-    /// Listens for changes of interfaces and routes in the namespace of the calling thread.
+    /// Subscribes to interface and route changes in the calling thread's namespace.
     pub fn of_interfaces() -> io::Result<Self> {
         let socket = open(SockProtocol::NetlinkRoute, GROUP_LINKS | GROUP_ROUTES)?;
         Self::new(socket, |_| true)
     }
 
-    /// Listens for tables that are removed from the firewall in the namespace of the calling thread.
+    /// Subscribes to deletions of nftables tables in the calling thread's namespace.
     pub fn of_firewall() -> io::Result<Self> {
         let socket = open(SockProtocol::NetlinkNetFilter, GROUP_NFTABLES)?;
         Self::new(socket, |kind| kind == TABLE_REMOVED)
     }
 
-    fn new(socket: OwnedFd, is_meant: fn(u16) -> bool) -> io::Result<Self> {
-        // SAFETY: an `OwnedFd` is the same open descriptor until it is dropped, and nobody closes it.
+    fn new(socket: OwnedFd, is_wanted: fn(u16) -> bool) -> io::Result<Self> {
+        // SAFETY: an `OwnedFd` keeps the same descriptor open until it is dropped.
         let socket = unsafe { AsyncFd::register(socket) }?;
-        Ok(Self { socket, is_meant })
+        Ok(Self { socket, is_wanted })
     }
 
-    /// Waits for notifications. Those that came together are told once.
+    /// Waits for a notification, and discards any others that are queued.
     pub async fn changed(&self) -> io::Result<()> {
         self.messages().await.map(drop)
     }
 
-    /// Waits for notifications and returns their messages; `None` if the kernel had more than there was room for.
+    /// Waits for notifications and returns all that are queued, or `None` if the queue overflowed.
     pub(super) async fn messages(&self) -> io::Result<Option<Vec<Vec<u8>>>> {
         loop {
             let mut ready = self.socket.readable().await?;
             let mut messages = Some(Vec::new());
             let drained =
-                ready.try_io(|socket| drain(socket.get_ref(), self.is_meant, &mut messages));
+                ready.try_io(|socket| drain(socket.get_ref(), self.is_wanted, &mut messages));
             if let Ok(Err(error)) = drained {
                 return Err(error);
             }
@@ -111,24 +115,26 @@ impl KernelNotifications {
     }
 }
 
-/// Waits until one of these has notifications, for half a minute at most; for a second where
-/// the kernel does not tell all.
+/// Waits for a notification on any of the subscriptions, for at most 30 seconds.
+///
+/// If a subscription has failed, the limit is one second, so that the caller polls instead.
 pub async fn wait(notifications: &[io::Result<KernelNotifications>]) {
-    let told = notifications
+    let changes: Vec<_> = notifications
         .iter()
         .flatten()
-        .map(|notifications| Box::pin(notifications.changed()));
-    let told: Vec<_> = told.collect();
-    let longest = match told.len() == notifications.len() {
-        true => LONGEST,
-        false => UNTOLD,
+        .map(|notifications| Box::pin(notifications.changed()))
+        .collect();
+    let max_wait = if changes.len() == notifications.len() {
+        MAX_WAIT
+    } else {
+        POLL_INTERVAL
     };
-    if told.is_empty() {
-        return tokio::time::sleep(longest).await;
+    if changes.is_empty() {
+        return tokio::time::sleep(max_wait).await;
     }
-    if let Ok((Err(error), ..)) = timeout(longest, select_all(told)).await {
-        tracing::debug!(%error, "the kernel does not tell what changes");
-        tokio::time::sleep(UNTOLD).await;
+    if let Ok((Err(error), ..)) = timeout(max_wait, select_all(changes)).await {
+        tracing::debug!(%error, "failed to receive netlink notifications");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -143,9 +149,9 @@ fn open(protocol: SockProtocol, groups: u32) -> nix::Result<OwnedFd> {
     Ok(socket)
 }
 
-/// Has the kernel leave out what no bridge learned, by a program of classic BPF (linux/filter.h): of other families, with
-/// these states, or with these flags.
-fn keep_to_learned(socket: &OwnedFd) -> io::Result<()> {
+/// Attaches a classic BPF filter (linux/filter.h) that passes only entries that a bridge has
+/// learned.
+fn attach_learned_filter(socket: &OwnedFd) -> io::Result<()> {
     let code = |code: u32| code as u16;
     let load = |at| libc::sock_filter {
         code: code(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS),
@@ -166,11 +172,11 @@ fn keep_to_learned(socket: &OwnedFd) -> io::Result<()> {
         k,
     };
     let mut program = [
-        load(FAMILY),
+        load(FAMILY_OFFSET),
         compare(libc::BPF_JEQ, libc::AF_BRIDGE as u32, 0, 5),
-        load(STATE),
+        load(STATE_OFFSET),
         compare(libc::BPF_JSET, NUD_NOARP_OR_PERMANENT.into(), 3, 0),
-        load(FLAGS),
+        load(FLAGS_OFFSET),
         compare(libc::BPF_JSET, NTF_SELF_OR_EXT_LEARNED.into(), 1, 0),
         end(u32::MAX),
         end(0),
@@ -179,7 +185,8 @@ fn keep_to_learned(socket: &OwnedFd) -> io::Result<()> {
         len: program.len() as u16,
         filter: program.as_mut_ptr(),
     };
-    // SAFETY: the kernel copies the program, which is alive until then, and whose length is right.
+    // SAFETY: the program has the stated length and outlives the call, in which the kernel copies
+    // it.
     let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
@@ -192,10 +199,10 @@ fn keep_to_learned(socket: &OwnedFd) -> io::Result<()> {
     Errno::result(result).map(drop).map_err(io::Error::from)
 }
 
-/// Reads until nothing is left, which is `WouldBlock`. What is lost leaves `None`.
+/// Reads until the socket returns `WouldBlock`. Sets `messages` to `None` if any were lost.
 fn drain(
     socket: &OwnedFd,
-    is_meant: fn(u16) -> bool,
+    is_wanted: fn(u16) -> bool,
     messages: &mut Option<Vec<Vec<u8>>>,
 ) -> io::Result<()> {
     let mut buffer = [0; 8192];
@@ -203,7 +210,7 @@ fn drain(
         match recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty()) {
             Ok(length) => {
                 if let Some(messages) = messages {
-                    messages.extend(split(&buffer[..length], is_meant));
+                    messages.extend(split(&buffer[..length], is_wanted));
                 }
             }
             Err(Errno::ENOBUFS) => *messages = None,
@@ -213,12 +220,12 @@ fn drain(
     }
 }
 
-/// The messages that are meant, each with its header.
-fn split(mut bytes: &[u8], is_meant: fn(u16) -> bool) -> Vec<Vec<u8>> {
+/// Splits a datagram into messages, including their headers, and keeps the wanted types.
+fn split(mut bytes: &[u8], is_wanted: fn(u16) -> bool) -> Vec<Vec<u8>> {
     let mut messages = Vec::new();
     while let Ok(message) = NetlinkBuffer::new_checked(bytes) {
         let length = message.length() as usize;
-        if is_meant(message.message_type()) {
+        if is_wanted(message.message_type()) {
             messages.push(bytes[..length].to_vec());
         }
         bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or_default();
@@ -234,10 +241,12 @@ mod tests {
     use crate::linux::netns::tests::in_namespace;
 
     #[test]
-    fn interfaces_and_removed_tables_are_told() {
+    fn link_changes_and_table_deletions_are_reported() {
         in_namespace(|| {
-            let runtime = tokio::runtime::Builder::new_current_thread();
-            let runtime = { runtime }.enable_all().build().unwrap();
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .unwrap();
             runtime.block_on(async {
                 let run = |program: &str, arguments: &str| {
                     let status = Command::new(program).args(arguments.split(' ')).status();
@@ -258,7 +267,7 @@ mod tests {
                 run("nft", "flush ruleset");
                 let begin = std::time::Instant::now();
                 wait(&[links, firewall]).await;
-                assert!(begin.elapsed() < LONGEST);
+                assert!(begin.elapsed() < MAX_WAIT);
             });
         });
     }

@@ -1,14 +1,16 @@
-//! How many files this process may have open.
+//! The process's limit on open files.
 
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 
-/// Lets this process have as many files open as the system allows it, which is often far more than it may have at first:
-/// 1,024 under systemd. Each network that others share needs one.
+/// Raises the soft `RLIMIT_NOFILE` to the hard limit.
+///
+/// The soft limit is only 1,024 under systemd, and every network shared with other hosts needs a
+/// file descriptor.
 pub fn raise_limit() {
     let raised = getrlimit(Resource::RLIMIT_NOFILE)
-        .and_then(|(_, most)| setrlimit(Resource::RLIMIT_NOFILE, most, most));
+        .and_then(|(_, hard)| setrlimit(Resource::RLIMIT_NOFILE, hard, hard));
     if let Err(error) = raised {
-        tracing::debug!(%error, "the limit of open files stays as it is");
+        tracing::debug!(%error, "failed to raise the open file limit");
     }
 }
 
@@ -17,9 +19,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_limit_is_what_the_system_allows() {
+    fn soft_limit_is_raised_to_the_hard_limit() {
         raise_limit();
-        let (now, most) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
-        assert_eq!(now, most);
+        let (now, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+        assert_eq!(now, hard);
     }
 }

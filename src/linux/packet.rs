@@ -1,4 +1,4 @@
-//! Raw Ethernet frames (packet(7)).
+//! Packet sockets for raw Ethernet frames (packet(7)).
 
 #![allow(unsafe_code)]
 
@@ -13,37 +13,40 @@ use socket2::SockRef;
 use super::netns::NetNs;
 use super::udp;
 
-/// A socket that sends whole frames out of the devices of one namespace. Unless told to listen it
-/// receives nothing, and so costs nothing.
+/// A socket that sends raw frames on the devices of one namespace.
+///
+/// It receives nothing until it is bound to a device, so a send-only socket adds no per-packet
+/// cost.
 #[derive(Debug)]
 pub struct PacketSocket {
     fd: OwnedFd,
 }
 
 impl PacketSocket {
-    /// Opens a socket in this namespace that only sends.
+    /// Opens a send-only socket in `namespace`.
     pub fn open(namespace: &NetNs) -> io::Result<Self> {
         let (family, kind) = (AddressFamily::Packet, SockType::Raw);
         let opened = namespace.run(|| socket(family, kind, SockFlag::SOCK_CLOEXEC, None))?;
         Ok(Self { fd: opened? })
     }
 
-    /// Opens a socket for the IPv4 packets of one device whose frames, both ways, begin with the offload
-    /// header of virtio: [`VnetHeader`](super::tap::VnetHeader).
+    /// Opens a socket for IPv4 on one device. Frames in both directions are preceded by a
+    /// [`VnetHeader`](super::tap::VnetHeader).
     ///
     /// # Errors
-    /// When the kernel has no such sockets, or the device is gone.
+    /// Fails if the kernel lacks packet sockets or the device does not exist.
     pub fn open_with_offloads(namespace: &NetNs, interface: u32) -> io::Result<Self> {
         let socket = Self::open(namespace)?;
         let options = SockRef::from(&socket);
         udp::set_option(&options, libc::SOL_PACKET, libc::PACKET_VNET_HDR, 1)?;
-        // A thousand hosts may probe or answer at once. The usual buffers take about a hundred frames.
+        // A thousand hosts may send probes or responses at once, and the default buffers hold only
+        // about a hundred frames.
         udp::enlarge_buffers(&options);
         socket.bind(interface, libc::ETH_P_IP as u16)?;
         Ok(socket)
     }
 
-    /// Receives from now on every frame that passes the device of this number.
+    /// Starts receiving all frames on the device with this index.
     pub fn listen(&self, interface: u32) -> io::Result<()> {
         self.bind(interface, libc::ETH_P_ALL as u16)
     }
@@ -63,11 +66,11 @@ impl PacketSocket {
         Ok(())
     }
 
-    /// Sends one frame, beginning with its Ethernet header, out of the device of this number.
+    /// Sends a frame, including its Ethernet header, on the device with this index.
     pub fn send(&self, interface: u32, frame: &[u8]) -> io::Result<()> {
         let address = address(interface, 0);
-        // SAFETY: both pointers come with the lengths of what they point to, which outlives the
-        // call; the kernel only reads it.
+        // SAFETY: both buffers are passed with their correct lengths and outlive the call. The
+        // kernel only reads them.
         let result = unsafe {
             libc::sendto(
                 self.fd.as_raw_fd(),

@@ -1,17 +1,17 @@
-//! Who has a UDP port.
+//! Finds the process that is using a UDP port.
 
 use std::fs;
 use std::io;
 
 use super::netns::NetNs;
 
-/// The sockets of the calling thread's namespace.
+/// The UDP socket tables of the calling thread's network namespace.
 const TABLES: [&str; 2] = ["/proc/thread-self/net/udp", "/proc/thread-self/net/udp6"];
 
-/// The number of the socket that has this UDP port in the namespace; `None` if no program has it.
+/// Returns the inode of a socket bound to this UDP port in `namespace`, if there is one.
 ///
 /// # Errors
-/// When the kernel's tables cannot be read.
+/// Fails if the socket tables cannot be read.
 pub fn udp_socket(namespace: &NetNs, port: u16) -> io::Result<Option<u64>> {
     namespace.run(|| {
         for table in TABLES {
@@ -21,7 +21,7 @@ pub fn udp_socket(namespace: &NetNs, port: u16) -> io::Result<Option<u64>> {
                         return Ok(Some(socket));
                     }
                 }
-                // A host without IPv6.
+                // The `udp6` table is missing on hosts without IPv6.
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(error),
             }
@@ -30,8 +30,9 @@ pub fn udp_socket(namespace: &NetNs, port: u16) -> io::Result<Option<u64>> {
     })?
 }
 
-/// The name and number of the process that has a socket, as `dnsmasq (process 811)`. `None` if it is
-/// none of those that can be seen from here.
+/// Describes the process that owns a socket inode, for example `dnsmasq (process 811)`.
+///
+/// Returns `None` if no process visible in `/proc` has the socket open.
 pub fn process_of(socket: u64) -> Option<String> {
     let link = format!("socket:[{socket}]");
     let entries = fs::read_dir("/proc").ok()?.flatten();
@@ -42,17 +43,19 @@ pub fn process_of(socket: u64) -> Option<String> {
 }
 
 fn has_open(process: u32, link: &str) -> bool {
-    let files = fs::read_dir(format!("/proc/{process}/fd"));
-    let files = files.into_iter().flatten();
-    let mut targets = files
+    let Ok(files) = fs::read_dir(format!("/proc/{process}/fd")) else {
+        return false;
+    };
+    files
         .flatten()
-        .filter_map(|file| fs::read_link(file.path()).ok());
-    targets.any(|target| target.as_os_str() == link)
+        .filter_map(|file| fs::read_link(file.path()).ok())
+        .any(|target| target.as_os_str() == link)
 }
 
-/// Finds the socket with this port in one of the kernel's tables. A line is `SLOT: ADDRESS:PORT REMOTE STATE QUEUES
-/// TIMER RETRANSMITS UID TIMEOUT SOCKET ...`, the port in hexadecimal digits (Linux, net/ipv4/udp.c,
-/// `udp4_format_sock`).
+/// Returns the inode of the socket with this local port in a socket table.
+///
+/// Each line has the form `SLOT: ADDRESS:PORT REMOTE STATE QUEUES TIMER RETRANSMITS UID TIMEOUT
+/// INODE ...`, with the port in hexadecimal (`udp4_format_sock` in net/ipv4/udp.c).
 fn socket_in(table: &str, port: u16) -> Option<u64> {
     table.lines().skip(1).find_map(|line| {
         let mut fields = line.split_whitespace();
@@ -69,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_program_that_has_a_port_is_found() {
+    fn owner_of_a_port_is_found() {
         let namespace = NetNs::current().unwrap();
         let mine = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = mine.local_addr().unwrap().port();
@@ -80,7 +83,7 @@ mod tests {
     }
 
     #[test]
-    fn a_port_is_looked_for_among_all_sockets() {
+    fn socket_table_is_searched_by_port() {
         let table = "\
   sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt   uid  timeout inode ref pointer drops
   211: 0100007F:0035 00000000:0000 07 00000000:00000000 00:00000000 00000000   101        0 21011 2 0 0

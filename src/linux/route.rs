@@ -1,4 +1,4 @@
-//! The host's routes: where they lead, and how large a packet may be on its way.
+//! Route and path MTU lookups.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -14,17 +14,17 @@ use nix::errno::Errno;
 use super::link::Link;
 use super::netlink::{Message, Netlink, NetlinkError, Result};
 
-/// A route that leads somewhere in particular.
+/// A unicast route other than a default route.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
-    /// The destination of the route.
+    /// The destination prefix.
     pub destination: IpNet,
-    /// Through which interface, by its index.
+    /// The index of the output interface.
     pub interface: u32,
 }
 
 impl Netlink {
-    /// The IPv4 routes of the main table, without default routes.
+    /// Returns the IPv4 routes in the main table, excluding default routes.
     pub fn ipv4_routes(&mut self) -> Result<Vec<Route>> {
         let mut message = RouteMessage::default();
         message.header.address_family = AddressFamily::Inet;
@@ -32,23 +32,24 @@ impl Netlink {
         Ok(all.iter().filter_map(destination).collect())
     }
 
-    /// For each of these addresses the largest IP packet that this namespace sends there, in bytes: the smaller of
-    /// what its route says (including what routers on the path have complained of) and of the
-    /// interface's MTU; `None` when there is no route.
+    /// Returns the path MTU in bytes for each address, or `None` if there is no route to it.
+    ///
+    /// The result is the smaller of the interface MTU and the route MTU, which includes values
+    /// learned from ICMP.
     pub fn path_mtus(
         &mut self,
         to: impl IntoIterator<Item = IpAddr>,
     ) -> Result<Vec<Result<Option<u32>>>> {
         let mut links = BTreeMap::new();
-        let ways = self.ways_to(to)?.into_iter();
-        let mtus = ways.map(|way| {
-            let Some((interface, route_mtu)) = way? else {
+        let egresses = self.lookup_routes(to)?.into_iter();
+        let mtus = egresses.map(|egress| {
+            let Some((interface, route_mtu)) = egress? else {
                 return Ok(None);
             };
             let link_mtu = match links.entry(interface) {
                 Entry::Occupied(known) => *known.get(),
                 Entry::Vacant(new) => {
-                    let link = self.link_numbered(interface)?;
+                    let link = self.link_by_index(interface)?;
                     *new.insert(link.map(|link| link.mtu))
                 }
             };
@@ -57,31 +58,34 @@ impl Netlink {
         Ok(mtus.collect())
     }
 
-    /// The interface by which packets to an address leave; `None` when there is no route.
+    /// Returns the output interface for an address, or `None` if there is no route.
     pub fn interface_to(&mut self, to: IpAddr) -> Result<Option<Link>> {
-        let way = self.ways_to([to])?.pop();
-        match way.transpose()?.flatten() {
-            Some((interface, _)) => self.link_numbered(interface),
+        let egress = self.lookup_routes([to])?.pop();
+        match egress.transpose()?.flatten() {
+            Some((interface, _)) => self.link_by_index(interface),
             None => Ok(None),
         }
     }
 
-    /// For each address the interface by which packets to it leave, and the MTU of the route, if it has one.
-    fn ways_to(&mut self, to: impl IntoIterator<Item = IpAddr>) -> Result<Vec<Result<Way>>> {
-        let requests = to.into_iter().map(|to| (way_request(to), 0));
-        let answers = self.batch(requests.collect())?.into_iter();
-        let ways = answers.map(|answer| match answer {
+    /// Looks up the route to each address.
+    fn lookup_routes(
+        &mut self,
+        to: impl IntoIterator<Item = IpAddr>,
+    ) -> Result<Vec<Result<Egress>>> {
+        let requests = to.into_iter().map(|to| (route_request(to), 0));
+        let responses = self.batch(requests.collect())?.into_iter();
+        let egresses = responses.map(|response| match response {
             Err(error) if no_route(&error) => Ok(None),
-            answer => Ok(answer?.iter().find_map(parse)),
+            response => Ok(response?.iter().find_map(parse)),
         });
-        Ok(ways.collect())
+        Ok(egresses.collect())
     }
 }
 
-/// An interface, and the MTU of the route that leads there, if it has one; `None` where there is no route.
-type Way = Option<(u32, Option<u32>)>;
+/// The output interface index and the route's MTU, if it has one. `None` if there is no route.
+type Egress = Option<(u32, Option<u32>)>;
 
-fn way_request(to: IpAddr) -> Message {
+fn route_request(to: IpAddr) -> Message {
     let mut message = RouteMessage::default();
     (
         message.header.address_family,

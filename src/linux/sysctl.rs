@@ -1,4 +1,4 @@
-//! Kernel settings of a network namespace.
+//! Per-namespace kernel parameters (sysctls).
 
 use std::fs;
 use std::io;
@@ -6,11 +6,13 @@ use std::path::Path;
 
 use super::netns::NetNs;
 
-/// Gives settings (paths below `/proc/sys`) this value, as the namespace sees them. Those that the kernel does not have are
-/// left out: without IPv6, for example, there are none of it.
+/// Sets each sysctl in `names` to `value` within `namespace`.
+///
+/// Names are paths relative to `/proc/sys`. Missing sysctls are skipped, such as those for IPv6 on
+/// a kernel without it.
 ///
 /// # Errors
-/// When a setting may not be written.
+/// Fails if a sysctl cannot be written.
 pub fn set(namespace: &NetNs, names: &[String], value: &str) -> io::Result<()> {
     namespace.run(|| names.iter().try_for_each(|name| write(name, value)))?
 }

@@ -1,7 +1,7 @@
-//! TAP devices: Ethernet frames, with the offload header of virtio, read and written by us.
+//! TAP devices, whose frames carry a virtio-net header for checksum and segmentation offload.
 //!
-//! A device is persistent: when the daemon stops it stays in its bridge, without carrier, and is
-//! the same when the daemon is back.
+//! Devices are persistent. While the daemon is stopped, a device stays in its bridge without
+//! carrier, and the daemon reattaches to it on restart.
 
 #![allow(unsafe_code)]
 
@@ -16,51 +16,51 @@ use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 
 use super::netns::NetNs;
 
-/// Where the kernel offers TUN and TAP devices (Documentation/networking/tuntap.rst).
+/// The TUN/TAP clone device (Documentation/networking/tuntap.rst).
 const DEVICE: &str = "/dev/net/tun";
 /// Major and minor number of [`DEVICE`] (Documentation/admin-guide/devices.txt).
 const DEVICE_NUMBER: (u64, u64) = (10, 200);
 
-/// Bytes of the header before every frame (`struct virtio_net_hdr`, linux/virtio_net.h).
+/// Length of the header that precedes every frame (`struct virtio_net_hdr`, linux/virtio_net.h).
 pub const VNET_HEADER: usize = 10;
 
 const FLAG_NEEDS_CSUM: u8 = 1;
 const GSO_ECN: u8 = 0x80;
 
-/// How a super-frame is to be cut (`VIRTIO_NET_HDR_GSO_*`, linux/virtio_net.h).
+/// The segmentation offload type of a frame (`VIRTIO_NET_HDR_GSO_*`, linux/virtio_net.h).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Gso {
-    /// The buffer holds one frame.
+    /// An ordinary frame that needs no segmentation.
     #[default]
     None,
-    /// The buffer holds a super-frame of TCP over IPv4.
+    /// A TCP over IPv4 super-frame.
     Tcp4,
-    /// The buffer holds a super-frame of TCP over IPv6.
+    /// A TCP over IPv6 super-frame.
     Tcp6,
-    /// UDP datagrams of equal size, the last may be shorter.
+    /// A run of equally sized UDP datagrams. The last one may be shorter.
     Udp,
 }
 
-/// The offload header of one frame.
+/// A decoded virtio-net header.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct VnetHeader {
-    /// Where the transport header begins, when its checksum covers only the pseudo header yet;
-    /// zero when the checksum is complete.
+    /// Offset of the transport header if the checksum is partial (covers only the pseudo-header).
+    /// Zero if the checksum is complete.
     pub csum_start: u16,
-    /// The offset of the checksum field, counted from `csum_start`.
+    /// Offset of the checksum field, relative to `csum_start`.
     pub csum_offset: u16,
-    /// Whether the frame is to be cut, and how.
+    /// The segmentation type.
     pub gso: Gso,
-    /// Whether the TCP segments carry CWR, which only the first may keep.
+    /// Whether the TCP CWR flag is set. Only the first segment may keep it.
     pub ecn: bool,
-    /// Bytes of payload in each segment.
+    /// Payload bytes per segment.
     pub gso_size: u16,
-    /// Bytes before the payload.
+    /// Total length of the headers before the payload, in bytes.
     pub header_len: u16,
 }
 
 impl VnetHeader {
-    /// Reads the header; `None` for a kind of offload that was never asked for.
+    /// Decodes a header. Returns `None` for a GSO type that we never enable.
     pub fn decode(bytes: &[u8; VNET_HEADER]) -> Option<Self> {
         let word = |at: usize| u16::from_ne_bytes([bytes[at], bytes[at + 1]]);
         let gso = match bytes[1] & !GSO_ECN {
@@ -81,7 +81,7 @@ impl VnetHeader {
         })
     }
 
-    /// The header as the kernel takes it.
+    /// Encodes the header in the kernel's format.
     pub fn encode(&self) -> [u8; VNET_HEADER] {
         let mut bytes = [0; VNET_HEADER];
         if self.csum_start != 0 {
@@ -104,18 +104,18 @@ impl VnetHeader {
     }
 }
 
-/// The offloads that the kernel gave a device.
+/// The offloads that are enabled on a device.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct TapOffloads {
-    /// Partial checksums are handed to us.
+    /// Frames may have partial checksums.
     pub checksum: bool,
-    /// TCP super-frames are handed to us.
+    /// Frames may be TCP super-frames (TSO).
     pub tcp: bool,
-    /// UDP super-frames are handed to us, and taken from us (since Linux 6.2).
+    /// Frames in both directions may be UDP super-frames (USO, since Linux 6.2).
     pub udp: bool,
 }
 
-/// An open TAP device; usable from any thread whatever namespace the device is in.
+/// An open TAP device. It can be used from any thread, regardless of its network namespace.
 #[derive(Debug)]
 pub struct Tap {
     file: File,
@@ -124,12 +124,12 @@ pub struct Tap {
 }
 
 impl Tap {
-    /// Opens the device with this name in a network namespace, made if it is not there yet. Reads and writes never wait.
+    /// Opens a device in non-blocking mode, creating it in `namespace` if necessary.
     ///
     /// # Errors
-    /// When the kernel has no TAP, the caller may not, or the device is open elsewhere.
+    /// Fails if the kernel lacks TAP support, permission is denied, or the device is already open.
     pub fn open(name: &str, namespace: &NetNs) -> io::Result<Self> {
-        // The device is made in the namespace of the thread that opens the file.
+        // The device is created in the namespace of the thread that opens the file.
         let opened = namespace.run(|| Self::open_here(name))?;
         opened.map_err(|error| io::Error::other(format!("TAP device {name}: {error}")))
     }
@@ -151,23 +151,23 @@ impl Tap {
         })
     }
 
-    /// The name of the device.
+    /// Returns the device name.
     pub fn name(&self) -> &str {
         &self.name
     }
 
-    /// The number of its file, which is no other's while it is open.
+    /// Returns the file descriptor, which identifies the device for as long as it is open.
     pub fn descriptor(&self) -> RawFd {
         self.file.as_raw_fd()
     }
 
-    /// The offloads that the kernel gave the device.
+    /// Returns the enabled offloads.
     pub fn offloads(&self) -> TapOffloads {
         self.offloads
     }
 
-    /// Whether the device is still there: anybody with the right to may delete it, and its file
-    /// stays open all the same.
+    /// Returns whether the device still exists. A privileged process can delete it while the file
+    /// remains open.
     pub fn is_attached(&self) -> bool {
         let mut request = empty_request();
         // SAFETY: TUNGETIFF writes one `ifreq`, which outlives the call.
@@ -175,18 +175,18 @@ impl Tap {
         check(got).is_ok()
     }
 
-    /// Reads one frame with its header before it; returns the bytes of both.
+    /// Reads one frame preceded by its virtio-net header, and returns their total length.
     ///
     /// # Errors
-    /// `WouldBlock` when there is none; anything else when the device is gone.
+    /// Returns `WouldBlock` if no frame is queued. Any other error means that the device is gone.
     pub fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
         (&self.file).read(buffer)
     }
 
-    /// Writes one frame in pieces, the first of which begins with its header.
+    /// Writes one frame from several buffers. The first must start with the virtio-net header.
     ///
     /// # Errors
-    /// What the kernel says; the frame is lost then (`EIO` while the device is down).
+    /// Returns the OS error, such as `EIO` while the device is down. The frame is dropped.
     pub fn write(&self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
         (&self.file).write_vectored(pieces)
     }
@@ -198,7 +198,7 @@ impl AsFd for Tap {
     }
 }
 
-/// Opens the kernel's device file, made if it is not there yet.
+/// Opens the clone device, creating the device node if it is missing.
 fn open_device(path: &Path) -> io::Result<File> {
     ensure_device_file(path)?;
     let mut options = OpenOptions::new();
@@ -281,7 +281,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn headers_survive_the_kernels_form(
+        fn headers_round_trip(
             csum_start in 1u16.., csum_offset: u16, kind in 1u8..4, ecn: bool,
             gso_size: u16, header_len: u16,
         ) {
@@ -291,7 +291,7 @@ mod tests {
         }
 
         #[test]
-        fn no_header_makes_the_decoder_panic(bytes: [u8; VNET_HEADER]) {
+        fn decoding_does_not_panic(bytes: [u8; VNET_HEADER]) {
             let _ = VnetHeader::decode(&bytes);
         }
     }

@@ -1,4 +1,4 @@
-//! What the kernel knows of a TCP connection.
+//! TCP connection statistics (`TCP_INFO`).
 
 #![allow(unsafe_code)]
 
@@ -10,12 +10,12 @@ use std::time::Duration;
 use nix::errno::Errno;
 use nix::libc;
 
-/// How long nothing has come from the other host: no data, and no acknowledgement of data or of a keepalive packet.
+/// Returns the time since the remote host last sent data or an ACK, including keepalive ACKs.
 ///
 /// # Errors
-/// When this is no TCP connection.
+/// Fails if `connection` is not a TCP socket.
 pub fn silence(connection: BorrowedFd<'_>) -> io::Result<Duration> {
-    // SAFETY: the structure holds numbers alone, for which zero is a valid value.
+    // SAFETY: `tcp_info` is plain data for which all zeroes is a valid value.
     let mut info: libc::tcp_info = unsafe { mem::zeroed() };
     let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
     // SAFETY: both pointers are valid during the call, and the kernel writes at most `len` bytes.
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn silence_lasts_until_the_other_side_acknowledges_something() {
+    fn ack_resets_the_silence() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let mut stream = TcpStream::connect(listener.local_addr().unwrap()).unwrap();
         let long = Duration::from_millis(100);

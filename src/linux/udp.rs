@@ -1,7 +1,8 @@
-//! UDP sockets: many datagrams per system call, in both directions.
+//! UDP sockets with batched I/O and segmentation offloads.
 //!
-//! `UDP_SEGMENT` sends up to 64 datagrams of one size as one (linux/udp.h), `UDP_GRO` receives
-//! them as one. Where the kernel or a device refuses, datagrams go one by one.
+//! `sendmmsg` and `recvmmsg` transfer several messages per system call. With GSO (`UDP_SEGMENT`)
+//! and GRO (`UDP_GRO`), each message holds a run of equally sized datagrams; see linux/udp.h. If
+//! the kernel or the device does not support these offloads, datagrams are handled individually.
 
 #![allow(unsafe_code)]
 
@@ -16,45 +17,47 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use nix::libc;
 use socket2::{Domain, Protocol, SockAddr, SockAddrStorage, Socket, Type};
 
-/// Datagrams that one `UDP_SEGMENT` send may hold (`UDP_MAX_SEGMENTS`, linux/udp.h; 128 since
-/// Linux 6.9).
+/// Maximum number of datagrams in one GSO send (`UDP_MAX_SEGMENTS` in linux/udp.h, which Linux 6.9
+/// raised to 128).
 const MAX_SEGMENTS: usize = 64;
-/// Bytes that one send may hold: the largest UDP payload over IPv4.
+/// Maximum number of bytes in one send: the largest UDP payload over IPv4.
 const MAX_SEND: usize = 65_507;
-/// Sends that go down in one system call.
+/// Maximum number of messages per `sendmmsg` call.
 const SEND_BATCH: usize = 32;
-/// Bytes of one receive buffer where the kernel aggregates: an aggregate has at most 65,535.
+/// Size of each receive buffer. A GRO message holds up to 65,535 bytes.
 const RECEIVE_BUFFER: usize = 64 * 1024;
-/// Receive buffers when the kernel aggregates: 1 MiB, which stays in a core's second-level cache.
-const RECEIVE_FEW: usize = 16;
-/// Receive buffers when it does not, and so the most that one call takes.
-const RECEIVE_MANY: usize = 32;
-/// Bytes asked for the socket's buffers in the kernel, each way: 10 ms at 12 Gb/s.
+/// Messages per `recvmmsg` call while GRO is coalescing. The total of 1 MiB fits in a core's L2
+/// cache.
+const RECEIVE_BATCH_GRO: usize = 16;
+/// Messages per `recvmmsg` call otherwise.
+const RECEIVE_BATCH: usize = 32;
+/// Requested size of the socket's send and receive buffers: 10 ms of traffic at 12 Gb/s.
 const SOCKET_BUFFER: usize = 16 << 20;
-/// Room for one control message with an `int`.
-const CONTROL: usize = 32;
+/// Buffer size for one control message that holds an `int`.
+const CONTROL_LEN: usize = 32;
 
-/// One send: datagrams of one size to one address.
+/// An outgoing message: one or more equally sized datagrams for a single destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Transmit {
-    /// The address of the receiver.
+    /// The destination address.
     pub to: SocketAddr,
-    /// The part of the buffer that is sent.
+    /// The byte range to send from the caller's buffer.
     pub range: Range<usize>,
-    /// Bytes of each datagram; the last may be shorter.
+    /// Size of each datagram in bytes. The last one may be shorter.
     pub segment: usize,
-    /// The caller's name for it in reports.
+    /// An opaque value that identifies this message in a [`SendFailure`].
     pub tag: usize,
 }
 
 impl Transmit {
-    /// The number of datagrams.
+    /// Returns the number of datagrams.
     pub fn datagrams(&self) -> usize {
         self.range.len().div_ceil(self.segment.max(1))
     }
 
-    /// Takes over what `next` sends if the kernel can send both as one: datagrams of one size, of which only the last may
-    /// be shorter. Returns whether it has.
+    /// Appends `next` if both can be sent as one GSO message, and returns whether it did.
+    ///
+    /// The ranges must be adjacent, and only the final datagram may be shorter than the others.
     pub fn join(&mut self, next: &Self) -> bool {
         let bytes = self.range.len() + next.range.len();
         let joins = (self.to, self.tag, self.range.end) == (next.to, next.tag, next.range.start)
@@ -67,7 +70,7 @@ impl Transmit {
         joins
     }
 
-    fn is_group(&self) -> bool {
+    fn needs_gso(&self) -> bool {
         self.range.len() > self.segment
     }
 }
@@ -83,18 +86,18 @@ pub struct SendFailure {
     pub error: io::Error,
 }
 
-/// One receive: datagrams of one size from one address.
+/// An incoming message: one or more equally sized datagrams from a single source.
 #[derive(Debug, Clone, Copy)]
 pub struct Received {
-    /// The address of the sender.
+    /// The source address.
     pub from: SocketAddr,
-    /// The number of received bytes.
+    /// Total length in bytes.
     pub len: usize,
-    /// Bytes of each datagram; the last may be shorter.
+    /// Size of each datagram in bytes. The last one may be shorter.
     pub segment: usize,
 }
 
-/// A UDP socket: one for IPv4 and IPv6 that never fragments, or one that was made elsewhere.
+/// A UDP socket that sends and receives in batches.
 #[derive(Debug)]
 pub struct UdpSocket {
     socket: Socket,
@@ -104,20 +107,22 @@ pub struct UdpSocket {
 }
 
 impl UdpSocket {
-    /// Listens on a port, of all addresses or of one.
+    /// Binds to `port` on one address, or on all IPv4 and IPv6 addresses if `address` is `None`.
+    ///
+    /// The socket never fragments, and uses GSO and GRO where available.
     ///
     /// # Errors
-    /// When the port is taken or the address is not this host's.
+    /// Fails if the port is in use or the address is not local.
     pub fn bind(address: Option<IpAddr>, port: u16) -> io::Result<Self> {
         match address {
             Some(address) => Self::bind_to(SocketAddr::new(address, port)),
-            // A host without IPv6 refuses the family or the address.
+            // Fall back to IPv4 on hosts without IPv6.
             None => Self::bind_to(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port))
                 .or_else(|_| Self::bind_to(SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), port))),
         }
     }
 
-    /// A bound socket of one family as it is: datagrams come and go one by one.
+    /// Wraps a bound, single-family socket without changing its options. GSO and GRO are not used.
     pub const fn of(socket: Socket) -> Self {
         Self {
             socket,
@@ -143,7 +148,7 @@ impl UdpSocket {
                 libc::IPV6_PMTUDISC_PROBE,
             )?;
         }
-        // Do not fragment, and do not believe ICMP either: probes find what gets through.
+        // Set DF and ignore the kernel's ICMP-based path MTU. Our own probes determine the MTU.
         set_option(
             &socket,
             libc::IPPROTO_IP,
@@ -162,10 +167,10 @@ impl UdpSocket {
         })
     }
 
-    /// Where it listens.
+    /// Returns the address to which the socket is bound.
     ///
     /// # Errors
-    /// What the kernel says.
+    /// Fails if `getsockname` fails.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.socket
             .local_addr()?
@@ -173,23 +178,25 @@ impl UdpSocket {
             .ok_or_else(|| io::Error::other("expected an IP address"))
     }
 
-    /// Whether datagrams of one size are sent as one.
+    /// Returns whether GSO is enabled.
     pub fn segmentation(&self) -> bool {
         self.segmentation.load(Ordering::Relaxed)
     }
 
-    /// Whether datagrams of one size are received as one.
+    /// Returns whether GRO is enabled.
     pub fn aggregation(&self) -> bool {
         self.aggregation
     }
 
-    /// Stops or resumes the use of `UDP_SEGMENT`.
+    /// Enables or disables GSO.
     pub fn set_segmentation(&self, on: bool) {
         self.segmentation.store(on, Ordering::Relaxed);
     }
 
-    /// Sends all that can be sent; `failed` is told what could not.
-    /// While the socket's buffer is full it waits or, if `wait` is false, drops.
+    /// Sends `transmits`, calling `failed` for datagrams that cannot be sent.
+    ///
+    /// If the socket's send buffer is full, this blocks when `wait` is true and drops datagrams
+    /// otherwise.
     pub fn send(
         &self,
         buffer: &[u8],
@@ -200,15 +207,15 @@ impl UdpSocket {
         let flags = if wait { 0 } else { libc::MSG_DONTWAIT };
         let mut rest = transmits;
         while let Some(first) = rest.first() {
-            if !self.segmentation() && first.is_group() {
-                self.send_singly(buffer, first, flags, &mut failed);
+            if !self.segmentation() && first.needs_gso() {
+                self.send_without_gso(buffer, first, flags, &mut failed);
                 rest = &rest[1..];
                 continue;
             }
             let singles = if self.segmentation() {
                 rest.len()
             } else {
-                rest.iter().take_while(|one| !one.is_group()).count()
+                rest.iter().take_while(|one| !one.needs_gso()).count()
             };
             let batch = &rest[..singles.min(SEND_BATCH)];
             match self.send_batch(buffer, batch, flags) {
@@ -221,10 +228,10 @@ impl UdpSocket {
         }
     }
 
-    /// Sends one datagram, without waiting.
+    /// Sends one datagram without blocking.
     ///
     /// # Errors
-    /// What the kernel says; `EMSGSIZE` when it is larger than the device takes.
+    /// Returns the OS error, such as `EMSGSIZE` if the datagram exceeds the device's MTU.
     pub fn send_one(&self, to: SocketAddr, datagram: &[u8]) -> io::Result<()> {
         self.send_single(to, datagram, libc::MSG_DONTWAIT)
     }
@@ -243,17 +250,17 @@ impl UdpSocket {
         error: io::Error,
         failed: &mut impl FnMut(SendFailure),
     ) {
-        let grouped = transmit.is_group();
+        let needs_gso = transmit.needs_gso();
         match error.raw_os_error() {
-            Some(libc::EINTR) => self.send_singly(buffer, transmit, flags, failed),
-            // The device cannot complete checksums, which segmentation needs (udp_send_skb).
-            Some(libc::EIO) if grouped => {
+            Some(libc::EINTR) => self.send_without_gso(buffer, transmit, flags, failed),
+            // GSO requires checksum offload, which this device lacks (see `udp_send_skb`).
+            Some(libc::EIO) if needs_gso => {
                 self.set_segmentation(false);
-                self.send_singly(buffer, transmit, flags, failed);
+                self.send_without_gso(buffer, transmit, flags, failed);
             }
-            // A group that the kernel finds wrong may still pass one by one.
-            Some(libc::EINVAL | libc::EMSGSIZE) if grouped => {
-                self.send_singly(buffer, transmit, flags, failed);
+            // Datagrams that are rejected as a GSO message may still be accepted individually.
+            Some(libc::EINVAL | libc::EMSGSIZE) if needs_gso => {
+                self.send_without_gso(buffer, transmit, flags, failed);
             }
             _ => failed(SendFailure {
                 tag: transmit.tag,
@@ -263,7 +270,7 @@ impl UdpSocket {
         }
     }
 
-    fn send_singly(
+    fn send_without_gso(
         &self,
         buffer: &[u8],
         transmit: &Transmit,
@@ -289,14 +296,14 @@ impl UdpSocket {
         flags: libc::c_int,
     ) -> io::Result<usize> {
         let mut addresses = [const { MaybeUninit::<SockAddr>::uninit() }; SEND_BATCH];
-        let mut pieces = [const { MaybeUninit::<libc::iovec>::uninit() }; SEND_BATCH];
+        let mut iovecs = [const { MaybeUninit::<libc::iovec>::uninit() }; SEND_BATCH];
         let mut controls = [const { MaybeUninit::<Control>::uninit() }; SEND_BATCH];
         let mut messages = [const { MaybeUninit::<libc::mmsghdr>::uninit() }; SEND_BATCH];
         let count = batch.len().min(SEND_BATCH);
         for (at, transmit) in batch.iter().take(count).enumerate() {
             let data = &buffer[transmit.range.clone()];
             let address = addresses[at].write(self.mapped(transmit.to).into());
-            let piece = pieces[at].write(libc::iovec {
+            let iovec = iovecs[at].write(libc::iovec {
                 iov_base: data.as_ptr().cast_mut().cast(),
                 iov_len: data.len(),
             });
@@ -304,9 +311,9 @@ impl UdpSocket {
             let mut header: libc::msghdr = unsafe { mem::zeroed() };
             header.msg_name = address.as_ptr().cast_mut().cast();
             header.msg_namelen = address.len();
-            header.msg_iov = piece;
+            header.msg_iov = iovec;
             header.msg_iovlen = 1;
-            if transmit.is_group() {
+            if transmit.needs_gso() {
                 let control = controls[at].write(Control::new());
                 header.msg_control = control.0.as_mut_ptr().cast();
                 #[expect(clippy::cast_possible_truncation, reason = "below 64 KiB")]
@@ -333,41 +340,42 @@ impl UdpSocket {
         usize::try_from(sent).map_err(|_| io::Error::last_os_error())
     }
 
-    /// Takes what has come, without waiting; returns how many entries of `buffers` hold
-    /// something.
+    /// Receives pending messages without blocking, and returns how many entries of `buffers` were
+    /// filled.
     ///
     /// # Errors
-    /// `WouldBlock` when nothing has come; else what the kernel says.
+    /// Returns `WouldBlock` if there are none, or any other OS error.
     pub fn receive(&self, buffers: &mut ReceiveBuffers) -> io::Result<usize> {
         self.receive_with(buffers, libc::MSG_DONTWAIT)
     }
 
-    /// Takes what has come, like [`receive`](Self::receive), but waits until there is something, or until
-    /// [`wake`](Self::wake).
+    /// Like [`receive`](Self::receive), but blocks until a message arrives or [`wake`](Self::wake)
+    /// is called.
     ///
     /// # Errors
-    /// What the kernel says.
+    /// Returns the OS error.
     pub fn wait(&self, buffers: &mut ReceiveBuffers) -> io::Result<usize> {
         self.receive_with(buffers, libc::MSG_WAITFORONE)
     }
 
-    /// Ends all waiting on this socket, for ever: what comes from now on is as good as lost.
+    /// Shuts the socket down and wakes all blocked receivers. The socket is unusable afterwards.
     pub fn wake(&self) {
-        // The call fails, as the socket is not connected, and yet wakes the thread that waits (inet_shutdown).
+        // On an unconnected socket, `shutdown` fails but still wakes waiting threads (see
+        // `inet_shutdown`).
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 
     fn receive_with(&self, buffers: &mut ReceiveBuffers, flags: libc::c_int) -> io::Result<usize> {
         let wanted = if buffers.aggregated {
-            RECEIVE_FEW
+            RECEIVE_BATCH_GRO
         } else {
-            RECEIVE_MANY
+            RECEIVE_BATCH
         };
-        let mut messages = [const { MaybeUninit::<libc::mmsghdr>::uninit() }; RECEIVE_MANY];
-        let mut pieces = [const { MaybeUninit::<libc::iovec>::uninit() }; RECEIVE_MANY];
+        let mut messages = [const { MaybeUninit::<libc::mmsghdr>::uninit() }; RECEIVE_BATCH];
+        let mut iovecs = [const { MaybeUninit::<libc::iovec>::uninit() }; RECEIVE_BATCH];
         let slots = buffers.data.chunks_exact_mut(buffers.each);
         for (at, data) in slots.take(wanted).enumerate() {
-            let piece = pieces[at].write(libc::iovec {
+            let iovec = iovecs[at].write(libc::iovec {
                 iov_base: data.as_mut_ptr().cast(),
                 iov_len: data.len(),
             });
@@ -375,16 +383,16 @@ impl UdpSocket {
             let mut header: libc::msghdr = unsafe { mem::zeroed() };
             header.msg_name = (&raw mut buffers.addresses[at]).cast();
             header.msg_namelen = SIZE_OF_STORAGE;
-            header.msg_iov = piece;
+            header.msg_iov = iovec;
             header.msg_iovlen = 1;
             header.msg_control = buffers.controls[at].0.as_mut_ptr().cast();
-            header.msg_controllen = CONTROL;
+            header.msg_controllen = CONTROL_LEN;
             messages[at].write(libc::mmsghdr {
                 msg_hdr: header,
                 msg_len: 0,
             });
         }
-        #[expect(clippy::cast_possible_truncation, reason = "at most RECEIVE_MANY")]
+        #[expect(clippy::cast_possible_truncation, reason = "at most RECEIVE_BATCH")]
         // SAFETY: the first `wanted` messages are initialised; the buffers, addresses and control
         // areas they point to are borrowed mutably, and live until the call returns.
         let count = unsafe {
@@ -399,7 +407,7 @@ impl UdpSocket {
         let count = usize::try_from(count).map_err(|_| io::Error::last_os_error())?;
         buffers.aggregated = false;
         for (at, message) in messages.iter().take(count).enumerate() {
-            // SAFETY: the first `wanted` messages were initialised above, `count` is no more.
+            // SAFETY: the first `wanted` messages were initialised above, and `count <= wanted`.
             let message = unsafe { message.assume_init_ref() };
             let len = (message.msg_len as usize).min(buffers.each);
             let segment = buffers.controls[at].segment(message.msg_hdr.msg_controllen);
@@ -436,7 +444,7 @@ impl AsFd for UdpSocket {
     }
 }
 
-/// Buffers for received datagrams, which are made once.
+/// Reusable buffers for one batch of incoming messages.
 pub struct ReceiveBuffers {
     data: Vec<u8>,
     each: usize,
@@ -447,45 +455,45 @@ pub struct ReceiveBuffers {
 }
 
 impl ReceiveBuffers {
-    /// Room for one receive call. Memory is taken by the kernel only as it is used.
+    /// Allocates buffers large enough for GRO. Pages become resident only when they are used.
     pub fn new() -> Self {
         Self::of(RECEIVE_BUFFER)
     }
 
-    /// Makes buffers for datagrams of at most this many bytes; of larger ones the rest is cut off.
+    /// Allocates buffers of `each` bytes per message. Longer datagrams are truncated.
     pub fn of(each: usize) -> Self {
         let nowhere = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0);
         Self {
-            data: vec![0; each * RECEIVE_MANY],
+            data: vec![0; each * RECEIVE_BATCH],
             each,
             // SAFETY: `sockaddr_storage` is plain data for which all zeroes is a valid value.
-            addresses: vec![unsafe { mem::zeroed() }; RECEIVE_MANY],
-            controls: vec![Control::new(); RECEIVE_MANY],
+            addresses: vec![unsafe { mem::zeroed() }; RECEIVE_BATCH],
+            controls: vec![Control::new(); RECEIVE_BATCH],
             received: vec![
                 Received {
                     from: nowhere,
                     len: 0,
                     segment: 1
                 };
-                RECEIVE_MANY
+                RECEIVE_BATCH
             ],
             aggregated: false,
         }
     }
 
-    /// What came in this entry, and its bytes.
+    /// Returns the metadata and payload of the entry at index `at`.
     pub fn entry(&mut self, at: usize) -> (Received, &mut [u8]) {
         let received = self.received[at];
         let start = self.offset(at);
         (received, &mut self.data[start..start + received.len])
     }
 
-    /// All bytes, of which entry `at` begins at [`offset`](Self::offset).
+    /// Returns the whole backing buffer. Use [`offset`](Self::offset) to locate an entry.
     pub fn bytes(&self) -> &[u8] {
         &self.data
     }
 
-    /// The offset of an entry's first byte.
+    /// Returns the offset of an entry in [`bytes`](Self::bytes).
     pub const fn offset(&self, at: usize) -> usize {
         at * self.each
     }
@@ -497,19 +505,19 @@ impl Default for ReceiveBuffers {
     }
 }
 
-/// Room for control messages, aligned as they must be (cmsg(3)).
+/// A control message buffer with the alignment that cmsg(3) requires.
 #[derive(Clone, Copy)]
 #[repr(align(8))]
-struct Control([u8; CONTROL]);
+struct Control([u8; CONTROL_LEN]);
 
 impl Control {
     const fn new() -> Self {
-        Self([0; CONTROL])
+        Self([0; CONTROL_LEN])
     }
 
-    /// Asks for segments of this size; returns the bytes used.
+    /// Writes a `UDP_SEGMENT` control message and returns its length.
     fn put_segment(&mut self, size: u16) -> usize {
-        // SAFETY: CMSG_LEN and CMSG_SPACE only compute.
+        // SAFETY: CMSG_LEN and CMSG_SPACE are pure arithmetic.
         let (len, space) = unsafe { (libc::CMSG_LEN(2) as usize, libc::CMSG_SPACE(2) as usize) };
         let header = mem::offset_of!(libc::cmsghdr, cmsg_len);
         self.0[header..header + size_of::<usize>()].copy_from_slice(&len.to_ne_bytes());
@@ -522,9 +530,9 @@ impl Control {
         space
     }
 
-    /// The size of the segments of an aggregate, if the kernel said so in `used` bytes.
+    /// Returns the GRO segment size, if the first `used` bytes hold a `UDP_GRO` control message.
     fn segment(&self, used: usize) -> Option<usize> {
-        // SAFETY: CMSG_LEN only computes.
+        // SAFETY: CMSG_LEN is pure arithmetic.
         let data = unsafe { libc::CMSG_LEN(0) as usize };
         if used < data + 4 {
             return None;
@@ -544,12 +552,13 @@ impl Control {
 #[expect(clippy::cast_possible_truncation, reason = "128 bytes")]
 const SIZE_OF_STORAGE: libc::socklen_t = size_of::<libc::sockaddr_storage>() as libc::socklen_t;
 
-/// The address in the form that people know: IPv4 as such even on a socket for both.
+/// Converts a socket address, turning IPv4-mapped IPv6 addresses into IPv4.
 fn parse_address(storage: &libc::sockaddr_storage) -> SocketAddr {
     let mut copy = SockAddrStorage::zeroed();
     // SAFETY: a `SockAddrStorage` is a `sockaddr_storage`.
     unsafe { *copy.view_as() = *storage };
-    // SAFETY: the kernel has written the address, after zeroes or an earlier one, and its length counts for paths alone.
+    // SAFETY: the storage was zero-initialised and then written only by the kernel. The exact
+    // length matters only for Unix socket paths.
     let address = unsafe { SockAddr::new(copy, SIZE_OF_STORAGE) }.as_socket();
     let mapped = |ip: IpAddr| ip.is_ipv6() && ip.to_canonical().is_ipv4();
     match address {
@@ -565,7 +574,8 @@ pub(super) fn enlarge_buffers(socket: &Socket) {
     #[expect(clippy::cast_possible_wrap, reason = "16 MiB")]
     #[expect(clippy::cast_possible_truncation, reason = "16 MiB")]
     let size = SOCKET_BUFFER as libc::c_int;
-    // Forcing passes the system's limit and needs CAP_NET_ADMIN; without it, as much as allowed.
+    // The FORCE options bypass the system limit but need CAP_NET_ADMIN. Without it, the size is
+    // capped at the limit.
     if set_option(socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, size).is_err() {
         let _ = socket.set_recv_buffer_size(SOCKET_BUFFER);
     }
@@ -643,19 +653,19 @@ mod tests {
     }
 
     #[test]
-    fn groups_arrive_as_the_datagrams_they_hold() {
+    fn gso_messages_arrive_as_separate_datagrams() {
         sends_arrive(true);
     }
 
     #[test]
-    fn groups_arrive_without_segmentation_too() {
+    fn messages_are_split_when_gso_is_disabled() {
         sends_arrive(false);
     }
 
     #[test]
-    fn what_cannot_be_sent_is_reported_and_the_rest_goes_on() {
+    fn send_failure_is_reported_and_does_not_stop_the_batch() {
         let (one, two, to) = pair();
-        // Not allowed to sockets that did not ask for it.
+        // Sending to the broadcast address fails without SO_BROADCAST.
         let nowhere = SocketAddr::new(Ipv4Addr::BROADCAST.into(), to.port());
         let transmits = [(nowhere, 1), (to, 2)].map(|(to, tag)| Transmit {
             to,

@@ -61,7 +61,7 @@ impl Lab {
         netlink.add_bridge("br0").unwrap();
         let bridge = netlink.link("br0").unwrap().unwrap().index;
         netlink.set_mtu(&[bridge], mtu).unwrap();
-        netlink.switch_on("br0", "").unwrap();
+        netlink.set_link_up("br0", "").unwrap();
         let hosts = (1..=hosts).map(|number| {
             let namespace = NetNs::anonymous().unwrap();
             let port = VethSpec {

@@ -14,7 +14,7 @@ use weave_net::datapath::{
     Arrival, Datapath, DatapathError, Forwarding, Goal, Learned, PortSpec, SegmentSpec, Via, Ways,
     host_name, mtu, port_name, tap_name,
 };
-use weave_net::linux::fdb::{FdbEntry, Hold};
+use weave_net::linux::fdb::{FdbEntry, MovePolicy};
 use weave_net::linux::netlink::Netlink;
 use weave_net::linux::netns::NetNs;
 use weave_net::types::{Mac, PeerId, SegmentId, Vni};
@@ -547,9 +547,9 @@ async fn without_vxlan_the_tunnel_still_has_its_way() {
     let tap = netlink.link(&tap_name(web.id.tag())).unwrap().unwrap();
     let known = netlink.fdb(tap.master.unwrap()).unwrap();
     let port = tap.index;
-    let hold = Hold::Sticky;
+    let on_move = MovePolicy::Sticky;
     assert!(
-        known.contains(&FdbEntry::Bridge { mac, port, hold }),
+        known.contains(&FdbEntry::Bridge { mac, port, on_move }),
         "{known:?}"
     );
 

@@ -14,7 +14,7 @@ use crate::datapath::{
     port_name,
 };
 use crate::gather::Gather;
-use crate::linux::fdb::{self, FdbChange, FdbEntry, FdbWriter, Hold};
+use crate::linux::fdb::{self, FdbChange, FdbEntry, FdbWriter, MovePolicy};
 use crate::linux::link::{Family, Link, VethSpec};
 use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
@@ -274,7 +274,7 @@ impl Devices {
         let entry = FdbEntry::Bridge {
             mac: port.mac,
             port: index,
-            hold: Hold::Sticky,
+            on_move: MovePolicy::Sticky,
         };
         self.fdb
             .change(&[FdbChange::Set(entry)])
@@ -342,7 +342,7 @@ impl Devices {
         }
         // After the MTU: below 1280 bytes the kernel knows nothing of IPv6 that could be set.
         if !bridge.up || bridge.alias != alias {
-            let switched = self.in_weave.switch_on(&name, &alias);
+            let switched = self.in_weave.set_link_up(&name, &alias);
             switched.map_err(step(failed))?;
         }
         Ok(bridge.index)

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr};
 
 use crate::datapath::{Forwarding, Via, tap_name};
 use crate::gather::Gather;
-use crate::linux::fdb::{FLOOD, FdbChange, FdbEntry, Hold};
+use crate::linux::fdb::{FLOOD, FdbChange, FdbEntry, MovePolicy};
 use crate::linux::link::Family;
 use crate::types::Mac;
 
@@ -125,7 +125,7 @@ pub(super) fn entries_for(mac: Mac, forwarding: &Forwarding, ports: &Ports) -> V
         Some(port) => vec![FdbEntry::Bridge {
             mac,
             port: *port,
-            hold: Hold::Sticky,
+            on_move: MovePolicy::Sticky,
         }],
         None => remote_entries(mac, forwarding, ports),
     }
@@ -133,9 +133,12 @@ pub(super) fn entries_for(mac: Mac, forwarding: &Forwarding, ports: &Ports) -> V
 
 /// The entries for an address elsewhere: of the bridge, and of the VXLAN device behind it.
 fn remote_entries(mac: Mac, forwarding: &Forwarding, ports: &Ports) -> Vec<FdbEntry> {
-    let known = forwarding.unicast.get(mac).map(|via| (via, Hold::Sticky));
-    let learned = || Some((forwarding.learned.get(mac)?, Hold::UntilHeard));
-    let Some((via, hold)) = known.or_else(learned) else {
+    let known = forwarding
+        .unicast
+        .get(mac)
+        .map(|via| (via, MovePolicy::Sticky));
+    let learned = || Some((forwarding.learned.get(mac)?, MovePolicy::Movable));
+    let Some((via, on_move)) = known.or_else(learned) else {
         return Vec::new();
     };
     let (port, host) = RemotePort::towards(via);
@@ -144,7 +147,7 @@ fn remote_entries(mac: Mac, forwarding: &Forwarding, ports: &Ports) -> Vec<FdbEn
     };
     let device = port;
     let vxlan = host.map(|host| FdbEntry::Vxlan { mac, device, host });
-    let in_bridge = FdbEntry::Bridge { mac, port, hold };
+    let in_bridge = FdbEntry::Bridge { mac, port, on_move };
     [in_bridge].into_iter().chain(vxlan).collect()
 }
 
@@ -191,12 +194,12 @@ pub(super) fn changes(current: &BTreeSet<FdbEntry>, wanted: &BTreeSet<FdbEntry>)
         .collect()
 }
 
-/// Whether the entry moves and ages like one that the bridge has learned ([`Hold::UntilHeard`]).
+/// Whether the entry moves and ages like one that the bridge has learned ([`MovePolicy::Movable`]).
 fn moves(entry: &FdbEntry) -> bool {
     matches!(
         entry,
         FdbEntry::Bridge {
-            hold: Hold::UntilHeard,
+            on_move: MovePolicy::Movable,
             ..
         }
     )
@@ -286,7 +289,7 @@ mod tests {
         let expected = FdbEntry::Bridge {
             mac: mac(1),
             port: 7,
-            hold: Hold::Sticky,
+            on_move: MovePolicy::Sticky,
         };
         assert_eq!(entries, [expected].into());
     }
@@ -300,13 +303,13 @@ mod tests {
         };
         let entries = entries(&forwarding, &ports([(mac(2), 7)].into()));
         let in_bridge = entries.iter().filter_map(|entry| match entry {
-            FdbEntry::Bridge { mac, port, hold } => Some((*mac, *port, *hold)),
+            FdbEntry::Bridge { mac, port, on_move } => Some((*mac, *port, *on_move)),
             FdbEntry::Vxlan { .. } => None,
         });
         let expected = [
-            (mac(1), 100, Hold::Sticky),
-            (mac(2), 7, Hold::Sticky),
-            (mac(3), 102, Hold::UntilHeard),
+            (mac(1), 100, MovePolicy::Sticky),
+            (mac(2), 7, MovePolicy::Sticky),
+            (mac(3), 102, MovePolicy::Movable),
         ];
         assert_eq!(in_bridge.collect::<Vec<_>>(), expected);
     }
@@ -323,7 +326,7 @@ mod tests {
         let expected = FdbEntry::Bridge {
             mac: mac(1),
             port: 102,
-            hold: Hold::Sticky,
+            on_move: MovePolicy::Sticky,
         };
         assert_eq!(entries, [expected].into());
     }

@@ -199,7 +199,7 @@ impl Devices {
         };
         let link = self.make_vxlan(name, &spec, family)?;
         // Switched on, it takes its UDP port.
-        let on = self.in_weave.switch_on(name, "weave probes");
+        let on = self.in_weave.set_link_up(name, "weave probes");
         on.map_err(|error| self.vxlan_failed(name, &error))?;
         Ok(link.index)
     }

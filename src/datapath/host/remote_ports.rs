@@ -155,11 +155,11 @@ impl Devices {
         bridge: u32,
     ) -> Result<(), NetlinkError> {
         if link.master != Some(bridge) || !link.isolated {
-            self.in_weave.plug_isolated(name, bridge)?;
+            self.in_weave.attach_isolated(name, bridge)?;
         }
         let alias = format!("weave {} vni {}", spec.id, spec.vni);
         if !link.up || link.alias != alias {
-            self.in_weave.switch_on(name, &alias)?;
+            self.in_weave.set_link_up(name, &alias)?;
         }
         Ok(())
     }

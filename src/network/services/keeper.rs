@@ -509,11 +509,11 @@ fn count(run_dir: &Path, clients: &[(PathBuf, BTreeSet<NetworkId>)]) -> Connecti
         for flow in flows.unwrap_or_default().iter().filter(|flow| flow.open) {
             let Flow {
                 destination,
-                answers_from,
+                reply_source,
                 ..
             } = flow;
             for network in networks {
-                let of_task = (network.clone(), *destination, *answers_from);
+                let of_task = (network.clone(), *destination, *reply_source);
                 *connections.entry(of_task).or_default() += 1;
             }
         }

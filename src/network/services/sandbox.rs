@@ -17,8 +17,8 @@ use super::core::{Balance, Balances};
 use crate::gather::Gather;
 use crate::linux::conntrack::{self, Flow};
 use crate::linux::nftables::{
-    Batch, ChainKind, Data, Element, Family, Hook, KeyType, NftError, PRIORITY_DESTINATION_NAT,
-    Step, Verdict,
+    Batch, ChainKind, Data, Element, Expr, Family, Hook, KeyType, NftError,
+    PRIORITY_DESTINATION_NAT, Verdict,
 };
 
 const TABLE: &str = "weave";
@@ -30,14 +30,14 @@ const ADDRESSES: &str = "addresses";
 const TRACKING: &str = "tracking";
 
 /// Where the destination address is in an IPv4 header (RFC 791, section 3.1).
-const DESTINATION: Step = Step::NetworkHeader {
+const DESTINATION: Expr = Expr::NetworkHeader {
     offset: 16,
     length: 4,
 };
 
 /// Where the flags are in a TCP header, and the one that only the first packet of a connection has (RFC 9293, section
 /// 3.1).
-const TCP_FLAGS: Step = Step::TransportHeader {
+const TCP_FLAGS: Expr = Expr::TransportHeader {
     offset: 13,
     length: 1,
 };
@@ -161,7 +161,7 @@ impl Sandbox {
         }
         let applied = self.applied.as_ref();
         let is_dead = |flow: &&Flow| {
-            let to = flow.answers_from;
+            let to = flow.reply_source;
             let placed = applied.and_then(|applied| applied.get(&flow.destination));
             let lives = placed.is_some_and(|placed| placed.balance.has(to));
             // One to the address itself was begun before it was translated.
@@ -220,7 +220,7 @@ fn make_table(batch: &mut Batch) {
     // With its last rule that translates, a namespace loses its connection tracking, and with that
     // the way of all connections that were translated. This one, which nothing jumps to, stays.
     batch.add_chain(TRACKING);
-    let keep = [DESTINATION, Step::DestinationNat(Family::Ipv4)];
+    let keep = [DESTINATION, Expr::DestinationNat(Family::Ipv4)];
     batch.add_rule(TRACKING, &keep);
     for (chain, hook) in [(OUTPUT, Hook::Output), (PREROUTING, Hook::Prerouting)] {
         let (kind, priority) = (ChainKind::Nat, PRIORITY_DESTINATION_NAT);
@@ -230,21 +230,21 @@ fn make_table(batch: &mut Batch) {
     // belongs to a connection that was forgotten: this namespace's own TCP, which does not know it either, resets it.
     // What is forwarded cannot go there, and is reset by the task that it gets to.
     let reset = [
-        Step::Protocol,
-        Step::Equals(vec![libc::IPPROTO_TCP as u8]),
+        Expr::Protocol,
+        Expr::Equals(vec![libc::IPPROTO_TCP as u8]),
         TCP_FLAGS,
-        Step::Mask(vec![TCP_SYN]),
-        Step::Equals(vec![0]),
+        Expr::Mask(vec![TCP_SYN]),
+        Expr::Equals(vec![0]),
         DESTINATION,
-        Step::InSet {
+        Expr::InSet {
             set: ADDRESSES.to_owned(),
             inverted: false,
         },
-        Step::Address(Ipv4Addr::LOCALHOST.into()),
-        Step::DestinationNat(Family::Ipv4),
+        Expr::Address(Ipv4Addr::LOCALHOST.into()),
+        Expr::DestinationNat(Family::Ipv4),
     ];
     batch.add_rule(OUTPUT, &reset);
-    let dispatch = [DESTINATION, Step::VerdictOf(VIRTUAL.to_owned())];
+    let dispatch = [DESTINATION, Expr::VerdictMap(VIRTUAL.to_owned())];
     for chain in [OUTPUT, PREROUTING] {
         batch.add_rule(chain, &dispatch);
     }
@@ -281,15 +281,15 @@ fn change(batch: &mut Batch, vip: Ipv4Addr, before: Option<&Placed>, slots: &[Ip
     }
     if !slots.is_empty() {
         let steps = [
-            Step::Random(slots.len() as u32),
-            Step::Translate(map),
-            Step::DestinationNat(Family::Ipv4),
+            Expr::Numgen(slots.len() as u32),
+            Expr::Lookup(map),
+            Expr::DestinationNat(Family::Ipv4),
         ];
         batch.add_rule(&chain, &steps);
     }
     // Nobody has the address itself. A flow that went there untranslated would stay so; what is
     // dropped is tried again by its sender, and reaches a task as soon as there is one.
-    batch.add_rule(&chain, &[Step::Verdict(Verdict::Drop)]);
+    batch.add_rule(&chain, &[Expr::Verdict(Verdict::Drop)]);
 }
 
 fn forget(batch: &mut Batch, vip: Ipv4Addr) {
