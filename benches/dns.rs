@@ -1,8 +1,10 @@
-//! How fast names are answered, what they cost, and how soon other hosts know them: peers of a mesh
-//! on the loopback, asked by dnsperf's eight clients and by one that waits for each answer.
+//! Measures weaveDNS throughput, latency, memory use and propagation delay.
 //!
-//! `cargo bench --bench dns`, with dnsperf installed. The bounds are those of a quiet machine; with
-//! `DNS_BENCH_BOUNDS=off` they are only printed.
+//! Two peers form a mesh on the loopback interface. Throughput is measured with eight dnsperf
+//! clients, and latency with one synchronous client.
+//!
+//! Run with `cargo bench --bench dns`; dnsperf must be installed. The thresholds assume an idle
+//! machine. With `DNS_BENCH_BOUNDS=off`, missing them is reported but is not a failure.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -18,97 +20,98 @@ mod dns_peer;
 
 use dns_peer::{Peer, answers, asker, query, request};
 
-/// Containers of the host that is asked, each of which has two names.
+/// Number of containers on the queried host. Each has two names.
 const CONTAINERS: u32 = 50_000;
 
-/// How many of them are taken in at once.
-const PIECE: usize = 500;
+/// Number of containers registered per batch.
+const BATCH_SIZE: usize = 500;
 
-/// Every so manieth of them changes in turn.
-const CHANGES: usize = 50;
+/// Every nth container is stopped and restarted to measure the cost of an update.
+const UPDATE_STRIDE: usize = 50;
 
-/// Names that dnsperf asks for in turn.
-const ASKED: u32 = 10_000;
+/// Number of distinct names that dnsperf queries.
+const QUERIED_NAMES: u32 = 10_000;
 
-/// Rounds of dnsperf, of which the median counts, and seconds of each.
+/// Number of dnsperf runs, and the duration of each. The median is reported.
 const ROUNDS: usize = 3;
 const SECONDS: &str = "5";
 
-/// Queries of the client that waits for each answer.
-const WAITING: usize = 50_000;
+/// Number of queries sent by the synchronous client.
+const LATENCY_SAMPLES: usize = 50_000;
 
-/// Registrations until another peer answers.
+/// Number of registrations used to measure the propagation delay.
 const REGISTRATIONS: u64 = 200;
 
-/// The bounds.
-const LEAST_FOUND: f64 = 80_000.0;
-const MEDIAN: Duration = Duration::from_micros(50);
-/// Where waking a program takes the machine longer than that: how much more than a bare exchange.
-const BEYOND: Duration = Duration::from_micros(10);
-const MOST_KILOBYTES: u64 = 100_000;
-const KNOWN_WITHIN: Duration = Duration::from_millis(5);
+// Thresholds.
+const MIN_QPS: f64 = 80_000.0;
+const MAX_MEDIAN_LATENCY: Duration = Duration::from_micros(50);
+/// Latency allowed on top of a plain UDP echo, for machines too slow to meet `MAX_MEDIAN_LATENCY`.
+const MAX_LATENCY_OVER_ECHO: Duration = Duration::from_micros(10);
+const MAX_KILOBYTES: u64 = 100_000;
+const MAX_PROPAGATION_DELAY: Duration = Duration::from_millis(5);
 
 fn main() -> ExitCode {
     let runtime = tokio::runtime::Runtime::new().expect("a runtime");
     let mut bounds = Vec::new();
     let before = resident_kilobytes();
     let one = runtime.block_on(Peer::start(None));
-    // Taken in piecemeal, so that what is measured is what stays.
-    for first in (0..CONTAINERS).step_by(PIECE) {
-        let piece = first..CONTAINERS.min(first + PIECE as u32);
-        one.dns.containers(piece.map(container).collect());
+    // Register in batches, so that temporary allocations do not distort the measurement.
+    for first in (0..CONTAINERS).step_by(BATCH_SIZE) {
+        let batch = first..CONTAINERS.min(first + BATCH_SIZE as u32);
+        one.dns.containers(batch.map(container).collect());
     }
     wait_for("publication", || known(&one, "alias-49999"));
     let kilobytes = resident_kilobytes() - before;
-    println!("100,000 names of this host: {kilobytes} kB with their mesh");
+    println!("100,000 local names: {kilobytes} kB including the mesh");
     let change = one_change(&one);
-    println!("one change among {CONTAINERS} containers of this host: p50 {change:?}");
+    println!("one update among {CONTAINERS} local containers: p50 {change:?}");
     let before = resident_kilobytes();
     let begin = Instant::now();
     let two = runtime.block_on(async { Peer::start(Some(one.listens_at().await)).await });
     wait_for("all names", || known(&two, "alias-49999"));
     let known_after = begin.elapsed();
     let there = resident_kilobytes() - before;
-    println!("on another peer: {there} kB, known after {known_after:?}");
+    println!("on another peer: {there} kB, replicated in {known_after:?}");
     let kilobytes = kilobytes.max(there);
     bounds.push((
-        kilobytes <= MOST_KILOBYTES,
-        format!("100,000 names in at most {MOST_KILOBYTES} kB"),
+        kilobytes <= MAX_KILOBYTES,
+        format!("100,000 names in at most {MAX_KILOBYTES} kB"),
     ));
 
-    let bare = bare_exchange();
+    let bare = echo_latency();
     let median = one_client(one.server);
     bounds.push((
-        median <= MEDIAN.max(bare + BEYOND),
-        format!("an answer in {MEDIAN:?}, or {BEYOND:?} after a bare one"),
+        median <= MAX_MEDIAN_LATENCY.max(bare + MAX_LATENCY_OVER_ECHO),
+        format!("latency of at most {MAX_MEDIAN_LATENCY:?}, or {MAX_LATENCY_OVER_ECHO:?} more than a UDP echo"),
     ));
     let found = eight_clients(one.server, "container");
-    println!("8 clients: {found:.0} queries each second found");
+    println!("8 clients, existing names: {found:.0} queries per second");
     let unknown = eight_clients(one.server, "nobody");
-    println!("8 clients: {unknown:.0} queries each second unknown");
+    println!("8 clients, unknown names: {unknown:.0} queries per second");
     bounds.push((
-        found >= LEAST_FOUND,
-        format!("{LEAST_FOUND} queries each second found"),
+        found >= MIN_QPS,
+        format!("at least {MIN_QPS} queries per second for existing names"),
     ));
-    let spread = spread(&one, &two);
+    let propagation_delay = propagation_delay(&one, &two);
     bounds.push((
-        spread <= KNOWN_WITHIN,
-        format!("known to the other host within {KNOWN_WITHIN:?}"),
+        propagation_delay <= MAX_PROPAGATION_DELAY,
+        format!("propagation to the other host within {MAX_PROPAGATION_DELAY:?}"),
     ));
     let missed: Vec<_> = bounds.iter().filter(|(met, _)| !met).collect();
     for (_, bound) in &missed {
         println!("missed: {bound}");
     }
-    match missed.is_empty() || std::env::var("DNS_BENCH_BOUNDS").is_ok_and(|v| v == "off") {
-        true => ExitCode::SUCCESS,
-        false => ExitCode::FAILURE,
+    if missed.is_empty() || std::env::var("DNS_BENCH_BOUNDS").is_ok_and(|v| v == "off") {
+        ExitCode::SUCCESS
+    } else {
+        ExitCode::FAILURE
     }
 }
 
-/// The median time of taking in that one of many containers has ended or started.
+/// Returns the median time to process the start or stop of one container.
 fn one_change(peer: &Peer) -> Duration {
     let mut times = Vec::new();
-    for number in (0..CONTAINERS).step_by(CHANGES) {
+    for number in (0..CONTAINERS).step_by(UPDATE_STRIDE) {
         let (id, container) = container(number);
         for container in [None, container] {
             let begin = Instant::now();
@@ -120,20 +123,20 @@ fn one_change(peer: &Peer) -> Duration {
     times[times.len() / 2]
 }
 
-/// The median time of an exchange with a thread that sends back what it gets.
-fn bare_exchange() -> Duration {
+/// Returns the median round-trip time to a UDP echo thread, as a baseline.
+fn echo_latency() -> Duration {
     let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
     let address = socket.local_addr().expect("an address");
     let echo = thread::spawn(move || {
         let mut buffer = [0; 512];
-        for _ in 0..WAITING {
+        for _ in 0..LATENCY_SAMPLES {
             let (length, from) = socket.recv_from(&mut buffer).expect("a datagram");
             socket.send_to(&buffer[..length], from).expect("an echo");
         }
     });
-    let (client, asked) = (asker(address), query("container-4711"));
-    let median = exchanges("a bare exchange of datagrams", || {
-        client.send(&asked).expect("a datagram");
+    let (client, message) = (asker(address), query("container-4711"));
+    let median = exchanges("UDP echo", || {
+        client.send(&message).expect("a datagram");
         client.recv(&mut [0; 512]).expect("an echo");
     });
     echo.join().expect("an end");
@@ -141,15 +144,15 @@ fn bare_exchange() -> Duration {
 }
 
 fn one_client(server: SocketAddr) -> Duration {
-    let (socket, asked) = (asker(server), query("container-4711"));
-    exchanges("one client that waits for each answer", || {
-        assert_eq!(answers(&socket, &asked), Some(1));
+    let (socket, message) = (asker(server), query("container-4711"));
+    exchanges("one synchronous client", || {
+        assert_eq!(answers(&socket, &message), Some(1));
     })
 }
 
-/// The median time of one of many.
+/// Times `exchange` repeatedly, prints its percentiles and returns the median.
 fn exchanges(what: &str, mut exchange: impl FnMut()) -> Duration {
-    let mut times: Vec<_> = (0..WAITING)
+    let mut times: Vec<_> = (0..LATENCY_SAMPLES)
         .map(|_| {
             let begin = Instant::now();
             exchange();
@@ -157,15 +160,18 @@ fn exchanges(what: &str, mut exchange: impl FnMut()) -> Duration {
         })
         .collect();
     times.sort_unstable();
-    let (median, slow) = (times[WAITING / 2], times[WAITING * 99 / 100]);
+    let (median, slow) = (
+        times[LATENCY_SAMPLES / 2],
+        times[LATENCY_SAMPLES * 99 / 100],
+    );
     println!("{what}: p50 {median:?}, p99 {slow:?}");
     median
 }
 
-/// Queries each second.
+/// Returns the median number of queries per second that dnsperf achieves.
 fn eight_clients(server: SocketAddr, prefix: &str) -> f64 {
     let mut file = tempfile::NamedTempFile::new().expect("a file");
-    for number in 0..ASKED {
+    for number in 0..QUERIED_NAMES {
         writeln!(file, "{prefix}-{number}.weave.local. A").expect("a line");
     }
     let port = server.port().to_string();
@@ -183,14 +189,14 @@ fn eight_clients(server: SocketAddr, prefix: &str) -> f64 {
             "-d",
         ]);
         let output = dnsperf.arg(file.path()).output();
-        let output = output.expect("dnsperf, of the package of the same name");
+        let output = output.expect("dnsperf should be installed");
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let line = text
             .lines()
             .find(|line| line.contains("Queries per second"));
         let number = line.and_then(|line| line.split_whitespace().last());
         let number: Option<f64> = number.and_then(|number| number.parse().ok());
-        number.unwrap_or_else(|| panic!("no figure: {text}"))
+        number.unwrap_or_else(|| panic!("no query rate in the output of dnsperf: {text}"))
     };
     let mut figures: Vec<f64> = (0..ROUNDS).map(|_| round()).collect();
     println!("  rounds: {figures:.0?}");
@@ -198,26 +204,26 @@ fn eight_clients(server: SocketAddr, prefix: &str) -> f64 {
     figures[ROUNDS / 2]
 }
 
-/// The median time from a registration until the other peer answers it.
-fn spread(here: &Peer, there: &Peer) -> Duration {
+/// Returns the median time from registering a name until the other peer resolves it.
+fn propagation_delay(here: &Peer, there: &Peer) -> Duration {
     let socket: UdpSocket = asker(there.server);
     let mut times = Vec::new();
     for number in 0..REGISTRATIONS {
         let name = format!("new-{number}");
-        let asked = query(&name);
+        let message = query(&name);
         let begin = Instant::now();
         here.dns
             .add(request(&name, [192, 0, 2, 1]))
             .expect("a name");
-        while answers(&socket, &asked) != Some(1) {}
+        while answers(&socket, &message) != Some(1) {}
         times.push(begin.elapsed());
-        // Not in step with anything.
+        // Vary the delay to avoid synchronising with any timer.
         std::thread::sleep(Duration::from_millis(number % 7));
     }
     times.sort_unstable();
     let median = times[times.len() / 2];
     let longest = times[times.len() - 1];
-    println!("registered here, answered by the other peer: p50 {median:?}, longest {longest:?}");
+    println!("propagation to the other peer: p50 {median:?}, max {longest:?}");
     median
 }
 
@@ -248,7 +254,10 @@ fn known(peer: &Peer, name: &str) -> bool {
 fn wait_for(what: &str, holds: impl Fn() -> bool) {
     let begin = Instant::now();
     while !holds() {
-        assert!(begin.elapsed() < dns_peer::TIMEOUT, "not in time: {what}");
+        assert!(
+            begin.elapsed() < dns_peer::TIMEOUT,
+            "timed out waiting for {what}"
+        );
         std::thread::sleep(Duration::from_millis(1));
     }
 }

@@ -1,8 +1,10 @@
-//! How fast addresses are handed out: a daemon of its own with its state on the disk, asked over its
-//! plugin socket by clients at the same time, as engines ask. Then what a large ring costs.
+//! Measures IP allocation throughput and the cost of a large ring.
 //!
-//! `cargo bench --bench ipam` as root. The bounds are those of a quiet machine; with
-//! `IPAM_BENCH_BOUNDS=off` they are only printed.
+//! Concurrent clients call a real daemon over its plugin socket, as the Docker Engine does. The
+//! daemon keeps its state on disk.
+//!
+//! Run as root with `cargo bench --bench ipam`. The thresholds assume an idle machine. With
+//! `IPAM_BENCH_BOUNDS=off`, missing them is not a failure.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
@@ -15,43 +17,44 @@ use serde_json::{Value, json};
 #[path = "../tests/ipam_ring/mod.rs"]
 mod ipam_ring;
 
-/// Clients that ask at the same time.
+/// Number of concurrent clients.
 const CLIENTS: usize = 8;
 
-/// Calls that are timed.
+/// Number of calls per measurement.
 const CALLS: usize = 40_000;
 
-/// How many addresses the host has when it is measured.
+/// Number of addresses already allocated in the first and second measurement.
 const FEW: usize = 100;
 const MANY: usize = 100_000;
 
-/// The bounds: calls each second, and how much slower it may be with many addresses.
-const LEAST: f64 = 10_000.0;
-const SLOWER: f64 = 0.9;
+/// Minimum number of calls per second.
+const MIN_CALLS_PER_SECOND: f64 = 10_000.0;
+/// Minimum ratio between the throughput of the second and the first measurement.
+const MIN_THROUGHPUT_RATIO: f64 = 0.9;
 
 fn main() -> ExitCode {
     let daemon = Daemon::start();
     let pool = daemon.pool();
     daemon.request(&pool, FEW);
     let (few, granted) = daemon.measure(&pool);
-    println!("{CLIENTS} clients, {FEW} addresses owned: {few:.0} RequestAddress calls each second");
+    println!("{CLIENTS} clients, {FEW} addresses owned: {few:.0} RequestAddress calls per second");
     daemon.release(&pool, granted);
     daemon.request(&pool, MANY - FEW);
     let (many, _) = daemon.measure(&pool);
     println!(
-        "{CLIENTS} clients, {MANY} addresses owned: {many:.0} RequestAddress calls each second"
+        "{CLIENTS} clients, {MANY} addresses owned: {many:.0} RequestAddress calls per second"
     );
     drop(daemon);
     let ring = ipam_ring::converge(1000, 100);
     println!("{ring}");
     let bounds = [
         (
-            few >= LEAST && many >= LEAST,
-            format!("at least {LEAST} calls each second"),
+            few >= MIN_CALLS_PER_SECOND && many >= MIN_CALLS_PER_SECOND,
+            format!("at least {MIN_CALLS_PER_SECOND} calls per second"),
         ),
         (
-            many >= few * SLOWER,
-            format!("with many addresses at least {SLOWER} of the speed"),
+            many >= few * MIN_THROUGHPUT_RATIO,
+            format!("a throughput ratio of at least {MIN_THROUGHPUT_RATIO} with many addresses"),
         ),
         (ring.within_bounds(), "a ring within its bounds".to_owned()),
     ];
@@ -69,7 +72,7 @@ fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-/// The daemon in a network namespace of its own, with its files in a directory of its own.
+/// A daemon with its own network namespace and state directory.
 struct Daemon {
     process: Child,
     socket: PathBuf,
@@ -78,7 +81,8 @@ struct Daemon {
 
 impl Daemon {
     fn start() -> Self {
-        // Beside the binary, which is on a disk; where temporary files are may be memory.
+        // Keep the state next to the binary, which is on disk. The temporary directory may be a
+        // tmpfs.
         let binary = env!("CARGO_BIN_EXE_weave");
         let beside = Path::new(binary).parent().unwrap();
         let dir = tempfile::tempdir_in(beside).unwrap();
@@ -96,7 +100,10 @@ impl Daemon {
         let socket = dir.path().join("run/docker/plugins/weavemesh.sock");
         let deadline = Instant::now() + Duration::from_secs(10);
         while UnixStream::connect(&socket).is_err() {
-            assert!(Instant::now() < deadline, "the daemon does not listen");
+            assert!(
+                Instant::now() < deadline,
+                "timed out waiting for the plugin socket"
+            );
             std::thread::sleep(Duration::from_millis(10));
         }
         Self {
@@ -109,17 +116,17 @@ impl Daemon {
     fn pool(&self) -> String {
         let request =
             json!({"AddressSpace": "weavelocal", "Options": {"works.weave.network": "weave"}});
-        let answer = Client::new(&self.socket).call("RequestPool", &request);
-        answer["PoolID"].as_str().unwrap().to_owned()
+        let response = Client::new(&self.socket).call("RequestPool", &request);
+        response["PoolID"].as_str().unwrap().to_owned()
     }
 
-    /// Requests so many addresses and returns them.
+    /// Allocates `count` addresses and returns them.
     fn request(&self, pool: &str, count: usize) -> Vec<String> {
         let body = json!({"PoolID": pool, "Address": ""});
         self.in_parallel(count, |client, _| {
-            let answer = client.call("RequestAddress", &body);
-            let address = answer["Address"].as_str();
-            let address = address.unwrap_or_else(|| panic!("{answer}"));
+            let response = client.call("RequestAddress", &body);
+            let address = response["Address"].as_str();
+            let address = address.unwrap_or_else(|| panic!("{response}"));
             address.split('/').next().unwrap_or_default().to_owned()
         })
     }
@@ -138,7 +145,11 @@ impl Daemon {
         let mut unique = granted.clone();
         unique.sort();
         unique.dedup();
-        assert_eq!(unique.len(), granted.len(), "an address was given twice");
+        assert_eq!(
+            unique.len(),
+            granted.len(),
+            "an address was allocated twice"
+        );
         (speed, granted)
     }
 
@@ -160,10 +171,10 @@ impl Daemon {
                     })
                 })
                 .collect();
-            let answers = clients
+            let responses = clients
                 .into_iter()
                 .flat_map(|client| client.join().unwrap());
-            answers.collect()
+            responses.collect()
         })
     }
 }
@@ -175,7 +186,7 @@ impl Drop for Daemon {
     }
 }
 
-/// A connection to the socket, kept open as the Engine keeps its own.
+/// A persistent connection to the plugin socket, like the Engine's.
 struct Client(BufReader<UnixStream>);
 
 impl Client {
@@ -204,8 +215,8 @@ impl Client {
                 length = value.trim().parse().unwrap();
             }
         }
-        let mut answer = vec![0; length];
-        self.0.read_exact(&mut answer).unwrap();
-        serde_json::from_slice(&answer).unwrap()
+        let mut response = vec![0; length];
+        self.0.read_exact(&mut response).unwrap();
+        serde_json::from_slice(&response).unwrap()
     }
 }

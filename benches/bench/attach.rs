@@ -1,21 +1,21 @@
-//! How long a container takes to start on each kind of network: asked of real engines.
+//! Measures container start time on each kind of network, using real Docker engines.
 
 use std::path::Path;
 use std::process::{Command, Stdio};
 
-/// Milliseconds of `docker run --rm` by network, or why they are not known.
+/// The duration of `docker run --rm` in milliseconds for each network, or an error message.
 pub(crate) type Attach = Result<Vec<(String, f64)>, String>;
 
-/// Measures them in the lab of engines.
+/// Runs the measurement in the Docker lab.
 pub(crate) fn measure() -> Attach {
     let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lab/measure/attach_figures.sh");
     let output = Command::new(&script)
         .stdin(Stdio::null())
         .stderr(Stdio::inherit())
         .output()
-        .map_err(|error| format!("{} does not run: {error}", script.display()))?;
+        .map_err(|error| format!("cannot run {}: {error}", script.display()))?;
     if !output.status.success() {
-        return Err(format!("the lab of engines ended with {}", output.status));
+        return Err(format!("the Docker lab failed with {}", output.status));
     }
     let lines = String::from_utf8_lossy(&output.stdout);
     let row = |line: &str| {

@@ -1,4 +1,4 @@
-//! Garbage from a host that nobody knows.
+//! Generates a flood of invalid packets from an address that is not a peer.
 
 use std::net::UdpSocket;
 use std::process::{Child, Stdio};
@@ -7,23 +7,23 @@ use std::time::{Duration, Instant};
 
 use weave_net::datapath::tunnel;
 
-use crate::figure::FloodTo;
 use crate::lab::{Lab, inside, sh};
+use crate::metric::FloodTo;
 
-/// Where the garbage comes from.
+/// Source address of the flood.
 const FROM: &str = "192.168.77.99";
 /// The port that the receiving host's firewall drops.
-const CLOSED: u16 = 9;
-/// Datagrams in a second: what leaves this machine's processors time for the network.
+const CLOSED_PORT: u16 = 9;
+/// Datagrams per second. Low enough to leave CPU time for the network under test.
 const RATE: u32 = 50_000;
-/// Datagrams sent before looking at the clock.
+/// Datagrams sent between checks of the clock.
 const BURST: u32 = 50;
 
-/// A flood that ends when dropped.
+/// A running flood, which stops when dropped.
 pub(crate) struct Flood(Child);
 
 impl Flood {
-    /// From the third host to the second.
+    /// Starts a flood from the third host to the second.
     pub(crate) fn start(lab: &Lab, to: FloodTo) -> Self {
         let this = std::env::current_exe().expect("this program has a path");
         sh(&format!(
@@ -32,13 +32,13 @@ impl Flood {
         ));
         let port = match to {
             FloodTo::Tunnel => tunnel::PORT,
-            FloodTo::Firewall => CLOSED,
+            FloodTo::Firewall => CLOSED_PORT,
         };
         sh(&format!(
             "ip netns exec {} nft '
              add table ip t
              add chain ip t c {{ type filter hook input priority 0; }}
-             add rule ip t c udp dport {CLOSED} drop'",
+             add rule ip t c udp dport {CLOSED_PORT} drop'",
             lab.host(1)
         ));
         let child = inside(&lab.host(2), &this.to_string_lossy())
@@ -56,10 +56,10 @@ impl Drop for Flood {
     }
 }
 
-/// Sends garbage to an address until killed: some of it nearly right.
-pub(crate) fn run(words: &[String]) {
-    let [to] = words else {
-        panic!("expected an address, got {words:?}");
+/// Sends invalid packets to an address until killed. Some have a plausible header.
+pub(crate) fn run(args: &[String]) {
+    let [to] = args else {
+        panic!("expected an address, got {args:?}");
     };
     let socket = UdpSocket::bind((FROM, 0)).expect("a socket");
     socket.connect(to).expect("an address");
@@ -68,7 +68,7 @@ pub(crate) fn run(words: &[String]) {
         for at in 0..BURST {
             let mut junk: [u8; 1400] =
                 std::array::from_fn(|i| (i as u32).wrapping_mul(burst).wrapping_add(at) as u8);
-            // The first bytes of a sealed packet, of a relayed one, of none.
+            // Cycle through the packet types: sealed, relayed and invalid.
             junk[..4].copy_from_slice(&[0x11 + (at % 3) as u8, 0, 0, 0]);
             let len = [40, 64, 200, 1400][at as usize % 4];
             let _ = socket.send(&junk[..len]);

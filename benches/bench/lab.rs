@@ -1,4 +1,4 @@
-//! Hosts and containers made of network namespaces; everything is gone when the lab is dropped.
+//! Simulated hosts and containers, built from network namespaces that are deleted on drop.
 
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -7,17 +7,17 @@ use std::time::{Duration, Instant};
 
 static LABS: AtomicU32 = AtomicU32::new(0);
 
-/// How long anything may take to come up.
+/// Timeout for [`wait_until`].
 const TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What connects the hosts.
+/// The kind of link between the hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Underlay {
-    /// A virtual wire as the kernel makes it: whole groups of packets cross as one.
+    /// A default veth link, over which GSO super-frames pass without segmentation.
     Plain,
-    /// One packet at a time crosses, as on a real wire; the receiving kernel aggregates.
+    /// A link that carries individual packets like a physical one, with GRO on the receiver.
     Wire,
-    /// As `Wire`, and of a thousand packets to the second host so many are lost.
+    /// Like `Wire`, but drops this many of every 1,000 packets to the second host.
     Lossy(u16),
 }
 
@@ -26,7 +26,7 @@ impl Underlay {
         match self {
             Self::Plain => "plain".to_owned(),
             Self::Wire => "wire-like".to_owned(),
-            Self::Lossy(lost) => format!("wire-like, {} % lost", f64::from(lost) / 10.0),
+            Self::Lossy(lost) => format!("wire-like, {} % loss", f64::from(lost) / 10.0),
         }
     }
 }
@@ -69,33 +69,33 @@ impl Lab {
         match underlay {
             Underlay::Plain => lab.switch(hosts),
             Underlay::Wire => {
-                lab.cut_groups();
+                lab.disable_gso();
                 lab.switch(hosts);
             }
             Underlay::Lossy(lost) => {
-                lab.cut_groups();
+                lab.disable_gso();
                 lab.lose(lost);
             }
         }
         lab
     }
 
-    /// The namespace of a host.
+    /// Returns the namespace of a host.
     pub(crate) fn host(&self, at: u8) -> String {
         format!("{}h{at}", self.name)
     }
 
-    /// The namespace in which Docker keeps the bridge of an overlay network.
+    /// Returns the namespace for the bridge of a Docker overlay network.
     pub(crate) fn sandbox(&self, at: u8) -> String {
         format!("{}s{at}", self.name)
     }
 
-    /// The namespace of a host's container.
+    /// Returns the namespace of a host's container.
     pub(crate) fn container(&self, at: u8) -> String {
         format!("{}c{at}", self.name)
     }
 
-    /// A host's address on the underlay.
+    /// Returns a host's underlay address.
     pub(crate) fn address(at: u8) -> String {
         format!("192.168.77.{}", at + 1)
     }
@@ -127,9 +127,9 @@ impl Lab {
         }
     }
 
-    /// Lets only single packets cross, which the receiving end aggregates where it can: veth does
-    /// so only while its peer does no segmentation (`veth_skb_is_eligible_for_gro`).
-    fn cut_groups(&self) {
+    /// Disables segmentation offload and enables GRO. A veth device uses GRO only if its peer has
+    /// TSO disabled (`veth_skb_is_eligible_for_gro`).
+    fn disable_gso(&self) {
         let off = "tso off tx-udp-segmentation off tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off";
         for at in 0..self.hosts {
             sh(&format!(
@@ -145,7 +145,7 @@ impl Lab {
         }
     }
 
-    /// Passes packets on between two hosts, but for some of those to the second.
+    /// Forwards packets between two hosts, dropping `lost` of every 1,000 to the second.
     fn lose(&self, lost: u16) {
         sh(&format!(
             "ip netns exec {} nft '
@@ -171,24 +171,24 @@ impl Drop for Lab {
     }
 }
 
-/// A program in a namespace.
+/// Returns a command that runs `program` in a namespace.
 pub(crate) fn inside(namespace: &str, program: &str) -> Command {
     let mut command = Command::new("ip");
     command.args(["netns", "exec", namespace, program]);
     command
 }
 
-/// Whether there is a program of this name.
-pub(crate) fn has(program: &str) -> bool {
+/// Returns whether a program is installed.
+pub(crate) fn is_installed(program: &str) -> bool {
     try_sh(&format!("command -v {program}")).is_ok()
 }
 
-/// Runs a command line, which must succeed; returns what it printed.
+/// Runs a shell command and returns its output. Panics if it fails.
 pub(crate) fn sh(line: &str) -> String {
     try_sh(line).unwrap_or_else(|output| panic!("{line}: {output}"))
 }
 
-/// Runs a command line; returns what it printed, as an error if it fails.
+/// Runs a shell command and returns its output, as an error if it fails.
 pub(crate) fn try_sh(line: &str) -> Result<String, String> {
     let outcome = Command::new("sh")
         .args(["-ec", line])
@@ -202,11 +202,14 @@ pub(crate) fn try_sh(line: &str) -> Result<String, String> {
     Err(printed + &String::from_utf8_lossy(&outcome.stderr))
 }
 
-/// Waits until something is so.
-pub(crate) fn wait_until(what: &str, mut so: impl FnMut() -> bool) {
+/// Polls `condition` until it holds. Panics after [`TIMEOUT`].
+pub(crate) fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
     let begun = Instant::now();
-    while !so() {
-        assert!(begun.elapsed() < TIMEOUT, "not within {TIMEOUT:?}: {what}");
+    while !condition() {
+        assert!(
+            begun.elapsed() < TIMEOUT,
+            "timed out after {TIMEOUT:?} waiting until {what}"
+        );
         thread::sleep(Duration::from_millis(20));
     }
 }

@@ -1,4 +1,4 @@
-//! What is sent through a network, and what is read from it meanwhile.
+//! Generates traffic with iperf3 and ping, and collects the metrics.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -8,29 +8,29 @@ use std::time::Duration;
 
 use serde_json::Value;
 
-use crate::figure::{Case, Figure, quantile};
 use crate::lab::{Lab, inside, sh, wait_until};
+use crate::metric::{Case, Metric, quantile};
 use crate::network::Network;
 
-/// The first port that servers listen on.
+/// The first iperf3 server port.
 const PORT: u16 = 5201;
-/// Bytes of the datagrams of the flood.
-const SMALL: u32 = 64;
-/// Clock ticks in a second of /proc (`USER_HZ`, the same on all of Linux' machines).
-const TICKS: f64 = 100.0;
+/// Payload size in bytes for the packet rate test.
+const SMALL_DATAGRAM_LEN: u32 = 64;
+/// Clock ticks per second in /proc (`USER_HZ`).
+const TICKS_PER_SECOND: f64 = 100.0;
 
-type Figures = BTreeMap<Figure, f64>;
+type Metrics = BTreeMap<Metric, f64>;
 
-/// All figures of one network.
-pub(crate) fn measure(case: &Case, lab: &Lab, network: &Network, seconds: u32) -> Figures {
+/// Measures all metrics for one case.
+pub(crate) fn measure(case: &Case, lab: &Lab, network: &Network, seconds: u32) -> Metrics {
     let mut load = Load {
         lab,
         network,
         seconds,
-        figures: Figures::new(),
+        metrics: Metrics::new(),
     };
-    if case.crowd {
-        load.crowd();
+    if case.fan_in {
+        load.fan_in();
     } else {
         let server = Server::start(&network.container(lab, 1), PORT);
         load.streams(case.flood.is_none());
@@ -41,14 +41,14 @@ pub(crate) fn measure(case: &Case, lab: &Lab, network: &Network, seconds: u32) -
         drop(server);
     }
     load.memory();
-    load.figures
+    load.metrics
 }
 
 struct Load<'a> {
     lab: &'a Lab,
     network: &'a Network,
     seconds: u32,
-    figures: Figures,
+    metrics: Metrics,
 }
 
 impl Load<'_> {
@@ -57,48 +57,50 @@ impl Load<'_> {
         let report = self.client("").run();
         let spent = (busy() - before.0, self.daemons() - before.1);
         let gigabytes = received(&report, "sum_received", "bytes") / 1e9;
-        self.figures.insert(Figure::Tcp, rate(&report));
-        self.figures.insert(Figure::Cpu, spent.0 / gigabytes);
+        self.metrics.insert(Metric::Tcp, rate(&report));
+        self.metrics.insert(Metric::Cpu, spent.0 / gigabytes);
         if !self.network.pids().is_empty() {
-            self.figures.insert(Figure::DaemonCpu, spent.1 / gigabytes);
+            self.metrics.insert(Metric::DaemonCpu, spent.1 / gigabytes);
         }
         let more = [
-            (Figure::Reverse, "-R"),
-            (Figure::TcpFour, "-P 4"),
-            (Figure::ReverseFour, "-P 4 -R"),
-            (Figure::BothWays, "--bidir"),
+            (Metric::Reverse, "-R"),
+            (Metric::TcpFour, "-P 4"),
+            (Metric::ReverseFour, "-P 4 -R"),
+            (Metric::Bidirectional, "--bidir"),
         ];
-        for (figure, options) in more.into_iter().take(if all { more.len() } else { 1 }) {
-            self.figures
-                .insert(figure, rate(&self.client(options).run()));
+        for (metric, options) in more.into_iter().take(if all { more.len() } else { 1 }) {
+            self.metrics
+                .insert(metric, rate(&self.client(options).run()));
         }
     }
 
     fn datagrams(&mut self) {
         let before = self.arrived();
-        let report = self.client(&format!("-u -b 0 -l {SMALL}")).run();
+        let report = self
+            .client(&format!("-u -b 0 -l {SMALL_DATAGRAM_LEN}"))
+            .run();
         let per = 1e3 * f64::from(self.seconds);
         let sent = report["end"]["sum"]["packets"].as_f64().unwrap_or(0.0);
-        self.figures.insert(Figure::Sent, sent / per);
+        self.metrics.insert(Metric::Sent, sent / per);
         let arrived = self.arrived() - before;
-        self.figures.insert(Figure::Reached, arrived / per);
+        self.metrics.insert(Metric::Received, arrived / per);
     }
 
     fn round_trips(&mut self) {
         let idle = self.ping(300, "0.003");
         let beside = self.client("").start(self.seconds + 2);
-        // The stream needs a moment to be at its full speed.
+        // Let the stream ramp up to full speed.
         thread::sleep(Duration::from_millis(500));
         let loaded = self.ping(self.seconds * 100, "0.01");
         beside.stop();
-        let kinds = [Figure::IdleMin, Figure::IdleMedian, Figure::IdleTail];
+        let kinds = [Metric::IdleMin, Metric::IdleMedian, Metric::IdleTail];
         self.insert_quantiles(kinds, &idle);
-        let kinds = [Figure::LoadMin, Figure::LoadMedian, Figure::LoadTail];
+        let kinds = [Metric::LoadMin, Metric::LoadMedian, Metric::LoadTail];
         self.insert_quantiles(kinds, &loaded);
     }
 
-    /// All others send to the first host.
-    fn crowd(&mut self) {
+    /// Measures throughput while all other hosts send to the first.
+    fn fan_in(&mut self) {
         let to = self.network.container(self.lab, 0);
         let numbers = || (1..self.lab.hosts).map(|at| (at, PORT + u16::from(at)));
         let servers: Vec<_> = numbers()
@@ -118,7 +120,7 @@ impl Load<'_> {
             .collect();
         let total = clients.into_iter().map(|run| rate(&run.report())).sum();
         drop(servers);
-        self.figures.insert(Figure::Tcp, total);
+        self.metrics.insert(Metric::Tcp, total);
     }
 
     fn memory(&mut self) {
@@ -128,7 +130,7 @@ impl Load<'_> {
             line.split_whitespace().nth(1)?.parse::<f64>().ok()
         });
         if let Some(peak) = peaks.reduce(f64::max) {
-            self.figures.insert(Figure::Memory, peak * 1024.0 / 1e6);
+            self.metrics.insert(Metric::Memory, peak * 1024.0 / 1e6);
         }
     }
 
@@ -142,7 +144,7 @@ impl Load<'_> {
         }
     }
 
-    /// Round trips in microseconds.
+    /// Returns round-trip times in microseconds.
     fn ping(&self, count: u32, interval: &str) -> Vec<f64> {
         let from = self.network.container(self.lab, 0);
         let to = self.network.address(1);
@@ -156,15 +158,16 @@ impl Load<'_> {
         times.collect()
     }
 
-    fn insert_quantiles(&mut self, figures: [Figure; 3], values: &[f64]) {
-        for (figure, part) in figures.into_iter().zip([0.0, 0.5, 0.99]) {
-            if let Some(value) = quantile(values, part) {
-                self.figures.insert(figure, value);
+    fn insert_quantiles(&mut self, metrics: [Metric; 3], values: &[f64]) {
+        for (metric, fraction) in metrics.into_iter().zip([0.0, 0.5, 0.99]) {
+            if let Some(value) = quantile(values, fraction) {
+                self.metrics.insert(metric, value);
             }
         }
     }
 
-    /// Datagrams that reached UDP in the second container, whether anybody read them or not.
+    /// Returns the number of datagrams that reached the second container's UDP layer, including
+    /// those dropped because the socket buffer was full.
     fn arrived(&self) -> f64 {
         let to = self.network.container(self.lab, 1);
         let snmp = sh(&format!("ip netns exec {to} cat /proc/net/snmp"));
@@ -178,39 +181,39 @@ impl Load<'_> {
         wanted.sum()
     }
 
-    /// CPU seconds of all daemons so far.
+    /// Returns the total CPU time of all daemons, in seconds.
     fn daemons(&self) -> f64 {
         let ticks = self.network.pids().into_iter().filter_map(|pid| {
             let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-            // The name, in brackets, may hold spaces (proc(5)).
+            // The command name, in parentheses, may contain spaces (proc(5)).
             let (_, rest) = stat.rsplit_once(')')?;
             let fields: Vec<&str> = rest.split_whitespace().collect();
             let field = |at: usize| fields.get(at)?.parse::<f64>().ok();
             Some(field(11)? + field(12)?)
         });
-        ticks.sum::<f64>() / TICKS
+        ticks.sum::<f64>() / TICKS_PER_SECOND
     }
 }
 
-/// CPU seconds of the whole machine so far, without idling.
+/// Returns the machine's total busy CPU time, in seconds.
 fn busy() -> f64 {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     let fields = stat.split_whitespace().skip(1).take(8);
     let fields: Vec<f64> = fields.filter_map(|field| field.parse().ok()).collect();
-    // Idle and waiting for disks; what other guests of the host took is not ours either.
+    // Exclude idle, iowait and steal time.
     let works = |at: usize| !matches!(at, 3 | 4 | 7);
     let used = fields.iter().enumerate().filter(|(at, _)| works(*at));
-    used.map(|(_, field)| field).sum::<f64>() / TICKS
+    used.map(|(_, field)| field).sum::<f64>() / TICKS_PER_SECOND
 }
 
-fn received(report: &Value, way: &str, what: &str) -> f64 {
-    report["end"][way][what].as_f64().unwrap_or(0.0)
+fn received(report: &Value, direction: &str, what: &str) -> f64 {
+    report["end"][direction][what].as_f64().unwrap_or(0.0)
 }
 
-/// Gb/s that arrived, of both ways if there were two.
+/// Returns the received throughput in Gb/s, summed over both directions.
 fn rate(report: &Value) -> f64 {
-    let ways = ["sum_received", "sum_received_bidir_reverse"];
-    let rates = ways.map(|way| received(report, way, "bits_per_second"));
+    let directions = ["sum_received", "sum_received_bidir_reverse"];
+    let rates = directions.map(|direction| received(report, direction, "bits_per_second"));
     rates.into_iter().sum::<f64>() / 1e9
 }
 
@@ -261,8 +264,8 @@ impl Client {
 
     fn run(&self) -> Value {
         let mut report = Value::Null;
-        // The server may not have done with the one before.
-        wait_until("iperf3 has measured", || {
+        // Retry, because the server may still be busy with the previous client.
+        wait_until("iperf3 succeeds", || {
             report = self.start(self.seconds).report();
             report["end"].is_object() && report["error"].is_null()
         });

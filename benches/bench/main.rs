@@ -1,16 +1,18 @@
-//! Measures container networks between two hosts side by side: `make bench`, as root.
+//! Compares the performance of container networks between two hosts. Run as root with `make bench`.
 //!
-//! Hosts and containers are network namespaces of this machine, so that everything shares its
-//! processors. Networks take turns in every round, so that a busy machine burdens them alike, and
-//! what is written is the median of the rounds. `BENCH_SECONDS` (5) and `BENCH_ROUNDS` (3) make
-//! it shorter or longer; `BENCH_ONLY` measures the networks that have this in their names, and
-//! writes nothing. How long attaching a container takes is measured on real engines, at the end.
+//! Hosts and containers are network namespaces that share this machine's CPUs. Every round measures
+//! all networks in sequence, so background load affects them equally, and the report shows the
+//! median of the rounds. Finally, container start time is measured on real Docker engines.
+//!
+//! - `BENCH_SECONDS`: duration of each measurement (default 5).
+//! - `BENCH_ROUNDS`: number of rounds (default 3).
+//! - `BENCH_ONLY`: measure only networks whose name contains this text, and write no files.
 
 mod attach;
-mod figure;
 mod flood;
 mod lab;
 mod load;
+mod metric;
 mod network;
 mod report;
 mod worker;
@@ -20,17 +22,17 @@ use std::env;
 use std::path::Path;
 use std::process::ExitCode;
 
-use figure::{Case, Figure, Results, cases};
 use lab::Lab;
+use metric::{Case, Metric, Results, cases};
 use network::Network;
 
 fn main() -> ExitCode {
-    let words: Vec<String> = env::args().skip(1).collect();
-    match words.first().map(String::as_str) {
-        Some("worker") => worker::run(&words[1..]),
-        Some("flood") => flood::run(&words[1..]),
+    let args: Vec<String> = env::args().skip(1).collect();
+    match args.first().map(String::as_str) {
+        Some("worker") => worker::run(&args[1..]),
+        Some("flood") => flood::run(&args[1..]),
         Some("--bench") => bench(),
-        _ => println!("this measures only when asked to: cargo bench --bench bench"),
+        _ => println!("skipped; run with: cargo bench --bench bench"),
     }
     ExitCode::SUCCESS
 }
@@ -38,7 +40,7 @@ fn main() -> ExitCode {
 fn bench() {
     assert!(
         nix::unistd::geteuid().is_root(),
-        "this makes network namespaces: run it as root"
+        "this benchmark creates network namespaces and must run as root"
     );
     let setting = |name: &str, default: u32| {
         env::var(name).map_or(default, |text| text.parse().expect("a number"))
@@ -52,9 +54,9 @@ fn bench() {
             match case.missing() {
                 Some(reason) => results.skip(case, &reason),
                 None => {
-                    let figures = measure(&case, seconds);
-                    eprintln!("round {round}: {}: {}", case.name(), line(&figures));
-                    results.add(case, figures);
+                    let metrics = measure(&case, seconds);
+                    eprintln!("round {round}: {}: {}", case.name(), line(&metrics));
+                    results.add(case, metrics);
                 }
             }
         }
@@ -70,16 +72,16 @@ fn bench() {
     }
 }
 
-fn measure(case: &Case, seconds: u32) -> BTreeMap<Figure, f64> {
+fn measure(case: &Case, seconds: u32) -> BTreeMap<Metric, f64> {
     let lab = Lab::new(case.hosts(), case.underlay);
     let network = Network::start(case.kind, &lab);
     let _flood = case.flood.map(|at| flood::Flood::start(&lab, at));
     load::measure(case, &lab, &network, seconds)
 }
 
-fn line(figures: &BTreeMap<Figure, f64>) -> String {
-    let words = figures
+fn line(metrics: &BTreeMap<Metric, f64>) -> String {
+    let args = metrics
         .iter()
-        .map(|(figure, value)| format!("{} {}", figure.name(), figure::number(*value)));
-    words.collect::<Vec<_>>().join(", ")
+        .map(|(metric, value)| format!("{} {}", metric.name(), metric::number(*value)));
+    args.collect::<Vec<_>>().join(", ")
 }

@@ -1,4 +1,4 @@
-//! The networks that are compared: each connects the containers of all hosts of a lab.
+//! Sets up the networks under comparison. Each one connects the containers on all hosts of a lab.
 
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
@@ -9,18 +9,18 @@ use tempfile::TempDir;
 use crate::lab::{Lab, inside, sh, try_sh, wait_until};
 use crate::worker;
 
-/// What carries the frames.
+/// The network implementation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
-    /// Nothing: from host to host.
+    /// No overlay: traffic goes directly between the hosts.
     Veth,
-    /// What Docker's overlay driver makes of the kernel's VXLAN.
+    /// Kernel VXLAN, configured as Docker's overlay driver does.
     Overlay,
-    /// Our devices, in the clear.
+    /// Weave over unencrypted VXLAN.
     Clear,
-    /// Our tunnel.
+    /// Weave's encrypted tunnel.
     Encrypted,
-    /// Our tunnel by way of a third host.
+    /// Weave's encrypted tunnel, relayed through a third host.
     Relayed,
     /// WireGuard in Go, routed.
     WireGuardGo,
@@ -33,15 +33,15 @@ impl Kind {
         match self {
             Self::Veth => "raw veth",
             Self::Overlay => "Docker's overlay",
-            Self::Clear => "ours, in the clear",
-            Self::Encrypted => "ours, encrypted",
-            Self::Relayed => "ours, relayed",
+            Self::Clear => "weave, unencrypted",
+            Self::Encrypted => "weave, encrypted",
+            Self::Relayed => "weave, relayed",
             Self::WireGuardGo => "wireguard-go",
             Self::GotaTun => "gotatun",
         }
     }
 
-    /// The program it needs that may not be installed.
+    /// Returns the external program that this network requires, if any.
     pub(crate) fn program(self) -> Option<&'static str> {
         match self {
             Self::WireGuardGo => Some("wireguard-go"),
@@ -51,19 +51,19 @@ impl Kind {
     }
 }
 
-/// A network that is up.
+/// A running network.
 pub(crate) struct Network {
     kind: Kind,
     daemons: Vec<Daemon>,
-    /// Where the daemons' messages to each other go.
+    /// The directory of the sockets over which the daemons exchange handshake messages.
     _messages: TempDir,
 }
 
-/// One host's program.
+/// The forwarding process of one host.
 struct Daemon {
     child: Child,
     lines: Option<BufReader<ChildStdout>>,
-    orders: Option<ChildStdin>,
+    stdin: Option<ChildStdin>,
 }
 
 impl Network {
@@ -92,12 +92,12 @@ impl Network {
                 network.container(lab, 0),
                 network.address(at)
             );
-            wait_until("the containers talk", || try_sh(&ping).is_ok());
+            wait_until("the containers are connected", || try_sh(&ping).is_ok());
         }
         network
     }
 
-    /// The namespace from which the network is used.
+    /// Returns the namespace in which a host's clients and servers run.
     pub(crate) fn container(&self, lab: &Lab, at: u8) -> String {
         match self.kind {
             Kind::Veth => lab.host(at),
@@ -105,7 +105,7 @@ impl Network {
         }
     }
 
-    /// The address of a host's container.
+    /// Returns the address of a host's container.
     pub(crate) fn address(&self, at: u8) -> String {
         match self.kind {
             Kind::Veth => Lab::address(at),
@@ -114,7 +114,7 @@ impl Network {
         }
     }
 
-    /// The programs that carry frames, one for each host.
+    /// Returns the PID of each host's forwarding process.
     pub(crate) fn pids(&self) -> Vec<u32> {
         self.daemons.iter().map(|d| d.child.id()).collect()
     }
@@ -123,8 +123,8 @@ impl Network {
 impl Drop for Network {
     fn drop(&mut self) {
         for daemon in &mut self.daemons {
-            // A worker ends with its input, and takes its devices with it.
-            if daemon.orders.take().is_none() {
+            // A worker removes its devices and exits when its stdin is closed.
+            if daemon.stdin.take().is_none() {
                 let _ = daemon.child.kill();
             }
             let _ = daemon.child.wait();
@@ -132,8 +132,8 @@ impl Drop for Network {
     }
 }
 
-/// As Docker's overlay driver: a bridge and a VXLAN device in a namespace of their own, all
-/// addresses known beforehand.
+/// Replicates Docker's overlay driver: a bridge and a VXLAN device in a separate namespace, with
+/// static FDB and neighbour entries.
 fn make_overlay(lab: &Lab, at: u8) {
     let (host, sandbox, container) = (lab.host(at), lab.sandbox(at), lab.container(at));
     sh(&format!(
@@ -176,7 +176,7 @@ fn start_ours(kind: Kind, lab: &Lab, messages: &Path) -> Vec<Daemon> {
             .expect("a worker starts");
         let mut daemon = Daemon {
             lines: child.stdout.take().map(BufReader::new),
-            orders: child.stdin.take(),
+            stdin: child.stdin.take(),
             child,
         };
         let port = daemon.next_line();
@@ -191,7 +191,7 @@ fn start_ours(kind: Kind, lab: &Lab, messages: &Path) -> Vec<Daemon> {
     };
     let mut daemons: Vec<_> = (0..lab.hosts).map(start).collect();
     for daemon in &mut daemons {
-        daemon.order("connect");
+        daemon.command("connect");
     }
     for daemon in &mut daemons {
         assert_eq!(daemon.next_line(), "ready");
@@ -203,7 +203,7 @@ fn start_wireguard(kind: Kind, lab: &Lab) -> Vec<Daemon> {
     let key = || sh("wg genkey").trim().to_owned();
     let keys: Vec<String> = (0..lab.hosts).map(|_| key()).collect();
     let public = |key: &str| sh(&format!("echo {key} | wg pubkey")).trim().to_owned();
-    // The interfaces of all hosts have one name space where the programs listen for orders.
+    // Device names must be unique across hosts, because all control sockets share one directory.
     let device = |at: u8| lab.host(at);
     let start = |at: u8| {
         let program = kind.program().unwrap_or_default();
@@ -217,7 +217,7 @@ fn start_wireguard(kind: Kind, lab: &Lab) -> Vec<Daemon> {
             .stderr(Stdio::null())
             .spawn()
             .expect("the program starts");
-        wait_until("the device is there", || {
+        wait_until("the device exists", || {
             try_sh(&format!("ip -n {host} link show {device}")).is_ok()
                 && try_sh(&format!("ip netns exec {host} wg show {device}")).is_ok()
         });
@@ -244,7 +244,7 @@ fn start_wireguard(kind: Kind, lab: &Lab) -> Vec<Daemon> {
         Daemon {
             child,
             lines: None,
-            orders: None,
+            stdin: None,
         }
     };
     (0..lab.hosts).map(start).collect()
@@ -258,8 +258,8 @@ impl Daemon {
         line.trim().to_owned()
     }
 
-    fn order(&mut self, order: &str) {
-        let orders = self.orders.as_mut().expect("a worker listens");
-        writeln!(orders, "{order}").expect("a worker listens");
+    fn command(&mut self, command: &str) {
+        let stdin = self.stdin.as_mut().expect("a worker listens");
+        writeln!(stdin, "{command}").expect("a worker listens");
     }
 }

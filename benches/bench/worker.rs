@@ -1,5 +1,5 @@
-//! One host's daemon, as far as frames are concerned: a process of its own, so that its memory and
-//! processor time can be read.
+//! The datapath of one host. It runs as a separate process, so that its memory and CPU time can be
+//! measured.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -21,18 +21,18 @@ use zeroize::Zeroizing;
 
 use crate::lab::{Lab, wait_until};
 
-/// What containers may send: through the tunnel, and by VXLAN.
+/// Container MTUs for the tunnel and for VXLAN.
 const TUNNEL_MTU: u16 = 1400;
 const VXLAN_MTU: u16 = 1450;
-/// The largest message of a handshake.
-const MESSAGE: usize = 2048;
+/// Maximum size of a handshake message in bytes.
+const MAX_MESSAGE_LEN: usize = 2048;
 
-/// How frames travel.
+/// The transport under test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mode {
     Clear,
     Encrypted,
-    /// The first two hosts reach each other by way of the third.
+    /// The first two hosts communicate through the third.
     Relayed,
 }
 
@@ -43,20 +43,20 @@ struct Worker {
     messages: PathBuf,
 }
 
-/// The address of a host's container.
+/// Returns the IP address of a host's container.
 pub(crate) fn container_address(at: u8) -> Ipv4Addr {
     Ipv4Addr::new(10, 0, 0, at + 1)
 }
 
-/// The hardware address of a host's container.
+/// Returns the MAC address of a host's container.
 pub(crate) fn container_mac(at: u8) -> Mac {
     Mac::of_ip(container_address(at).into())
 }
 
-/// Serves until its input ends: `MODE HOST HOSTS DIRECTORY`.
-pub(crate) fn run(words: &[String]) {
-    let [mode, at, hosts, messages] = words else {
-        panic!("expected mode, host, hosts and a directory, got {words:?}");
+/// Runs a worker until its stdin is closed. The arguments are `MODE HOST HOSTS DIRECTORY`.
+pub(crate) fn run(args: &[String]) {
+    let [mode, at, hosts, messages] = args else {
+        panic!("expected mode, host, hosts and a directory, got {args:?}");
     };
     let worker = Worker {
         mode: match mode.as_str() {
@@ -96,7 +96,10 @@ impl Worker {
         if self.mode != Mode::Clear {
             self.start_tunnel(&datapath);
         }
-        { datapath.apply(Goal::Segment(segment.clone())).await }.expect("a segment");
+        datapath
+            .apply(Goal::Segment(segment.clone()))
+            .await
+            .expect("a segment");
         let port = PortSpec {
             endpoint: format!("{:016x}", self.at).parse().expect("an endpoint"),
             segment: segment.clone(),
@@ -104,9 +107,9 @@ impl Worker {
             mtu: segment.mtu,
         };
         let interface = host_name(&port.endpoint);
-        { datapath.apply(Goal::Port(port)).await }.expect("a port");
+        datapath.apply(Goal::Port(port)).await.expect("a port");
         println!("{interface}");
-        order();
+        wait_for_command();
         let forwarding = self.forwarding();
         let set = datapath.apply(Goal::Forwarding(segment.id.clone(), forwarding.clone()));
         set.await.expect("forwarding");
@@ -115,7 +118,7 @@ impl Worker {
             self.connect(tunnel);
         }
         println!("ready");
-        order();
+        wait_for_command();
         if let Some(tunnel) = &tunnel
             && std::env::var_os("BENCH_STATUS").is_some()
         {
@@ -148,7 +151,7 @@ impl Worker {
         let reader = datapath.tunnel().map(|tunnel| Arc::downgrade(&tunnel));
         let reader = reader.unwrap_or_default();
         thread::spawn(move || {
-            let mut buffer = [0; MESSAGE];
+            let mut buffer = [0; MAX_MESSAGE_LEN];
             while let Ok(len) = socket.recv(&mut buffer) {
                 let (Some(tunnel), [from, message @ ..]) = (reader.upgrade(), &buffer[..len])
                 else {
@@ -192,12 +195,12 @@ impl Worker {
     }
 }
 
-/// Waits for a line, or the end, of the input.
-fn order() {
+/// Waits for the next line or the end of stdin.
+fn wait_for_command() {
     let _ = io::stdin().read_line(&mut String::new());
 }
 
-/// Sends a message of a handshake, as the mesh would; one that is lost is sent again.
+/// Delivers a handshake message in place of the mesh. The tunnel retransmits lost messages.
 fn send(socket: &UnixDatagram, to_dir: &Path, at: u8, hosts: u8, to: PeerId, message: &[u8]) {
     let Some(other) = (0..hosts).find(|other| peer(*other) == to) else {
         return;

@@ -1,5 +1,7 @@
-//! Hosts that are no neighbours of the one that is measured. To that host they look like any other. But they never ask for
-//! the records of others, so a thousand of them fit on one machine.
+//! Lightweight simulated hosts that are not neighbours of the host under test.
+//!
+//! To that host they look like ordinary peers. They never request other peers' records, so a
+//! thousand of them fit on one machine.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -26,22 +28,23 @@ use weave_net::types::PeerId;
 use crate::transports::Transports;
 use crate::{Host, PORT};
 
-/// With how many of the hosts before it, and of those after it, a host claims to be connected: the records of connections
-/// are a tenth of all.
+/// Number of preceding and of following hosts to which each host advertises a link. Link records
+/// then make up a tenth of all records.
 const LINKS: usize = 5;
 
 /// The epoch of all records.
 const EPOCH: u64 = 1 << 32;
 
-/// The transports of all distant hosts. A message that one would pass on to another is delivered at once.
-type All = Arc<Mutex<BTreeMap<PeerId, Transports>>>;
+/// The transports of all distant hosts. Messages for them are delivered directly instead of being
+/// routed.
+type TransportsByPeer = Arc<Mutex<BTreeMap<PeerId, Transports>>>;
 
-/// Starts these hosts, each with a session to one of the `hubs`.
+/// Starts the hosts, each with a session to one of the `hubs`.
 pub async fn start(hosts: Vec<Host>, hubs: &[(IpAddr, Mesh)]) {
     let identities: Vec<_> = hosts.iter().map(|_| Identity::generate()).collect();
     let addresses = hosts.iter().map(|host| host.address);
     let peers: Vec<_> = identities.iter().map(Identity::id).zip(addresses).collect();
-    let all = All::default();
+    let all = TransportsByPeer::default();
     for (number, (host, identity)) in hosts.into_iter().zip(identities).enumerate() {
         let (hub_address, hub) = &hubs[number % hubs.len()];
         let mut links = peers[number.saturating_sub(LINKS)..number].to_vec();
@@ -54,14 +57,14 @@ pub async fn start(hosts: Vec<Host>, hubs: &[(IpAddr, Mesh)]) {
         let credentials = Credentials::new(identity, Vec::new(), &host.nickname, PORT);
         let keys = credentials.tunnel_keys();
         let id = keys.peer;
-        let transports = Transports::start(keys, host.address, host.among, send);
+        let transports = Transports::start(keys, host.address, host.mesh_size, send);
         all.lock().insert(id, transports);
         let session = connect(*hub_address, credentials).await;
-        tokio::spawn(talk(session, first, queue, Arc::clone(&all)));
+        tokio::spawn(run_session(session, first, queue, Arc::clone(&all)));
     }
 }
 
-/// The message with all records of a host.
+/// Builds a delta that contains all of a host's records.
 fn all_records(host: &Host, identity: &Identity, links: &[(PeerId, IpAddr)]) -> Message {
     let info = PeerInfo {
         nickname: host.nickname.clone(),
@@ -87,7 +90,7 @@ fn all_records(host: &Host, identity: &Identity, links: &[(PeerId, IpAddr)]) -> 
     Message::Delta(delta.expect("some records"))
 }
 
-/// Returns a function that signs and queues a message of the tunnel.
+/// Returns a function that signs and queues a tunnel handshake message.
 fn sender(
     identity: &Identity,
     outbox: mpsc::UnboundedSender<Message>,
@@ -121,17 +124,21 @@ async fn connect(hub: IpAddr, credentials: Credentials) -> (TcpStream, Establish
         }
         let mut bytes = Vec::with_capacity(2048);
         let length = stream.read_buf(&mut bytes).await.expect("an answer");
-        assert!(length > 0, "the hub has ended the handshake");
+        assert!(
+            length > 0,
+            "the hub closed the connection during the handshake"
+        );
         handshake.handle_bytes(&bytes).expect("a hub's handshake");
     }
 }
 
-/// Sends the `first` message and those in the queue, answers heartbeats, and delivers the tunnel's messages.
-async fn talk(
+/// Runs a session: sends `first` and then the queued messages, responds to pings, and delivers
+/// tunnel messages.
+async fn run_session(
     (mut stream, session): (TcpStream, Established),
     first: Message,
     mut queue: mpsc::UnboundedReceiver<Message>,
-    all: All,
+    all: TransportsByPeer,
 ) {
     let (mut sealer, mut opener) = framing::split(session.transport, &session.surplus);
     let mut unsent = vec![first];
@@ -156,7 +163,7 @@ async fn talk(
         tokio::select! {
             message = queue.recv() => unsent.extend(message),
             length = stream.read_buf(opener.buffer()) => {
-                assert!(length.is_ok_and(|length| length > 0), "the hub has ended the session");
+                assert!(length.is_ok_and(|length| length > 0), "the hub closed the session");
             }
         }
     }

@@ -1,25 +1,30 @@
-//! Plays many hosts of a mesh. Their containers exist only in what they tell: on one network, the one with the
-//! subnet 10.0.0.0/8 that nobody gave a name.
+//! Simulates a large mesh, for measuring one real host that joins it.
 //!
-//! usage: crowd FIRST-ADDRESS HOSTS CONTAINERS [names]
+//! Usage: `crowd FIRST-ADDRESS HOSTS CONTAINERS [names]`
 //!
-//! Each host has an address of its own, the first and those after it; all must be addresses of this machine. The
-//! containers are shared out evenly, but for the last host: it has 100 at most, as a usual host, and all that changes
-//! later happens there. A peer signs all that it says, so a change costs the others more where a host has more
-//! containers. With `names`, hosts also tell the names of their containers, as with WEAVE_DNS=true.
+//! The hosts use consecutive addresses, all of which must be local. Their containers exist only as
+//! records, on one unnamed network with the subnet 10.0.0.0/8. With `names`, the hosts also publish
+//! DNS records, as they would with `WEAVE_DNS=true`.
 //!
-//! The last host and the neighbours of the one that is measured run the whole mesh. A thousand of those would be
-//! too many for one machine, so all others are [`distant`]. All have [`transports`] that probe and answer probes.
+//! Containers are distributed evenly, except that the last host has at most 100, like a typical
+//! host. All later changes happen there. This matters because a peer signs all its records, so a
+//! change is more expensive to process if its host has many containers.
 //!
-//! It says `ready SECONDS` when the neighbours know all containers. Then it answers commands, one in a line:
+//! Only the last host and the neighbours of the host under test run the full mesh protocol. A
+//! thousand such hosts would overload one machine, so the rest are [`distant`]. All hosts have
+//! [`transports`] that send and respond to probes.
 //!
-//! | command | answer |
+//! The program prints `ready SECONDS` once the neighbours know all containers. It then reads one
+//! command per line:
+//!
+//! | Command | Effect and output |
 //! |---|---|
-//! | `meet ADDRESS` | `ok`: the neighbours connect to this host |
-//! | `change MILLISECONDS COUNT` | when all is told: Ethernet address and second of the day (UTC) of each start |
-//! | `cpu PID` | nanoseconds of processor time that a process has had |
+//! | `meet ADDRESS` | Connects the neighbours to that host and prints `ok` |
+//! | `change MILLISECONDS COUNT` | Alternately starts and stops containers at this interval |
+//! | `cpu PID` | Prints the CPU time of a process in nanoseconds |
 //!
-//! `change` lets containers start and stop by turns, with this pause between two changes.
+//! When `change` has finished, it prints the MAC address and start time of each new container, in
+//! seconds since midnight UTC.
 
 mod distant;
 mod transports;
@@ -37,22 +42,23 @@ use weave_net::types::{Mac, SegmentId};
 
 use self::transports::Transports;
 
-/// The form of all records here: those of networks (`src/network/record.rs`) and of names (`src/dns/record.rs`).
-const FORM: u8 = 1;
+/// The format version of network records (`src/network/record.rs`) and DNS records
+/// (`src/dns/record.rs`).
+const RECORD_VERSION: u8 = 1;
 
-/// How long after its endpoint is there a host learns the name of a new container.
-const NAMED_AFTER: Duration = Duration::from_millis(400);
+/// Delay between creating a container's endpoint and learning its name.
+const NAME_DELAY: Duration = Duration::from_millis(400);
 
-/// How many more containers the last host has than it was told: some that can stop.
-const SPARE: u32 = 12;
+/// Number of extra containers on the last host, so that there are some to stop.
+const SPARE_CONTAINERS: u32 = 12;
 
-/// How many neighbours the measured host gets: one of a large mesh has 8 to 16.
+/// Number of neighbours of the host under test. Hosts in a large mesh have 8 to 16.
 const NEIGHBOURS: u32 = 12;
 
 /// The port of the mesh and of the tunnel.
 const PORT: u16 = 6783;
 
-/// A container: its number in the whole crowd says everything about it.
+/// A simulated container. All its properties are derived from its global index.
 #[derive(Clone, Copy)]
 struct Container(u32);
 
@@ -69,23 +75,23 @@ impl Container {
         format!("container-{}", self.0)
     }
 
-    /// What its host tells of its endpoint: without a name until the engine has told that.
+    /// Returns the endpoint record, which has no name until the engine has reported one.
     fn endpoint(self, named: bool) -> (Key, Bytes) {
         let name = named.then(|| self.name());
         let (ipv4, ipv6) = (Some(self.address()), None::<Ipv6Addr>);
         let record = (segment(), self.mac(), ipv4, ipv6, name, 1_u64);
         let key = Key::new(Kind::ENDPOINT, format!("{:012x}", self.0));
-        (key, codec::encode(FORM, &record))
+        (key, codec::encode(RECORD_VERSION, &record))
     }
 
-    /// What its host tells of its names.
+    /// Returns the DNS record.
     fn names(self) -> (Key, Bytes) {
         let addresses = vec![IpAddr::from(self.address())];
         let names = vec![format!("{}.weave.local", self.name())];
         let bindings = vec![(Some(segment()), addresses, names)];
         let record = (Some(self.name()), bindings);
         let key = Key::new(Kind::NAME, format!("{:012x}", self.0));
-        (key, codec::encode(FORM, &record))
+        (key, codec::encode(RECORD_VERSION, &record))
     }
 }
 
@@ -93,17 +99,17 @@ fn segment() -> SegmentId {
     SegmentId::of_subnets(["10.0.0.0/8".parse().expect("a subnet")])
 }
 
-/// What a host with these containers tells before anything else.
+/// Returns the initial records of a host with these containers.
 fn records(
     host: &str,
     containers: impl Iterator<Item = Container>,
     names: bool,
 ) -> Vec<(Key, Bytes)> {
     let (underlay_mtu, mtu, encrypted) = (1500_u16, 1450_u16, false);
-    let takes_part = codec::encode(FORM, &(underlay_mtu, mtu, host, encrypted));
+    let membership = codec::encode(RECORD_VERSION, &(underlay_mtu, mtu, host, encrypted));
     let mut records = vec![(
         Key::new(Kind::SEGMENT, segment().as_str().to_owned()),
-        takes_part,
+        membership,
     )];
     for container in containers {
         records.push(container.endpoint(true));
@@ -112,16 +118,16 @@ fn records(
     records
 }
 
-/// A host of the crowd.
+/// A simulated host.
 struct Host {
     nickname: String,
     address: IpAddr,
     records: Vec<(Key, Bytes)>,
-    /// How many hosts the crowd has.
-    among: u32,
+    /// Total number of simulated hosts.
+    mesh_size: u32,
 }
 
-/// Starts a host that runs the whole mesh, and connects to these others.
+/// Starts a host that runs the full mesh protocol, and connects it to `others`.
 fn start(host: Host, others: &[(IpAddr, Mesh)]) -> Mesh {
     let others = others.iter().map(|(address, _)| (*address).into());
     let config = MeshConfig {
@@ -143,7 +149,7 @@ fn start(host: Host, others: &[(IpAddr, Mesh)]) -> Mesh {
             .send(to, Kind::TUNNEL, payload)
             .expect("a short message")
     };
-    let transports = Transports::start(mesh.tunnel_keys(), host.address, host.among, send);
+    let transports = Transports::start(mesh.tunnel_keys(), host.address, host.mesh_size, send);
     let mut events = mesh.subscribe_to(&[Kind::TUNNEL]);
     tokio::spawn(async move {
         while let Some(event) = events.recv().await {
@@ -155,8 +161,8 @@ fn start(host: Host, others: &[(IpAddr, Mesh)]) -> Mesh {
     mesh
 }
 
-/// Waits until the neighbours reach so many hosts and know so many records.
-async fn formed(neighbours: &[(IpAddr, Mesh)], hosts: usize, records: usize) {
+/// Waits until every neighbour reaches at least `hosts` peers and has at least `records` records.
+async fn wait_for_convergence(neighbours: &[(IpAddr, Mesh)], hosts: usize, records: usize) {
     for (_, host) in neighbours {
         loop {
             let status = host.status();
@@ -174,8 +180,8 @@ fn publish(host: &Mesh, key: Key, value: Option<Bytes>) {
     host.publish(key, value).expect("a short record");
 }
 
-/// Lets a container start as the other hosts see it; returns when that was.
-async fn begin(host: &Mesh, container: Container, names: bool) -> f64 {
+/// Publishes the records of a new container. Returns its start time in seconds since midnight UTC.
+async fn start_container(host: &Mesh, container: Container, names: bool) -> f64 {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .expect("a time after 1970");
@@ -183,7 +189,7 @@ async fn begin(host: &Mesh, container: Container, names: bool) -> f64 {
     publish(host, key, Some(value));
     let host = host.clone();
     tokio::spawn(async move {
-        sleep(NAMED_AFTER).await;
+        sleep(NAME_DELAY).await;
         let (key, value) = container.endpoint(true);
         publish(&host, key, Some(value));
         if names {
@@ -194,37 +200,43 @@ async fn begin(host: &Mesh, container: Container, names: bool) -> f64 {
     now.as_secs_f64() % 86400.0
 }
 
-/// The containers of the last host that start and stop.
-struct Turn {
-    /// The number of the next one that starts.
+/// State of the container churn on the last host.
+struct Churn {
+    /// Index of the next container to start.
     next: u32,
-    /// Whether one stops before that.
+    /// Whether the next change stops a container.
     stops: bool,
 }
 
-/// Carries out `change`.
-async fn change(host: &Mesh, pause: Duration, count: u32, turn: &mut Turn, names: bool) -> String {
+/// Executes the `change` command.
+async fn change(
+    host: &Mesh,
+    pause: Duration,
+    count: u32,
+    churn: &mut Churn,
+    names: bool,
+) -> String {
     let mut starts = Vec::new();
     let mut due = Instant::now();
     for _ in 0..count {
-        if turn.stops {
-            // Not the one that has just started: its name is still to come.
-            let ended = Container(turn.next - SPARE);
+        if churn.stops {
+            // Stop an older container, because the newest has not published its name yet.
+            let ended = Container(churn.next - SPARE_CONTAINERS);
             publish(host, ended.endpoint(true).0, None);
             if names {
                 publish(host, ended.names().0, None);
             }
         } else {
-            let container = Container(turn.next);
-            turn.next += 1;
-            let at = begin(host, container, names).await;
+            let container = Container(churn.next);
+            churn.next += 1;
+            let at = start_container(host, container, names).await;
             starts.push(format!("{} {at:.6}", container.mac()));
         }
-        turn.stops = !turn.stops;
+        churn.stops = !churn.stops;
         due += pause;
         sleep(due.saturating_duration_since(Instant::now())).await;
     }
-    sleep(NAMED_AFTER * 2).await;
+    sleep(NAME_DELAY * 2).await;
     starts.join(" ")
 }
 
@@ -256,7 +268,7 @@ async fn main() {
             address: Ipv4Addr::from(u32::from(first) + number).into(),
             records: records(&nickname, (share(number)..end).map(Container), names),
             nickname,
-            among: hosts,
+            mesh_size: hosts,
         }
     };
     weave_net::linux::open_files::raise_limit();
@@ -265,20 +277,21 @@ async fn main() {
     for host in (distant..others).map(host) {
         neighbours.push((host.address, start(host, &neighbours)));
     }
-    // In a large mesh most changes are made by hosts that are no neighbours, and that few of the neighbours are connected with.
+    // Connect the last host to only one neighbour. In a large mesh, most changes come from distant
+    // hosts.
     let last = &start(host(others), &neighbours[..1]);
     distant::start((0..distant).map(host).collect(), &neighbours).await;
     let records = containers as usize * (1 + usize::from(names));
-    formed(&neighbours, hosts as usize, records).await;
+    wait_for_convergence(&neighbours, hosts as usize, records).await;
     println!("ready {:.1}", began.elapsed().as_secs_f64());
 
-    let mut turn = Turn {
+    let mut churn = Churn {
         next: containers,
         stops: false,
     };
-    for _ in 0..SPARE {
-        begin(last, Container(turn.next), names).await;
-        turn.next += 1;
+    for _ in 0..SPARE_CONTAINERS {
+        start_container(last, Container(churn.next), names).await;
+        churn.next += 1;
     }
     for line in std::io::stdin().lock().lines().map_while(Result::ok) {
         let words: Vec<&str> = line.split_whitespace().collect();
@@ -292,7 +305,7 @@ async fn main() {
             ["change", pause, count] => {
                 let pause = Duration::from_millis(pause.parse().expect("milliseconds"));
                 let count = count.parse().expect("a number of changes");
-                change(last, pause, count, &mut turn, names).await
+                change(last, pause, count, &mut churn, names).await
             }
             ["cpu", pid] => {
                 let pid = Pid::from_raw(pid.parse().expect("a process"));

@@ -1,5 +1,7 @@
-//! The transports of a played host: the real tunnel, and a UDP socket in place of a VXLAN device. They answer the probes of
-//! the host that is measured, and probe it as often as a daemon would.
+//! The transports of a simulated host: a real tunnel, and a UDP socket in place of a VXLAN device.
+//!
+//! They respond to probes from the host under test, and probe it at the same rate as a daemon
+//! would.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -19,21 +21,23 @@ use crate::PORT;
 
 const VXLAN_PORT: u16 = PORT + 1;
 
-/// A daemon probes five of the peers that it does not use each second (`src/network/transport/probe_schedule.rs`).
-const TURN: Duration = Duration::from_millis(200);
+/// A daemon probes five idle peers per second (`src/network/transport/probe_schedule.rs`).
+const IDLE_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The number of a probe on a path that is known to work (`src/datapath/vxlan_probe.rs`), and the size of its frame.
-const ROUTINE: u64 = 1 << 31;
+/// The sequence number of a probe on a working path (`src/datapath/vxlan_probe.rs`).
+const ROUTINE_PROBE_SEQ: u64 = 1 << 31;
+/// The frame size of a full-size probe, in bytes.
 const FULL_SIZE: u16 = 1464;
 
 pub struct Transports(Arc<Tunnel>);
 
 impl Transports {
-    /// Starts them for one `among` so many hosts. `send` has the mesh carry a message of the tunnel.
+    /// Starts the transports of one host in a mesh of `mesh_size`. `send` passes a tunnel handshake
+    /// message to the mesh.
     pub fn start(
         keys: TunnelKeys,
         address: IpAddr,
-        among: u32,
+        mesh_size: u32,
         send: impl Fn(PeerId, Bytes) + Send + 'static,
     ) -> Self {
         let config = TunnelConfig {
@@ -49,18 +53,19 @@ impl Transports {
             }
         });
         let tunnel = Arc::new(tunnel.expect("the tunnel's port"));
-        let period = (TURN * among).max(Duration::from_secs(1));
+        let period = (IDLE_PROBE_INTERVAL * mesh_size).max(Duration::from_secs(1));
         tokio::spawn(probe(keys.peer, address, period, Arc::clone(&tunnel)));
         Self(tunnel)
     }
 
-    /// Takes a message of the tunnel that the mesh has brought.
+    /// Handles a tunnel handshake message from the mesh.
     pub fn handle_message(&self, from: PeerId, payload: Bytes) {
         self.0.handle_mesh_message(from, payload);
     }
 }
 
-/// Answers VXLAN's probes. Once in a period it probes their sender by both transports, as long as that one answers.
+/// Responds to VXLAN probes. Also probes their sender on both transports once per `period`, for as
+/// long as it responds.
 async fn probe(me: PeerId, address: IpAddr, period: Duration, tunnel: Arc<Tunnel>) {
     let socket = UdpSocket::bind((address, VXLAN_PORT)).await;
     let socket = socket.expect("VXLAN's port");
@@ -70,26 +75,27 @@ async fn probe(me: PeerId, address: IpAddr, period: Duration, tunnel: Arc<Tunnel
         // RFC 7348, section 5.
         let header = [[8, 0, 0, 0], (PROBE_VNI.get() << 8).to_be_bytes()];
         let datagram = [header.as_flattened(), &frame[VNET_HEADER..]].concat();
-        // A probe may get lost.
+        // Lost probes are tolerated.
         let _ = socket.send_to(&datagram, (at, VXLAN_PORT)).await;
     };
-    let mut turns = interval_at(Instant::now() + period.mul_f64(rand::random()), period);
+    let mut ticks = interval_at(Instant::now() + period.mul_f64(rand::random()), period);
     let mut buffer = vec![0; LARGEST.into()];
-    let mut heard = None;
+    let mut last_sender = None;
     loop {
         tokio::select! {
             Ok((length, from)) = socket.recv_from(&mut buffer) => {
                 let Some((message, peer)) = probe_frame::trailer(&buffer[..length]) else {
                     continue;
                 };
-                heard = Some((peer, from.ip()));
-                match message.answer {
-                    true => tunnel.ask([peer].into()),
-                    false => send((peer, from.ip()), message.seq, true).await,
+                last_sender = Some((peer, from.ip()));
+                if message.answer {
+                    tunnel.ask([peer].into());
+                } else {
+                    send((peer, from.ip()), message.seq, true).await;
                 }
             }
-            _ = turns.tick() => if let Some(to) = heard.take() {
-                send(to, ROUTINE, false).await;
+            _ = ticks.tick() => if let Some(to) = last_sender.take() {
+                send(to, ROUTINE_PROBE_SEQ, false).await;
             },
         }
     }

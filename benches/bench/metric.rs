@@ -1,65 +1,65 @@
-//! What is measured, of which networks, and what came out.
+//! The metrics, the benchmark cases and their results.
 
 use std::collections::BTreeMap;
 
-use crate::lab::{Underlay, has};
+use crate::lab::{Underlay, is_installed};
 use crate::network::Kind;
 
-/// One number of one network.
+/// A metric that is measured for each network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Figure {
+pub(crate) enum Metric {
     /// TCP, one stream, Gb/s.
     Tcp,
     /// TCP, four streams, Gb/s.
     TcpFour,
-    /// TCP, one stream the other way, Gb/s.
+    /// TCP, one stream in the reverse direction, Gb/s.
     Reverse,
-    /// TCP, four streams the other way, Gb/s.
+    /// TCP, four streams in the reverse direction, Gb/s.
     ReverseFour,
-    /// TCP, one stream each way at once, Gb/s of both together.
-    BothWays,
+    /// TCP, one simultaneous stream in each direction, total Gb/s.
+    Bidirectional,
     /// CPU seconds of the whole machine per gigabyte, one stream.
     Cpu,
     /// CPU seconds of both daemons per gigabyte, one stream.
     DaemonCpu,
-    /// Datagrams of 64 bytes sent, thousands a second.
+    /// 64-byte datagrams sent, kpps.
     Sent,
-    /// Datagrams that reached the other container, thousands a second.
-    Reached,
-    /// Round trips without other traffic: shortest, microseconds.
+    /// 64-byte datagrams received by the other container, kpps.
+    Received,
+    /// Minimum RTT without other traffic, in microseconds.
     IdleMin,
     /// Median.
     IdleMedian,
     /// 99th percentile.
     IdleTail,
-    /// Round trips beside one TCP stream: shortest, microseconds.
+    /// Minimum RTT alongside one TCP stream, in microseconds.
     LoadMin,
     /// Median.
     LoadMedian,
     /// 99th percentile.
     LoadTail,
-    /// Resident memory of the larger daemon at its peak, MB.
+    /// Peak resident memory of the larger daemon, MB.
     Memory,
 }
 
-/// Which way is better.
+/// Whether higher or lower values are better.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Better {
-    More,
-    Less,
+    Higher,
+    Lower,
 }
 
-impl Figure {
+impl Metric {
     pub(crate) const ALL: [Self; 16] = [
         Self::Tcp,
         Self::TcpFour,
         Self::Reverse,
         Self::ReverseFour,
-        Self::BothWays,
+        Self::Bidirectional,
         Self::Cpu,
         Self::DaemonCpu,
         Self::Sent,
-        Self::Reached,
+        Self::Received,
         Self::IdleMin,
         Self::IdleMedian,
         Self::IdleTail,
@@ -73,13 +73,13 @@ impl Figure {
         match self {
             Self::Tcp => "TCP 1, Gb/s",
             Self::TcpFour => "TCP 4",
-            Self::Reverse => "back 1",
-            Self::ReverseFour => "back 4",
-            Self::BothWays => "both ways",
+            Self::Reverse => "reverse 1",
+            Self::ReverseFour => "reverse 4",
+            Self::Bidirectional => "bidirectional",
             Self::Cpu => "CPU s/GB",
             Self::DaemonCpu => "daemons s/GB",
             Self::Sent => "64 B sent, kpps",
-            Self::Reached => "reached, kpps",
+            Self::Received => "received, kpps",
             Self::IdleMin => "idle RTT min, us",
             Self::IdleMedian => "median",
             Self::IdleTail => "p99",
@@ -90,7 +90,7 @@ impl Figure {
         }
     }
 
-    /// Its name without the columns beside it.
+    /// Returns a name that is unambiguous outside the table.
     pub(crate) fn long_name(self) -> &'static str {
         match self {
             Self::IdleMedian => "idle RTT median",
@@ -98,27 +98,27 @@ impl Figure {
         }
     }
 
-    /// Which way is better, of those that say how fast a network is.
+    /// Returns which direction is better, or `None` if the metric is not compared between networks.
     pub(crate) fn better(self) -> Option<Better> {
         match self {
             Self::Tcp
             | Self::TcpFour
             | Self::Reverse
             | Self::ReverseFour
-            | Self::BothWays
-            | Self::Reached => Some(Better::More),
-            Self::Cpu | Self::IdleMedian | Self::LoadMedian => Some(Better::Less),
+            | Self::Bidirectional
+            | Self::Received => Some(Better::Higher),
+            Self::Cpu | Self::IdleMedian | Self::LoadMedian => Some(Better::Lower),
             _ => None,
         }
     }
 }
 
-/// Where a flood of garbage goes.
+/// The target of a flood of invalid packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum FloodTo {
-    /// To a port that the receiving host's firewall drops: what sending it costs this machine.
+    /// A port that the receiver's firewall drops. This is the baseline for the cost of sending.
     Firewall,
-    /// To the tunnel's port.
+    /// The tunnel's port.
     Tunnel,
 }
 
@@ -128,8 +128,8 @@ pub(crate) struct Case {
     pub(crate) underlay: Underlay,
     pub(crate) kind: Kind,
     pub(crate) flood: Option<FloodTo>,
-    /// Three other hosts send to one at once, instead of one.
-    pub(crate) crowd: bool,
+    /// Whether three hosts send to one receiver at the same time.
+    pub(crate) fan_in: bool,
 }
 
 impl Case {
@@ -138,37 +138,41 @@ impl Case {
             underlay,
             kind,
             flood: None,
-            crowd: false,
+            fan_in: false,
         }
     }
 
     pub(crate) fn name(&self) -> String {
         let flood = match self.flood {
             None => "",
-            Some(FloodTo::Firewall) => ", garbage to a closed port",
-            Some(FloodTo::Tunnel) => ", garbage to the tunnel",
+            Some(FloodTo::Firewall) => ", flood to a closed port",
+            Some(FloodTo::Tunnel) => ", flood to the tunnel",
         };
-        let crowd = if self.crowd { ", from three hosts" } else { "" };
+        let fan_in = if self.fan_in {
+            ", from three hosts"
+        } else {
+            ""
+        };
         let (kind, underlay) = (self.kind.name(), self.underlay.name());
-        format!("{kind}{flood}{crowd} ({underlay})")
+        format!("{kind}{flood}{fan_in} ({underlay})")
     }
 
     pub(crate) fn hosts(&self) -> u8 {
-        match (self.crowd, self.kind, self.flood) {
+        match (self.fan_in, self.kind, self.flood) {
             (true, ..) => 4,
             (_, Kind::Relayed, _) | (.., Some(_)) => 3,
             _ => 2,
         }
     }
 
-    /// Why it cannot be measured here.
+    /// Returns the reason why this case cannot run on this machine, if any.
     pub(crate) fn missing(&self) -> Option<String> {
         let program = self.kind.program()?;
-        (!has(program)).then(|| format!("no program {program} here"))
+        (!is_installed(program)).then(|| format!("{program} is not installed"))
     }
 }
 
-/// All that is measured, in the order of a round.
+/// Returns all cases in the order in which they run.
 pub(crate) fn cases() -> impl Iterator<Item = Case> {
     let both = |kind| [Underlay::Plain, Underlay::Wire].map(|on| Case::new(kind, on));
     let lossy = |kind| [1, 10].map(|lost| Case::new(kind, Underlay::Lossy(lost)));
@@ -193,25 +197,25 @@ pub(crate) fn cases() -> impl Iterator<Item = Case> {
         });
     }
     cases.push(Case {
-        crowd: true,
+        fan_in: true,
         ..Case::new(Kind::Encrypted, Underlay::Plain)
     });
     cases.sort();
     cases.into_iter()
 }
 
-/// What came out, round by round.
+/// The measurements from all rounds.
 #[derive(Debug, Default)]
 pub(crate) struct Results {
-    figures: BTreeMap<Case, BTreeMap<Figure, Vec<f64>>>,
+    metrics: BTreeMap<Case, BTreeMap<Metric, Vec<f64>>>,
     pub(crate) skipped: BTreeMap<Case, String>,
 }
 
 impl Results {
-    pub(crate) fn add(&mut self, case: Case, figures: BTreeMap<Figure, f64>) {
-        let all = self.figures.entry(case).or_default();
-        for (figure, value) in figures {
-            all.entry(figure).or_default().push(value);
+    pub(crate) fn add(&mut self, case: Case, metrics: BTreeMap<Metric, f64>) {
+        let all = self.metrics.entry(case).or_default();
+        for (metric, value) in metrics {
+            all.entry(metric).or_default().push(value);
         }
     }
 
@@ -220,22 +224,22 @@ impl Results {
     }
 
     pub(crate) fn cases(&self) -> impl Iterator<Item = &Case> {
-        self.figures.keys()
+        self.metrics.keys()
     }
 
-    /// The median of the rounds.
-    pub(crate) fn median(&self, case: &Case, figure: Figure) -> Option<f64> {
-        quantile(self.figures.get(case)?.get(&figure)?, 0.5)
+    /// Returns the median over all rounds.
+    pub(crate) fn median(&self, case: &Case, metric: Metric) -> Option<f64> {
+        quantile(self.metrics.get(case)?.get(&metric)?, 0.5)
     }
 
-    /// The median of a network that no flood disturbs.
-    pub(crate) fn plain(&self, kind: Kind, underlay: Underlay, figure: Figure) -> Option<f64> {
-        self.median(&Case::new(kind, underlay), figure)
+    /// Returns the median for the two-host case without a flood.
+    pub(crate) fn plain(&self, kind: Kind, underlay: Underlay, metric: Metric) -> Option<f64> {
+        self.median(&Case::new(kind, underlay), metric)
     }
 }
 
-/// The value below which this part of the values lies.
-pub(crate) fn quantile(values: &[f64], part: f64) -> Option<f64> {
+/// Returns the quantile `fraction` (0 to 1) of `values`, or `None` if there are none.
+pub(crate) fn quantile(values: &[f64], fraction: f64) -> Option<f64> {
     let mut sorted = values.to_vec();
     sorted.sort_by(f64::total_cmp);
     let last = sorted.len().checked_sub(1)?;
@@ -244,11 +248,11 @@ pub(crate) fn quantile(values: &[f64], part: f64) -> Option<f64> {
         clippy::cast_sign_loss,
         reason = "an index"
     )]
-    let at = (last as f64 * part).round() as usize;
+    let at = (last as f64 * fraction).round() as usize;
     sorted.get(at).copied()
 }
 
-/// Three digits that mean something.
+/// Formats a value with about three significant digits.
 pub(crate) fn number(value: f64) -> String {
     match value {
         v if v >= 100.0 => format!("{v:.0}"),
