@@ -34,7 +34,8 @@ impl PathSelector {
 impl Peer {
     /// Returns the address that the tunnel should currently use for the peer.
     ///
-    /// A working address is kept. Otherwise the result alternates according to [`NAT_ATTEMPT_PERIODS`].
+    /// A working address is kept. Otherwise the result alternates according to
+    /// [`NAT_ATTEMPT_PERIODS`].
     pub(super) fn tunnel_address(&self, port: u16, now: Instant) -> Option<SocketAddr> {
         let own = self.address.map(|address| SocketAddr::new(address, port));
         let current = self.route.and_then(|route| route.address);
