@@ -1,4 +1,7 @@
-//! Network namespaces: made, kept alive, entered.
+//! Creates, persists and enters network namespaces.
+//!
+//! Code that must run in another namespace gets a dedicated thread, so that shared threads never
+//! change theirs.
 
 use std::fs::{self, File};
 use std::io;
@@ -15,19 +18,19 @@ use nix::sched::{CloneFlags, setns, unshare};
 /// The namespace a thread is in. Unlike `/proc/self`, this is right in every thread.
 const OF_THIS_THREAD: &str = "/proc/thread-self/ns/net";
 
-/// An open network namespace; it lives at least as long as this handle.
+/// A handle to a network namespace, which keeps the namespace alive.
 #[derive(Debug, Clone)]
 pub struct NetNs {
     fd: Arc<OwnedFd>,
 }
 
 impl NetNs {
-    /// The namespace of the calling thread.
+    /// Returns the namespace of the calling thread.
     pub fn current() -> io::Result<Self> {
         Ok(Self::from_file(File::open(OF_THIS_THREAD)?))
     }
 
-    /// A new namespace that only this handle keeps alive.
+    /// Creates a namespace that exists only as long as it is referenced.
     pub fn anonymous() -> io::Result<Self> {
         on_own_thread(|| {
             unshare(CloneFlags::CLONE_NEWNET)?;
@@ -35,13 +38,13 @@ impl NetNs {
         })?
     }
 
-    /// The namespace whose file is at this path.
+    /// Opens the namespace file at `path`.
     ///
     /// # Errors
-    /// When there is no such file, or it is not a network namespace.
+    /// Fails if the file does not exist or is not a network namespace.
     pub fn open(path: impl AsRef<Path>) -> io::Result<Self> {
         let namespace = Self::from_file(File::open(path)?);
-        // Only entering tells a namespace from any other file.
+        // Verify that the file is a network namespace by entering it.
         namespace.run(|| ())?;
         Ok(namespace)
     }
@@ -63,17 +66,20 @@ impl NetNs {
         }
     }
 
-    /// The namespace that a mount at `<run_dir>/netns/<name>` keeps, where `ip netns` shows it. If there is none, this is a
-    /// new one, which ends with its last handle unless it is [kept](Self::keep) as well.
+    /// Opens the namespace mounted at `<run_dir>/netns/<name>`, where `ip netns` lists it.
+    ///
+    /// If there is none, creates an anonymous namespace. Call [`keep`](Self::keep) to persist it.
     pub fn persistent(run_dir: &Path, name: &str) -> io::Result<Self> {
         Self::open(persistent_path(run_dir, name)).or_else(|_| Self::anonymous())
     }
 
-    /// Mounts the namespace where [`persistent`](Self::persistent) finds it, if it is not there: it is new, or another
-    /// program has ended that mount, as `ip -all netns delete` does. Returns whether that was so.
+    /// Bind-mounts the namespace at `<run_dir>/netns/<name>`, and returns whether the mount was
+    /// missing.
+    ///
+    /// It is missing if the namespace is new, or after a command such as `ip -all netns delete`.
     ///
     /// # Errors
-    /// When it cannot be mounted, or another namespace is there.
+    /// Fails if mounting fails or a different namespace is mounted there.
     pub fn keep(&self, run_dir: &Path, name: &str) -> io::Result<bool> {
         let path = persistent_path(run_dir, name);
         let identity = |file: fs::Metadata| (file.dev(), file.ino());
@@ -91,8 +97,8 @@ impl NetNs {
         Ok(true)
     }
 
-    /// Ends the mount that [`keep`](Self::keep) made; one that is not there is as good
-    /// as ended. The namespace goes with its last handle.
+    /// Removes the mount created by [`keep`](Self::keep), if it exists. The namespace is destroyed
+    /// when its last handle is dropped.
     pub fn forget(run_dir: &Path, name: &str) -> io::Result<()> {
         let path = persistent_path(run_dir, name);
         match umount2(&path, MntFlags::MNT_DETACH) {
@@ -105,13 +111,14 @@ impl NetNs {
         }
     }
 
-    /// Moves the calling thread into the namespace. It must be one that ends there.
+    /// Moves the calling thread into the namespace. The thread must not be reused for other work.
     pub(super) fn enter(&self) -> io::Result<()> {
         Ok(setns(&*self.fd, CloneFlags::CLONE_NEWNET)?)
     }
 
-    /// Runs `f` inside the namespace, on a thread of its own that ends with it: the caller's
-    /// thread never changes its namespace. Sockets that `f` opens stay in the namespace.
+    /// Runs `f` in the namespace on a temporary thread, and waits for the result.
+    ///
+    /// Sockets that `f` opens remain bound to the namespace.
     pub fn run<T: Send>(&self, f: impl FnOnce() -> T + Send) -> io::Result<T> {
         on_own_thread(|| {
             self.enter()?;
@@ -163,7 +170,7 @@ fn mount_here(path: &Path) -> io::Result<()> {
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;
     }
-    // What is in the way is no namespace: a file left when its mount ended with a reboot.
+    // Any existing file is a stale mount point, left over from before a reboot.
     File::create(path)?;
     let none: Option<&str> = None;
     mount(Some(OF_THIS_THREAD), path, none, MsFlags::MS_BIND, none)?;
@@ -174,7 +181,7 @@ fn mount_here(path: &Path) -> io::Result<()> {
 pub(crate) mod tests {
     use super::*;
 
-    /// Runs a test in a network namespace of its own; not at all where that takes more rights.
+    /// Runs a test in a new network namespace. Skips it when not running as root.
     pub(crate) fn in_namespace(test: impl FnOnce() + Send) {
         if nix::unistd::geteuid().is_root() {
             NetNs::anonymous().unwrap().run(test).unwrap();
