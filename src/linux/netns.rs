@@ -89,8 +89,7 @@ impl NetNs {
         }
         if Self::open(&path).is_ok() {
             let path = path.display();
-            let error =
-                format!("expected the namespace that this program made at {path}, found another");
+            let error = format!("a different network namespace is already mounted at {path}");
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, error));
         }
         self.run(|| mount_here(&path))??;
