@@ -3,7 +3,8 @@ SHELL := /bin/bash
 export PATH := $(PATH):$(HOME)/.cargo/bin
 PLUGIN := weaveworks/net-plugin:latest
 HOSTS ?= 3
-LAB := tests/lab/lab.sh
+# Not called LAB: that variable names the lab, and must reach the scripts unchanged.
+LAB_SH := tests/lab/lab.sh
 # A client of Docker's API in Rust.
 BOLLARD := tests/lab/clients/bollard
 # Says how long what follows took.
@@ -18,7 +19,7 @@ BENCHES := --bench '*'
 TARGET = $(shell rustc -vV | sed -n 's/^host: //p')
 AS_SHIPPED := RUSTFLAGS="-C target-feature=+crt-static"
 
-.PHONY: help deps test-deps plugin install uninstall release push check unit unit-tests other-tests clients lab-test test page-test vm-test lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-crowd fuzz
+.PHONY: help deps test-deps plugin install uninstall release push check unit unit-tests other-tests clients lab-test test page-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-crowd fuzz
 
 help: ## what can be made
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | column -t -s $$'\t'
@@ -85,6 +86,13 @@ page-test: ## look at the status page in Chromium, if there is one; pictures go 
 vm-test: ## try the plugin on stock Debian machines in qemu, amd64 and arm64 together (as root)
 	tests/vm/run.sh
 
+# Not part of `make test`: it runs for as long as it is given, and the timing of its faults varies.
+chaos-test: $(if $(BUNDLE),,plugin) ## random operations and faults on four engines (as root; SEED=1 MINUTES=15 MODE=standalone|swarm ENGINE=20.10|26|28)
+	python3 -m tests.chaos $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(MODE),--mode $(MODE))
+
+chaos-self-check: $(if $(BUNDLE),,plugin) ## prove that every invariant of chaos-test can fail (as root)
+	python3 -m tests.chaos --self-check
+
 figures: plugin ## measure against Docker's overlay, side by side
 	tests/lab/measure/figures.sh
 	tests/lab/measure/services_figures.sh
@@ -111,14 +119,14 @@ fuzz: ## run every fuzz target for FUZZ_SECONDS (60) each (needs nightly Rust an
 	  cargo +nightly fuzz run "$$target" -- -max_total_time=$(or $(FUZZ_SECONDS),60) || exit 1; done
 
 lab: plugin ## HOSTS engines on this machine, the plugin on each, to play with
-	$(LAB) up $(HOSTS)
-	$(LAB) image
-	$(LAB) plugin all install WEAVE_PEERS="$(foreach n,$(shell seq $(HOSTS)),192.168.77.$(n))"
-	@$(LAB) ps
-	@echo "a shell on host 1: $(LAB) shell 1     everything else: $(LAB) help     stop: make lab-down"
+	$(LAB_SH) up $(HOSTS)
+	$(LAB_SH) image
+	$(LAB_SH) plugin all install WEAVE_PEERS="$(foreach n,$(shell seq $(HOSTS)),192.168.77.$(n))"
+	@$(LAB_SH) ps
+	@echo "a shell on host 1: $(LAB_SH) shell 1     everything else: $(LAB_SH) help     stop: make lab-down"
 
 lab-down: ## stop the lab, leave nothing
-	$(LAB) down
+	$(LAB_SH) down
 
 demo: plugin ## two engines, one network: containers on both ping each other
 	tests/lab/demo.sh

@@ -1,0 +1,7 @@
+"""Random operations and random faults on real Docker Engines; see "Chaos test" in tests/README.md.
+
+Each round runs Docker and `weave` commands (`workload`) on four lab hosts (`lab`, `cluster`) while
+it injects faults (`faults`). Once all faults are reverted, the hosts are inspected (`snapshot`,
+`probes`, `resources`) until all `invariants` hold again (`convergence`). `runner` drives the
+rounds, `report` summarises them, and `selfcheck` proves that every invariant can fail.
+"""

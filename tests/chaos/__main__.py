@@ -1,0 +1,96 @@
+"""Runs random operations and random faults on four Docker Engines, and checks invariants.
+
+Needs root. LAB names the lab (default: chaos), and BUNDLE the plugin bundle (default: plugin/).
+Exit code 0: no lasting violation; 1: lasting violations; 2: the test failed or was interrupted.
+"""
+
+import argparse
+import math
+import os
+import signal
+import sys
+import time
+import traceback
+from pathlib import Path
+
+from . import plan, report, selfcheck
+from .cluster import Cluster
+from .lab import REPOSITORY, Lab, LabError
+from .runner import Runner
+
+
+def parse_arguments():
+    parser = argparse.ArgumentParser(prog="python3 -m tests.chaos", description=__doc__)
+    add = parser.add_argument
+    add(
+        "--seed",
+        type=int,
+        default=1,
+        help="determines operations and faults; an odd seed also selects a password on standalone "
+        "hosts, or three managers in a swarm (default: %(default)s)",
+    )
+    add("--minutes", type=float, default=15, help="start no round later (default: %(default)s)")
+    add("--mode", choices=["standalone", "swarm"], default="standalone")
+    add(
+        "--engine",
+        default=os.environ.get("ENGINE") or "native",
+        help="20.10, 26, 28 or a directory (default: ENGINE, or the machine's own)",
+    )
+    add("--replay", type=Path, metavar="PLAN", help="run a plan.jsonl; give its seed and mode too")
+    add("--self-check", action="store_true", help="prove that every invariant can fail")
+    return parser.parse_args()
+
+
+def run_rounds(lab, arguments):
+    """Runs the test and prints its summary. Returns whether there was no lasting violation."""
+    cluster = Cluster(swarm=arguments.mode == "swarm", hardened=arguments.seed % 2 == 1)
+    title = f"seed {arguments.seed}, {cluster}, engine {arguments.engine}"
+    print(title)
+    if arguments.replay:
+        rounds, minutes = plan.load(arguments.replay), math.inf
+    else:
+        rounds, minutes = plan.generate(arguments.seed, cluster), arguments.minutes
+    cluster.set_up(lab)
+    runner = Runner(lab, cluster)
+    lab.background(runner.monitor.record_trend)
+    start = time.monotonic()
+    try:
+        for steps in rounds:
+            print(report.round_line(runner.run_round(steps)))
+            if not runner.can_continue or time.monotonic() - start >= minutes * 60:
+                break
+    finally:
+        heading = f"==== {title}, {(time.monotonic() - start) / 60:.1f} minutes"
+        summary = f"{heading}\n{report.summary(runner.rounds, runner.monitor)}\n"
+        (lab.logs / "summary.txt").write_text(summary)
+        print(f"\n{summary}", end="")
+    return not any(result.violations for result in runner.rounds)
+
+
+def main():
+    arguments = parse_arguments()
+    sys.stdout.reconfigure(line_buffering=True)
+    for number in (signal.SIGTERM, signal.SIGHUP):
+        signal.signal(number, signal.default_int_handler)
+    bundle = Path(os.environ.get("BUNDLE") or REPOSITORY / "plugin").resolve()
+    try:
+        if os.geteuid() != 0:
+            raise LabError("the lab needs root")
+        if not (bundle / "rootfs/weave").is_file():
+            raise LabError(f"no bundle in {bundle}: run `make plugin`, or set BUNDLE")
+        with Lab(os.environ.get("LAB") or "chaos", arguments.engine, bundle) as lab:
+            print(f"logs: {lab.logs}")
+            passed = selfcheck.run(lab) if arguments.self_check else run_rounds(lab, arguments)
+        return 0 if passed else 1
+    except KeyboardInterrupt:
+        print("chaos: interrupted", file=sys.stderr)
+    except LabError as error:
+        print(f"chaos: {error}", file=sys.stderr)
+    except Exception:
+        # Python's own exit code would be 1, which stands for a lasting violation.
+        traceback.print_exc()
+    return 2
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,128 @@
+"""Test traffic. Each probe uses the network namespace of the calling thread."""
+
+import contextlib
+import select
+import socket
+import struct
+import time
+from ipaddress import ip_address
+
+ATTEMPTS = 3
+# Seconds to wait for the responses to each attempt.
+ATTEMPT_TIMEOUT = 0.5
+# The port of tests/lab/clients/answer.pl, which runs in every container.
+ANSWER_PORT = 80
+ETH_P_ARP = 0x0806
+ICMPV6_ECHO_REQUEST, ICMPV6_ECHO_REPLY = 128, 129
+DNS_TYPES = {4: 1, 6: 28}  # A and AAAA, by IP version
+
+
+def udp_hostnames(addresses, size):
+    """Sends `size` bytes to each IPv4 address. Returns the host name of each one that responds."""
+
+    def parse(data, sender):
+        return ip_address(sender[0]), data.split()[0].decode()
+
+    requests = {address: (bytes(size), (str(address), ANSWER_PORT)) for address in addresses}
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+        return _exchange(client, requests, parse)
+
+
+def ping6(addresses, size):
+    """Sends an echo request of `size` bytes to each IPv6 address. Returns those that respond."""
+
+    def parse(data, sender):
+        is_reply = data[0] == ICMPV6_ECHO_REPLY and len(data) == size
+        return (ip_address(sender[0]) if is_reply else None), True
+
+    # The kernel fills in the checksum.
+    request = bytes([ICMPV6_ECHO_REQUEST]).ljust(size, b"\0")
+    requests = {address: (request, (str(address), 0)) for address in addresses}
+    with socket.socket(socket.AF_INET6, socket.SOCK_RAW, socket.IPPROTO_ICMPV6) as client:
+        return set(_exchange(client, requests, parse))
+
+
+def arp(device, mac, addresses):
+    """Broadcasts an ARP probe (RFC 5227) for each address. Returns those that respond."""
+
+    def parse(data, _sender):
+        is_reply = data[7] == 2
+        return (ip_address(data[14:18]) if is_reply else None), True
+
+    # Ethernet, IPv4, the lengths of their addresses, "request", and the sender's MAC address.
+    header = struct.pack("!HHBBH", 1, 0x0800, 6, 4, 1) + bytes.fromhex(mac.replace(":", ""))
+    broadcast = (device, ETH_P_ARP, 0, 0, b"\xff" * 6)
+    requests = {address: (header + bytes(10) + address.packed, broadcast) for address in addresses}
+    with socket.socket(socket.AF_PACKET, socket.SOCK_DGRAM) as client:
+        client.bind((device, ETH_P_ARP))
+        return set(_exchange(client, requests, parse))
+
+
+def tcp_backend(address):
+    """Connects to a virtual IP. Returns the address of the task that accepts, or None."""
+    try:
+        with socket.create_connection((str(address), ANSWER_PORT), timeout=2) as connection:
+            return ip_address(connection.recv(100).decode().partition(" ")[0])
+    except (OSError, ValueError):
+        return None
+
+
+def resolve(server, names):
+    """Queries A and AAAA records. Returns the addresses of each name that got both responses."""
+    questions = [(name, version) for name in names for version in DNS_TYPES]
+    requests = {
+        number: (_dns_query(number, name, DNS_TYPES[version]), (server, 53))
+        for number, (name, version) in enumerate(questions)
+    }
+    with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as client:
+        responses = _exchange(client, requests, lambda data, _sender: _dns_response(data))
+    answers = {questions[number]: addresses for number, addresses in responses.items()}
+    complete = [name for name in names if (name, 4) in answers and (name, 6) in answers]
+    return {name: answers[name, 4] + answers[name, 6] for name in complete}
+
+
+def _dns_query(number, name, record_type):
+    labels = b"".join(bytes([len(label)]) + label.encode() for label in name.split("."))
+    header = struct.pack("!6H", number, 0x0100, 1, 0, 0, 0)
+    return header + labels + struct.pack("!BHH", 0, record_type, 1)
+
+
+def _dns_response(data):
+    """Returns the id of a response and its addresses (RFC 1035, section 4.1)."""
+    number, _flags, _questions, answer_count = struct.unpack_from("!4H", data)
+    offset = _skip_dns_name(data, 12) + 4
+    addresses = []
+    for _ in range(answer_count):
+        offset = _skip_dns_name(data, offset)
+        _type, _class, _ttl, length = struct.unpack_from("!HHIH", data, offset)
+        offset += 10 + length
+        addresses.append(ip_address(data[offset - length : offset]))
+    return number, addresses
+
+
+def _skip_dns_name(data, offset):
+    while 0 < data[offset] < 0xC0:
+        offset += 1 + data[offset]
+    # A name ends with an empty label or with a compression pointer.
+    return offset + (1 if data[offset] == 0 else 2)
+
+
+def _exchange(client, requests, parse):
+    """Sends datagrams, and retransmits those without a response.
+
+    `requests` maps keys to (payload, destination). `parse` turns a datagram and its sender into
+    (key, value). Returns the value for each key that got a response.
+    """
+    responses = {}
+    for _ in range(ATTEMPTS):
+        for key in requests.keys() - responses.keys():
+            with contextlib.suppress(OSError):
+                client.sendto(*requests[key])
+        deadline = time.monotonic() + ATTEMPT_TIMEOUT
+        while len(responses) < len(requests):
+            if not select.select([client], [], [], max(0, deadline - time.monotonic()))[0]:
+                break
+            key, value = parse(*client.recvfrom(4096))
+            if key in requests:
+                responses[key] = value
+    return responses

@@ -1,0 +1,95 @@
+"""The daemons' memory and file descriptors over time, and crashes."""
+
+import re
+import time
+from typing import NamedTuple
+
+from .cluster import WITNESS
+from .invariants import Violation
+from .lab import parallel
+
+MEMORY, FILE_DESCRIPTORS, NO_CRASHES = "bounded_memory", "bounded_descriptors", "no_crashes"
+INVARIANTS = (FILE_DESCRIPTORS, MEMORY, NO_CRASHES)
+# How much the witness may grow after its first sample. Both limits are far above the variation
+# that the workload causes; the summary's trend shows slower leaks.
+MAX_MEMORY_GROWTH_KB = 8192
+MAX_DESCRIPTOR_GROWTH = 40
+# Seconds between two samples of the memory trend.
+TREND_INTERVAL = 10
+
+
+class Usage(NamedTuple):
+    """The resources of one daemon."""
+
+    # The pid and the start time; a pid alone repeats after a reboot.
+    process: tuple
+    # RssAnon. Unlike VmRSS, it does not depend on which pages of the binary the kernel has cached.
+    memory_kb: int
+    descriptors: int
+
+
+class Sample(NamedTuple):
+    """The usage of all daemons at one time, by host number; None for a daemon that is down."""
+
+    minutes: float
+    usage: dict
+
+
+class ResourceMonitor:
+    """Samples all daemons. Only the witness is never restarted, so only its growth is judged."""
+
+    def __init__(self, lab, max_memory_growth_kb=MAX_MEMORY_GROWTH_KB):
+        self._lab = lab
+        self._max_memory_growth_kb = max_memory_growth_kb
+        self._start = time.monotonic()
+        # One sample for each round.
+        self.samples = []
+        # (minutes, kB), from `record_trend`.
+        self.witness_memory = []
+
+    def record_trend(self):
+        """Samples the witness until the lab shuts down. Rounds are too rare to show a trend."""
+        while not self._lab.closing.wait(TREND_INTERVAL):
+            if usage := _read_usage(self._lab.host(WITNESS)):
+                self.witness_memory.append((self._minutes(), usage.memory_kb))
+
+    def check(self):
+        """Takes a sample and returns the violations. None of them gets time to go away."""
+        usage = dict(enumerate(parallel(_read_usage, self._lab.hosts), start=1))
+        self.samples.append(Sample(self._minutes(), usage))
+        return {*self._check_witness(), *self._check_logs()}
+
+    def _minutes(self):
+        return (time.monotonic() - self._start) / 60
+
+    def _check_witness(self):
+        subject = str(self._lab.host(WITNESS))
+        history = [sample.usage[WITNESS] for sample in self.samples]
+        first, last = history[0], history[-1]
+        if first is None or last is None or first.process != last.process:
+            yield Violation(NO_CRASHES, subject, "the daemon exited without a fault", limit=0)
+            return
+        if last.memory_kb > first.memory_kb + self._max_memory_growth_kb:
+            detail = f"grew from {first.memory_kb} to {last.memory_kb} kB"
+            yield Violation(MEMORY, subject, detail, limit=0)
+        if last.descriptors > first.descriptors + MAX_DESCRIPTOR_GROWTH:
+            detail = f"grew from {first.descriptors} to {last.descriptors}"
+            yield Violation(FILE_DESCRIPTORS, subject, detail, limit=0)
+
+    def _check_logs(self):
+        for host in self._lab.hosts:
+            for location in set(re.findall(r"panicked at ([\w./:-]+)", host.script("log").output)):
+                yield Violation(NO_CRASHES, f"{host} at {location}", "the daemon panicked", limit=0)
+
+
+def _read_usage(host):
+    pid = host.daemon_pid()
+    try:
+        process = host.root / f"proc/{pid}"
+        # The start time is field 22, and the name in field 2 ends with a parenthesis (proc(5)).
+        start_time = (process / "stat").read_text().rpartition(")")[2].split()[19]
+        memory = re.search(r"RssAnon:\s+(\d+)", (process / "status").read_text())
+        descriptors = len(list((process / "fd").iterdir()))
+    except OSError:
+        return None
+    return Usage((pid, start_time), int(memory[1]), descriptors) if memory else None

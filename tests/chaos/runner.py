@@ -1,0 +1,150 @@
+"""Runs rounds of operations and faults, and checks the invariants after each one."""
+
+import json
+import time
+from dataclasses import asdict, dataclass
+
+from . import invariants, plan
+from .cluster import network_of
+from .convergence import converge
+from .faults import Fault, FaultInjector
+from .resources import ResourceMonitor
+from .workload import Workload
+
+
+@dataclass
+class Round:
+    """The result of one round."""
+
+    number: int
+    operations: int
+    succeeded: int
+    # The kind of each fault that was injected.
+    faults: list[str]
+    # Seconds from the end of the last fault to the start of the last check.
+    convergence: float
+    # The lasting violations that no earlier round has reported.
+    violations: list[invariants.Violation]
+    # What the test had to do in place of an operator.
+    interventions: list[str]
+    # How many container interfaces were checked.
+    interfaces: int
+
+
+class Runner:
+    """Holds the state that carries over from round to round."""
+
+    def __init__(self, lab, cluster):
+        self.rounds = []
+        self.monitor = ResourceMonitor(lab)
+        self._lab = lab
+        self._cluster = cluster
+        self._workload = Workload(lab)
+        self._injector = FaultInjector(lab)
+        # Lasting violations that are still present. A leak is reported once, not in every round.
+        self._known = set()
+        self._snapshot = None
+        self._interventions = []
+        self._engines_killed = set()
+        self._inconsistent = set()
+
+    @property
+    def can_continue(self):
+        """Whether the hosts could be inspected at the end of the last round."""
+        return self._snapshot is not None
+
+    def run_round(self, steps):
+        """Runs the steps of one round, waits for convergence and returns the result."""
+        number = len(self.rounds) + 1
+        self._lab.log(f"ROUND {number}")
+        plan.append(self._lab.logs / "plan.jsonl", number, steps)
+        self._workload.failed_links.clear()
+        operations, faults = self._run_steps(steps)
+        self._engines_killed = {fault.host for fault in faults if fault.kind == "kill dockerd"}
+        self._interventions = self._injector.recover()
+        self._lab.log("ALL FAULTS REVERTED")
+
+        state = converge(self._lab, self._check_state, self._known)
+        lasting, remaining = state.lasting, state.remaining
+        if self.can_continue:
+            if lasting:
+                self._save_snapshot(number)
+            resources = self.monitor.check()
+            startup = converge(self._lab, lambda: invariants.check_startup(self._lab), self._known)
+            lasting = lasting | startup.lasting | (resources - self._known)
+            remaining = remaining | startup.remaining | resources
+            self._workload.start_stopped_containers()
+        self._known = remaining
+
+        result = Round(
+            number=number,
+            operations=len(operations),
+            succeeded=sum(job.done() and job.result() for job in operations),
+            faults=[fault.kind for fault in faults],
+            convergence=state.seconds,
+            violations=sorted(lasting),
+            interventions=self._interventions,
+            interfaces=len(self._snapshot.interfaces) if self._snapshot else 0,
+        )
+        self.rounds.append(result)
+        with open(self._lab.logs / "rounds.jsonl", "a") as file:
+            usage = self.monitor.samples[-1].usage if self.can_continue else None
+            print(json.dumps(asdict(result) | {"usage": usage}), file=file)
+        return result
+
+    def _run_steps(self, steps):
+        """Returns the futures of the operations and the injected faults, once all are reverted."""
+        start = time.monotonic()
+        operations, faults = [], []
+        for at, action in steps:
+            self._lab.sleep(start + at - time.monotonic())
+            if isinstance(action, Fault):
+                faults.append((action, self._lab.background(self._injector.inject, action)))
+            else:
+                operations.append(self._lab.background(self._workload.perform, action))
+        return operations, [fault for fault, job in faults if job.result()]
+
+    def _check_state(self):
+        violations, self._snapshot = invariants.check_state(
+            self._lab, self._cluster, self._workload
+        )
+        if self._snapshot and not self._workload.running:
+            self._remove_inconsistent_containers()
+        return violations
+
+    def _remove_inconsistent_containers(self):
+        """Removes the containers for which two consecutive snapshots show a fault of Docker's."""
+        containers = {c.details["Id"]: c for c in self._snapshot.containers}
+        inconsistent = {
+            id for id, container in containers.items() if self._is_dockers_fault(container)
+        }
+        for id in inconsistent & self._inconsistent:
+            container = containers[id]
+            result = container.host.run(f"docker rm -f {id}")
+            self._lab.log(f"{container.host} RECOVER remove {container.name}: {result}")
+            self._interventions.append(
+                "removed a container whose networks Docker had recorded wrongly"
+            )
+        self._inconsistent = inconsistent
+
+    def _is_dockers_fault(self, container):
+        """Whether Docker's record of a container is wrong for a reason that no driver can fix.
+
+        Docker changes the interface and its record in separate steps. It does not reconcile them if
+        it is killed in between, or if a `connect` or `disconnect` fails halfway.
+        """
+        only_recorded, only_configured = invariants.address_mismatch(container)
+        if only_configured and not only_recorded and container.host.number in self._engines_killed:
+            return True
+        links = {
+            (container.name, network_of(address)) for address in only_recorded | only_configured
+        }
+        return bool(links) and links <= self._workload.failed_links
+
+    def _save_snapshot(self, number):
+        hosts = {
+            str(state.host): vars(state) | {"containers": [c.details for c in state.containers]}
+            for state in self._snapshot.hosts
+        }
+        text = json.dumps(vars(self._snapshot) | {"hosts": hosts}, indent=1, default=str)
+        (self._lab.logs / f"snapshot-{number}.json").write_text(text)

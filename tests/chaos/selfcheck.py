@@ -1,0 +1,321 @@
+"""Proves that every invariant can fail: sabotages a healthy swarm and expects each violation."""
+
+import contextlib
+import os
+import signal
+import socket
+import time
+from dataclasses import replace
+
+from . import invariants, resources, snapshot
+from .cluster import (
+    ATTACH_NETWORK,
+    DEFAULT_NETWORK,
+    DUAL_STACK_NETWORK,
+    MANAGER,
+    PLAIN_NETWORK,
+    PROXY_SOCKET,
+    WITNESS,
+    Cluster,
+    ipv4_subnet,
+)
+from .convergence import converge
+from .lab import LabError, Process
+from .workload import Operation, Workload, create_service, run_container, run_via_proxy
+
+# Seconds for which a violation has to persist here, in place of the invariant's own limit.
+SHORT_LIMIT = 1
+# Also lower than in a real run: the sabotage adds no more than the size of the binary.
+MAX_MEMORY_GROWTH_KB = 4096
+# Seconds until a sabotage must have had its effect. Sessions take a while to time out.
+DETECTION_TIMEOUT = 120
+FIXTURE = [
+    run_container("h1a", DUAL_STACK_NETWORK),
+    run_container("h2a", DUAL_STACK_NETWORK),
+    run_container("h1b", PLAIN_NETWORK),
+    run_container("h3a", DEFAULT_NETWORK),
+    run_via_proxy("h2p", "10.32.200.1/12"),
+    create_service(PLAIN_NETWORK, replicas=2),
+]
+SABOTAGES = {}
+
+
+class Target:
+    """The swarm that is sabotaged."""
+
+    def __init__(self, lab):
+        self.lab = lab
+        self.cluster = Cluster(swarm=True, hardened=False)
+        self.workload = Workload(lab)
+        self.monitor = resources.ResourceMonitor(lab, MAX_MEMORY_GROWTH_KB)
+
+    def set_up(self):
+        self.cluster.set_up(self.lab)
+        for operation in FIXTURE:
+            if not self.workload.perform(operation):
+                raise LabError(f"`{operation.command}` failed: see {self.lab.logs}/events.log")
+
+    def check_state(self):
+        return invariants.check_state(self.lab, self.cluster, self.workload)[0]
+
+    def check(self, name):
+        """Returns the violations of one invariant, from the same functions that a round calls."""
+        if name in resources.INVARIANTS:
+            violations = self.monitor.check()
+        elif name == invariants.STARTUP:
+            violations = invariants.check_startup(self.lab)
+        else:
+            violations = self.check_state()
+        return {violation for violation in violations if violation.invariant == name}
+
+    def container(self, name):
+        return next(c for c in snapshot.take(self.lab, self.cluster).containers if c.name == name)
+
+    @contextlib.contextmanager
+    def on_host(self, number, command, undo):
+        """Runs one command on entry and another on exit."""
+        self.lab.host(number).run(command).require()
+        yield
+        self.lab.host(number).run(undo).require()
+
+    def in_container(self, name, command, undo):
+        """Like `on_host`, but in the network namespace of a container."""
+        container = self.container(name)
+        shell = f"nsenter -t {container.pid} -n sh -c"
+        return self.on_host(container.host.number, f"{shell} '{command}'", f"{shell} '{undo}'")
+
+    def dropping(self, name, match):
+        """Drops a container's outgoing packets, before virtual IPs are translated."""
+        rules = (
+            "add table inet sabotage; "
+            "add chain inet sabotage out { type filter hook output priority raw; }; "
+            f"add rule inet sabotage out {match} drop"
+        )
+        return self.in_container(name, f'nft "{rules}"', "nft delete table inet sabotage")
+
+    def extra_address(self, name, address):
+        """Gives a container an address without asking anyone."""
+        command = f"ip link add sabotage type bridge && ip address add {address}/32 dev sabotage"
+        return self.in_container(name, command, "ip link delete sabotage")
+
+
+def run(lab):
+    """Tries all sabotages and prints a line for each. Returns whether all were detected."""
+    names = [function.__name__ for function in invariants.STATE_INVARIANTS]
+    names += [invariants.AVAILABILITY, invariants.STARTUP, *resources.INVARIANTS]
+    if missing := set(names) - SABOTAGES.keys():
+        raise LabError(f"invariants without a sabotage: {sorted(missing)}")
+    target = Target(lab)
+    target.set_up()
+    failures = 0
+    for name in names:
+        _expect_healthy(target, name)
+        lab.log(f"SABOTAGE {name}")
+        with SABOTAGES[name](target):
+            violation = _wait_for_violation(target, name)
+        print(f"ok      {violation}"[:160] if violation else f"not ok  [{name}] was not violated")
+        failures += violation is None
+    print(f"{len(names) - failures} of {len(names)} invariants detected their sabotage")
+    return failures == 0
+
+
+def _expect_healthy(target, name):
+    """Waits until an invariant holds and the previous sabotage has no effect any more."""
+    if lasting := converge(target.lab, target.check_state).lasting | target.check(name):
+        raise LabError(f"violations without a sabotage: {'; '.join(map(str, sorted(lasting)))}")
+
+
+def _wait_for_violation(target, name):
+    """Returns a lasting violation of an invariant, or None after DETECTION_TIMEOUT."""
+
+    def check():
+        return {replace(v, limit=min(v.limit, SHORT_LIMIT)) for v in target.check(name)}
+
+    deadline = time.monotonic() + DETECTION_TIMEOUT
+    while time.monotonic() < deadline:
+        if lasting := converge(target.lab, check).lasting:
+            return min(lasting)
+        target.lab.sleep(1)
+    return None
+
+
+def sabotage(function):
+    """Registers a context manager as the sabotage of the invariant with the same name."""
+    SABOTAGES[function.__name__] = function
+    return function
+
+
+@sabotage
+def unique_addresses(target):
+    return target.extra_address("h2p", target.container("h3a").addresses[0])
+
+
+@sabotage
+def used_addresses_allocated(target):
+    return target.extra_address("h3a", "10.32.250.1")
+
+
+@sabotage
+def no_leaked_addresses(target):
+    # The container exists, so garbage collection leaves the address alone.
+    owner = target.container("h3a").details["Id"]
+    allocate = f"weave ipam allocate {owner} {ipv4_subnet(ATTACH_NETWORK)}"
+    return target.on_host(3, allocate, f"weave ipam release {owner}")
+
+
+@sabotage
+@contextlib.contextmanager
+def full_mesh(target):
+    target.lab.host(3).script("cut").require()
+    yield
+    target.lab.host(3).script("heal").require()
+
+
+@sabotage
+def complete_ring(target):
+    return full_mesh(target)
+
+
+@sabotage
+def no_warnings(target):
+    return full_mesh(target)
+
+
+@sabotage
+def container_interfaces(target):
+    interface = target.container("h3a").interfaces[0]
+    flush = f"nsenter -t {interface.container.pid} -n ip -4 address flush dev {interface.device}"
+    return target.on_host(3, flush, "docker restart -t 1 h3a")
+
+
+@sabotage
+def ipv4_reachability(target):
+    return target.dropping("h1a", "udp sport 80")
+
+
+@sabotage
+def ipv6_reachability(target):
+    return target.dropping("h1a", "icmpv6 type echo-reply")
+
+
+@sabotage
+def isolation(target):
+    """Connects two networks with a cable between their bridges."""
+    state = snapshot.take(target.lab, target.cluster).hosts[0]
+    first, second = [link["ifname"] for link in state.links if link["ifname"].startswith("br-")][
+        -2:
+    ]
+    command = (
+        "ip -n weave link add cable0 type veth peer name cable1 && "
+        f"ip -n weave link set cable0 master {first} up && "
+        f"ip -n weave link set cable1 master {second} up"
+    )
+    return target.on_host(1, command, "ip -n weave link delete cable0")
+
+
+@sabotage
+def services(target):
+    virtual_ip = snapshot.virtual_ips(target.lab.host(MANAGER).docker("/services")[0])[0]
+    return target.dropping("h1b", f"ip daddr {virtual_ip}")
+
+
+@sabotage
+def names(target):
+    """Adds the IPv6 address of one container to the name of another."""
+    arguments = f"{target.container('h2a').interfaces[0].ipv6[0]} -h h1a"
+    return target.on_host(3, f"weave dns-add {arguments}", f"weave dns-remove {arguments}")
+
+
+@sabotage
+def proxy_serves(target):
+    return target.on_host(2, "weave stop-proxy", "weave launch-proxy")
+
+
+@sabotage
+def proxy_addresses(target):
+    """Replaces a container's fixed address with another one."""
+    reconnect = "docker network disconnect weave h2p && docker network connect --ip {} weave h2p"
+    return target.on_host(2, reconnect.format("10.32.200.2"), reconnect.format("10.32.200.1"))
+
+
+@sabotage
+def proxy_names(target):
+    return target.dropping("h2p", "udp dport 53")
+
+
+@sabotage
+def endpoints(target):
+    """Leaves the daemon with an endpoint that neither Docker nor a container has."""
+    arguments = f"net:{ipv4_subnet(ATTACH_NETWORK)} h3a"
+    flush = f"nsenter -t {target.container('h3a').pid} -n ip -4 address flush dev ethwe"
+    return target.on_host(3, f"weave attach {arguments} && {flush}", f"weave detach {arguments}")
+
+
+@sabotage
+def devices(target):
+    return target.on_host(2, "ip link add vwsabotage type bridge", "ip link delete vwsabotage")
+
+
+@sabotage
+def forwarding_entries(target):
+    links = snapshot.take(target.lab, target.cluster).hosts[0].links
+    vxlan = next(
+        link["ifname"] for link in links if link["ifname"][:3] == "vx-" and "master" in link
+    )
+    entry = f"02:00:00:00:00:01 dev {vxlan} dst {target.lab.host(2).address}"
+    return target.on_host(1, f"bridge -n weave fdb add {entry}", f"bridge -n weave fdb del {entry}")
+
+
+@sabotage
+@contextlib.contextmanager
+def operations_return(target):
+    blocked = Operation(1, "wait", "forever", "until [ -e /run/unblock ]; do sleep 1; done")
+    job = target.lab.background(target.workload.perform, blocked)
+    yield
+    target.lab.host(1).run("touch /run/unblock").require()
+    job.result()
+
+
+@sabotage
+def availability(target):
+    return target.on_host(3, "weave stop", "weave launch")
+
+
+@sabotage
+def startup(target):
+    return availability(target)
+
+
+@sabotage
+@contextlib.contextmanager
+def bounded_memory(target):
+    """Rewrites the daemon's private file mappings, which turns them into anonymous memory."""
+    host = target.lab.host(WITNESS)
+    process = host.root / f"proc/{host.daemon_pid()}"
+    with open(process / "mem", "r+b", buffering=0) as memory:
+        for mapping in map(str.split, (process / "maps").read_text().splitlines()):
+            if mapping[1] in ("r--p", "r-xp") and mapping[4] != "0":
+                start, end = (int(address, 16) for address in mapping[0].split("-"))
+                content = os.pread(memory.fileno(), end - start, start)
+                os.pwrite(memory.fileno(), content, start)
+    yield
+
+
+@sabotage
+@contextlib.contextmanager
+def bounded_descriptors(target):
+    """Holds idle connections to the proxy."""
+    path = str(target.lab.host(WITNESS).root / PROXY_SOCKET)
+    with contextlib.ExitStack() as connections:
+        for _ in range(2 * resources.MAX_DESCRIPTOR_GROWTH):
+            connections.enter_context(socket.socket(socket.AF_UNIX)).connect(path)
+        yield
+
+
+@sabotage
+@contextlib.contextmanager
+def no_crashes(target):
+    host = target.lab.host(WITNESS)
+    with Process(host, host.daemon_pid()) as daemon:
+        daemon.send_signal(signal.SIGKILL)
+    yield
