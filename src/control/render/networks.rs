@@ -92,5 +92,6 @@ fn task_state(task: &BackendStatus) -> (&'static str, State) {
         TaskState::Starting => ("starting", State::Plain),
         TaskState::Unhealthy => ("unhealthy", State::Bad),
         TaskState::Stopping => ("stopping", State::Plain),
+        TaskState::Paused => ("paused", State::Plain),
     }
 }

@@ -258,10 +258,28 @@ pub struct ContainerState {
 pub struct Health {
     /// `starting`, `healthy` or `unhealthy`; empty where there is no check.
     pub status: String,
+    /// Number of consecutive failed checks.
+    pub failing_streak: u32,
+    /// The most recent checks, at most five, oldest first.
+    pub log: Vec<HealthCheckResult>,
+}
+
+/// The result of one run of a health check.
+pub struct HealthCheckResult {
+    /// Exit code of the check; 0 means healthy.
+    pub exit_code: i32,
+}
+
+/// The configuration of a health check.
+pub struct HealthCheck {
+    /// Consecutive failures after which the container is unhealthy; 0 selects Docker's default.
+    pub retries: u32,
 }
 
 /// A container as the user defined it.
 pub struct ContainerConfig {
+    /// The health check, from the container or its image.
+    pub healthcheck: HealthCheck,
     /// `--hostname`, else the short identifier.
     pub hostname: String,
     /// The value of `--domainname`.

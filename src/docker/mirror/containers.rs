@@ -15,6 +15,9 @@ use crate::gather::Gather;
 use crate::network::services::TaskState;
 use crate::types::EndpointId;
 
+/// Default for `--health-retries` (moby, `daemon/health.go`, `defaultProbeRetries`).
+const DEFAULT_HEALTH_RETRIES: u32 = 3;
+
 /// A running container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Container {
@@ -66,6 +69,7 @@ impl Container {
     }
 
     fn inspected(container: ContainerDetail) -> Self {
+        let state = inspected_state(&container);
         let config = container.config;
         let mut networks = container.network_settings;
         let aliases = networks.networks.values_mut();
@@ -82,7 +86,7 @@ impl Container {
             id: container.id,
             name: container.name.trim_start_matches('/').to_owned(),
             labels: config.labels,
-            state: state(&container.state.status, &container.state.health.status),
+            state,
             attachments: attachments(networks),
             detail: Some(detail),
         }
@@ -111,6 +115,28 @@ fn state(state: &str, health: &str) -> TaskState {
         ("running", "unhealthy") => TaskState::Unhealthy,
         ("running", _) => TaskState::Ready,
         _ => TaskState::Unhealthy,
+    }
+}
+
+/// Derives the task state from the full health record.
+///
+/// Pausing a container sets its health to `unhealthy` until the next check completes, without any
+/// check having failed (moby, `daemon/container/health.go`, `CloseMonitorChannel`). Swarm ignores
+/// that status, so it only counts here if the failing streak accounts for it.
+fn inspected_state(container: &ContainerDetail) -> TaskState {
+    let health = &container.state.health;
+    let retries = match container.config.healthcheck.retries {
+        0 => DEFAULT_HEALTH_RETRIES,
+        retries => retries,
+    };
+    let mut status = health.status.as_str();
+    if status == "unhealthy" && health.failing_streak < retries {
+        let has_passed = health.log.iter().any(|check| check.exit_code == 0);
+        status = if has_passed { "healthy" } else { "starting" };
+    }
+    match (container.state.status.as_str(), status) {
+        ("paused", "" | "healthy") => TaskState::Paused,
+        (running, health) => state(running, health),
     }
 }
 
@@ -223,6 +249,15 @@ impl Containers {
                 _ => self.set(&id, listed),
             }
         }
+        // A list cannot distinguish a failing health check from the effect of a pause.
+        let unverified = self.running().filter(|container| {
+            container.state == TaskState::Unhealthy && container.detail.is_none()
+        });
+        for container in unverified {
+            if !doubtful.contains(&container.id) {
+                doubtful.push(container.id.clone());
+            }
+        }
         self.since_list.clear();
         self.changed |= !std::mem::replace(&mut self.is_known, true);
         doubtful
@@ -274,14 +309,15 @@ impl Containers {
 
 #[cfg(test)]
 pub(in super::super) mod tests {
+    use serde_json::json;
+
     use super::*;
 
     impl Containers {
         /// What an Engine has that gives this answer to `GET /containers/json`.
         pub(in super::super::super) fn of_list(json: &str) -> Self {
             let mut containers = Self::default();
-            let doubtful = containers.handle_list(serde_json::from_str(json).unwrap());
-            assert!(doubtful.is_empty());
+            containers.handle_list(serde_json::from_str(json).unwrap());
             containers
         }
 
@@ -478,7 +514,7 @@ pub(in super::super) mod tests {
             );
             let inspected = format!(
                 r#"{{"Id":"c","Name":"/shop","State":{{"Running":true,"Status":"{state}",
-                "Health":{{"Status":"{health}"}}}},"Config":{{"Labels":{{"a":"b"}}}},
+                "Health":{{"Status":"{health}","FailingStreak":3}}}},"Config":{{"Labels":{{"a":"b"}}}},
                 {networks}","Aliases":["x"]}}}}}}}}"#
             );
             let listed = Container::listed(serde_json::from_str(&listed).unwrap());
@@ -486,6 +522,39 @@ pub(in super::super) mod tests {
             assert!(inspected.is_as_listed(&listed), "{inspected:?} {listed:?}");
             assert_eq!(listed.state, expected, "{status}");
         }
+    }
+
+    #[test]
+    fn a_pause_is_not_a_failed_health_check() {
+        for (status, streak, exit_codes, retries, expected) in [
+            ("running", 0, &[0][..], 0, TaskState::Ready),
+            ("running", 2, &[0, 1, 1], 0, TaskState::Ready),
+            ("running", 3, &[0, 1, 1, 1], 0, TaskState::Unhealthy),
+            ("running", 1, &[0, 1], 1, TaskState::Unhealthy),
+            ("running", 0, &[], 0, TaskState::Starting),
+            ("running", 0, &[1, 1], 0, TaskState::Starting),
+            ("paused", 0, &[0], 0, TaskState::Paused),
+            ("paused", 0, &[], 0, TaskState::Unhealthy),
+        ] {
+            let log: Vec<_> = exit_codes
+                .iter()
+                .map(|code| json!({"ExitCode": code}))
+                .collect();
+            let health = json!({"Status": "unhealthy", "FailingStreak": streak, "Log": log});
+            let detail = json!({
+                "State": {"Status": status, "Health": health},
+                "Config": {"Healthcheck": {"Retries": retries}},
+            });
+            let container = Container::inspected(serde_json::from_value(detail.clone()).unwrap());
+            assert_eq!(container.state, expected, "{detail}");
+        }
+    }
+
+    #[test]
+    fn a_container_listed_as_unhealthy_is_inspected() {
+        let mut listed = list(&["a", "b"]);
+        listed[1].status = "Up 2 seconds (unhealthy)".to_owned();
+        assert_eq!(Containers::default().handle_list(listed), ["b"]);
     }
 
     #[test]

@@ -448,6 +448,7 @@ impl Core {
     /// as long as there are others, nothing is risked.
     fn balance(&self, network: &NetworkId, service: &ServiceId) -> Balance {
         let mut ready: BTreeMap<Certainty, BTreeSet<Ipv4Addr>> = BTreeMap::new();
+        let mut paused = BTreeSet::new();
         let mut stopping = BTreeSet::new();
         let mut given_up = BTreeSet::new();
         for (_, certainty, backend) in self.tasks(service) {
@@ -459,15 +460,14 @@ impl Core {
                 (TaskState::Ready, _) => {
                     ready.entry(certainty).or_default().insert(backend.address)
                 }
+                (TaskState::Paused, _) => paused.insert(backend.address),
                 (TaskState::Stopping, Certainty::Confirmed) => stopping.insert(backend.address),
                 _ => false,
             };
         }
         Balance {
-            ready: ready
-                .pop_first()
-                .map(|(_, surest)| surest)
-                .unwrap_or_default(),
+            // Most pauses are short (`docker commit`, backups), so waiting beats being refused.
+            ready: ready.pop_first().map_or(paused, |(_, surest)| surest),
             stopping,
             given_up,
         }
@@ -709,6 +709,18 @@ mod tests {
         let balance = &core.balances()[&network()][&ip(2)];
         assert_eq!(balance.stopping, [ip(6)].into());
         assert_eq!(core.status()[0].backends.len(), 4);
+    }
+
+    #[test]
+    fn a_paused_task_gets_connections_only_if_no_task_is_ready() {
+        let mut core = core(1);
+        core.handle_services(Some(web()));
+        let mut tasks = tasks(&[("e1", 3), ("e2", 4)]);
+        for (paused, expected) in [("e1", &[4][..]), ("e2", &[3, 4])] {
+            tasks.get_mut(&paused.parse().unwrap()).unwrap().state = TaskState::Paused;
+            core.handle_tasks(tasks.clone());
+            assert_eq!(addresses(&mut core), expected);
+        }
     }
 
     #[test]

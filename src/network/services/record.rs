@@ -49,6 +49,8 @@ pub enum TaskState {
     Unhealthy,
     /// The task was told to stop.
     Stopping,
+    /// The task was ready and is paused. Its kernel queues new connections until it resumes.
+    Paused,
 }
 
 /// What a node tells of a task, and in which start of its daemon. Until it is said again after the next start,

@@ -41,6 +41,19 @@ rules_soon "health check fails" without 2 probe "$(vip frail)" "$(address 3 "$fr
 assert_eq "$(d 3 inspect -f '{{.State.Running}}' "$frail")" true "the container with the failing health check runs"
 d 1 service rm frail >/dev/null
 
+# Docker reports a container as unhealthy from a pause until its next check. Only the first check of
+# this task ever completes, so it must return to service without another one.
+vip_service napping web 1 --constraint node.hostname==host3 --health-interval 1s --health-timeout 1h \
+  --health-cmd 'test ! -e /tmp/checked || sleep 3600; touch /tmp/checked'
+wait_for 60 has_ready_tasks 2 napping 1
+napping=$(task_container 3 napping)
+d 3 pause "$napping" >/dev/null
+wait_for 10 has_ready_tasks 2 napping 0
+d 3 unpause "$napping" >/dev/null
+wait_for 10 has_ready_tasks 2 napping 1
+wait_for 10 has_answers 2 probe "$(vip napping)" 4 1
+d 1 service rm napping >/dev/null
+
 # Established connections stay with their task through all that follows, where it lives.
 wait_for 10 has_answers 2 probe "$vip" 40 3
 # Starts clients until one's first answer is from the task wanted; each starts a flow of its own, so that
