@@ -3,7 +3,7 @@
 //! Docker would start it again as well, but disables a plugin for good that ends within half a second of a restart.
 
 use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Read, Write};
+use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -91,7 +91,10 @@ fn keep_daemon(log: &Path) -> io::Result<()> {
         if was_told || status.success() {
             return Ok(());
         }
-        eprintln!("the daemon ended with {status}, and is started again");
+        let line = format!("the daemon exited unexpectedly ({status}); restarting it\n");
+        // Neither a closed pipe nor a full disk may prevent the restart.
+        let _ = io::stderr().write_all(line.as_bytes());
+        let _ = log.lock().add(line.as_bytes());
         thread::sleep(PAUSE.saturating_sub(started.elapsed()));
     }
 }
@@ -147,18 +150,35 @@ impl Log {
         if let Some(directory) = path.parent() {
             fs::create_dir_all(directory)?;
         }
-        let file = File::options().append(true).create(true).open(path)?;
+        let file = File::options()
+            .read(true)
+            .append(true)
+            .create(true)
+            .open(path)?;
         let size = file.metadata()?.len();
         Ok(Self { file, size })
     }
 
     fn add(&mut self, line: &[u8]) -> io::Result<()> {
         if self.size > MAX_LOG {
-            self.file.set_len(0)?;
-            self.size = 0;
+            self.drop_older_half()?;
         }
         self.size += line.len() as u64;
         self.file.write_all(line)
+    }
+
+    /// Shortens the file in place, so that the lines before a crash are always available.
+    fn drop_older_half(&mut self) -> io::Result<()> {
+        let length = self.file.metadata()?.len();
+        self.file
+            .seek(SeekFrom::Start(length.saturating_sub(MAX_LOG / 2)))?;
+        let mut reader = BufReader::new(&self.file);
+        reader.skip_until(b'\n')?;
+        let mut recent = Vec::new();
+        reader.read_to_end(&mut recent)?;
+        self.file.set_len(0)?;
+        self.size = recent.len() as u64;
+        self.file.write_all(&recent)
     }
 }
 
@@ -181,15 +201,18 @@ mod tests {
     }
 
     #[test]
-    fn the_log_has_the_last_lines() {
+    fn the_log_is_bounded_and_keeps_the_most_recent_lines() {
         let dir = tempfile::tempdir().unwrap();
         let path = log_file(&Paths::below(dir.path()));
-        let long = [b'x'; 4096];
-        let mut log = Log::open(&path).unwrap();
-        while log.size <= MAX_LOG {
-            log.add(&long).unwrap();
+        let line = |number: usize| format!("{number:04000}\n");
+        for number in 0..200 {
+            let mut log = Log::open(&path).unwrap();
+            log.add(line(number).as_bytes()).unwrap();
+            let text = fs::read_to_string(&path).unwrap();
+            let recent: String = (number.saturating_sub(30)..=number).map(line).collect();
+            assert!(text.ends_with(&recent), "after line {number}");
+            assert!(text.lines().all(|line| line.len() == 4000));
+            assert!(text.len() as u64 <= MAX_LOG + 4001);
         }
-        Log::open(&path).unwrap().add(b"last\n").unwrap();
-        assert_eq!(fs::read(&path).unwrap(), b"last\n");
     }
 }

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The daemon is killed, again and again: Docker starts it anew and running containers notice nothing.
+# The daemon is killed repeatedly. The supervisor restarts it, and running containers lose no traffic.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 restart_setup
@@ -14,6 +14,7 @@ for round in 1 2 3; do
   back_soon 1
   within 5 d 1 run --rm --network web lab true
 done
+assert_eq "$(on 1 grep -c 'daemon exited unexpectedly' /run/weave/log)" 3 "crashes in the plugin's log"
 assert_nothing_lost 2 "$ping12" "over the daemon's death"
 assert_nothing_lost 3 "$ping32" "between other hosts"
 
