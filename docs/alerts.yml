@@ -33,7 +33,7 @@ groups:
           summary: "{{ $labels.instance }}: no frames reach {{ $labels.peer }}"
           remedy: "open UDP 6783 and 6784 between the hosts; weave status peers says what was tried"
       - alert: WeaveAddressesRunOut
-        expr: weave_ips / weave_max_ips > 0.9
+        expr: weave_ipam_used_addresses / weave_max_ips > 0.9
         for: 15m
         annotations:
           summary: "more than nine tenths of all addresses are in use"

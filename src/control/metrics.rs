@@ -1,6 +1,7 @@
 //! The report as Prometheus reads it (prometheus.io, "Exposition formats", text).
 //!
-//! Names that Weave Net had keep their meaning; the others are ours.
+//! Metrics that existed in Weave Net 2.8 (`prog/weaver/metrics.go`) keep their labels, label values
+//! and meanings, so that existing dashboards and alerts stay correct.
 
 mod page;
 
@@ -9,7 +10,7 @@ use std::collections::BTreeMap;
 use self::page::{Page, labels, of_peer};
 use super::Report;
 use crate::gather::Gather;
-use crate::mesh::PeerStatus;
+use crate::mesh::{ConnectionState, MeshStatus, PeerStatus};
 use crate::network::EndpointStatus;
 use crate::network::transport::Transport;
 
@@ -19,7 +20,7 @@ weave_build_info gauge The daemon's version.
 weave_uptime_seconds gauge How long the daemon has been running.
 weave_problems gauge Things that are not as they should be, as `weave status` shows them.
 weave_rejected_settings gauge Settings that are not obeyed.
-weave_connections gauge Connections to peers, and attempts.
+weave_connections gauge Peer connections by state, type (fastdp is VXLAN, sleeve is the tunnel) and encryption.
 weave_peers gauge Known peers, this one among them.
 weave_peer_rtt_seconds gauge The time that a peer takes to answer.
 weave_peer_transport gauge How frames reach each peer.
@@ -41,7 +42,6 @@ weave_tunnel_handshakes_retransmitted_total counter Messages of handshakes that 
 weave_tunnel_handshakes_refused_total counter Messages of handshakes from each peer that were refused.
 weave_tunnel_drops_total counter Packets that the tunnel dropped, by peer where they belong to one, and by cause.
 weave_segment_endpoints gauge Containers' endpoints on each segment, on this host and elsewhere.
-weave_flows gauge Containers elsewhere to which frames go straight, without being flooded.
 weave_segment_mtu_bytes gauge The largest IP packet that containers of a segment may send.
 weave_vxlan_sent_bytes_total counter Bytes of a segment's frames that VXLAN sent to other hosts.
 weave_vxlan_sent_packets_total counter A segment's frames that VXLAN sent to other hosts.
@@ -51,15 +51,18 @@ weave_vxlan_drops_total counter A segment's frames that VXLAN could not send, or
 weave_attachments gauge Addresses that operators attached beside Docker.
 weave_service_tasks gauge Running tasks behind each virtual address of a swarm service.
 weave_service_connections gauge Connections of this host's containers through each virtual address.
-weave_ips gauge Addresses of IPALLOC_RANGE in use on all peers.
+weave_ips gauge Addresses of IPALLOC_RANGE that this peer has allocated.
+weave_ipam_used_addresses gauge Addresses of IPALLOC_RANGE that all peers together have allocated.
 weave_max_ips gauge Addresses in IPALLOC_RANGE.
-weave_ipam_unreachable_count gauge Addresses that belong to peers which cannot be reached.
+weave_ipam_unreachable_count gauge Unreachable peers that own addresses of IPALLOC_RANGE.
+weave_ipam_unreachable_addresses gauge Addresses of IPALLOC_RANGE owned by unreachable peers.
 weave_ipam_unreachable_percentage gauge Addresses that belong to peers which cannot be reached, in percent of the range.
 weave_ipam_pending_allocates gauge Requests for an address that wait.
 weave_ipam_pending_claims gauge Claims of an address that wait.
 weave_ipam_state gauge The state of address allocation.
 weave_ipam_addresses gauge Addresses that each peer owns.
-weave_dns_entries gauge Addresses of names that are answered.
+weave_dns_entries gauge DNS entries registered on this peer.
+weave_dns_reachable_entries gauge DNS entries of all reachable peers, including this one.
 weave_dns_unreachable_entries gauge Addresses of names that are not answered, as their hosts cannot be reached.
 weave_dns_tombstones gauge Records of names that are gone, of which others may still have to be told.
 weave_dns_serving gauge Whether names are served.
@@ -89,33 +92,7 @@ fn mesh(page: &mut Page, report: &Report) {
     let Some(mesh) = &report.mesh else {
         return;
     };
-    let transport_of = |peer| {
-        let transport = report.transports.iter().find(|t| Some(t.peer) == peer);
-        transport.map(|found| found.route.transport)
-    };
-    let cipher_of = |peer| {
-        let mut peers = report.tunnel.iter().flat_map(|tunnel| &tunnel.peers);
-        let found = peers.find(|found| Some(found.peer) == peer);
-        found.and_then(|found| found.cipher.as_deref())
-    };
-    let mut connections: BTreeMap<String, usize> = BTreeMap::new();
-    for connection in &mesh.connections {
-        let kind = transport_of(connection.peer);
-        let encryption = match kind {
-            Some(Transport::Tunnel) => cipher_of(connection.peer).unwrap_or("unknown"),
-            _ => "",
-        };
-        let labels = labels(&[
-            ("state", &connection.state),
-            (
-                "type",
-                &kind.map_or_else(String::new, |kind| kind.to_string()),
-            ),
-            ("encryption", &encryption.to_ascii_lowercase()),
-        ]);
-        *connections.entry(labels).or_default() += 1;
-    }
-    page.all("weave_connections", connections);
+    connections(page, report, mesh);
     let known = |reachable: bool| {
         let alike = mesh.peers.iter().filter(|peer| peer.reachable == reachable);
         (labels(&[("reachable", &reachable)]), alike.count())
@@ -147,6 +124,35 @@ fn mesh(page: &mut Page, report: &Report) {
     page.one("weave_connection_terminations_total", counters.terminations);
     page.one("weave_mesh_sent_bytes_total", counters.sent_bytes);
     page.one("weave_mesh_received_bytes_total", counters.received_bytes);
+}
+
+/// Writes `weave_connections` with the label values of Weave Net 2.8.
+fn connections(page: &mut Page, report: &Report, mesh: &MeshStatus) {
+    let mut counts = BTreeMap::new();
+    for connection in &mesh.connections {
+        let state = match connection.state {
+            ConnectionState::Connecting => "connecting",
+            ConnectionState::Established => "established",
+            ConnectionState::Retrying => "retrying",
+            ConnectionState::Refused => "failed",
+        };
+        let transport = report
+            .transports
+            .iter()
+            .find(|transport| Some(transport.peer) == connection.peer)
+            .map(|transport| transport.route.transport);
+        let (kind, encryption) = match transport {
+            Some(Transport::Vxlan) => ("fastdp", ""),
+            Some(Transport::Tunnel) => ("sleeve", "yes"),
+            Some(Transport::None) | None => ("unknown", ""),
+        };
+        // Both series exist, so that an alert on unencrypted connections sees 0 and not "no data".
+        for series in ["", "yes"] {
+            let labels = labels(&[("state", &state), ("type", &kind), ("encryption", &series)]);
+            *counts.entry(labels).or_insert(0) += usize::from(series == encryption);
+        }
+    }
+    page.all("weave_connections", counts);
 }
 
 fn tunnel(page: &mut Page, report: &Report) {
@@ -201,7 +207,6 @@ fn segments(page: &mut Page, report: &Report) {
         "weave_segment_endpoints",
         endpoints.filter(|(_, count)| *count > 0),
     );
-    page.one("weave_flows", report.endpoints_elsewhere());
     let mtus = report.segments.iter().filter_map(|segment| {
         let labels = labels(&[("segment", &segment.id)]);
         Some((labels, segment.mtu?))
@@ -254,11 +259,20 @@ fn ipam(page: &mut Page, report: &Report) {
     let main = spaces.find(|space| space.subnet == ipam.range);
     let unreachable = main.map_or(0, |space| space.unreachable);
     let all = size(ipam.range);
-    let main = main.into_iter().flat_map(|space| &space.peers);
-    let active: u64 = main.map(|peer| peer.active).sum();
-    page.one("weave_ips", active);
+    let owners = || main.into_iter().flat_map(|space| &space.peers);
+    let own_id = report.mesh.as_ref().map(|mesh| mesh.id);
+    let own = owners().find(|owner| Some(owner.peer) == own_id);
+    let local_used = own.map_or(0, |own| own.active);
+    page.all(
+        "weave_ips",
+        [(labels(&[("state", &"local-used")]), local_used)],
+    );
+    let used: u64 = owners().map(|owner| owner.active).sum();
+    page.one("weave_ipam_used_addresses", used);
     page.one("weave_max_ips", all);
-    page.one("weave_ipam_unreachable_count", unreachable);
+    let unreachable_owners = owners().filter(|owner| !owner.reachable && owner.addresses > 0);
+    page.one("weave_ipam_unreachable_count", unreachable_owners.count());
+    page.one("weave_ipam_unreachable_addresses", unreachable);
     page.one(
         "weave_ipam_unreachable_percentage",
         unreachable as f64 * 100.0 / all as f64,
@@ -281,7 +295,8 @@ fn dns(page: &mut Page, report: &Report) {
     let Some(dns) = &report.dns else {
         return;
     };
-    page.one("weave_dns_entries", dns.known - dns.unreachable);
+    page.one("weave_dns_entries", dns.local);
+    page.one("weave_dns_reachable_entries", dns.known - dns.unreachable);
     page.one("weave_dns_unreachable_entries", dns.unreachable);
     page.one("weave_dns_tombstones", dns.tombstones);
     page.one("weave_dns_serving", u8::from(dns.listening.is_ok()));
@@ -321,7 +336,25 @@ mod tests {
         let mut other = spaces[0].clone();
         other.subnet = "10.99.0.0/24".parse().unwrap();
         spaces.push(other);
-        assert!(page(&report).contains("\nweave_ips 3\n"));
+        assert!(page(&report).contains("\nweave_ipam_used_addresses 3\n"));
+    }
+
+    #[test]
+    fn weave_net_metrics_count_this_peer_only() {
+        let mut report = examples::report();
+        report.ipam.as_mut().unwrap().spaces[0].peers[1].active = 40;
+        report.dns.as_mut().unwrap().known = 50;
+        let page = page(&report);
+        for line in [
+            "weave_ips{state=\"local-used\"} 3",
+            "weave_ipam_used_addresses 43",
+            "weave_ipam_unreachable_count 1",
+            "weave_ipam_unreachable_addresses 524288",
+            "weave_dns_entries 1",
+            "weave_dns_reachable_entries 49",
+        ] {
+            assert!(page.lines().any(|l| l == line), "{line}: {page}");
+        }
     }
 
     #[test]
@@ -329,10 +362,9 @@ mod tests {
         let page = page(&examples::report());
         for line in [
             "weave_build_info{version=\"3.0.0\"} 1",
-            "weave_connections{state=\"established\",type=\"vxlan\",encryption=\"\"} 1",
-            "weave_connections{state=\"retrying\",type=\"\",encryption=\"\"} 1",
-            "weave_ips 3",
-            "weave_flows 0",
+            "weave_connections{state=\"established\",type=\"fastdp\",encryption=\"\"} 1",
+            "weave_connections{state=\"established\",type=\"fastdp\",encryption=\"yes\"} 0",
+            "weave_connections{state=\"retrying\",type=\"unknown\",encryption=\"\"} 1",
             "weave_max_ips 1048576",
             "weave_ipam_unreachable_percentage 50",
             "weave_peers{reachable=\"true\"} 2",

@@ -498,6 +498,7 @@ pub(crate) mod examples {
             },
             tombstones: 5,
             known: 2,
+            local: 1,
             unreachable: 1,
             entries: vec![entry("shop", 2, 1, true), entry("out", 9, 2, false)],
         }

@@ -352,6 +352,7 @@ impl Dns {
             },
             tombstones: 0,
             known,
+            local: shared.read(|zone| zone.table.local_count()),
             unreachable,
             entries: Vec::new(),
         }

@@ -28,6 +28,9 @@ pub struct DnsStatus {
     /// How many addresses of names this host knows.
     #[serde(default)]
     pub known: usize,
+    /// Number of entries registered on this host.
+    #[serde(default)]
+    pub local: usize,
     /// How many of them are not answered, as their hosts cannot be reached.
     #[serde(default)]
     pub unreachable: usize,

@@ -171,6 +171,11 @@ impl Table {
             .collect()
     }
 
+    /// Returns the number of entries registered on this host.
+    pub(super) fn local_count(&self) -> usize {
+        self.counts.get(&self.own).copied().unwrap_or(0)
+    }
+
     /// The number of all entries, and of those whose peers cannot be reached.
     pub(super) fn count(&self) -> (usize, usize) {
         let is_reachable = |peer| self.peers.get(peer).is_some_and(|peer| peer.reachable);

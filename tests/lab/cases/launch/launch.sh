@@ -56,7 +56,7 @@ shown=$(on 1 timeout 60 "$WEAVE" status --watch | command grep -m 2 -c 'Version:
 assert_eq "$shown" 2 'times that the status is shown'
 log_says 1 'peer="host2 ('
 all_go_best_ways
-assert_contains "$(on 1 curl -sf http://127.0.0.1:6782/metrics)" 'weave_connections{state="established",type="vxlan",encryption=""} 1'
+assert_contains "$(on 1 curl -sf http://127.0.0.1:6782/metrics)" 'weave_connections{state="established",type="fastdp",encryption=""} 1'
 for metric in weave_dns_entries weave_mesh_sessions_total 'weave_tunnel_sent_bytes_total{peer="host2"' weave_ips; do
   assert_contains "$(on 1 curl -sf http://127.0.0.1:6782/metrics)" "$metric"
 done
