@@ -1,8 +1,12 @@
-//! The allocator's durable state: a journal that begins with all of it, and goes on with what has changed since.
+//! The allocator's write-ahead log: a snapshot of the state, followed by the changes since.
 //!
-//! Entries are appended and synced in batches, so that many requests share one sync. A torn entry
-//! at the end is one that was never acknowledged, and is cut off. Another journal takes the place of one that has grown
-//! long, so whichever moment the power goes, one of them is whole.
+//! Entries are appended and synced in batches, so that many requests share one sync. A long journal
+//! is atomically replaced by a new snapshot.
+//!
+//! An invalid entry at the end is a torn write that was never acknowledged, and is truncated. An
+//! invalid entry that is followed by a valid one is corruption. The journal is then rejected and
+//! left untouched: replaying a part of it could allocate addresses that are in use, or that were
+//! transferred to another peer.
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
@@ -57,15 +61,31 @@ impl Journal {
             state.apply(&entry);
             rest = after;
         }
+        let valid = bytes.len() - rest.len();
+        if (1..rest.len()).any(|skip| split_entry(&rest[skip..]).is_some()) {
+            return Err(malformed(&format!(
+                "is corrupt at byte {valid} of {}",
+                bytes.len()
+            )));
+        }
         let journal = Self {
             dir: dir.to_owned(),
             file: OpenOptions::new()
                 .write(true)
                 .open(dir.join("ipam.journal"))?,
-            length: (bytes.len() - rest.len()) as u64,
+            length: valid as u64,
             first,
         };
         if !rest.is_empty() {
+            // Corruption of the very last entry looks the same, so keep the evidence. A full disk
+            // must not prevent the start.
+            let copy = dir.join("ipam.truncated");
+            let saved = store::replace(&copy, rest).is_ok();
+            tracing::warn!(
+                bytes = rest.len(),
+                copy = saved.then(|| tracing::field::display(copy.display())),
+                "discarding an incomplete entry at the end of the IPAM journal"
+            );
             journal.file.set_len(journal.length)?;
         }
         Ok((journal, *state))
@@ -267,6 +287,37 @@ mod tests {
         let error = Journal::open(dir.path(), begin).unwrap_err();
         assert_eq!(error.kind(), io::ErrorKind::InvalidData);
         assert_eq!(fs::read(&path).unwrap(), b"something else");
+    }
+
+    #[test]
+    fn corruption_is_never_dropped_silently() {
+        let mut entries_bytes = Vec::new();
+        let mut last_length = 0;
+        for entry in &entries()[..3] {
+            let before = entries_bytes.len();
+            encode(entry, &mut entries_bytes);
+            last_length = entries_bytes.len() - before;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("ipam.journal");
+        let (mut journal, _) = Journal::open(dir.path(), begin).unwrap();
+        journal.append(&entries_bytes).unwrap();
+        let intact = fs::read(&path).unwrap();
+        let last_entry = intact.len() - last_length;
+        for position in 0..intact.len() {
+            let mut corrupt = intact.clone();
+            corrupt[position] ^= 0x40;
+            fs::write(&path, &corrupt).unwrap();
+            let opened = Journal::open(dir.path(), begin);
+            if position < last_entry {
+                assert!(opened.is_err(), "byte {position}");
+                assert_eq!(fs::read(&path).unwrap(), corrupt);
+            } else {
+                opened.unwrap();
+                let copy = fs::read(dir.path().join("ipam.truncated")).unwrap();
+                assert_eq!(copy, corrupt[last_entry..]);
+            }
+        }
     }
 
     #[test]
