@@ -193,7 +193,9 @@ async fn build(
         mesh.subscribe_to(&[Kind::PEER, Kind::SERVICE, Kind::BACKEND]),
         publisher(&mesh),
     );
-    let ipam = addresses::start(&front, &mesh).beside(networks.clone());
+    let ipam = addresses::start(&front, &mesh)
+        .beside(networks.clone())
+        .with_mesh(mesh.clone());
     front.drivers.send_replace(Some(Drivers {
         networks: networks.clone(),
         ipam: ipam.clone(),

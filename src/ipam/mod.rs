@@ -47,6 +47,7 @@ use self::allocator::Core;
 use self::holder::Holder;
 use self::shell::Shared;
 use self::state::Entry;
+use crate::mesh::Mesh;
 use crate::network::Networks;
 use crate::types::PeerId;
 
@@ -57,6 +58,7 @@ pub mod holder;
 pub mod journal;
 pub mod network_pools;
 pub mod pools;
+mod quorum;
 pub mod range;
 pub mod ring;
 pub mod shell;
@@ -171,6 +173,9 @@ pub enum IpamError {
     /// The allocator waits for something, which the text names.
     #[error("{0}")]
     Waiting(String),
+    /// Too few peers are connected to bootstrap the ring, or to allocate from it safely.
+    #[error("IPAM has no quorum: {0}")]
+    NoQuorum(String),
     /// The state could not be made durable; nothing was handed out.
     #[error("the state cannot be stored: {0}")]
     Store(String),
@@ -228,6 +233,8 @@ pub struct Ipam {
     shared: Result<Arc<Shared>, IpamError>,
     /// Who knows which addresses the containers of other hosts have.
     networks: Option<Networks>,
+    /// Explains which peers are missing when there is no quorum.
+    mesh: Option<Mesh>,
 }
 
 impl Ipam {
@@ -236,6 +243,7 @@ impl Ipam {
         Self {
             shared: Err(IpamError::Store(reason)),
             networks: None,
+            mesh: None,
         }
     }
 

@@ -96,6 +96,7 @@ impl Ipam {
         Ok(Self {
             shared: Ok(shared),
             networks: None,
+            mesh: None,
         })
     }
 
@@ -146,7 +147,9 @@ impl Ipam {
             Ok(())
         })?;
         let answer = (&mut awaited.answer).await;
-        answer.map_err(|_| IpamError::Stopped)?
+        answer
+            .map_err(|_| IpamError::Stopped)?
+            .map_err(|error| self.with_missing_peers(error))
     }
 
     /// The same for a request whose answer is an address.
@@ -374,6 +377,7 @@ mod tests {
             Self {
                 shared: Ok(Shared::new(config, state).0),
                 networks: None,
+                mesh: None,
             }
         }
     }
@@ -394,6 +398,7 @@ mod tests {
         let ipam = Ipam {
             shared: Ok(shared),
             networks: None,
+            mesh: None,
         };
         (ipam, keeper)
     }

@@ -262,12 +262,19 @@ impl Core {
                         }
                     })
                     .collect();
-                format!(
+                let mut reason = format!(
                     "waiting for {} of {expected} expected peers: {} known ({})",
                     self.birth.quorum(),
                     electors.len(),
                     names.join(", ")
-                )
+                );
+                for (peer, range) in self.birth.electors_with_other_range() {
+                    reason += &format!(
+                        "; {} uses IPALLOC_RANGE={range}: set the same range on all hosts",
+                        self.name(peer)
+                    );
+                }
+                reason
             }
         }
     }

@@ -81,6 +81,14 @@ impl Birth {
         others.chain(self.own.elector.then_some(self.me)).gather()
     }
 
+    /// Returns the peers whose votes do not count because they are configured with another range.
+    pub fn electors_with_other_range(&self) -> impl Iterator<Item = (PeerId, IpNet)> {
+        self.others
+            .iter()
+            .filter(|(_, ballots)| ballots.elector && ballots.range != self.own.range)
+            .map(|(peer, ballots)| (*peer, ballots.range))
+    }
+
     /// The founders of a ring for which this holds, as far as any known vote names them.
     pub fn founders_where(&self, fits: impl Fn(&[Life]) -> bool) -> Option<Vec<Life>> {
         self.voters()

@@ -377,7 +377,7 @@ impl Core {
                 let ends: Vec<_> = ends.collect();
                 Err(self.nothing(wish, &ends.join(" or ")))
             }
-            Wish::Ready => Err(IpamError::Waiting(self.why_unborn())),
+            Wish::Ready => Err(IpamError::NoQuorum(self.why_unborn())),
             Wish::Removal(peer) => Err(IpamError::Waiting(self.why_not_removed(*peer))),
             // Nobody is there who takes part in the ring.
             Wish::Departure if self.state.gifts.is_empty() && !self.is_frozen() => {
@@ -404,10 +404,10 @@ impl Core {
 
     fn nothing(&self, wish: &Wish, pool: &str) -> IpamError {
         if self.state.born.is_none() {
-            return IpamError::Waiting(self.why_unborn());
+            return IpamError::NoQuorum(self.why_unborn());
         }
         if self.is_fenced() {
-            return IpamError::Waiting(self.why_fenced());
+            return IpamError::NoQuorum(self.why_fenced());
         }
         let mut reasons = Vec::new();
         let needs = wish.needs();

@@ -15,6 +15,7 @@ refusal=$(d 1 run --rm --network web lab true 2>&1) && fail "an address of a rin
 echo "refused after $(($(limit_ms) - begin)) ms: $refusal"
 assert_at_most $(($(limit_ms) - begin)) "$(patience_ms 8)" "time to refuse, with docker's own"
 assert_contains "$refusal" "waiting for 2 of 3 expected peers"
+assert_contains "$refusal" "missing: $UNDERLAY.2:6783 ("
 assert_contains "$(weave 1 status ipam)" "waiting for 2 of 3 expected peers"
 assert_refused "waiting for 2 of 3 expected peers" weave 1 prime
 assert_refused "waiting for 2 of 3 expected peers" weave 1 ipam claim near 10.40.0.9/16
@@ -25,7 +26,9 @@ weave 1 ipam release far
 # An observer has no vote, and gets its share all the same.
 plugin 2 "EXTRA_ARGS=--ipalloc-init=observer" WEAVE_PEERS=$UNDERLAY.1
 wait_for 15 has_connections 1 1
-assert_refused "waiting for 2 of 3 expected peers" weave 1 prime
+refusal=$(weave 1 prime 2>&1) && fail "an observer completed the quorum"
+assert_contains "$refusal" "waiting for 2 of 3 expected peers"
+assert_contains "$refusal" "no configured peer is missing"
 plugin 3 "EXTRA_ARGS=--ipalloc-init=consensus=3" WEAVE_PEERS=$UNDERLAY.1
 wait_for 15 has_ring 1
 for number in 2 3; do network $number web --ipam-driver "$PLUGIN" --subnet 10.40.0.0/16; done
