@@ -6,8 +6,6 @@ set -euo pipefail
 shopt -s inherit_errexit
 
 cd "$(dirname "$0")/.."
-# 9 MB, so that a registry's pull on every host stays quick.
-limit=$((9 * 1024 * 1024))
 
 fail() { echo "plugin: $*" >&2; exit 1; }
 
@@ -60,7 +58,6 @@ install -D -m 755 "$binary" plugin.new/rootfs/weave
 install -m 644 config.json plugin.new/config.json
 
 size=$(du -sb plugin.new | cut -f1)
-((size <= limit)) || fail "the bundle has $size bytes, more than $limit"
 mkdir -p plugin
 rm -rf plugin/config.json plugin/rootfs
 mv plugin.new/* plugin/

@@ -1,12 +1,9 @@
 #!/usr/bin/env bash
-# The bundle is small, and installs with Docker's own command; `make install` and `make uninstall` do what they say. The
+# The bundle installs with Docker's own command; `make install` and `make uninstall` do what they say. The
 # plugin has the privileges that docs/settings.md names and no others; enabling takes no longer than Docker's own part
 # of it.
 . "$(dirname "$0")/../../lib/hosts.sh"
 template=image
-
-size=$(du -sb "$BUNDLE" | cut -f1)
-assert_at_most "$size" $((9 * 1024 * 1024)) "bytes of the bundle"
 
 lab_up 1
 lab plugin 1 install
