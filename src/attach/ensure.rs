@@ -11,6 +11,7 @@ use crate::datapath::{Datapath, Goal};
 use crate::linux::netns::NetNs;
 use crate::network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool};
 use crate::task::blocking;
+use crate::types::Mac;
 
 impl Shared {
     /// Makes the interface of an attachment what it should be. Returns whether anything was missing. An interface that
@@ -103,7 +104,10 @@ impl Shared {
                 subnet: attachment.address.trunc(),
                 gateway: None,
             }],
-            options: NetworkOptions::default(),
+            options: NetworkOptions {
+                for_attachments: true,
+                ..NetworkOptions::default()
+            },
         };
         networks.create(definition).await.map_err(refused)?;
         let (ipv4, ipv6) = match attachment.address {
@@ -115,7 +119,7 @@ impl Shared {
             endpoint: endpoint.clone(),
             ipv4,
             ipv6,
-            mac: None,
+            mac: Some(Mac::of_ip(attachment.address.addr())),
             wants_multicast: Some(attachment.multicast),
         };
         networks.create_endpoint(spec).await.map_err(refused)?;

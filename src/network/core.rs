@@ -20,6 +20,7 @@ use std::path::PathBuf;
 use bytes::Bytes;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
+use sha2::{Digest, Sha256};
 
 use self::elsewhere::{Address, Elsewhere};
 use self::forwarding::{Changes, Told};
@@ -102,8 +103,6 @@ pub(super) enum Action {
 pub(super) struct Plug {
     /// The container's port.
     pub port: PortSpec,
-    /// The container's addresses, of which the segment is to be told.
-    pub addresses: Vec<IpAddr>,
     /// Destinations that are directly connected.
     pub connected_routes: Vec<IpNet>,
     /// What the interface's name in the container begins with.
@@ -169,6 +168,8 @@ pub(super) struct Core {
     is_current: bool,
     /// Whether the ways to the other peers are about to be written.
     is_remembering: bool,
+    /// See [`Self::path_generation`].
+    path_generation: u64,
     actions: VecDeque<Action>,
 }
 
@@ -195,6 +196,7 @@ impl Core {
             unshared: false,
             is_current: false,
             is_remembering: false,
+            path_generation: 0,
             actions: VecDeque::new(),
         };
         for (id, way) in last_ways {
@@ -365,13 +367,8 @@ impl Core {
         if !global {
             self.check_addresses(&name, &spec)?;
         }
-        let addresses = [spec.ipv4, spec.ipv6];
-        let first = addresses.into_iter().flatten().next();
-        let mac = spec
-            .mac
-            .or_else(|| first.map(|address| Mac::of_ip(address.addr())))
-            .unwrap_or_else(|| mac_of_endpoint(&spec.endpoint));
-        let addresses = addresses.into_iter().flatten();
+        let mac = spec.mac.unwrap_or_else(|| mac_of_endpoint(&spec.endpoint));
+        let addresses = [spec.ipv4, spec.ipv6].into_iter().flatten();
         let addresses = addresses.map(|address| Address::Ip(address.addr()));
         let elsewhere = self.elsewhere.get(&name).into_iter();
         let claims = elsewhere.flat_map(|elsewhere| {
@@ -414,7 +411,6 @@ impl Core {
             .ok_or_else(|| NetworkError::UnknownEndpoint(id.clone()))?;
         endpoint.sandbox = Some(sandbox.unwrap_or_default());
         let mac = endpoint.assigned_mac;
-        let addresses = endpoint.addresses();
         let routes = self.connected_routes(id);
         if let Some(endpoint) = self.endpoints.get_mut(id) {
             endpoint.mtu = Some(mtu);
@@ -428,7 +424,6 @@ impl Core {
             self.refresh_segment(&name);
         }
         Ok(Plug {
-            addresses,
             port: PortSpec {
                 endpoint: id.clone(),
                 segment,
@@ -462,6 +457,23 @@ impl Core {
         }
         self.want(Goal::NoPort(port_name(id)));
         Err(NetworkError::UnknownEndpoint(id.clone()))
+    }
+
+    /// Sends a gratuitous ARP or unsolicited neighbour advertisement for each address of an
+    /// endpoint, unless its container has left.
+    pub(super) fn announce(&mut self, id: &EndpointId) {
+        if let Some(endpoint) = self.endpoints.get(id)
+            && endpoint.sandbox.is_some()
+            && let Some(network) = self.networks.get(&endpoint.spec.network)
+        {
+            let (mac, addresses) = (endpoint.assigned_mac, endpoint.addresses());
+            self.want(Goal::Announced(segment_of(network), mac, addresses));
+        }
+    }
+
+    /// Returns a counter that increases whenever the path to a peer may have changed.
+    pub(super) fn path_generation(&self) -> u64 {
+        self.path_generation
     }
 
     /// Removes the port of an endpoint that the container no longer uses.
@@ -759,6 +771,7 @@ impl Core {
     }
 
     fn remember_ways(&mut self) {
+        self.path_generation += 1;
         if !std::mem::replace(&mut self.is_remembering, true) {
             self.actions.push_back(Action::Remember);
         }
@@ -903,10 +916,15 @@ fn segment_named(id: &[u8]) -> Option<SegmentId> {
     SegmentId::parse(text).ok()
 }
 
-/// The address of an endpoint that has none to derive it from.
+/// Generates a locally administered unicast MAC address that is unique to an endpoint.
+///
+/// It must not be derived from the IP address. Watchtower and Portainer recreate a container with
+/// the MAC address that `docker inspect` reported, so a derived one would collide with the next
+/// container that gets the old IP address.
 fn mac_of_endpoint(id: &EndpointId) -> Mac {
-    let tag = SegmentId::of_name(id.as_str()).tag().to_be_bytes();
-    Mac::new([0x02, 0x78, tag[0], tag[1], tag[2], tag[3]])
+    let hash = Sha256::digest(id.as_str());
+    let first = (hash[0] & !0x01) | 0x02;
+    Mac::new([first, hash[1], hash[2], hash[3], hash[4], hash[5]])
 }
 
 /// Who has an endpoint, for people: by its identifier, and by its container's name once that is known.

@@ -73,6 +73,9 @@ pub struct NetworkOptions {
     /// with.
     #[serde(default)]
     pub interface_prefix: Option<String>,
+    /// Whether `weave attach` or `weave expose` defined the network, rather than Docker.
+    #[serde(default)]
+    pub for_attachments: bool,
 }
 
 /// An endpoint, as the Engine asks for it.

@@ -24,7 +24,7 @@ use super::{
     Attachment, EndpointSpec, EndpointStatus, JoinedEndpoints, NetworkError, NetworkSpec,
     NetworkStatus, SharedPeers, Unused,
 };
-use crate::datapath::{Datapath, Goal, host_name};
+use crate::datapath::{Datapath, host_name};
 use crate::gather::Gather;
 use crate::lock::Mutex;
 use crate::mesh::{Key, MeshEvents};
@@ -48,6 +48,23 @@ const LEARN_RETRY: Duration = Duration::from_secs(60);
 
 /// How long changes of the ways to the other peers are collected before they are written: they come together.
 const REMEMBER_WAIT: Duration = Duration::from_secs(1);
+
+/// Delays between the repeated announcements of a new endpoint's addresses.
+const ANNOUNCE_DELAYS: [Duration; 6] = [
+    Duration::from_millis(500),
+    Duration::from_millis(1500),
+    Duration::from_secs(2),
+    Duration::from_secs(4),
+    Duration::from_secs(8),
+    Duration::from_secs(16),
+];
+
+/// Number of repeats that are always sent, to cover packet loss (RFC 5227, section 2.3).
+///
+/// Later ones are only sent if a path to a peer has changed, as happens when containers start
+/// during boot before the mesh has connected. By then the container may have handed its IP address
+/// to another interface, and an announcement would be wrong.
+const UNCONDITIONAL_ANNOUNCEMENTS: usize = 2;
 
 /// The stores for the state of networks.
 #[derive(Debug, Clone)]
@@ -227,14 +244,28 @@ impl Networks {
             self.with_core(|core| core.handle_leave(&endpoint));
         }
         saved?;
-        let (segment, mac) = (plug.port.segment.id, plug.port.mac);
-        let announced = Goal::Announced(segment, mac, plug.addresses);
-        self.inner.devices.add(announced);
+        self.with_core(|core| core.announce(&endpoint));
+        task::spawn(self.clone().repeat_announcement(endpoint.clone()));
         Ok(Attachment {
             interface: host_name(&endpoint),
             connected_routes: plug.connected_routes,
             prefix: plug.prefix,
         })
+    }
+
+    /// Repeats the announcement of a new endpoint, so that neighbours replace the MAC address they
+    /// have cached for the previous holder of its IP address.
+    async fn repeat_announcement(self, endpoint: EndpointId) {
+        let mut generation = 0;
+        for (repeat, delay) in ANNOUNCE_DELAYS.into_iter().enumerate() {
+            sleep(delay).await;
+            self.with_core(|core| {
+                let previous = std::mem::replace(&mut generation, core.path_generation());
+                if repeat < UNCONDITIONAL_ANNOUNCEMENTS || previous != generation {
+                    core.announce(&endpoint);
+                }
+            });
+        }
     }
 
     /// Removes the port of an endpoint that the container no longer uses.

@@ -265,7 +265,7 @@ mod tests {
         let given = endpoint("02:aa:bb:cc:dd:ee", Value::Null);
         assert_eq!(driver.create_endpoint(given).await.unwrap(), json!({}));
         let open = driver.create_endpoint(endpoint("", Value::Null)).await;
-        let expected = json!({"Interface": {"MacAddress": "02:77:0a:05:00:02"}});
+        let expected = json!({"Interface": {"MacAddress": "8a:5c:c4:df:7e:ec"}});
         assert_eq!(open.unwrap(), expected);
     }
 

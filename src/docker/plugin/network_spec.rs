@@ -75,6 +75,7 @@ pub(crate) fn parse_options(
     options: &BTreeMap<String, String>,
 ) -> Result<NetworkOptions, NetworkError> {
     Ok(NetworkOptions {
+        for_attachments: false,
         vni: option(options, VNI_OPTION, |text| {
             text.parse().map_err(in_option(VNI_OPTION))
         })?,

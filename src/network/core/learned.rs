@@ -131,6 +131,7 @@ impl Core {
 
 #[cfg(test)]
 mod tests {
+    use super::super::mac_of_endpoint;
     use super::super::tests::{Host, exchange};
     use super::*;
     use crate::datapath::{Via, Ways};
@@ -220,8 +221,8 @@ mod tests {
     fn no_peer_takes_the_address_of_an_endpoint() {
         let mut hosts = hosts();
         let name = SegmentId::of_subnets(["10.5.0.0/16".parse().unwrap()]);
-        let theirs = Mac::of_ip([10, 5, 2, 2].into());
-        let ours = Mac::of_ip([10, 5, 3, 2].into());
+        let theirs = mac_of_endpoint(&"e2".parse().unwrap());
+        let ours = mac_of_endpoint(&"e3".parse().unwrap());
         let record = LearnedRecord {
             addresses: [(theirs, u64::MAX), (ours, u64::MAX)].into(),
         };

@@ -1,19 +1,32 @@
-//! Which destinations a container reaches directly on a network.
+//! The on-link routes that a container gets when it joins a network.
+//!
+//! Docker joins a container's networks in random order. A driver can only add routes, and adding a
+//! destination twice fails the join. To make the multicast route independent of that order, an
+//! endpoint that outranks the current holder adds more specific routes for the same addresses, and
+//! wins by longest-prefix match.
 
+use std::cmp::Reverse;
 use std::collections::BTreeSet;
+use std::net::Ipv4Addr;
 
-use ipnet::IpNet;
+use ipnet::{IpNet, Ipv4Net};
 
 use super::{Core, Endpoint};
 use crate::gather::Gather;
 use crate::types::EndpointId;
 
-/// IPv4's addresses for many: multicast (RFC 5771), and everybody on the wire (RFC 919).
-pub(super) const FOR_MANY: [&str; 2] = ["224.0.0.0/4", "255.255.255.255/32"];
+/// The IPv4 multicast range (RFC 5771).
+const MULTICAST: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4);
+
+/// How many times a container's multicast route can be overridden.
+///
+/// The route for the limited broadcast address (RFC 919) starts this many bits short of /32 to
+/// leave room. The addresses that it covers in addition are reserved (RFC 1112, section 4).
+const MAX_OVERRIDES: u8 = 8;
 
 impl Core {
-    /// What an endpoint reaches on the wire beyond its own subnet: the other subnets of its network,
-    /// and with multicast whatever is for many.
+    /// Returns the destinations that an endpoint reaches directly, apart from its own subnet: the
+    /// other subnets of its network, and multicast and broadcast if they are routed through it.
     pub(super) fn connected_routes(&self, id: &EndpointId) -> BTreeSet<IpNet> {
         let Some(endpoint) = self.endpoints.get(id) else {
             return BTreeSet::new();
@@ -21,42 +34,89 @@ impl Core {
         let Some(network) = self.networks.get(&endpoint.spec.network) else {
             return BTreeSet::new();
         };
-        let of_network = network.options.multicast.unwrap_or(self.config.multicast);
-        let multicast = endpoint.spec.wants_multicast.unwrap_or(of_network);
-        let subnets = network.pools.iter().map(|pool| pool.subnet.trunc());
-        let for_many = FOR_MANY.iter().filter(|_| multicast);
-        let mut routes: BTreeSet<IpNet> = subnets
-            .chain(for_many.filter_map(|text| text.parse().ok()))
-            .filter(|route| match route {
+        let siblings: Vec<&Endpoint> = self
+            .endpoints
+            .values()
+            .filter(|other| other.spec.endpoint != *id && other.shares_sandbox(endpoint))
+            .collect();
+
+        let mut routes: BTreeSet<IpNet> = network
+            .pools
+            .iter()
+            .map(|pool| pool.subnet.trunc())
+            .gather();
+        let default = network.options.multicast.unwrap_or(self.config.multicast);
+        if endpoint.spec.wants_multicast.unwrap_or(default) {
+            let may_override = !network.options.for_attachments;
+            let level = multicast_level(endpoint, &siblings, may_override);
+            routes.extend(level.into_iter().flat_map(multicast_routes));
+        }
+
+        routes.retain(|route| {
+            let has_family = match route {
                 IpNet::V4(_) => endpoint.spec.ipv4.is_some(),
                 IpNet::V6(_) => endpoint.spec.ipv6.is_some(),
-            })
-            .gather();
-        for own in endpoint.subnets() {
-            routes.remove(&own);
-        }
-        // A second route to the same destination would make Docker's join fail: the container's
-        // first such network has it.
-        let sandbox = &endpoint.sandbox;
-        let in_sandbox = |other: &Endpoint| {
-            let path = other.sandbox.as_ref();
-            other.sandbox == *sandbox && path.is_some_and(|path| !path.as_os_str().is_empty())
-        };
-        for (other, endpoint) in &self.endpoints {
-            if other != id && in_sandbox(endpoint) {
-                routes.retain(|route| !endpoint.routes.contains(route));
-                for taken in endpoint.subnets() {
-                    routes.remove(&taken);
-                }
-            }
-        }
+            };
+            let exists = endpoint.has_subnet(route)
+                || siblings
+                    .iter()
+                    .any(|other| other.has_subnet(route) || other.routes.contains(route));
+            has_family && !exists
+        });
         routes
     }
 }
 
 impl Endpoint {
-    fn subnets(&self) -> impl Iterator<Item = IpNet> {
-        let both = [self.spec.ipv4, self.spec.ipv6];
-        both.into_iter().flatten().map(|net| net.trunc())
+    fn has_subnet(&self, subnet: &IpNet) -> bool {
+        let addresses = [self.spec.ipv4, self.spec.ipv6];
+        addresses.iter().flatten().any(|net| net.trunc() == *subnet)
     }
+
+    fn shares_sandbox(&self, other: &Self) -> bool {
+        let path = self.sandbox.as_ref();
+        self.sandbox == other.sandbox && path.is_some_and(|path| !path.as_os_str().is_empty())
+    }
+
+    /// Ranks the endpoints of a container for the multicast route; the highest wins.
+    ///
+    /// The container's own `driver-opt` comes first. The lowest address breaks ties, because unlike
+    /// network IDs, subnets are the same on all hosts and survive recreating the network.
+    fn multicast_rank(&self) -> impl Ord {
+        let opted_in = self.spec.wants_multicast == Some(true);
+        (opted_in, Reverse(self.spec.ipv4))
+    }
+
+    /// Returns the override level of the endpoint's multicast routes, if it has any.
+    fn installed_multicast_level(&self) -> Option<u8> {
+        self.routes
+            .iter()
+            .find(|route| IpNet::V4(MULTICAST).contains(*route))
+            .map(|route| route.prefix_len() - MULTICAST.prefix_len())
+    }
+}
+
+/// Returns the override level for a joining endpoint's multicast routes, or `None` if another
+/// endpoint of the container keeps multicast.
+fn multicast_level(endpoint: &Endpoint, siblings: &[&Endpoint], may_override: bool) -> Option<u8> {
+    let holder = siblings
+        .iter()
+        .filter_map(|other| Some((other.installed_multicast_level()?, other)))
+        .max_by_key(|(level, _)| *level);
+    let Some((level, holder)) = holder else {
+        return Some(0);
+    };
+    let outranks = endpoint.multicast_rank() > holder.multicast_rank();
+    (may_override && outranks && level < MAX_OVERRIDES).then_some(level + 1)
+}
+
+/// Returns the routes for multicast and limited broadcast, `level` bits more specific than at first.
+fn multicast_routes(level: u8) -> impl Iterator<Item = IpNet> {
+    let multicast = MULTICAST.subnets(MULTICAST.prefix_len() + level);
+    let broadcast = Ipv4Net::new(Ipv4Addr::BROADCAST, 32 - MAX_OVERRIDES + level);
+    multicast
+        .into_iter()
+        .flatten()
+        .chain(broadcast.map(|route| route.trunc()))
+        .map(IpNet::V4)
 }

@@ -4,7 +4,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::super::{NetworkOptions, Pool};
-use super::routes::FOR_MANY;
 use super::*;
 use crate::datapath::{Forwarding, Via, Ways};
 
@@ -89,9 +88,13 @@ fn a_mac_that_two_hosts_claim_goes_to_the_later_claim() {
     for host in [&mut one, &mut two, &mut three] {
         host.swarm_network(77);
     }
-    two.endpoint("swarm0", "e2", "10.5.0.3/16").unwrap();
+    let with_mac = |id| EndpointSpec {
+        mac: Some(Mac::new([2, 0, 0, 0, 0, 7])),
+        ..endpoint_spec("swarm0", id, "10.5.0.3/16")
+    };
+    two.core.handle_create_endpoint(with_mac("e2")).unwrap();
     exchange(&mut two, &mut three);
-    three.endpoint("swarm0", "e3", "10.5.0.3/16").unwrap();
+    three.core.handle_create_endpoint(with_mac("e3")).unwrap();
     exchange(&mut one, &mut three);
     exchange(&mut one, &mut two);
     let forwarding = one.forwarding();
@@ -580,18 +583,68 @@ fn a_network_with_ipv6_has_the_mtu_that_ipv6_needs() {
 }
 
 #[test]
-fn only_the_first_multicast_network_of_a_container_has_the_route() {
+fn a_reused_ip_address_gets_a_new_mac_address() {
+    let mut host = Host::new(1);
+    host.network("n1", "10.5.0.0/16");
+    let old = host.endpoint("n1", "e1", "10.5.0.2/16").unwrap();
+    assert_eq!(host.endpoint("n1", "e1", "10.5.0.2/16").unwrap(), old);
+    let new = host.endpoint("n1", "e2", "10.5.0.2/16").unwrap();
+    assert!(new != old && new.is_unicast());
+}
+
+/// Joins one container to the networks `10.N.0.0/16` in the given order, and returns the `N` that
+/// wins the longest-prefix match for multicast and broadcast.
+fn multicast_network(order: &[u8], opted_in: Option<u8>, attached: Option<u8>) -> u8 {
     let mut host = Host::new(1);
     host.core.config.multicast = true;
-    host.network("n1", "10.5.0.0/16");
-    host.network("n2", "10.6.0.0/16");
-    host.endpoint("n1", "e1", "10.5.0.2/16").unwrap();
-    host.endpoint("n2", "e2", "10.6.0.2/16").unwrap();
-    let for_many = FOR_MANY.map(|route| route.parse().unwrap());
-    assert_eq!(host.join("n1", "e1", "/ns/a").connected_routes, for_many);
-    assert_eq!(host.join("n2", "e2", "/ns/a").connected_routes, []);
-    // The same join again answers the same.
-    assert_eq!(host.join("n1", "e1", "/ns/a").connected_routes, for_many);
+    let mut table = BTreeMap::new();
+    for &n in order {
+        let (network, endpoint) = (format!("n{n}"), format!("e{n}"));
+        host.network(&network, &format!("10.{n}.0.0/16"));
+        let definition = host.core.networks.get_mut(&network.parse().unwrap());
+        definition.unwrap().options.for_attachments = attached == Some(n);
+        let mut spec = endpoint_spec(&network, &endpoint, &format!("10.{n}.0.2/16"));
+        spec.wants_multicast = [opted_in, attached].contains(&Some(n)).then_some(true);
+        host.core.handle_create_endpoint(spec).unwrap();
+        let routes = host.join(&network, &endpoint, "/ns/a").connected_routes;
+        let repeated = host.join(&network, &endpoint, "/ns/a").connected_routes;
+        assert_eq!(repeated, routes);
+        for route in routes {
+            assert_eq!(table.insert(route, n), None, "Docker rejects {route} twice");
+        }
+    }
+    let lookup = |address: &str| {
+        let address: IpAddr = address.parse().unwrap();
+        let matching = table.iter().filter(|(route, _)| route.contains(&address));
+        *matching
+            .max_by_key(|(route, _)| route.prefix_len())
+            .unwrap()
+            .1
+    };
+    let winner = lookup("224.0.0.1");
+    assert_eq!(["239.1.1.1", "255.255.255.255"].map(lookup), [winner; 2]);
+    winner
+}
+
+#[test]
+fn the_multicast_network_does_not_depend_on_join_order() {
+    for order in [
+        [1, 2, 3],
+        [1, 3, 2],
+        [2, 1, 3],
+        [2, 3, 1],
+        [3, 1, 2],
+        [3, 2, 1],
+    ] {
+        assert_eq!(multicast_network(&order, None, None), 1, "{order:?}");
+        assert_eq!(multicast_network(&order, Some(3), None), 3, "{order:?}");
+    }
+}
+
+#[test]
+fn an_attachment_does_not_take_over_the_multicast_route() {
+    assert_eq!(multicast_network(&[2, 1], None, Some(1)), 2);
+    assert_eq!(multicast_network(&[1], None, Some(1)), 1);
 }
 
 #[test]

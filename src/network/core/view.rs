@@ -175,7 +175,7 @@ impl Core {
                 }
             }
             for (other, host, record) in self.holders(&name, Address::Mac(endpoint.assigned_mac)) {
-                // The MAC address that the plugin chooses follows from the IP address.
+                // A duplicate IP address has been reported above.
                 if record
                     .addresses()
                     .iter()

@@ -46,3 +46,14 @@ d 1 run -d --name both --network one lab >/dev/null
 d 1 network connect two both
 d 1 restart -t 1 both >/dev/null
 reaches 2 receiver "$(address 1 both one)"
+
+# The lower subnet gets multicast and broadcast, in whichever order the networks are joined.
+run 1 reversed two
+d 1 network connect one reversed
+for container in sender both reversed; do
+  for destination in 224.1.1.1 239.1.1.1 255.255.255.255; do
+    assert_contains "$(d 1 exec $container /usr/bin/ip route get $destination)" 'src 10.40.'
+  done
+done
+d 1 network disconnect one reversed
+assert_contains "$(d 1 exec reversed /usr/bin/ip route get 239.1.1.1)" 'src 10.41.'

@@ -14,9 +14,16 @@ assert_contains "$refusal" host1
 assert_contains "$refusal" --ip-range
 d 3 rm -f c3 >/dev/null 2>&1 || true
 
+mac() { d "$1" inspect -f '{{.NetworkSettings.Networks.web.MacAddress}}' "$2"; } # N CONTAINER
+has_cached() { d "$1" exec "$2" /usr/bin/ip neigh show | grep -qF "$3"; }         # N CONTAINER MAC
 for round in 1 2 3; do
+  old_mac=$(mac 1 c1)
   d 1 rm -f c1 >/dev/null
   run 1 c1 web --ip 10.40.0.10
+  # Tools that recreate a container pass its MAC address on, so it must not come with the IP address.
+  [[ $(mac 1 c1) != "$old_mac" ]] || fail "the MAC address $old_mac was reused"
+  # Without traffic, only an announcement can update the neighbour's cache.
+  wait_for 5 has_cached 2 c2 "$(mac 1 c1)"
   reaches 2 c2 10.40.0.10 || fail "not reachable at once, round $round"
 done
 
