@@ -12,6 +12,7 @@ mod path_mtus;
 mod peers_file;
 mod readiness;
 mod report;
+mod swarm_nodes;
 mod switched_parts;
 mod tasks;
 mod tunnel_status;

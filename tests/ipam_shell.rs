@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use tokio::sync::mpsc;
 use weave_net::config::PeerAddress;
+use weave_net::ipam::gc::MISSES_TO_COLLECT;
 use weave_net::ipam::{
     AddressRequest, AddressSpace, Config, InUse, Init, Ipam, IpamError, MeshCommand, Pool,
     PoolRequest,
@@ -218,7 +219,9 @@ async fn containers_keep_their_addresses_over_a_restart_and_the_dead_lose_theirs
         containers: ["alive".to_owned()].into(),
         ..InUse::default()
     };
-    host.ipam.retain(&in_use).await.unwrap();
+    for _ in 0..MISSES_TO_COLLECT {
+        host.ipam.reconcile(&in_use).unwrap();
+    }
     let lookup = |name| host.ipam.lookup(name).unwrap();
     assert_eq!(lookup("alive"), [alive]);
     assert_eq!(lookup("dead"), []);
@@ -253,7 +256,7 @@ async fn what_runs_has_its_addresses_although_the_state_was_lost() {
         local: [(subnet, ip("10.6.0.1")), (subnet, stopped)].into(),
         ..InUse::default()
     };
-    host.ipam.retain(&in_use).await.unwrap();
+    host.ipam.reconcile(&in_use).unwrap();
     let next = host.ipam.request_address(address(pool, None)).await;
     assert_eq!(next.unwrap(), net("10.6.0.2/16"), "not what runs");
     let taken = address(pool, Some("10.6.0.1"));

@@ -7,11 +7,11 @@ use ipnet::IpNet;
 use super::record::Attachment;
 use super::{Shared, interface, refused};
 use crate::control::ControlError;
-use crate::datapath::{Datapath, Goal};
+use crate::datapath::{Datapath, Goal, port_name};
 use crate::linux::netns::NetNs;
 use crate::network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool};
 use crate::task::blocking;
-use crate::types::Mac;
+use crate::types::{EndpointId, Mac};
 
 impl Shared {
     /// Makes the interface of an attachment what it should be. Returns whether anything was missing. An interface that
@@ -50,16 +50,17 @@ impl Shared {
 
     /// Removes an attachment's endpoint with its interface.
     pub(super) async fn unplug(&self, attachment: &Attachment) {
-        let networks = &self.parts.networks;
-        networks.leave(attachment.endpoint()).await;
-        networks.delete_endpoint(attachment.endpoint()).await;
+        self.remove_endpoint(attachment.endpoint()).await;
+    }
+
+    /// Removes an endpoint and waits until its interface is gone.
+    pub(super) async fn remove_endpoint(&self, endpoint: EndpointId) {
+        let (networks, port) = (&self.parts.networks, port_name(&endpoint));
+        networks.leave(endpoint.clone()).await;
+        networks.delete_endpoint(endpoint).await;
         // The networks remove the port a little later. Whoever detaches a container expects its interface to be gone
         // when the command ends. If this fails, the networks try again.
-        let _ = self
-            .parts
-            .datapath
-            .apply(Goal::NoPort(attachment.port()))
-            .await;
+        let _ = self.parts.datapath.apply(Goal::NoPort(port)).await;
     }
 
     /// Removes the networks of attachments that are gone, where no other is left.

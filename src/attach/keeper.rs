@@ -172,7 +172,7 @@ impl Shared {
     }
 
     /// Gives the addresses back of containers that docker knows no more.
-    async fn drop_removed(&self) {
+    pub(super) async fn drop_removed(&self) {
         let idle: BTreeSet<String> = self
             .saved
             .borrow()
@@ -185,6 +185,7 @@ impl Shared {
             if !asked.is_err_and(|error| error.is_not_found()) {
                 continue;
             }
+            let _in_progress = self.commands.read().await;
             if let Err(error) = self.remove_of(&container, &[]).await {
                 tracing::warn!(%error, "cannot release the addresses of a container that is gone");
             }

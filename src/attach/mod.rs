@@ -7,6 +7,7 @@
 
 mod ensure;
 pub(crate) mod expose;
+mod gc;
 mod given_away;
 mod interface;
 mod keeper;
@@ -19,8 +20,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use ipnet::IpNet;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, RwLock, watch};
 
+use self::gc::Intents;
 pub(super) use self::record::is_of_attachments;
 use self::record::{Attachment, HOST, Naming, attached_endpoints, holder};
 use crate::config::Paths;
@@ -60,6 +62,12 @@ struct Shared {
     endpoints: watch::Sender<AttachedEndpoints>,
     /// Whether [`Shared::take_note`] has to be tried again.
     unfinished: AtomicBool,
+    /// Held for reading by each command and for writing by the garbage collector, which must not
+    /// mistake a command in progress for an interrupted one.
+    commands: RwLock<()>,
+    intents: Intents,
+    /// Whether the stored attachments could not be read, so that any endpoint may be in use.
+    is_incomplete: bool,
 }
 
 /// The other parts of the daemon that attachments work with.
@@ -77,7 +85,9 @@ pub(super) struct Parts {
 impl Attachments {
     /// Loads the attachments that an earlier start of the daemon stored.
     pub(super) fn load(parts: Parts, paths: &Paths) -> Self {
-        let all: Vec<Attachment> = match parts.store.load(DOCUMENT) {
+        let stored = parts.store.load(DOCUMENT);
+        let is_incomplete = stored.is_err();
+        let all: Vec<Attachment> = match stored {
             Ok(all) => all.unwrap_or_default(),
             Err(error) => {
                 let remedy = "remove the file and repeat `weave attach` and `weave expose`";
@@ -88,6 +98,9 @@ impl Attachments {
             }
         };
         let shared = Shared {
+            commands: RwLock::new(()),
+            intents: Intents::load(parts.store.clone()),
+            is_incomplete,
             parts,
             run_dir: paths.run(),
             endpoints: watch::channel(attached_endpoints(&all)).0,
@@ -134,6 +147,7 @@ impl Attachments {
         // What was begun is finished, also when the caller gives up.
         let shared = Arc::clone(&self.shared);
         let task = task::spawn(async move {
+            let _in_progress = shared.commands.read().await;
             match command {
                 AttachCommand::Attach {
                     container,
@@ -261,6 +275,7 @@ impl Shared {
         for spec in specs {
             self.check(&spec, of_docker.as_ref())?;
             let holder = self.holder(&asked.container, &spec);
+            self.prepare_allocation(&holder, &spec);
             let address = self.address(&holder, &spec).await?;
             let new = Attachment {
                 holder,
@@ -402,6 +417,8 @@ impl Shared {
         };
         let (gone, mut left): (Vec<_>, Vec<_>) = all.drain(..).partition(meant);
         for attachment in &gone {
+            let scope = attachment.address.addr().into();
+            self.intents.add(&attachment.holder, scope);
             self.unplug(attachment).await;
             self.release(attachment).await;
         }

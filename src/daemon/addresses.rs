@@ -1,23 +1,25 @@
 //! The address allocator, started as the settings say, and what it is told of this host and of the
 //! swarm.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::{IpNet, Ipv4Net};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::Daemon;
 use super::front::Front;
+use super::swarm_nodes::SwarmNodes;
 use crate::config::{AllocationInit, Host, PeerAddress, Scope, Settings};
 use crate::control::Warning;
 use crate::docker::engine::{Engine, EngineError};
 use crate::docker::mirror::{Containers, Swarm};
 use crate::docker::watch::{allocation, in_use};
 use crate::gather::Gather;
-use crate::ipam::{Config, InUse, Init, Ipam, MeshCommand};
+use crate::ipam::gc::SNAPSHOT_INTERVAL;
+use crate::ipam::{Config, InUse, Init, Ipam, MeshCommand, SwarmUsage};
 use crate::linux::interfaces;
 use crate::linux::link::Link;
 use crate::linux::route::Route;
@@ -26,18 +28,19 @@ use crate::mesh::{Key, Kind, Mesh};
 /// Where the allocator keeps its journal, within the directory of the state.
 const DIRECTORY: &str = "ipam";
 
-/// The document with the swarm's nodes, so that those are known that left while the daemon was
-/// away.
-const NODES: &str = "swarm-nodes";
-
 /// How long to wait until Docker is asked again after an error.
 const RETRY: Duration = Duration::from_secs(1);
 
-/// After this time it is looked again which addresses are still in use. When the daemon ends while Docker releases an
-/// address, nobody has heard it: Docker repeats the call without its contents, for at most 30 s (moby,
-/// pkg/plugins/client.go, `defaultTimeOut`), while it goes on removing the container. And Docker lists a container only
-/// when it has started.
-const LATE_RELEASES: Duration = Duration::from_secs(60);
+/// Time between snapshots of Docker's addresses while nothing is waiting to be freed. Together with
+/// the allocator's grace period, a leaked address is reclaimed within 70 s.
+const IDLE_SNAPSHOT_INTERVAL: Duration = Duration::from_secs(30);
+
+/// How long the mesh gets to reconnect after a restart. Until then every peer looks unreachable.
+const RECONNECT_GRACE: Duration = Duration::from_secs(10);
+
+/// How long a removed node is remembered if no peer has its address, as when it never ran the
+/// plugin. Gossip delivers the list of peers within seconds of connecting.
+const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// The bridge of Weave Net 2.x on the host.
 const OLD_BRIDGE: &str = "weave";
@@ -104,50 +107,46 @@ pub(super) async fn follow_electors(daemon: Arc<Daemon>) {
 pub(super) async fn retire_nodes(daemon: Arc<Daemon>) {
     let (store, mesh) = (&daemon.front.store, &daemon.mesh);
     let mut swarm = daemon.front.docker.swarm.clone();
-    let mut nodes: BTreeMap<String, BTreeSet<IpAddr>> =
-        store.load(NODES).ok().flatten().unwrap_or_default();
+    let mut nodes = SwarmNodes::load(store.clone());
     // A node that was removed meanwhile is missing in the next list.
-    mesh.set_swarm_nodes(nodes.keys().cloned().gather());
-    let mut gone: BTreeSet<IpAddr> = BTreeSet::new();
+    mesh.set_swarm_nodes(nodes.ids());
+    if !nodes.removed().is_empty() {
+        sleep(RECONNECT_GRACE).await;
+    }
+    let mut last_removal = Instant::now();
     loop {
-        let pause = if gone.is_empty() {
-            Duration::MAX
-        } else {
-            RETRY
-        };
         tokio::select! {
             changed = swarm.changed() => if changed.is_err() { return },
-            () = sleep(pause) => {}
+            () = sleep(RETRY), if !nodes.removed().is_empty() => {}
         }
-        let now = swarm.borrow_and_update().as_ref().and_then(Swarm::places);
-        if let Some(now) = now {
-            let left = nodes.iter().filter(|(id, _)| !now.contains_key(*id));
-            gone.extend(left.flat_map(|(_, addresses)| addresses));
-            gone.retain(|address| !now.values().any(|other| other.contains(address)));
-            if nodes != now {
-                if let Err(error) = store.save(NODES, &now) {
-                    tracing::warn!(%error, "swarm's nodes will not be remembered");
-                }
-                nodes = now;
-            }
+        let current = swarm.borrow_and_update().as_ref().and_then(Swarm::places);
+        if current.is_some_and(|current| nodes.update(current)) {
+            last_removal = Instant::now();
         }
-        if gone.is_empty() {
+        if nodes.removed().is_empty() {
             continue;
         }
-        let peers = mesh.status().peers.into_iter();
-        for peer in peers.filter(|peer| !peer.reachable) {
-            let at = |address: &IpAddr| peer.addresses.iter().any(|a| a.ip() == *address);
-            if gone.iter().any(at) && daemon.ipam.remove_peer(peer.id).await.is_ok() {
-                gone.retain(|address| !at(address));
-                mesh.forget(peer.id);
+        let mut pending = BTreeSet::new();
+        for peer in mesh.status().peers {
+            let addresses: BTreeSet<IpAddr> = peer.addresses.iter().map(|a| a.ip()).collect();
+            if nodes.removed().is_disjoint(&addresses) {
+                continue;
             }
+            if !peer.reachable && daemon.ipam.remove_peer(peer.id).await.is_ok() {
+                mesh.forget(peer.id);
+                nodes.retain_removed(|address| !addresses.contains(address));
+            } else {
+                pending.extend(addresses);
+            }
+        }
+        if last_removal.elapsed() > UNKNOWN_NODE_TIMEOUT {
+            nodes.retain_removed(|address| pending.contains(address));
         }
     }
 }
 
-/// Tells the allocator which addresses are in use: by what runs on networks of this program's drivers, and by what was
-/// attached beside Docker. It is told when the daemon starts, and once more after [`LATE_RELEASES`].
-pub(super) async fn retain(daemon: Arc<Daemon>) {
+/// Periodically reconciles the allocator with the addresses that Docker uses.
+pub(super) async fn reconcile(daemon: Arc<Daemon>) {
     let (front, ipam) = (&daemon.front, &daemon.ipam);
     if !ipam.is_available() {
         return;
@@ -159,43 +158,49 @@ pub(super) async fn retain(daemon: Arc<Daemon>) {
         drivers.extend(managed.strip_suffix(":latest").map(str::to_owned));
         drivers.insert(managed);
     }
-    for pause in [Duration::ZERO, LATE_RELEASES] {
-        sleep(pause).await;
-        loop {
-            match in_use(front, &drivers).await {
-                // A disk that takes nothing now may take it later.
-                Ok(mut in_use) => {
-                    in_use.containers.extend(daemon.attachments.holders());
-                    if ipam.retain(&in_use).await.is_ok() {
-                        break;
-                    }
-                }
-                Err(error) => tracing::debug!(%error, "addresses in use are not known"),
+    loop {
+        let in_use = match snapshot(&daemon, &drivers).await {
+            Ok(in_use) => in_use,
+            Err(error) => {
+                tracing::debug!(%error, "failed to list the addresses that Docker uses");
+                sleep(RETRY).await;
+                continue;
             }
-            sleep(RETRY).await;
+        };
+        let Ok(outcome) = ipam.reconcile(&in_use) else {
+            return;
+        };
+        if outcome.freed > 0 {
+            tracing::info!(
+                count = outcome.freed,
+                "reclaimed addresses and pools that Docker no longer uses"
+            );
         }
+        let interval = if outcome.suspected > 0 || in_use.swarm == SwarmUsage::Unknown {
+            SNAPSHOT_INTERVAL
+        } else {
+            IDLE_SNAPSHOT_INTERVAL
+        };
+        drop(in_use);
+        sleep(interval).await;
     }
 }
 
-/// The addresses in use on networks of these drivers. The networks are asked for after the containers, so that the
-/// networks of all these containers are known.
-async fn in_use(front: &Front, drivers: &BTreeSet<String>) -> Result<InUse, EngineError> {
-    let (mut docker, engine) = (front.docker.clone(), &front.engine);
+/// Takes a snapshot of the addresses that Docker, attachments and endpoints use.
+async fn snapshot(daemon: &Daemon, drivers: &BTreeSet<String>) -> Result<InUse, EngineError> {
+    let mut docker = daemon.front.docker.clone();
+    let swarm = docker.swarm.wait_for(Option::is_some).await.ok();
+    let swarm = swarm.and_then(|swarm| swarm.clone()).unwrap_or_default();
     let known = docker.containers.wait_for(Containers::is_known).await;
     let Ok(containers) = known.map(|now| now.clone()) else {
-        // The daemon is about to end.
+        // The daemon is shutting down.
         return std::future::pending().await;
     };
-    let swarm = docker.swarm.wait_for(Option::is_some).await;
-    let leads = swarm.is_ok_and(|swarm| swarm.as_ref().and_then(Swarm::leads) == Some(true));
-    let networks = engine.all_networks().await?;
-    let services = match leads {
-        true => Some(engine.services().await?),
-        false => None,
-    };
-    let ours = |driver: &str| drivers.contains(driver);
-    let services = services.as_deref();
-    Ok(in_use::in_use(&containers, &networks, services, ours))
+    let mut in_use = in_use::snapshot(&daemon.front.engine, &containers, &swarm, drivers).await?;
+    in_use.containers.extend(daemon.attachments.holders());
+    let endpoints = daemon.networks.status().endpoints.into_iter();
+    in_use.plugged = endpoints.flat_map(|endpoint| endpoint.addresses).collect();
+    Ok(in_use)
 }
 
 /// The name of the plugin with this identifier, which is also that of its drivers; asked for until the Engine tells.

@@ -26,10 +26,12 @@ pub(super) fn start(daemon: &Arc<Daemon>, tasks: &mut Tasks) {
     tasks.spawn(leftovers::remove(
         engine(),
         daemon.networks.clone(),
+        docker.containers.clone(),
         front.paths.run(),
         attach::is_of_attachments,
     ));
-    tasks.spawn(addresses::retain(this()));
+    tasks.spawn(addresses::reconcile(this()));
+    tasks.spawn(daemon.attachments.clone().collect_garbage());
     let attachments = daemon.attachments.clone();
     tasks.spawn(attachments.keep(docker.containers.clone()));
     if let Some(dns) = &daemon.dns {

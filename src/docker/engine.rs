@@ -201,6 +201,15 @@ impl Engine {
         self.get("/services").await
     }
 
+    /// Lists the swarm's tasks. Fails unless the Engine is a manager with a quorum.
+    pub async fn tasks(&self) -> Result<Vec<Task>, EngineError> {
+        // By default the Engine omits the tasks that stand for standalone containers on attachable
+        // networks (moby, `daemon/cluster/tasks.go`).
+        let filter = filters("runtime", &["", "container", "attachment", "plugin"]);
+        let engine = self.clone().with_deadline(LIST_DEADLINE);
+        engine.get(&format!("/tasks?filters={filter}")).await
+    }
+
     /// The networks of one driver.
     pub async fn networks(&self, driver: &str) -> Result<Vec<Network>, EngineError> {
         let filter = filters("driver", &[driver]);

@@ -27,9 +27,6 @@ const COLLIDES: Duration = Duration::from_secs(2);
 /// make it. In between the disk is written to, which may take a second.
 const MAKING: Duration = Duration::from_secs(5);
 
-/// Names that belong to this daemon itself rather than to a container.
-const OWN_NAMES: &str = "weave:";
-
 impl Core {
     /// Allocates a pool.
     pub fn request_pool(&mut self, request: &PoolRequest) -> Result<Pool, IpamError> {
@@ -41,6 +38,7 @@ impl Core {
             None => self.chosen_subnet(request)?,
         };
         let pool = Pool::new(request.space, subnet, request.range)?;
+        self.gc.pool_requested(subnet);
         match request.space {
             AddressSpace::Local => {
                 self.being_made.insert(subnet, (pool, self.now));
@@ -180,6 +178,7 @@ impl Core {
     /// A pool is given back.
     pub fn release_pool(&mut self, pool: Pool) {
         let subnet = pool.subnet;
+        self.gc.pool_released(subnet);
         self.networks.remove_pool(&pool);
         self.being_made.remove(&subnet);
         if pool.space == AddressSpace::Global && self.state.swarm_pools.contains(&subnet) {
@@ -189,13 +188,8 @@ impl Core {
             // No task is left on this host; the swarm's network is still there.
             return;
         }
-        self.forget_subnets(|other| *other == subnet);
-    }
-
-    /// Other networks may get the subnets for which this holds.
-    fn forget_subnets(&mut self, is_gone: impl Fn(&IpNet) -> bool) {
         let subnets = self.state.subnets.iter();
-        let gone = subnets.filter(|(_, subnet)| is_gone(subnet));
+        let gone = subnets.filter(|(_, other)| *other == subnet);
         for gone in gone.cloned().collect::<Vec<_>>() {
             self.persist(Entry::Subnet(gone, false));
         }
@@ -225,6 +219,12 @@ impl Core {
             pool.space == AddressSpace::Local && request.address.is_some() && made.is_some();
         if let Some((_, at)) = made.filter(|_| request.gateway || auxiliary) {
             *at = self.now;
+        }
+        if let Some(address) = request.address {
+            let place = self.place(pool, address);
+            self.gc.address_requested(place, &holder);
+            self.gc
+                .address_requested(place, &Holder::Gateway(pool.space));
         }
         match request.address {
             _ if request.gateway || auxiliary => {
@@ -290,9 +290,7 @@ impl Core {
     /// An address is given back.
     pub fn release_address(&mut self, pool: Pool, address: IpAddr) {
         let place = self.place(pool, address);
-        if let Some(released) = &mut self.released {
-            released.insert(place);
-        }
+        self.gc.address_released(place);
         self.free_address(pool.space, place);
     }
 
@@ -305,7 +303,7 @@ impl Core {
     }
 
     /// The place of an address that was granted for a pool.
-    fn place(&self, pool: Pool, address: IpAddr) -> Place {
+    pub(super) fn place(&self, pool: Pool, address: IpAddr) -> Place {
         let known = self.networks.pool_of(&pool, address);
         let mut others = self.state.swarm_pools.iter();
         // Until Docker has told which pools belong together, all of the swarm's are looked at.
@@ -326,8 +324,7 @@ impl Core {
         self.release_holder(place, &Holder::Docker(space));
     }
 
-    fn release_holder(&mut self, place: Place, holder: &Holder) {
-        self.before_start.remove(&place);
+    pub(super) fn release_holder(&mut self, place: Place, holder: &Holder) {
         if self.state.holders(&place).contains(holder) {
             self.persist(Entry::Release(place, holder.clone()));
             self.dirty |= !self.pending.is_empty();
@@ -340,6 +337,8 @@ impl Core {
         let subnet = subnet.unwrap_or(self.config.default_subnet).trunc();
         let has = self.lookup(&container);
         if let Some(address) = has.iter().find(|address| subnet.contains(&address.addr())) {
+            let holder = Holder::Container(container, address.prefix_len());
+            self.gc.address_requested(self.place_of(address), &holder);
             let (net, undo) = (*address, None);
             return self.reply(id, Ok(Some(Granted { net, undo })));
         }
@@ -362,6 +361,7 @@ impl Core {
         let prefix = address.prefix_len();
         let holder = Holder::Container(container, prefix);
         let place = self.place_of(&address);
+        self.gc.address_requested(place, &holder);
         if place.0 != self.state.range && !self.state.spaces.contains_key(&place.0) {
             // Nobody here allocates from that subnet, so the claim waits for no peer. Peers that do are told of it.
             let undo = self.hold(place, &holder);
@@ -416,76 +416,9 @@ impl Core {
         }
     }
 
-    /// Frees what was in use before the daemon started and is not any more, and holds what is in use and was not known. The
-    /// second time finds containers that were starting the first time; after that Docker has asked for all that it uses.
-    pub fn retain(&mut self, in_use: &InUse) {
-        let state = &self.state;
-        let places = |pairs: &BTreeSet<(IpNet, IpAddr)>| -> BTreeSet<Place> {
-            let pairs = pairs.iter();
-            pairs
-                .map(|(net, address)| state.place(net, *address))
-                .gather()
-        };
-        let (local, global) = (places(&in_use.local), places(&in_use.global));
-        let services = places(&in_use.services);
-        for place in self.before_start.clone() {
-            for holder in self.state.holders(&place).to_vec() {
-                let gone = match &holder {
-                    Holder::Docker(AddressSpace::Local) => {
-                        !local.contains(&place) && !global.contains(&place)
-                    }
-                    Holder::Container(name, _) => {
-                        !in_use.containers.contains(name) && !name.starts_with(OWN_NAMES)
-                    }
-                    Holder::Docker(AddressSpace::Global) | Holder::Gateway(_) => false,
-                };
-                if gone {
-                    self.release_holder(place, &holder);
-                }
-            }
-        }
-        let Some(released) = self.released.take() else {
-            return;
-        };
-        let is_first = !std::mem::replace(&mut self.has_looked, true);
-        if is_first {
-            let returned = self.state.borrowed.difference(&global).copied();
-            for place in returned.collect::<Vec<_>>() {
-                self.persist(Entry::Borrow(place, false));
-            }
-            self.forget_subnets(|subnet| !in_use.pools.contains(subnet));
-        }
-        for place in global.difference(&released) {
-            if self.state.holders(place).is_empty() && !self.state.borrowed.contains(place) {
-                self.persist(Entry::Borrow(*place, true));
-            }
-        }
-        for (net, address, space) in &in_use.reserved {
-            let place = self.state.place(net, *address);
-            if !released.contains(&place) {
-                self.hold(place, &Holder::Gateway(*space));
-            }
-        }
-        for (found, space) in [
-            (local, AddressSpace::Local),
-            (services, AddressSpace::Global),
-        ] {
-            for place in found.difference(&released) {
-                if self.state.holders(place).is_empty() {
-                    self.persist(Entry::Hold(*place, Holder::Docker(space)));
-                }
-            }
-        }
-        for network in &in_use.networks {
-            self.networks.add_network(network.clone());
-        }
-        self.keep_subnets(in_use);
-        self.released = is_first.then_some(released);
-    }
-
     /// Notes the subnets of networks that Docker has: other hosts' networks get the same ones if they go by the same names,
     /// and no others do. Other hosts may have networks without a name of the same subnets, where users gave them.
-    fn keep_subnets(&mut self, in_use: &InUse) {
+    pub(super) fn keep_subnets(&mut self, in_use: &InUse) {
         let carving = Carving::of(self.state.range);
         for (name, subnet) in in_use.names.iter().filter(|(name, _)| !name.is_empty()) {
             let known = self.state.subnets.iter().map(|(known, _)| known.as_str());

@@ -19,9 +19,10 @@ use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
 
 use super::clock::Reading;
+use super::gc::Collector;
 use super::network_pools::NetworkPools;
 use super::ring::{Epoch, Life, Lineage, Part, View, count_slots};
-use super::state::{Entry, Place, Seen, State};
+use super::state::{Entry, Seen, State};
 use super::wire::{self, Letter, Message, Need};
 use super::{Answer, Config, Init, Pool};
 use crate::config::TAKEOVER_AFTER;
@@ -92,11 +93,7 @@ pub struct Core {
     /// Pools of networks that Docker is about to make on this host, by their subnets, since when.
     pub(super) being_made: BTreeMap<IpNet, (Pool, Instant)>,
     pub(super) networks: NetworkPools,
-    pub(super) before_start: BTreeSet<Place>,
-    /// What Docker released while it is not known for good what is in use.
-    pub(super) released: Option<BTreeSet<Place>>,
-    /// Whether Docker has told once what is in use.
-    pub(super) has_looked: bool,
+    pub(super) gc: Collector,
     /// What became of the peer's former life, if the others took its space over.
     pub(super) removal: Option<String>,
     pub(super) store_error: Option<String>,
@@ -148,7 +145,6 @@ impl Core {
         let unborn = state.born.is_none();
         let majority_seen = state.contact.or(unborn.then_some(clock));
         let votes = ballots(&config, &state);
-        let before_start = state.in_use().map(|(place, _)| place).gather();
         let mut view = View::default();
         for (life, seen) in state.seen.iter() {
             if let Some(part) = seen.part() {
@@ -172,9 +168,7 @@ impl Core {
             next_ask: rng.random::<u32>().into(),
             being_made: BTreeMap::new(),
             networks: NetworkPools::default(),
-            before_start,
-            released: Some(BTreeSet::new()),
-            has_looked: false,
+            gc: Collector::new(&state),
             removal: None,
             store_error: None,
             before_reset: None,
@@ -416,6 +410,7 @@ impl Core {
     pub(super) fn persist(&mut self, entry: Entry) {
         let revision = self.state.revision;
         self.state.apply(&entry);
+        self.gc.observe(&entry);
         // The others are to be told, and something may be possible now that was not before.
         self.dirty |= self.state.revision != revision;
         self.actions.push_back(Action::Persist(entry));

@@ -34,7 +34,7 @@
 //!   while nobody who knew it can be reached. Both end in rings or parts that differ, which is seen as soon as they
 //!   meet: both go on, nothing is overwritten, and the status says what to do.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -54,6 +54,7 @@ use crate::types::PeerId;
 mod addresses;
 pub mod allocator;
 pub mod clock;
+pub mod gc;
 pub mod holder;
 pub mod journal;
 pub mod network_pools;
@@ -71,6 +72,7 @@ mod unused;
 pub mod wire;
 
 pub use allocator::MeshCommand;
+pub use gc::{InUse, Reconciled, SwarmUsage};
 pub use pools::Pool;
 pub use status::{IpamStatus, PeerShare, SpaceStatus};
 
@@ -184,29 +186,6 @@ pub enum IpamError {
     Stopped,
 }
 
-/// The addresses that Docker says are in use.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct InUse {
-    /// Addresses of this host's networks that get theirs from this allocator, with the networks'
-    /// subnets.
-    pub local: BTreeSet<(IpNet, IpAddr)>,
-    /// The addresses in use on networks of the swarm.
-    pub global: BTreeSet<(IpNet, IpAddr)>,
-    /// Addresses of these networks that no container gets: gateways and auxiliary ones. Those of
-    /// the swarm's networks are told where this host's engine leads the swarm.
-    pub reserved: BTreeSet<(IpNet, IpAddr, AddressSpace)>,
-    /// The virtual addresses of services, where this host's engine leads the swarm.
-    pub services: BTreeSet<(IpNet, IpAddr)>,
-    /// The subnets of all these networks.
-    pub pools: BTreeSet<IpNet>,
-    /// The subnets of this host's networks that go by a name on all hosts.
-    pub names: BTreeSet<(String, IpNet)>,
-    /// The pools of each of these networks.
-    pub networks: Vec<BTreeSet<Pool>>,
-    /// What the running containers are called: by identifiers, short identifiers and names.
-    pub containers: BTreeSet<String>,
-}
-
 /// An address that was granted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Granted {
@@ -264,6 +243,13 @@ impl Ipam {
 
     /// Grants an address, with the subnet's prefix length.
     pub async fn request_address(&self, request: AddressRequest) -> Result<IpNet, IpamError> {
+        if let Some(address) = request.address
+            && request.pool.space == AddressSpace::Local
+            && let Ok(net) = IpNet::new(address, request.pool.subnet.prefix_len())
+            && !self.networks.as_ref().is_some_and(|n| n.is_used(net))
+        {
+            self.with(|core| core.release_abandoned(request.pool, address))?;
+        }
         let ask = |core: &mut Core, id| core.request_address(id, &request);
         if request.address.is_some() || request.gateway {
             return Ok(self.ask_address(ask).await?.net);
@@ -314,10 +300,17 @@ impl Ipam {
             .await
     }
 
-    /// Frees what was in use before the daemon started and is not any more. What is in use and was
-    /// not known is asked for until it is this host's, if this is one of the first two calls.
-    pub async fn retain(&self, in_use: &InUse) -> Result<(), IpamError> {
-        self.change(|core| core.retain(in_use)).await
+    /// Applies a snapshot of Docker's state; see [`gc`].
+    ///
+    /// The snapshot must have been started at least [`gc::SNAPSHOT_INTERVAL`] after the previous
+    /// call. This also works while the disk is full: the changes are written once there is space.
+    pub fn reconcile(&self, in_use: &InUse) -> Result<Reconciled, IpamError> {
+        self.with(|core| core.reconcile(in_use))
+    }
+
+    /// Waits until all earlier changes are on disk.
+    pub async fn flush(&self) -> Result<(), IpamError> {
+        self.change(|_| ()).await
     }
 
     /// Takes note that Docker has made a network of these subnets: until then it asks for the

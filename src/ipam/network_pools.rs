@@ -37,6 +37,16 @@ impl NetworkPools {
         }
     }
 
+    /// Returns the pools of each network.
+    pub fn iter(&self) -> impl Iterator<Item = &BTreeSet<Pool>> {
+        self.networks.iter()
+    }
+
+    /// Forgets the network that has exactly these pools.
+    pub fn remove_network(&mut self, pools: &BTreeSet<Pool>) {
+        self.networks.remove(pools);
+    }
+
     /// Forgets the networks that have a pool: Docker gives back all pools of a network together.
     pub fn remove_pool(&mut self, pool: &Pool) {
         self.networks.retain(|network| !network.contains(pool));

@@ -124,7 +124,7 @@ impl Ipam {
     /// logs that a release failed, and does not repeat it.
     pub(super) async fn give_back(&self, release: impl FnOnce(&mut Core)) -> Result<(), IpamError> {
         self.with(release)?;
-        match self.change(|_| ()).await {
+        match self.flush().await {
             Err(IpamError::Store(_)) => Ok(()),
             written => written,
         }

@@ -7,7 +7,7 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 
 use super::allocator::{Action, Core};
-use super::range::{Range, number};
+use super::range::Range;
 use super::ring::{Epoch, Gift, Life, Lineage};
 use super::state::{Born, Entry, State};
 use super::*;
@@ -15,6 +15,8 @@ use crate::config::TAKEOVER_AFTER;
 use crate::ipam::allocator::bootstrap::{Ballot, Ballots};
 use crate::ipam::clock::Reading;
 use crate::ipam::wire::{Message, Refusal};
+
+mod collection;
 
 const STEP: Duration = Duration::from_millis(10);
 
@@ -374,7 +376,7 @@ fn a_container_keeps_its_address_that_docker_did_not_wait_for() {
         local: BTreeSet::from([(subnet, granted.net.addr())]),
         ..InUse::default()
     };
-    peer.core.at(now).retain(&in_use);
+    peer.core.at(now).reconcile(&in_use);
     peer.settle();
     assert_eq!(peer.core.state().in_use().count(), 1);
 }
@@ -473,13 +475,20 @@ fn a_manager_without_a_memory_hands_out_nothing_that_tasks_and_services_have() {
     }
     let now = now + Duration::from_secs(3);
     let on = |n| BTreeSet::from([(subnet, ip(n))]);
-    for (peer, task, services) in [(&mut worker, 1, BTreeSet::new()), (&mut manager, 2, on(3))] {
+    let leader = SwarmUsage::Listed {
+        addresses: on(3),
+        is_leader: true,
+    };
+    for (peer, task, swarm) in [
+        (&mut worker, 1, SwarmUsage::Worker),
+        (&mut manager, 2, leader),
+    ] {
         let in_use = InUse {
             global: on(task),
-            services,
+            swarm,
             ..InUse::default()
         };
-        peer.core.at(now).retain(&in_use);
+        peer.core.at(now).reconcile(&in_use);
         peer.wait_until(now + Duration::from_secs(1));
     }
     let now = now + Duration::from_secs(1);
@@ -507,58 +516,6 @@ fn any_address(space: AddressSpace, subnet: IpNet) -> AddressRequest {
         address: None,
         gateway: false,
     }
-}
-
-fn ask_any(peer: &mut Peer, request: u64, subnet: IpNet, now: Instant) -> (IpNet, IpAddr) {
-    let any = any_address(AddressSpace::Local, subnet);
-    peer.core.at(now).request_address(request, &any);
-    peer.settle();
-    match peer.answer(request) {
-        Some(Ok(Some(granted))) => (subnet, granted.net.addr()),
-        other => panic!("{other:?}"),
-    }
-}
-
-/// Tells a peer what Docker says is in use; returns what it holds then.
-fn look(peer: &mut Peer, used: &[(IpNet, IpAddr)], now: Instant) -> Vec<u128> {
-    let in_use = InUse {
-        local: used.iter().copied().collect(),
-        ..InUse::default()
-    };
-    peer.core.at(now).retain(&in_use);
-    peer.settle();
-    let held = peer.core.state().in_use();
-    held.map(|((_, n), _)| n).collect()
-}
-
-/// The daemon ended while Docker released an address, and Docker still listed it when the daemon started.
-#[test]
-fn an_address_whose_release_nobody_heard_is_freed_later() {
-    let now = Instant::now();
-    let mut peer = Peer::start(1, Init::Consensus { expected: 1 }, now);
-    let subnet: IpNet = "10.40.0.0/24".parse().unwrap();
-    let before = ask_any(&mut peer, 1, subnet, now);
-    let mut peer = rebooted(&peer, clock(1, Duration::from_secs(3600)), now);
-    assert_eq!(look(&mut peer, &[before], now), [number(before.1)]);
-    // What was asked for since then stays, although the list may be older than it.
-    let since = ask_any(&mut peer, 3, subnet, now);
-    assert_eq!(look(&mut peer, &[], now), [number(since.1)]);
-}
-
-/// Docker got the address for it, but did not list it yet when the daemon started again.
-#[test]
-fn a_container_that_was_starting_while_the_daemon_restarted_keeps_its_address() {
-    let now = Instant::now();
-    let mut peer = Peer::start(1, Init::Consensus { expected: 1 }, now);
-    let subnet: IpNet = "10.40.0.0/24".parse().unwrap();
-    let [before, ended] = [1, 2].map(|request| ask_any(&mut peer, request, subnet, now));
-    let mut peer = rebooted(&peer, clock(1, Duration::from_secs(3600)), now);
-    assert_eq!(look(&mut peer, &[], now), []);
-    // The list may be older than what Docker released.
-    let pool = format!("weave-local-{subnet}").parse().unwrap();
-    peer.core.at(now).release_address(pool, ended.1);
-    let held = look(&mut peer, &[before, ended], now);
-    assert_eq!(held, [number(before.1)]);
 }
 
 /// Docker asks for the pool of a network without a subnet.
@@ -637,7 +594,9 @@ fn after_a_restart_subnets_of_networks_that_are_gone_are_free() {
         pools: [kept].into(),
         ..InUse::default()
     };
-    peer.core.at(now).retain(&in_use);
+    for _ in 0..gc::MISSES_TO_COLLECT {
+        peer.core.at(now).reconcile(&in_use);
+    }
     peer.settle();
     assert_eq!(peer.core.state().subnets, [(String::new(), kept)].into());
 }
@@ -653,7 +612,7 @@ fn a_named_network_that_docker_has_keeps_its_name() {
         names: [("app".to_owned(), subnet)].into(),
         ..InUse::default()
     };
-    peer.core.at(now).retain(&in_use);
+    peer.core.at(now).reconcile(&in_use);
     peer.settle();
     assert_eq!(peer.core.state().subnets.len(), 1);
     assert_eq!(ask_pool(&mut peer, Some("app"), now), Ok(subnet));

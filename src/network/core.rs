@@ -28,8 +28,8 @@ use self::vni::vni_of;
 use super::record::{EndpointRecord, Record, SegmentRecord};
 use super::transport::{Policy, Route, Transport};
 use super::{
-    EXPOSED, EndpointSpec, HOST, Joined, JoinedEndpoints, NetworkError, NetworkSpec, SharedPeers,
-    Unused, VNI_OPTION,
+    EXPOSED, EndpointSpec, EndpointsByNetwork, HOST, Joined, JoinedEndpoints, NetworkError,
+    NetworkSpec, SharedPeers, VNI_OPTION,
 };
 use crate::datapath::{Goal, Inventory, PortSpec, SegmentSpec, Via, port_name};
 use crate::gather::Gather;
@@ -648,17 +648,18 @@ impl Core {
         self.endpoints.iter().filter_map(joined).gather()
     }
 
-    /// What no container uses, not yet or not any more: endpoints, with their networks, and networks without endpoints.
-    pub(super) fn unused(&self) -> Unused {
-        let mut endpoints = BTreeMap::new();
-        let mut networks: BTreeSet<_> = self.networks.keys().cloned().gather();
+    /// Returns this host's networks with their endpoints.
+    pub(super) fn endpoints_by_network(&self) -> EndpointsByNetwork {
+        let mut networks: EndpointsByNetwork = self
+            .networks
+            .keys()
+            .map(|id| (id.clone(), BTreeSet::new()))
+            .collect();
         for (id, endpoint) in &self.endpoints {
-            networks.remove(&endpoint.spec.network);
-            if endpoint.sandbox.is_none() {
-                endpoints.insert(id.clone(), endpoint.spec.network.clone());
-            }
+            let network = endpoint.spec.network.clone();
+            networks.entry(network).or_default().insert(id.clone());
         }
-        (endpoints, networks)
+        networks
     }
 
     fn add_network(&mut self, spec: NetworkSpec) {

@@ -124,8 +124,8 @@ pub struct Joined {
 /// The endpoints that this host's containers use.
 pub type JoinedEndpoints = BTreeMap<EndpointId, Joined>;
 
-/// Endpoints that no container uses, with their networks; and networks without endpoints.
-pub type Unused = (BTreeMap<EndpointId, NetworkId>, BTreeSet<NetworkId>);
+/// This host's endpoints, by network. Networks without endpoints are included.
+pub type EndpointsByNetwork = BTreeMap<NetworkId, BTreeSet<EndpointId>>;
 
 /// The peers that take part in segments of this host, and the largest packets, in bytes, that VXLAN carries between
 /// containers of both.

@@ -21,8 +21,8 @@ use super::core::{Action, Attachments, Core, CoreConfig, Definitions, LAST_WAYS,
 use super::device_worker::DeviceWorker;
 use super::transport::Route;
 use super::{
-    Attachment, EndpointSpec, EndpointStatus, JoinedEndpoints, NetworkError, NetworkSpec,
-    NetworkStatus, SharedPeers, Unused,
+    Attachment, EndpointSpec, EndpointStatus, EndpointsByNetwork, JoinedEndpoints, NetworkError,
+    NetworkSpec, NetworkStatus, SharedPeers,
 };
 use crate::datapath::{Datapath, host_name};
 use crate::gather::Gather;
@@ -285,9 +285,9 @@ impl Networks {
         self.with_core(|core| core.describe(endpoint))
     }
 
-    /// What no container uses, not yet or not any more.
-    pub fn unused(&self) -> Unused {
-        self.with_core(|core| core.unused())
+    /// Returns this host's networks with their endpoints.
+    pub fn endpoints_by_network(&self) -> EndpointsByNetwork {
+        self.with_core(|core| core.endpoints_by_network())
     }
 
     /// Whether a container, here or on another host, has this address, on a segment that another container of this host

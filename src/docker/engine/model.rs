@@ -106,6 +106,35 @@ pub struct VirtualIp {
     pub addr: String,
 }
 
+/// A task in the response to `GET /tasks`.
+pub struct Task {
+    /// The task's observed state.
+    pub status: TaskStatus,
+    /// The task's addresses on each of its networks.
+    pub networks_attachments: Vec<TaskAttachment>,
+}
+
+/// The observed state of a [`Task`].
+pub struct TaskStatus {
+    /// `new`, `pending`, `running`, `shutdown`, ...
+    pub state: String,
+}
+
+/// The addresses of a [`Task`] on one network.
+pub struct TaskAttachment {
+    /// The network.
+    pub network: TaskNetwork,
+    /// The addresses with prefix length.
+    pub addresses: Vec<String>,
+}
+
+/// The network of a [`TaskAttachment`].
+pub struct TaskNetwork {
+    /// The network's identifier.
+    #[serde(rename = "ID")]
+    pub id: String,
+}
+
 /// A node in the answer to `GET /nodes`.
 pub struct Node {
     /// The node's identifier.
@@ -357,6 +386,17 @@ impl SwarmInfo {
             "inactive" => Some(false),
             _ => None,
         }
+    }
+}
+
+impl Task {
+    /// Whether the task has ended. The swarm has then released its addresses, but still lists them
+    /// in the task history (swarmkit, `manager/allocator/network.go`).
+    pub fn is_terminal(&self) -> bool {
+        matches!(
+            self.status.state.as_str(),
+            "complete" | "shutdown" | "failed" | "rejected" | "remove" | "orphaned"
+        )
     }
 }
 

@@ -9,12 +9,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::docker::engine::Engine;
+use crate::docker::mirror::Containers;
 use crate::gather::Gather;
 use crate::linux::netns::NetNs;
-use crate::network::{JoinedEndpoints, Networks};
+use crate::network::{EndpointsByNetwork, JoinedEndpoints, Networks};
 use crate::types::{EndpointId, NetworkId};
 
 /// How often it is looked for endpoints without a container. Each look costs the Engine at most one
@@ -30,6 +32,7 @@ const UNUSED: Duration = Duration::from_secs(60);
 pub async fn remove(
     engine: Engine,
     networks: Networks,
+    containers: watch::Receiver<Containers>,
     run_dir: PathBuf,
     foreign: impl Fn(&NetworkId) -> bool,
 ) {
@@ -38,24 +41,47 @@ pub async fn remove(
     loop {
         sleep(LOOK).await;
         let mut endpoints = unclaimed(&joined.borrow(), &run_dir);
-        let (without_container, unused) = networks.unused();
-        let now = Instant::now();
-        endpoints.extend(idle_endpoints.due(without_container, now));
+        let mut all = networks.endpoints_by_network();
+        all.retain(|network, _| !foreign(network));
         endpoints.retain(|_, network| !foreign(network));
-        let unused = unused.into_iter().filter(|network| !foreign(network));
-        let unused = idle_networks.due(unused.map(|id| (id, ())), now);
-        let (endpoints, unused) = forgotten(&engine, endpoints, unused.into_keys().gather()).await;
+        let now = Instant::now();
+        let unused = without_container(&all, &containers.borrow());
+        endpoints.extend(idle_endpoints.due(unused, now));
+        let empty = all.into_iter().filter(|(_, on_it)| on_it.is_empty());
+        let empty = idle_networks.due(empty, now).into_keys().collect();
+        let (endpoints, gone) = forgotten(&engine, endpoints, empty).await;
         if !endpoints.is_empty() {
             tracing::info!(?endpoints, "removing endpoints that docker does not know");
             networks.forgotten(endpoints).await;
         }
         // The engine may have taken its time: what has come into use meanwhile stays.
-        let (_, still_unused) = networks.unused();
-        for network in unused.into_iter().filter(|id| still_unused.contains(id)) {
+        let all = networks.endpoints_by_network();
+        let is_empty = |id: &NetworkId| all.get(id).is_some_and(BTreeSet::is_empty);
+        for network in gone.into_iter().filter(is_empty) {
             tracing::info!(%network, "removing a network that docker does not know");
             networks.delete(network).await;
         }
     }
+}
+
+/// Returns the endpoints that belong to no running container, with their networks.
+///
+/// Their sandbox may well exist: a container keeps running after `docker network disconnect`.
+fn without_container(
+    all: &EndpointsByNetwork,
+    containers: &Containers,
+) -> BTreeMap<EndpointId, NetworkId> {
+    let used: BTreeSet<EndpointId> = containers
+        .running()
+        .flat_map(|container| container.endpoints())
+        .map(|(id, _)| id)
+        .collect();
+    all.iter()
+        .flat_map(|(network, endpoints)| {
+            let unused = endpoints.difference(&used);
+            unused.map(|id| (id.clone(), network.clone()))
+        })
+        .collect()
 }
 
 /// Since when something is not in use, or was last asked about.
@@ -90,14 +116,15 @@ fn unclaimed(joined: &JoinedEndpoints, run_dir: &Path) -> BTreeMap<EndpointId, N
         .gather()
 }
 
-/// Those of these endpoints, and of these networks, that Docker says it does not know.
+/// Returns the endpoints and networks that Docker no longer knows. The endpoints' networks are
+/// checked along with `networks`.
 async fn forgotten(
     engine: &Engine,
     mut endpoints: BTreeMap<EndpointId, NetworkId>,
     mut networks: BTreeSet<NetworkId>,
 ) -> (BTreeSet<EndpointId>, BTreeSet<NetworkId>) {
-    let asked: BTreeSet<_> = endpoints.values().chain(&networks).cloned().gather();
-    for network in asked {
+    networks.extend(endpoints.values().cloned());
+    for network in networks.clone() {
         match engine.network(network.as_str()).await {
             Ok(answer) => {
                 networks.remove(&network);
@@ -133,8 +160,7 @@ mod tests {
     async fn an_endpoint_goes_when_its_network_is_gone_or_does_not_list_it() {
         let network = r#"{"Id":"n1","Containers":{"c1":{"EndpointID":"e1"}}}"#;
         let fake = FakeEngine::start(Some("1.41"), [("/networks/n1", network)]);
-        let networks = endpoints().into_values().gather();
-        let (gone, without) = forgotten(&fake.engine(), endpoints(), networks).await;
+        let (gone, without) = forgotten(&fake.engine(), endpoints(), BTreeSet::new()).await;
         assert_eq!(gone, ["e2", "e3"].map(|id| id.parse().unwrap()).into());
         assert_eq!(without, ["n2".parse().unwrap()].into());
     }
@@ -155,6 +181,15 @@ mod tests {
         let found = unclaimed(&[running, ended].into(), Path::new("/run"));
         let expected = ("e2".parse().unwrap(), "n1".parse().unwrap());
         assert_eq!(found, [expected].into());
+    }
+
+    #[test]
+    fn an_endpoint_that_its_running_container_has_left_is_unused() {
+        let list = r#"[{"Id":"c","NetworkSettings":{"Networks":{"a":{"EndpointID":"e1"}}}}]"#;
+        let on_n1 = ["e1", "e2"].map(|id| id.parse().unwrap());
+        let all = [("n1".parse().unwrap(), on_n1.into())].into();
+        let unused = without_container(&all, &Containers::of_list(list));
+        assert!(unused.keys().map(EndpointId::as_str).eq(["e2"]));
     }
 
     #[test]

@@ -812,9 +812,11 @@ fn the_port_of_a_container_that_left_is_removed_at_the_start() {
     let unplugged: Vec<_> = again.actions().into_iter().filter_map(unplugged).collect();
     assert_eq!(unplugged, [port_name(&"e1".parse().unwrap())]);
     again.network("n2", "10.6.0.0/16");
-    let (endpoints, networks) = again.core.unused();
-    assert!(endpoints.keys().eq([&"e1".parse().unwrap()]));
-    assert_eq!(networks, ["n2".parse().unwrap()].into());
+    let networks = again.core.endpoints_by_network();
+    let counts = networks
+        .iter()
+        .map(|(id, on_it)| (id.as_str(), on_it.len()));
+    assert!(counts.eq([("n1", 2), ("n2", 0)]));
 }
 
 #[test]

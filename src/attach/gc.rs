@@ -1,0 +1,192 @@
+//! Cleans up after `weave attach`, `detach`, `expose` and `hide` commands that were interrupted.
+//!
+//! A command changes the allocator, the endpoints and the stored attachments in separate steps. The
+//! stored attachments are written last and are the source of truth: the other two are reconciled
+//! with them, which rolls an interrupted command back.
+
+use std::collections::BTreeSet;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use ipnet::IpNet;
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep, timeout_at};
+
+use super::record::{Attachment, is_of_attachments};
+use super::{Attachments, Shared};
+use crate::datapath::host_name;
+use crate::ipam::IpamError;
+use crate::linux::interfaces;
+use crate::network::AddressSpec;
+use crate::store::Store;
+
+/// The name of the document that stores the [`Intents`].
+const DOCUMENT: &str = "attachment-intents";
+
+/// Time between periodic collections.
+const INTERVAL: Duration = Duration::from_secs(30);
+
+/// Delay before trying again while a command is in progress.
+const BUSY_RETRY: Duration = Duration::from_millis(500);
+
+/// A write-ahead log of the allocations that commands are about to change.
+///
+/// `weave ipam allocate` uses the same holder names as attachments, so an allocation without an
+/// attachment is garbage only if it is listed here.
+#[derive(Debug)]
+pub(super) struct Intents {
+    store: Store,
+    entries: watch::Sender<BTreeSet<Intent>>,
+}
+
+/// A holder, and the subnet or single address that a command allocates or releases for it.
+type Intent = (String, IpNet);
+
+impl Attachments {
+    /// Collects garbage at startup, after each command and periodically, until shutdown.
+    pub(crate) async fn collect_garbage(self) {
+        let shared = &self.shared;
+        let mut intents = shared.intents.entries.subscribe();
+        let mut next_periodic = Instant::now();
+        loop {
+            let _ = timeout_at(next_periodic, intents.changed()).await;
+            let is_periodic = Instant::now() >= next_periodic;
+            // Queueing for the lock would block new commands behind a slow one.
+            let exclusive = loop {
+                match shared.commands.try_write() {
+                    Ok(guard) => break guard,
+                    Err(_) => sleep(BUSY_RETRY).await,
+                }
+            };
+            if !shared.is_incomplete {
+                shared.remove_orphaned_endpoints().await;
+                if let Err(error) = shared.release_orphaned_addresses().await {
+                    tracing::debug!(%error, "failed to release the addresses of failed commands");
+                }
+            }
+            if is_periodic {
+                shared.claim_missing_addresses().await;
+            }
+            intents.mark_unchanged();
+            drop(exclusive);
+            if is_periodic {
+                // Docker may have been unavailable when a container's removal was noticed.
+                shared.drop_removed().await;
+                next_periodic = Instant::now() + INTERVAL;
+            }
+        }
+    }
+}
+
+impl Shared {
+    /// Removes the endpoints and networks that belong to no attachment.
+    async fn remove_orphaned_endpoints(&self) {
+        let all = self.all.lock().await;
+        let mut networks = self.parts.networks.endpoints_by_network();
+        networks.retain(|network, _| is_of_attachments(network));
+        if networks.is_empty() {
+            return;
+        }
+        let attached = || all.iter().filter(|attachment| attachment.attached);
+        let wanted: BTreeSet<_> = attached().map(Attachment::endpoint).collect();
+        let on_host = interfaces::names();
+        for (network, endpoints) in networks {
+            for endpoint in endpoints {
+                // An interface that still has its initial name was never handed over. It is
+                // recreated if its attachment exists.
+                if !wanted.contains(&endpoint) || on_host.contains(&host_name(&endpoint)) {
+                    tracing::info!(%endpoint, "removing the endpoint of an interrupted command");
+                    self.remove_endpoint(endpoint).await;
+                }
+            }
+            if !attached().any(|attachment| attachment.network() == network) {
+                self.parts.networks.delete(network).await;
+            }
+        }
+    }
+
+    /// Releases the addresses that commands have allocated and no attachment has.
+    async fn release_orphaned_addresses(&self) -> Result<(), IpamError> {
+        let ipam = &self.parts.ipam;
+        let all = self.saved.borrow().clone();
+        let intents = self.intents.entries.borrow().clone();
+        for (holder, scope) in &intents {
+            for address in ipam.lookup(holder)? {
+                let is_attached = |a: &Attachment| a.holder == *holder && a.address == address;
+                if scope.contains(&address.addr()) && !all.iter().any(is_attached) {
+                    ipam.release(holder, Some(address.addr())).await?;
+                }
+            }
+        }
+        // The intents are needed until both the attachments and the allocator are on disk.
+        if !intents.is_empty() && !self.unfinished.load(Ordering::Relaxed) {
+            ipam.flush().await?;
+            self.intents.clear();
+        }
+        Ok(())
+    }
+
+    /// Claims the addresses of attachments that the allocator has lost or released.
+    async fn claim_missing_addresses(&self) {
+        let ipam = &self.parts.ipam;
+        let all = self.saved.borrow().clone();
+        let missing = all.iter().filter(|attachment| {
+            let held = ipam.lookup(&attachment.holder);
+            attachment.attached && held.is_ok_and(|held| !held.contains(&attachment.address))
+        });
+        let claims = missing.map(|a| ipam.claim(a.holder.clone(), a.address, true));
+        for error in join_all(claims).await.into_iter().filter_map(Result::err) {
+            tracing::debug!(%error, "failed to claim the address of an attachment");
+        }
+    }
+
+    /// Records an intent before `spec` is allocated for `holder`.
+    pub(super) fn prepare_allocation(&self, holder: &str, spec: &AddressSpec) {
+        let scope = match spec {
+            AddressSpec::Exact(address) => address.addr().into(),
+            AddressSpec::Subnet(subnet) => *subnet,
+            AddressSpec::Default => self.parts.default_subnet,
+        };
+        // If the holder has a matching address, the allocator returns it and nothing can leak.
+        let held = self.parts.ipam.lookup(holder).unwrap_or_default();
+        if !held.iter().any(|address| scope.contains(&address.addr())) {
+            self.intents.add(holder, scope);
+        }
+    }
+}
+
+impl Intents {
+    /// Loads the intents that the previous daemon left.
+    pub(super) fn load(store: Store) -> Self {
+        let entries = store.load(DOCUMENT).unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to load interrupted attachments; addresses may leak");
+            None
+        });
+        Self {
+            store,
+            entries: watch::Sender::new(entries.unwrap_or_default()),
+        }
+    }
+
+    /// Records that a command is about to allocate or release an address in `scope` for `holder`.
+    pub(super) fn add(&self, holder: &str, scope: IpNet) {
+        self.update(|entries| {
+            entries.insert((holder.to_owned(), scope));
+        });
+    }
+
+    fn clear(&self) {
+        self.update(BTreeSet::clear);
+    }
+
+    fn update(&self, change: impl FnOnce(&mut BTreeSet<Intent>)) {
+        self.entries.send_modify(|entries| {
+            change(entries);
+            // A full disk must not block a detach, and it fails an allocation anyway.
+            if let Err(error) = self.store.save(DOCUMENT, entries) {
+                tracing::debug!(%error, "failed to save the intents of attachments");
+            }
+        });
+    }
+}

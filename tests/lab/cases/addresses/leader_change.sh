@@ -1,0 +1,40 @@
+#!/usr/bin/env bash
+# A service is removed while the leader that allocated its addresses is down. The former leader
+# reclaims them, and keeps those of a service, a pending task and a standalone container.
+# Long: it waits for the garbage collector's grace period.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/addresses.sh"
+
+swarm_up 3
+d 1 node promote host2 host3 >/dev/null
+all_manage() { [[ $(d 2 node ls --format '{{.ManagerStatus}}' | grep -cE 'Leader|Reachable') == 3 ]]; }
+another_leads() { d 2 node ls --format '{{.Hostname}} {{.ManagerStatus}}' | grep -qE 'host[23] Leader'; }
+wait_for 30 all_manage
+wait_for 30 d 3 node ls
+
+network 1 web --ipam-driver "$PLUGIN" --subnet 10.102.0.0/24 --attachable
+# Tasks that no node can run have addresses all the same.
+pending() { # NAME REPLICAS
+  d 1 service create -d --no-resolve-image --name "$1" --network web --replicas "$2" \
+    --constraint node.role==worker lab >/dev/null
+}
+has_active() {
+  [[ $(ipam 2 '[.ipam.spaces[] | select(.subnet == "10.102.0.0/24").peers[].active] | add') == "$1" ]]
+}
+pending removed 10
+pending kept 1
+run 3 standalone web
+wait_for 20 has_active 14
+
+lab poweroff 1
+wait_for 60 another_leads
+wait_for 60 d 2 service rm removed
+no_tasks() { [[ $(on 2 curl -sf --unix-socket /run/docker.sock http://docker/tasks | jq length) == 1 ]]; }
+wait_for 60 no_tasks
+lab poweron 1
+mesh_ready 3
+wait_for 30 all_manage
+wait_for 70 has_active 3
+# Anything that was freed by mistake is not allocated again before the next snapshot.
+stays 3 has_active 3
+for number in 1 2 3; do no_conflicts $number || fail "$(ipam $number .ipam.conflicts)"; done
