@@ -1,6 +1,6 @@
-//! Twelve meshes, each on a host of its own: a network namespace with a port of one bridge.
+//! Runs twelve peers, each in its own network namespace attached to a shared bridge.
 //!
-//! Needs root and the `ip` command; says so and does nothing without.
+//! Requires root and the `ip` command. Without root, the test is skipped with a message.
 
 mod stopwatch;
 
@@ -19,14 +19,14 @@ use weave_net::types::PeerId;
 
 use stopwatch::Stopwatch;
 
-/// As many as keep a session with each other (`mesh::dial::view`).
+/// Small enough for the mesh to be fully connected (see `mesh::dial::view`).
 const HOSTS: usize = 12;
 const LAUNCHES: usize = 10;
 
-/// Work for the thread that lives in a namespace.
+/// A closure to run on a host's thread.
 type Job = Box<dyn FnOnce() + Send>;
 
-/// A thread in a network namespace of its own, which ends with it.
+/// A thread in its own network namespace. The namespace is destroyed when the thread exits.
 struct Host {
     jobs: mpsc::Sender<Job>,
     thread_id: i32,
@@ -56,7 +56,7 @@ impl Host {
         assert!(result.recv().unwrap().success(), "ip {command}");
     }
 
-    /// A mesh on this host that lives until it is killed.
+    /// Starts a mesh on this host, which runs until it is killed.
     fn launch(&self, config: MeshConfig) -> mpsc::Receiver<Launched> {
         let (launched, handle) = mpsc::channel();
         let job = move || {
@@ -71,7 +71,7 @@ impl Host {
                 launched.send(Launched { mesh, kill, death }).unwrap();
                 let _ = killed.await;
             });
-            // As the kernel does it for a process: all sockets are closed, nothing is said.
+            // Simulate a killed process: close all sockets without a goodbye message.
             daemon.shutdown_timeout(Duration::from_secs(1));
             let _ = dead.send(());
         };
@@ -119,18 +119,22 @@ impl Network {
         Self { switch, hosts }
     }
 
-    /// Starts a mesh on each host; each is told of one other.
-    fn launch(&self, told_of: impl Fn(usize) -> usize) -> Vec<Launched> {
+    /// Starts a mesh on each host, with the single target that `target_of` selects.
+    fn launch(&self, target_of: impl Fn(usize) -> usize) -> Vec<Launched> {
         let config = |number: usize| MeshConfig {
             nickname: format!("host{number}"),
             targets: vec![(
                 "settings".to_owned(),
-                vec![IpAddr::from(address(told_of(number))).into()],
+                vec![IpAddr::from(address(target_of(number))).into()],
             )],
             ..MeshConfig::default()
         };
-        let launches = self.hosts.iter().enumerate();
-        let launches: Vec<_> = launches.map(|(n, host)| host.launch(config(n))).collect();
+        let launches: Vec<_> = self
+            .hosts
+            .iter()
+            .enumerate()
+            .map(|(n, host)| host.launch(config(n)))
+            .collect();
         launches
             .into_iter()
             .map(|launch| launch.recv().unwrap())
@@ -145,16 +149,17 @@ fn address(number: usize) -> Ipv4Addr {
 fn is_root() -> bool {
     let root = nix::unistd::geteuid().is_root();
     if !root {
-        eprintln!("skipped: needs root to make network namespaces");
+        eprintln!("skipped: creating network namespaces requires root");
     }
     root
 }
 
-/// How many of the others a mesh has a session with.
+/// Returns the number of peers with which `mesh` has a session.
 async fn neighbours(mesh: &Mesh) -> usize {
     let status = mesh.status();
-    let peers = status.peers.iter();
-    peers
+    status
+        .peers
+        .iter()
         .filter(|peer| peer.id != status.id && peer.via == Some(peer.id))
         .count()
 }
@@ -187,7 +192,7 @@ async fn lost_by_all(events: Vec<MeshEvents>, peer: PeerId, begin: Stopwatch) ->
 }
 
 #[tokio::test]
-async fn twelve_hosts_find_each_other_and_notice_who_is_gone() {
+async fn twelve_hosts_form_a_mesh_and_detect_failures() {
     if !is_root() {
         return;
     }
@@ -208,7 +213,7 @@ async fn twelve_hosts_find_each_other_and_notice_who_is_gone() {
             continue;
         }
         let killed = notice_a_killed_peer(meshes).await;
-        let meshes = network_again(&network, star).await;
+        let meshes = relaunch(&network, star).await;
         let cut = notice_a_cut_link(&network, &meshes).await;
         println!("fully connected: {times:?}; killed: {killed:?}; cut: {cut:?}");
         assert!(
@@ -221,8 +226,8 @@ async fn twelve_hosts_find_each_other_and_notice_who_is_gone() {
     }
 }
 
-async fn network_again(network: &Network, told_of: impl Fn(usize) -> usize) -> Vec<Launched> {
-    let meshes = network.launch(told_of);
+async fn relaunch(network: &Network, target_of: impl Fn(usize) -> usize) -> Vec<Launched> {
+    let meshes = network.launch(target_of);
     fully_connected(&meshes, Stopwatch::start()).await;
     meshes
 }
@@ -252,10 +257,10 @@ async fn notice_a_cut_link(network: &Network, meshes: &[Launched]) -> Duration {
         .collect();
     let begin = Stopwatch::start();
     network.switch.ip(&format!("link set v{victim} nomaster"));
-    // What is under way to the host keeps the kernels from asking it whether it is there.
+    // Put data in flight to the victim, which suspends TCP keepalive probes.
     tokio::time::sleep(Duration::from_millis(1500)).await;
     for (number, launched) in meshes.iter().enumerate() {
-        let key = Key::new(Kind::NAME, "said meanwhile");
+        let key = Key::new(Kind::NAME, "published meanwhile");
         let value = Some(number.to_string().into());
         launched.mesh.publish(key, value).unwrap();
     }

@@ -1,4 +1,5 @@
-//! Whole meshes in virtual time: every run follows from one seed, which is printed on failure.
+//! Deterministic simulations of whole meshes in virtual time. Each run is determined by a seed,
+//! which is printed on failure.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -8,13 +9,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use weave_net::mesh::core::{Action, ConnId, Core, CoreConfig, KnownPeer, Session};
 use weave_net::mesh::gossip::message::{
     Delta, Digest, Entry, Goodbye, MAX_MESSAGE, Message, Position, Routed,
 };
 use weave_net::mesh::signature::{Signer, x25519_key};
+use weave_net::mesh::state::{Action, ConnId, KnownPeer, MeshState, MeshStateConfig, Session};
 use weave_net::mesh::{
-    ConnectionState, Kept, Key, Kind, Membership, MeshEvent, Refusal, TargetStatus,
+    CacheWrite, ConnectionState, Key, Kind, Membership, MeshEvent, Refusal, TargetStatus,
 };
 use weave_net::types::PeerId;
 use x25519_dalek::{PublicKey, StaticSecret};
@@ -25,13 +26,13 @@ mod scale;
 mod swarm;
 
 const PORT: u16 = 6783;
-/// Length and tag of an encrypted message, and its share of TCP's and IP's headers.
+/// Per-message overhead in bytes: frame length, authentication tag, and TCP and IP headers.
 const FRAMING: usize = 2 + 16 + 52;
 
-/// After how long a kernel tells that the other host does not answer.
+/// Time after which TCP keepalives detect a cut connection.
 const DEAD_AFTER: Duration = Duration::from_secs(4);
 
-/// A number that an environment variable gives.
+/// Parses an environment variable as a number.
 fn number(variable: &str) -> Option<usize> {
     std::env::var(variable).ok()?.parse().ok()
 }
@@ -41,19 +42,19 @@ fn ms(milliseconds: u64) -> Duration {
 }
 
 struct Node {
-    core: Core,
-    /// What its key is made from.
+    state: MeshState,
+    /// The seed of the node's key.
     seed: [u8; 32],
     id: PeerId,
     instance: u64,
     epoch: u64,
-    /// The peers that its database has.
+    /// The persisted list of known peers.
     stored: Vec<KnownPeer>,
-    /// What the others said, as it is written down until the host stops.
-    kept: BTreeMap<PeerId, Vec<Kept>>,
+    /// The simulated peer cache.
+    cached: BTreeMap<PeerId, Vec<CacheWrite>>,
     alive: bool,
-    /// Counts the starts of the daemon, so that what was meant for an earlier one is dropped.
-    life: u64,
+    /// Incremented at each restart, so that events for an earlier instance are dropped.
+    generation: u64,
     group: u32,
     wake: Option<Instant>,
     reachable: BTreeSet<PeerId>,
@@ -61,31 +62,31 @@ struct Node {
     truth: BTreeMap<Key, Bytes>,
     pipes: BTreeMap<ConnId, (usize, usize)>,
     received: usize,
-    /// How many messages came from each other node.
-    heard: BTreeMap<usize, usize>,
+    /// The number of messages received from each other node.
+    received_from: BTreeMap<usize, usize>,
     entries: BTreeMap<(PeerId, Key, u64, u64), u32>,
     messages: Vec<(PeerId, Bytes)>,
     forgotten: BTreeSet<PeerId>,
     cloned: bool,
     flaps: usize,
-    /// Whether it sends a lie after each message.
-    lies: bool,
-    /// Whether it publishes nothing.
+    /// Whether the node sends a forged message after each real one.
+    is_malicious: bool,
+    /// Whether the node withholds its own records.
     hides: bool,
     membership: Membership,
 }
 
-/// One connection: its two ends, and what is held up in each direction.
+/// A simulated TCP connection, with the packets that a partition holds back in each direction.
 struct Pipe {
     ends: [(usize, u64, ConnId); 2],
     open: [bool; 2],
     ready: [Instant; 2],
-    /// Since when nothing gets through.
+    /// When the connection was cut by a partition.
     cut: Option<Instant>,
-    held: [VecDeque<Parcel>; 2],
+    held: [VecDeque<Packet>; 2],
 }
 
-enum Parcel {
+enum Packet {
     Message(Message),
     Close,
 }
@@ -93,8 +94,8 @@ enum Parcel {
 enum Event {
     Session(usize, usize),
     Failed(usize, u64, ConnId, SocketAddr),
-    Parcel(usize, usize, Parcel),
-    /// A connection has been cut so long that both ends are told.
+    Packet(usize, usize, Packet),
+    /// The keepalive timeout of a cut connection expires at both ends.
     Dead(usize, Instant),
 }
 
@@ -118,7 +119,8 @@ struct Setup {
     discovery: bool,
     conn_limit: usize,
     forget_after: Duration,
-    /// Whether records and messages are signed and checked, which takes most of the time: where somebody lies.
+    /// Whether to sign and verify records and messages. This dominates the run time, so it is
+    /// mainly enabled in tests with forgeries.
     signed: bool,
 }
 
@@ -161,17 +163,17 @@ impl Sim {
         let seed = seed.unwrap_or_else(|| self.rng.random());
         let instance = self.rng.random();
         let id = PeerId::of_public_key(&public_key(&seed));
-        let core = self.core(index, id, seed, 1, instance, setup);
+        let state = self.state(index, id, seed, 1, instance, setup);
         self.nodes.push(Node {
-            core,
+            state,
             seed,
             id,
             instance,
             epoch: 1,
             stored: Vec::new(),
-            kept: BTreeMap::new(),
+            cached: BTreeMap::new(),
             alive: true,
-            life: 0,
+            generation: 0,
             group: 0,
             wake: None,
             reachable: BTreeSet::new(),
@@ -179,13 +181,13 @@ impl Sim {
             truth: BTreeMap::new(),
             pipes: BTreeMap::new(),
             received: 0,
-            heard: BTreeMap::new(),
+            received_from: BTreeMap::new(),
             entries: BTreeMap::new(),
             messages: Vec::new(),
             forgotten: BTreeSet::new(),
             cloned: false,
             flaps: 0,
-            lies: false,
+            is_malicious: false,
             hides: false,
             membership: Membership::default(),
         });
@@ -193,7 +195,7 @@ impl Sim {
         index
     }
 
-    fn core(
+    fn state(
         &mut self,
         index: usize,
         id: PeerId,
@@ -201,9 +203,9 @@ impl Sim {
         epoch: u64,
         instance: u64,
         setup: &Setup,
-    ) -> Core {
+    ) -> MeshState {
         let node = self.nodes.get(index);
-        let config = CoreConfig {
+        let config = MeshStateConfig {
             id,
             epoch,
             instance,
@@ -219,7 +221,7 @@ impl Sim {
             signer: setup.signed.then(|| Arc::new(Signer::from_seed(&seed))),
         };
         let rng = ChaCha8Rng::seed_from_u64(self.rng.random());
-        Core::new(config, rng, self.now)
+        MeshState::new(config, rng, self.now)
     }
 
     fn target(&mut self, index: usize, targets: &[usize]) {
@@ -231,7 +233,7 @@ impl Sim {
         });
         let targets = targets.collect();
         let now = self.now;
-        self.nodes[index].core.handle_targets(targets, now);
+        self.nodes[index].state.handle_targets(targets, now);
         self.drain(index);
     }
 
@@ -244,7 +246,7 @@ impl Sim {
             Some(value) => node.truth.insert(key.clone(), value.clone()),
             None => node.truth.remove(&key),
         };
-        node.core.publish(key, value, now).unwrap();
+        node.state.publish(key, value, now).unwrap();
         self.drain(index);
     }
 
@@ -262,31 +264,32 @@ impl Sim {
         }
         if lose_database {
             self.nodes[index].stored.clear();
-            self.nodes[index].kept.clear();
+            self.nodes[index].cached.clear();
         }
         let instance = self.rng.random();
         let (id, seed) = (self.nodes[index].id, self.nodes[index].seed);
-        let epoch = match lose_database {
-            true => 1,
-            false => self.nodes[index].epoch + 1,
+        let epoch = if lose_database {
+            1
+        } else {
+            self.nodes[index].epoch + 1
         };
-        let core = self.core(index, id, seed, epoch, instance, setup);
+        let state = self.state(index, id, seed, epoch, instance, setup);
         let node = &mut self.nodes[index];
-        node.core = core;
+        node.state = state;
         node.epoch = epoch;
         node.instance = instance;
         node.alive = true;
-        node.life += 1;
+        node.generation += 1;
         node.reachable.clear();
         node.view.clear();
         let now = self.now;
         for (key, value) in node.truth.clone() {
-            node.core.publish(key, Some(value), now).unwrap();
+            node.state.publish(key, Some(value), now).unwrap();
         }
-        for kept in node.kept.values().flatten() {
-            // The length comes first.
-            if let Ok(Some(Message::Delta(delta))) = Message::decode(&kept.bytes[4..]) {
-                node.core.handle_kept(delta, now);
+        for cached in node.cached.values().flatten() {
+            // Skip the length prefix.
+            if let Ok(Some(Message::Delta(delta))) = Message::decode(&cached.bytes[4..]) {
+                node.state.handle_cached(delta, now);
             }
         }
         self.drain(index);
@@ -296,7 +299,8 @@ impl Sim {
         self.nodes[one].group != self.nodes[two].group
     }
 
-    /// Puts the nodes into groups that do not hear each other; lets go what was held up.
+    /// Partitions the nodes into groups, and releases held packets on connections that are
+    /// restored.
     fn partition(&mut self, groups: impl Fn(usize) -> u32) {
         for (index, node) in self.nodes.iter_mut().enumerate() {
             node.group = groups(index);
@@ -309,8 +313,8 @@ impl Sim {
             }
             self.pipes[pipe].cut = None;
             for side in 0..2 {
-                for parcel in std::mem::take(&mut self.pipes[pipe].held[side]) {
-                    self.carry(pipe, side, parcel);
+                for packet in std::mem::take(&mut self.pipes[pipe].held[side]) {
+                    self.transmit(pipe, side, packet);
                 }
             }
         }
@@ -338,45 +342,45 @@ impl Sim {
         self.queue.insert((at, self.sequence), event);
     }
 
-    /// Sends from one side of a pipe to the other, in order.
-    fn carry(&mut self, pipe: usize, side: usize, parcel: Parcel) {
+    /// Transmits a packet from one side of a pipe to the other, preserving order.
+    fn transmit(&mut self, pipe: usize, side: usize, packet: Packet) {
         let [one, two] = self.pipes[pipe].ends;
         if self.is_cut(one.0, two.0) || !self.pipes[pipe].held[side].is_empty() {
-            self.pipes[pipe].held[side].push_back(parcel);
+            self.pipes[pipe].held[side].push_back(packet);
             return;
         }
         let delay = self.delay();
         let ready = &mut self.pipes[pipe].ready[1 - side];
         *ready = (*ready).max(self.now + delay) + Duration::from_nanos(1);
         let at = *ready;
-        self.at(at, Event::Parcel(pipe, 1 - side, parcel));
+        self.at(at, Event::Packet(pipe, 1 - side, packet));
     }
 
     fn close(&mut self, pipe: usize, side: usize) {
         if std::mem::replace(&mut self.pipes[pipe].open[side], false) {
-            self.carry(pipe, side, Parcel::Close);
+            self.transmit(pipe, side, Packet::Close);
         }
     }
 
     fn dial(&mut self, index: usize, conn: ConnId, to: SocketAddr) {
         let target = (0..self.nodes.len()).find(|other| address(*other) == to);
-        let life = self.nodes[index].life;
+        let generation = self.nodes[index].generation;
         let others = target.filter(|target| *target != index && !self.is_cut(index, *target));
         let Some(target) = others else {
             let at = self.now + ms(3000);
-            self.at(at, Event::Failed(index, life, conn, to));
+            self.at(at, Event::Failed(index, generation, conn, to));
             return;
         };
         let round_trip = self.delay() * 2;
         if !self.nodes[target].alive {
             let at = self.now + round_trip;
-            self.at(at, Event::Failed(index, life, conn, to));
+            self.at(at, Event::Failed(index, generation, conn, to));
             return;
         }
-        let accepted = self.nodes[target].core.accept();
+        let accepted = self.nodes[target].state.accept();
         let ends = [
-            (index, life, conn),
-            (target, self.nodes[target].life, accepted),
+            (index, generation, conn),
+            (target, self.nodes[target].generation, accepted),
         ];
         let ready = [self.now + round_trip * 3, self.now + round_trip * 7 / 2];
         let pipe = self.pipes.len();
@@ -396,10 +400,10 @@ impl Sim {
 
     fn drain(&mut self, index: usize) {
         let now = self.now;
-        while let Some(action) = self.nodes[index].core.poll_action(now) {
-            self.act(index, action);
+        while let Some(action) = self.nodes[index].state.poll_action(now) {
+            self.execute(index, action);
         }
-        let wake = self.nodes[index].core.poll_timeout().map(|(at, _)| at);
+        let wake = self.nodes[index].state.poll_timeout().map(|(at, _)| at);
         let before = std::mem::replace(&mut self.nodes[index].wake, wake);
         if let Some(before) = before {
             self.wakes.remove(&(before, index));
@@ -409,7 +413,7 @@ impl Sim {
         }
     }
 
-    fn act(&mut self, index: usize, action: Action) {
+    fn execute(&mut self, index: usize, action: Action) {
         match action {
             Action::Dial { conn, address } => self.dial(index, conn, address),
             Action::Send {
@@ -418,10 +422,10 @@ impl Sim {
             } if self.nodes[index].hides && delta.owner == self.nodes[index].id => {}
             Action::Send { conn, message } => {
                 if let Some((pipe, side)) = self.nodes[index].pipes.get(&conn).copied() {
-                    self.carry(pipe, side, Parcel::Message(message));
-                    if self.nodes[index].lies {
-                        let lie = self.lie(index);
-                        self.carry(pipe, side, Parcel::Message(lie));
+                    self.transmit(pipe, side, Packet::Message(message));
+                    if self.nodes[index].is_malicious {
+                        let forge_message = self.forge_message(index);
+                        self.transmit(pipe, side, Packet::Message(forge_message));
                     }
                 }
             }
@@ -430,28 +434,28 @@ impl Sim {
                     self.close(pipe, side);
                 }
             }
-            Action::Event(event) => self.note(index, event),
+            Action::Event(event) => self.record_event(index, event),
             Action::Persist { peers, epoch } => {
                 let node = &mut self.nodes[index];
                 node.epoch = node.epoch.max(epoch);
                 node.stored = peers;
             }
-            Action::Keep(kept) => {
-                let files = &mut self.nodes[index].kept;
-                let file = files.entry(kept.owner).or_default();
-                if kept.afresh {
+            Action::WriteCache(cached) => {
+                let files = &mut self.nodes[index].cached;
+                let file = files.entry(cached.owner).or_default();
+                if cached.replace {
                     file.clear();
                 }
-                if !kept.bytes.is_empty() {
-                    file.push(kept);
+                if !cached.bytes.is_empty() {
+                    file.push(cached);
                 }
             }
-            Action::Cloned { .. } => self.nodes[index].cloned = true,
+            Action::RegenerateIdentity { .. } => self.nodes[index].cloned = true,
             Action::Membership(membership) => self.nodes[index].membership = membership,
         }
     }
 
-    fn note(&mut self, index: usize, event: MeshEvent) {
+    fn record_event(&mut self, index: usize, event: MeshEvent) {
         let node = &mut self.nodes[index];
         match event {
             MeshEvent::Record { owner, key, value } => {
@@ -461,11 +465,11 @@ impl Sim {
                 match value {
                     Some(value) => {
                         let before = node.view.insert((owner, key), value.clone());
-                        assert_ne!(before, Some(value), "an event that says nothing new");
+                        assert_ne!(before, Some(value), "redundant record event");
                     }
                     None => {
                         let before = node.view.remove(&(owner, key));
-                        assert!(before.is_some(), "an unknown record is gone");
+                        assert!(before.is_some(), "deletion of an unknown record");
                     }
                 }
             }
@@ -509,7 +513,7 @@ impl Sim {
             self.nodes[index].wake = None;
             if self.nodes[index].alive {
                 let now = self.now;
-                self.nodes[index].core.handle_timeout(now);
+                self.nodes[index].state.handle_timeout(now);
                 self.drain(index);
             }
         }
@@ -519,21 +523,22 @@ impl Sim {
     fn handle(&mut self, event: Event) {
         let now = self.now;
         match event {
-            Event::Failed(index, life, conn, to) => {
+            Event::Failed(index, generation, conn, to) => {
                 let node = &mut self.nodes[index];
-                if node.alive && node.life == life {
-                    let refusal = match to == address(index) {
-                        true => Refusal::SelfConnection,
-                        false => Refusal::Unreachable("no answer".to_owned()),
+                if node.alive && node.generation == generation {
+                    let refusal = if to == address(index) {
+                        Refusal::SelfConnection
+                    } else {
+                        Refusal::Unreachable("timed out".to_owned())
                     };
-                    node.core.handle_dial_failed(conn, to, &refusal, now);
+                    node.state.handle_dial_failed(conn, to, &refusal, now);
                     self.drain(index);
                 }
             }
             Event::Session(pipe, side) => {
-                let (index, life, conn) = self.pipes[pipe].ends[side];
+                let (index, generation, conn) = self.pipes[pipe].ends[side];
                 let (other, _, _) = self.pipes[pipe].ends[1 - side];
-                if !self.pipes[pipe].open[side] || self.nodes[index].life != life {
+                if !self.pipes[pipe].open[side] || self.nodes[index].generation != generation {
                     return;
                 }
                 let peer = &self.nodes[other];
@@ -549,32 +554,32 @@ impl Sim {
                     local: address(index),
                     listen_port: PORT,
                 };
-                self.nodes[index].core.handle_session(conn, session, now);
+                self.nodes[index].state.handle_session(conn, session, now);
                 self.drain(index);
             }
-            Event::Parcel(pipe, side, parcel) => self.receive(pipe, side, parcel),
+            Event::Packet(pipe, side, packet) => self.receive(pipe, side, packet),
             Event::Dead(pipe, since) => {
                 if self.pipes[pipe].cut == Some(since) {
-                    (0..2).for_each(|side| self.receive(pipe, side, Parcel::Close));
+                    (0..2).for_each(|side| self.receive(pipe, side, Packet::Close));
                 }
             }
         }
     }
 
-    fn receive(&mut self, pipe: usize, side: usize, parcel: Parcel) {
+    fn receive(&mut self, pipe: usize, side: usize, packet: Packet) {
         let now = self.now;
-        let (index, life, conn) = self.pipes[pipe].ends[side];
+        let (index, generation, conn) = self.pipes[pipe].ends[side];
         let (sender, ..) = self.pipes[pipe].ends[1 - side];
         let node = &mut self.nodes[index];
-        if !self.pipes[pipe].open[side] || node.life != life || !node.alive {
+        if !self.pipes[pipe].open[side] || node.generation != generation || !node.alive {
             return;
         }
-        match parcel {
-            Parcel::Message(message) => {
+        match packet {
+            Packet::Message(message) => {
                 let bytes = message.encode();
                 assert!(bytes.len() <= MAX_MESSAGE, "{} bytes", bytes.len());
                 node.received += bytes.len() + FRAMING;
-                *node.heard.entry(sender).or_default() += 1;
+                *node.received_from.entry(sender).or_default() += 1;
                 if self.count_entries
                     && let Message::Delta(delta) = &message
                 {
@@ -583,12 +588,12 @@ impl Sim {
                         *node.entries.entry(name).or_default() += 1;
                     }
                 }
-                node.core.handle_message(conn, message, now);
+                node.state.handle_message(conn, message, now);
             }
-            Parcel::Close => {
+            Packet::Close => {
                 self.pipes[pipe].open[side] = false;
                 node.pipes.remove(&conn);
-                node.core.handle_closed(conn, "connection reset", now);
+                node.state.handle_closed(conn, "connection reset", now);
             }
         }
         self.drain(index);
@@ -599,7 +604,7 @@ impl Sim {
         while self.step(until) {}
     }
 
-    /// Runs until `done`, and says how long that took; fails after `limit`.
+    /// Runs until `done` returns true, and returns the elapsed time. Panics after `limit`.
     fn run_until(&mut self, what: &str, limit: Duration, done: impl Fn(&Self) -> bool) -> Duration {
         let start = self.now;
         let pace = ms(20.max(self.nodes.len() as u64));
@@ -609,7 +614,7 @@ impl Sim {
                 late < limit,
                 "seed {}: {what} took more than {limit:?}: {}",
                 self.seed,
-                self.why()
+                self.divergence()
             );
             self.run(pace);
         }
@@ -620,15 +625,17 @@ impl Sim {
         self.nodes.iter().filter(|node| node.alive)
     }
 
-    /// Whether all that live reach exactly those of their group and agree with the owners.
+    /// Returns whether every live node reaches exactly its partition and has that partition's
+    /// records.
     fn converged(&self) -> bool {
-        self.why().is_empty()
+        self.divergence().is_empty()
     }
 
-    fn why(&self) -> String {
+    fn divergence(&self) -> String {
         for (index, node) in self.nodes.iter().enumerate().filter(|(_, node)| node.alive) {
-            let group = self.alive().filter(|other| other.group == node.group);
-            let group: BTreeSet<_> = group
+            let group: BTreeSet<_> = self
+                .alive()
+                .filter(|other| other.group == node.group)
                 .map(|other| other.id)
                 .filter(|id| *id != node.id)
                 .collect();
@@ -647,10 +654,10 @@ impl Sim {
                 let known = node
                     .view
                     .range(low..)
-                    .take_while(|((id, _), _)| *id == other.id);
-                let known = known.map(|((_, key), value)| (key, value));
+                    .take_while(|((id, _), _)| *id == other.id)
+                    .map(|((_, key), value)| (key, value));
                 if !known.eq(other.truth.iter()) {
-                    return format!("{index} knows other records of {:?} than it has", other.id);
+                    return format!("{index} has outdated records of {:?}", other.id);
                 }
             }
         }
@@ -658,7 +665,7 @@ impl Sim {
     }
 
     fn direct_links(&self) -> usize {
-        let status = |node: &Node| node.core.status(self.now).connections;
+        let status = |node: &Node| node.state.status(self.now).connections;
         let all = self.alive().flat_map(status);
         all.filter(|connection| connection.state == ConnectionState::Established)
             .count()
@@ -669,18 +676,20 @@ impl Sim {
     }
 }
 
-/// Lies: what a member may say that is not true of itself.
+/// Byzantine behaviour: messages that a malicious peer might forge.
 impl Sim {
-    /// Says something on the connection between two peers that the first would not say.
-    fn tell(&mut self, from: usize, to: usize, message: Message) {
-        let pipes = self.nodes[from].pipes.values().copied();
-        let (pipe, side) = { pipes }
+    /// Injects a message into the connection from `from` to `to`.
+    fn inject(&mut self, from: usize, to: usize, message: Message) {
+        let (pipe, side) = self.nodes[from]
+            .pipes
+            .values()
+            .copied()
             .find(|(pipe, side)| self.pipes[*pipe].ends[1 - side].0 == to)
             .unwrap();
-        self.carry(pipe, side, Parcel::Message(message));
+        self.transmit(pipe, side, Packet::Message(message));
     }
 
-    fn lie(&mut self, liar: usize) -> Message {
+    fn forge_message(&mut self, attacker: usize) -> Message {
         let all: Vec<_> = self.nodes.iter().map(|node| node.id).collect();
         let other = self.rng.random_range(0..all.len());
         let owner = all[other];
@@ -694,15 +703,15 @@ impl Sim {
             epoch: counter << 32 | instance,
             version,
         };
-        let addresses = [address(other), address(liar), address(77)];
+        let addresses = [address(other), address(attacker), address(77)];
         match self.rng.random_range(0..40) {
             0..20 => Message::Delta(forged(&mut self.rng, owner, position, &all)),
             20..25 => Message::Digest(Digest {
-                asks: self.rng.random(),
+                is_request: self.rng.random(),
                 covers: None,
                 positions: vec![(owner, position)],
             }),
-            25..30 => Message::Twin(vec![*pick(&mut self.rng, &addresses)]),
+            25..30 => Message::DuplicateAt(vec![*pick(&mut self.rng, &addresses)]),
             30..35 => Message::Prune(all),
             35..39 => Message::Routed(Routed {
                 from: owner,
@@ -710,23 +719,28 @@ impl Sim {
                 ttl: 5,
                 kind: Kind::TUNNEL,
                 payload: Bytes::from_static(b"forged"),
-                number: u64::MAX,
-                signature: Some(Signer::from_seed(&self.nodes[liar].seed).sign(b"forged")),
+                sequence: u64::MAX,
+                signature: Some(Signer::from_seed(&self.nodes[attacker].seed).sign(b"forged")),
             }),
-            _ => Message::Goodbye(Goodbye::Cloned),
+            _ => Message::Goodbye(Goodbye::DuplicateIdentity),
         }
     }
 
-    /// Where the honest peers that live know anything else of each other than is true.
-    fn deceived(&self) -> String {
-        let honest = || self.nodes.iter().filter(|node| node.alive && !node.lies);
+    /// Describes the first live, honest peer with a wrong view of another. Empty if there is none.
+    fn inconsistency(&self) -> String {
+        let honest = || {
+            self.nodes
+                .iter()
+                .filter(|node| node.alive && !node.is_malicious)
+        };
         for node in honest() {
             for other in honest().filter(|other| other.id != node.id) {
                 let of_other = |node: &Node| -> BTreeMap<Key, Bytes> {
-                    let records = node.core.records().filter(|(owner, ..)| *owner == other.id);
-                    let records =
-                        records.map(|(_, key, value)| (key, Bytes::copy_from_slice(value)));
-                    records.collect()
+                    node.state
+                        .records()
+                        .filter(|(owner, ..)| *owner == other.id)
+                        .map(|(_, key, value)| (key, Bytes::copy_from_slice(value)))
+                        .collect()
                 };
                 if of_other(node) != of_other(other) || !node.reachable.contains(&other.id) {
                     return format!("{:?} is wrong about {:?}", node.id, other.id);
@@ -780,7 +794,7 @@ fn address(index: usize) -> SocketAddr {
     SocketAddr::new(IpAddr::V4(Ipv4Addr::new(192, 0, a, b)), PORT)
 }
 
-/// Each is told of one that was there before.
+/// Gives each node one random earlier node as its target.
 fn seed_one_each(sim: &mut Sim) {
     for index in 1..sim.nodes.len() {
         let target = sim.rng.random_range(0..index);
@@ -792,7 +806,7 @@ fn full_mesh(seed: u64, count: usize) -> Sim {
     connected(seed, count, &Setup::default())
 }
 
-/// The same, where records and messages are signed.
+/// Like [`full_mesh`], with signatures enabled.
 fn signed_mesh(seed: u64, count: usize) -> Sim {
     connected(seed, count, &signed())
 }
@@ -807,41 +821,42 @@ fn signed() -> Setup {
 fn connected(seed: u64, count: usize, setup: &Setup) -> Sim {
     let mut sim = Sim::new(seed, count, setup);
     seed_one_each(&mut sim);
-    sim.run_until("connecting all with all", ms(3000), |sim| {
+    sim.run_until("forming a full mesh", ms(3000), |sim| {
         sim.converged() && sim.direct_links() == count * (count - 1)
     });
     sim
 }
 
 #[test]
-fn a_daemon_that_wakes_up_late_does_not_take_others_for_silent() {
+fn timer_lag_does_not_trigger_the_idle_timeout() {
     let mut sim = Sim::new(1, 2, &Setup::default());
     sim.target(0, &[1]);
     sim.run(ms(3000));
-    let core = &mut sim.nodes[0].core;
-    let has_session = |core: &Core, now| {
-        let connections = core.status(now).connections;
+    let state = &mut sim.nodes[0].state;
+    let has_session = |state: &MeshState, now| {
+        let connections = state.status(now).connections;
         connections
             .iter()
             .any(|c| c.state == ConnectionState::Established)
     };
     let late = sim.now + ms(40_000);
-    core.handle_timeout(late);
-    assert!(has_session(core, late));
-    // Nothing comes from now on either.
+    state.handle_timeout(late);
+    assert!(has_session(state, late));
+    // The session still times out if the silence continues.
     for step in 1..200 {
-        core.handle_timeout(late + ms(step * 100));
+        state.handle_timeout(late + ms(step * 100));
     }
-    assert!(!has_session(core, late + ms(20_000)));
+    assert!(!has_session(state, late + ms(20_000)));
 }
 
 #[test]
-fn a_daemon_that_wakes_up_late_waits_for_the_answer_of_a_session_in_doubt() {
+fn timer_lag_extends_the_probe_timeout() {
     let mut sim = Sim::new(1, 2, &Setup::default());
-    // The session that the smaller of the two peers dialled is the one in use.
-    let (own, other) = match sim.nodes[0].id < sim.nodes[1].id {
-        true => (0, 1),
-        false => (1, 0),
+    // The session dialled by the peer with the lower ID is the active one.
+    let (own, other) = if sim.nodes[0].id < sim.nodes[1].id {
+        (0, 1)
+    } else {
+        (1, 0)
     };
     sim.target(own, &[other]);
     sim.run(ms(3000));
@@ -856,12 +871,12 @@ fn a_daemon_that_wakes_up_late_waits_for_the_answer_of_a_session_in_doubt() {
         listen_port: PORT,
     };
     let now = sim.now;
-    let core = &mut sim.nodes[own].core;
-    let conn = core.accept();
-    core.handle_session(conn, second, now);
+    let state = &mut sim.nodes[own].state;
+    let conn = state.accept();
+    state.handle_session(conn, second, now);
     let mut closes = |after| {
-        core.handle_timeout(now + after);
-        let mut actions = std::iter::from_fn(|| core.poll_action(now + after));
+        state.handle_timeout(now + after);
+        let mut actions = std::iter::from_fn(|| state.poll_action(now + after));
         actions.any(|action| matches!(action, Action::Close { .. }))
     };
     assert!(!closes(ms(5000)));
@@ -869,14 +884,14 @@ fn a_daemon_that_wakes_up_late_waits_for_the_answer_of_a_session_in_doubt() {
 }
 
 #[test]
-fn a_refused_host_is_named_until_it_stops_trying() {
+fn a_refused_host_is_reported_until_it_stops_retrying() {
     let mut sim = Sim::new(1, 2, &Setup::default());
     let stranger: SocketAddr = "192.0.2.9:40000".parse().unwrap();
-    let core = &mut sim.nodes[0].core;
-    let conn = core.accept();
-    core.handle_dial_failed(conn, stranger, &Refusal::PasswordMismatch, sim.now);
+    let state = &mut sim.nodes[0].state;
+    let conn = state.accept();
+    state.handle_dial_failed(conn, stranger, &Refusal::PasswordMismatch, sim.now);
     let named = |after| {
-        let warnings = core.status(sim.now + after).warnings;
+        let warnings = state.status(sim.now + after).warnings;
         warnings.iter().any(|w| w.contains("192.0.2.9 was refused"))
     };
     assert!(named(ms(30_000)));
@@ -884,13 +899,13 @@ fn a_refused_host_is_named_until_it_stops_trying() {
 }
 
 #[test]
-fn twelve_peers_told_of_one_other_are_all_connected_within_three_seconds() {
+fn twelve_peers_with_one_target_each_connect_within_three_seconds() {
     for seed in 0..20 {
         let sim = full_mesh(seed, 12);
         let flaps: usize = sim.nodes.iter().map(|node| node.flaps).sum();
         assert_eq!(
             flaps, 0,
-            "seed {seed}: peers went out of reach while connecting"
+            "seed {seed}: peers became unreachable while connecting"
         );
     }
 }
@@ -935,17 +950,17 @@ fn a_peer_whose_link_is_cut_is_gone_everywhere_within_five_seconds() {
 }
 
 #[test]
-fn parts_of_a_small_mesh_meet_again_however_long_they_were_apart() {
+fn a_small_mesh_heals_after_a_long_partition() {
     let mut longest = Duration::ZERO;
     for seed in 0..40 {
         let mut sim = full_mesh(seed, 4);
         sim.partition(|index| index as u32 % 2);
         sim.run(ms(600_000 + 1000 * seed));
         sim.partition(|_| 0);
-        let took = sim.run_until("joining the parts", ms(16_000), Sim::converged);
+        let took = sim.run_until("healing the partition", ms(16_000), Sim::converged);
         longest = longest.max(took);
     }
-    println!("parts of a small mesh were one again after {longest:?} at most");
+    println!("partitions of a small mesh healed within {longest:?}");
 }
 
 fn chain(count: usize, setup: &Setup) -> Sim {
@@ -972,7 +987,7 @@ fn records_and_messages_travel_along_a_chain() {
     let (now, last, first) = (sim.now, sim.nodes[11].id, sim.nodes[0].id);
     let payload = Bytes::from_static(b"hello");
     sim.nodes[0]
-        .core
+        .state
         .send(last, Kind::TUNNEL, payload.clone(), now)
         .unwrap();
     sim.drain(0);
@@ -985,7 +1000,7 @@ fn records_and_messages_travel_along_a_chain() {
     let now = sim.now;
     assert!(
         sim.nodes[0]
-            .core
+            .state
             .send(last, Kind::TUNNEL, Bytes::new(), now)
             .is_err()
     );
@@ -1004,8 +1019,8 @@ fn messages_of_a_peer_that_was_restored_from_a_backup_arrive() {
         sim.run_until("coming back", ms(10_000), Sim::converged);
         sim.run(ms(1000));
         let now = sim.now;
-        let core = &mut sim.nodes[0].core;
-        core.send(last, Kind::TUNNEL, Bytes::new(), now).unwrap();
+        let state = &mut sim.nodes[0].state;
+        state.send(last, Kind::TUNNEL, Bytes::new(), now).unwrap();
         sim.drain(0);
         sim.run(ms(500));
         assert_eq!(sim.nodes[2].messages.len(), number);
@@ -1035,7 +1050,7 @@ fn a_restarted_peer_is_back_at_once_and_its_records_stay() {
 }
 
 #[test]
-fn a_forgotten_peer_is_gone_from_all_and_welcome_again() {
+fn a_forgotten_peer_is_removed_everywhere_and_can_rejoin() {
     let setup = Setup::default();
     let mut sim = full_mesh(3, 10);
     sim.publish(4, 1, Some(1));
@@ -1043,12 +1058,12 @@ fn a_forgotten_peer_is_gone_from_all_and_welcome_again() {
     sim.kill(4);
     sim.run(ms(2000));
     let (now, id) = (sim.now, sim.nodes[4].id);
-    sim.nodes[0].core.forget(id, now);
+    sim.nodes[0].state.forget(id, now);
     sim.drain(0);
     sim.run(ms(2000));
     for node in sim.alive() {
         assert!(node.forgotten.contains(&id));
-        assert!(node.core.records().all(|(owner, _, _)| owner != id));
+        assert!(node.state.records().all(|(owner, _, _)| owner != id));
     }
     sim.restart(4, &setup, true);
     sim.target(4, &[1]);
@@ -1056,7 +1071,7 @@ fn a_forgotten_peer_is_gone_from_all_and_welcome_again() {
 }
 
 #[test]
-fn a_peer_out_of_reach_for_long_is_forgotten() {
+fn an_unreachable_peer_is_eventually_forgotten() {
     let setup = Setup {
         forget_after: Duration::from_secs(60),
         ..Setup::default()
@@ -1073,7 +1088,7 @@ fn a_peer_out_of_reach_for_long_is_forgotten() {
 }
 
 #[test]
-fn of_two_machines_with_one_key_exactly_one_gives_it_up() {
+fn exactly_one_of_two_clones_regenerates_its_identity() {
     for seed in 0..20 {
         let setup = Setup::default();
         let mut sim = Sim::new(seed, 5, &setup);
@@ -1083,22 +1098,22 @@ fn of_two_machines_with_one_key_exactly_one_gives_it_up() {
         let clone = sim.add(&setup, Some(key));
         sim.target(clone, &[(seed % 5) as usize]);
         let given_up = |sim: &Sim| sim.nodes[1].cloned || sim.nodes[clone].cloned;
-        sim.run_until("telling twins apart", ms(10_000), given_up);
+        sim.run_until("detecting the duplicate", ms(10_000), given_up);
         let loser = if sim.nodes[1].cloned { 1 } else { clone };
-        let keeper = if loser == 1 { clone } else { 1 };
+        let winner = if loser == 1 { clone } else { 1 };
         let new = sim.rng.random();
         sim.nodes[loser].seed = new;
         sim.nodes[loser].id = PeerId::of_public_key(&public_key(&new));
         sim.restart(loser, &setup, true);
         sim.nodes[loser].cloned = false;
         sim.target(loser, &[0]);
-        sim.run_until("life after the twin", ms(60_000), Sim::converged);
+        sim.run_until("rejoining with a new key", ms(60_000), Sim::converged);
         assert!(!sim.nodes[loser].cloned, "seed {seed}");
-        assert!(!sim.nodes[keeper].cloned, "seed {seed}");
+        assert!(!sim.nodes[winner].cloned, "seed {seed}");
     }
 }
 
-fn later_life(counter: u64) -> Position {
+fn later_epoch(counter: u64) -> Position {
     Position {
         epoch: counter << 32,
         version: 9,
@@ -1106,38 +1121,38 @@ fn later_life(counter: u64) -> Position {
 }
 
 #[test]
-fn what_others_say_of_a_neighbour_is_not_believed() {
+fn forged_records_and_messages_are_rejected() {
     let mut sim = signed_mesh(1, 4);
     sim.publish(2, 1, Some(1));
     sim.run(ms(2000));
-    let (owner, everybody) = (sim.nodes[2].id, [sim.nodes[2].id]);
+    let (owner, peers) = (sim.nodes[2].id, [sim.nodes[2].id]);
     for counter in 2..10 {
-        let delta = forged(&mut sim.rng, owner, later_life(counter), &everybody);
-        sim.tell(3, 1, Message::Delta(delta));
+        let delta = forged(&mut sim.rng, owner, later_epoch(counter), &peers);
+        sim.inject(3, 1, Message::Delta(delta));
         let message = Routed {
             from: owner,
             to: sim.nodes[1].id,
             ttl: 9,
             kind: Kind::TUNNEL,
             payload: Bytes::new(),
-            number: u64::MAX,
+            sequence: u64::MAX,
             signature: None,
         };
-        sim.tell(3, 1, Message::Routed(message));
+        sim.inject(3, 1, Message::Routed(message));
         for _ in 0..50 {
             sim.run(ms(5));
-            assert!(sim.converged(), "{}", sim.why());
+            assert!(sim.converged(), "{}", sim.divergence());
         }
     }
     assert_eq!(sim.nodes[1].messages, []);
     sim.publish(2, 1, Some(2));
-    sim.run_until("updates after lies", ms(100), |sim| {
-        sim.deceived().is_empty()
+    sim.run_until("updates after forgeries", ms(100), |sim| {
+        sim.inconsistency().is_empty()
     });
 }
 
 #[test]
-fn nobody_speaks_for_a_peer_that_is_not_there_yet() {
+fn records_of_an_unknown_peer_cannot_be_forged() {
     let setup = Setup {
         discovery: false,
         ..signed()
@@ -1148,36 +1163,36 @@ fn nobody_speaks_for_a_peer_that_is_not_there_yet() {
         sim.run(ms(1000));
         sim.publish(2, 1, Some(1));
         let owner = sim.nodes[2].id;
-        let delta = forged(&mut sim.rng, owner, later_life(counter), &[owner]);
-        sim.tell(0, 1, Message::Delta(delta));
+        let delta = forged(&mut sim.rng, owner, later_epoch(counter), &[owner]);
+        sim.inject(0, 1, Message::Delta(delta));
         sim.run(ms(1000));
         assert!(sim.nodes[1].view.keys().all(|(peer, _)| *peer != owner));
         sim.target(2, &[1]);
-        sim.run_until("the truth", ms(30_000), Sim::converged);
+        sim.run_until("replicating the real records", ms(30_000), Sim::converged);
     }
 }
 
 #[test]
-fn no_message_takes_an_identity() {
+fn forged_messages_cannot_force_a_new_identity() {
     let mut sim = signed_mesh(1, 4);
     sim.run(ms(2000));
     let victim = sim.nodes[2].id;
     for counter in 2..20 {
-        let delta = forged(&mut sim.rng, victim, later_life(counter), &[victim]);
-        sim.tell(3, 2, Message::Delta(delta));
+        let delta = forged(&mut sim.rng, victim, later_epoch(counter), &[victim]);
+        sim.inject(3, 2, Message::Delta(delta));
         let digest = Digest {
-            asks: false,
+            is_request: false,
             covers: None,
-            positions: vec![(victim, later_life(100 + counter))],
+            positions: vec![(victim, later_epoch(100 + counter))],
         };
-        sim.tell(3, 2, Message::Digest(digest));
-        sim.tell(3, 2, Message::Twin(vec![address(1), address(77)]));
+        sim.inject(3, 2, Message::Digest(digest));
+        sim.inject(3, 2, Message::DuplicateAt(vec![address(1), address(77)]));
         sim.run(ms(200));
     }
-    sim.tell(3, 2, Message::Goodbye(Goodbye::Cloned));
+    sim.inject(3, 2, Message::Goodbye(Goodbye::DuplicateIdentity));
     sim.run(ms(100_000));
     assert!(sim.nodes.iter().all(|node| !node.cloned));
-    assert!(sim.converged(), "{}", sim.why());
+    assert!(sim.converged(), "{}", sim.divergence());
 }
 
 #[test]
@@ -1192,15 +1207,15 @@ fn a_connected_peer_is_not_forgotten() {
             version: Position::FORGOTTEN,
         };
         let delta = forged(&mut sim.rng, owner, position, &[owner]);
-        sim.tell(3, 1, Message::Delta(delta));
+        sim.inject(3, 1, Message::Delta(delta));
         sim.run(ms(1000));
     }
     let now = sim.now;
-    sim.nodes[0].core.forget(owner, now);
+    sim.nodes[0].state.forget(owner, now);
     sim.drain(0);
     sim.run(ms(1000));
     assert!(sim.nodes.iter().all(|node| node.forgotten.is_empty()));
-    assert!(sim.converged(), "{}", sim.why());
+    assert!(sim.converged(), "{}", sim.divergence());
 }
 
 #[test]
@@ -1208,7 +1223,7 @@ fn a_new_identity_is_kept_for_an_hour() {
     for (minutes, gives_it_up) in [(59, false), (61, true)] {
         let mut sim = Sim::new(1, 1, &Setup::default());
         let id = sim.nodes[0].id;
-        let config = CoreConfig {
+        let config = MeshStateConfig {
             id,
             epoch: 1,
             instance: 2,
@@ -1223,8 +1238,8 @@ fn a_new_identity_is_kept_for_an_hour() {
             renewed: Some(sim.now),
             signer: None,
         };
-        let mut core = Core::new(config, ChaCha8Rng::seed_from_u64(1), sim.now);
-        let twin = Session {
+        let mut state = MeshState::new(config, ChaCha8Rng::seed_from_u64(1), sim.now);
+        let duplicate = Session {
             peer: id,
             nickname: String::new(),
             member: None,
@@ -1233,46 +1248,46 @@ fn a_new_identity_is_kept_for_an_hour() {
             local: address(0),
             listen_port: PORT,
         };
-        let conn = core.accept();
+        let conn = state.accept();
         sim.now += Duration::from_secs(60 * minutes);
-        core.handle_session(conn, twin, sim.now);
-        let actions = std::iter::from_fn(|| core.poll_action(sim.now));
-        let cloned = { actions }.any(|action| matches!(action, Action::Cloned { .. }));
+        state.handle_session(conn, duplicate, sim.now);
+        let cloned = std::iter::from_fn(|| state.poll_action(sim.now))
+            .any(|action| matches!(action, Action::RegenerateIdentity { .. }));
         assert_eq!(cloned, gives_it_up);
     }
 }
 
 #[test]
-fn a_member_that_lies_leaves_the_others_right() {
+fn a_malicious_peer_cannot_corrupt_honest_replicas() {
     for seed in 0..number("SEEDS").unwrap_or(40) as u64 {
         let mut sim = signed_mesh(seed, 6);
         sim.run(ms(2000));
-        sim.nodes[0].lies = true;
+        sim.nodes[0].is_malicious = true;
         for round in 0..5 {
             for index in 1..6 {
                 sim.publish(index, round, Some(seed));
             }
-            sim.run_until("updates among lies", ms(1000), |sim| {
-                sim.deceived().is_empty()
+            sim.run_until("updates amid forgeries", ms(1000), |sim| {
+                sim.inconsistency().is_empty()
             });
             sim.run(ms(1500));
         }
-        let liar = sim.nodes[0].id;
-        let messages = sim.nodes.iter().skip(1).flat_map(|node| &node.messages);
-        assert!({ messages }.all(|(from, _)| *from == liar), "seed {seed}");
-        // One that comes back learns of all others from the liar first.
+        let attacker = sim.nodes[0].id;
+        let mut messages = sim.nodes.iter().skip(1).flat_map(|node| &node.messages);
+        assert!(messages.all(|(from, _)| *from == attacker), "seed {seed}");
+        // A restarted peer first learns about the mesh from the malicious one.
         sim.restart(3, &signed(), seed % 2 == 0);
         sim.target(3, &[0]);
-        sim.run_until("coming back among lies", ms(90_000), |sim| {
-            sim.deceived().is_empty()
+        sim.run_until("rejoining amid forgeries", ms(90_000), |sim| {
+            sim.inconsistency().is_empty()
         });
-        let honest = sim.nodes.iter().skip(1);
-        assert!({ honest }.all(|node| !node.cloned), "seed {seed}");
+        let mut honest = sim.nodes.iter().skip(1);
+        assert!(honest.all(|node| !node.cloned), "seed {seed}");
     }
 }
 
 #[test]
-fn the_connection_limit_holds_and_newcomers_find_a_place() {
+fn the_connection_limit_holds_and_new_peers_can_join() {
     let setup = Setup {
         conn_limit: 6,
         ..Setup::default()
@@ -1288,9 +1303,9 @@ fn the_connection_limit_holds_and_newcomers_find_a_place() {
     sim.target(late, &[0]);
     sim.run_until("a newcomer", ms(20_000), Sim::converged);
     sim.run(ms(30_000));
-    assert!(sim.converged(), "{}", sim.why());
+    assert!(sim.converged(), "{}", sim.divergence());
     for node in &sim.nodes {
-        let connections = node.core.status(sim.now).connections;
+        let connections = node.state.status(sim.now).connections;
         let established = connections
             .iter()
             .filter(|c| c.state == ConnectionState::Established);
@@ -1298,12 +1313,12 @@ fn the_connection_limit_holds_and_newcomers_find_a_place() {
     }
 }
 
-/// Partitions, restarts, losses and changes in any order; then all must agree.
+/// Applies random partitions, restarts, packet loss and updates, then waits for convergence.
 fn churn(seed: u64, count: usize, setup: &Setup, rounds: usize) -> (Sim, Duration) {
     let mut sim = Sim::new(seed, count, setup);
     sim.loss = 0.01;
     seed_one_each(&mut sim);
-    let told: Vec<_> = (0..count)
+    let targets: Vec<_> = (0..count)
         .map(|index| sim.rng.random_range(0..index.max(1)))
         .collect();
     sim.run(ms(5000));
@@ -1320,7 +1335,7 @@ fn churn(seed: u64, count: usize, setup: &Setup, rounds: usize) -> (Sim, Duratio
             3 => {
                 let lose_database = sim.rng.random_bool(0.3);
                 sim.restart(index, setup, lose_database);
-                sim.target(index, &[told[index]]);
+                sim.target(index, &[targets[index]]);
             }
             _ => {
                 for name in 0..10 {
@@ -1336,7 +1351,7 @@ fn churn(seed: u64, count: usize, setup: &Setup, rounds: usize) -> (Sim, Duratio
         sim.run(ms(pause));
     }
     sim.partition(|_| 0);
-    for (index, target) in told.iter().enumerate() {
+    for (index, target) in targets.iter().enumerate() {
         if !sim.nodes[index].alive {
             sim.restart(index, setup, false);
             sim.target(index, &[*target]);
@@ -1345,13 +1360,13 @@ fn churn(seed: u64, count: usize, setup: &Setup, rounds: usize) -> (Sim, Duratio
     let took = sim.run_until("agreeing after churn", ms(120_000), Sim::converged);
     assert!(
         sim.nodes.iter().all(|node| !node.cloned),
-        "seed {seed}: a restart was taken for a twin"
+        "seed {seed}: a restart was mistaken for a duplicate identity"
     );
     (sim, took)
 }
 
 #[test]
-fn any_schedule_of_failures_ends_in_one_view() {
+fn the_mesh_converges_after_random_failures() {
     for seed in 0..60 {
         let signed = seed % 10 == 0;
         let setup = Setup {
@@ -1363,7 +1378,7 @@ fn any_schedule_of_failures_ends_in_one_view() {
 }
 
 #[test]
-fn any_schedule_of_failures_ends_in_one_view_with_few_connections() {
+fn the_mesh_converges_after_random_failures_with_few_connections() {
     let setup = Setup {
         conn_limit: 5,
         ..Setup::default()

@@ -1,4 +1,4 @@
-//! Meshes in one process, over TCP on the loopback interface.
+//! Runs several peers in one process, connected over loopback TCP.
 
 mod stopwatch;
 
@@ -46,8 +46,10 @@ fn start(config: MeshConfig) -> (Mesh, SocketAddr) {
 }
 
 async fn until(events: &mut MeshEvents, wanted: impl Fn(&MeshEvent) -> bool) {
-    let search = async { while !wanted(&events.recv().await.expect("the mesh goes on")) {} };
-    timeout(TIMEOUT, search).await.expect("the event comes");
+    let search = async { while !wanted(&events.recv().await.expect("mesh stopped")) {} };
+    timeout(TIMEOUT, search)
+        .await
+        .expect("timed out waiting for the event");
 }
 
 async fn until_status(mesh: &Mesh, wanted: impl Fn(&MeshStatus) -> bool) -> MeshStatus {
@@ -61,7 +63,7 @@ async fn until_status(mesh: &Mesh, wanted: impl Fn(&MeshStatus) -> bool) -> Mesh
             begin.elapsed() < TIMEOUT,
             "not within {TIMEOUT:?}: {status:#?}"
         );
-        // The status has no event: it is asked for.
+        // Status changes produce no event, so poll.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
@@ -74,7 +76,7 @@ fn lost(peer: PeerId) -> impl Fn(&MeshEvent) -> bool {
     move |event| matches!(event, MeshEvent::Unreachable { peer: p } if *p == peer)
 }
 
-fn says(
+fn has_record(
     owner: PeerId,
     id: &'static str,
     value: Option<&'static str>,
@@ -96,7 +98,7 @@ fn publish(mesh: &Mesh, id: &'static str, value: Option<&'static str>) {
 }
 
 #[tokio::test]
-async fn peers_told_of_one_find_all_and_share_records() {
+async fn peers_with_one_target_discover_each_other_and_share_records() {
     let (seed, address) = start(config("seed", None));
     let mut meshes = vec![seed];
     for number in 1..6 {
@@ -105,7 +107,7 @@ async fn peers_told_of_one_find_all_and_share_records() {
     publish(&meshes[5], "five", Some("5"));
     for mesh in &meshes[..5] {
         let mut events = mesh.subscribe();
-        until(&mut events, says(meshes[5].id(), "five", Some("5"))).await;
+        until(&mut events, has_record(meshes[5].id(), "five", Some("5"))).await;
     }
     for mesh in &meshes {
         let direct = |status: &MeshStatus| {
@@ -116,16 +118,16 @@ async fn peers_told_of_one_find_all_and_share_records() {
     }
     let mut events = meshes[0].subscribe();
     publish(&meshes[5], "five", None);
-    until(&mut events, says(meshes[5].id(), "five", None)).await;
+    until(&mut events, has_record(meshes[5].id(), "five", None)).await;
 }
 
 #[tokio::test]
-async fn what_is_published_alone_is_not_lost() {
+async fn records_published_before_connecting_are_replicated() {
     let (one, address) = start(config("one", None));
     publish(&one, "early", Some("bird"));
     let (two, _) = start(config("two", Some(address)));
     let mut events = two.subscribe();
-    until(&mut events, says(one.id(), "early", Some("bird"))).await;
+    until(&mut events, has_record(one.id(), "early", Some("bird"))).await;
 }
 
 #[tokio::test]
@@ -133,9 +135,9 @@ async fn a_late_subscriber_gets_the_state_first() {
     let (one, address) = start(config("one", None));
     let (two, _) = start(config("two", Some(address)));
     publish(&one, "a", Some("1"));
-    until(&mut two.subscribe(), says(one.id(), "a", Some("1"))).await;
+    until(&mut two.subscribe(), has_record(one.id(), "a", Some("1"))).await;
     let mut late = two.subscribe();
-    until(&mut late, says(one.id(), "a", Some("1"))).await;
+    until(&mut late, has_record(one.id(), "a", Some("1"))).await;
     until(&mut late, reached(one.id())).await;
 }
 
@@ -156,7 +158,7 @@ async fn messages_reach_the_peer_they_are_for() {
 }
 
 #[tokio::test]
-async fn the_same_password_lets_peers_in() {
+async fn peers_with_the_same_password_connect() {
     let (one, address) = start(with_password(config("one", None), Some("secret")));
     let (two, _) = start(with_password(config("two", Some(address)), Some("secret")));
     until(&mut two.subscribe(), reached(one.id())).await;
@@ -167,8 +169,8 @@ async fn the_same_password_lets_peers_in() {
 async fn wrong_passwords_are_refused_with_a_reason_on_both_sides() {
     let (differ, mine, yours) = (
         "passwords differ",
-        "this host has a password",
-        "the other host has a password",
+        "this host requires a password",
+        "the remote host requires a password",
     );
     let cases = [
         (Some("secret"), Some("wrong"), differ, differ),
@@ -196,7 +198,7 @@ async fn a_stopped_peer_is_gone_within_a_second() {
     let (one, address) = start(config("one", None));
     let (two, _) = start(config("two", Some(address)));
     let mut times = Vec::new();
-    // A busy machine may stop a program for seconds: one of several tries has to be quick.
+    // A busy machine can stall the test for seconds, so only one of several attempts must be fast.
     while times.iter().all(|time| *time >= Duration::from_secs(1)) {
         assert!(times.len() < 10, "{times:?}");
         let (three, _) = start(config("three", Some(address)));
@@ -212,7 +214,7 @@ async fn a_stopped_peer_is_gone_within_a_second() {
 }
 
 #[tokio::test]
-async fn a_restarted_peer_is_the_same_and_back_with_what_it_then_says() {
+async fn a_restarted_peer_keeps_its_identity_and_reconnects() {
     let dir = tempfile::tempdir().unwrap();
     let store = Store::open(dir.path()).unwrap();
     let (one, address) = start(config("one", None));
@@ -220,21 +222,21 @@ async fn a_restarted_peer_is_the_same_and_back_with_what_it_then_says() {
     let two = Mesh::start(config("two", Some(address)), Some(store.clone()));
     let id = two.id();
     publish(&two, "old", Some("x"));
-    until(&mut at_one, says(id, "old", Some("x"))).await;
+    until(&mut at_one, has_record(id, "old", Some("x"))).await;
     two.stop().await;
     until(&mut at_one, lost(id)).await;
 
-    // It is not told again where to go: it remembers.
+    // No target is configured: the peer reconnects from its persisted list of known peers.
     let two = Mesh::start(config("two", None), Some(store));
     assert_eq!(two.id(), id);
     publish(&two, "new", Some("y"));
-    until(&mut at_one, says(id, "new", Some("y"))).await;
+    until(&mut at_one, has_record(id, "new", Some("y"))).await;
     let mut state = one.subscribe();
-    until(&mut state, says(id, "new", Some("y"))).await;
+    until(&mut state, has_record(id, "new", Some("y"))).await;
 }
 
 #[tokio::test]
-async fn a_cloned_machine_is_another_after_it_has_started_again() {
+async fn a_cloned_host_has_a_new_identity_after_a_restart() {
     let (dir, copy) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let stores = [&dir, &copy].map(|dir| Store::open(dir.path()).unwrap());
     let (one, address) = start(config("one", None));
@@ -251,7 +253,9 @@ async fn a_cloned_machine_is_another_after_it_has_started_again() {
             () = clone.replaced() => (clone, &stores[1], two),
         }
     };
-    let (mesh, store, other) = timeout(TIMEOUT, replaced).await.expect("one gives in");
+    let (mesh, store, other) = timeout(TIMEOUT, replaced)
+        .await
+        .expect("neither host regenerated its identity");
     assert_eq!(mesh.id(), former);
     mesh.stop().await;
     let renamed = Mesh::start(config("renamed", Some(address)), Some(store.clone()));
@@ -261,12 +265,20 @@ async fn a_cloned_machine_is_another_after_it_has_started_again() {
     publish(&renamed, "mine", Some("renamed"));
     publish(&other, "mine", Some("other"));
     let mut at_one = one.subscribe();
-    until(&mut at_one, says(renamed.id(), "mine", Some("renamed"))).await;
-    until(&mut one.subscribe(), says(former, "mine", Some("other"))).await;
+    until(
+        &mut at_one,
+        has_record(renamed.id(), "mine", Some("renamed")),
+    )
+    .await;
+    until(
+        &mut one.subscribe(),
+        has_record(former, "mine", Some("other")),
+    )
+    .await;
 }
 
 #[tokio::test]
-async fn a_peer_told_of_itself_does_not_keep_calling() {
+async fn a_peer_that_targets_itself_has_no_session() {
     let (one, address) = start(config("one", None));
     one.set_targets("command", vec![peer(address)]);
     let itself = |status: &MeshStatus| {
@@ -284,7 +296,7 @@ async fn a_peer_told_of_itself_does_not_keep_calling() {
 }
 
 #[tokio::test]
-async fn a_port_in_use_is_a_degraded_mesh_that_still_dials() {
+async fn a_peer_whose_port_is_in_use_still_dials() {
     let (one, address) = start(config("one", None));
     let taken = MeshConfig {
         port: address.port(),
@@ -299,7 +311,7 @@ async fn a_port_in_use_is_a_degraded_mesh_that_still_dials() {
 }
 
 #[tokio::test]
-async fn a_port_that_is_taken_over_is_listened_on_by_itself() {
+async fn binding_is_retried_until_the_port_is_free() {
     let blocker = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let port = blocker.local_addr().unwrap().port();
     let mesh = Mesh::start(
@@ -315,7 +327,7 @@ async fn a_port_that_is_taken_over_is_listened_on_by_itself() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_flood_of_connections_is_bounded_and_keeps_nobody_out() {
+async fn a_connection_flood_is_bounded_and_does_not_block_peers() {
     let (one, address) = start(config("one", None));
     let flood = tokio::task::spawn_blocking(move || {
         (0..500)
@@ -323,7 +335,7 @@ async fn a_flood_of_connections_is_bounded_and_keeps_nobody_out() {
             .collect::<Vec<_>>()
     });
     let flood = flood.await.unwrap();
-    // Those that were let in are held; all others are closed at once.
+    // Admitted connections stay open, and all others are closed immediately.
     let closed = |stream: &mut TcpStream| {
         stream
             .set_read_timeout(Some(Duration::from_millis(5)))
@@ -354,13 +366,13 @@ async fn a_flood_of_connections_is_bounded_and_keeps_nobody_out() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn whoever_speaks_something_else_is_hung_up_on() {
+async fn clients_of_other_protocols_are_disconnected() {
     let (_one, address) = start(config("one", None));
-    let answer = tokio::task::spawn_blocking(move || {
+    let response = tokio::task::spawn_blocking(move || {
         let mut stream = TcpStream::connect(address).unwrap();
         stream.write_all(b"GET / HTTP/1.1\r\n\r\n").unwrap();
-        let mut answer = Vec::new();
-        stream.read_to_end(&mut answer).map(|_| answer)
+        let mut response = Vec::new();
+        stream.read_to_end(&mut response).map(|_| response)
     });
-    assert_eq!(answer.await.unwrap().unwrap_or_default(), b"");
+    assert_eq!(response.await.unwrap().unwrap_or_default(), b"");
 }

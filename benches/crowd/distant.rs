@@ -17,7 +17,7 @@ use weave_net::lock::Mutex;
 use weave_net::mesh::gossip::message::{Message, Position, Routed};
 use weave_net::mesh::gossip::records::{LinkInfo, PeerInfo};
 use weave_net::mesh::gossip::replica::Replica;
-use weave_net::mesh::relayed::Relayed;
+use weave_net::mesh::relay_auth::RelayAuth;
 use weave_net::mesh::session::credentials::Credentials;
 use weave_net::mesh::session::framing;
 use weave_net::mesh::session::handshake::{Established, Handshake, Role};
@@ -95,7 +95,7 @@ fn sender(
     identity: &Identity,
     outbox: mpsc::UnboundedSender<Message>,
 ) -> impl Fn(PeerId, Bytes) + use<> {
-    let relayed = Mutex::new(Relayed::new(Some(Arc::clone(identity.signer())), EPOCH));
+    let relayed = Mutex::new(RelayAuth::new(Some(Arc::clone(identity.signer())), EPOCH));
     let from = identity.id();
     move |to, payload| {
         let mut routed = Routed {
@@ -104,7 +104,7 @@ fn sender(
             ttl: 8,
             kind: Kind::TUNNEL,
             payload,
-            number: 0,
+            sequence: 0,
             signature: None,
         };
         relayed.lock().sign(&mut routed);
@@ -140,7 +140,7 @@ async fn run_session(
     mut queue: mpsc::UnboundedReceiver<Message>,
     all: TransportsByPeer,
 ) {
-    let (mut sealer, mut opener) = framing::split(session.transport, &session.surplus);
+    let (mut sealer, mut opener) = framing::split(session.transport, &session.trailing);
     let mut unsent = vec![first];
     loop {
         while let Some(bytes) = opener.next_message().expect("a frame") {

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::mesh::codec;
-use crate::mesh::codec::FormError;
+use crate::mesh::codec::FormatError;
 use crate::mesh::{Key, Kind};
 use crate::types::{DnsName, SegmentId};
 
@@ -46,7 +46,7 @@ impl Registration {
     }
 
     /// The record in a value that came over the wire.
-    pub(super) fn decode(value: &[u8]) -> Result<Self, FormError> {
+    pub(super) fn decode(value: &[u8]) -> Result<Self, FormatError> {
         codec::decode(FORM, value)
     }
 }
@@ -94,7 +94,7 @@ mod tests {
         value[dot] = b'.';
         assert!(matches!(
             Registration::decode(&value),
-            Err(FormError::Malformed(_))
+            Err(FormatError::Malformed(_))
         ));
     }
 }

@@ -1,7 +1,10 @@
-//! What other peers said, written down as long as the host runs. A daemon that starts again knows it before it has met
-//! anybody: its containers go on talking, and only what has changed is told anew.
+//! An on-disk cache of other peers' records, which lasts until the host reboots.
 //!
-//! There is a file for each peer, to which its later changes are added. They are checked again when they are read.
+//! A restarted daemon loads the cache before it has any session. Its containers therefore stay
+//! connected, and gossip only has to transfer what changed.
+//!
+//! Each peer has one append-only file of deltas, which is compacted into a snapshot when it grows
+//! too large. Cached deltas are verified again when they are loaded.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, OpenOptions};
@@ -10,127 +13,131 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use super::core::{Action, Core};
 use super::gossip::message::{Delta, Message, Position};
 use super::session::handshake::PROTOCOL;
+use super::state::{Action, MeshState};
 use crate::types::PeerId;
 
-/// How long changes are collected before they are written, because several come together. It is short: what is not
-/// written when the daemon is killed is heard again only once there is a session.
-const WAIT: Duration = Duration::from_millis(20);
+/// Batching delay for writes, since changes tend to arrive in bursts. It is short because changes
+/// that are unwritten when the daemon is killed are missing until a session is re-established.
+const FLUSH_DELAY: Duration = Duration::from_millis(20);
 
-/// How long at least lies between two writes.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Minimum interval between two flushes.
+const MIN_FLUSH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How many bytes of changes are added to a file at least, before all is written anew.
-const LEAST_CHANGES: usize = 64 * 1024;
+/// A file is not compacted until more than this many bytes have been appended to it.
+const COMPACTION_THRESHOLD: usize = 64 * 1024;
 
-/// What is written of the other peers, and what is to be.
+/// Tracks the cache files and the peers with unwritten changes.
 #[derive(Debug, Default)]
 pub(super) struct Cache {
     changed: BTreeSet<PeerId>,
-    files: BTreeMap<PeerId, Known>,
+    files: BTreeMap<PeerId, FileState>,
     due: Option<Instant>,
     written: Option<Instant>,
 }
 
-/// What a peer's file has.
+/// The state of one peer's cache file.
 #[derive(Debug, Default)]
-struct Known {
+struct FileState {
     position: Position,
-    /// How many bytes all records took, and the changes since then.
-    all: usize,
-    changes: usize,
+    /// Size of the snapshot at the start of the file.
+    snapshot_bytes: usize,
+    /// Total size of the deltas appended since the snapshot.
+    appended_bytes: usize,
 }
 
-/// A change of a peer's file.
+/// An update to a peer's cache file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Kept {
+pub struct CacheWrite {
     /// The peer.
     pub owner: PeerId,
-    /// What is written: nothing if there are no records.
+    /// The bytes to write. If empty, the file is deleted.
     pub bytes: Vec<u8>,
-    /// Whether it takes the place of all that the file has.
-    pub afresh: bool,
+    /// Whether the bytes replace the file instead of being appended to it.
+    pub replace: bool,
 }
 
 impl Cache {
-    /// Has the records of a peer written soon.
-    pub(super) fn note(&mut self, owner: PeerId, now: Instant) {
+    /// Schedules a write of the records of `owner`.
+    pub(super) fn mark_dirty(&mut self, owner: PeerId, now: Instant) {
         self.changed.insert(owner);
-        let soon = now + WAIT;
-        let allowed = self.written.map_or(soon, |at| at + PAUSE);
+        let soon = now + FLUSH_DELAY;
+        let allowed = self.written.map_or(soon, |at| at + MIN_FLUSH_INTERVAL);
         self.due.get_or_insert(soon.max(allowed));
     }
 
-    /// When [`Core::keep_changes`] is to be called.
+    /// Returns the deadline for [`MeshState::flush_cache`].
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         self.due
     }
 }
 
-impl Core {
-    /// Takes in what was written before the daemon started, with the checks of what a peer tells.
-    pub fn handle_kept(&mut self, delta: Delta, now: Instant) {
+impl MeshState {
+    /// Applies a delta from the cache, with the same checks as a delta from the network.
+    pub fn handle_cached(&mut self, delta: Delta, now: Instant) {
         let owner = delta.owner;
-        if owner != self.config.id && self.lets_in(&delta, false, now) {
-            self.take_updates(delta, owner, now);
+        if owner != self.config.id && self.authorize_delta(&delta, false, now) {
+            self.apply_updates(delta, owner, now);
         }
     }
 
-    /// Has written what has changed, if it is time.
-    pub(super) fn keep_changes(&mut self, now: Instant) {
+    /// Emits a write for each changed peer, if a flush is due.
+    pub(super) fn flush_cache(&mut self, now: Instant) {
         if self.cache.due.take_if(|due| *due <= now).is_none() {
             return;
         }
         self.cache.written = Some(now);
         for owner in std::mem::take(&mut self.cache.changed) {
             let position = self.replica.position(owner);
-            // Nothing is known of an excluded peer until it is let in again.
+            // An excluded peer has the default position until it is readmitted.
             if position == Position::default() || position.is_forgotten() {
                 self.cache.files.remove(&owner);
-                self.push_action(Action::Keep(Kept {
+                self.push_action(Action::WriteCache(CacheWrite {
                     owner,
                     bytes: Vec::new(),
-                    afresh: true,
+                    replace: true,
                 }));
                 continue;
             }
             let file = self.cache.files.entry(owner).or_default();
-            let from = match file.changes > file.all.max(LEAST_CHANGES) {
-                true => Position::default(),
-                false => file.position,
+            let from = if file.appended_bytes > file.snapshot_bytes.max(COMPACTION_THRESHOLD) {
+                Position::default()
+            } else {
+                file.position
             };
             let Some(delta) = self.replica.delta(owner, from) else {
                 continue;
             };
-            let afresh = delta.from == 0;
+            let replace = delta.from == 0;
             file.position = position;
             let bytes = frame(&Message::Delta(delta).encode());
-            match afresh {
-                true => (file.all, file.changes) = (bytes.len(), 0),
-                false => file.changes += bytes.len(),
+            if replace {
+                file.snapshot_bytes = bytes.len();
+                file.appended_bytes = 0;
+            } else {
+                file.appended_bytes += bytes.len();
             }
-            self.push_action(Action::Keep(Kept {
+            self.push_action(Action::WriteCache(CacheWrite {
                 owner,
                 bytes,
-                afresh,
+                replace,
             }));
         }
     }
 }
 
-/// A message after its length, 4 bytes in the order of the network.
+/// Prefixes a message with its length as a big-endian `u32`.
 fn frame(message: &[u8]) -> Vec<u8> {
-    // No message is longer than `MAX_MESSAGE`.
+    // Cannot truncate: messages are at most `MAX_MESSAGE` bytes long.
     let length = (message.len() as u32).to_be_bytes();
     [&length, message].concat()
 }
 
-/// Carries out a change in the directory of these files.
-pub(super) fn write(dir: &Path, kept: &Kept) -> io::Result<()> {
-    let path = file(dir, kept.owner);
-    if kept.bytes.is_empty() {
+/// Applies an update to the cache directory `dir`.
+pub(super) fn write(dir: &Path, update: &CacheWrite) -> io::Result<()> {
+    let path = file(dir, update.owner);
+    if update.bytes.is_empty() {
         return match fs::remove_file(path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
@@ -139,38 +146,44 @@ pub(super) fn write(dir: &Path, kept: &Kept) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
     let mut open = OpenOptions::new();
     open.create(true).mode(0o600);
-    if !kept.afresh {
-        return open.append(true).open(path)?.write_all(&kept.bytes);
+    if !update.replace {
+        return open.append(true).open(path)?.write_all(&update.bytes);
     }
     let new = path.with_extension("new");
     open.write(true)
         .truncate(true)
         .open(&new)?
-        .write_all(&kept.bytes)?;
+        .write_all(&update.bytes)?;
     fs::rename(new, path)
 }
 
-/// The directory of the files of a peer with this identifier. Who has taken another knows nobody: what it had stored was
-/// removed. The protocol's version is in the name, because another one may have other formats.
+/// Returns the cache directory for the identity `own`.
+///
+/// A host with a new identity has had its state removed, so it must start with an empty cache. The
+/// name includes the protocol version, because formats may differ between versions.
 pub(super) fn directory(cache: &Path, own: PeerId) -> PathBuf {
     cache.join(format!("{own}-{}", PROTOCOL.max))
 }
 
-/// Removes the files of all other identifiers that this host had, and of other versions of the protocol.
-pub(super) fn forget_others(cache: &Path, own: PeerId) {
-    let there = fs::read_dir(cache).into_iter().flatten().flatten();
-    for other in there.filter(|other| other.path() != directory(cache, own)) {
-        // What stays is never read.
+/// Deletes the cache directories of previous identities and of other protocol versions.
+pub(super) fn remove_other_caches(cache: &Path, own: PeerId) {
+    let entries = fs::read_dir(cache).into_iter().flatten().flatten();
+    for other in entries.filter(|other| other.path() != directory(cache, own)) {
+        // A directory that cannot be deleted is harmless, because it is never read.
         let _ = fs::remove_dir_all(other.path());
     }
 }
 
-/// Reads what these files have. What is cut off at the end of one, or cannot be read, is left out.
+/// Reads all cached deltas, skipping unreadable files and truncated tails.
 pub(super) fn read(dir: &Path) -> Vec<Delta> {
-    let files = fs::read_dir(dir).into_iter().flatten().flatten();
-    let files = files.filter(|file| file.path().extension().is_none());
-    let contents = files.filter_map(|file| fs::read(file.path()).ok());
-    contents.flat_map(|bytes| messages(&bytes)).collect()
+    fs::read_dir(dir)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter(|file| file.path().extension().is_none())
+        .filter_map(|file| fs::read(file.path()).ok())
+        .flat_map(|bytes| messages(&bytes))
+        .collect()
 }
 
 fn messages(mut bytes: &[u8]) -> Vec<Delta> {
@@ -196,15 +209,15 @@ mod tests {
     use rand_chacha::ChaCha8Rng;
 
     use super::*;
-    use crate::mesh::core::CoreConfig;
     use crate::mesh::gossip::replica::Replica;
+    use crate::mesh::state::MeshStateConfig;
     use crate::mesh::{Key, Kind};
 
     const OWNER: PeerId = PeerId::from_bytes([7; 16]);
 
-    /// A peer that has met nobody.
-    fn lonely(now: Instant) -> Core {
-        let config = CoreConfig {
+    /// Returns the state of a peer without sessions.
+    fn isolated(now: Instant) -> MeshState {
+        let config = MeshStateConfig {
             id: PeerId::from_bytes([1; 16]),
             epoch: 1,
             instance: 1,
@@ -219,95 +232,95 @@ mod tests {
             renewed: None,
             signer: None,
         };
-        Core::new(config, ChaCha8Rng::seed_from_u64(1), now)
+        MeshState::new(config, ChaCha8Rng::seed_from_u64(1), now)
     }
 
-    /// Takes in what an owner has published since the last time, and writes what is to be written.
-    fn hear(core: &mut Core, owner: &mut Replica, dir: &Path, now: Instant) {
-        let delta = owner.delta(OWNER, core.replica.position(OWNER)).unwrap();
-        core.take_updates(delta, OWNER, now);
-        write_changes(core, dir, now);
+    /// Replicates the owner's latest changes and flushes the cache.
+    fn replicate(state: &mut MeshState, owner: &mut Replica, dir: &Path, now: Instant) {
+        let delta = owner.delta(OWNER, state.replica.position(OWNER)).unwrap();
+        state.apply_updates(delta, OWNER, now);
+        write_changes(state, dir, now);
     }
 
-    fn write_changes(core: &mut Core, dir: &Path, now: Instant) {
-        while core.poll_action(now).is_some() {}
-        core.keep_changes(now + WAIT);
-        while let Some(action) = core.poll_queued() {
-            if let Action::Keep(kept) = action {
-                write(dir, &kept).unwrap();
+    fn write_changes(state: &mut MeshState, dir: &Path, now: Instant) {
+        while state.poll_action(now).is_some() {}
+        state.flush_cache(now + FLUSH_DELAY);
+        while let Some(action) = state.poll_queued() {
+            if let Action::WriteCache(update) = action {
+                write(dir, &update).unwrap();
             }
         }
     }
 
-    fn records(core: &Core) -> Vec<(PeerId, Key, Vec<u8>)> {
-        let records = core
+    fn records(state: &MeshState) -> Vec<(PeerId, Key, Vec<u8>)> {
+        let records = state
             .records()
             .map(|(id, key, value)| (id, key, value.to_vec()));
         records.filter(|(id, ..)| *id == OWNER).collect()
     }
 
     #[test]
-    fn what_others_said_is_known_after_a_restart() {
+    fn cached_records_survive_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let mut now = Instant::now();
         let mut owner = Replica::new(OWNER, 1, None);
-        let mut core = lonely(now);
+        let mut state = isolated(now);
         let key = |name: u8| Key::new(Kind::NAME, vec![name]);
         for round in 0..5_u8 {
             owner.publish(&key(round), Some([round].as_slice()), now);
             owner.publish(&key(0), Some([round, 1].as_slice()), now);
-            hear(&mut core, &mut owner, dir.path(), now);
-            now += PAUSE;
+            replicate(&mut state, &mut owner, dir.path(), now);
+            now += MIN_FLUSH_INTERVAL;
         }
         owner.publish(&key(3), None, now);
-        hear(&mut core, &mut owner, dir.path(), now);
-        let expected = records(&core);
+        replicate(&mut state, &mut owner, dir.path(), now);
+        let expected = records(&state);
         assert_eq!(expected.len(), 4);
         let again = || {
-            let mut core = lonely(now);
+            let mut state = isolated(now);
             for delta in read(dir.path()) {
-                core.handle_kept(delta, now);
+                state.handle_cached(delta, now);
             }
-            records(&core)
+            records(&state)
         };
         assert_eq!(again(), expected);
-        // The daemon was killed while it wrote.
+        // Simulate a crash in the middle of a write.
         let path = file(dir.path(), OWNER);
         let bytes = fs::read(&path).unwrap();
         fs::write(&path, &bytes[..bytes.len() - 1]).unwrap();
         assert_eq!(again().len(), 5);
 
-        now += PAUSE;
-        core.forget(OWNER, now);
-        write_changes(&mut core, dir.path(), now);
+        now += MIN_FLUSH_INTERVAL;
+        state.forget(OWNER, now);
+        write_changes(&mut state, dir.path(), now);
         assert!(read(dir.path()).is_empty());
     }
 
     #[test]
-    fn what_an_excluded_peer_said_is_removed() {
+    fn the_cache_file_of_an_excluded_peer_is_deleted() {
         let dir = tempfile::tempdir().unwrap();
         let mut now = Instant::now();
         let mut owner = Replica::new(OWNER, 1, None);
-        let mut core = lonely(now);
-        let mut say = |core: &mut Core, content: u8, now| {
+        let mut state = isolated(now);
+        let mut publish = |state: &mut MeshState, content: u8, now| {
             let key = Key::new(Kind::NAME, vec![content]);
             owner.publish(&key, Some([content].as_slice()), now);
-            hear(core, &mut owner, dir.path(), now);
+            replicate(state, &mut owner, dir.path(), now);
         };
-        say(&mut core, 1, now);
+        publish(&mut state, 1, now);
         assert_eq!(read(dir.path()).len(), 1);
-        now += PAUSE;
-        core.exclude(OWNER, now);
-        write_changes(&mut core, dir.path(), now);
+        now += MIN_FLUSH_INTERVAL;
+        state.exclude(OWNER, now);
+        write_changes(&mut state, dir.path(), now);
         assert!(read(dir.path()).is_empty());
-        // It was let in again.
-        now += PAUSE;
-        say(&mut core, 2, now);
+        // The peer is readmitted.
+        now += MIN_FLUSH_INTERVAL;
+        publish(&mut state, 2, now);
         assert_eq!(read(dir.path())[0].entries.len(), 2);
     }
 
     #[test]
-    fn what_another_version_wrote_is_removed() {
+    fn the_cache_of_another_version_is_deleted() {
         let cache = tempfile::tempdir().unwrap();
         let (before, now) = (
             cache.path().join(OWNER.to_string()),
@@ -315,23 +328,23 @@ mod tests {
         );
         fs::create_dir(&before).unwrap();
         fs::create_dir(&now).unwrap();
-        forget_others(cache.path(), OWNER);
+        remove_other_caches(cache.path(), OWNER);
         assert!(!before.exists() && now.exists());
     }
 
     #[test]
-    fn a_file_does_not_grow_for_ever() {
+    fn a_growing_file_is_compacted() {
         let dir = tempfile::tempdir().unwrap();
         let mut now = Instant::now();
         let mut owner = Replica::new(OWNER, 1, None);
-        let mut core = lonely(now);
+        let mut state = isolated(now);
         let name = Key::new(Kind::NAME, Bytes::from_static(b"a"));
         for round in 0..40_u8 {
             owner.publish(&name, Some(vec![round; 8000].as_slice()), now);
-            hear(&mut core, &mut owner, dir.path(), now);
-            now += PAUSE;
+            replicate(&mut state, &mut owner, dir.path(), now);
+            now += MIN_FLUSH_INTERVAL;
         }
         let length = fs::metadata(file(dir.path(), OWNER)).unwrap().len();
-        assert!(length < 3 * LEAST_CHANGES as u64 / 2, "{length}");
+        assert!(length < 3 * COMPACTION_THRESHOLD as u64 / 2, "{length}");
     }
 }

@@ -1,45 +1,46 @@
-//! The form of what a record says: a byte that tells which it is, then postcard.
+//! The encoding of record values: one byte with the format version, followed by postcard.
 
 use bytes::Bytes;
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
-/// A value that is not understood. It is skipped; nothing else is affected.
+/// An error decoding a record value. Callers skip the record and continue.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum FormError {
-    /// The value has a form that this version does not know: a later one made it.
-    #[error("expected form {expected}, got {got:?}")]
+pub enum FormatError {
+    /// The format version is unknown, presumably because a newer daemon wrote the value.
+    #[error("unsupported record format {got:?}, expected {expected}")]
     Unknown {
-        /// The form that is understood.
+        /// The supported format version.
         expected: u8,
-        /// The one that came, if the value was not empty.
+        /// The received format version, or `None` if the value was empty.
         got: Option<u8>,
     },
-    /// The value does not hold what its form says.
+    /// The value is not valid for its format version.
     #[error("malformed value: {0}")]
     Malformed(postcard::Error),
 }
 
-/// Puts a value into a form.
-pub fn encode<T: Serialize + ?Sized>(form: u8, value: &T) -> Bytes {
-    let encoded = postcard::to_extend(value, vec![form]);
-    // No record holds a sequence of unknown length, all that postcard refuses, and a vector takes
-    // any length.
+/// Encodes a value with the given format version.
+pub fn encode<T: Serialize + ?Sized>(format: u8, value: &T) -> Bytes {
+    let encoded = postcard::to_extend(value, vec![format]);
+    // Postcard fails only on sequences of unknown length, which no record contains, and on full
+    // buffers, which cannot happen with a `Vec`.
     encoded.expect("records are always encodable").into()
 }
 
-/// Reads a value of this form.
+/// Decodes a value with the given format version.
 ///
 /// # Errors
-/// When it has another form, or does not hold what the form says.
-pub fn decode<T: DeserializeOwned>(form: u8, value: &[u8]) -> Result<T, FormError> {
+///
+/// Fails if the value has a different format version or is malformed.
+pub fn decode<T: DeserializeOwned>(format: u8, value: &[u8]) -> Result<T, FormatError> {
     match value.split_first() {
-        Some((got, rest)) if *got == form => {
-            postcard::from_bytes(rest).map_err(FormError::Malformed)
+        Some((got, rest)) if *got == format => {
+            postcard::from_bytes(rest).map_err(FormatError::Malformed)
         }
-        other => Err(FormError::Unknown {
-            expected: form,
+        other => Err(FormatError::Unknown {
+            expected: format,
             got: other.map(|(got, _)| *got),
         }),
     }
@@ -50,13 +51,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_of_another_form_are_told_apart() {
+    fn unknown_formats_are_distinguished_from_malformed_values() {
         let value = encode(1, "text");
         assert_eq!(decode::<String>(1, &value).as_deref(), Ok("text"));
-        let unknown = |expected, got| Err(FormError::Unknown { expected, got });
+        let unknown = |expected, got| Err(FormatError::Unknown { expected, got });
         assert_eq!(decode::<String>(2, &value), unknown(2, Some(1)));
         assert_eq!(decode::<String>(2, &[]), unknown(2, None));
         let cut = decode::<String>(1, &value[..3]);
-        assert!(matches!(cut, Err(FormError::Malformed(_))), "{cut:?}");
+        assert!(matches!(cut, Err(FormatError::Malformed(_))), "{cut:?}");
     }
 }

@@ -1,5 +1,7 @@
-//! TCP connections to the mesh's port that carry no session but the tunnel's datagrams, which have their own
-//! encryption. One port is open for both, so nobody has to open another.
+//! Tunnel datagrams over TCP, multiplexed on the mesh port.
+//!
+//! A magic number distinguishes these connections from sessions, so no additional firewall port is
+//! needed. The tunnel encrypts the datagrams itself.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -10,112 +12,118 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 use crate::lock::Mutex;
-use crate::mesh::session::admission::host_of;
+use crate::mesh::session::admission::source_key;
 
-/// The first bytes of such a connection; those of a session differ in the last one.
+/// The first bytes of a datagram connection. The magic number of a session differs in the last
+/// byte.
 const MAGIC: [u8; 4] = [0xd7, b'w', b'n', b'd'];
 
-/// Most such connections that other hosts may have open here, once they have proved that they are peers.
-const MAX_PROVEN: usize = 256;
+/// Maximum number of authenticated inbound datagram connections.
+const MAX_AUTHENTICATED: usize = 256;
 
-/// Most that have proved nothing yet, in all and from one address: several hosts may be behind one.
-const MAX_UNPROVEN: usize = 256;
-const MAX_UNPROVEN_OF_ONE: usize = 16;
+/// Maximum number of unauthenticated connections, in total and per source. Several hosts may share
+/// one source address behind a NAT.
+const MAX_UNAUTHENTICATED: usize = 256;
+const MAX_UNAUTHENTICATED_PER_SOURCE: usize = 16;
 
-/// Connects to a peer, to exchange datagrams with it.
+/// Opens a datagram connection to a peer.
 ///
 /// # Errors
-/// When the peer cannot be reached.
+///
+/// Fails if the peer is unreachable.
 pub async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
     let mut stream = TcpStream::connect(to).await?;
     stream.write_all(&MAGIC).await?;
     Ok(stream)
 }
 
-/// Reads how a connection begins that was just accepted: four bytes, or fewer if it is certain that it is not for
-/// datagrams.
+/// Reads the first four bytes of an inbound connection, stopping early at EOF or once they cannot
+/// match [`MAGIC`].
 ///
 /// # Errors
-/// When the connection fails.
-pub(super) async fn read_start(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
-    let mut start = Vec::with_capacity(MAGIC.len());
-    while start.len() < MAGIC.len() && MAGIC.starts_with(&start) {
-        let rest = MAGIC.len() - start.len();
-        if stream.take(rest as u64).read_buf(&mut start).await? == 0 {
+///
+/// Fails if reading from the connection fails.
+pub(super) async fn read_prefix(stream: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let mut prefix = Vec::with_capacity(MAGIC.len());
+    while prefix.len() < MAGIC.len() && MAGIC.starts_with(&prefix) {
+        let rest = MAGIC.len() - prefix.len();
+        if stream.take(rest as u64).read_buf(&mut prefix).await? == 0 {
             break;
         }
     }
-    Ok(start)
+    Ok(prefix)
 }
 
-/// Whether a connection that begins like this is for datagrams.
-pub(super) fn are_announced_by(start: &[u8]) -> bool {
-    start == MAGIC
+/// Returns whether a connection that starts with these bytes carries datagrams.
+pub(super) fn is_datagram_prefix(prefix: &[u8]) -> bool {
+    prefix == MAGIC
 }
 
-/// Places for connections that other hosts opened. Clones are handles to the same ones.
+/// Limits the number of inbound datagram connections. Clones share the same counters.
 #[derive(Debug, Clone, Default)]
-pub struct Places(Arc<Mutex<Taken>>);
+pub struct ConnectionLimiter(Arc<Mutex<Counts>>);
 
 #[derive(Debug, Default)]
-struct Taken {
-    unproven: BTreeMap<IpAddr, usize>,
-    proven: usize,
+struct Counts {
+    unauthenticated: BTreeMap<IpAddr, usize>,
+    authenticated: usize,
 }
 
-/// The place of a connection, until it is dropped.
+/// Counts one connection against the limits until it is dropped.
 #[derive(Debug)]
-pub struct Place {
-    places: Places,
+pub struct Permit {
+    limiter: ConnectionLimiter,
     host: IpAddr,
-    is_proven: bool,
+    is_authenticated: bool,
 }
 
-impl Places {
-    /// Returns a place for a connection from this address that has proved nothing yet, if one is free.
-    pub fn take(&self, address: IpAddr) -> Option<Place> {
-        let host = host_of(address);
-        let mut taken = self.0.lock();
-        let of_all = taken.unproven.values().sum::<usize>();
-        let of_host = taken.unproven.get(&host).copied().unwrap_or(0);
-        if of_all >= MAX_UNPROVEN || of_host >= MAX_UNPROVEN_OF_ONE {
+impl ConnectionLimiter {
+    /// Returns a permit for an unauthenticated connection from `address`, or `None` at the limit.
+    pub fn try_acquire(&self, address: IpAddr) -> Option<Permit> {
+        let host = source_key(address);
+        let mut counts = self.0.lock();
+        let total = counts.unauthenticated.values().sum::<usize>();
+        let from_host = counts.unauthenticated.get(&host).copied().unwrap_or(0);
+        if total >= MAX_UNAUTHENTICATED || from_host >= MAX_UNAUTHENTICATED_PER_SOURCE {
             return None;
         }
-        taken.unproven.insert(host, of_host + 1);
-        Some(Place {
-            places: self.clone(),
+        counts.unauthenticated.insert(host, from_host + 1);
+        Some(Permit {
+            limiter: self.clone(),
             host,
-            is_proven: false,
+            is_authenticated: false,
         })
     }
 }
 
-impl Place {
-    /// Notes that the other side has proved to be a peer. Returns whether the connection may stay.
-    pub fn prove(&mut self) -> bool {
-        let mut taken = self.places.0.lock();
-        if !self.is_proven && taken.proven < MAX_PROVEN {
-            taken.proven += 1;
-            taken.leave(self.host);
-            self.is_proven = true;
+impl Permit {
+    /// Marks the connection as authenticated. Returns false if there are too many authenticated
+    /// connections, in which case it must be closed.
+    pub fn authenticate(&mut self) -> bool {
+        let mut counts = self.limiter.0.lock();
+        if !self.is_authenticated && counts.authenticated < MAX_AUTHENTICATED {
+            counts.authenticated += 1;
+            counts.release_unauthenticated(self.host);
+            self.is_authenticated = true;
         }
-        self.is_proven
+        self.is_authenticated
     }
 }
 
-impl Drop for Place {
+impl Drop for Permit {
     fn drop(&mut self) {
-        let mut taken = self.places.0.lock();
-        match self.is_proven {
-            true => taken.proven -= 1,
-            false => taken.leave(self.host),
+        let mut counts = self.limiter.0.lock();
+        if self.is_authenticated {
+            counts.authenticated -= 1;
+        } else {
+            counts.release_unauthenticated(self.host);
         }
     }
 }
 
-impl Taken {
-    fn leave(&mut self, host: IpAddr) {
-        self.unproven.retain(|other, count| {
+impl Counts {
+    fn release_unauthenticated(&mut self, host: IpAddr) {
+        self.unauthenticated.retain(|other, count| {
             *count -= usize::from(*other == host);
             *count > 0
         });
@@ -127,22 +135,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn one_address_does_not_take_all_places() {
-        let places = Places::default();
-        let take_all = |number: u8| -> Vec<Place> {
+    fn one_source_cannot_take_all_permits() {
+        let limiter = ConnectionLimiter::default();
+        let take_all = |number: u8| -> Vec<Permit> {
             let address = IpAddr::from([10, 0, 0, number]);
-            let taken = (0..1000).map_while(|_| places.take(address));
-            taken.collect()
+            let counts = (0..1000).map_while(|_| limiter.try_acquire(address));
+            counts.collect()
         };
         let mut of_one = take_all(1);
-        assert_eq!(of_one.len(), MAX_UNPROVEN_OF_ONE);
+        assert_eq!(of_one.len(), MAX_UNAUTHENTICATED_PER_SOURCE);
         let of_two = take_all(2);
-        assert_eq!(of_two.len(), MAX_UNPROVEN_OF_ONE);
-        // Who has proved to be a peer makes room.
-        assert!(of_one.iter_mut().all(Place::prove));
-        assert_eq!(take_all(1).len(), MAX_UNPROVEN_OF_ONE);
+        assert_eq!(of_two.len(), MAX_UNAUTHENTICATED_PER_SOURCE);
+        // Authenticated connections no longer count against their source.
+        assert!(of_one.iter_mut().all(Permit::authenticate));
+        assert_eq!(take_all(1).len(), MAX_UNAUTHENTICATED_PER_SOURCE);
         drop((of_one, of_two));
-        assert_eq!(places.0.lock().proven, 0);
-        assert!(places.0.lock().unproven.is_empty());
+        assert_eq!(limiter.0.lock().authenticated, 0);
+        assert!(limiter.0.lock().unauthenticated.is_empty());
     }
 }

@@ -1,35 +1,35 @@
-//! What the mesh tells the layers above, and how much of it waits to be read.
+//! Event subscriptions, with backpressure for slow subscribers.
 
 use tokio::sync::Semaphore;
 use tokio::sync::mpsc;
 
 use super::{Kind, MeshEvent};
 
-/// Events that wait for a reader. Beyond, the mesh stops listening to its peers until some are read, so that
-/// no peer can fill the memory.
-const MAX_WAITING: usize = 100_000;
+/// Maximum backlog of a subscriber. Above it, the mesh stops reading from its sessions, so that a
+/// peer cannot exhaust this host's memory.
+const MAX_BACKLOG: usize = 100_000;
 
-/// The events of the mesh, for one reader. They end when the mesh is stopped.
+/// A subscriber's stream of events. The stream ends when the mesh stops.
 pub type MeshEvents = mpsc::Receiver<MeshEvent>;
 
-/// The mesh's end of a subscription.
+/// The sending half of a subscription.
 #[derive(Debug)]
 pub(super) struct Subscriber {
-    /// It takes whatever is sent: the mesh waits before there is too much.
+    /// Effectively unbounded. The mesh enforces [`MAX_BACKLOG`] through backpressure.
     events: mpsc::Sender<MeshEvent>,
-    /// The kinds of records and messages that it is told of; all if there is no list.
+    /// The kinds of records and messages to deliver, or `None` for all.
     kinds: Option<&'static [Kind]>,
 }
 
 impl Subscriber {
-    /// A subscriber to records and messages of these kinds, and where it reads.
+    /// Creates both halves of a subscription.
     pub(super) fn new(kinds: Option<&'static [Kind]>) -> (Self, MeshEvents) {
         let (events, reader) = mpsc::channel(Semaphore::MAX_PERMITS);
         (Self { events, kinds }, reader)
     }
 
-    /// Tells an event that is meant for the reader; returns whether there still is one.
-    pub(super) fn tell(&self, event: &MeshEvent) -> bool {
+    /// Delivers an event if it matches the filter. Returns false if the receiver was dropped.
+    pub(super) fn deliver(&self, event: &MeshEvent) -> bool {
         let kind = match event {
             MeshEvent::Record { key, .. } => Some(key.kind),
             MeshEvent::Message { kind, .. } => Some(*kind),
@@ -43,9 +43,9 @@ impl Subscriber {
         self.events.try_send(event.clone()).is_ok()
     }
 
-    /// Whether too many events wait to be read.
+    /// Returns whether the backlog exceeds [`MAX_BACKLOG`].
     pub(super) fn is_behind(&self) -> bool {
-        self.events.max_capacity() - self.events.capacity() > MAX_WAITING
+        self.events.max_capacity() - self.events.capacity() > MAX_BACKLOG
     }
 }
 
@@ -58,22 +58,22 @@ mod tests {
     use crate::types::PeerId;
 
     #[tokio::test]
-    async fn a_reader_is_behind_until_it_has_read() {
+    async fn a_subscriber_lags_until_its_backlog_shrinks() {
         let (subscriber, mut events) = Subscriber::new(None);
         let peer = PeerId::from_bytes([1; 16]);
-        for _ in 0..=MAX_WAITING {
-            assert!(subscriber.tell(&MeshEvent::Forgotten { peer }));
+        for _ in 0..=MAX_BACKLOG {
+            assert!(subscriber.deliver(&MeshEvent::Forgotten { peer }));
         }
         assert!(subscriber.is_behind());
         assert!(events.recv().await.is_some());
         assert!(!subscriber.is_behind());
         while events.try_recv().is_ok() {}
         drop(events);
-        assert!(!subscriber.tell(&MeshEvent::Forgotten { peer }));
+        assert!(!subscriber.deliver(&MeshEvent::Forgotten { peer }));
     }
 
     #[test]
-    fn a_reader_hears_of_the_kinds_that_it_has_asked_for() {
+    fn a_subscriber_receives_only_the_requested_kinds() {
         let (subscriber, mut events) = Subscriber::new(Some(&[Kind::NAME]));
         let owner = PeerId::from_bytes([1; 16]);
         let record = |kind| MeshEvent::Record {
@@ -86,11 +86,11 @@ mod tests {
             record(Kind::NAME),
             MeshEvent::Current,
         ] {
-            assert!(subscriber.tell(&event));
+            assert!(subscriber.deliver(&event));
         }
         assert_eq!(events.try_recv(), Ok(record(Kind::NAME)));
         assert_eq!(events.try_recv(), Ok(MeshEvent::Current));
         drop(events);
-        assert!(!subscriber.tell(&record(Kind::ENDPOINT)));
+        assert!(!subscriber.deliver(&record(Kind::ENDPOINT)));
     }
 }

@@ -1,4 +1,4 @@
-//! What takes bytes from the network here, for [`crate::fuzz`].
+//! Fuzz targets for the mesh's network parsers; see [`crate::fuzz`].
 
 use std::sync::Arc;
 
@@ -11,8 +11,8 @@ use crate::mesh::session::framing::split;
 use crate::mesh::session::handshake::{Handshake, Role};
 use crate::mesh::session::identity::Identity;
 
-/// A connection of somebody who can send but not compute: the first byte says which side this one
-/// is, the next in which pieces the rest comes.
+/// Feeds arbitrary bytes to a handshake, which must never complete. The first byte selects the
+/// local role, and the second sets the chunk size for the rest.
 pub fn handshake(bytes: &[u8]) {
     let Some((&[role, piece], rest)) = bytes.split_first_chunk() else {
         return;
@@ -34,7 +34,7 @@ pub fn handshake(bytes: &[u8]) {
     assert!(!handshake.is_done());
 }
 
-/// What a peer says once a session is there, and what the others pass on of it.
+/// Decodes arbitrary bytes as a session message, as mesh records and as encrypted frames.
 pub fn message(bytes: &[u8]) {
     if let Ok(Some(message)) = Message::decode(bytes) {
         let again = Message::decode(&message.encode());
@@ -44,7 +44,7 @@ pub fn message(bytes: &[u8]) {
     frames(bytes);
 }
 
-/// A stream that claims to be frames of a session.
+/// Feeds arbitrary bytes to the frame decoder, which must never yield a message.
 fn frames(bytes: &[u8]) {
     let Some(transport) = session() else {
         return;

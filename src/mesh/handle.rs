@@ -1,4 +1,4 @@
-//! The mesh as the layers above hold it: its state behind a lock, and the task that does what is due.
+//! The public handle to the mesh: a shared, locked [`Shell`] and the task that drives its timers.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -12,9 +12,9 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, sleep_until, timeout};
 
-use super::core::{ConnId, PublishError, SendError};
 use super::events::Subscriber;
 use super::shell::Shell;
+use super::state::{ConnId, PublishError, SendError};
 use super::{Key, Kind, MeshEvents, MeshStatus, cache};
 use crate::config::{Paths, PeerAddress};
 use crate::lock::Mutex;
@@ -29,58 +29,57 @@ use crate::store::Store;
 use crate::task::{self, run_blocking};
 use crate::types::{PeerId, Secret};
 
-/// The TCP port of the mesh: that of Weave Net's control connections.
+/// Default TCP port of the mesh, the same as the control port of the original Weave Net.
 const DEFAULT_PORT: u16 = 6783;
 
-/// Most connections for datagrams that wait until they are taken.
-const DATAGRAM_STREAMS: usize = 16;
+/// Maximum number of accepted datagram streams waiting for the subscriber.
+const DATAGRAM_BACKLOG: usize = 16;
 
-/// How often the clock and the host's addresses are looked at.
-const HOST_CHECK: Duration = Duration::from_secs(30);
+/// Interval for polling the wall clock and the host's addresses.
+const HOST_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The longest time that saying goodbye may take.
+/// Timeout for closing all sessions gracefully.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long readers of events that are behind are given before they are looked at again.
-const READERS_PAUSE: Duration = Duration::from_millis(10);
+/// Interval for polling slow subscribers while backpressure is applied.
+const BACKPRESSURE_INTERVAL: Duration = Duration::from_millis(10);
 
-/// How long what others had said before the start is taken in without a pause, and the pause.
-const RECALL_TURN: Duration = Duration::from_millis(5);
-const RECALL_PAUSE: Duration = Duration::from_millis(1);
+/// How long to replay the cache before yielding the lock, and how long to yield it.
+const CACHE_LOAD_SLICE: Duration = Duration::from_millis(5);
+const CACHE_LOAD_PAUSE: Duration = Duration::from_millis(1);
 
-/// What the mesh is told at its start.
+/// Configuration for [`Mesh::start`].
 #[derive(Debug, Clone)]
 pub struct MeshConfig {
-    /// What this peer calls itself.
+    /// The nickname of this peer.
     pub nickname: String,
     /// The version of the daemon.
     pub version: String,
-    /// The address to listen on; all when there is none.
+    /// The address to listen on, or `None` for all addresses.
     pub bind: Option<IpAddr>,
-    /// The addresses at which others can reach this peer. When there are none: the one it
-    /// listens on, else those of its sessions and of its default routes.
+    /// The addresses to advertise. If empty, the bind address is used; failing that, the local
+    /// addresses of the sessions and of the default routes.
     pub advertise: Vec<IpAddr>,
-    /// The address of this host that others send frames to; where they are connected with it when there is none.
+    /// The address on which to receive frames, or `None` to use the session address.
     pub data_path: Option<IpAddr>,
-    /// The TCP port to listen on, which targets have that name no other. With 0 the system
-    /// chooses one.
+    /// The TCP port to listen on, and the default port of targets. 0 selects an ephemeral port.
     pub port: u16,
-    /// What all peers of the mesh prove to each other.
+    /// The shared password with which peers authenticate each other.
     pub password: Option<Secret>,
-    /// The password before it, which is accepted as well while it is changed on all hosts.
+    /// The previous password, which is also accepted during a password rotation.
     pub old_password: Option<Secret>,
-    /// What this host has of its swarm, whose nodes prove to each other that they are in it where there is
-    /// no password.
+    /// This host's swarm credentials, which authenticate peers if no password is set.
     pub swarm: Swarm,
-    /// Whether peers learned of from others are dialled.
+    /// Whether to dial peers that are discovered through gossip.
     pub discovery: bool,
-    /// Most sessions at a time.
+    /// Maximum number of concurrent sessions.
     pub conn_limit: usize,
-    /// Where to connect to, by source (`settings`, ...).
+    /// The initial targets, grouped by source (`settings`, ...).
     pub targets: Vec<(String, Vec<PeerAddress>)>,
-    /// What finds the addresses of the names among them.
+    /// Resolves the host names of targets.
     pub resolver: Resolver,
-    /// The directory in which is kept what other peers said, until the host stops: nowhere when there is none.
+    /// The directory in which other peers' records are cached until the host reboots. `None`
+    /// disables the cache.
     pub cache: Option<PathBuf>,
 }
 
@@ -105,18 +104,19 @@ impl Default for MeshConfig {
     }
 }
 
-/// A running mesh. Clones are handles to the same one, which runs until it is stopped.
+/// A cloneable handle to a running mesh. The mesh runs until [`stop`](Self::stop) is called.
 #[derive(Clone)]
 pub struct Mesh(Arc<Shared>);
 
 struct Shared {
     id: PeerId,
     shell: Mutex<Shell>,
-    /// Whose turn it is among the connections that have heard something. Who waits for `shell` holds a thread.
-    turn: tokio::sync::Mutex<()>,
-    /// Something has changed: there may be something to do, or sooner than it seemed.
+    /// Serializes the connections that have received a message. They queue here asynchronously,
+    /// because waiting for `shell` blocks a thread.
+    receive_lock: tokio::sync::Mutex<()>,
+    /// Wakes the driver task after a change, which may have produced work or an earlier deadline.
     changed: Notify,
-    /// This host has another key on its disk.
+    /// Notified once a regenerated identity has been written to disk.
     replaced: Notify,
 }
 
@@ -129,47 +129,51 @@ impl fmt::Debug for Mesh {
 }
 
 impl Mesh {
-    /// Starts the mesh. What does not work (the port, the disk, a name) is in the status, and
-    /// tried again; there is always a mesh.
+    /// Starts the mesh.
+    ///
+    /// This never fails. Errors binding the port, writing to disk or resolving a target are
+    /// reported in the status and retried.
     pub fn start(config: MeshConfig, store: Option<Store>) -> Self {
         let (bind, port) = (config.bind, config.port);
         let (resolver, cache) = (config.resolver.clone(), config.cache.clone());
         let bound = listener::bind(bind, port);
-        let listening = bound.as_ref().map_err(Clone::clone);
-        let listening = listening.and_then(listener::local_address);
+        let listening = bound
+            .as_ref()
+            .map_err(Clone::clone)
+            .and_then(listener::local_address);
         let shell = run_blocking(|| Shell::load(config, store.as_ref(), listening));
         let identity = shell.credentials.identity.clone();
-        let (told, durable, warnings) = (
-            shell.told.subscribe(),
-            shell.durable.subscribe(),
+        let (configured, persistent, warnings) = (
+            shell.configured.subscribe(),
+            shell.persistent.subscribe(),
             shell.warnings.clone(),
         );
         let mesh = Self(Arc::new(Shared {
             id: identity.id(),
             shell: Mutex::new(shell),
-            turn: tokio::sync::Mutex::default(),
+            receive_lock: tokio::sync::Mutex::default(),
             changed: Notify::new(),
             replaced: Notify::new(),
         }));
         let cache = cache.map(|cache| cache::directory(&cache, mesh.id()));
-        let (found, keeper) = (mesh.clone(), mesh.clone());
-        let found = move |targets| {
-            found.change(|shell| shell.core.handle_targets(targets, Instant::now()));
+        let (for_targets, for_writer) = (mesh.clone(), mesh.clone());
+        let on_resolved = move |targets| {
+            for_targets.change(|shell| shell.state.handle_targets(targets, Instant::now()));
         };
-        let keep = async move {
+        let write_state = async move {
             let Some(store) = store else { return };
-            if persistence::keep(store, identity, durable, warnings).await {
-                keeper.0.replaced.notify_one();
+            if persistence::run(store, identity, persistent, warnings).await {
+                for_writer.0.replaced.notify_one();
             }
         };
         mesh.change(|shell| {
-            shell.keeper = Some(task::spawn(keep));
+            shell.writer = Some(task::spawn(write_state));
             let mesh = mesh.clone();
-            shell.helpers.spawn(async move {
-                mesh.recall(cache.as_deref()).await;
+            shell.background.spawn(async move {
+                mesh.load_cache(cache.as_deref()).await;
                 tokio::join!(
                     listener::run(mesh.clone(), bound.ok(), bind, port),
-                    targets::run(resolver, told, port, found),
+                    targets::run(resolver, configured, port, on_resolved),
                     mesh.run(cache),
                 );
             });
@@ -177,158 +181,163 @@ impl Mesh {
         mesh
     }
 
-    /// The identifier of this peer.
+    /// Returns the identifier of this peer.
     pub fn id(&self) -> PeerId {
         self.0.id
     }
 
-    /// The number of this start of the daemon. Others know it from the record of [`Kind::PEER`], which is among the first that
-    /// they get.
+    /// Returns this daemon's instance number. Other peers read it from the [`Kind::PEER`] record,
+    /// which is among the first records they receive.
     pub fn instance(&self) -> u64 {
         self.lock().credentials.identity.instance()
     }
 
-    /// Waits until this host has made a new key, because another machine has the same. It is used after the daemon's next
-    /// start.
+    /// Waits until this host has stored a new key to resolve a duplicate identity. The new key
+    /// takes effect when the daemon restarts.
     pub async fn replaced(&self) {
         self.0.replaced.notified().await;
     }
 
-    /// Sets a record of this peer, or removes it with `None`. Every peer gets it, at once or when
-    /// it can be reached again.
+    /// Publishes one of this peer's records, or deletes it if `value` is `None`.
+    ///
+    /// Peers that are currently unreachable receive the change when they reconnect.
     ///
     /// # Errors
     ///
-    /// A name or value that is too long; nothing is changed then.
+    /// Fails without changing anything if the key or the value is too long.
     pub fn publish(&self, key: Key, value: Option<Bytes>) -> Result<(), PublishError> {
-        self.change(|shell| shell.core.publish(key, value, Instant::now()))
+        self.change(|shell| shell.state.publish(key, value, Instant::now()))
     }
 
-    /// Sends a message to one peer, through others if need be. It may get lost.
+    /// Sends a best-effort unicast message, relayed by other peers if necessary. The message is
+    /// dropped if the peer is unreachable.
     ///
     /// # Errors
     ///
-    /// A payload that is too long.
+    /// Fails if the payload is too long.
     pub fn send(&self, to: PeerId, kind: Kind, payload: Bytes) -> Result<(), SendError> {
-        let sent = self.change(|shell| shell.core.send(to, kind, payload, Instant::now()));
+        let sent = self.change(|shell| shell.state.send(to, kind, payload, Instant::now()));
         match sent {
             Err(error @ SendError::Unreachable(_)) => {
-                tracing::debug!(%error, "a message was not sent");
+                tracing::debug!(%error, "dropping unicast message");
                 Ok(())
             }
             sent => sent,
         }
     }
 
-    /// Replaces what this source (`settings`, `swarm`, `file`, `command`, ...) says where to
-    /// connect to. The union over all sources is dialled.
+    /// Replaces the targets of one source (`settings`, `swarm`, `file`, `command`, ...). The mesh
+    /// dials the union of all sources.
     pub fn set_targets(&self, source: impl Into<String>, targets: Vec<PeerAddress>) {
         let source = source.into();
-        let told = |told: &mut targets::Told| drop(told.insert(source, targets));
-        self.lock().told.send_modify(told);
+        self.lock().configured.send_modify(|sources| {
+            sources.insert(source, targets);
+        });
     }
 
-    /// Forgets a peer that is gone for good, on all peers. If it comes back, it is welcome again.
+    /// Removes an unreachable peer and its records from the whole mesh. The peer may rejoin later.
     pub fn forget(&self, peer: PeerId) {
-        self.change(|shell| shell.core.forget(peer, Instant::now()));
+        self.change(|shell| shell.state.forget(peer, Instant::now()));
     }
 
-    /// Tells the address of this host that others are to send frames to; without one it is where they are connected
-    /// with it.
+    /// Sets the address on which this host receives frames, or `None` to use the session address.
     pub fn set_data_path(&self, address: Option<IpAddr>) {
         self.change(|shell| shell.set_data_path(address));
     }
 
-    /// Tells what this host has of its swarm from now on.
+    /// Updates this host's swarm credentials.
     pub fn set_swarm(&self, swarm: Swarm) {
         self.change(|shell| {
-            // It begins with the removed nodes that are remembered, and some may have been removed just now.
-            shell.act(self);
+            // The new membership starts from the stored list of removed nodes, so flush pending
+            // removals to that list first.
+            shell.execute_all(self);
             shell.set_swarm(swarm);
         });
     }
 
-    /// Tells the identifiers of the swarm's nodes, as a manager lists them: to be repeated, also where
-    /// nothing has changed. Nodes that are missing there are let in nowhere any more.
+    /// Supplies the swarm's node IDs, as listed by a manager. Nodes missing from the list are
+    /// excluded from the whole mesh.
+    ///
+    /// Call this periodically, even if the list has not changed.
     pub fn set_swarm_nodes(&self, nodes: BTreeSet<String>) {
-        self.change(|shell| shell.core.handle_swarm_nodes(nodes, Instant::now()));
+        self.change(|shell| shell.state.handle_swarm_nodes(nodes, Instant::now()));
     }
 
-    /// Subscribes to the events of the mesh. What is known already comes first: the records of all other peers, and which
-    /// of them can be reached.
+    /// Subscribes to mesh events. The stream starts with the current state: the records of all
+    /// other peers, followed by the reachable peers.
     pub fn subscribe(&self) -> MeshEvents {
-        self.begin(None)
+        self.add_subscriber(None)
     }
 
-    /// Subscribes to the same, but for records and messages of other kinds than these.
+    /// Like [`subscribe`](Self::subscribe), but delivers only records and messages of these kinds.
     pub fn subscribe_to(&self, kinds: &'static [Kind]) -> MeshEvents {
-        self.begin(Some(kinds))
+        self.add_subscriber(Some(kinds))
     }
 
-    fn begin(&self, kinds: Option<&'static [Kind]>) -> MeshEvents {
+    fn add_subscriber(&self, kinds: Option<&'static [Kind]>) -> MeshEvents {
         let (subscriber, events) = Subscriber::new(kinds);
         self.lock().subscribe(subscriber);
         events
     }
 
-    /// The connections to the mesh's port that carry datagrams of the tunnel, from now on. There is one such
-    /// subscriber at a time.
+    /// Subscribes to inbound connections that carry tunnel datagrams, replacing any previous
+    /// subscriber.
     pub fn datagram_streams(&self) -> mpsc::Receiver<TcpStream> {
-        let (streams, subscription) = mpsc::channel(DATAGRAM_STREAMS);
+        let (streams, subscription) = mpsc::channel(DATAGRAM_BACKLOG);
         self.lock().datagrams = Some(streams);
         subscription
     }
 
-    /// Returns the state of the mesh.
+    /// Returns a snapshot of the mesh status.
     pub fn status(&self) -> MeshStatus {
         self.lock().status()
     }
 
-    /// What the tunnel's handshakes need.
+    /// Returns the keys for tunnel handshakes.
     pub fn tunnel_keys(&self) -> TunnelKeys {
         self.lock().credentials.tunnel_keys()
     }
 
-    /// Says goodbye to all peers, writes what is to be kept, and ends the mesh. Returns when that
-    /// is done, within two seconds.
+    /// Closes all sessions gracefully, writes the persistent state and stops the mesh. Returns
+    /// within two seconds.
     pub async fn stop(&self) {
-        let mut helpers = std::mem::take(&mut self.lock().helpers);
-        helpers.shutdown().await;
-        let (mut connections, keeper) = self.lock().end(self);
+        let mut background = std::mem::take(&mut self.lock().background);
+        background.shutdown().await;
+        let (mut connections, writer) = self.lock().end(self);
         let goodbyes = async { while connections.join_next().await.is_some() {} };
-        // What takes longer is cut off: the peers notice that as well.
+        // Abort connections that take longer. Their peers still see the connection close.
         let _ = timeout(STOP_TIMEOUT, goodbyes).await;
         connections.shutdown().await;
-        if let Some(keeper) = keeper {
-            // Fails only when the runtime ends.
-            let _ = keeper.await;
+        if let Some(writer) = writer {
+            // Fails only if the runtime is shutting down.
+            let _ = writer.await;
         }
     }
 
-    /// Takes in what others had said before the daemon started. Where many are busy, checking it takes seconds, in which
-    /// Docker's calls are answered already.
-    async fn recall(&self, cache: Option<&Path>) {
+    /// Loads the records cached by the previous instance. Verifying them can take seconds in a
+    /// large, busy mesh, so this runs in the background while the daemon already serves Docker.
+    async fn load_cache(&self, cache: Option<&Path>) {
         let mut since = Instant::now();
         for delta in cache.map(cache::read).unwrap_or_default() {
-            self.change(|shell| shell.core.handle_kept(delta, Instant::now()));
-            // Who waits for the lock would hardly ever get it without a pause.
-            if since.elapsed() >= RECALL_TURN {
-                sleep(RECALL_PAUSE).await;
+            self.change(|shell| shell.state.handle_cached(delta, Instant::now()));
+            // Without a pause, other users of the lock would starve.
+            if since.elapsed() >= CACHE_LOAD_SLICE {
+                sleep(CACHE_LOAD_PAUSE).await;
                 since = Instant::now();
             }
         }
         self.change(Shell::set_current);
     }
 
-    /// Does what is due, until the mesh is stopped. What others said is written down in `cache`.
+    /// Drives timers and deferred work until the mesh stops, and writes cache updates to `cache`.
     async fn run(self, cache: Option<PathBuf>) {
-        let mut host_check = tokio::time::interval(HOST_CHECK);
+        let mut host_check = tokio::time::interval(HOST_CHECK_INTERVAL);
         loop {
-            let (next, said) = self.lock().advance(&self);
-            for kept in said {
+            let (next, cache_writes) = self.lock().advance(&self);
+            for entry in cache_writes {
                 let Some(dir) = &cache else { continue };
-                if let Err(error) = cache::write(dir, &kept) {
-                    tracing::warn!(%error, dir = %dir.display(), "what a peer says will have to be heard again after a restart");
+                if let Err(error) = cache::write(dir, &entry) {
+                    tracing::warn!(%error, dir = %dir.display(), "failed to write the peer cache");
                 }
             }
             tokio::select! {
@@ -339,26 +348,27 @@ impl Mesh {
         }
     }
 
-    /// Changes something, and has done what follows from it. On a busy machine that is found out once for many changes.
+    /// Modifies the shell and executes the resulting actions. Deferred work is left to the driver
+    /// task, which batches it across many changes under load.
     pub(super) fn change<T>(&self, change: impl FnOnce(&mut Shell) -> T) -> T {
         let mut shell = self.lock();
         let changed = change(&mut shell);
-        shell.act_on_queued(self);
+        shell.execute_queued(self);
         drop(shell);
         self.0.changed.notify_one();
         changed
     }
 
-    /// Takes in a message. Who tells more than can be read waits.
+    /// Handles a received message. Applies backpressure to the sender while a subscriber lags.
     pub(super) async fn handle_message(&self, conn: ConnId, message: Message) {
-        let turn = self.0.turn.lock().await;
+        let receive_lock = self.0.receive_lock.lock().await;
         while self.lock().has_slow_subscribers() {
-            sleep(READERS_PAUSE).await;
+            sleep(BACKPRESSURE_INTERVAL).await;
         }
         self.change(|shell| {
-            shell.core.handle_message(conn, message, Instant::now());
+            shell.state.handle_message(conn, message, Instant::now());
         });
-        drop(turn);
+        drop(receive_lock);
         tokio::task::consume_budget().await;
     }
 

@@ -1,11 +1,11 @@
 //! The mesh: peers, the sessions between them, and the records they replicate.
 //!
-//! A peer owns records and numbers their changes; every peer ends up with all records of all
-//! peers. What a record means is not known here: the layers above give each kind its form.
+//! Each record has a single owner, which versions and signs its changes. Gossip replicates the
+//! records, so that every peer eventually holds the records of all peers. Most values are opaque to
+//! the mesh: higher layers define the format of each [`Kind`].
 
 mod cache;
 pub mod codec;
-pub mod core;
 pub mod datagrams;
 mod dial;
 mod events;
@@ -15,10 +15,11 @@ pub mod gossip;
 mod handle;
 mod members;
 mod persistence;
-pub mod relayed;
+pub mod relay_auth;
 pub mod session;
 mod shell;
 pub mod signature;
+pub mod state;
 mod status;
 mod swarm;
 
@@ -32,63 +33,66 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::PeerId;
 
-pub use self::cache::Kept;
-pub use self::core::{PublishError, SendError};
+pub use self::cache::CacheWrite;
 pub use self::events::MeshEvents;
 pub use self::handle::{Mesh, MeshConfig};
+pub use self::state::{PublishError, SendError};
 pub use crate::mesh::session::credentials::TunnelKeys;
 pub use crate::mesh::session::membership::{Member, Membership, Proof, Removed, Swarm, SwarmNode};
 pub use crate::mesh::session::refusal::Refusal;
 
-/// The part of the daemon that a record or message belongs to.
+/// The type of a record or message, which determines the subsystem that handles it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Kind(pub u8);
 
 impl Kind {
-    /// What a peer says of itself: nickname, addresses, version, features.
+    /// A peer's own metadata: nickname, addresses, version and features.
     pub const PEER: Self = Self(0);
-    /// A session of a peer with another one.
+    /// A session between the owner and one of its neighbours.
     pub const LINK: Self = Self(1);
-    /// A segment that a peer takes part in.
+    /// A segment that the peer participates in.
     pub const SEGMENT: Self = Self(2);
-    /// An endpoint of a container.
+    /// A container endpoint.
     pub const ENDPOINT: Self = Self(3);
-    /// A peer's part of the address ring.
+    /// The peer's IPAM ring state.
     pub const RING: Self = Self(4);
-    /// A name and its address.
+    /// A DNS name and its address.
     pub const NAME: Self = Self(5);
-    /// A virtual address of a swarm service.
+    /// The virtual IP of a swarm service.
     pub const SERVICE: Self = Self(6);
     /// A task that backs a swarm service.
     pub const BACKEND: Self = Self(7);
-    /// Handshakes for the keys of the tunnel (messages only).
+    /// A tunnel key exchange. Used only for messages.
     pub const TUNNEL: Self = Self(8);
     /// The subnets that a peer trusts.
     pub const TRUST: Self = Self(9);
-    /// Where a NAT lets a peer's tunnel be seen.
+    /// The public address to which a NAT maps the peer's tunnel socket.
     pub const MAPPING: Self = Self(10);
-    /// A network of a single engine, by its name.
+    /// A local-scope network on a standalone host, keyed by name.
     pub const NETWORK: Self = Self(11);
-    /// A node that was removed from the swarm, as its managers know.
+    /// A node that was removed from the swarm. Published by managers.
     pub const REMOVED: Self = Self(12);
-    /// The addresses that a peer's containers use on a segment beside those of their endpoints.
+    /// Addresses that the peer's containers use on a segment in addition to their endpoint
+    /// addresses.
     pub const LEARNED: Self = Self(13);
-    /// A kind of which all records have been told: see [`Key::complete`]. Its number is the greatest, so that these
-    /// records follow the others when a peer tells all of them anew.
+    /// Marks another kind as fully published; see [`Key::complete`].
+    ///
+    /// This must be the highest kind, so that the markers come last when a peer republishes its
+    /// records.
     pub const COMPLETE: Self = Self(14);
 }
 
-/// The name of a record among those of its owner.
+/// Identifies a record among the records of its owner.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct Key {
-    /// The part of the daemon that the record belongs to.
+    /// The record type.
     pub kind: Kind,
-    /// The record's name within that part: at most 255 bytes.
+    /// The identifier within that type, at most 255 bytes long.
     pub id: Bytes,
 }
 
 impl Key {
-    /// The record of this kind with this name.
+    /// Creates a key.
     pub fn new(kind: Kind, id: impl Into<Bytes>) -> Self {
         Self {
             kind,
@@ -96,76 +100,81 @@ impl Key {
         }
     }
 
-    /// The record by which a peer says that it has told all its records of a kind since its daemon started; the value
-    /// is empty. What the daemon told before its start, and not again, ends with it. Otherwise the mesh keeps that for
-    /// a while.
+    /// Returns the key of the end-of-records marker for `kind`.
+    ///
+    /// A peer publishes the marker, with an empty value, once it has republished all records of
+    /// that kind after a restart. Other peers then immediately drop any records of that kind left
+    /// over from the previous instance. Without the marker, they keep them for a grace period.
     pub fn complete(kind: Kind) -> Self {
         Self::new(Kind::COMPLETE, vec![kind.0])
     }
 }
 
-/// An event that the mesh tells other parts of the daemon.
+/// An event that the mesh delivers to its subscribers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MeshEvent {
-    /// A record of another peer is new, changed (`Some`) or gone (`None`). Links are not told of
-    /// here: `Reachable` and `Unreachable` say what follows from them.
+    /// Another peer added, changed or deleted a record.
+    ///
+    /// Link records are not reported; `Reachable` and `Unreachable` report their effect.
     Record {
         /// The owner of the record.
         owner: PeerId,
         /// The record's key.
         key: Key,
-        /// The record's value; `None` if it was removed.
+        /// The new value, or `None` if the record was deleted.
         value: Option<Bytes>,
     },
-    /// A peer can be reached, directly or through others; or the address by which it is reached
-    /// changed.
+    /// A peer became reachable, directly or through other peers, or its address changed.
     Reachable {
         /// The peer.
         peer: PeerId,
-        /// The peer's underlay address: of the session with it, or else the first one that it advertises.
+        /// The peer's underlay address: the remote address of its session if there is one,
+        /// otherwise an address that it advertises.
         address: Option<IpAddr>,
     },
-    /// A peer cannot be reached any more. Its records stay until it is forgotten: its containers
-    /// may well be running.
+    /// A peer became unreachable. Its records are kept until it is forgotten, because its
+    /// containers may still be running.
     Unreachable {
         /// The peer.
         peer: PeerId,
     },
-    /// A peer is gone for good. Its records have been reported gone before this.
+    /// A peer was removed permanently. The deletion of its records has already been reported.
     Forgotten {
         /// The peer.
         peer: PeerId,
     },
-    /// A peer may not take part any more, or never might. Its records have been reported gone before this, but for
-    /// those that say which addresses it owns. It may come back.
+    /// A peer is not authorized to participate in the mesh, although it may be readmitted later.
+    ///
+    /// The deletion of its records has already been reported, except for its IPAM ring records,
+    /// which are kept.
     Excluded {
         /// The peer.
         peer: PeerId,
     },
-    /// All that was known of the other peers when the subscription began has been told.
+    /// The subscriber has received the complete initial state, and later events are live updates.
     Current,
-    /// A message for this peer alone.
+    /// A unicast message addressed to this peer.
     Message {
         /// The sender.
         from: PeerId,
-        /// The part of the daemon that the message is for.
+        /// The message type.
         kind: Kind,
-        /// The contents of the message.
+        /// The message body.
         payload: Bytes,
     },
 }
 
-/// How far a connection with another host has come.
+/// The state of a connection to another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum ConnectionState {
-    /// This host is dialling, or both are proving who they are.
+    /// The TCP connect or the handshake is in progress.
     Connecting,
-    /// There is a session.
+    /// The session is established.
     Established,
-    /// The last attempt failed, and there will be another.
+    /// The last attempt failed and will be retried.
     Retrying,
-    /// One of the two peers did not admit the other.
+    /// One of the two peers rejected the other.
     Refused,
 }
 
@@ -175,28 +184,28 @@ impl fmt::Display for ConnectionState {
     }
 }
 
-/// The connection with a peer, or with an address where one may be.
+/// The status of a session or of a connection attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ConnectionStatus {
-    /// Where it goes, or where the peer was seen.
+    /// The remote address.
     pub address: SocketAddr,
-    /// Whether this host dialled.
+    /// Whether this host initiated the connection.
     pub outbound: bool,
     /// The state of the connection.
     pub state: ConnectionState,
-    /// Why it is in this state, for people.
+    /// A human-readable explanation of the state. May be empty.
     pub reason: String,
-    /// Who is at the other end, once known.
+    /// The remote peer, if known.
     pub peer: Option<PeerId>,
-    /// The peer's nickname, once it is known.
+    /// The remote peer's nickname, if known.
     pub nickname: Option<String>,
-    /// Round trip of the last heartbeat.
+    /// The round-trip time of the last heartbeat.
     pub rtt: Option<Duration>,
-    /// The time until the peer is dialled again.
+    /// The time until the next connection attempt.
     pub retry_in: Option<Duration>,
 }
 
-/// The state of one peer.
+/// The status of one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerStatus {
     /// The peer.
@@ -205,73 +214,74 @@ pub struct PeerStatus {
     pub nickname: String,
     /// The version of its daemon.
     pub version: String,
-    /// Whether it can be reached, directly or through others.
+    /// Whether the peer is reachable, directly or through other peers.
     pub reachable: bool,
-    /// The next peer on the way to it; itself when there is a direct connection.
+    /// The next hop towards the peer, which is the peer itself if it is a neighbour.
     pub via: Option<PeerId>,
-    /// The peer's underlay addresses, the best first.
+    /// The peer's underlay addresses, in order of preference.
     pub addresses: Vec<SocketAddr>,
-    /// The peers with which this peer has sessions.
+    /// The neighbours that the peer advertises.
     pub links: Vec<PeerId>,
-    /// The number of the peer's records that are known here.
+    /// The number of the peer's records in the local replica.
     pub records: usize,
-    /// How many of its changes are known: the same on all peers once updates have spread.
+    /// The version of the peer's records in the local replica. All peers show the same value once
+    /// gossip has converged.
     #[serde(default)]
     pub changes: u64,
 }
 
-/// What the mesh's connections came to since the start.
+/// Session statistics since the daemon started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshCounters {
-    /// Sessions that came about.
+    /// The number of sessions established.
     pub sessions: u64,
-    /// The number of ended sessions.
+    /// The number of sessions closed.
     pub terminations: u64,
-    /// Bytes of messages sent, without TCP's own.
+    /// Bytes sent, excluding TCP and IP headers.
     pub sent_bytes: u64,
-    /// Bytes of messages received, without TCP's own.
+    /// Bytes received, excluding TCP and IP headers.
     pub received_bytes: u64,
 }
 
-/// The state of the mesh.
+/// A snapshot of the mesh as seen by this peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MeshStatus {
     /// The identifier of this peer.
     pub id: PeerId,
     /// The nickname of this peer.
     pub nickname: String,
-    /// Where it listens, or why it does not.
+    /// The listening address, or the reason why binding failed.
     pub listening: Result<SocketAddr, String>,
-    /// Whether a password protects sessions.
+    /// Whether sessions are authenticated with a password.
     pub password: bool,
-    /// Whether, without one, only nodes of this host's swarm can join.
+    /// Whether only nodes of this host's swarm may join. Never set together with `password`.
     pub swarm: bool,
-    /// Where it was told to connect to, and by whom (settings, swarm, a command, ...).
+    /// The configured targets.
     pub targets: Vec<TargetStatus>,
-    /// Connections, and attempts to connect.
+    /// Sessions and connection attempts.
     pub connections: Vec<ConnectionStatus>,
-    /// All known peers, this one among them.
+    /// All known peers, including this one.
     pub peers: Vec<PeerStatus>,
-    /// What the connections came to since the start.
+    /// Session statistics since the daemon started.
     #[serde(default)]
     pub counters: MeshCounters,
-    /// The number of removed records that others may still have to be told of, by kind.
+    /// The number of tombstones in the local replica, by record kind.
     #[serde(default)]
     pub tombstones: BTreeMap<u8, usize>,
-    /// What an operator should know: cloned keys, refused passwords, addresses that do not
-    /// resolve.
+    /// Problems that need an operator's attention, such as duplicate identities, rejected passwords
+    /// and targets that do not resolve.
     pub warnings: Vec<String>,
 }
 
-/// A place that the mesh was told to connect to.
+/// A host name or address that the mesh is configured to connect to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TargetStatus {
     /// The target as the user wrote it: `host[:port]`.
     pub target: String,
-    /// The source that named the target.
+    /// Where the target was configured, such as `settings`, `swarm` or `command`.
     pub source: String,
     /// The addresses that the target resolves to.
     pub addresses: Vec<SocketAddr>,
-    /// The reason why the target does not resolve, if it does not.
+    /// The resolution error, if any.
     pub error: Option<String>,
 }

@@ -1,42 +1,43 @@
-//! What the mesh keeps on disk.
+//! Persistent state of the mesh: known peers, the start counter and swarm membership.
 
 use std::time::Duration;
 
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::core::KnownPeer;
-use super::swarm::Remembered;
+use super::state::KnownPeer;
+use super::swarm::StoredMembership;
 use crate::mesh::session::identity::Identity;
 use crate::store::{Store, StoreError};
 use crate::warnings::{Warning, Warnings};
 
-/// The documents in which known peers are kept, and what is remembered of the swarm.
+/// Names of the documents in the store.
 const PEERS: &str = "peers";
 const MEMBERSHIP: &str = "membership";
 
-/// The pause before what could not be written is tried again: until there is room on the disk.
-const RETRY: Duration = Duration::from_secs(2);
+/// Delay before retrying a failed write, for example on a full disk.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// What is to be on the disk.
+/// The state that must survive a restart.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Durable {
+pub(super) struct PersistentState {
     pub(super) peers: Vec<KnownPeer>,
-    /// The next start must take a greater epoch than this one.
+    /// The start counter. The next instance must use a higher value.
     pub(super) epoch: u64,
-    pub(super) membership: Remembered,
-    /// Whether another machine has the key of this one, which needs another.
+    pub(super) membership: StoredMembership,
+    /// Whether the stored key must be replaced because another host has the same one.
     pub(super) is_cloned: bool,
 }
 
-impl Durable {
-    /// Loads what an earlier start stored; what cannot be read is learned again. This blocks the thread.
+impl PersistentState {
+    /// Loads the state stored by the previous instance. Anything unreadable is relearned from the
+    /// mesh. Blocks the thread.
     pub(super) fn load(store: Option<&Store>, warnings: &Warnings) -> Self {
         let Some(store) = store else {
             return Self::default();
         };
         let peers = store.load(PEERS).unwrap_or_else(|error| {
-            let what = format!("the peers of an earlier start could not be read: {error}");
+            let what = format!("failed to load the list of known peers: {error}");
             warnings.set("known peers", Warning::new(what, ""));
             None
         });
@@ -58,25 +59,30 @@ impl Durable {
     }
 }
 
-/// Writes what is to be on the disk whenever that changes, until it cannot change any more. Returns early, and true, once
-/// there is another key: nothing else is to be written then.
-pub(super) async fn keep(
+/// Writes the state to disk after every change, retrying on failure.
+///
+/// Returns false when the sender is dropped. Returns true as soon as a regenerated identity has
+/// been stored, because any further write would restore the old key.
+pub(super) async fn run(
     store: Store,
     identity: Identity,
-    mut durable: watch::Receiver<Durable>,
+    mut persistent: watch::Receiver<PersistentState>,
     warnings: Warnings,
 ) -> bool {
-    // The identity may not have been, when it was loaded.
+    // Start unwritten, because saving the identity may have failed during startup.
     let mut is_written = false;
     loop {
-        let changed = match is_written {
-            true => durable.changed().await,
-            false => timeout(RETRY, durable.changed()).await.unwrap_or(Ok(())),
+        let changed = if is_written {
+            persistent.changed().await
+        } else {
+            timeout(RETRY_DELAY, persistent.changed())
+                .await
+                .unwrap_or(Ok(()))
         };
         if changed.is_err() {
             return false;
         }
-        let latest = durable.borrow_and_update().clone();
+        let latest = persistent.borrow_and_update().clone();
         let saved = latest.save(&store, &identity);
         is_written = saved.is_ok();
         match saved {
@@ -84,14 +90,13 @@ pub(super) async fn keep(
             Ok(()) => warnings.clear("disk"),
             Err(error) if latest.is_cloned => {
                 let what = format!(
-                    "another machine has the same identity, and a new one cannot be stored: {error}"
+                    "another host has the same identity, and storing a new one failed: {error}"
                 );
-                let remedy =
-                    "free space on the disk: this host has no place in the mesh until then";
+                let remedy = "free up disk space; this host cannot join the mesh until then";
                 warnings.set("disk", Warning::new(what, remedy));
             }
             Err(error) => {
-                let what = format!("known peers cannot be stored: {error}");
+                let what = format!("failed to store the list of known peers: {error}");
                 warnings.set("disk", Warning::new(what, ""));
             }
         }
@@ -103,42 +108,49 @@ mod tests {
     use super::*;
     use crate::types::PeerId;
 
-    /// Begins to keep what is sent, until the sender is dropped.
-    fn start(store: &Store, warnings: &Warnings) -> (Identity, watch::Sender<Durable>, Keeper) {
+    /// Spawns the writer task, which runs until the returned sender is dropped.
+    fn start(
+        store: &Store,
+        warnings: &Warnings,
+    ) -> (Identity, watch::Sender<PersistentState>, Writer) {
         let identity = Identity::load(Some(store), warnings);
-        let durable = watch::Sender::new(Durable::load(Some(store), warnings));
+        let persistent = watch::Sender::new(PersistentState::load(Some(store), warnings));
         let (store, warnings) = (store.clone(), warnings.clone());
-        let keep = keep(store, identity.clone(), durable.subscribe(), warnings);
-        (identity, durable, tokio::spawn(keep))
+        let writer = run(store, identity.clone(), persistent.subscribe(), warnings);
+        (identity, persistent, tokio::spawn(writer))
     }
 
-    type Keeper = tokio::task::JoinHandle<bool>;
+    type Writer = tokio::task::JoinHandle<bool>;
 
     #[tokio::test(start_paused = true)]
-    async fn what_could_not_be_written_is_once_there_is_room() {
+    async fn failed_writes_are_retried() {
         let dir = tempfile::tempdir().unwrap();
-        let place = dir.path().join("state");
-        // There is nothing to read, and no directory can be made.
-        std::os::unix::fs::symlink("no/where", &place).unwrap();
-        let (store, warnings) = (Store::at(&place), Warnings::default());
-        let (identity, durable, keeper) = start(&store, &warnings);
+        let state_dir = dir.path().join("state");
+        // With a dangling symlink, reads find nothing and creating the directory fails.
+        std::os::unix::fs::symlink("no/where", &state_dir).unwrap();
+        let (store, warnings) = (Store::at(&state_dir), Warnings::default());
+        let (identity, persistent, writer) = start(&store, &warnings);
         assert_ne!(warnings.all(), []);
         let epoch = identity.epoch() + 5;
-        durable.send_modify(|durable| durable.epoch = epoch);
-        tokio::time::sleep(RETRY * 2).await;
-        assert!(warnings.all()[0].what.contains("cannot be stored"));
-        durable.send_modify(|durable| durable.is_cloned = true);
-        tokio::time::sleep(RETRY * 2).await;
+        persistent.send_modify(|persistent| persistent.epoch = epoch);
+        tokio::time::sleep(RETRY_DELAY * 2).await;
+        assert!(
+            warnings.all()[0]
+                .what
+                .contains("failed to store the list of known peers")
+        );
+        persistent.send_modify(|persistent| persistent.is_cloned = true);
+        tokio::time::sleep(RETRY_DELAY * 2).await;
         assert!(warnings.all()[0].what.contains("same identity"));
-        durable.send_modify(|durable| durable.is_cloned = false);
-        std::fs::remove_file(&place).unwrap();
-        tokio::time::sleep(RETRY * 2).await;
+        persistent.send_modify(|persistent| persistent.is_cloned = false);
+        std::fs::remove_file(&state_dir).unwrap();
+        tokio::time::sleep(RETRY_DELAY * 2).await;
         assert_eq!(warnings.all(), []);
-        drop(durable);
-        assert!(!keeper.await.unwrap());
-        let kept = Identity::load(Some(&store), &warnings);
-        assert_eq!(kept.id(), identity.id());
-        assert!(kept.epoch() > epoch);
+        drop(persistent);
+        assert!(!writer.await.unwrap());
+        let reloaded = Identity::load(Some(&store), &warnings);
+        assert_eq!(reloaded.id(), identity.id());
+        assert!(reloaded.epoch() > epoch);
     }
 
     #[tokio::test(start_paused = true)]
@@ -148,42 +160,42 @@ mod tests {
         let path = dir.path().join("identity.json");
         let text = r#"{"secret_key":"short","epoch":7}"#;
         std::fs::write(&path, text).unwrap();
-        let (_, durable, keeper) = start(&store, &warnings);
-        assert!(warnings.all()[0].what.contains("could not be read"));
-        tokio::time::sleep(RETRY * 2).await;
-        drop(durable);
-        assert!(!keeper.await.unwrap());
+        let (_, persistent, writer) = start(&store, &warnings);
+        assert!(warnings.all()[0].what.contains("failed to load"));
+        tokio::time::sleep(RETRY_DELAY * 2).await;
+        drop(persistent);
+        assert!(!writer.await.unwrap());
         assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
     }
 
     #[tokio::test]
-    async fn what_is_kept_is_there_at_the_next_start() {
+    async fn persistent_state_survives_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let (store, warnings) = (Store::open(dir.path()).unwrap(), Warnings::default());
-        let (identity, durable, keeper) = start(&store, &warnings);
+        let (identity, persistent, writer) = start(&store, &warnings);
         let epoch = identity.epoch() + 5;
         let peers = vec![KnownPeer {
             id: PeerId::from_bytes([1; 16]),
             addresses: vec!["10.0.0.1:6783".parse().unwrap()],
         }];
-        durable.send_modify(|durable| {
-            durable.peers.clone_from(&peers);
-            durable.epoch = epoch;
+        persistent.send_modify(|persistent| {
+            persistent.peers.clone_from(&peers);
+            persistent.epoch = epoch;
         });
-        drop(durable);
-        keeper.await.unwrap();
-        assert_eq!(Durable::load(Some(&store), &warnings).peers, peers);
+        drop(persistent);
+        writer.await.unwrap();
+        assert_eq!(PersistentState::load(Some(&store), &warnings).peers, peers);
         assert!(Identity::load(Some(&store), &warnings).epoch() > epoch);
         assert_eq!(warnings.all(), []);
     }
 
     #[tokio::test]
-    async fn a_cloned_machine_has_another_key_at_its_next_start() {
+    async fn a_cloned_host_has_a_new_key_after_a_restart() {
         let dir = tempfile::tempdir().unwrap();
         let (store, warnings) = (Store::open(dir.path()).unwrap(), Warnings::default());
-        let (cloned, durable, keeper) = start(&store, &warnings);
-        durable.send_modify(|durable| durable.is_cloned = true);
-        assert!(keeper.await.unwrap());
+        let (cloned, persistent, writer) = start(&store, &warnings);
+        persistent.send_modify(|persistent| persistent.is_cloned = true);
+        assert!(writer.await.unwrap());
         let new = Identity::load(Some(&store), &warnings);
         assert_ne!(cloned.id(), new.id());
         assert!(new.renewed().is_some());

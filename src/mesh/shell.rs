@@ -1,4 +1,5 @@
-//! What the core wants done: connections, subscribers, and what is to be kept.
+//! The IO shell around [`MeshState`]. It executes the state machine's actions on connections,
+//! subscribers and persistent state.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -13,70 +14,70 @@ use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinHandle};
 
-use super::core::{Action, ConnId, Core, CoreConfig, Session};
 use super::events::Subscriber;
 use super::handle::{Mesh, MeshConfig};
-use super::persistence::Durable;
-use super::{Kept, MeshCounters, MeshEvent, MeshStatus, cache};
+use super::persistence::PersistentState;
+use super::state::{Action, ConnId, MeshState, MeshStateConfig, Session};
+use super::{CacheWrite, MeshCounters, MeshEvent, MeshStatus, cache};
 use crate::gather::Gather;
 use crate::lock::Mutex;
-use crate::mesh::dial::targets::Told;
+use crate::mesh::dial::targets::TargetsBySource;
 use crate::mesh::gossip::message::Message;
-use crate::mesh::session::admission::Admission;
-use crate::mesh::session::connection::{self, CLOSE_TIMEOUT, Outbox, Queue};
+use crate::mesh::session::admission::HandshakeLimiter;
+use crate::mesh::session::connection::{self, CLOSE_TIMEOUT, SendQueue, SendQueueReceiver};
 use crate::mesh::session::credentials::{Credentials, StretchedPassword};
 use crate::mesh::session::handshake::Role;
 use crate::mesh::session::identity::Identity;
 use crate::mesh::session::listener;
-use crate::mesh::session::refusal::{Fault, Refusal};
+use crate::mesh::session::refusal::{Penalty, Refusal};
 use crate::store::Store;
 use crate::task::{self, Tasks};
 use crate::types::Secret;
 use crate::warnings::{Warning, Warnings};
 
-/// How long a peer may be unreachable before its records are dropped everywhere. A host that is
-/// switched off over a long weekend is still known.
+/// How long a peer may be unreachable before its records are dropped from the mesh. Long enough for
+/// a host that is switched off over a long weekend.
 const FORGET_AFTER: Duration = Duration::from_secs(7 * 24 * 3600);
 
 struct Connection {
-    queue: Queue,
+    queue: SendQueue,
     task: AbortHandle,
-    /// This host's address in it, once it is a session.
-    near: Option<IpAddr>,
-    /// Who is at the other end, for people, once it is a session.
+    /// The local address, once the session is established.
+    local_ip: Option<IpAddr>,
+    /// The remote peer's display name, once the session is established.
     peer: Option<String>,
 }
 
-/// The state of the mesh on this host.
+/// The mesh state machine and the resources that it drives.
 pub(super) struct Shell {
     pub(super) config: MeshConfig,
     pub(super) credentials: Arc<Credentials>,
-    pub(super) core: Core,
-    /// What is to be on the disk.
-    pub(super) durable: watch::Sender<Durable>,
-    /// Where to connect to, as it was said.
-    pub(super) told: watch::Sender<Told>,
+    pub(super) state: MeshState,
+    /// The state to persist, watched by `writer`.
+    pub(super) persistent: watch::Sender<PersistentState>,
+    /// The unresolved targets, watched by the resolver task.
+    pub(super) configured: watch::Sender<TargetsBySource>,
     pub(super) warnings: Warnings,
-    /// What listens, looks names up and does what is due.
-    pub(super) helpers: Tasks,
-    /// What writes `durable`.
-    pub(super) keeper: Option<JoinHandle<()>>,
-    /// Where connections that carry the tunnel's datagrams are handed over.
+    /// The listener, resolver and timer tasks.
+    pub(super) background: Tasks,
+    /// The task that writes `persistent` to disk.
+    pub(super) writer: Option<JoinHandle<()>>,
+    /// Receives inbound connections that carry tunnel datagrams.
     pub(super) datagrams: Option<mpsc::Sender<TcpStream>>,
     connections: BTreeMap<ConnId, Connection>,
     tasks: Tasks,
-    admission: Admission,
+    admission: HandshakeLimiter,
     subscribers: Vec<Subscriber>,
     listening: Result<SocketAddr, String>,
     counters: Arc<Mutex<MeshCounters>>,
-    /// What others said and is still to be written down.
-    said: Vec<Kept>,
-    /// Whether all is known again that others had said before the daemon started.
+    /// Cache updates waiting to be written.
+    cache_writes: Vec<CacheWrite>,
+    /// Whether the cache of the previous instance has been loaded.
     is_current: bool,
 }
 
 impl Shell {
-    /// Begins with what an earlier start stored. This blocks the thread.
+    /// Creates the shell from the persistent state. Blocks the thread.
     pub(super) fn load(
         config: MeshConfig,
         store: Option<&Store>,
@@ -84,10 +85,10 @@ impl Shell {
     ) -> Self {
         let warnings = Warnings::default();
         let identity = Identity::load(store, &warnings);
-        let mut durable = Durable::load(store, &warnings);
-        durable.epoch = identity.epoch();
+        let mut persistent = PersistentState::load(store, &warnings);
+        persistent.epoch = identity.epoch();
         let port = listening.as_ref().map_or(config.port, SocketAddr::port);
-        let core = CoreConfig {
+        let state_config = MeshStateConfig {
             id: identity.id(),
             epoch: identity.epoch(),
             instance: identity.instance(),
@@ -98,7 +99,7 @@ impl Shell {
             discovery: config.discovery,
             conn_limit: config.conn_limit,
             forget_after: FORGET_AFTER,
-            known: durable.peers.clone(),
+            known: persistent.peers.clone(),
             renewed: identity.renewed(),
             signer: Some(identity.signer().clone()),
         };
@@ -106,117 +107,123 @@ impl Shell {
         let passwords = passwords(&config, &warnings);
         let credentials = Credentials::new(identity, passwords, &config.nickname, port);
         let mut shell = Self {
-            core: Core::new(core, rng, Instant::now()),
+            state: MeshState::new(state_config, rng, Instant::now()),
             credentials: Arc::new(credentials),
-            durable: watch::Sender::new(durable),
-            told: watch::Sender::new(config.targets.iter().cloned().gather()),
+            persistent: watch::Sender::new(persistent),
+            configured: watch::Sender::new(config.targets.iter().cloned().gather()),
             warnings,
-            helpers: Tasks::default(),
-            keeper: None,
+            background: Tasks::default(),
+            writer: None,
             datagrams: None,
             connections: BTreeMap::new(),
             tasks: Tasks::default(),
-            admission: Admission::default(),
+            admission: HandshakeLimiter::default(),
             subscribers: Vec::new(),
             listening,
             counters: Arc::default(),
-            said: Vec::new(),
+            cache_writes: Vec::new(),
             is_current: false,
             config,
         };
         shell.renew_membership();
         if let Some(cache) = &shell.config.cache {
-            cache::forget_others(cache, shell.credentials.identity.id());
+            cache::remove_other_caches(cache, shell.credentials.identity.id());
         }
         shell
     }
 
-    /// Does what is due. Returns when something is due next, and what others said that is to be written down.
-    pub(super) fn advance(&mut self, mesh: &Mesh) -> (Instant, Vec<Kept>) {
-        self.core.handle_timeout(Instant::now());
-        self.act(mesh);
+    /// Processes timers and deferred work. Returns the next deadline and the pending cache updates.
+    pub(super) fn advance(&mut self, mesh: &Mesh) -> (Instant, Vec<CacheWrite>) {
+        self.state.handle_timeout(Instant::now());
+        self.execute_all(mesh);
         while self.tasks.try_join_next().is_some() {}
-        let next = self.core.poll_timeout().map(|(at, _)| at);
+        let next = self.state.poll_timeout().map(|(at, _)| at);
         (
             next.unwrap_or_else(Instant::now),
-            std::mem::take(&mut self.said),
+            std::mem::take(&mut self.cache_writes),
         )
     }
 
-    /// Does what follows from all changes so far.
-    pub(super) fn act(&mut self, mesh: &Mesh) {
-        while let Some(action) = self.core.poll_action(Instant::now()) {
-            self.carry_out(action, mesh);
+    /// Executes all actions, including those produced by deferred work.
+    pub(super) fn execute_all(&mut self, mesh: &Mesh) {
+        while let Some(action) = self.state.poll_action(Instant::now()) {
+            self.execute(action, mesh);
         }
     }
 
-    /// Does what the core wants done without looking further.
-    pub(super) fn act_on_queued(&mut self, mesh: &Mesh) {
-        while let Some(action) = self.core.poll_queued() {
-            self.carry_out(action, mesh);
+    /// Executes only the actions that are already queued.
+    pub(super) fn execute_queued(&mut self, mesh: &Mesh) {
+        while let Some(action) = self.state.poll_queued() {
+            self.execute(action, mesh);
         }
     }
 
-    fn carry_out(&mut self, action: Action, mesh: &Mesh) {
+    fn execute(&mut self, action: Action, mesh: &Mesh) {
         match action {
-            Action::Dial { conn, address } => self.begin(conn, |credentials, outbox| {
+            Action::Dial { conn, address } => self.spawn_connection(conn, |credentials, outbox| {
                 connection::dial(conn, address, credentials, outbox, mesh.clone())
             }),
             Action::Send { conn, message } => self.send(conn, &message),
             Action::Close { conn, reason } => self.close(conn, &reason),
             Action::Membership(membership) => self.set_membership(membership),
-            Action::Event(event) => self.subscribers.retain(|reader| reader.tell(&event)),
+            Action::Event(event) => self.subscribers.retain(|reader| reader.deliver(&event)),
             Action::Persist { peers, epoch } => {
-                self.durable.send_if_modified(|durable| {
-                    let is_new = (&durable.peers, durable.epoch) != (&peers, epoch);
-                    (durable.peers, durable.epoch) = (peers, epoch);
+                self.persistent.send_if_modified(|persistent| {
+                    let is_new = (&persistent.peers, persistent.epoch) != (&peers, epoch);
+                    (persistent.peers, persistent.epoch) = (peers, epoch);
                     is_new
                 });
             }
-            Action::Keep(kept) => self.said.push(kept),
-            Action::Cloned { evidence } => {
+            Action::WriteCache(write) => self.cache_writes.push(write),
+            Action::RegenerateIdentity { evidence } => {
                 tracing::warn!(
                     evidence,
-                    "another machine has the same identity, as clones do"
+                    "duplicate identity detected, probably a cloned host; generating a new one"
                 );
-                self.durable.send_modify(|durable| durable.is_cloned = true);
+                self.persistent
+                    .send_modify(|persistent| persistent.is_cloned = true);
             }
         }
     }
 
-    /// Whether too many events wait to be read.
+    /// Returns whether any subscriber's backlog exceeds the limit.
     pub(super) fn has_slow_subscribers(&self) -> bool {
         self.subscribers.iter().any(Subscriber::is_behind)
     }
 
-    /// Tells a subscriber what is known, and from now on what changes.
+    /// Sends the current state to a new subscriber and registers it for future events.
     pub(super) fn subscribe(&mut self, subscriber: Subscriber) {
         let me = self.credentials.identity.id();
-        let records = self.core.records().filter(|(owner, ..)| *owner != me);
-        let records = records.map(|(owner, key, value)| MeshEvent::Record {
-            owner,
-            key,
-            value: Some(Bytes::copy_from_slice(value)),
-        });
-        let reachable = self.core.reachable();
-        let reachable = reachable.map(|(peer, address)| MeshEvent::Reachable { peer, address });
+        let records =
+            self.state
+                .records()
+                .filter(|(owner, ..)| *owner != me)
+                .map(|(owner, key, value)| MeshEvent::Record {
+                    owner,
+                    key,
+                    value: Some(Bytes::copy_from_slice(value)),
+                });
+        let reachable = self
+            .state
+            .reachable()
+            .map(|(peer, address)| MeshEvent::Reachable { peer, address });
         let current = self.is_current.then_some(MeshEvent::Current);
         for event in records.chain(reachable).chain(current) {
-            // A reader that has gone is noticed at the next event.
-            let _ = subscriber.tell(&event);
+            // A closed subscriber is removed at the next event.
+            let _ = subscriber.deliver(&event);
         }
         self.subscribers.push(subscriber);
     }
 
-    /// Notes that all has been taken in that others had said before the daemon started.
+    /// Notifies the subscribers that the cache of the previous instance has been loaded.
     pub(super) fn set_current(&mut self) {
         self.is_current = true;
         self.subscribers
-            .retain(|reader| reader.tell(&MeshEvent::Current));
+            .retain(|reader| reader.deliver(&MeshEvent::Current));
     }
 
     pub(super) fn status(&self) -> MeshStatus {
-        let mut status = self.core.status(Instant::now());
+        let mut status = self.state.status(Instant::now());
         status.listening = self.listening.clone();
         status.password = self.config.password.is_some();
         status.counters = *self.counters.lock();
@@ -225,32 +232,32 @@ impl Shell {
             .warnings
             .extend(warnings.iter().map(Warning::to_string));
         if let Err(reason) = &self.listening {
-            status.warnings.push(format!("{reason}; trying again"));
+            status.warnings.push(format!("{reason}; retrying"));
         }
         status
     }
 
-    /// Notes where this host listens now, or why it does not.
+    /// Records the listening address or the bind error.
     pub(super) fn set_listening(&mut self, listening: Result<SocketAddr, String>) {
         if listening != self.listening {
-            tracing::info!(?listening, "the listener has changed");
+            tracing::info!(?listening, "mesh listener state changed");
         }
         self.listening = listening;
     }
 
-    /// Takes a connection that another host opened.
+    /// Starts the handshake on an inbound connection, unless its source is rate limited.
     pub(super) fn accept(&mut self, stream: TcpStream, remote: SocketAddr, mesh: &Mesh) {
-        let (conn, now) = (self.core.accept(), Instant::now());
+        let (conn, now) = (self.state.accept(), Instant::now());
         if !self.admission.begin(conn, remote.ip(), now) {
-            tracing::debug!(%remote, "connection refused: too many handshakes or failures");
+            tracing::debug!(%remote, "rejecting connection: handshake rate limit exceeded");
             return;
         }
-        if let Some(surplus) = self.admission.surplus() {
-            self.admission.end(surplus, Fault::Guess, now);
-            self.close(surplus, "too many handshakes are under way");
+        if let Some(excess) = self.admission.excess() {
+            self.admission.end(excess, Penalty::AuthFailure, now);
+            self.close(excess, "too many pending handshakes");
         }
         let role = Role::Responder;
-        self.begin(conn, |credentials, outbox| {
+        self.spawn_connection(conn, |credentials, outbox| {
             connection::run(
                 conn,
                 stream,
@@ -263,8 +270,11 @@ impl Shell {
         });
     }
 
-    fn begin<F>(&mut self, conn: ConnId, run: impl FnOnce(Arc<Credentials>, Outbox) -> F)
-    where
+    fn spawn_connection<F>(
+        &mut self,
+        conn: ConnId,
+        run: impl FnOnce(Arc<Credentials>, SendQueueReceiver) -> F,
+    ) where
         F: Future<Output = ()> + Send + 'static,
     {
         let (queue, outbox) = connection::queue(&self.counters);
@@ -272,57 +282,56 @@ impl Shell {
         let connection = Connection {
             queue,
             task: self.tasks.spawn(run),
-            near: None,
+            local_ip: None,
             peer: None,
         };
         self.connections.insert(conn, connection);
     }
 
-    /// Notes that both sides of a connection are authenticated.
+    /// Handles a completed handshake.
     pub(super) fn handle_session(&mut self, conn: ConnId, session: Session) {
         let now = Instant::now();
         let Some(connection) = self.connections.get_mut(&conn) else {
             return;
         };
-        self.admission.end(conn, Fault::None, now);
-        connection.near = Some(session.local.ip());
-        // A machine with the same key is no peer.
+        self.admission.end(conn, Penalty::None, now);
+        connection.local_ip = Some(session.local.ip());
+        // A host with this peer's own key does not count as a session.
         if session.peer != self.credentials.identity.id() {
             let peer = session.peer.called(&session.nickname);
             tracing::info!(peer, remote = %session.remote, "session established");
             connection.peer = Some(peer);
             self.counters.lock().sessions += 1;
         }
-        self.core.handle_session(conn, session, now);
+        self.state.handle_session(conn, session, now);
         self.check_addresses();
     }
 
-    /// Notes that a connection does not become a session, and what it counts for against the other host.
+    /// Handles a failed connection and charges `penalty` to its source address.
     pub(super) fn handle_failure(
         &mut self,
         conn: ConnId,
         remote: SocketAddr,
         refusal: &Refusal,
-        fault: Fault,
+        penalty: Penalty,
     ) {
         let now = Instant::now();
         if self.connections.remove(&conn).is_none() {
             return;
         }
-        let was_accepted = self.admission.end(conn, fault, now);
-        // Whoever tries a port leaves no trace in the status; a peer with another
-        // password does.
-        if !was_accepted || refusal.is_of_membership() {
-            tracing::debug!(%remote, %refusal, "no session was established");
-            self.core.handle_dial_failed(conn, remote, refusal, now);
+        let was_accepted = self.admission.end(conn, penalty, now);
+        // Report inbound authentication failures such as a wrong password, but not port scans.
+        if !was_accepted || refusal.is_auth_failure() {
+            tracing::debug!(%remote, %refusal, "failed to establish session");
+            self.state.handle_dial_failed(conn, remote, refusal, now);
         }
     }
 
-    /// Hands a connection on that is no session: it carries datagrams of the tunnel.
+    /// Hands a connection that carries tunnel datagrams to its subscriber.
     pub(super) fn handle_datagrams(&mut self, conn: ConnId, stream: TcpStream) {
-        // It has proved nothing yet.
-        self.admission.end(conn, Fault::Stranger, Instant::now());
-        // Without anybody who takes them, or too many at once, it is closed.
+        // The connection is still unauthenticated.
+        self.admission.end(conn, Penalty::NonMember, Instant::now());
+        // The connection is closed if there is no subscriber or its queue is full.
         if self.connections.remove(&conn).is_some()
             && let Some(datagrams) = &self.datagrams
         {
@@ -330,21 +339,21 @@ impl Shell {
         }
     }
 
-    /// Notes that a session is over which the core has not closed.
+    /// Handles a session that was closed by the remote peer or by a transport failure.
     pub(super) fn handle_closed(&mut self, conn: ConnId, reason: &str) {
         if let Some(connection) = self.connections.remove(&conn) {
-            self.note_end(&connection, reason);
-            self.core.handle_closed(conn, reason, Instant::now());
+            self.log_close(&connection, reason);
+            self.state.handle_closed(conn, reason, Instant::now());
         }
     }
 
-    /// Sends a message on a session, if it is still there.
+    /// Queues a message on a session. Does nothing if the session has been closed.
     pub(super) fn send(&mut self, conn: ConnId, message: &Message) {
         if let Some(connection) = self.connections.get(&conn)
             && connection.queue.push(message).is_err()
         {
             connection.task.abort();
-            self.handle_closed(conn, "the other side does not read what it is sent");
+            self.handle_closed(conn, "send queue overflow: the remote peer is not reading");
         }
     }
 
@@ -352,10 +361,10 @@ impl Shell {
         let Some(connection) = self.connections.remove(&conn) else {
             return;
         };
-        self.note_end(&connection, reason);
-        self.admission.end(conn, Fault::None, Instant::now());
-        // A session sends what is queued and ends; anything else just ends.
-        if connection.near.is_none() {
+        self.log_close(&connection, reason);
+        self.admission.end(conn, Penalty::None, Instant::now());
+        // An established session flushes its queue first. A pending handshake is aborted.
+        if connection.local_ip.is_none() {
             connection.task.abort();
             return;
         }
@@ -366,59 +375,65 @@ impl Shell {
         });
     }
 
-    fn note_end(&mut self, connection: &Connection, reason: &str) {
+    fn log_close(&mut self, connection: &Connection, reason: &str) {
         if let Some(peer) = &connection.peer {
             tracing::info!(peer, reason, "session closed");
             self.counters.lock().terminations += 1;
         }
     }
 
-    /// Takes the address of this host that others are to send frames to.
+    /// Sets the address on which this host receives frames.
     pub(super) fn set_data_path(&mut self, address: Option<IpAddr>) {
         if self.config.data_path != address {
             self.config.data_path = address;
-            self.core.handle_data_path(address, Instant::now());
+            self.state.handle_data_path(address, Instant::now());
             self.check_addresses();
         }
     }
 
-    /// Looks at what nobody tells: the host's clock and its addresses.
+    /// Polls the wall clock and the host's addresses, for which there are no change notifications.
     pub(super) fn check_host(&mut self) {
-        self.core.handle_time(UnixTime::now(), Instant::now());
+        self.state.handle_time(UnixTime::now(), Instant::now());
         self.check_addresses();
     }
 
     fn check_addresses(&mut self) {
         let port = self.credentials.details.port;
-        let near = self.connections.values().filter_map(|c| c.near).gather();
-        let addresses = own_addresses(&self.config, port, near);
-        self.core.handle_addresses(addresses, Instant::now());
+        let local_ip = self
+            .connections
+            .values()
+            .filter_map(|c| c.local_ip)
+            .gather();
+        let addresses = own_addresses(&self.config, port, local_ip);
+        self.state.handle_addresses(addresses, Instant::now());
     }
 
-    /// Says goodbye to all. Returns the connections that are still to say it, and what writes to the disk.
+    /// Closes all sessions. Returns the connection tasks, which are still flushing, and the task
+    /// that writes the persistent state.
     pub(super) fn end(&mut self, mesh: &Mesh) -> (Tasks, Option<JoinHandle<()>>) {
-        // What was published before is to be said.
+        // Send records that were published just before the shutdown.
         self.advance(mesh);
-        self.core.shutdown(Instant::now());
-        self.act_on_queued(mesh);
+        self.state.shutdown(Instant::now());
+        self.execute_queued(mesh);
         for conn in self.connections.keys().copied().collect::<Vec<_>>() {
-            self.close(conn, "stopping");
+            self.close(conn, "shutting down");
         }
         self.subscribers.clear();
         self.datagrams = None;
-        // Once this is dropped, what was to be kept is written, and nothing more.
-        self.durable = watch::Sender::default();
-        (std::mem::take(&mut self.tasks), self.keeper.take())
+        // Dropping the sender makes the writer store the last value and exit.
+        self.persistent = watch::Sender::default();
+        (std::mem::take(&mut self.tasks), self.writer.take())
     }
 }
 
-/// Makes the passwords slow to guess, which takes tens of milliseconds.
+/// Stretches the current and the old password. Takes tens of milliseconds.
 fn passwords(config: &MeshConfig, warnings: &Warnings) -> Vec<StretchedPassword> {
     let old = config.old_password.as_ref();
     let passwords = config.password.iter().flat_map(|new| [Some(new), old]);
     let stretch = |password: &Secret| {
         StretchedPassword::stretch(password).unwrap_or_else(|error| {
-            let what = format!("the password cannot be used, so no peer is let in: {error}");
+            let what =
+                format!("failed to derive a key from the password: {error}; rejecting all peers");
             warnings.set("password", Warning::new(what, ""));
             StretchedPassword::unknown()
         })
@@ -426,12 +441,15 @@ fn passwords(config: &MeshConfig, warnings: &Warnings) -> Vec<StretchedPassword>
     passwords.flatten().map(stretch).collect()
 }
 
-/// Where others can reach this peer: as it was told, else where it listens, else this host's
-/// addresses in its sessions and towards the world; and where it gets frames. The loopback addresses only count as told.
-fn own_addresses(config: &MeshConfig, port: u16, near: BTreeSet<IpAddr>) -> Vec<SocketAddr> {
+/// Returns the addresses to advertise.
+///
+/// These are the configured addresses if there are any, otherwise the bind address, otherwise the
+/// local addresses of the default routes and the sessions. The data path address is appended.
+/// Loopback addresses are included only if they are configured explicitly.
+fn own_addresses(config: &MeshConfig, port: u16, local_ip: BTreeSet<IpAddr>) -> Vec<SocketAddr> {
     let found = || {
         let mut found = listener::default_sources();
-        found.extend(near);
+        found.extend(local_ip);
         found.retain(|ip| !ip.is_loopback() && !ip.is_unspecified());
         found
     };
@@ -481,20 +499,20 @@ mod tests {
         }
     }
 
-    /// A session of a peer that then does nothing more.
-    async fn mute_session(address: SocketAddr) -> (TcpStream, PeerId) {
+    /// Establishes a session as a peer that never reads or writes afterwards.
+    async fn idle_session(address: SocketAddr) -> (TcpStream, PeerId) {
         loop {
             let credentials = credentials(None);
             let id = credentials.identity.id();
-            // A mesh hangs up on who takes long, as this test may on a busy machine.
-            if let Some(stream) = shake_hands(address, credentials).await {
+            // On a busy machine the handshake may time out, so retry.
+            if let Some(stream) = run_handshake(address, credentials).await {
                 return (stream, id);
             }
         }
     }
 
-    /// Returns `None` when the other side hangs up.
-    async fn shake_hands(address: SocketAddr, local: Arc<Credentials>) -> Option<TcpStream> {
+    /// Returns `None` if the mesh closes the connection.
+    async fn run_handshake(address: SocketAddr, local: Arc<Credentials>) -> Option<TcpStream> {
         let mut handshake = Handshake::new(Role::Initiator, local, UnixTime::now());
         let mut stream = TcpStream::connect(address).await.unwrap();
         let mut buffer = [0; 1024];
@@ -512,12 +530,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_peer_that_does_not_read_is_closed_and_harms_nobody() {
+    async fn a_stalled_peer_is_disconnected_without_affecting_others() {
         let one = Mesh::start(config(None), None);
         let address = one.status().listening.unwrap();
         let two = Mesh::start(config(Some(address)), None);
         let mut at_one = one.subscribe();
-        let (_stuck, stuck) = mute_session(address).await;
+        let (_stuck, stuck) = idle_session(address).await;
         let mut events = Vec::new();
         while !events.contains(&two.id()) || !events.contains(&stuck) {
             if let Some(MeshEvent::Reachable { peer, .. }) = at_one.recv().await {
@@ -530,7 +548,7 @@ mod tests {
             let key = Key::new(Kind::NAME, (number % records).to_be_bytes().to_vec());
             let value = Bytes::from(vec![(number / records) as u8; 32 * 1024]);
             one.publish(key, Some(value)).unwrap();
-            // Changes that come together are told together.
+            // Yield so that the changes are not coalesced into a single delta.
             tokio::task::yield_now().await;
         }
         let arrive = async {
@@ -548,12 +566,12 @@ mod tests {
             let closed = MeshEvent::Unreachable { peer: stuck };
             while at_one.recv().await != Some(closed.clone()) {}
         };
-        // A peer is given 30 s to read, and this machine may be busy.
+        // The session times out after 30 s, and the test machine may be busy.
         timeout(Duration::from_secs(300), end).await.unwrap();
     }
 
     #[tokio::test]
-    async fn what_others_said_before_the_start_is_told_before_all_is_current() {
+    async fn cached_records_are_delivered_before_the_current_event() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path().join("state")).unwrap();
         let cache = dir.path().join("peers");
@@ -570,22 +588,22 @@ mod tests {
         two.publish(key.clone(), Some(Bytes::new())).unwrap();
         let one = start(two.status().listening.ok());
         let files = cache::directory(&cache, one.id());
-        let is_kept = async {
+        let is_cached = async {
             let has_key = |delta: &Delta| delta.entries.iter().any(|entry| entry.key == key);
             while !cache::read(&files).iter().any(has_key) {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
-        timeout(Duration::from_secs(60), is_kept).await.unwrap();
+        timeout(Duration::from_secs(60), is_cached).await.unwrap();
         two.stop().await;
         one.stop().await;
 
         let mut events = start(None).subscribe();
-        let mut told = Vec::new();
-        while told.last() != Some(&MeshEvent::Current) {
-            told.push(events.recv().await.unwrap());
+        let mut received = Vec::new();
+        while received.last() != Some(&MeshEvent::Current) {
+            received.push(events.recv().await.unwrap());
         }
-        assert!(told.contains(&MeshEvent::Record {
+        assert!(received.contains(&MeshEvent::Record {
             owner: two.id(),
             key,
             value: Some(Bytes::new()),
@@ -593,18 +611,18 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn frames_go_where_a_peer_wants_them() {
+    async fn the_data_path_address_overrides_the_session_address() {
         let one = Mesh::start(config(None), None);
         let address = one.status().listening.unwrap();
         let two = Mesh::start(config(Some(address)), None);
         let mut events = two.subscribe();
         let data: IpAddr = [192, 0, 2, 7].into();
-        for (told, seen) in [
+        for (data_path, seen) in [
             (None, address.ip()),
             (Some(data), data),
             (None, address.ip()),
         ] {
-            one.set_data_path(told);
+            one.set_data_path(data_path);
             let reachable = MeshEvent::Reachable {
                 peer: one.id(),
                 address: Some(seen),
@@ -615,21 +633,22 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_as_told_or_as_found() {
-        let near = || BTreeSet::from([IpAddr::from([10, 1, 2, 3]), IpAddr::from([127, 0, 0, 1])]);
-        let told = MeshConfig {
+    fn configured_addresses_take_precedence_over_detected_ones() {
+        let local_ip =
+            || BTreeSet::from([IpAddr::from([10, 1, 2, 3]), IpAddr::from([127, 0, 0, 1])]);
+        let explicit = MeshConfig {
             advertise: vec![[192, 0, 2, 9].into()],
             ..config(None)
         };
         assert_eq!(
-            own_addresses(&told, 1, near()),
+            own_addresses(&explicit, 1, local_ip()),
             [([192, 0, 2, 9], 1).into()]
         );
         assert_eq!(
-            own_addresses(&config(None), 1, near()),
+            own_addresses(&config(None), 1, local_ip()),
             [([127, 0, 0, 1], 1).into()]
         );
-        let found = own_addresses(&MeshConfig::default(), 1, near());
+        let found = own_addresses(&MeshConfig::default(), 1, local_ip());
         assert!(found.contains(&([10, 1, 2, 3], 1).into()));
         assert!(found.iter().all(|address| !address.ip().is_loopback()));
     }

@@ -1,9 +1,9 @@
-//! Signatures: what a peer says is believed also when others pass it on.
+//! Ed25519 signatures, which authenticate records and messages that other peers relay.
 //!
-//! A peer has one key in two forms: Ed25519 for signatures and X25519 for handshakes. Each Ed25519 key
-//! belongs to one X25519 key (RFC 7748, section 4.1, maps one curve to the other; libsodium offers the
-//! same as `crypto_sign_ed25519_pk_to_curve25519`). A peer's name is the hash of the X25519 key, so a
-//! signature by a key that leads to that name is the peer's own.
+//! A peer has one key in two forms: Ed25519 for signatures and X25519 for handshakes. Each Ed25519
+//! key maps to one X25519 key (RFC 7748, section 4.1; libsodium's
+//! `crypto_sign_ed25519_pk_to_curve25519`). A peer ID is the hash of the X25519 public key, so a
+//! verifier can derive the ID from the signing key and needs no key distribution.
 
 use std::fmt;
 
@@ -15,13 +15,13 @@ use zeroize::Zeroizing;
 
 use crate::types::PeerId;
 
-/// Signs in the name of a peer.
+/// A peer's private signing key.
 pub struct Signer(Ed25519KeyPair);
 
 impl Signer {
-    /// The signer whose private key is made from this seed (RFC 8032, section 5.1.5).
+    /// Derives the signing key from a seed (RFC 8032, section 5.1.5).
     pub fn from_seed(seed: &[u8; 32]) -> Self {
-        // Only a seed of another length is refused.
+        // Fails only if the seed has the wrong length.
         Self(Ed25519KeyPair::from_seed_unchecked(seed).expect("a seed of 32 bytes"))
     }
 
@@ -43,7 +43,7 @@ impl fmt::Debug for Signer {
     }
 }
 
-/// The private X25519 key that belongs to the signer with this seed.
+/// Derives the private X25519 key that corresponds to the signing key with this seed.
 pub fn x25519_key(seed: &[u8; 32]) -> Zeroizing<[u8; 32]> {
     let digest = Zeroizing::new(<[u8; 64]>::from(Sha512::digest(seed)));
     let mut key = Zeroizing::new([0; 32]);
@@ -51,26 +51,28 @@ pub fn x25519_key(seed: &[u8; 32]) -> Zeroizing<[u8; 32]> {
     key
 }
 
-/// A signature with the key that it is checked with.
+/// A signature and the public key that verifies it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Signature {
     /// The signer's Ed25519 public key.
     key: [u8; 32],
-    /// The signature's 64 bytes.
+    /// The 64-byte signature.
     value: [[u8; 32]; 2],
 }
 
 impl Signature {
-    /// Whether the peer of this name signed this message. Takes about 0.1 ms; less with another signature that
-    /// is known to be the peer's, as the key need not be checked again.
-    pub fn is_by(&self, peer: PeerId, message: &[u8], known: Option<&Self>) -> bool {
+    /// Returns whether `peer` signed `message`. Takes about 0.1 ms.
+    ///
+    /// If `known` is an already verified signature by `peer` with the same key, the derivation of
+    /// the peer ID is skipped.
+    pub fn verify(&self, peer: PeerId, message: &[u8], known: Option<&Self>) -> bool {
         let is_known = known.is_some_and(|known| known.key == self.key);
         let key = UnparsedPublicKey::new(&ED25519, self.key);
         (is_known || self.has_key_of(peer))
             && key.verify(message, self.value.as_flattened()).is_ok()
     }
 
-    /// Whether the key is the one that leads to the peer's name.
+    /// Returns whether the public key maps to the ID `peer`.
     fn has_key_of(&self, peer: PeerId) -> bool {
         let point = CompressedEdwardsY(self.key).decompress();
         point.is_some_and(|point| PeerId::of_public_key(point.to_montgomery().as_bytes()) == peer)
@@ -92,18 +94,18 @@ mod tests {
     fn a_signature_belongs_to_one_peer_and_one_message() {
         for seed in 0..20 {
             let signature = Signer::from_seed(&[seed; 32]).sign(b"message");
-            let by = |peer, message| signature.is_by(peer, message, None);
+            let by = |peer, message| signature.verify(peer, message, None);
             assert!(by(name(seed), b"message"));
             assert!(!by(name(seed), b"another"));
             assert!(!by(name(seed + 1), b"message"));
             let known = Signer::from_seed(&[seed; 32]).sign(b"before");
-            assert!(signature.is_by(name(seed), b"message", Some(&known)));
-            assert!(!signature.is_by(name(seed), b"another", Some(&known)));
+            assert!(signature.verify(name(seed), b"message", Some(&known)));
+            assert!(!signature.verify(name(seed), b"another", Some(&known)));
             let other = Signer::from_seed(&[seed + 1; 32]).sign(b"message");
-            assert!(!other.is_by(name(seed), b"message", Some(&known)));
+            assert!(!other.verify(name(seed), b"message", Some(&known)));
             let mut changed = signature;
             changed.value[1][0] ^= 1;
-            assert!(!changed.is_by(name(seed), b"message", None));
+            assert!(!changed.verify(name(seed), b"message", None));
         }
     }
 }

@@ -1,24 +1,25 @@
-//! The status of the mesh.
+//! Builds the [`MeshStatus`] snapshot from the state machine.
 
 use std::time::Instant;
 
-use super::core::{ConnId, Core, Link};
+use super::state::{ConnId, Link, MeshState};
 use super::{ConnectionState, ConnectionStatus, MeshCounters, MeshStatus, PeerStatus};
-use crate::mesh::dial::dialer::Around;
+use crate::mesh::dial::dialer::Neighbourhood;
 use crate::types::PeerId;
 
-impl Core {
-    /// Returns the status of the mesh. `listening`, `password`, counters and the shell's own warnings are the shell's
-    /// to fill in.
+impl MeshState {
+    /// Returns the status of the mesh. The shell fills in `listening`, `password` and `counters`,
+    /// and appends its own warnings.
     pub fn status(&self, now: Instant) -> MeshStatus {
-        let established = self.links.iter();
-        let mut connections: Vec<_> = established
+        let mut connections: Vec<_> = self
+            .links
+            .iter()
             .map(|(conn, link)| self.established(*conn, link))
             .collect();
         connections.extend(self.attempts(now));
         let mut warnings: Vec<_> = self.warnings.iter().cloned().collect();
         warnings.extend(self.refusals(now));
-        let targets = self.connector.targets();
+        let targets = self.dialer.targets();
         let unresolved = targets.iter().filter_map(|target| {
             let error = target.error.as_ref()?;
             Some(format!(
@@ -27,14 +28,17 @@ impl Core {
             ))
         });
         warnings.extend(unresolved);
-        let peers = self.replica.positions().map(|(peer, _)| peer);
-        let peers = peers.filter(|peer| self.replica.contains(*peer));
+        let peers = self
+            .replica
+            .positions()
+            .map(|(peer, _)| peer)
+            .filter(|peer| self.replica.contains(*peer));
         MeshStatus {
             id: self.config.id,
             nickname: self.config.nickname.clone(),
             listening: Err("the listener has not started".to_owned()),
             password: false,
-            swarm: self.members.is_selective(),
+            swarm: self.members.is_restricted(),
             connections,
             peers: peers.map(|peer| self.peer(peer)).collect(),
             counters: MeshCounters::default(),
@@ -46,9 +50,10 @@ impl Core {
 
     fn established(&self, conn: ConnId, link: &Link) -> ConnectionStatus {
         let peer = link.session.peer;
-        let reason = match self.active.get(&peer) == Some(&conn) {
-            true => String::new(),
-            false => "another session with the same peer is used".to_owned(),
+        let reason = if self.active.get(&peer) == Some(&conn) {
+            String::new()
+        } else {
+            "inactive: another session with this peer is in use".to_owned()
         };
         ConnectionStatus {
             address: link.session.remote,
@@ -63,11 +68,11 @@ impl Core {
     }
 
     fn attempts(&self, now: Instant) -> impl Iterator<Item = ConnectionStatus> {
-        let around = Around {
+        let neighbourhood = Neighbourhood {
             neighbours: &self.active,
             reachable: &self.reported,
         };
-        let attempts = self.connector.statuses(around, now).into_iter();
+        let attempts = self.dialer.statuses(neighbourhood, now).into_iter();
         attempts.map(|attempt| ConnectionStatus {
             nickname: attempt.peer.and_then(|peer| self.nickname(peer)),
             ..attempt
@@ -77,20 +82,18 @@ impl Core {
     fn peer(&self, id: PeerId) -> PeerStatus {
         let own = id == self.config.id;
         let info = self.infos.get(&id);
-        let addresses = match own {
-            true => self.config.addresses.clone(),
-            false => self.connector.addresses(id),
-        };
-        let version = match own {
-            true => self.config.version.clone(),
-            false => info.map(|info| info.version.clone()).unwrap_or_default(),
+        let (addresses, version) = if own {
+            (self.config.addresses.clone(), self.config.version.clone())
+        } else {
+            let version = info.map(|info| info.version.clone()).unwrap_or_default();
+            (self.dialer.addresses(id), version)
         };
         PeerStatus {
             id,
             nickname: self.nickname(id).unwrap_or_default(),
             version,
             reachable: self.topology.reaches(id),
-            via: self.topology.way(id).map(|way| way.next),
+            via: self.topology.route(id).map(|route| route.next),
             addresses,
             links: self.topology.links(id),
             records: self.replica.count(id),

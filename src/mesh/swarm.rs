@@ -1,4 +1,4 @@
-//! What the mesh learns of this host's swarm, and what it remembers of it.
+//! Derives the mesh's membership from the host's swarm credentials, and persists it.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -6,22 +6,22 @@ use std::time::Instant;
 use rustls_pki_types::UnixTime;
 use serde::{Deserialize, Serialize};
 
-use super::persistence::Durable;
+use super::persistence::PersistentState;
 use super::shell::Shell;
 use crate::mesh::session::credentials::Credentials;
 use crate::mesh::session::membership::{Membership, Proof, Removed, Swarm};
 use crate::warnings::Warning;
 
-/// What is remembered of the swarm when the daemon starts again.
+/// The swarm membership state that survives a restart.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Remembered {
-    /// What this host showed last: a manager that is locked cannot sign.
+pub(super) struct StoredMembership {
+    /// The last proof that this host presented. A locked manager cannot sign a new one.
     shown: Option<Proof>,
     removed: Removed,
 }
 
 impl Shell {
-    /// Takes what this host has of its swarm now.
+    /// Updates this host's swarm credentials.
     pub(super) fn set_swarm(&mut self, swarm: Swarm) {
         if self.config.swarm != swarm {
             self.config.swarm = swarm;
@@ -29,48 +29,48 @@ impl Shell {
         }
     }
 
-    /// Works out who this host is in its swarm. Where it cannot show anything, nobody is let in.
+    /// Recomputes this host's membership. If it is in a swarm but cannot prove it, all peers are
+    /// rejected.
     pub(super) fn renew_membership(&mut self) {
         let (peer, time) = (self.credentials.identity.id(), UnixTime::now());
-        let remembered = self.durable.borrow().membership.clone();
-        let removed = Arc::new(remembered.removed);
-        let made = |swarm| {
-            let shown = remembered.shown.as_ref();
+        let stored = self.persistent.borrow().membership.clone();
+        let removed = Arc::new(stored.removed);
+        let build = |swarm| {
+            let shown = stored.shown.as_ref();
             Membership::new(swarm, peer, &removed, shown, time)
         };
-        let membership = made(self.config.swarm.clone())
-            .or_else(|error| made(Swarm::Unproven(error.to_string())))
+        let membership = build(self.config.swarm.clone())
+            .or_else(|error| build(Swarm::Unproven(error.to_string())))
             .unwrap_or_default();
         let has_password = !self.credentials.passwords.is_empty();
         match membership.unproven().filter(|_| !has_password) {
             Some(reason) => {
                 let what = format!(
-                    "this host cannot prove that it belongs to its swarm, so it has no peers: {reason}"
+                    "cannot prove this host's swarm membership, so all peers are rejected: {reason}"
                 );
                 self.warnings.set("swarm", Warning::new(what, ""));
             }
             None => self.warnings.clear("swarm"),
         }
-        let is_selective = membership.is_in_swarm() && !has_password;
+        let is_restricted = membership.is_in_swarm() && !has_password;
         let now = Instant::now();
-        self.core
-            .handle_membership(membership, is_selective, time, now);
+        self.state
+            .handle_membership(membership, is_restricted, time, now);
     }
 
-    /// Lets in whom this lets in, from now on, and remembers it.
+    /// Uses `membership` for future handshakes and persists it.
     pub(super) fn set_membership(&mut self, membership: Membership) {
-        let before = self.durable.borrow().membership.clone();
-        let removed = membership.removed.until.keys();
-        let nodes: Vec<_> = removed
+        let before = self.persistent.borrow().membership.clone();
+        let nodes: Vec<_> = membership
+            .removed
+            .until
+            .keys()
             .filter(|node| !before.removed.until.contains_key(*node))
             .collect();
         if !nodes.is_empty() {
-            tracing::warn!(
-                ?nodes,
-                "nodes were removed from the swarm; their hosts are no peers any more"
-            );
+            tracing::warn!(?nodes, "excluding nodes that were removed from the swarm");
         }
-        let remembered = Remembered {
+        let stored = StoredMembership {
             shown: membership.proof().cloned().or_else(|| before.shown.clone()),
             removed: Removed::clone(&membership.removed),
         };
@@ -78,9 +78,9 @@ impl Shell {
             membership,
             ..Credentials::clone(&self.credentials)
         });
-        if remembered != before {
-            let change = |durable: &mut Durable| durable.membership = remembered;
-            self.durable.send_modify(change);
+        if stored != before {
+            let change = |persistent: &mut PersistentState| persistent.membership = stored;
+            self.persistent.send_modify(change);
         }
     }
 }

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::mesh::codec;
-use crate::mesh::codec::FormError;
+use crate::mesh::codec::FormatError;
 use crate::mesh::{Key, Kind};
 use crate::types::{EndpointId, Mac, SegmentId};
 
@@ -22,7 +22,7 @@ pub(super) trait Record: Serialize + DeserializeOwned {
         codec::encode(FORM, self)
     }
 
-    fn decode(value: &[u8]) -> Result<Self, FormError> {
+    fn decode(value: &[u8]) -> Result<Self, FormatError> {
         codec::decode(FORM, value)
     }
 }

@@ -1,11 +1,11 @@
-//! Meshes in which not everybody has a session with everybody.
+//! Simulations of large meshes, in which each peer has only a partial view.
 
 use super::*;
 
-/// How many sessions each peer has.
+/// Returns the number of neighbours of each live peer.
 fn sessions(sim: &Sim) -> Vec<usize> {
     let active = |node: &Node| {
-        let connections = node.core.status(sim.now).connections;
+        let connections = node.state.status(sim.now).connections;
         let peers = connections
             .iter()
             .filter(|c| c.state == ConnectionState::Established);
@@ -14,13 +14,16 @@ fn sessions(sim: &Sim) -> Vec<usize> {
     sim.alive().map(active).collect()
 }
 
-/// How many messages all peers have received.
+/// Returns the total number of messages received by all peers.
 fn messages(sim: &Sim) -> usize {
-    let heard = sim.nodes.iter().flat_map(|node| node.heard.values());
-    heard.sum()
+    let received_from = sim
+        .nodes
+        .iter()
+        .flat_map(|node| node.received_from.values());
+    received_from.sum()
 }
 
-/// A mesh that has come to rest. All are told of the first alone, and have so many names.
+/// Returns a converged, idle mesh. Each peer publishes `names` records and targets the first peer.
 fn large_mesh(seed: u64, count: usize, names: u16) -> Sim {
     let mut sim = Sim::new(seed, count, &Setup::default());
     for index in 0..count {
@@ -52,7 +55,7 @@ fn large_mesh(seed: u64, count: usize, names: u16) -> Sim {
 }
 
 #[test]
-fn sixty_peers_notice_failures_as_few_do() {
+fn sixty_peers_detect_failures_as_fast_as_a_small_mesh() {
     for seed in 0..3 {
         let mut sim = large_mesh(seed, 60, 1);
         sim.kill(3);
@@ -77,16 +80,19 @@ fn in_a_larger_mesh_a_change_arrives_once_at_nearly_each_peer() {
         sim.run(ms(1000));
     }
     let each = (messages(&sim) - before - at_rest) / 20;
-    assert!(sim.converged(), "{}", sim.why());
-    let arrived = sim.nodes.iter().flat_map(|node| node.entries.values());
-    let arrived: u32 = arrived.sum();
+    assert!(sim.converged(), "{}", sim.divergence());
+    let arrived: u32 = sim
+        .nodes
+        .iter()
+        .flat_map(|node| node.entries.values())
+        .sum();
     println!("20 changes arrived {arrived} times at 59 peers, with {each} messages for each");
     assert!((20 * 59..20 * 59 * 5 / 4).contains(&arrived), "{arrived}");
     assert!(each < 59 * 6, "{each} messages");
 }
 
 #[test]
-fn peers_that_are_told_of_all_do_not_all_connect() {
+fn targeting_all_peers_does_not_create_a_full_mesh() {
     let count = 60;
     let mut sim = Sim::new(3, count, &Setup::default());
     for index in 0..count {
@@ -96,30 +102,30 @@ fn peers_that_are_told_of_all_do_not_all_connect() {
     sim.run_until("forming", ms(10_000), Sim::converged);
     sim.run(ms(600_000));
     let (dialled, sessions) = (sim.pipes.len(), sessions(&sim));
-    println!("{count} peers told of all connected {dialled} times: {sessions:?}");
+    println!("{count} peers targeting each other dialled {dialled} times: {sessions:?}");
     assert!(dialled < count * 20, "{dialled}");
     assert!(sessions.iter().all(|count| (6..=16).contains(count)));
 }
 
-/// Starts, a partition and restarts: after each, all know all within ten seconds.
-fn bears_failures(count: usize, names: u16) {
+/// Checks that the mesh converges within ten seconds of a crash, a partition and each restart.
+fn survives_failures(count: usize, names: u16) {
     let setup = Setup::default();
     let mut sim = large_mesh(1, count, names);
     let killed = count / 3;
     sim.kill(killed);
     let took = sim.run_until("noticing a killed peer", ms(1000), Sim::converged);
-    println!("a killed peer was gone everywhere after {took:?}");
+    println!("all peers detected the crash after {took:?}");
     sim.restart(killed, &setup, false);
     sim.target(killed, &[0]);
     sim.partition(|index| index as u32 % 2);
     let took = sim.run_until("noticing a partition", ms(10_000), Sim::converged);
-    println!("halves that were parted knew it after {took:?}");
+    println!("both halves detected the partition after {took:?}");
     sim.publish(0, 0, Some(2));
     sim.publish(1, 0, Some(2));
     sim.run(ms(60_000));
     sim.partition(|_| 0);
     let took = sim.run_until("joining the halves", ms(10_000), Sim::converged);
-    println!("the halves were one again after {took:?}");
+    println!("the partition healed after {took:?}");
     sim.run(ms(10_000));
     let before = sim.received();
     let pause = Duration::from_secs(60) / (count / 100).max(1) as u32;
@@ -128,44 +134,45 @@ fn bears_failures(count: usize, names: u16) {
         let index = sim.rng.random_range(1..count);
         sim.restart(index, &setup, round % 5 == 0);
         sim.target(index, &[0]);
-        let took = sim.run_until("knowing a restarted peer", ms(10_000), Sim::converged);
+        let took = sim.run_until("converging after a restart", ms(10_000), Sim::converged);
         longest = longest.max(took);
         sim.run(pause.saturating_sub(took));
     }
     let each = (sim.received() - before) / (count / 100).max(3);
     println!(
-        "restarted peers were known after {longest:?} at most; each restart cost {each} bytes per peer, heartbeats included"
+        "restarts converged within {longest:?}; each cost {each} bytes per peer, \
+         including heartbeats"
     );
 }
 
 #[test]
-fn two_hundred_peers_bear_failures() {
-    bears_failures(200, 1);
+fn two_hundred_peers_survive_failures() {
+    survives_failures(200, 1);
 }
 
 #[test]
 #[ignore = "takes many minutes and gigabytes"]
-fn a_thousand_peers_bear_failures() {
-    bears_failures(
+fn a_thousand_peers_survive_failures() {
+    survives_failures(
         number("PEERS").unwrap_or(1000),
         number("NAMES").unwrap_or(10) as u16,
     );
 }
 
-/// Bytes that this process has in memory.
-fn in_memory() -> usize {
+/// Returns the resident set size of this process, in bytes.
+fn resident_bytes() -> usize {
     let pages = std::fs::read_to_string("/proc/self/statm").unwrap();
     let resident = pages.split(' ').nth(1).unwrap();
     resident.parse::<usize>().unwrap() * 4096
 }
 
 #[test]
-#[ignore = "to be run alone: it looks at the memory of the whole process"]
+#[ignore = "run on its own: measures the memory of the whole process"]
 fn many_records_take_less_than_fifty_megabytes() {
     let mut sim = Sim::new(1, 2, &Setup::default());
     sim.target(0, &[1]);
     sim.run(ms(2000));
-    let before = in_memory();
+    let before = resident_bytes();
     let neighbour = sim.nodes[1].id;
     let (conn, _) = sim.nodes[0].pipes.first_key_value().unwrap();
     let conn = *conn;
@@ -175,8 +182,9 @@ fn many_records_take_less_than_fifty_megabytes() {
         })
         .collect();
     for (index, owner) in all.iter().enumerate() {
-        let links = (1..11).map(|step| all[(index + step * step * 7) % all.len()]);
-        let links = links.map(|to| Key::new(Kind::LINK, to.as_bytes().to_vec()));
+        let links = (1..11)
+            .map(|step| all[(index + step * step * 7) % all.len()])
+            .map(|to| Key::new(Kind::LINK, to.as_bytes().to_vec()));
         let names = (0..100_u8).map(|name| Key::new(Kind::NAME, [[name; 20]].concat()));
         let entries = links.chain(names).zip(1..).map(|(key, version)| Entry {
             key,
@@ -196,13 +204,13 @@ fn many_records_take_less_than_fifty_megabytes() {
             .unwrap()
             .unwrap();
         let now = sim.now;
-        let core = &mut sim.nodes[0].core;
-        core.handle_message(conn, message, now);
-        while core.poll_action(now).is_some() {}
+        let state = &mut sim.nodes[0].state;
+        state.handle_message(conn, message, now);
+        while state.poll_action(now).is_some() {}
     }
-    assert_eq!(sim.nodes[0].core.status(sim.now).peers.len(), 1002);
+    assert_eq!(sim.nodes[0].state.status(sim.now).peers.len(), 1002);
     assert_ne!(neighbour, all[0]);
-    let taken = (in_memory() - before) / 1_000_000;
+    let taken = (resident_bytes() - before) / 1_000_000;
     println!("100,000 records of 1,000 peers take {taken} MB");
     assert!(taken < 50, "{taken} MB");
 }

@@ -1,18 +1,18 @@
-//! The mesh of a swarm: who is no node of it any more is out, whatever it does.
+//! Simulations of swarm membership: a removed node is excluded, however it behaves.
 
 use rustls_pki_types::UnixTime;
 use weave_net::mesh::{Removed, Swarm, SwarmNode};
 
 use super::*;
 
-/// When the certificates in `tests/swarm` are valid.
+/// A Unix time at which the certificates in `tests/swarm` are valid.
 const TIME: u64 = 1_797_600_000;
 
 const MANAGER: &str = "manager-node";
 const WORKER: &str = "worker-node";
 
 impl Sim {
-    /// Has a peer show the certificate of a node that was made for tests, signed anew.
+    /// Gives a peer a test certificate and a freshly signed membership proof.
     fn join(&mut self, index: usize, certificate: &str) {
         let read = |file: &str| {
             let path = format!("{}/tests/swarm/{file}", env!("CARGO_MANIFEST_DIR"));
@@ -28,33 +28,34 @@ impl Sim {
         let (id, removed) = (self.nodes[index].id, Arc::new(Removed::default()));
         let membership = Membership::new(swarm, id, &removed, None, time).unwrap();
         let now = self.now;
-        let core = &mut self.nodes[index].core;
-        core.handle_membership(membership, true, time, now);
+        let state = &mut self.nodes[index].state;
+        state.handle_membership(membership, true, time, now);
         self.drain(index);
     }
 
-    /// Tells a manager's peer the nodes of the swarm, again and again.
+    /// Supplies the node list to a manager once per second, four times.
     fn list(&mut self, index: usize, nodes: &[&str]) {
         for _ in 0..4 {
             let nodes = nodes.iter().map(|node| (*node).to_owned());
             let now = self.now;
-            let core = &mut self.nodes[index].core;
-            core.handle_swarm_nodes(nodes.collect(), now);
+            let state = &mut self.nodes[index].state;
+            state.handle_swarm_nodes(nodes.collect(), now);
             self.drain(index);
             self.run(ms(1000));
         }
     }
 
-    /// The peers, by their places, about which one of these knows anything or with which it is connected.
-    fn known_to(&self, places: std::ops::Range<usize>) -> BTreeSet<usize> {
+    /// Returns the indices of all peers that any node in `indices` has records of, reaches or is
+    /// connected to.
+    fn known_to(&self, indices: std::ops::Range<usize>) -> BTreeSet<usize> {
         let mut known = BTreeSet::new();
-        for node in &self.nodes[places] {
+        for node in &self.nodes[indices] {
             let records = node
-                .core
+                .state
                 .records()
                 .filter(|(_, key, _)| key.kind != Kind::RING);
             let owners = records.map(|(owner, ..)| owner);
-            let connections = node.core.status(self.now).connections;
+            let connections = node.state.status(self.now).connections;
             let connected = connections
                 .into_iter()
                 .filter(|connection| connection.state == ConnectionState::Established);
@@ -66,8 +67,8 @@ impl Sim {
     }
 }
 
-/// Three peers of one node, which is a manager, and some of another. Peer 4 is connected with peer 1 alone, and may
-/// publish nothing.
+/// Returns a swarm with three peers on a manager node and `workers` peers on a worker node. Peer 4
+/// targets only peer 1, and withholds its records if `hides` is set.
 fn swarm(workers: usize, hides: bool) -> Sim {
     let count = 3 + workers;
     let mut sim = Sim::new(1, count, &signed());
@@ -89,7 +90,7 @@ fn swarm(workers: usize, hides: bool) -> Sim {
 }
 
 #[test]
-fn a_removed_node_is_out_with_all_its_keys() {
+fn all_peers_of_a_removed_node_are_excluded() {
     for hides in [false, true] {
         let mut sim = swarm(2, hides);
         sim.list(0, &[MANAGER, WORKER]);
@@ -97,35 +98,36 @@ fn a_removed_node_is_out_with_all_its_keys() {
         sim.list(0, &[MANAGER]);
         sim.run(ms(2000));
         assert_eq!(sim.known_to(0..3), (0..3).collect(), "hides: {hides}");
-        // It is told nothing more, however often it comes back.
-        let told = |sim: &Sim| -> usize {
-            let heard = sim.nodes[3..].iter().flat_map(|node| &node.heard);
-            { heard }
+        // The removed node receives no further messages, however often it reconnects.
+        let received = |sim: &Sim| -> usize {
+            sim.nodes[3..]
+                .iter()
+                .flat_map(|node| &node.received_from)
                 .filter_map(|(from, count)| (*from < 3).then_some(count))
                 .sum()
         };
-        let before = told(&sim);
+        let before = received(&sim);
         sim.publish(1, 2, Some(2));
         sim.run(ms(600_000));
-        assert_eq!(told(&sim), before, "hides: {hides}");
+        assert_eq!(received(&sim), before, "hides: {hides}");
         assert!(sim.nodes[..3].iter().all(|node| node.flaps <= 2));
     }
 }
 
 #[test]
-fn nobody_hides_a_node_from_the_managers_by_lies() {
+fn forged_records_cannot_hide_a_node_from_the_managers() {
     let mut sim = swarm(1, false);
-    let (worker, everybody) = (sim.nodes[3].id, [sim.nodes[3].id]);
+    let (worker, peers) = (sim.nodes[3].id, [sim.nodes[3].id]);
     for counter in 1..10 {
-        // It says that the worker has no certificate any more.
-        let mut delta = forged(&mut sim.rng, worker, later_life(counter), &everybody);
+        // Forge a deletion of the record that holds the worker's certificate.
+        let mut delta = forged(&mut sim.rng, worker, later_epoch(counter), &peers);
         delta.entries[0].key = Key::new(Kind::PEER, Bytes::new());
         delta.entries[0].value = None;
-        sim.tell(2, 0, Message::Delta(delta));
+        sim.inject(2, 0, Message::Delta(delta));
     }
     sim.run(ms(1000));
     assert_eq!(sim.known_to(0..3), (0..4).collect());
-    // It was never listed: all that the manager knows of it is its certificate.
+    // The worker was never listed, so the manager knows it only from its certificate.
     sim.list(0, &[MANAGER]);
     sim.run(ms(2000));
     assert_eq!(sim.known_to(0..3), (0..3).collect());
@@ -146,11 +148,11 @@ fn new_certificates_close_no_session() {
 }
 
 #[test]
-fn who_joins_later_learns_who_was_removed() {
+fn a_new_peer_learns_about_earlier_removals() {
     let mut sim = swarm(2, false);
     sim.list(0, &[MANAGER, WORKER]);
     sim.list(0, &[MANAGER]);
-    // The new one is told of a removed node alone, then of another.
+    // The new peer first targets only the removed node, and then also a member.
     let new = sim.add(&signed(), None);
     sim.join(new, "one-manager");
     sim.target(new, &[3]);
@@ -161,7 +163,7 @@ fn who_joins_later_learns_who_was_removed() {
 }
 
 #[test]
-fn who_joins_the_swarm_soon_after_another_keeps_its_records_there() {
+fn a_peer_that_joins_within_the_grace_period_keeps_its_records() {
     let mut sim = connected(1, 3, &signed());
     (0..3).for_each(|index| sim.publish(index, 1, Some(1)));
     sim.run(ms(5000));

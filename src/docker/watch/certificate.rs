@@ -206,7 +206,7 @@ impl Certificates {
             key: key_in(&files.key, engine).await?,
             roots: roots.into_iter().chain(former).collect(),
         };
-        node.check_itself().map_err(|error| error.to_string())?;
+        node.validate().map_err(|error| error.to_string())?;
         Ok(node)
     }
 

@@ -1,10 +1,15 @@
-//! Whom to dial, and when.
+//! Decides which addresses to dial, and when.
 //!
-//! A place is an address where somebody is told or believed to listen. It is remembered who may be there, and how the
-//! last attempt went. Whether and when a place is dialled is worked out anew from that, and from who is connected and
-//! who is reached. Places of peers with which there is a session rest; those of peers with which one is wanted, see
-//! [`View`], are tried again and again, at first quickly, because peers are often started together, then ever more
-//! slowly. So are the places that this peer was told of, until the mesh reaches whoever is there.
+//! A *candidate* is an address that is configured as a target or at which a peer is believed to
+//! listen. The dialer tracks which peers may be at each candidate and how the last attempt went. On
+//! every scan it derives the schedule from that state and from the current neighbourhood:
+//!
+//! - Candidates of neighbours are not dialled.
+//! - Candidates of peers that the [`ActiveView`] wants are retried indefinitely.
+//! - Targets are retried until the peer behind them is reachable.
+//!
+//! The first retries are fast, because peers are often started together. Later retries use
+//! exponential backoff with jitter.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -13,76 +18,80 @@ use std::time::{Duration, Instant};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
-use super::view::View;
+use super::view::ActiveView;
 use crate::gather::Gather;
-use crate::mesh::core::{ConnId, KnownPeer};
+use crate::mesh::state::{ConnId, KnownPeer};
 use crate::mesh::{ConnectionState, ConnectionStatus, Refusal, TargetStatus};
 use crate::types::PeerId;
 
-/// The delay after each of the first failures.
-const FIRST_DELAY: Duration = Duration::from_millis(250);
+/// Retry delay before the exponential backoff starts.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 
-/// How many failures have the first delay; from then on the delay doubles.
-const FIRST_FAILURES: u32 = 6;
+/// Number of failures that are retried after [`INITIAL_BACKOFF`]. Each further one doubles the
+/// delay.
+const FAST_RETRIES: u32 = 6;
 
-/// The longest delay between two attempts.
-const MAX_DELAY: Duration = Duration::from_secs(30);
+/// Maximum retry delay.
+const MAX_BACKOFF: Duration = Duration::from_secs(30);
 
-/// The same while this peer reaches no other: whoever answers first tells it of all.
-const MAX_DELAY_ALONE: Duration = Duration::from_secs(5);
+/// Maximum retry delay while no other peer is reachable. A single session is enough to learn the
+/// whole mesh.
+const MAX_BACKOFF_ISOLATED: Duration = Duration::from_secs(5);
 
-/// How much longer the peer with the greater id waits before it dials one that it learned of:
-/// the other has probably learned of it as well and dials.
-const GREATER_WAITS: Duration = Duration::from_millis(300);
+/// Extra delay before the peer with the higher ID dials a newly discovered peer. Discovery is
+/// usually mutual, so this avoids simultaneous dials.
+const TIE_BREAK_DELAY: Duration = Duration::from_millis(300);
 
-/// The time between attempts at two addresses of one peer (RFC 8305, section 5).
-const NEXT_ADDRESS: Duration = Duration::from_millis(250);
+/// Delay between attempts on different addresses of one peer (RFC 8305, section 5).
+const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
 
-/// How many places that this peer is told of together are dialled at once, and the time between two of the
-/// others: one of the first will tell of all.
-const TOLD_AT_ONCE: usize = 4;
-const NEXT_TOLD: Duration = Duration::from_millis(100);
+/// Number of new targets that are dialled immediately, and the delay between the remaining ones.
+/// One of the first targets usually reveals the whole mesh.
+const TARGET_BURST: usize = 4;
+const TARGET_INTERVAL: Duration = Duration::from_millis(100);
 
-/// How long it may take until a place is dialled of which this peer was told, if a peer that the mesh
-/// reaches says that it is its own: where all peers are told of all, they do not all connect at once.
-const PUT_OFF: Duration = Duration::from_secs(300);
+/// Maximum random deferral of a target whose address is claimed by a reachable peer. This prevents
+/// a connection storm when every host lists all other hosts as targets.
+const MAX_TARGET_DEFERRAL: Duration = Duration::from_secs(300);
 
-/// How long a peer that has no room for another connection is left alone.
-const PEER_IS_FULL: Duration = Duration::from_secs(300);
+/// Retry delay for a peer that has reached its session limit.
+const FULL_PEER_BACKOFF: Duration = Duration::from_secs(300);
 
-/// Most attempts at a time.
+/// Maximum number of concurrent connection attempts.
 const MAX_DIALS: usize = 64;
 
-/// Most addresses of one peer.
+/// Maximum number of addresses stored per peer.
 const MAX_ADDRESSES: usize = 8;
 
-/// Failures after which an address from which a peer was merely seen to come is given up.
-const GIVE_UP: u32 = 12;
+/// Number of failures after which an [`AddressSource::Seen`] address is discarded.
+const MAX_SEEN_FAILURES: u32 = 12;
 
-/// The time between two looks at all places, of which there are many in a large mesh.
-const PAUSE: Duration = Duration::from_millis(20);
+/// Minimum interval between scans. A large mesh has many candidates.
+const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How an address of a peer is known, best first.
+/// How an address of a peer was learned, from most to least reliable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Hint {
-    /// Another session has reached the peer at this address.
+pub(crate) enum AddressSource {
+    /// Some peer successfully dialled this address.
     Reached,
-    /// The peer says that it listens at this address.
+    /// The peer advertises this address.
     Advertised,
-    /// A connection of the peer came from this address.
+    /// An inbound connection from the peer came from this address.
     Seen,
 }
 
-/// Where a peer may be found.
-pub(crate) type Addresses = BTreeMap<SocketAddr, Hint>;
+/// The known addresses of one peer.
+pub(crate) type Addresses = BTreeMap<SocketAddr, AddressSource>;
 
 #[derive(Debug)]
-struct Place {
-    /// Whether this peer was told of it, and until when it may wait if a peer that is reached claims it.
+struct Candidate {
+    /// Whether the address is a configured target.
     targeted: bool,
-    put_off: Instant,
-    /// The peers that may be there, and the one that was found there last.
+    /// How long to defer this target if a reachable peer claims its address.
+    deferred_until: Instant,
+    /// The peers that may be listening at this address.
     peers: BTreeSet<PeerId>,
+    /// The peer that last completed a handshake at this address.
     found: Option<PeerId>,
     attempt: Option<ConnId>,
     failures: u32,
@@ -93,11 +102,11 @@ struct Place {
     failure: Option<String>,
 }
 
-impl Place {
+impl Candidate {
     fn new(due: Instant) -> Self {
         Self {
             targeted: false,
-            put_off: due,
+            deferred_until: due,
             peers: BTreeSet::new(),
             found: None,
             attempt: None,
@@ -110,443 +119,519 @@ impl Place {
     }
 }
 
-/// Who is connected with this peer, and whom the mesh reaches.
+/// This peer's current neighbours and all reachable peers.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Around<'a> {
+pub(crate) struct Neighbourhood<'a> {
     pub(crate) neighbours: &'a BTreeMap<PeerId, ConnId>,
     pub(crate) reachable: &'a BTreeMap<PeerId, Option<IpAddr>>,
 }
 
-impl Around<'_> {
+impl Neighbourhood<'_> {
     pub(crate) fn reaches(&self, peer: PeerId) -> bool {
         self.reachable.contains_key(&peer)
     }
 }
 
-/// Decides which addresses are dialled, and when.
+/// Schedules outbound connection attempts.
 #[derive(Debug)]
-pub(crate) struct Connector {
+pub(crate) struct Dialer {
     own: PeerId,
     discovery: bool,
     targets: Vec<TargetStatus>,
-    places: BTreeMap<SocketAddr, Place>,
-    view: View,
-    /// When the places were looked at last, and when they are to be looked at next.
-    looked: Option<Instant>,
-    look_at: Option<Instant>,
-    /// Whether this peer reached no other when the places were looked at last.
+    candidates: BTreeMap<SocketAddr, Candidate>,
+    view: ActiveView,
+    /// The times of the previous and the next scan.
+    last_scan: Option<Instant>,
+    scan_at: Option<Instant>,
+    /// Whether no other peer was reachable at the previous scan.
     is_alone: bool,
     rng: ChaCha8Rng,
 }
 
-impl Connector {
-    /// Makes a connector that knows no place yet.
+impl Dialer {
+    /// Creates a dialer without candidates.
     pub(crate) fn new(own: PeerId, discovery: bool, limit: usize, mut rng: ChaCha8Rng) -> Self {
         Self {
             own,
             discovery,
             targets: Vec::new(),
-            places: BTreeMap::new(),
-            view: View::new(limit, discovery, ChaCha8Rng::from_rng(&mut rng)),
-            looked: None,
-            look_at: None,
+            candidates: BTreeMap::new(),
+            view: ActiveView::new(limit, discovery, ChaCha8Rng::from_rng(&mut rng)),
+            last_scan: None,
+            scan_at: None,
             is_alone: true,
             rng,
         }
     }
 
-    /// Has the places looked at soon, because what follows from them may have changed.
-    pub(crate) fn look_soon(&mut self, now: Instant) {
-        let soon = self.looked.map_or(now, |looked| now.max(looked + PAUSE));
-        self.look_at = Some(self.look_at.map_or(soon, |at| at.min(soon)));
+    /// Schedules a scan because the dial schedule may have changed.
+    pub(crate) fn schedule_scan(&mut self, now: Instant) {
+        let soon = self
+            .last_scan
+            .map_or(now, |last_scan| now.max(last_scan + MIN_SCAN_INTERVAL));
+        self.scan_at = Some(self.scan_at.map_or(soon, |at| at.min(soon)));
     }
 
-    /// Sets the addresses at which others can reach this peer. Another peer may have those now at which this
-    /// daemon answered itself before, so they are dialled again.
+    /// Sets this peer's own addresses. Candidates that used to lead back to this daemon are
+    /// retried, because they may now belong to another peer.
     pub(crate) fn set_own_addresses(&mut self, addresses: &[SocketAddr], now: Instant) {
         let addresses: Vec<IpAddr> = addresses.iter().map(SocketAddr::ip).collect();
         self.view.set_own(addresses);
-        for place in self.places.values_mut().filter(|place| place.own) {
-            place.own = false;
-            place.failures = 0;
-            place.failure = None;
-            place.due = now;
+        for candidate in self
+            .candidates
+            .values_mut()
+            .filter(|candidate| candidate.own)
+        {
+            candidate.own = false;
+            candidate.failures = 0;
+            candidate.failure = None;
+            candidate.due = now;
         }
-        self.look_soon(now);
+        self.schedule_scan(now);
     }
 
-    /// Whether another session may be opened beside so many.
+    /// Returns whether a peer with this many neighbours can accept another session.
     pub(crate) fn has_room(&self, neighbours: usize) -> bool {
         self.view.has_room(neighbours)
     }
 
-    /// Whether so many sessions are more than there should be.
+    /// Returns whether this many neighbours exceed the session limit.
     pub(crate) fn has_too_many(&self, neighbours: usize) -> bool {
         self.view.is_too_many(neighbours)
     }
 
-    /// Replaces what all sources say.
+    /// Replaces the targets of all sources.
     pub(crate) fn set_targets(&mut self, targets: Vec<TargetStatus>, now: Instant) {
-        let told = targets.iter().flat_map(|target| &target.addresses);
-        let told: BTreeSet<SocketAddr> = told.copied().gather();
+        let configured: BTreeSet<SocketAddr> = targets
+            .iter()
+            .flat_map(|target| &target.addresses)
+            .copied()
+            .gather();
         self.targets = targets;
         let mut new = Vec::new();
-        for (address, place) in &mut self.places {
-            place.targeted &= told.contains(address);
+        for (address, candidate) in &mut self.candidates {
+            candidate.targeted &= configured.contains(address);
         }
-        for address in told {
-            let place = self.places.entry(address);
-            let place = place.or_insert_with(|| Place::new(now));
-            if !std::mem::replace(&mut place.targeted, true) {
+        for address in configured {
+            let candidate = self
+                .candidates
+                .entry(address)
+                .or_insert_with(|| Candidate::new(now));
+            if !std::mem::replace(&mut candidate.targeted, true) {
                 new.push(address);
             }
         }
         let mut at = now;
         for number in 1..=new.len() {
             let address = new.swap_remove(self.rng.random_range(0..new.len()));
-            if let Some(place) = self.places.get_mut(&address) {
-                place.failures = 0;
-                place.due = at;
-                place.put_off = now + PUT_OFF.mul_f64(self.rng.random());
+            if let Some(candidate) = self.candidates.get_mut(&address) {
+                candidate.failures = 0;
+                candidate.due = at;
+                candidate.deferred_until = now + MAX_TARGET_DEFERRAL.mul_f64(self.rng.random());
             }
-            if number >= TOLD_AT_ONCE {
-                at += NEXT_TOLD;
+            if number >= TARGET_BURST {
+                at += TARGET_INTERVAL;
             }
         }
-        self.look_soon(now);
+        self.schedule_scan(now);
     }
 
-    /// Notes that a peer may be found at this address.
-    pub(crate) fn learn(&mut self, peer: PeerId, address: SocketAddr, hint: Hint, now: Instant) {
+    /// Adds an address at which `peer` may be listening.
+    pub(crate) fn learn(
+        &mut self,
+        peer: PeerId,
+        address: SocketAddr,
+        source: AddressSource,
+        now: Instant,
+    ) {
         if peer == self.own || address.port() == 0 || address.ip().is_unspecified() {
             return;
         }
         let addresses = self.view.known.entry(peer).or_default();
         if let Some(known) = addresses.get_mut(&address) {
-            *known = hint.min(*known);
+            *known = source.min(*known);
             return;
         }
         if addresses.len() >= MAX_ADDRESSES {
-            let worst = addresses.iter().max_by_key(|(_, hint)| **hint);
-            match worst.map(|(address, hint)| (*address, *hint)) {
-                Some((worst, known)) if known > hint => self.unlearn(peer, worst),
+            let worst = addresses.iter().max_by_key(|(_, source)| **source);
+            match worst.map(|(address, source)| (*address, *source)) {
+                Some((worst, known)) if known > source => self.remove_address(peer, worst),
                 _ => return,
             }
         }
         let addresses = self.view.known.entry(peer).or_default();
-        addresses.insert(address, hint);
-        let waits = match self.own > peer {
-            true => GREATER_WAITS,
-            false => Duration::ZERO,
+        addresses.insert(address, source);
+        let tie_break = if self.own > peer {
+            TIE_BREAK_DELAY
+        } else {
+            Duration::ZERO
         };
         let spread = Duration::from_millis(self.rng.random_range(0..50));
-        let due = now + waits + NEXT_ADDRESS * (addresses.len() as u32 - 1) + spread;
-        let place = self.places.entry(address);
-        let place = place.or_insert_with(|| Place::new(due));
-        place.peers.insert(peer);
-        self.look_soon(now);
+        let due =
+            now + tie_break + CONNECTION_ATTEMPT_DELAY * (addresses.len() as u32 - 1) + spread;
+        let candidate = self
+            .candidates
+            .entry(address)
+            .or_insert_with(|| Candidate::new(due));
+        candidate.peers.insert(peer);
+        self.schedule_scan(now);
     }
 
-    /// Notes that a peer says that it listens at these addresses and at no others.
+    /// Replaces the addresses that `peer` advertises.
     pub(crate) fn advertise(&mut self, peer: PeerId, addresses: &[SocketAddr], now: Instant) {
         let known = self.view.known.get(&peer).into_iter().flatten();
         let gone: Vec<_> = known
-            .filter(|(address, hint)| **hint == Hint::Advertised && !addresses.contains(address))
+            .filter(|(address, source)| {
+                **source == AddressSource::Advertised && !addresses.contains(address)
+            })
             .map(|(address, _)| *address)
             .collect();
         for address in gone {
-            self.unlearn(peer, address);
+            self.remove_address(peer, address);
         }
         for address in addresses.iter().take(MAX_ADDRESSES) {
-            self.learn(peer, *address, Hint::Advertised, now);
+            self.learn(peer, *address, AddressSource::Advertised, now);
         }
     }
 
-    fn unlearn(&mut self, peer: PeerId, address: SocketAddr) {
+    fn remove_address(&mut self, peer: PeerId, address: SocketAddr) {
         if let Some(addresses) = self.view.known.get_mut(&peer) {
             addresses.remove(&address);
         }
-        if let Some(place) = self.places.get_mut(&address) {
-            place.peers.remove(&peer);
+        if let Some(candidate) = self.candidates.get_mut(&address) {
+            candidate.peers.remove(&peer);
         }
     }
 
-    /// Forgets a peer that is gone for good.
+    /// Drops the addresses of a forgotten peer.
     pub(crate) fn forget(&mut self, peer: PeerId) {
         for (address, _) in self.view.known.remove(&peer).into_iter().flatten() {
-            if let Some(place) = self.places.get_mut(&address) {
-                place.peers.remove(&peer);
-                place.found = place.found.filter(|found| *found != peer);
+            if let Some(candidate) = self.candidates.get_mut(&address) {
+                candidate.peers.remove(&peer);
+                candidate.found = candidate.found.filter(|found| *found != peer);
             }
         }
     }
 
-    /// The next place to dial now.
-    pub(crate) fn poll_dial(&mut self, around: Around<'_>, now: Instant) -> Option<SocketAddr> {
-        self.look_at.filter(|at| *at <= now)?;
-        self.looked = Some(now);
-        self.is_alone = around.reachable.is_empty();
-        self.places.retain(|_, place| {
-            let is_known = place.targeted || !place.peers.is_empty();
-            is_known || place.attempt.is_some() || place.own
+    /// Returns the next address that is due to be dialled.
+    pub(crate) fn poll_dial(
+        &mut self,
+        neighbourhood: Neighbourhood<'_>,
+        now: Instant,
+    ) -> Option<SocketAddr> {
+        self.scan_at.filter(|at| *at <= now)?;
+        self.last_scan = Some(now);
+        self.is_alone = neighbourhood.reachable.is_empty();
+        self.candidates.retain(|_, candidate| {
+            let is_known = candidate.targeted || !candidate.peers.is_empty();
+            is_known || candidate.attempt.is_some() || candidate.own
         });
-        self.choose(around, now);
-        let places = self.places.iter();
-        let due = places
-            .filter_map(|(address, place)| Some((self.due(*address, place, around)?, *address)));
-        let first = due.min();
-        let attempts = self.places.values().filter(|place| place.attempt.is_some());
+        self.choose(neighbourhood, now);
+        let first = self
+            .candidates
+            .iter()
+            .filter_map(|(address, candidate)| {
+                Some((self.due(*address, candidate, neighbourhood)?, *address))
+            })
+            .min();
+        let attempts = self
+            .candidates
+            .values()
+            .filter(|candidate| candidate.attempt.is_some());
         if let Some((_, address)) = first.filter(|(due, _)| *due <= now)
             && attempts.count() < MAX_DIALS
         {
             return Some(address);
         }
-        let choice = self.view.poll_timeout(around).filter(|_| self.discovery);
-        // What is due already waits for the end of another attempt.
+        let choice = self
+            .view
+            .poll_timeout(neighbourhood)
+            .filter(|_| self.discovery);
+        // An overdue candidate needs no timer: it is waiting for another attempt to finish.
         let due = first.map(|(due, _)| due).filter(|due| *due > now);
-        self.look_at = due.into_iter().chain(choice).min();
+        self.scan_at = due.into_iter().chain(choice).min();
         None
     }
 
-    /// Has those dialled with whom sessions are wanted in a larger mesh.
-    fn choose(&mut self, around: Around<'_>, now: Instant) {
+    /// Schedules dials to the peers that the active view selects.
+    fn choose(&mut self, neighbourhood: Neighbourhood<'_>, now: Instant) {
         if !self.discovery {
             return;
         }
-        while let Some(peer) = self.view.poll_choice(around, now) {
+        while let Some(peer) = self.view.poll_choice(neighbourhood, now) {
             for (order, address) in (0..).zip(self.addresses(peer)) {
-                if let Some(place) = self.places.get_mut(&address) {
-                    place.due = now + NEXT_ADDRESS * order;
+                if let Some(candidate) = self.candidates.get_mut(&address) {
+                    candidate.due = now + CONNECTION_ATTEMPT_DELAY * order;
                 }
             }
         }
     }
 
-    /// When a place may be dialled; `None` if it is not to be.
-    fn due(&self, address: SocketAddr, place: &Place, around: Around<'_>) -> Option<Instant> {
-        if !self.wants(address, place, around) {
+    /// Returns when a candidate may next be dialled, or `None` if it should not be.
+    fn due(
+        &self,
+        address: SocketAddr,
+        candidate: &Candidate,
+        neighbourhood: Neighbourhood<'_>,
+    ) -> Option<Instant> {
+        if !self.wants(address, candidate, neighbourhood) {
             return None;
         }
-        if !place.targeted {
-            return (!self.tries_other(address, place)).then_some(place.due);
+        if !candidate.targeted {
+            return (!self.is_dialling_other_address(address, candidate)).then_some(candidate.due);
         }
-        // It seems to be that of a peer that the mesh reaches.
-        let is_claimed = !place.peers.is_empty()
-            && place.found.is_none()
-            && place.peers.iter().all(|peer| around.reaches(*peer));
-        match is_claimed && self.discovery && !self.view.is_small(around) {
-            true => Some(place.due.max(place.put_off)),
-            false => Some(place.due),
+        // The address appears to belong to a peer that is already reachable.
+        let is_claimed = !candidate.peers.is_empty()
+            && candidate.found.is_none()
+            && candidate
+                .peers
+                .iter()
+                .all(|peer| neighbourhood.reaches(*peer));
+        if is_claimed && self.discovery && !self.view.is_small(neighbourhood) {
+            Some(candidate.due.max(candidate.deferred_until))
+        } else {
+            Some(candidate.due)
         }
     }
 
-    fn wants(&self, address: SocketAddr, place: &Place, around: Around<'_>) -> bool {
-        if place.own || place.attempt.is_some() {
+    fn wants(
+        &self,
+        address: SocketAddr,
+        candidate: &Candidate,
+        neighbourhood: Neighbourhood<'_>,
+    ) -> bool {
+        if candidate.own || candidate.attempt.is_some() {
             return false;
         }
-        // A session that this peer has no room for would be ended at once, unless it is the only way to the other.
-        let has_room = self.has_room(around.neighbours.len());
+        // At the session limit, a new session is closed at once unless the peer is unreachable.
+        let has_room = self.has_room(neighbourhood.neighbours.len());
         let wants = |peer: &PeerId| {
-            self.discovery && self.view.wants(*peer, around) && (has_room || !around.reaches(*peer))
+            self.discovery
+                && self.view.wants(*peer, neighbourhood)
+                && (has_room || !neighbourhood.reaches(*peer))
         };
-        // In a large mesh most places are of no interest: that is found out first.
-        let is_wanted = place.peers.iter().any(wants)
-            || place.targeted && !(self.discovery && self.is_reached(address, place, around));
-        let is_neighbour = |peer: &PeerId| around.neighbours.contains_key(peer);
+        // Check this first, because it rules out most candidates in a large mesh.
+        let is_wanted = candidate.peers.iter().any(wants)
+            || candidate.targeted
+                && !(self.discovery && self.is_reached(address, candidate, neighbourhood));
+        let is_neighbour = |peer: &PeerId| neighbourhood.neighbours.contains_key(peer);
         is_wanted
-            && !place.found.as_ref().is_some_and(is_neighbour)
-            && (place.peers.is_empty() || !place.peers.iter().all(is_neighbour))
+            && !candidate.found.as_ref().is_some_and(is_neighbour)
+            && (candidate.peers.is_empty() || !candidate.peers.iter().all(is_neighbour))
     }
 
-    /// Whether the mesh reaches whoever is at a place: the peer that was found there, by this peer or, as
-    /// both of them say, by another one.
-    fn is_reached(&self, address: SocketAddr, place: &Place, around: Around<'_>) -> bool {
-        if let Some(found) = place.found {
-            return around.reaches(found);
+    /// Returns whether the peer behind a candidate is reachable. That peer must have been verified
+    /// by this peer's own handshake, or by a link that both of its ends advertise.
+    fn is_reached(
+        &self,
+        address: SocketAddr,
+        candidate: &Candidate,
+        neighbourhood: Neighbourhood<'_>,
+    ) -> bool {
+        if let Some(found) = candidate.found {
+            return neighbourhood.reaches(found);
         }
-        place.peers.iter().any(|peer| {
-            let hint = self
+        candidate.peers.iter().any(|peer| {
+            let source = self
                 .view
                 .known
                 .get(peer)
                 .and_then(|known| known.get(&address));
-            hint == Some(&Hint::Reached) && around.reaches(*peer)
+            source == Some(&AddressSource::Reached) && neighbourhood.reaches(*peer)
         })
     }
 
-    /// Whether another address is being dialled of a peer that may be at this one.
-    fn tries_other(&self, address: SocketAddr, place: &Place) -> bool {
-        let peers = place
+    /// Returns whether an attempt is in progress on another address of one of the candidate's
+    /// peers.
+    fn is_dialling_other_address(&self, address: SocketAddr, candidate: &Candidate) -> bool {
+        let peers = candidate
             .peers
             .iter()
             .filter_map(|peer| self.view.known.get(peer));
         peers.flatten().any(|(other, _)| {
-            let place = self.places.get(other);
-            *other != address && place.is_some_and(|place| place.attempt.is_some())
+            let candidate = self.candidates.get(other);
+            *other != address && candidate.is_some_and(|candidate| candidate.attempt.is_some())
         })
     }
 
-    /// Whether a place may be dialled of which this peer was told otherwise.
+    /// Returns whether an address may be dialled outside the regular schedule.
     pub(crate) fn may_try(&self, address: SocketAddr) -> bool {
-        let place = self.places.get(&address);
-        let free = place.is_none_or(|place| !place.own && place.attempt.is_none());
+        let candidate = self.candidates.get(&address);
+        let free = candidate.is_none_or(|candidate| !candidate.own && candidate.attempt.is_none());
         free && address.port() != 0 && !address.ip().is_unspecified()
     }
 
-    /// Notes that an address is being dialled.
+    /// Records the start of an attempt.
     pub(crate) fn dialled(&mut self, conn: ConnId, address: SocketAddr, now: Instant) {
-        let place = self.places.entry(address);
-        place.or_insert_with(|| Place::new(now)).attempt = Some(conn);
+        let candidate = self.candidates.entry(address);
+        candidate.or_insert_with(|| Candidate::new(now)).attempt = Some(conn);
     }
 
-    /// Ends an attempt. Returns the address that was dialled; `None` if the other side dialled.
+    /// Ends an attempt. Returns the dialled address, or `None` for an inbound connection.
     fn end_attempt(&mut self, conn: ConnId) -> Option<SocketAddr> {
-        let mut places = self.places.iter_mut();
-        let (address, place) = places.find(|(_, place)| place.attempt == Some(conn))?;
-        place.attempt = None;
+        let mut candidates = self.candidates.iter_mut();
+        let (address, candidate) =
+            candidates.find(|(_, candidate)| candidate.attempt == Some(conn))?;
+        candidate.attempt = None;
         Some(*address)
     }
 
-    /// Notes that a peer answered. Returns the address that was dialled; `None` if the other side dialled.
-    pub(crate) fn answered(
+    /// Records a successful handshake with `peer`. Returns the dialled address, or `None` for an
+    /// inbound connection.
+    pub(crate) fn handshake_succeeded(
         &mut self,
         conn: ConnId,
         peer: PeerId,
         now: Instant,
     ) -> Option<SocketAddr> {
         let address = self.end_attempt(conn)?;
-        self.look_soon(now);
-        let place = self.places.get_mut(&address)?;
-        place.found = Some(peer);
-        place.refused = false;
-        place.failure = None;
-        let others: Vec<_> = place.peers.iter().copied().filter(|p| *p != peer).collect();
+        self.schedule_scan(now);
+        let candidate = self.candidates.get_mut(&address)?;
+        candidate.found = Some(peer);
+        candidate.refused = false;
+        candidate.failure = None;
+        let others: Vec<_> = candidate
+            .peers
+            .iter()
+            .copied()
+            .filter(|p| *p != peer)
+            .collect();
         for other in others {
-            let hints = self.view.known.get(&other);
-            if hints.and_then(|hints| hints.get(&address)) != Some(&Hint::Advertised) {
-                self.unlearn(other, address);
+            let sources = self.view.known.get(&other);
+            if sources.and_then(|sources| sources.get(&address)) != Some(&AddressSource::Advertised)
+            {
+                self.remove_address(other, address);
             }
         }
         Some(address)
     }
 
-    /// Notes that an attempt to connect failed. Returns false if the other side had dialled.
+    /// Records a failed attempt. Returns false for an inbound connection.
     pub(crate) fn failed(&mut self, conn: ConnId, refusal: &Refusal, now: Instant) -> bool {
         let Some(address) = self.end_attempt(conn) else {
             return false;
         };
-        if let Some(place) = self.places.get_mut(&address) {
-            place.refused = refusal.is_of_membership();
-            place.own = *refusal == Refusal::SelfConnection;
-            place.found = place.found.filter(|_| !place.own);
-            for peer in &place.peers {
-                self.view.not_found(*peer, now);
+        if let Some(candidate) = self.candidates.get_mut(&address) {
+            candidate.refused = refusal.is_auth_failure();
+            candidate.own = *refusal == Refusal::SelfConnection;
+            candidate.found = candidate.found.filter(|_| !candidate.own);
+            for peer in &candidate.peers {
+                self.view.address_failed(*peer, now);
             }
         }
         self.retry(address, refusal.to_string(), now);
         true
     }
 
-    /// Notes that a peer has no room for another connection, and whether this peer has no other. It is left alone for a
-    /// while, unless it is a target.
+    /// Records that `peer` has reached its session limit, and backs off for [`FULL_PEER_BACKOFF`]
+    /// unless it is a target. `is_alone` is true if this peer has no other neighbour.
     pub(crate) fn refused(&mut self, peer: PeerId, is_alone: bool, reason: &str, now: Instant) {
         self.is_alone = is_alone;
         self.view.refused(peer, now);
-        for address in self.places_of(peer) {
-            let wait = PEER_IS_FULL.mul_f64(self.jitter());
-            let Some(place) = self.places.get_mut(&address) else {
+        for address in self.candidates_of(peer) {
+            let wait = FULL_PEER_BACKOFF.mul_f64(self.jitter());
+            let Some(candidate) = self.candidates.get_mut(&address) else {
                 continue;
             };
-            place.refused = true;
+            candidate.refused = true;
             if !self.is_alone {
-                place.failures = place.failures.max(FIRST_FAILURES + 5);
+                candidate.failures = candidate.failures.max(FAST_RETRIES + 5);
             }
-            if place.targeted {
+            if candidate.targeted {
                 self.retry(address, reason.to_owned(), now);
                 continue;
             }
-            place.failure = Some(reason.to_owned());
-            place.due = now + wait;
+            candidate.failure = Some(reason.to_owned());
+            candidate.due = now + wait;
         }
-        self.look_soon(now);
+        self.schedule_scan(now);
     }
 
-    /// Notes a failure at an address. The next attempt is after a delay that grows with each failure.
+    /// Records a failure at an address and schedules a retry with exponential backoff.
     pub(crate) fn retry(&mut self, address: SocketAddr, reason: String, now: Instant) {
         let jitter = self.jitter();
-        let Some(place) = self.places.get_mut(&address) else {
+        let Some(candidate) = self.candidates.get_mut(&address) else {
             return;
         };
-        place.failures = place.failures.saturating_add(1);
-        place.failure = Some(reason);
-        let doublings = place.failures.saturating_sub(FIRST_FAILURES).min(16);
-        let longest = match self.is_alone {
-            true => MAX_DELAY_ALONE,
-            false => MAX_DELAY,
+        candidate.failures = candidate.failures.saturating_add(1);
+        candidate.failure = Some(reason);
+        let doublings = candidate.failures.saturating_sub(FAST_RETRIES).min(16);
+        let longest = if self.is_alone {
+            MAX_BACKOFF_ISOLATED
+        } else {
+            MAX_BACKOFF
         };
-        let delay = (FIRST_DELAY * (1 << doublings)).min(longest);
-        place.due = now + delay.mul_f64(jitter);
-        if place.failures > GIVE_UP {
-            for peer in place.peers.clone() {
-                let hint = self.view.known.get(&peer).and_then(|a| a.get(&address));
-                if hint == Some(&Hint::Seen) {
-                    self.unlearn(peer, address);
+        let delay = (INITIAL_BACKOFF * (1 << doublings)).min(longest);
+        candidate.due = now + delay.mul_f64(jitter);
+        if candidate.failures > MAX_SEEN_FAILURES {
+            for peer in candidate.peers.clone() {
+                let source = self.view.known.get(&peer).and_then(|a| a.get(&address));
+                if source == Some(&AddressSource::Seen) {
+                    self.remove_address(peer, address);
                 }
             }
         }
-        self.look_soon(now);
+        self.schedule_scan(now);
     }
 
-    /// Dials all places soon: peers that did not admit each other before may do so now.
-    pub(crate) fn try_all(&mut self, now: Instant) {
-        for place in self.places.values_mut() {
-            place.failures = 0;
-            place.due = now;
+    /// Resets the backoff of all candidates, because previously rejected peers may now be admitted.
+    pub(crate) fn reset_backoff(&mut self, now: Instant) {
+        for candidate in self.candidates.values_mut() {
+            candidate.failures = 0;
+            candidate.due = now;
         }
-        self.look_soon(now);
+        self.schedule_scan(now);
     }
 
-    /// Notes that there is a session with this peer.
+    /// Records that a session with `peer` was established.
     pub(crate) fn connected(&mut self, peer: PeerId) {
         self.view.connected(peer);
     }
 
-    /// Notes that there is no session with this peer any more. The peer is dialled again at once if the session lasted,
-    /// otherwise after a delay.
-    pub(crate) fn disconnected(&mut self, peer: PeerId, lasted: bool, reason: &str, now: Instant) {
-        for (order, address) in (0..).zip(self.places_of(peer)) {
-            if !lasted {
+    /// Records that the last session with `peer` ended. The peer is redialled immediately if the
+    /// session was stable, and with backoff otherwise.
+    pub(crate) fn disconnected(
+        &mut self,
+        peer: PeerId,
+        was_stable: bool,
+        reason: &str,
+        now: Instant,
+    ) {
+        for (order, address) in (0..).zip(self.candidates_of(peer)) {
+            if !was_stable {
                 self.retry(address, reason.to_owned(), now);
-            } else if let Some(place) = self.places.get_mut(&address) {
-                place.failures = 0;
-                place.failure = Some(reason.to_owned());
-                place.due = now + NEXT_ADDRESS * order;
+            } else if let Some(candidate) = self.candidates.get_mut(&address) {
+                candidate.failures = 0;
+                candidate.failure = Some(reason.to_owned());
+                candidate.due = now + CONNECTION_ATTEMPT_DELAY * order;
             }
         }
-        self.look_soon(now);
+        self.schedule_scan(now);
     }
 
-    /// Where a peer may be found, best first, and then where it was found that this peer was told of.
-    fn places_of(&self, peer: PeerId) -> Vec<SocketAddr> {
-        let mut places = self.addresses(peer);
-        let found = self.places.iter();
-        let found = found.filter(|(_, place)| place.targeted && place.found == Some(peer));
+    /// Returns the known addresses of `peer`, followed by any other targets at which it was found.
+    fn candidates_of(&self, peer: PeerId) -> Vec<SocketAddr> {
+        let mut candidates = self.addresses(peer);
+        let found = self
+            .candidates
+            .iter()
+            .filter(|(_, candidate)| candidate.targeted && candidate.found == Some(peer));
         for (address, _) in found {
-            if !places.contains(address) {
-                places.push(*address);
+            if !candidates.contains(address) {
+                candidates.push(*address);
             }
         }
-        places
+        candidates
     }
 
-    /// Where a peer may be found, best first.
+    /// Returns the known addresses of `peer`, most reliable first.
     pub(crate) fn addresses(&self, peer: PeerId) -> Vec<SocketAddr> {
         let mut known: Vec<_> = self.view.known.get(&peer).into_iter().flatten().collect();
-        known.sort_by_key(|(_, hint)| **hint);
+        known.sort_by_key(|(_, source)| **source);
         known.into_iter().map(|(address, _)| *address).collect()
     }
 
-    /// All peers and where they may be found.
+    /// Returns all peers that have at least one known address.
     pub(crate) fn known(&self) -> Vec<KnownPeer> {
         let ids = self.view.known.keys().copied();
         ids.map(|id| KnownPeer {
@@ -557,31 +642,40 @@ impl Connector {
         .collect()
     }
 
-    /// When there may be something to dial.
+    /// Returns the time of the next scan.
     pub(crate) fn poll_timeout(&self) -> Option<Instant> {
-        self.look_at
+        self.scan_at
     }
 
-    /// The targets of all sources.
+    /// Returns the targets of all sources.
     pub(crate) fn targets(&self) -> &[TargetStatus] {
         &self.targets
     }
 
-    /// Places with whose peers there is no session, for people. That this daemon is among those
-    /// that it was told of is as it should be: all hosts may have the same settings.
-    pub(crate) fn statuses(&self, around: Around<'_>, now: Instant) -> Vec<ConnectionStatus> {
-        let open = self.places.iter().filter(|(address, place)| {
-            place.attempt.is_some() || self.wants(**address, place, around)
+    /// Returns the status of all pending and scheduled attempts.
+    ///
+    /// A target that leads back to this daemon is omitted. That is normal when all hosts share the
+    /// same configuration.
+    pub(crate) fn statuses(
+        &self,
+        neighbourhood: Neighbourhood<'_>,
+        now: Instant,
+    ) -> Vec<ConnectionStatus> {
+        let open = self.candidates.iter().filter(|(address, candidate)| {
+            candidate.attempt.is_some() || self.wants(**address, candidate, neighbourhood)
         });
-        let status = |(address, place): (&SocketAddr, &Place)| {
-            let (state, retry_in) = match place.attempt {
+        let status = |(address, candidate): (&SocketAddr, &Candidate)| {
+            let (state, retry_in) = match candidate.attempt {
                 Some(_) => (ConnectionState::Connecting, None),
                 None => {
-                    let state = match place.refused {
-                        true => ConnectionState::Refused,
-                        false => ConnectionState::Retrying,
+                    let state = if candidate.refused {
+                        ConnectionState::Refused
+                    } else {
+                        ConnectionState::Retrying
                     };
-                    let due = self.due(*address, place, around).unwrap_or(place.due);
+                    let due = self
+                        .due(*address, candidate, neighbourhood)
+                        .unwrap_or(candidate.due);
                     (state, Some(due.saturating_duration_since(now)))
                 }
             };
@@ -589,8 +683,8 @@ impl Connector {
                 address: *address,
                 outbound: true,
                 state,
-                reason: place.failure.clone().unwrap_or_default(),
-                peer: place.found.or(place.peers.first().copied()),
+                reason: candidate.failure.clone().unwrap_or_default(),
+                peer: candidate.found.or(candidate.peers.first().copied()),
                 nickname: None,
                 rtt: None,
                 retry_in,
@@ -599,7 +693,7 @@ impl Connector {
         open.map(status).collect()
     }
 
-    /// What a delay is multiplied with, so that hosts do not all try at once.
+    /// Returns a random factor for retry delays, so that hosts do not retry in lockstep.
     fn jitter(&mut self) -> f64 {
         self.rng.random_range(0.75..1.25)
     }
@@ -616,9 +710,9 @@ mod tests {
 
     const SECOND: Duration = Duration::from_secs(1);
 
-    /// A connector with what is around it.
+    /// A dialer and its neighbourhood.
     struct Host {
-        connector: Connector,
+        dialer: Dialer,
         neighbours: BTreeMap<PeerId, ConnId>,
         reachable: BTreeMap<PeerId, Option<IpAddr>>,
         dials: u64,
@@ -627,21 +721,21 @@ mod tests {
     impl Host {
         fn new(discovery: bool) -> Self {
             Self {
-                connector: Connector::new(OWN, discovery, 200, ChaCha8Rng::seed_from_u64(1)),
+                dialer: Dialer::new(OWN, discovery, 200, ChaCha8Rng::seed_from_u64(1)),
                 neighbours: BTreeMap::new(),
                 reachable: BTreeMap::new(),
                 dials: 0,
             }
         }
 
-        /// One that was told of one place.
+        /// Creates a host with a single target.
         fn targeted(now: Instant) -> Self {
             let mut host = Self::new(true);
-            host.connector.set_targets(targets(&["settings"]), now);
+            host.dialer.set_targets(targets(&["settings"]), now);
             host
         }
 
-        /// Notes that a peer is reached, or not any more; and whether by a connection.
+        /// Sets whether `peer` is reachable, and whether it is a neighbour.
         fn reach(&mut self, peer: PeerId, reaches: bool, directly: bool, now: Instant) {
             self.neighbours.remove(&peer);
             self.reachable.remove(&peer);
@@ -650,28 +744,28 @@ mod tests {
             }
             if directly {
                 self.neighbours.insert(peer, ConnId(0));
-                self.connector.connected(peer);
+                self.dialer.connected(peer);
             }
-            self.connector.look_soon(now);
+            self.dialer.schedule_scan(now);
         }
 
-        /// Dials what is due; returns where that is.
+        /// Starts the next attempt if one is due.
         fn dial(&mut self, now: Instant) -> Option<(ConnId, SocketAddr)> {
-            let around = Around {
+            let neighbourhood = Neighbourhood {
                 neighbours: &self.neighbours,
                 reachable: &self.reachable,
             };
-            let address = self.connector.poll_dial(around, now)?;
+            let address = self.dialer.poll_dial(neighbourhood, now)?;
             self.dials += 1;
             let conn = ConnId(self.dials);
-            self.connector.dialled(conn, address, now);
+            self.dialer.dialled(conn, address, now);
             Some((conn, address))
         }
 
-        /// Waits until something is due, and dials it.
+        /// Advances the time until an attempt is due, and starts it.
         fn next_dial(&mut self, now: &mut Instant) -> (ConnId, SocketAddr) {
             loop {
-                *now = (*now).max(self.connector.poll_timeout().unwrap());
+                *now = (*now).max(self.dialer.poll_timeout().unwrap());
                 if let Some(dialled) = self.dial(*now) {
                     return dialled;
                 }
@@ -680,11 +774,11 @@ mod tests {
 
         fn fail(&mut self, conn: ConnId, now: Instant) {
             let refusal = Refusal::Unreachable("connection refused".to_owned());
-            assert!(self.connector.failed(conn, &refusal, now));
+            assert!(self.dialer.failed(conn, &refusal, now));
         }
     }
 
-    /// Where these sources say to connect to: all to the same address.
+    /// Returns one target per source, all with the same address.
     fn targets(sources: &[&str]) -> Vec<TargetStatus> {
         let target = |source: &&str| TargetStatus {
             target: "192.0.2.1".to_owned(),
@@ -701,7 +795,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_is_tried_quickly_at_first_then_less_and_less_often_unless_it_is_the_only_hope() {
+    fn backoff_grows_to_a_cap_that_is_lower_when_isolated() {
         for (is_alone, longest) in [(false, 30), (true, 5)] {
             let start = Instant::now();
             let (mut host, mut now) = (Host::targeted(start), start);
@@ -723,73 +817,77 @@ mod tests {
         let mut now = Instant::now();
         let mut host = Host::targeted(now);
         let (conn, address) = host.next_dial(&mut now);
-        host.connector.failed(conn, &Refusal::SelfConnection, now);
-        let connector = &mut host.connector;
-        connector.set_targets(targets(&["settings", "swarm"]), now);
-        now += MAX_DELAY;
+        host.dialer.failed(conn, &Refusal::SelfConnection, now);
+        let dialer = &mut host.dialer;
+        dialer.set_targets(targets(&["settings", "swarm"]), now);
+        now += MAX_BACKOFF;
         assert_eq!(host.dial(now), None);
-        // When this host has other addresses, another one may have that.
+        // After this host's addresses change, the old one may belong to another host.
         let own = ["192.0.2.2:6783".parse().unwrap()];
-        host.connector.set_own_addresses(&own, now);
+        host.dialer.set_own_addresses(&own, now);
         assert_eq!(host.dial(now + SECOND).unwrap().1, address);
     }
 
     #[test]
-    fn peers_learned_of_are_dialled_only_with_discovery() {
+    fn learned_peers_are_dialled_only_with_discovery() {
         for discovery in [false, true] {
             let (mut host, now) = (Host::new(discovery), Instant::now());
             let address = "192.0.2.1:6783".parse().unwrap();
-            host.connector.learn(OTHER, address, Hint::Advertised, now);
+            host.dialer
+                .learn(OTHER, address, AddressSource::Advertised, now);
             assert_eq!(host.dial(now + SECOND).is_some(), discovery);
         }
     }
 
     #[test]
-    fn in_a_larger_mesh_a_target_that_is_reached_rests_until_it_is_not() {
+    fn a_large_mesh_does_not_dial_a_target_while_it_is_reachable() {
         let mut now = Instant::now();
         let mut host = Host::targeted(now);
         let (conn, address) = host.next_dial(&mut now);
-        host.connector.answered(conn, OTHER, now);
+        host.dialer.handshake_succeeded(conn, OTHER, now);
         for number in 20..60 {
             let (peer, address) = numbered(number);
-            host.connector.learn(peer, address, Hint::Advertised, now);
+            host.dialer
+                .learn(peer, address, AddressSource::Advertised, now);
             host.reach(peer, true, number < 30, now);
         }
         host.reach(OTHER, true, false, now);
         let reason = "it has no room".to_owned();
-        host.connector.retry(address, reason, now);
-        now += 2 * MAX_DELAY;
+        host.dialer.retry(address, reason, now);
+        now += 2 * MAX_BACKOFF;
         assert_eq!(host.dial(now), None);
         host.reach(OTHER, false, false, now);
         assert_eq!(host.dial(now + SECOND).unwrap().1, address);
     }
 
     #[test]
-    fn the_status_says_when_a_target_is_dialled_that_is_put_off() {
+    fn the_status_shows_the_retry_time_of_a_deferred_target() {
         let now = Instant::now();
         let mut host = Host::targeted(now);
         for (peer, address) in (20..60).map(numbered) {
-            host.connector.learn(peer, address, Hint::Advertised, now);
+            host.dialer
+                .learn(peer, address, AddressSource::Advertised, now);
             host.reach(peer, true, false, now);
         }
         let target = "192.0.2.1:6783".parse().unwrap();
         let (claimant, _) = numbered(20);
-        host.connector
-            .learn(claimant, target, Hint::Advertised, now);
-        let around = Around {
+        host.dialer
+            .learn(claimant, target, AddressSource::Advertised, now);
+        let neighbourhood = Neighbourhood {
             neighbours: &host.neighbours,
             reachable: &host.reachable,
         };
-        let statuses = host.connector.statuses(around, now + SECOND);
+        let statuses = host.dialer.statuses(neighbourhood, now + SECOND);
         let status = statuses.iter().find(|status| status.address == target);
         assert!(status.unwrap().retry_in > Some(Duration::ZERO));
     }
 
     #[test]
-    fn a_peer_that_has_become_full_does_not_dial_those_it_had_chosen() {
+    fn selected_peers_are_not_dialled_at_the_session_limit() {
         let (mut host, now) = (Host::new(true), Instant::now());
         for (peer, address) in (20..60).map(numbered) {
-            host.connector.learn(peer, address, Hint::Advertised, now);
+            host.dialer
+                .learn(peer, address, AddressSource::Advertised, now);
             host.reach(peer, true, false, now);
         }
         let now = now + SECOND;
@@ -801,18 +899,18 @@ mod tests {
     }
 
     #[test]
-    fn a_full_target_is_asked_again_soon_if_it_is_the_only_hope() {
+    fn an_isolated_peer_retries_a_full_target_quickly() {
         for is_alone in [true, false] {
             let mut now = Instant::now();
             let mut host = Host::targeted(now);
             let (conn, _) = host.next_dial(&mut now);
-            host.connector.answered(conn, OTHER, now);
+            host.dialer.handshake_succeeded(conn, OTHER, now);
             host.reach(OTHER, true, true, now);
             now += SECOND;
             assert_eq!(host.dial(now), None);
             host.reach(OTHER, false, false, now);
-            host.connector.disconnected(OTHER, false, "full", now);
-            host.connector.refused(OTHER, is_alone, "full", now);
+            host.dialer.disconnected(OTHER, false, "full", now);
+            host.dialer.refused(OTHER, is_alone, "full", now);
             let refused = now;
             host.next_dial(&mut now);
             assert_eq!(now - refused < SECOND, is_alone);
@@ -820,19 +918,19 @@ mod tests {
     }
 
     #[test]
-    fn a_target_taken_back_is_not_dialled_again() {
+    fn a_removed_target_is_not_dialled() {
         let now = Instant::now();
         let mut host = Host::targeted(now);
-        host.connector.set_targets(targets(&[]), now);
-        assert_eq!(host.dial(now + MAX_DELAY), None);
-        assert_eq!(host.connector.poll_timeout(), None);
+        host.dialer.set_targets(targets(&[]), now);
+        assert_eq!(host.dial(now + MAX_BACKOFF), None);
+        assert_eq!(host.dialer.poll_timeout(), None);
     }
 
     #[test]
     fn all_addresses_of_a_peer_are_tried() {
         let (mut host, mut now) = (Host::new(true), Instant::now());
         let addresses = ["192.0.2.1:6783", "[2001:db8::1]:6783"].map(|a| a.parse().unwrap());
-        host.connector.advertise(OTHER, &addresses, now);
+        host.dialer.advertise(OTHER, &addresses, now);
         let mut dialled = BTreeSet::new();
         for _ in 0..4 {
             let (conn, address) = host.next_dial(&mut now);
@@ -843,37 +941,38 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_answers_at_more_places_than_are_remembered_is_left_alone() {
+    fn a_neighbour_with_more_than_max_addresses_is_not_redialled() {
         let mut now = Instant::now();
         let mut host = Host::new(true);
-        let places = (1..=2 * MAX_ADDRESSES as u8).map(|number| numbered(number).1);
+        let candidates = (1..=2 * MAX_ADDRESSES as u8).map(|number| numbered(number).1);
         let target = TargetStatus {
-            addresses: places.collect(),
+            addresses: candidates.collect(),
             ..targets(&["settings"]).remove(0)
         };
-        host.connector.set_targets(vec![target], now);
+        host.dialer.set_targets(vec![target], now);
         let dials: Vec<_> = (0..2 * MAX_ADDRESSES)
             .map(|_| host.next_dial(&mut now))
             .collect();
         for (conn, address) in dials {
-            host.connector.answered(conn, OTHER, now);
-            host.connector.learn(OTHER, address, Hint::Reached, now);
+            host.dialer.handshake_succeeded(conn, OTHER, now);
+            host.dialer
+                .learn(OTHER, address, AddressSource::Reached, now);
         }
         host.reach(OTHER, true, true, now);
-        assert_eq!(host.dial(now + MAX_DELAY), None);
+        assert_eq!(host.dial(now + MAX_BACKOFF), None);
     }
 
     #[test]
-    fn a_peer_with_a_session_is_left_alone_until_it_ends() {
+    fn a_neighbour_is_not_redialled_until_its_session_ends() {
         let mut now = Instant::now();
         let mut host = Host::targeted(now);
         let (conn, address) = host.next_dial(&mut now);
-        host.connector.answered(conn, OTHER, now);
+        host.dialer.handshake_succeeded(conn, OTHER, now);
         host.reach(OTHER, true, true, now);
-        now += MAX_DELAY;
+        now += MAX_BACKOFF;
         assert_eq!(host.dial(now), None);
         host.reach(OTHER, false, false, now);
-        host.connector.disconnected(OTHER, true, "reset", now);
+        host.dialer.disconnected(OTHER, true, "reset", now);
         assert_eq!(host.dial(now + SECOND).unwrap().1, address);
     }
 }

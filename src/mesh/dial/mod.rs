@@ -1,4 +1,4 @@
-//! Whom a peer connects to, and when it tries again.
+//! Outbound connections: target resolution, neighbour selection, retries and the session limit.
 
 pub(crate) mod dialer;
 pub(crate) mod session_limit;

@@ -1,7 +1,8 @@
-//! Who gets a session when there is no room for all.
+//! Enforces the session limit.
 //!
-//! A peer that the mesh reaches needs none. One that it does not reach is told of others first, which have
-//! room more likely, and takes the place of a neighbour if it comes again.
+//! At the limit, a peer that is already reachable is rejected. An unreachable peer is first
+//! redirected to other peers, which are more likely to have capacity. If it tries again, it
+//! replaces a random neighbour that has other links.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
@@ -9,32 +10,32 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt;
 
-use crate::mesh::core::{ConnId, Core, End, Session};
-use crate::mesh::dial::dialer::Hint;
+use crate::mesh::dial::dialer::AddressSource;
 use crate::mesh::gossip::message::{Goodbye, Message};
+use crate::mesh::state::{CloseCause, ConnId, MeshState, Session};
 use crate::types::PeerId;
 
-/// How many others a peer is told of.
-const TOLD_OF: usize = 4;
+/// Maximum number of peers in a redirect.
+const MAX_REDIRECTS: usize = 4;
 
-/// Most peers that are remembered to have come in vain.
-const MAX_COMERS: usize = 256;
+/// Maximum number of rejected peers tracked.
+const MAX_REJECTED: usize = 256;
 
-/// How long a refusal for want of room is remembered.
-const REMEMBERED_FOR: Duration = Duration::from_secs(30);
+/// How long a rejected peer is tracked.
+const REJECTION_RETENTION: Duration = Duration::from_secs(30);
 
-/// Peers that came while there was no room: when, and where they listen.
+/// Peers recently rejected at the session limit, with the time and their listening address.
 #[derive(Debug, Default)]
-pub(crate) struct TurnedAway(VecDeque<(Instant, PeerId, SocketAddr)>);
+pub(crate) struct RejectedPeers(VecDeque<(Instant, PeerId, SocketAddr)>);
 
-impl TurnedAway {
-    /// Notes that there was no room for a peer. Returns whether that happened to it before.
-    fn note(&mut self, peer: PeerId, address: SocketAddr, now: Instant) -> bool {
-        let old = |at: Instant| now.duration_since(at) > REMEMBERED_FOR;
-        while self.0.len() >= MAX_COMERS || self.0.front().is_some_and(|(at, ..)| old(*at)) {
+impl RejectedPeers {
+    /// Records a rejection. Returns whether the peer had already been rejected recently.
+    fn record(&mut self, peer: PeerId, address: SocketAddr, now: Instant) -> bool {
+        let old = |at: Instant| now.duration_since(at) > REJECTION_RETENTION;
+        while self.0.len() >= MAX_REJECTED || self.0.front().is_some_and(|(at, ..)| old(*at)) {
             self.0.pop_front();
         }
-        let before = self.0.iter().position(|(_, comer, _)| *comer == peer);
+        let before = self.0.iter().position(|(_, rejected, _)| *rejected == peer);
         if let Some(before) = before {
             self.0.remove(before);
         }
@@ -43,10 +44,10 @@ impl TurnedAway {
     }
 }
 
-impl Core {
-    /// Whether there may be a session with this peer, if need be in place of another.
+impl MeshState {
+    /// Returns whether a new session can be kept, evicting a neighbour if necessary.
     pub(crate) fn make_room(&mut self, session: &Session, dialled: bool, now: Instant) -> bool {
-        if self.connector.has_room(self.active.len()) {
+        if self.dialer.has_room(self.active.len()) {
             return true;
         }
         let peer = session.peer;
@@ -54,39 +55,38 @@ impl Core {
             return false;
         }
         let address = SocketAddr::new(session.remote.ip(), session.listen_port);
-        if !dialled && !self.turned_away.note(peer, address, now) {
+        if !dialled && !self.rejected_peers.record(peer, address, now) {
             return false;
         }
-        self.give_up_spare(1, now) || self.active.len() < self.config.conn_limit
+        self.evict_neighbour(1, now) || self.active.len() < self.config.conn_limit
     }
 
-    /// Gives up sessions if there are more than there should be: peers that nobody else had room for were
-    /// taken in nevertheless.
+    /// Evicts neighbours while above the session limit. The limit can be exceeded to admit a peer
+    /// that no other peer had capacity for.
     pub(crate) fn trim(&mut self, now: Instant) {
-        while self.connector.has_too_many(self.active.len()) && self.give_up_spare(2, now) {}
+        while self.dialer.has_too_many(self.active.len()) && self.evict_neighbour(2, now) {}
     }
 
-    /// Gives up the session with a neighbour that has more than so many. Returns whether there was one.
-    fn give_up_spare(&mut self, least: usize, now: Instant) -> bool {
-        let others = self.active.iter();
-        let spare = others.filter(|(other, _)| self.topology.degree(**other) > least);
-        let spare: Vec<_> = spare.map(|(_, conn)| *conn).collect();
+    /// Evicts a random neighbour with more than `min_links` links. Returns false if there is none.
+    fn evict_neighbour(&mut self, min_links: usize, now: Instant) -> bool {
+        let spare: Vec<_> = self
+            .active
+            .iter()
+            .filter(|(other, _)| self.topology.degree(**other) > min_links)
+            .map(|(_, conn)| *conn)
+            .collect();
         if spare.is_empty() {
             return false;
         }
         let victim = spare[self.rng.random_range(0..spare.len())];
-        self.say_full(victim);
-        self.close(victim, "another connection is needed more");
-        self.drop_link(
-            victim,
-            "another connection was needed more",
-            End::NoRoom,
-            now,
-        );
+        self.send_limit_reached(victim);
+        let reason = "evicted to stay within the connection limit";
+        self.close(victim, reason);
+        self.drop_link(victim, reason, CloseCause::SessionLimit, now);
         true
     }
 
-    /// Closes a session for which there is no room.
+    /// Closes a new session because the limit has been reached.
     pub(crate) fn refuse(
         &mut self,
         conn: ConnId,
@@ -95,54 +95,57 @@ impl Core {
         now: Instant,
     ) {
         if let Some(address) = dialled {
-            let reason = "this peer has as many connections as it may have".to_owned();
-            self.connector.retry(address, reason, now);
+            let reason = "this host reached its connection limit".to_owned();
+            self.dialer.retry(address, reason, now);
         } else if !self.topology.reaches(peer) {
-            let others = self.others_for(peer);
-            self.send_on(conn, Message::Others(others));
+            let others = self.redirect_candidates(peer);
+            self.send_on(conn, Message::Redirect(others));
         }
-        self.say_full(conn);
-        self.close(conn, "the limit of connections is reached");
+        self.send_limit_reached(conn);
+        self.close(conn, "connection limit reached");
     }
 
-    fn say_full(&mut self, conn: ConnId) {
+    fn send_limit_reached(&mut self, conn: ConnId) {
         let limit = self.active.len() as u32;
         self.send_on(conn, Message::Goodbye(Goodbye::ConnectionLimit { limit }));
     }
 
-    /// Some of the neighbours, and of those that came in vain as well.
-    fn others_for(&mut self, peer: PeerId) -> Vec<(PeerId, SocketAddr)> {
-        let neighbours = self.active.values().filter_map(|conn| self.links.get(conn));
-        let neighbours = neighbours.map(|link| (link.session.peer, link.address()));
-        let turned_away = self
-            .turned_away
+    /// Returns a random sample of neighbours and recently rejected peers, excluding `peer`.
+    fn redirect_candidates(&mut self, peer: PeerId) -> Vec<(PeerId, SocketAddr)> {
+        let neighbours = self
+            .active
+            .values()
+            .filter_map(|conn| self.links.get(conn))
+            .map(|link| (link.session.peer, link.address()));
+        let rejected_peers = self
+            .rejected_peers
             .0
             .iter()
             .map(|(_, peer, address)| (*peer, *address));
         let mut all: Vec<_> = neighbours
-            .chain(turned_away)
+            .chain(rejected_peers)
             .filter(|(other, _)| *other != peer)
             .collect();
         let mut others = Vec::new();
-        while others.len() < TOLD_OF && !all.is_empty() {
+        while others.len() < MAX_REDIRECTS && !all.is_empty() {
             others.push(all.swap_remove(self.rng.random_range(0..all.len())));
         }
         others
     }
 
-    /// Notes the peers that another peer named, because it has no room for this one and they may have.
-    pub(crate) fn handle_others(
+    /// Learns the addresses in a redirect. Redirects on inbound connections are ignored.
+    pub(crate) fn handle_redirect(
         &mut self,
         conn: ConnId,
         others: &[(PeerId, SocketAddr)],
         now: Instant,
     ) {
-        let asked = self
+        let is_outbound = self
             .links
             .get(&conn)
             .is_some_and(|link| link.dialled.is_some());
-        for (peer, address) in others.iter().take(TOLD_OF).filter(|_| asked) {
-            self.connector.learn(*peer, *address, Hint::Seen, now);
+        for (peer, address) in others.iter().take(MAX_REDIRECTS).filter(|_| is_outbound) {
+            self.dialer.learn(*peer, *address, AddressSource::Seen, now);
         }
     }
 }

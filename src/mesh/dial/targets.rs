@@ -1,4 +1,4 @@
-//! The places that the mesh is told to connect to, and the addresses behind their names.
+//! Resolves the configured targets to socket addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -14,32 +14,32 @@ use crate::gather::Gather;
 use crate::mesh::TargetStatus;
 use crate::resolver::Resolver;
 
-/// How long the addresses that were found for a name are used until it is looked up again.
-const REFRESH: Duration = Duration::from_secs(30);
+/// Interval at which resolved names are looked up again.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// How soon a name that was not found is looked up again; doubles up to [`LONGEST_RETRY`].
-const FIRST_RETRY: Duration = Duration::from_secs(1);
-const LONGEST_RETRY: Duration = Duration::from_secs(10);
+/// Initial retry delay after a failed lookup. It doubles up to [`MAX_BACKOFF`].
+const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
-/// What each source says, as it was given.
-pub(crate) type Told = BTreeMap<String, Vec<PeerAddress>>;
+/// The unresolved targets, by source.
+pub(crate) type TargetsBySource = BTreeMap<String, Vec<PeerAddress>>;
 
-/// The addresses of names, or why they have none, as far as they were looked up.
-type Found = BTreeMap<String, Result<Vec<IpAddr>, String>>;
+/// The result of the latest completed lookup of each name.
+type Lookups = BTreeMap<String, Result<Vec<IpAddr>, String>>;
 
-/// Resolves what the sources say, again and again, and tells when anything has changed. Nothing waits for a
-/// name that takes longer.
+/// Resolves the targets periodically and whenever they change, and calls `on_change` with each new
+/// result. A slow lookup does not delay the other targets.
 pub(crate) async fn run(
     resolver: Resolver,
-    mut told: watch::Receiver<Told>,
+    mut configured: watch::Receiver<TargetsBySource>,
     default_port: u16,
-    tell: impl Fn(Vec<TargetStatus>),
+    on_change: impl Fn(Vec<TargetStatus>),
 ) {
     let mut before = Vec::new();
-    let mut found = Found::new();
-    let mut retry = FIRST_RETRY;
+    let mut found = Lookups::new();
+    let mut backoff = INITIAL_BACKOFF;
     loop {
-        let sources = told.borrow_and_update().clone();
+        let sources = configured.borrow_and_update().clone();
         let names = names(&sources);
         found.retain(|name, _| names.contains(name));
         let mut lookups: FuturesUnordered<_> = names
@@ -50,7 +50,7 @@ pub(crate) async fn run(
             let now = targets(&sources, &found, default_port);
             if now != before {
                 before.clone_from(&now);
-                tell(now);
+                on_change(now);
             }
             tokio::select! {
                 looked_up = lookups.next() => match looked_up {
@@ -60,20 +60,25 @@ pub(crate) async fn run(
                     }
                     None => break None,
                 },
-                changed = told.changed() => break Some(changed),
+                changed = configured.changed() => break Some(changed),
             }
         };
         let changed = match changed {
             Some(changed) => changed,
             None => {
                 let is_complete = found.values().all(Result::is_ok);
-                let pause = if is_complete { REFRESH } else { retry };
-                retry = match is_complete {
-                    true => FIRST_RETRY,
-                    false => (retry * 2).min(LONGEST_RETRY),
+                let pause = if is_complete {
+                    REFRESH_INTERVAL
+                } else {
+                    backoff
+                };
+                backoff = if is_complete {
+                    INITIAL_BACKOFF
+                } else {
+                    (backoff * 2).min(MAX_BACKOFF)
                 };
                 tokio::select! {
-                    changed = told.changed() => changed,
+                    changed = configured.changed() => changed,
                     () = sleep(pause) => continue,
                 }
             }
@@ -81,38 +86,42 @@ pub(crate) async fn run(
         if changed.is_err() {
             return;
         }
-        retry = FIRST_RETRY;
+        backoff = INITIAL_BACKOFF;
     }
 }
 
-/// The names that the sources mention, each once.
-fn names(sources: &Told) -> BTreeSet<String> {
-    let peers = sources.values().flatten();
-    let names = peers.filter_map(|peer| match peer.host() {
-        Host::Name(name) => Some(name.clone()),
-        Host::Ip(_) => None,
-    });
-    names.gather()
+/// Returns the distinct host names among the targets.
+fn names(sources: &TargetsBySource) -> BTreeSet<String> {
+    sources
+        .values()
+        .flatten()
+        .filter_map(|peer| match peer.host() {
+            Host::Name(name) => Some(name.clone()),
+            Host::Ip(_) => None,
+        })
+        .gather()
 }
 
-/// What the sources say, with the addresses that are known.
-fn targets(sources: &Told, found: &Found, default_port: u16) -> Vec<TargetStatus> {
-    let all = sources.iter();
-    let all = all.flat_map(|(source, peers)| peers.iter().map(move |peer| (source, peer)));
+/// Combines the targets with the lookup results that are available so far.
+fn targets(sources: &TargetsBySource, found: &Lookups, default_port: u16) -> Vec<TargetStatus> {
+    let all = sources
+        .iter()
+        .flat_map(|(source, peers)| peers.iter().map(move |peer| (source, peer)));
     let target = |(source, peer): (&String, &PeerAddress)| {
         let port = peer.port().unwrap_or(default_port);
         let ips = match peer.host() {
             Host::Ip(ip) => Ok(vec![*ip]),
             Host::Name(name) => match found.get(name) {
                 Some(found) => found.clone(),
-                None => Err("being looked up".to_owned()),
+                None => Err("DNS lookup in progress".to_owned()),
             },
         };
         let (ips, error) = ips.map_or_else(|error| (Vec::new(), Some(error)), |ips| (ips, None));
         TargetStatus {
             target: peer.to_string(),
             source: source.clone(),
-            addresses: { ips.into_iter() }
+            addresses: ips
+                .into_iter()
                 .map(|ip| SocketAddr::new(ip, port))
                 .collect(),
             error,
@@ -128,32 +137,34 @@ mod tests {
     use super::*;
     use crate::config::Paths;
 
-    /// What is told of these sources, one after the other.
-    fn resolve(told: &watch::Sender<Told>) -> mpsc::UnboundedReceiver<Vec<TargetStatus>> {
+    /// Spawns the resolver task and returns the stream of its results.
+    fn resolve(
+        configured: &watch::Sender<TargetsBySource>,
+    ) -> mpsc::UnboundedReceiver<Vec<TargetStatus>> {
         let (sender, resolved) = mpsc::unbounded_channel();
-        let tell = move |targets| sender.send(targets).unwrap_or_default();
+        let on_change = move |targets| sender.send(targets).unwrap_or_default();
         let resolver = Resolver::new(Paths::of_host());
-        tokio::spawn(run(resolver, told.subscribe(), 6783, tell));
+        tokio::spawn(run(resolver, configured.subscribe(), 6783, on_change));
         resolved
     }
 
-    fn source(name: &str, targets: &[&str]) -> Told {
+    fn source(name: &str, targets: &[&str]) -> TargetsBySource {
         let targets = targets.iter().map(|target| target.parse().unwrap());
-        Told::from([(name.to_owned(), targets.collect())])
+        TargetsBySource::from([(name.to_owned(), targets.collect())])
     }
 
     #[tokio::test]
-    async fn addresses_do_not_wait_for_names() {
-        let told = watch::Sender::new(source("settings", &["10.0.0.1", "x.invalid"]));
-        let targets = resolve(&told).recv().await.unwrap();
+    async fn ip_targets_do_not_wait_for_dns() {
+        let configured = watch::Sender::new(source("settings", &["10.0.0.1", "x.invalid"]));
+        let targets = resolve(&configured).recv().await.unwrap();
         assert_eq!(targets[0].addresses, ["10.0.0.1:6783".parse().unwrap()]);
-        assert_eq!(targets[1].error.as_deref(), Some("being looked up"));
+        assert_eq!(targets[1].error.as_deref(), Some("DNS lookup in progress"));
     }
 
     #[tokio::test]
     async fn names_of_the_hosts_file_are_found() {
-        let told = watch::Sender::new(source("settings", &["localhost:1"]));
-        let mut resolved = resolve(&told);
+        let configured = watch::Sender::new(source("settings", &["localhost:1"]));
+        let mut resolved = resolve(&configured);
         resolved.recv().await.unwrap();
         let targets = resolved.recv().await.unwrap();
         let addresses = &targets[0].addresses;
@@ -164,11 +175,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_source_that_says_nothing_more_is_taken_back() {
-        let told = watch::Sender::new(source("command", &["10.0.0.1"]));
-        let mut resolved = resolve(&told);
+    async fn the_targets_of_a_removed_source_are_dropped() {
+        let configured = watch::Sender::new(source("command", &["10.0.0.1"]));
+        let mut resolved = resolve(&configured);
         assert_eq!(resolved.recv().await.unwrap().len(), 1);
-        told.send_replace(Told::new());
+        configured.send_replace(TargetsBySource::new());
         assert_eq!(resolved.recv().await.unwrap(), []);
     }
 }

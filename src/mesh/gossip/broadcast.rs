@@ -1,16 +1,20 @@
-//! How updates travel between neighbours.
+//! Update dissemination, based on Plumtree (Leitão et al., "Epidemic Broadcast Trees", 2007).
 //!
-//! An owner tells its updates to all its neighbours itself. Who is not among them gets them from the
-//! neighbour through which they came first: whoever gets the same updates twice tells the later
-//! sender to stop pushing them. Senders that do not push announce, a little later, how far they
-//! know; so updates whose way was cut find another. That a connection began or is over is announced sooner: it
-//! may be the way itself that was cut.
+//! Each owner has its own broadcast tree. The owner pushes its updates to all of its neighbours.
+//! Every other peer receives them by eager push from its parent, the neighbour that delivered them
+//! first, and prunes any neighbour that delivers a duplicate.
 //!
-//! How long others are waited for grows with the time that neighbours take to answer. On a busy machine all
-//! updates are late; asking several neighbours for the same would make it busier.
+//! Pruned neighbours switch to lazy push: after a delay, they announce their position in a digest
+//! (Plumtree's `IHAVE`). A peer that finds itself behind requests the missing updates (`GRAFT`),
+//! which repairs the tree. Link changes are announced sooner, because the lost link may have been
+//! part of the tree.
 //!
-//! Owners sign their records, so it does not matter who passes them on. That a peer is gone for good is
-//! said by others: nobody believes it of a peer that can be reached, and that peer is told of it.
+//! Timeouts grow with the neighbours' round-trip times. On an overloaded host all updates are late,
+//! and requesting them from several neighbours would only add load.
+//!
+//! Owners sign their records, so relays need not be trusted. The exception is the marker that a
+//! peer was forgotten, which other peers create. It is ignored while that peer is reachable, and
+//! the peer is notified so that it can refute it.
 
 use std::net::SocketAddr;
 use std::ops::Range;
@@ -22,52 +26,55 @@ use rand::RngExt;
 use super::message::{Delta, Digest, Message, Position};
 use super::records::{LinkInfo, PeerInfo};
 use super::replica::Applied;
-use crate::mesh::core::{ConnId, Core};
-use crate::mesh::dial::dialer::Hint;
+use crate::mesh::dial::dialer::AddressSource;
+use crate::mesh::state::{ConnId, MeshState};
 use crate::mesh::{Key, Kind, MeshEvent};
 use crate::types::PeerId;
 
-/// How long announcements are collected. They cost more than the updates themselves, so one is to be about several. The
-/// time is chosen anew each time: of two neighbours that have the same to announce, the later one then hears it first.
-const ANNOUNCE_WAIT: Range<Duration> = Duration::from_millis(500)..Duration::from_secs(2);
+/// Batching delay for lazy-push announcements. An announcement costs more than the update itself,
+/// so each should cover several.
+///
+/// Jittered, so that when two neighbours hold the same update, one announcement usually arrives in
+/// time to suppress the other.
+const LAZY_PUSH_DELAY: Range<Duration> = Duration::from_millis(500)..Duration::from_secs(2);
 
-/// How long announcements are collected once one of them says that a connection began or is over: long enough for what is
-/// pushed to come first.
-const URGENT_WAIT: Duration = Duration::from_millis(100);
+/// Batching delay once an announcement includes a link change. Just long enough for an eager push
+/// to arrive first.
+const URGENT_LAZY_PUSH_DELAY: Duration = Duration::from_millis(100);
 
-/// The least time after a round of passing on what others said, for each owner whose updates it had, and the longest
-/// that this can be. When a large mesh forms, each host says several things in a short time: together they cost
-/// as much as one of them.
-const PASS_ON_WAIT_PER_OWNER: Duration = Duration::from_millis(1);
-const MAX_PASS_ON_WAIT: Duration = Duration::from_millis(250);
+/// Minimum delay after forwarding a batch of updates, per owner in the batch, and the cap on the
+/// total. While a large mesh forms, each host publishes several changes in quick succession, and a
+/// coalesced delta costs no more than a single change.
+const FORWARD_DELAY_PER_OWNER: Duration = Duration::from_millis(1);
+const MAX_FORWARD_DELAY: Duration = Duration::from_millis(250);
 
-/// How long the answer to a question is waited for before somebody else is asked.
-const ANSWER_WAIT: Duration = Duration::from_secs(1);
+/// Time to wait for requested updates before requesting them from another neighbour.
+const GRAFT_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl Core {
-    /// Begins the exchange of updates on a session that this side dialled.
-    pub(crate) fn open(&mut self, conn: ConnId) {
+impl MeshState {
+    /// Starts anti-entropy on a session that this peer initiated.
+    pub(crate) fn start_sync(&mut self, conn: ConnId) {
         let Some(link) = self.links.get(&conn) else {
             return;
         };
-        let digest = match link.was_reachable {
-            true => self
-                .replica
-                .digest_of([self.config.id, link.session.peer], true),
-            false => self.replica.digest(),
+        let digest = if link.was_reachable {
+            self.replica
+                .digest_of([self.config.id, link.session.peer], true)
+        } else {
+            self.replica.digest()
         };
         self.send_digest(conn, digest);
     }
 
-    /// Sends a digest, unless it is about nobody.
+    /// Sends a digest unless it is empty.
     pub(crate) fn send_digest(&mut self, conn: ConnId, digest: Digest) {
         if digest.covers.is_some() || !digest.positions.is_empty() {
             self.send_on(conn, Message::Digest(digest));
         }
     }
 
-    /// Tells a neighbour how far the updates go. It did not read as fast as there were updates, so
-    /// that some were left out; now it has read what was sent, and can ask for the rest.
+    /// Sends a full digest to a slow neighbour whose send queue has drained, so that it can request
+    /// the deltas that were dropped in the meantime.
     pub fn handle_caught_up(&mut self, conn: ConnId) {
         self.send_digest(conn, self.replica.digest());
     }
@@ -78,16 +85,16 @@ impl Core {
         };
         let peer = link.session.peer;
         let first = !std::mem::replace(&mut link.synced, true);
-        let answers = first && link.dialled.is_none();
+        let must_reply = first && link.dialled.is_none();
         let covers_all = digest.covers.is_some();
         let compares_all = !covers_all && !link.was_reachable;
         if !link.lazy.is_empty() {
-            self.announce_soon(now);
+            self.schedule_announce(now);
         }
-        let mut asks = Vec::new();
+        let mut wanted = Vec::new();
         for (owner, theirs) in &digest.positions {
             if self.compare(conn, *owner, *theirs, &digest, now) {
-                asks.push(*owner);
+                wanted.push(*owner);
             }
         }
         for owner in self.replica.missing_in(&digest) {
@@ -96,20 +103,21 @@ impl Core {
             }
             self.push(conn, owner, Position::default());
         }
-        if answers && compares_all {
+        if must_reply && compares_all {
             self.send_digest(conn, self.replica.digest());
             return;
         }
-        if answers {
-            asks.push(peer);
-            asks.push(self.config.id);
+        if must_reply {
+            wanted.push(peer);
+            wanted.push(self.config.id);
         }
-        asks.sort();
-        asks.dedup();
-        self.send_digest(conn, self.replica.digest_of(asks, true));
+        wanted.sort();
+        wanted.dedup();
+        self.send_digest(conn, self.replica.digest_of(wanted, true));
     }
 
-    /// Sends what the neighbour lacks. Returns whether it is to be asked.
+    /// Compares one owner's position with the neighbour's, and pushes or announces anything that
+    /// the neighbour is missing. Returns whether to request updates from the neighbour.
     fn compare(
         &mut self,
         conn: ConnId,
@@ -125,26 +133,26 @@ impl Core {
         };
         let peer = link.session.peer;
         let view = link.views.entry(owner).or_default();
-        // Nobody can know more of this peer than it has said: all is told again.
+        // A neighbour cannot be ahead on this peer's own records. If it is, resend all of them.
         let is_impossible = owner == own && theirs > mine;
         view.known = if is_impossible {
             Position::default()
         } else {
             theirs
         };
-        // Who compares everything wants further updates only of those about whom it lacks some.
-        let subscribes = digest.asks && (digest.covers.is_none() || theirs < mine);
+        // A range digest grafts only the owners for which its sender is behind.
+        let subscribes = digest.is_request && (digest.covers.is_none() || theirs < mine);
         view.eager |= subscribes && owner != own;
         if owner == peer {
             self.parents.insert(owner, conn);
         }
         if theirs < mine {
-            // An owner that knows less of itself has lost what it had stored, or another machine has the same key.
-            if digest.asks || owner == own || owner == peer {
+            // An owner that is behind on its own records has lost its state or has a duplicate.
+            if digest.is_request || owner == own || owner == peer {
                 self.push(conn, owner, theirs);
             } else if !view.eager {
                 link.lazy.insert(owner);
-                self.announce_soon(now);
+                self.schedule_announce(now);
             }
             return false;
         }
@@ -152,39 +160,39 @@ impl Core {
             return false;
         }
         if owner == own {
-            self.outdo(theirs, now);
-            // Another machine may have said it, which has the same key.
+            self.bump_epoch(theirs, now);
+            // Request the records, because they may come from another host with the same key.
             return !theirs.is_forgotten();
         }
         if theirs.is_forgotten() && !self.replica.contains(owner) || theirs.is_far_ahead_of(mine) {
             return false;
         }
         if theirs.is_forgotten() && self.reaches(owner, now) {
-            self.contradict(owner, theirs, conn, now);
+            self.notify_forgotten(owner, theirs, conn, now);
             return false;
         }
-        if let Some((position, asked, at)) = self.asked.get(&owner)
+        if let Some((position, requested_on, at)) = self.requests.get(&owner)
             && *position >= theirs
-            && let Some(link) = self.links.get(asked)
-            && now < *at + ANSWER_WAIT + 2 * link.rtt.unwrap_or_default()
+            && let Some(link) = self.links.get(requested_on)
+            && now < *at + GRAFT_TIMEOUT + 2 * link.rtt.unwrap_or_default()
         {
             return false;
         }
-        self.asked.insert(owner, (theirs, conn, now));
+        self.requests.insert(owner, (theirs, conn, now));
         true
     }
 
-    /// Tells a peer that somebody believes it to be gone for good, although it can be reached. The peer then begins a
-    /// new epoch. It is told at most once a second.
-    fn contradict(&mut self, owner: PeerId, theirs: Position, from: ConnId, now: Instant) {
-        let told = self.asked.get(&owner).map(|(_, _, at)| *at);
-        let next = self.way(owner).map(|(next, _)| next);
+    /// Notifies a reachable peer that it has been marked as forgotten, so that it starts a new
+    /// epoch. Rate limited to once per second.
+    fn notify_forgotten(&mut self, owner: PeerId, theirs: Position, from: ConnId, now: Instant) {
+        let last_sent = self.requests.get(&owner).map(|(_, _, at)| *at);
+        let next = self.route(owner).map(|(next, _)| next);
         if let Some(next) = next.filter(|next| *next != from)
-            && told.is_none_or(|at| now >= at + ANSWER_WAIT)
+            && last_sent.is_none_or(|at| now >= at + GRAFT_TIMEOUT)
         {
-            self.asked.insert(owner, (theirs, next, now));
+            self.requests.insert(owner, (theirs, next, now));
             let digest = Digest {
-                asks: false,
+                is_request: false,
                 covers: None,
                 positions: vec![(owner, theirs)],
             };
@@ -208,12 +216,12 @@ impl Core {
     pub(crate) fn handle_delta(&mut self, conn: ConnId, delta: Delta, now: Instant) {
         let link = self.links.get(&conn);
         let from_owner = link.is_some_and(|link| link.session.peer == delta.owner);
-        if self.lets_in(&delta, from_owner, now) {
-            self.take_delta(conn, delta, now);
+        if self.authorize_delta(&delta, from_owner, now) {
+            self.process_delta(conn, delta, now);
         }
     }
 
-    fn take_delta(&mut self, conn: ConnId, delta: Delta, now: Instant) {
+    fn process_delta(&mut self, conn: ConnId, delta: Delta, now: Instant) {
         let owner = delta.owner;
         let theirs = Position {
             epoch: delta.epoch,
@@ -222,41 +230,43 @@ impl Core {
         let Some(link) = self.links.get_mut(&conn) else {
             return;
         };
-        let teller = link.session.peer;
+        let sender = link.session.peer;
         let view = link.views.entry(owner).or_default();
         view.known = view.known.max(theirs);
         if owner == self.config.id {
-            let twin = twin_in(&delta, self.config.instance);
-            self.seek_twin(&twin, now);
+            let duplicate = duplicate_addresses(&delta, self.config.instance);
+            self.verify_duplicate(&duplicate, now);
         } else if theirs.is_forgotten() && self.reaches(owner, now) {
-            self.contradict(owner, theirs, conn, now);
+            self.notify_forgotten(owner, theirs, conn, now);
             return;
-        } else if owner != teller && theirs.is_far_ahead_of(self.replica.position(owner)) {
+        } else if owner != sender && theirs.is_far_ahead_of(self.replica.position(owner)) {
             return;
         }
-        match self.take_updates(delta, teller, now) {
+        match self.apply_updates(delta, sender, now) {
             Applied::Updated { .. } => {
                 self.parents.insert(owner, conn);
-                self.asked.remove(&owner);
+                self.requests.remove(&owner);
             }
             Applied::Known => self.prune(conn, owner, theirs),
             Applied::Gap => {
                 let digest = self.replica.digest_of([owner], true);
                 self.send_digest(conn, digest);
             }
-            Applied::Own(theirs) => self.outdo(theirs, now),
+            Applied::Own(theirs) => self.bump_epoch(theirs, now),
             Applied::Refused(reason) => {
-                let from = self.links.get(&conn).map(|link| link.session.remote);
-                let from = from.map_or_else(String::new, |from| from.to_string());
-                self.warn(format!("updates from {from} were refused: {reason}"));
+                let from = self
+                    .links
+                    .get(&conn)
+                    .map_or_else(String::new, |link| link.session.remote.to_string());
+                self.warn(format!("rejected gossip update from {from}: {reason}"));
             }
         }
     }
 
-    /// Takes in updates, and does what follows from them.
-    pub(crate) fn take_updates(&mut self, delta: Delta, teller: PeerId, now: Instant) -> Applied {
+    /// Applies a delta to the replica and processes the changed records.
+    pub(crate) fn apply_updates(&mut self, delta: Delta, sender: PeerId, now: Instant) -> Applied {
         let owner = delta.owner;
-        let mut applied = self.replica.apply(delta, teller, now);
+        let mut applied = self.replica.apply(delta, sender, now);
         if let Applied::Updated {
             before,
             changes,
@@ -267,11 +277,11 @@ impl Core {
             *changed = (*before).min(*changed);
             let changes = std::mem::take(changes);
             if *forgotten {
-                self.note_forgotten(owner, changes, now);
+                self.handle_forgotten(owner, changes, now);
                 return applied;
             }
             for (key, value) in changes {
-                self.interpret(owner, key, value, now);
+                self.process_record(owner, key, value, now);
             }
             if *before == Position::default() || before.is_forgotten() {
                 self.touched.insert(owner);
@@ -302,8 +312,8 @@ impl Core {
         }
     }
 
-    /// What a changed record means to the mesh itself and to the layers above.
-    pub(crate) fn interpret(
+    /// Updates the mesh's own state for a changed record, and emits the corresponding event.
+    pub(crate) fn process_record(
         &mut self,
         owner: PeerId,
         key: Key,
@@ -311,14 +321,14 @@ impl Core {
         now: Instant,
     ) {
         match key.kind {
-            Kind::LINK => self.interpret_link(owner, &key, value.as_ref(), now),
+            Kind::LINK => self.process_link_record(owner, &key, value.as_ref(), now),
             Kind::PEER => {
-                self.interpret_info(owner, value.as_ref(), now);
+                self.process_peer_record(owner, value.as_ref(), now);
                 self.event(MeshEvent::Record { owner, key, value });
             }
             Kind::REMOVED => {
                 if let Some(value) = &value {
-                    self.take_removal(owner, &key, value, now);
+                    self.apply_removal(owner, &key, value, now);
                 }
                 self.event(MeshEvent::Record { owner, key, value });
             }
@@ -326,11 +336,11 @@ impl Core {
         }
     }
 
-    fn interpret_info(&mut self, owner: PeerId, value: Option<&Bytes>, now: Instant) {
+    fn process_peer_record(&mut self, owner: PeerId, value: Option<&Bytes>, now: Instant) {
         match value.and_then(|value| PeerInfo::decode(value)) {
             Some(info) => {
-                self.connector.advertise(owner, &info.addresses, now);
-                self.persist_soon(now);
+                self.dialer.advertise(owner, &info.addresses, now);
+                self.schedule_persist(now);
                 self.infos.insert(owner, info);
             }
             None => {
@@ -340,7 +350,13 @@ impl Core {
         self.touched.insert(owner);
     }
 
-    fn interpret_link(&mut self, owner: PeerId, key: &Key, value: Option<&Bytes>, now: Instant) {
+    fn process_link_record(
+        &mut self,
+        owner: PeerId,
+        key: &Key,
+        value: Option<&Bytes>,
+        now: Instant,
+    ) {
         let Some(neighbour) = LinkInfo::neighbour(key) else {
             return;
         };
@@ -351,13 +367,13 @@ impl Core {
             self.announce_to(owner, neighbour, now);
             return;
         }
-        self.topology.claim(owner, neighbour);
+        self.topology.advertise(owner, neighbour);
         self.learn_address(owner, neighbour, now);
         self.learn_address(neighbour, owner, now);
     }
 
-    /// Takes the address at which a peer says to have met another, if the other says as well that the
-    /// two are connected: nobody can have places dialled in the name of peers that it never met.
+    /// Learns the address of `of` from the link record of `from`, provided that both ends advertise
+    /// the link. This stops a peer from directing dials in the name of peers it never connected to.
     fn learn_address(&mut self, from: PeerId, of: PeerId, now: Instant) {
         let own = self.config.id;
         if from == own || of == own || self.replica.get(of, &LinkInfo::key(from)).is_none() {
@@ -365,18 +381,18 @@ impl Core {
         }
         let value = self.replica.get(from, &LinkInfo::key(of));
         if let Some(info) = value.and_then(LinkInfo::decode) {
-            let hint = if info.dialled {
-                Hint::Reached
+            let source = if info.dialled {
+                AddressSource::Reached
             } else {
-                Hint::Seen
+                AddressSource::Seen
             };
-            self.connector.learn(of, info.address, hint, now);
-            self.persist_soon(now);
+            self.dialer.learn(of, info.address, source, now);
+            self.schedule_persist(now);
         }
     }
 
-    /// Has a neighbour told how far an owner is known here, because it may not hear it from the
-    /// owner itself any more.
+    /// Schedules an announcement of the position of `owner` to a neighbour that may have lost its
+    /// direct link to that owner.
     fn announce_to(&mut self, neighbour: PeerId, owner: PeerId, now: Instant) {
         let Some(conn) = self.active.get(&neighbour) else {
             return;
@@ -386,18 +402,18 @@ impl Core {
             && owner != self.config.id
         {
             link.lazy.insert(owner);
-            self.announce_soon(now);
+            self.schedule_announce(now);
         }
     }
 
-    fn announce_soon(&mut self, now: Instant) {
-        if self.lazy_at.is_none() {
-            let wait = self.rng.random_range(ANNOUNCE_WAIT);
-            self.lazy_at = Some(now + wait + 2 * self.round_trip());
+    fn schedule_announce(&mut self, now: Instant) {
+        if self.announce_at.is_none() {
+            let wait = self.rng.random_range(LAZY_PUSH_DELAY);
+            self.announce_at = Some(now + wait + 2 * self.round_trip());
         }
     }
 
-    /// How long neighbours take to answer, on average.
+    /// Returns the mean round-trip time of all sessions.
     fn round_trip(&self) -> Duration {
         let known = self.links.values().filter_map(|link| link.rtt);
         let (sum, count) = known.fold((Duration::ZERO, 0), |(sum, count), rtt| {
@@ -406,20 +422,20 @@ impl Core {
         sum / count.max(1)
     }
 
-    /// Pushes all that has changed since the last time.
+    /// Pushes this peer's own changes, forwards those of other peers and sends pending prunes.
     pub(crate) fn push_changes(&mut self, now: Instant) {
         if self.changed.remove(&self.config.id).is_some() {
             self.push_own();
         }
-        self.pass_at = None;
-        if self.pass_from > now && !self.changed.is_empty() {
-            self.pass_at = Some(self.pass_from);
+        self.forward_at = None;
+        if self.next_forward > now && !self.changed.is_empty() {
+            self.forward_at = Some(self.next_forward);
         } else if !self.changed.is_empty() {
-            let wait = PASS_ON_WAIT_PER_OWNER * self.changed.len() as u32;
-            self.pass_from = now + wait.min(MAX_PASS_ON_WAIT);
+            let wait = FORWARD_DELAY_PER_OWNER * self.changed.len() as u32;
+            self.next_forward = now + wait.min(MAX_FORWARD_DELAY);
             for (owner, before) in std::mem::take(&mut self.changed) {
-                self.cache.note(owner, now);
-                self.pass_on(owner, before, now);
+                self.cache.mark_dirty(owner, now);
+                self.forward(owner, before, now);
             }
         }
         for (conn, owners) in std::mem::take(&mut self.prunes) {
@@ -439,13 +455,13 @@ impl Core {
         }
     }
 
-    fn pass_on(&mut self, owner: PeerId, before: Position, now: Instant) {
+    fn forward(&mut self, owner: PeerId, before: Position, now: Instant) {
         let mine = self.replica.position(owner);
         let is_urgent = self.urgent.remove(&owner);
         let mut pushes = Vec::new();
         let mut announces = false;
         for (peer, conn) in &self.active {
-            // It hears them from the owner.
+            // This neighbour receives the updates directly from the owner.
             if self.topology.covered(owner, *peer) {
                 continue;
             }
@@ -464,18 +480,18 @@ impl Core {
             }
         }
         if announces {
-            self.announce_soon(now);
+            self.schedule_announce(now);
         }
         if announces && is_urgent {
-            let soon = now + URGENT_WAIT + self.round_trip();
-            self.lazy_at = self.lazy_at.map(|at| at.min(soon));
+            let soon = now + URGENT_LAZY_PUSH_DELAY + self.round_trip();
+            self.announce_at = self.announce_at.map(|at| at.min(soon));
         }
         for (conn, known) in pushes {
             self.push(conn, owner, known.max(before));
         }
     }
 
-    /// Tells neighbours how far updates are known here that they do not get pushed from here.
+    /// Sends the pending lazy-push announcements.
     pub(crate) fn announce(&mut self) {
         let all: Vec<_> = self.active.values().copied().collect();
         for conn in all {
@@ -497,17 +513,20 @@ impl Core {
         }
     }
 
-    /// Asks others for the updates that used to come over a session that is no more.
-    pub(crate) fn find_parents(&mut self, lost: ConnId) {
+    /// Repairs the broadcast trees that used the lost session, by grafting onto a random neighbour.
+    pub(crate) fn repair_trees(&mut self, lost: ConnId) {
         let lost_parents = self.parents.iter().filter(|(_, conn)| **conn == lost);
-        let lost_answers = self.asked.iter().filter(|(_, (_, conn, _))| *conn == lost);
+        let lost_requests = self
+            .requests
+            .iter()
+            .filter(|(_, (_, conn, _))| *conn == lost);
         let mut orphans: Vec<_> = lost_parents.map(|(owner, _)| *owner).collect();
-        orphans.extend(lost_answers.map(|(owner, _)| *owner));
+        orphans.extend(lost_requests.map(|(owner, _)| *owner));
         orphans.retain(|owner| !self.active.contains_key(owner));
         orphans.sort();
         orphans.dedup();
         self.parents.retain(|_, conn| *conn != lost);
-        self.asked.retain(|_, (_, conn, _)| *conn != lost);
+        self.requests.retain(|_, (_, conn, _)| *conn != lost);
         if orphans.is_empty() || self.active.is_empty() {
             return;
         }
@@ -519,11 +538,15 @@ impl Core {
     }
 }
 
-/// Where another machine listens that says these updates under the key of a peer, of which this is the
-/// start that is known.
-fn twin_in(delta: &Delta, instance: u64) -> Vec<SocketAddr> {
-    let infos = delta.entries.iter().filter(|e| e.key == PeerInfo::key());
-    let infos = infos.filter_map(|entry| PeerInfo::decode(entry.value.as_ref()?));
-    let others = infos.filter(|info| info.instance != instance);
-    others.flat_map(|info| info.addresses).collect()
+/// Returns the addresses advertised in `delta` by any instance other than `instance`. For a delta
+/// with this peer's own records, these may belong to a host with the same key.
+fn duplicate_addresses(delta: &Delta, instance: u64) -> Vec<SocketAddr> {
+    delta
+        .entries
+        .iter()
+        .filter(|entry| entry.key == PeerInfo::key())
+        .filter_map(|entry| PeerInfo::decode(entry.value.as_ref()?))
+        .filter(|info| info.instance != instance)
+        .flat_map(|info| info.addresses)
+        .collect()
 }

@@ -1,8 +1,8 @@
-//! What peers say to each other inside a session.
+//! The messages that peers exchange within a session.
 //!
-//! Messages are in postcard's form, in which the first byte names the kind. A kind that
-//! is not known is skipped, so that a newer peer may say more than an older one understands;
-//! fields are only ever added at the end of a message, where an older peer does not look.
+//! Messages are encoded with postcard, so the first byte is the message type. For forward
+//! compatibility, receivers skip unknown types and ignore trailing bytes. New types and new fields
+//! must therefore be added only at the end.
 
 use std::net::SocketAddr;
 
@@ -14,188 +14,190 @@ use crate::mesh::signature::Signature;
 use crate::mesh::{Key, Kind};
 use crate::types::PeerId;
 
-/// Longest message, encoded: all records of one peer, which travel together, because one signature
-/// covers them.
+/// Maximum size of an encoded message, in bytes. A message must be able to hold all records of one
+/// peer, because a single signature covers them.
 pub const MAX_MESSAGE: usize = 6 << 20;
 
-/// Longest value of a record: half of what all records of a peer may take.
+/// Maximum size of a record value, in bytes: half the quota for all records of a peer.
 pub const MAX_VALUE: usize = 2 << 20;
 
-/// Longest payload of a routed message.
+/// Maximum payload size of a routed message, in bytes.
 pub const MAX_PAYLOAD: usize = 32 * 1024;
 
-/// Longest name of a record.
+/// Maximum length of a record identifier, in bytes.
 pub const MAX_KEY_ID: usize = 255;
 
-/// How many starts a peer may have made of which nobody has heard: more than a daemon manages that
-/// fails and is started again every ten seconds for three months.
+/// Maximum plausible jump in a peer's start counter. This exceeds the number of restarts of a
+/// daemon that crashes every ten seconds for three months.
 const MAX_STARTS_AHEAD: u64 = 1 << 20;
 
-/// How far the updates of one owner are known.
+/// A position in the sequence of one owner's changes, ordered by epoch and then by version.
 #[derive(
     Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize,
 )]
 pub struct Position {
-    /// The epoch of the owner: it grows whenever the owner begins to number its changes anew, as it does at each start.
+    /// The record epoch. It increases whenever the owner restarts its version numbers, as it does
+    /// at every start.
     pub epoch: u64,
-    /// All changes up to this one are known. `FORGOTTEN` stands behind the last of them.
+    /// The version of the latest change included, or [`FORGOTTEN`](Self::FORGOTTEN).
     pub version: u64,
 }
 
 impl Position {
-    /// The version of an owner that is gone for good: greater than any it gave itself.
+    /// The version that marks an owner as permanently removed. It is higher than any real version.
     pub const FORGOTTEN: u64 = u64::MAX;
 
-    /// Whether the epoch is too much later than the `known` one for the owner to have reached it. Accepting it would
-    /// leave the owner no room for further epochs.
+    /// Returns whether the epoch is implausibly far ahead of `known`. Accepting such an epoch could
+    /// leave the owner without any higher epoch to move to.
     pub(crate) fn is_far_ahead_of(self, known: Self) -> bool {
         self.epoch >> 32 > (known.epoch >> 32) + MAX_STARTS_AHEAD
     }
 
-    /// Whether the position says that the owner is gone for good.
+    /// Returns whether this position marks the owner as permanently removed.
     pub fn is_forgotten(self) -> bool {
         self.version == Self::FORGOTTEN
     }
 }
 
-/// A record in a message.
+/// A record or tombstone in a [`Delta`].
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
     /// The record's key.
     pub key: Key,
-    /// The change of its owner that made it what it is.
+    /// The version at which the record last changed.
     pub version: u64,
-    /// What it says; `None` once it is gone.
+    /// The value, or `None` for a tombstone.
     pub value: Option<Bytes>,
 }
 
-/// The changes of one owner after one version up to another.
+/// The changes to one owner's records between two versions.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Delta {
     /// The owner of the records.
     pub owner: PeerId,
     /// The epoch of the owner's records.
     pub epoch: u64,
-    /// The version that the receiver must have to make sense of it; 0 for all there is.
+    /// The version that the receiver must already have, or 0 for a full snapshot.
     pub from: u64,
-    /// The version that the receiver has with it.
+    /// The receiver's version after applying the delta.
     pub to: u64,
-    /// Tombstones up to this version are not kept any more.
+    /// Tombstones up to this version have been garbage collected.
     pub collected: u64,
-    /// The records whose last change is in `from + 1 ..= to`, in the order of their versions.
+    /// The records that last changed in `from + 1 ..= to`, in ascending version order.
     pub entries: Vec<Entry>,
-    /// The owner's signature of all its records as they are at the version `to`. That a peer is gone for
-    /// good is said by others, without one.
+    /// The owner's signature over all its records at version `to`. A forgotten marker is created by
+    /// other peers and is unsigned.
     pub signature: Option<Signature>,
 }
 
-/// How far the sender knows the updates of some owners. The receiver asks for what it lacks itself.
+/// The sender's positions for a set of owners. The receiver requests any updates it is missing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {
-    /// Whether the receiver is to send what the sender lacks, even if the sender will probably
-    /// hear it from elsewhere.
-    pub asks: bool,
-    /// First and last of the owners about which everything is said: one of these that is not in
-    /// `positions` is unknown to the sender.
+    /// Whether this is a request (Plumtree's `GRAFT`) rather than an announcement (`IHAVE`). The
+    /// receiver of a request sends the missing updates even if they are likely to arrive by another
+    /// path.
+    pub is_request: bool,
+    /// An inclusive range of owners for which `positions` is exhaustive. An owner in this range
+    /// that is not listed is unknown to the sender.
     pub covers: Option<(PeerId, PeerId)>,
-    /// Owners in ascending order, and how far each is known.
+    /// The position of each owner, in ascending owner order.
     pub positions: Vec<(PeerId, Position)>,
 }
 
-/// A message for one peer, handed on from neighbour to neighbour.
+/// A unicast message, forwarded hop by hop.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Routed {
     /// The sender.
     pub from: PeerId,
     /// The receiver.
     pub to: PeerId,
-    /// How many more times it may be handed on.
+    /// The number of times that the message may still be forwarded.
     pub ttl: u8,
-    /// The part of the daemon that the message is for.
+    /// The message type.
     pub kind: Kind,
-    /// The contents.
+    /// The message body.
     pub payload: Bytes,
-    /// Grows with each message that the sender signs.
-    pub number: u64,
-    /// The sender's signature, where others pass the message on.
+    /// The sequence number of a signed message, for replay protection.
+    pub sequence: u64,
+    /// The sender's signature. Required if the message is relayed.
     pub signature: Option<Signature>,
 }
 
 impl Routed {
-    /// The bytes that the sender signs.
-    pub(crate) fn signed_part(&self) -> Vec<u8> {
+    /// Returns the bytes covered by the signature.
+    pub(crate) fn signed_bytes(&self) -> Vec<u8> {
         let ids = [self.from.as_bytes().as_slice(), self.to.as_bytes()].concat();
-        let number = self.number.to_be_bytes();
+        let sequence = self.sequence.to_be_bytes();
         [
             b"weave message 1".as_slice(),
             &ids,
             &[self.kind.0],
-            &number,
+            &sequence,
             &self.payload,
         ]
         .concat()
     }
 }
 
-/// Why the other side closes the session.
+/// The sender's reason for closing a session.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Goodbye {
-    /// The other side has as many sessions as it may have.
+    /// The sender has reached its session limit.
     ConnectionLimit {
-        /// The largest number of sessions.
+        /// The sender's session limit.
         limit: u32,
     },
-    /// Another session with the same peer stays open.
-    Duplicate,
-    /// Another machine has the same key as the receiver, and its session stays. The receiver has been
-    /// told where that machine is.
-    Cloned,
-    /// The other side shuts down.
+    /// Another session between the same two peers is being kept.
+    DuplicateSession,
+    /// Another host has the receiver's key and keeps its session. That host's address was sent in a
+    /// preceding [`Message::DuplicateAt`].
+    DuplicateIdentity,
+    /// The sender is shutting down.
     Shutdown,
 }
 
-/// What peers say to each other inside a session. Kinds are only ever added at the end.
+/// A message within a session. New variants must be added at the end.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// Are you there? To be answered with `Pong` and the same number.
+    /// A liveness check. The receiver replies with a `Pong` that carries the same number.
     Ping(u64),
-    /// The answer to `Ping`.
+    /// The reply to a `Ping`.
     Pong(u64),
-    /// The positions up to which the sender knows each owner's records.
+    /// An announcement of, or request for, updates.
     Digest(Digest),
-    /// New records of one owner.
+    /// Changes to one owner's records.
     Delta(Delta),
-    /// The sender has the updates of these owners from elsewhere and need not be pushed them.
+    /// Switches these owners to lazy push, because the sender gets their updates elsewhere.
     Prune(Vec<PeerId>),
-    /// A message for one peer.
+    /// A unicast message.
     Routed(Routed),
-    /// The sender closes the session.
+    /// The sender is closing the session.
     Goodbye(Goodbye),
-    /// Another machine with the receiver's key is said to listen at these addresses.
-    Twin(Vec<SocketAddr>),
-    /// Peers that may have room for a session, where the sender has none, and where they listen.
-    Others(Vec<(PeerId, SocketAddr)>),
-    /// What the sender knows in a few numbers, by which the receiver sees whether it knows the same.
+    /// An unverified report that a host with the receiver's key listens at these addresses.
+    DuplicateAt(Vec<SocketAddr>),
+    /// Other peers to try, because the sender has reached its session limit.
+    Redirect(Vec<(PeerId, SocketAddr)>),
+    /// Checksums of the sender's positions, one per range of owners, for anti-entropy.
     Summary(Vec<u32>),
 }
 
-/// How many kinds of messages there are.
+/// The number of [`Message`] variants.
 const KINDS: u8 = 10;
 
-/// Why bytes cannot be decoded as a message.
+/// An error decoding a [`Message`].
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum DecodeError {
-    /// The message has no bytes.
-    #[error("expected a message, got no bytes")]
+    /// The input is empty.
+    #[error("received an empty message")]
     Empty,
-    /// Longer than any message may be.
-    #[error("expected a message of at most {MAX_MESSAGE} bytes, got {0}")]
+    /// The input exceeds [`MAX_MESSAGE`].
+    #[error("message of {0} bytes exceeds the limit of {MAX_MESSAGE} bytes")]
     TooLong(usize),
-    /// The rest does not fit the kind.
-    #[error("expected a message of kind {kind}, got {length} bytes of something else")]
+    /// The body is not valid for the message type.
+    #[error("malformed message of type {kind} ({length} bytes)")]
     Malformed {
-        /// The kind that the first byte names.
+        /// The message type in the first byte.
         kind: u8,
         /// The length in bytes.
         length: usize,
@@ -203,16 +205,17 @@ pub enum DecodeError {
 }
 
 impl Message {
-    /// The bytes that go over the wire.
+    /// Encodes the message for the wire.
     pub fn encode(&self) -> Vec<u8> {
-        // Serializing fails only for sequences of unknown length and full buffers; neither is here.
+        // Postcard fails only on sequences of unknown length and on full buffers; neither applies.
         postcard::to_stdvec(self).unwrap_or_default()
     }
 
-    /// The message in these bytes, or `None` for one of a kind that only newer peers know.
+    /// Decodes a message. Returns `None` for an unknown type, which a newer peer may send.
     ///
     /// # Errors
-    /// Bytes that no peer would send.
+    ///
+    /// Fails if the input is empty, too long or malformed.
     pub fn decode(bytes: &[u8]) -> Result<Option<Self>, DecodeError> {
         let length = bytes.len();
         if length > MAX_MESSAGE {
@@ -269,8 +272,8 @@ mod tests {
         prop_oneof![
             any::<u64>().prop_map(Message::Ping),
             any::<u64>().prop_map(Message::Pong),
-            digest.prop_map(|(asks, covers, positions)| Message::Digest(Digest {
-                asks,
+            digest.prop_map(|(is_request, covers, positions)| Message::Digest(Digest {
+                is_request,
                 covers,
                 positions,
             })),
@@ -292,25 +295,25 @@ mod tests {
                 ttl,
                 kind: Kind(kind),
                 payload,
-                number: 7,
+                sequence: 7,
                 signature: None,
             })),
             any::<u32>().prop_map(|limit| Message::Goodbye(Goodbye::ConnectionLimit { limit })),
-            Just(Message::Goodbye(Goodbye::Cloned)),
-            prop::collection::vec(any::<([u8; 4], u16)>(), 0..5).prop_map(|twin| {
-                Message::Twin(twin.into_iter().map(SocketAddr::from).collect())
+            Just(Message::Goodbye(Goodbye::DuplicateIdentity)),
+            prop::collection::vec(any::<([u8; 4], u16)>(), 0..5).prop_map(|duplicate| {
+                Message::DuplicateAt(duplicate.into_iter().map(SocketAddr::from).collect())
             }),
             prop::collection::vec(any::<u32>(), 0..40).prop_map(Message::Summary),
             prop::collection::vec((peer(), any::<([u8; 4], u16)>()), 0..5).prop_map(|others| {
                 let others = others.into_iter();
-                Message::Others(others.map(|(peer, at)| (peer, at.into())).collect())
+                Message::Redirect(others.map(|(peer, at)| (peer, at.into())).collect())
             }),
         ]
     }
 
     proptest! {
         #[test]
-        fn messages_survive_the_wire(message in message()) {
+        fn messages_round_trip(message in message()) {
             prop_assert_eq!(Message::decode(&message.encode()), Ok(Some(message)));
         }
 
@@ -327,7 +330,7 @@ mod tests {
         }
 
         #[test]
-        fn kinds_that_newer_peers_know_are_skipped(kind in KINDS.., body in bytes()) {
+        fn unknown_message_types_are_skipped(kind in KINDS.., body in bytes()) {
             let encoded = [&[kind], body.as_ref()].concat();
             prop_assert_eq!(Message::decode(&encoded), Ok(None));
         }

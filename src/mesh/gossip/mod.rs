@@ -1,8 +1,8 @@
-//! How records spread: what each peer knows, what it pushes, and how the mesh is connected.
+//! Record replication: the local replica, the gossip protocol and the topology derived from it.
 
 pub(crate) mod broadcast;
 pub mod message;
-mod owner;
+mod record_set;
 pub mod records;
 pub mod replica;
 mod summary;

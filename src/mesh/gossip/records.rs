@@ -1,4 +1,4 @@
-//! The records by which the mesh describes itself.
+//! The records that describe the mesh itself: its peers and their links.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -9,69 +9,69 @@ use crate::mesh::session::membership::Proof;
 use crate::mesh::{Key, Kind, codec};
 use crate::types::PeerId;
 
-/// The form of both records.
-const FORM: u8 = 1;
+/// Format version of both record types.
+const FORMAT: u8 = 1;
 
-/// What a peer says of itself in its one record of [`Kind::PEER`].
+/// A peer's metadata, published as its only [`Kind::PEER`] record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PeerInfo {
     /// The peer's nickname.
     pub nickname: String,
     /// The version of its daemon.
     pub version: String,
-    /// The peer's addresses, the best first.
+    /// The peer's addresses, in order of preference.
     pub addresses: Vec<SocketAddr>,
-    /// A number that differs each time the daemon starts.
+    /// The instance number, which changes with every start of the daemon.
     pub instance: u64,
-    /// Where others send it frames, if that is not where they are connected with it.
+    /// The address on which the peer receives frames, if it differs from the session address.
     pub data_path: Option<IpAddr>,
-    /// What proves that its host belongs to a swarm.
+    /// The proof of the host's swarm membership.
     pub proof: Option<Proof>,
 }
 
 impl PeerInfo {
-    /// The name of the record.
+    /// Returns the key of the record.
     pub fn key() -> Key {
         Key::new(Kind::PEER, Bytes::new())
     }
 
-    /// The value of the record.
+    /// Encodes the record value.
     pub fn encode(&self) -> Bytes {
-        codec::encode(FORM, self)
+        codec::encode(FORMAT, self)
     }
 
-    /// What the value of such a record says, if it is one.
+    /// Decodes a record value. Returns `None` if it is malformed or has an unknown format.
     pub fn decode(value: &[u8]) -> Option<Self> {
-        codec::decode(FORM, value).ok()
+        codec::decode(FORMAT, value).ok()
     }
 }
 
-/// What a peer says of one direct connection, in a record of [`Kind::LINK`].
+/// One end of a session, published as a [`Kind::LINK`] record.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LinkInfo {
-    /// The address at which the peer believes that the neighbour listens.
+    /// The address at which the neighbour is believed to listen.
     pub address: SocketAddr,
-    /// Whether it reached the neighbour there; otherwise the neighbour came from that address.
+    /// Whether the owner dialled `address`. Otherwise it is inferred from an inbound connection.
     pub dialled: bool,
 }
 
 impl LinkInfo {
-    /// The name of the record of the link with this neighbour.
+    /// Returns the key of the record for the link to `neighbour`.
     pub fn key(neighbour: PeerId) -> Key {
         Key::new(Kind::LINK, neighbour.as_bytes().to_vec())
     }
 
-    /// The value of the record.
+    /// Encodes the record value.
     pub fn encode(&self) -> Bytes {
-        codec::encode(FORM, self)
+        codec::encode(FORMAT, self)
     }
 
-    /// What the value of such a record says, if it is one.
+    /// Decodes a record value. Returns `None` if it is malformed or has an unknown format.
     pub fn decode(value: &[u8]) -> Option<Self> {
-        codec::decode(FORM, value).ok()
+        codec::decode(FORMAT, value).ok()
     }
 
-    /// The neighbour that a record of this name is about.
+    /// Extracts the neighbour from the key of a link record.
     pub fn neighbour(key: &Key) -> Option<PeerId> {
         Some(PeerId::from_bytes(key.id.as_ref().try_into().ok()?))
     }

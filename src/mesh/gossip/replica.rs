@@ -1,11 +1,11 @@
-//! The records of all peers as this one knows them.
+//! The local replica of all peers' records.
 //!
-//! An owner numbers its changes; a replica at version `v` has the last change of every record up
-//! to `v`. Taking in updates is therefore a matter of comparing positions: it does not matter in
-//! which order, how often or by which way they come.
+//! Each owner numbers its changes, and a replica at version `v` holds the latest change to every
+//! record up to `v`. Applying a delta only requires comparing positions, so replicas converge
+//! regardless of the order, duplication or path of the deltas.
 //!
-//! An owner signs all its records as they are at one position. Whoever takes in a change checks that what
-//! it then knows is what the owner signed; so it does not matter either who passed the change on.
+//! An owner signs its entire record set at each position. The receiver of a delta verifies that the
+//! resulting set matches the signature, so relays need not be trusted.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -14,73 +14,72 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 
 use super::message::{Delta, Digest, MAX_KEY_ID, MAX_VALUE, Position};
-use super::owner::{OWNER_COST, Owner, RECORD_COST, size, summary};
+use super::record_set::{OWNER_COST, RECORD_COST, RecordSet, signed_hash, size};
 use crate::gather::Gather;
 use crate::mesh::Key;
 use crate::mesh::signature::Signer;
 use crate::types::PeerId;
 
-/// How long the owner keeps a tombstone. Who was away for longer gets all records anew.
-const TOMBSTONES_STAY: Duration = Duration::from_secs(600);
+/// How long an owner keeps a tombstone. A peer that was offline for longer gets a full snapshot.
+const TOMBSTONE_RETENTION: Duration = Duration::from_secs(600);
 
-/// Most tombstones an owner keeps.
+/// Maximum number of tombstones that an owner keeps.
 const MAX_TOMBSTONES: usize = 1024;
 
-/// Most owners, so that a broken member cannot fill the memory.
+/// Maximum number of owners, so that a faulty peer cannot exhaust this host's memory.
 const MAX_OWNERS: usize = 8192;
 
-/// Most memory for what one neighbour tells, about itself and about others. A mesh of 200 hosts with
-/// 200 containers each needs about a fifth of it.
-const MAX_TOLD_BYTES: usize = 256 << 20;
+/// Memory quota for all records received from one neighbour, including relayed ones. A mesh of 200
+/// hosts with 200 containers each needs about a fifth of it.
+const MAX_BYTES_PER_NEIGHBOUR: usize = 256 << 20;
 
-/// The result of a delta.
+/// The outcome of applying a delta.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Applied {
-    /// All records of the delta were known.
+    /// The delta contained nothing new.
     Known,
-    /// The delta had new records.
+    /// The delta was applied.
     Updated {
-        /// The position before the delta.
+        /// The owner's previous position.
         before: Position,
-        /// Records that look different than before.
+        /// The records whose value changed.
         changes: Vec<(Key, Option<Bytes>)>,
-        /// Whether the owner has left the mesh for good.
+        /// Whether the owner was removed permanently.
         forgotten: bool,
     },
-    /// Records before the delta are missing.
+    /// The delta builds on changes that the replica is missing.
     Gap,
-    /// The delta is about this peer and knows more than this peer has said.
+    /// The delta is for this peer's own records and is ahead of them.
     Own(Position),
-    /// The delta cannot be right, or is more than there is room for.
+    /// The delta is invalid or exceeds a quota.
     Refused(String),
 }
 
-/// The records of all peers as this one knows them.
+/// The local copy of the records of all peers, including this one.
 #[derive(Debug)]
 pub struct Replica {
     own: PeerId,
-    owners: BTreeMap<PeerId, Owner>,
+    owners: BTreeMap<PeerId, RecordSet>,
     tombstones: VecDeque<(Instant, u64)>,
-    /// How much memory is taken by what each neighbour told.
-    told: BTreeMap<PeerId, usize>,
+    /// The memory charged to each neighbour, in bytes.
+    charged: BTreeMap<PeerId, usize>,
     signer: Option<Arc<Signer>>,
 }
 
 impl Replica {
-    /// Knows of nobody but this peer, which has said nothing yet. Without a signer nothing is signed, and
-    /// nothing is checked.
+    /// Creates an empty replica. Without a `signer`, records are neither signed nor verified.
     pub fn new(own: PeerId, epoch: u64, signer: Option<Arc<Signer>>) -> Self {
-        let owner = Owner::at(Position { epoch, version: 1 });
+        let owner = RecordSet::at(Position { epoch, version: 1 });
         Self {
             own,
             owners: [(own, owner)].into_iter().gather(),
             tombstones: VecDeque::new(),
-            told: BTreeMap::new(),
+            charged: BTreeMap::new(),
             signer,
         }
     }
 
-    /// How far the updates of this owner are known.
+    /// Returns the position of an owner, or the default position if it is unknown.
     pub(crate) fn position(&self, owner: PeerId) -> Position {
         self.owners
             .get(&owner)
@@ -88,45 +87,45 @@ impl Replica {
             .unwrap_or_default()
     }
 
-    /// All owners, those that are gone for good among them.
+    /// Returns the positions of all owners, including forgotten ones.
     pub(crate) fn positions(&self) -> impl Iterator<Item = (PeerId, Position)> {
         self.owners.iter().map(|(id, owner)| (*id, owner.position))
     }
 
-    /// Whether there is anything of this owner: not unknown, not gone for good.
+    /// Returns whether an owner is known and has not been forgotten.
     pub(crate) fn contains(&self, owner: PeerId) -> bool {
         self.owners
             .get(&owner)
             .is_some_and(|owner| !owner.position.is_forgotten())
     }
 
-    /// What a record says, if it is there.
+    /// Returns the value of a record.
     pub(crate) fn get(&self, owner: PeerId, key: &Key) -> Option<&[u8]> {
         self.owners.get(&owner)?.get(key)
     }
 
-    /// All records that are there, of all owners.
+    /// Returns the records of all owners.
     pub(crate) fn records(&self) -> impl Iterator<Item = (PeerId, Key, &[u8])> {
         self.owners
             .iter()
             .flat_map(|(id, owner)| owner.visible().map(move |(key, value)| (*id, key, value)))
     }
 
-    /// How many records of an owner are there.
+    /// Returns the number of records that an owner has.
     pub(crate) fn count(&self, owner: PeerId) -> usize {
-        self.owners.get(&owner).map_or(0, Owner::count)
+        self.owners.get(&owner).map_or(0, RecordSet::count)
     }
 
-    /// The number of removed records of all owners that are still remembered, by kind.
+    /// Returns the number of tombstones across all owners, by kind.
     pub(crate) fn tombstones(&self) -> BTreeMap<u8, usize> {
         let mut tombstones = BTreeMap::new();
-        for (kind, count) in self.owners.values().flat_map(Owner::tombstones) {
+        for (kind, count) in self.owners.values().flat_map(RecordSet::tombstones) {
             *tombstones.entry(kind.0).or_default() += count;
         }
         tombstones
     }
 
-    /// Sets or removes a record of this peer. Returns whether that changed anything.
+    /// Sets or deletes one of this peer's records. Returns whether anything changed.
     pub fn publish(&mut self, key: &Key, value: Option<&[u8]>, now: Instant) -> bool {
         let owner = self.owners.entry(self.own).or_default();
         if owner.get(key) == value {
@@ -143,14 +142,15 @@ impl Replica {
     fn collect_tombstones(&mut self, now: Instant) {
         let owner = self.owners.entry(self.own).or_default();
         let mut collected = owner.collected();
-        // Dropping some looks at all records, so it is not done for each one that is too many.
-        let most = match self.tombstones.len() > MAX_TOMBSTONES {
-            true => MAX_TOMBSTONES / 2,
-            false => MAX_TOMBSTONES,
+        // Collection scans all records, so drop half of the tombstones at once to amortize it.
+        let limit = if self.tombstones.len() > MAX_TOMBSTONES {
+            MAX_TOMBSTONES / 2
+        } else {
+            MAX_TOMBSTONES
         };
         while let Some((since, version)) = self.tombstones.front() {
-            let old = now.duration_since(*since) > TOMBSTONES_STAY;
-            if !old && self.tombstones.len() <= most {
+            let old = now.duration_since(*since) > TOMBSTONE_RETENTION;
+            if !old && self.tombstones.len() <= limit {
                 break;
             }
             collected = *version;
@@ -159,60 +159,64 @@ impl Replica {
         owner.collect(collected);
     }
 
-    /// Begins a new epoch of this peer, with all records that it has now.
+    /// Starts a new epoch for this peer's records, carrying all of them over.
     pub(crate) fn begin_epoch(&mut self, epoch: u64) {
         self.tombstones.clear();
-        self.owners.entry(self.own).or_default().begin_again(epoch);
+        self.owners.entry(self.own).or_default().rebase(epoch);
     }
 
-    /// Takes in updates that the neighbour `from` told.
+    /// Applies a delta received from the neighbour `from`.
     pub(crate) fn apply(&mut self, delta: Delta, from: PeerId, now: Instant) -> Applied {
         let id = delta.owner;
-        let before = self.account(id);
-        let applied = self.take_in(delta, from, now);
-        self.settle_account(id, before);
+        let before = self.charge(id);
+        let applied = self.apply_delta(delta, from, now);
+        self.update_charge(id, before);
         applied
     }
 
-    /// For whom the memory of an owner counts, and how much it is.
-    fn account(&self, id: PeerId) -> Option<(PeerId, usize)> {
+    /// Returns the neighbour that is charged for an owner's records, and their size.
+    fn charge(&self, id: PeerId) -> Option<(PeerId, usize)> {
         let owner = self.owners.get(&id)?;
-        Some((owner.told_by?, owner.cost()))
+        Some((owner.charged_to?, owner.cost()))
     }
 
-    /// Counts what an owner takes now in place of what it took before.
-    fn settle_account(&mut self, id: PeerId, before: Option<(PeerId, usize)>) {
-        if let Some((teller, cost)) = before
-            && let Some(told) = self.told.get_mut(&teller)
+    /// Replaces the previous charge for an owner's records with the current one.
+    fn update_charge(&mut self, id: PeerId, before: Option<(PeerId, usize)>) {
+        if let Some((sender, cost)) = before
+            && let Some(charged) = self.charged.get_mut(&sender)
         {
-            *told = told.saturating_sub(cost);
-            if *told == 0 {
-                self.told.remove(&teller);
+            *charged = charged.saturating_sub(cost);
+            if *charged == 0 {
+                self.charged.remove(&sender);
             }
         }
-        if let Some((teller, cost)) = self.account(id) {
-            *self.told.entry(teller).or_default() += cost;
+        if let Some((sender, cost)) = self.charge(id) {
+            *self.charged.entry(sender).or_default() += cost;
         }
     }
 
-    fn take_in(&mut self, delta: Delta, from: PeerId, now: Instant) -> Applied {
+    fn apply_delta(&mut self, delta: Delta, from: PeerId, now: Instant) -> Applied {
         let theirs = Position {
             epoch: delta.epoch,
             version: delta.to,
         };
         if delta.owner == self.own {
-            return match theirs > self.position(self.own) {
-                true => Applied::Own(theirs),
-                false => Applied::Known,
+            return if theirs > self.position(self.own) {
+                Applied::Own(theirs)
+            } else {
+                Applied::Known
             };
         }
         let before = self.position(delta.owner);
         if theirs <= before {
             return Applied::Known;
         }
-        let collected = self.owners.get(&delta.owner).map_or(0, Owner::collected);
-        let same_life = before.epoch == delta.epoch && !before.is_forgotten();
-        let afresh = self.is_afresh(&delta);
+        let collected = self
+            .owners
+            .get(&delta.owner)
+            .map_or(0, RecordSet::collected);
+        let same_epoch = before.epoch == delta.epoch && !before.is_forgotten();
+        let snapshot = self.is_snapshot(&delta);
         if let Err(reason) = validate(&delta) {
             return Applied::Refused(reason);
         }
@@ -222,37 +226,41 @@ impl Replica {
         let known = self.owners.contains_key(&delta.owner);
         if from != delta.owner && !known && self.owners.len() >= MAX_OWNERS {
             return Applied::Refused(format!(
-                "expected at most {MAX_OWNERS} peers, got one more: {}",
+                "cannot add peer {}: limit of {MAX_OWNERS} peers reached",
                 delta.owner
             ));
         }
         let skips_tombstones = collected < delta.collected && delta.from < delta.collected;
-        if delta.from > 0 && (!same_life || delta.from > before.version || skips_tombstones) {
+        if delta.from > 0 && (!same_epoch || delta.from > before.version || skips_tombstones) {
             return Applied::Gap;
         }
-        let teller = self.owners.get(&delta.owner).and_then(|o| o.told_by);
-        let teller = teller.filter(|_| !afresh).unwrap_or(from);
-        let told = self.told.get(&teller).copied().unwrap_or(0);
+        let sender = self
+            .owners
+            .get(&delta.owner)
+            .and_then(|owner| owner.charged_to)
+            .filter(|_| !snapshot)
+            .unwrap_or(from);
+        let charged = self.charged.get(&sender).copied().unwrap_or(0);
         let more: usize = delta.entries.iter().map(|e| size(e) + RECORD_COST).sum();
-        if told + more + OWNER_COST > MAX_TOLD_BYTES {
+        if charged + more + OWNER_COST > MAX_BYTES_PER_NEIGHBOUR {
             return Applied::Refused(format!(
-                "expected at most {MAX_TOLD_BYTES} bytes from one peer about all, got more"
+                "neighbour exceeds its memory quota of {MAX_BYTES_PER_NEIGHBOUR} bytes"
             ));
         }
-        if !self.is_genuine(&delta, afresh) {
+        if !self.verify(&delta, snapshot) {
             return Applied::Refused(format!(
-                "expected records signed by {}, got others",
+                "invalid signature on the records of peer {}",
                 delta.owner
             ));
         }
         let owner = self.owners.entry(delta.owner).or_default();
-        if let Err(reason) = owner.room_for(&delta, afresh) {
+        if let Err(reason) = owner.check_quota(&delta, snapshot) {
             return Applied::Refused(reason);
         }
         let mut changes = Vec::new();
-        if afresh {
+        if snapshot {
             changes = owner.begin(delta.epoch, now);
-            owner.told_by = Some(from);
+            owner.charged_to = Some(from);
         }
         changes.extend(owner.merge(delta.entries));
         owner.collect(delta.collected);
@@ -265,8 +273,8 @@ impl Replica {
         }
     }
 
-    /// Whether the owner signed what its records are with these changes.
-    fn is_genuine(&self, delta: &Delta, afresh: bool) -> bool {
+    /// Returns whether the owner's signature matches the record set that `delta` would produce.
+    fn verify(&self, delta: &Delta, snapshot: bool) -> bool {
         if self.signer.is_none() {
             return true;
         }
@@ -275,13 +283,13 @@ impl Replica {
         };
         let owner = self.owners.get(&delta.owner);
         let known = owner.and_then(|owner| owner.signature.as_ref());
-        let before = owner.filter(|_| !afresh);
+        let before = owner.filter(|_| !snapshot);
         let position = Position {
             epoch: delta.epoch,
             version: delta.to,
         };
-        let summary = summary(position, delta.collected, before, &delta.entries);
-        signature.is_by(delta.owner, &summary, known)
+        let hash = signed_hash(position, delta.collected, before, &delta.entries);
+        signature.verify(delta.owner, &hash, known)
     }
 
     fn apply_forgotten(&mut self, id: PeerId, position: Position) -> Applied {
@@ -290,7 +298,7 @@ impl Replica {
         };
         let before = owner.position;
         let changes = owner.visible().map(|(key, _)| (key, None)).collect();
-        *owner = Owner::at(position);
+        *owner = RecordSet::at(position);
         Applied::Updated {
             before,
             changes,
@@ -298,7 +306,8 @@ impl Replica {
         }
     }
 
-    /// Forgets another peer that is gone for good. Returns the keys of its records, which are removed.
+    /// Marks another peer as forgotten and drops its records. Returns their keys, or `None` if
+    /// there is no such peer.
     pub(crate) fn forget(&mut self, id: PeerId) -> Option<Vec<Key>> {
         if id == self.own || !self.contains(id) {
             return None;
@@ -307,9 +316,9 @@ impl Replica {
             epoch: self.position(id).epoch,
             version: Position::FORGOTTEN,
         };
-        let before = self.account(id);
+        let before = self.charge(id);
         let applied = self.apply_forgotten(id, position);
-        self.settle_account(id, before);
+        self.update_charge(id, before);
         match applied {
             Applied::Updated { changes, .. } => {
                 Some(changes.into_iter().map(|(key, _)| key).collect())
@@ -318,43 +327,47 @@ impl Replica {
         }
     }
 
-    /// Drops the records of another peer until it tells them anew, but for those to be kept. Returns the
-    /// names of the others.
-    pub(crate) fn suspend(&mut self, id: PeerId, keeps: impl Fn(&Key) -> bool) -> Vec<Key> {
-        let before = self.account(id);
+    /// Resets another peer's position and drops its records, except those for which `keep` returns
+    /// true. Returns the dropped keys.
+    pub(crate) fn suspend(&mut self, id: PeerId, keep: impl Fn(&Key) -> bool) -> Vec<Key> {
+        let before = self.charge(id);
         let owner = self.owners.get_mut(&id).filter(|_| id != self.own);
-        let gone = owner.map_or_else(Vec::new, |owner| owner.suspend(keeps));
-        self.settle_account(id, before);
+        let gone = owner.map_or_else(Vec::new, |owner| owner.suspend(keep));
+        self.update_charge(id, before);
         gone
     }
 
-    /// Whether a delta brings what its owner signed and is not known here yet.
+    /// Returns whether a delta is newer than the replica and has a valid signature.
     pub(crate) fn is_update(&self, delta: &Delta) -> bool {
         let before = self.position(delta.owner);
         let theirs = Position {
             epoch: delta.epoch,
             version: delta.to,
         };
-        theirs > before && self.is_genuine(delta, self.is_afresh(delta))
+        theirs > before && self.verify(delta, self.is_snapshot(delta))
     }
 
-    /// Whether the records in a delta replace all that are known of its owner.
-    fn is_afresh(&self, delta: &Delta) -> bool {
+    /// Returns whether a delta replaces all of its owner's records instead of extending them.
+    fn is_snapshot(&self, delta: &Delta) -> bool {
         let before = self.position(delta.owner);
-        let collected = self.owners.get(&delta.owner).map_or(0, Owner::collected);
-        let same_life = before.epoch == delta.epoch && !before.is_forgotten();
+        let collected = self
+            .owners
+            .get(&delta.owner)
+            .map_or(0, RecordSet::collected);
+        let same_epoch = before.epoch == delta.epoch && !before.is_forgotten();
         let missed_tombstones = collected < delta.collected && before.version < delta.collected;
-        !same_life || (delta.from == 0 && missed_tombstones)
+        !same_epoch || (delta.from == 0 && missed_tombstones)
     }
 
-    /// Drops the memory that this peer is gone for good.
+    /// Drops the marker of a forgotten peer.
     pub(crate) fn drop_forgotten(&mut self, id: PeerId) {
         if self.position(id).is_forgotten() {
             self.owners.remove(&id);
         }
     }
 
-    /// The records that somebody at this position lacks.
+    /// Returns the delta that brings a replica at `theirs` up to date, or `None` if it is not
+    /// behind.
     pub fn delta(&mut self, id: PeerId, theirs: Position) -> Option<Delta> {
         let owner = self.owners.get_mut(&id)?;
         if theirs >= owner.position {
@@ -367,27 +380,31 @@ impl Replica {
         Some(owner.since(id, if known { theirs.version } else { 0 }))
     }
 
-    /// How far all owners are known.
+    /// Returns an exhaustive digest of all owners.
     pub(crate) fn digest(&self) -> Digest {
         let (first, last) = ([0; 16], [0xff; 16]);
         Digest {
-            asks: true,
+            is_request: true,
             covers: Some((PeerId::from_bytes(first), PeerId::from_bytes(last))),
             positions: self.positions().collect(),
         }
     }
 
-    /// How far these owners are known.
-    pub(crate) fn digest_of(&self, owners: impl IntoIterator<Item = PeerId>, asks: bool) -> Digest {
+    /// Returns a digest of the given owners.
+    pub(crate) fn digest_of(
+        &self,
+        owners: impl IntoIterator<Item = PeerId>,
+        is_request: bool,
+    ) -> Digest {
         let positions = owners.into_iter().map(|id| (id, self.position(id)));
         Digest {
-            asks,
+            is_request,
             covers: None,
             positions: positions.collect(),
         }
     }
 
-    /// Owners about which a digest should have said something, if its sender knew them.
+    /// Returns the known owners that fall within a digest's range but are not listed in it.
     pub(crate) fn missing_in(&self, digest: &Digest) -> Vec<PeerId> {
         let Some((first, last)) = digest.covers else {
             return Vec::new();
@@ -395,26 +412,29 @@ impl Replica {
         if first > last {
             return Vec::new();
         }
-        let said: BTreeMap<_, _> = digest.positions.iter().copied().gather();
+        let listed: BTreeMap<_, _> = digest.positions.iter().copied().gather();
         self.owners
             .range(first..=last)
-            .filter(|(id, owner)| !owner.position.is_forgotten() && !said.contains_key(id))
+            .filter(|(id, owner)| !owner.position.is_forgotten() && !listed.contains_key(id))
             .map(|(id, _)| *id)
             .collect()
     }
 
-    /// Drops the records of former epochs whose owners have had enough time to publish them again. Returns their keys.
-    pub(crate) fn drop_leftovers(&mut self, now: Instant) -> Vec<(PeerId, Key)> {
-        let owners = self.owners.iter();
-        let due = owners.filter(|(_, owner)| owner.has_old_leftovers(now));
-        let due: Vec<_> = due.map(|(id, _)| *id).collect();
+    /// Drops the stale records whose grace period has expired, and returns their keys.
+    pub(crate) fn drop_stale(&mut self, now: Instant) -> Vec<(PeerId, Key)> {
+        let due: Vec<_> = self
+            .owners
+            .iter()
+            .filter(|(_, owner)| owner.has_expired_stale(now))
+            .map(|(id, _)| *id)
+            .collect();
         let mut gone = Vec::new();
         for id in due {
-            let before = self.account(id);
+            let before = self.charge(id);
             if let Some(owner) = self.owners.get_mut(&id) {
-                gone.extend(owner.drop_leftovers().into_iter().map(|key| (id, key)));
+                gone.extend(owner.drop_stale().into_iter().map(|key| (id, key)));
             }
-            self.settle_account(id, before);
+            self.update_charge(id, before);
         }
         gone
     }
@@ -423,29 +443,29 @@ impl Replica {
 fn validate(delta: &Delta) -> Result<(), String> {
     if delta.from >= delta.to {
         return Err(format!(
-            "expected changes up to a version after {}, got up to {}",
+            "invalid version range from {} to {}",
             delta.from, delta.to
         ));
     }
     if delta.collected > delta.to {
         return Err(format!(
-            "expected tombstones dropped up to version {}, got up to {}",
-            delta.to, delta.collected
+            "tombstone collection version {} exceeds delta version {}",
+            delta.collected, delta.to
         ));
     }
     let mut last = delta.from;
     for entry in &delta.entries {
         if entry.version <= last || entry.version > delta.to {
             return Err(format!(
-                "expected ascending versions up to {}, got {} after {last}",
-                delta.to, entry.version
+                "entry version {} must be greater than {last} and at most {}",
+                entry.version, delta.to
             ));
         }
         last = entry.version;
         check_size(&entry.key, entry.value.as_ref())?;
     }
     if delta.to == Position::FORGOTTEN && !delta.entries.is_empty() {
-        return Err("expected no records of a forgotten peer, got some".to_owned());
+        return Err("delta for a forgotten peer contains records".to_owned());
     }
     Ok(())
 }
@@ -453,13 +473,13 @@ fn validate(delta: &Delta) -> Result<(), String> {
 fn check_size(key: &Key, value: Option<&Bytes>) -> Result<(), String> {
     if key.id.len() > MAX_KEY_ID {
         return Err(format!(
-            "expected a record name of at most {MAX_KEY_ID} bytes, got {}",
+            "record name of {} bytes exceeds the limit of {MAX_KEY_ID} bytes",
             key.id.len()
         ));
     }
     match value.map_or(0, Bytes::len) {
         length if length > MAX_VALUE => Err(format!(
-            "expected a record value of at most {MAX_VALUE} bytes, got {length}"
+            "record value of {length} bytes exceeds the limit of {MAX_VALUE} bytes"
         )),
         _ => Ok(()),
     }
@@ -472,8 +492,8 @@ mod tests {
     use super::*;
     use crate::mesh::Kind;
     use crate::mesh::gossip::message::{Entry, MAX_MESSAGE, Message};
-    use crate::mesh::gossip::owner::{
-        ENTRY_OVERHEAD, LEFTOVERS_STAY, MAX_OWNER_BYTES, MAX_RECORDS,
+    use crate::mesh::gossip::record_set::{
+        ENTRY_OVERHEAD, MAX_OWNER_BYTES, MAX_RECORDS, STALE_GRACE_PERIOD,
     };
     use crate::mesh::session::identity::Identity;
     use std::collections::BTreeSet;
@@ -496,8 +516,8 @@ mod tests {
             .collect()
     }
 
-    fn is_in_order(replica: &Replica) -> bool {
-        replica.owners.values().all(Owner::is_in_order)
+    fn is_consistent(replica: &Replica) -> bool {
+        replica.owners.values().all(RecordSet::is_consistent)
     }
 
     fn catch_up(from: &mut Replica, to: &mut Replica, now: Instant) {
@@ -509,7 +529,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restart_takes_nothing_back_that_is_said_again() {
+    fn republished_records_do_not_flap_across_a_restart() {
         let now = Instant::now();
         let mut owner = Replica::new(OWNER, 1, None);
         owner.publish(&key(1), value(1).as_deref(), now);
@@ -521,19 +541,19 @@ mod tests {
         owner.publish(&key(1), value(1).as_deref(), now);
         let delta = owner.delta(OWNER, replica.position(OWNER)).unwrap();
         let Applied::Updated { changes, .. } = replica.apply(delta, OWNER, now) else {
-            panic!("the second life is new");
+            panic!("a delta from the second epoch must be applied");
         };
         assert_eq!(changes, []);
         assert_eq!(view(&replica).len(), 2);
 
-        assert_eq!(replica.drop_leftovers(now), []);
-        let gone = replica.drop_leftovers(now + LEFTOVERS_STAY);
+        assert_eq!(replica.drop_stale(now), []);
+        let gone = replica.drop_stale(now + STALE_GRACE_PERIOD);
         assert_eq!(gone, [(OWNER, key(2))]);
         assert_eq!(view(&replica), view(&owner));
     }
 
     #[test]
-    fn what_was_told_before_a_restart_ends_once_its_kind_is_complete() {
+    fn stale_records_are_dropped_once_their_kind_is_complete() {
         let now = Instant::now();
         let endpoint = |name: u8| Key::new(Kind::ENDPOINT, vec![name]);
         let mut owner = Replica::new(OWNER, 1, None);
@@ -557,11 +577,11 @@ mod tests {
         assert_eq!(changes, [(endpoint(2), None)]);
         let known: Vec<_> = view(&replica).into_iter().map(|(key, _)| key).collect();
         assert_eq!(known, [endpoint(1), Key::complete(Kind::ENDPOINT), key(1)]);
-        assert!(is_in_order(&replica));
+        assert!(is_consistent(&replica));
     }
 
     #[test]
-    fn who_missed_collected_tombstones_gets_all_records_anew() {
+    fn a_replica_that_missed_collected_tombstones_gets_a_snapshot() {
         let now = Instant::now();
         let mut owner = Replica::new(OWNER, 1, None);
         owner.publish(&key(1), value(1).as_deref(), now);
@@ -570,10 +590,10 @@ mod tests {
         catch_up(&mut owner, &mut replica, now);
 
         owner.publish(&key(1), None, now);
-        let later = now + 2 * TOMBSTONES_STAY;
+        let later = now + 2 * TOMBSTONE_RETENTION;
         owner.publish(&key(3), value(3).as_deref(), later);
         catch_up(&mut owner, &mut replica, later);
-        replica.drop_leftovers(later + LEFTOVERS_STAY);
+        replica.drop_stale(later + STALE_GRACE_PERIOD);
         assert_eq!(view(&replica), view(&owner));
         assert_eq!(view(&replica).len(), 2);
     }
@@ -595,12 +615,12 @@ mod tests {
             owner.publish(&key, value(1).as_deref(), now);
             owner.publish(&key, None, now);
         }
-        assert!(owner.owners[&OWNER].remembered() <= MAX_TOMBSTONES + 4);
+        assert!(owner.owners[&OWNER].stored_count() <= MAX_TOMBSTONES + 4);
         assert_eq!(view(&owner), []);
     }
 
     #[test]
-    fn a_forgotten_peer_comes_back_only_in_a_new_life() {
+    fn a_forgotten_peer_returns_only_with_a_new_epoch() {
         let now = Instant::now();
         let mut owner = Replica::new(OWNER, 1, None);
         owner.publish(&key(1), value(1).as_deref(), now);
@@ -609,7 +629,7 @@ mod tests {
         let old = owner.delta(OWNER, Position::default()).unwrap();
 
         assert_eq!(replica.forget(OWNER), Some(vec![key(1)]));
-        // Others may still say what the owner said before.
+        // A stale delta from another peer does not resurrect the owner.
         let third = PeerId::from_bytes([3; 16]);
         assert_eq!(replica.apply(old.clone(), third, now), Applied::Known);
         let marker = replica.delta(OWNER, old_position(&old)).unwrap();
@@ -627,8 +647,13 @@ mod tests {
         }
     }
 
-    /// Records of one value each, as others may invent them.
-    fn invented(owner: PeerId, epoch: u64, names: std::ops::Range<u32>, length: usize) -> Delta {
+    /// Returns an unsigned snapshot with one record of `length` bytes per name.
+    fn forged_snapshot(
+        owner: PeerId,
+        epoch: u64,
+        names: std::ops::Range<u32>,
+        length: usize,
+    ) -> Delta {
         let entries = names.clone().zip(1..).map(|(name, version)| Entry {
             key: Key::new(Kind::NAME, name.to_be_bytes().to_vec()),
             version,
@@ -646,70 +671,70 @@ mod tests {
     }
 
     #[test]
-    fn ever_new_lives_fill_no_memory() {
+    fn repeated_epochs_use_bounded_memory() {
         let now = Instant::now();
         let mut replica = Replica::new(OTHER, 1, None);
-        let mut told = BTreeSet::new();
+        let mut visible = BTreeSet::new();
         for epoch in 1..200_u32 {
             let names = epoch * 1000..(epoch + 1) * 1000;
-            let delta = invented(OWNER, epoch.into(), names, 1);
+            let delta = forged_snapshot(OWNER, epoch.into(), names, 1);
             let Applied::Updated { changes, .. } = replica.apply(delta, OWNER, now) else {
-                panic!("a later life is new");
+                panic!("a delta from a later epoch must be applied");
             };
             for (key, value) in changes {
                 match value {
-                    Some(_) => assert!(told.insert(key)),
-                    None => assert!(told.remove(&key)),
+                    Some(_) => assert!(visible.insert(key)),
+                    None => assert!(visible.remove(&key)),
                 }
             }
             assert!(replica.count(OWNER) <= MAX_RECORDS + 1000);
-            assert_eq!(replica.count(OWNER), told.len());
+            assert_eq!(replica.count(OWNER), visible.len());
         }
-        let end = now + LEFTOVERS_STAY;
-        replica.drop_leftovers(end);
+        let end = now + STALE_GRACE_PERIOD;
+        replica.drop_stale(end);
         assert_eq!(replica.count(OWNER), 1000);
     }
 
     #[test]
-    fn lives_that_follow_each_other_do_not_keep_the_first_for_ever() {
+    fn repeated_epochs_do_not_keep_stale_records_alive() {
         let mut now = Instant::now();
         let mut replica = Replica::new(OTHER, 1, None);
-        replica.apply(invented(OWNER, 1, 0..5, 1), OWNER, now);
+        replica.apply(forged_snapshot(OWNER, 1, 0..5, 1), OWNER, now);
         let mut gone = Vec::new();
         for epoch in 2..20 {
-            replica.apply(invented(OWNER, epoch, 10..11, 1), OWNER, now);
+            replica.apply(forged_snapshot(OWNER, epoch, 10..11, 1), OWNER, now);
             now += Duration::from_secs(10);
-            gone.extend(replica.drop_leftovers(now));
+            gone.extend(replica.drop_stale(now));
         }
         assert_eq!(gone.len(), 5);
     }
 
     #[test]
-    fn what_one_neighbour_tells_has_one_budget() {
+    fn each_neighbour_has_one_memory_quota() {
         let now = Instant::now();
         let mut replica = Replica::new(OTHER, 1, None);
-        let invent = |replica: &mut Replica, number: u32, teller| {
+        let forge = |replica: &mut Replica, number: u32, sender| {
             let id = [[9; 12].as_slice(), &number.to_be_bytes()].concat();
             let owner = PeerId::from_bytes(id.try_into().unwrap());
-            replica.apply(invented(owner, 1, 0..1000, 1), teller, now)
+            replica.apply(forged_snapshot(owner, 1, 0..1000, 1), sender, now)
         };
         let refused = (0..2000)
-            .find(|number| matches!(invent(&mut replica, *number, OWNER), Applied::Refused(_)));
+            .find(|number| matches!(forge(&mut replica, *number, OWNER), Applied::Refused(_)));
         assert!(refused.is_some());
-        assert!(replica.told[&OWNER] <= MAX_TOLD_BYTES);
-        // Others are believed all the same.
+        assert!(replica.charged[&OWNER] <= MAX_BYTES_PER_NEIGHBOUR);
+        // Other neighbours have their own quotas.
         let other = PeerId::from_bytes([3; 16]);
         assert!(matches!(
-            invent(&mut replica, 5000, other),
+            forge(&mut replica, 5000, other),
             Applied::Updated { .. }
         ));
-        let all: usize = replica.owners.values().map(Owner::cost).sum();
+        let all: usize = replica.owners.values().map(RecordSet::cost).sum();
         let own = replica.owners[&OTHER].cost();
-        assert_eq!(replica.told.values().sum::<usize>(), all - own);
+        assert_eq!(replica.charged.values().sum::<usize>(), all - own);
     }
 
     #[test]
-    fn only_what_the_owner_signed_is_taken_in_whoever_passes_it_on() {
+    fn only_deltas_signed_by_the_owner_are_applied() {
         let now = Instant::now();
         let identity = Identity::generate();
         let (id, signer) = (identity.id(), identity.signer().clone());
@@ -746,7 +771,7 @@ mod tests {
                 replica.apply(delta, OWNER, now),
                 Applied::Updated { .. }
             ));
-            // Not each change reaches everybody.
+            // The third replica sees only some of the intermediate versions.
             if step % 4 == 0 {
                 let delta = replica.delta(id, third.position(id)).unwrap();
                 assert!(matches!(
@@ -778,7 +803,7 @@ mod tests {
             entries: (0..MAX_RECORDS as u32).map(entry).collect(),
             signature: Some(Identity::generate().signer().sign(b"")),
         };
-        assert!(Owner::default().room_for(&delta, true).is_ok());
+        assert!(RecordSet::default().check_quota(&delta, true).is_ok());
         assert!(Message::Delta(delta).encode().len() <= MAX_MESSAGE);
     }
 
@@ -790,19 +815,19 @@ mod tests {
         ) {
             let mut now = Instant::now();
             let mut owner = Replica::new(OWNER, 1, None);
-            let mut heard = vec![Position::default()];
+            let mut positions = vec![Position::default()];
             let mut sent = Vec::new();
             for (name, content, special) in steps {
                 match special {
                     0 => owner.begin_epoch(owner.position(OWNER).epoch + 1),
-                    1 => now += TOMBSTONES_STAY,
+                    1 => now += TOMBSTONE_RETENTION,
                     _ => {}
                 }
                 owner.publish(&key(name), content.and_then(value).as_deref(), now);
-                for from in &heard {
+                for from in &positions {
                     sent.extend(owner.delta(OWNER, *from));
                 }
-                heard.push(owner.position(OWNER));
+                positions.push(owner.position(OWNER));
             }
             let mut one = Replica::new(OTHER, 1, None);
             let mut two = Replica::new(OTHER, 1, None);
@@ -817,15 +842,15 @@ mod tests {
                     replica.apply(delta, OWNER, now);
                 }
                 prop_assert_eq!(replica.position(OWNER), owner.position(OWNER));
-                replica.drop_leftovers(now + LEFTOVERS_STAY);
+                replica.drop_stale(now + STALE_GRACE_PERIOD);
                 prop_assert_eq!(view(replica), view(&owner));
-                prop_assert!(is_in_order(replica));
+                prop_assert!(is_consistent(replica));
             }
-            prop_assert!(is_in_order(&owner));
+            prop_assert!(is_consistent(&owner));
         }
 
         #[test]
-        fn a_delta_applied_twice_changes_nothing_more(contents in prop::collection::vec(0_u8..4, 1..20)) {
+        fn applying_a_delta_is_idempotent(contents in prop::collection::vec(0_u8..4, 1..20)) {
             let now = Instant::now();
             let mut owner = Replica::new(OWNER, 1, None);
             for (name, content) in contents.into_iter().enumerate() {

@@ -1,25 +1,25 @@
-//! How two neighbours that should know the same find out whether they do, with few bytes however many peers
-//! there are.
+//! Periodic anti-entropy between neighbours, at a cost that is independent of the mesh size.
 //!
-//! All owners are parted into ranges by their identifiers. A number for each range stands for how far the updates
-//! of the owners in it are known; only where these differ, the two compare owner by owner.
+//! The peer ID space is split into fixed ranges. A summary holds one checksum per range, computed
+//! over the positions of the owners in it. Neighbours exchange digests only for the ranges whose
+//! checksums differ.
 
 use super::message::{Digest, Message, Position};
-use crate::mesh::core::{ConnId, Core};
+use crate::mesh::state::{ConnId, MeshState};
 use crate::types::PeerId;
 
-/// How many ranges there are. The upper bits of an identifier's first byte say to which it belongs.
+/// Number of ranges. The high bits of the first byte of a peer ID select the range.
 const RANGES: usize = 32;
-const RANGE: usize = 256 / RANGES;
+const RANGE_WIDTH: usize = 256 / RANGES;
 
-impl Core {
-    /// Has a neighbour find out whether it knows the same.
+impl MeshState {
+    /// Starts an anti-entropy round with a neighbour.
     pub(crate) fn send_summary(&mut self, conn: ConnId) {
         let summary = summary(self.replica.positions());
         self.send_on(conn, Message::Summary(summary));
     }
 
-    /// Tells the neighbour how far all those are known where it knows something else.
+    /// Replies to a summary with a digest for each range that differs.
     pub(crate) fn handle_summary(&mut self, conn: ConnId, theirs: &[u32]) {
         let synced = self.links.get(&conn).is_some_and(|link| link.synced);
         if !synced || theirs.len() != RANGES {
@@ -35,20 +35,20 @@ impl Core {
 }
 
 fn range_of(owner: PeerId) -> usize {
-    usize::from(owner.as_bytes()[0]) / RANGE
+    usize::from(owner.as_bytes()[0]) / RANGE_WIDTH
 }
 
 fn summary(positions: impl Iterator<Item = (PeerId, Position)>) -> Vec<u32> {
     let mut summary = vec![0_u32; RANGES];
     for (owner, position) in positions {
         let range = &mut summary[range_of(owner)];
-        *range = range.wrapping_add(mark(owner, position));
+        *range = range.wrapping_add(checksum(owner, position));
     }
     summary
 }
 
-/// A number that hardly any other position of any owner has (FNV-1a).
-fn mark(owner: PeerId, position: Position) -> u32 {
+/// Hashes an owner and its position with FNV-1a, folded to 32 bits.
+fn checksum(owner: PeerId, position: Position) -> u32 {
     let numbers = [position.epoch, position.version].map(u64::to_be_bytes);
     let bytes = owner.as_bytes().iter().chain(numbers.as_flattened());
     let hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
@@ -57,14 +57,14 @@ fn mark(owner: PeerId, position: Position) -> u32 {
     (hash >> 32) as u32 ^ hash as u32
 }
 
-/// How far all owners in a range are known.
+/// Returns an exhaustive digest of one range.
 fn digest(range: usize, positions: impl Iterator<Item = (PeerId, Position)>) -> Digest {
-    // The ranges end at 255.
+    // The casts cannot truncate: the last range ends at 255.
     let (mut first, mut last) = ([0; 16], [0xff; 16]);
-    first[0] = (range * RANGE) as u8;
-    last[0] = (range * RANGE + RANGE - 1) as u8;
+    first[0] = (range * RANGE_WIDTH) as u8;
+    last[0] = (range * RANGE_WIDTH + RANGE_WIDTH - 1) as u8;
     Digest {
-        asks: true,
+        is_request: true,
         covers: Some((PeerId::from_bytes(first), PeerId::from_bytes(last))),
         positions: positions
             .filter(|(owner, _)| range_of(*owner) == range)
@@ -77,7 +77,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_summary_differs_in_the_range_of_what_differs() {
+    fn only_the_range_of_a_changed_owner_differs() {
         let at = |version| Position { epoch: 7, version };
         let all: Vec<_> = (0..=255)
             .map(|n| (PeerId::from_bytes([n; 16]), at(n.into())))
@@ -90,8 +90,13 @@ mod tests {
             .collect();
         assert_eq!(differ, [range_of(all[77].0)]);
         let digest = digest(differ[0], all.into_iter());
-        assert_eq!(digest.positions.len(), RANGE);
+        assert_eq!(digest.positions.len(), RANGE_WIDTH);
         let (first, last) = digest.covers.unwrap();
-        assert!({ digest.positions.iter() }.all(|(owner, _)| (first..=last).contains(owner)));
+        assert!(
+            digest
+                .positions
+                .iter()
+                .all(|(owner, _)| (first..=last).contains(owner))
+        );
     }
 }

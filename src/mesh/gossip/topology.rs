@@ -1,57 +1,59 @@
-//! Who is connected with whom, and the ways that follow from it.
+//! The link-state graph of the mesh, and the shortest-path routes computed from it.
 //!
-//! A connection counts when both of its ends say that it is there; one of this peer's own when
-//! the session is there. The ways are the shortest from this peer. They are found anew when peers may have come into
-//! reach or left it. Other new connections can only make ways shorter, which has time: a large mesh that forms has
-//! thousands of them.
+//! A link between two other peers is usable only if both ends advertise it. One of this peer's own
+//! links is usable while its session exists.
+//!
+//! Routes become stale, and are recomputed promptly, when reachability may have changed. Other new
+//! links can only shorten routes, so recomputation is deferred: a large mesh adds thousands of them
+//! while it forms.
 
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::collections::{BTreeSet, VecDeque};
 
 use crate::types::PeerId;
 
-/// The way to a peer.
+/// The route to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Way {
-    /// The neighbour with which it begins.
+pub(crate) struct Route {
+    /// The next hop.
     pub(crate) next: PeerId,
-    /// How many connections it has.
-    pub(crate) length: u32,
+    /// The number of links on the path.
+    pub(crate) hops: u32,
 }
 
 /// The graph of sessions between peers.
 #[derive(Debug)]
 pub(crate) struct Topology {
     own: PeerId,
-    /// With whom each peer says that it is connected.
-    claims: BTreeMap<PeerId, BTreeSet<PeerId>>,
-    /// Pairs of peers of which the first has taken back what the second still says.
+    /// The neighbours that each peer advertises.
+    advertised: BTreeMap<PeerId, BTreeSet<PeerId>>,
+    /// Pairs `(a, b)` where `a` has withdrawn a link that `b` still advertises.
     withdrawn: BTreeSet<(PeerId, PeerId)>,
     size: usize,
-    ways: BTreeMap<PeerId, Way>,
-    /// Whether other peers may be reached than these are the ways to.
+    routes: BTreeMap<PeerId, Route>,
+    /// Whether reachability may have changed since the routes were computed.
     is_stale: bool,
-    /// Whether there may be shorter ways.
+    /// Whether shorter routes may exist.
     is_improvable: bool,
 }
 
 impl Topology {
-    /// A peer without connections.
+    /// Creates a topology without links.
     pub(crate) fn new(own: PeerId) -> Self {
         Self {
             own,
-            claims: BTreeMap::new(),
+            advertised: BTreeMap::new(),
             withdrawn: BTreeSet::new(),
             size: 0,
-            ways: BTreeMap::new(),
+            routes: BTreeMap::new(),
             is_stale: false,
             is_improvable: false,
         }
     }
 
-    /// Notes that a peer says that it is connected with another.
-    pub(crate) fn claim(&mut self, from: PeerId, to: PeerId) {
-        if from != to && self.claims.entry(from).or_default().insert(to) {
+    /// Records that `from` advertises a link to `to`.
+    pub(crate) fn advertise(&mut self, from: PeerId, to: PeerId) {
+        if from != to && self.advertised.entry(from).or_default().insert(to) {
             self.size += 1;
             self.withdrawn.remove(&(from, to));
             let counts = self.connected(from, to);
@@ -60,104 +62,109 @@ impl Topology {
         }
     }
 
-    /// Notes that a peer no longer says that it is connected with another.
+    /// Records that `from` has withdrawn its link to `to`.
     pub(crate) fn withdraw(&mut self, from: PeerId, to: PeerId) {
         let counted = self.connected(from, to);
-        let claims = self.claims.get_mut(&from);
-        if !claims.is_some_and(|claims| claims.remove(&to)) {
+        let advertised = self.advertised.get_mut(&from);
+        if !advertised.is_some_and(|advertised| advertised.remove(&to)) {
             return;
         }
         self.size -= 1;
         self.withdrawn.remove(&(to, from));
-        if self.claims_link(to, from) {
+        if self.advertises(to, from) {
             self.withdrawn.insert((from, to));
         }
         self.is_stale |= counted && self.reaches(from);
     }
 
-    /// Removes a peer that is gone for good, with its connections.
+    /// Removes a forgotten peer and its links.
     pub(crate) fn remove(&mut self, peer: PeerId) {
         for to in self.links(peer) {
             self.withdraw(peer, to);
         }
-        self.claims.remove(&peer);
+        self.advertised.remove(&peer);
     }
 
-    /// Whom a peer says to be connected with.
+    /// Returns the neighbours that `peer` advertises.
     pub(crate) fn links(&self, peer: PeerId) -> Vec<PeerId> {
-        let claims = self.claims.get(&peer);
-        claims.map_or_else(Vec::new, |claims| claims.iter().copied().collect())
+        let advertised = self.advertised.get(&peer);
+        advertised.map_or_else(Vec::new, |advertised| advertised.iter().copied().collect())
     }
 
-    /// How many connections a peer says to have.
+    /// Returns the number of links that `peer` advertises.
     pub(crate) fn degree(&self, peer: PeerId) -> usize {
-        self.claims.get(&peer).map_or(0, BTreeSet::len)
+        self.advertised.get(&peer).map_or(0, BTreeSet::len)
     }
 
-    /// How often a peer says that it is connected with another.
+    /// Returns the total number of advertised links, counting each direction separately.
     pub(crate) fn size(&self) -> usize {
         self.size
     }
 
-    /// Whether a peer hears the updates of `owner` from itself.
+    /// Returns whether `peer` receives the updates of `owner` directly from that owner.
     pub(crate) fn covered(&self, owner: PeerId, peer: PeerId) -> bool {
-        owner == peer || (self.claims_link(owner, peer) && !self.withdrawn.contains(&(peer, owner)))
+        owner == peer || (self.advertises(owner, peer) && !self.withdrawn.contains(&(peer, owner)))
     }
 
-    /// Whether the ways have to be found anew.
+    /// Returns whether the routes must be recomputed.
     pub(crate) fn is_stale(&self) -> bool {
         self.is_stale
     }
 
-    /// Whether it is worth finding the ways anew, when there is time.
+    /// Returns whether recomputing the routes might shorten some of them.
     pub(crate) fn is_improvable(&self) -> bool {
         self.is_improvable
     }
 
-    /// Finds the ways anew, breadth first. Returns the peers that have become reachable or unreachable.
+    /// Recomputes the routes by breadth-first search, and returns the peers whose reachability
+    /// changed.
     pub(crate) fn refresh(&mut self) -> Vec<PeerId> {
         self.is_stale = false;
         self.is_improvable = false;
-        let mut ways = BTreeMap::new();
-        let (next, length) = (self.own, 0);
-        let mut queue = VecDeque::from([(self.own, Way { next, length })]);
-        while let Some((peer, way)) = queue.pop_front() {
-            for beyond in self.claims.get(&peer).into_iter().flatten().copied() {
-                // Most are known already, so that their own claims need not be looked at.
-                if let Entry::Vacant(unknown) = ways.entry(beyond)
-                    && beyond != self.own
-                    && (peer == self.own || self.claims_link(beyond, peer))
+        let mut routes = BTreeMap::new();
+        let (next, hops) = (self.own, 0);
+        let mut queue = VecDeque::from([(self.own, Route { next, hops })]);
+        while let Some((peer, route)) = queue.pop_front() {
+            for neighbour in self.advertised.get(&peer).into_iter().flatten().copied() {
+                // Most peers have been visited already, so check that before the reverse link.
+                if let Entry::Vacant(unknown) = routes.entry(neighbour)
+                    && neighbour != self.own
+                    && (peer == self.own || self.advertises(neighbour, peer))
                 {
-                    let next = if peer == self.own { beyond } else { way.next };
-                    let length = way.length + 1;
-                    queue.push_back((beyond, *unknown.insert(Way { next, length })));
+                    let next = if peer == self.own {
+                        neighbour
+                    } else {
+                        route.next
+                    };
+                    let hops = route.hops + 1;
+                    queue.push_back((neighbour, *unknown.insert(Route { next, hops })));
                 }
             }
         }
-        let before = std::mem::replace(&mut self.ways, ways);
-        let gone = before.keys().filter(|peer| !self.ways.contains_key(peer));
-        let come = self.ways.keys().filter(|peer| !before.contains_key(peer));
-        gone.chain(come).copied().collect()
+        let before = std::mem::replace(&mut self.routes, routes);
+        let lost = before.keys().filter(|peer| !self.routes.contains_key(peer));
+        let added = self.routes.keys().filter(|peer| !before.contains_key(peer));
+        lost.chain(added).copied().collect()
     }
 
-    /// Whether there is a way to a peer.
+    /// Returns whether `peer` is reachable.
     pub(crate) fn reaches(&self, peer: PeerId) -> bool {
-        peer == self.own || self.ways.contains_key(&peer)
+        peer == self.own || self.routes.contains_key(&peer)
     }
 
-    /// The way to another peer.
-    pub(crate) fn way(&self, peer: PeerId) -> Option<Way> {
-        self.ways.get(&peer).copied()
+    /// Returns the route to another peer.
+    pub(crate) fn route(&self, peer: PeerId) -> Option<Route> {
+        self.routes.get(&peer).copied()
     }
 
-    fn claims_link(&self, from: PeerId, to: PeerId) -> bool {
-        self.claims
+    fn advertises(&self, from: PeerId, to: PeerId) -> bool {
+        self.advertised
             .get(&from)
-            .is_some_and(|to_all| to_all.contains(&to))
+            .is_some_and(|neighbours| neighbours.contains(&to))
     }
 
     fn connected(&self, one: PeerId, two: PeerId) -> bool {
-        let counts = |from, to| self.claims_link(from, to) || to == self.own;
+        let counts = |from, to| self.advertises(from, to) || to == self.own;
         counts(one, two) && counts(two, one)
     }
 }
@@ -173,20 +180,20 @@ mod tests {
     }
 
     fn connect(topology: &mut Topology, one: u8, two: u8) {
-        topology.claim(peer(one), peer(two));
-        topology.claim(peer(two), peer(one));
+        topology.advertise(peer(one), peer(two));
+        topology.advertise(peer(two), peer(one));
     }
 
     #[test]
-    fn a_connection_counts_when_both_ends_say_so() {
+    fn a_link_is_usable_once_both_ends_advertise_it() {
         let mut topology = Topology::new(peer(0));
-        topology.claim(peer(0), peer(1));
-        topology.claim(peer(1), peer(2));
+        topology.advertise(peer(0), peer(1));
+        topology.advertise(peer(1), peer(2));
         assert_eq!(topology.refresh(), [peer(1)]);
-        topology.claim(peer(2), peer(1));
+        topology.advertise(peer(2), peer(1));
         assert!(topology.is_stale());
         assert_eq!(topology.refresh(), [peer(2)]);
-        assert_eq!(topology.way(peer(2)).unwrap().next, peer(1));
+        assert_eq!(topology.route(peer(2)).unwrap().next, peer(1));
     }
 
     #[test]
@@ -204,10 +211,10 @@ mod tests {
     }
 
     #[test]
-    fn updates_are_passed_on_to_those_who_lost_their_owner() {
+    fn updates_are_forwarded_to_peers_that_lost_their_link_to_the_owner() {
         let mut topology = Topology::new(peer(0));
         connect(&mut topology, 1, 2);
-        topology.claim(peer(1), peer(3));
+        topology.advertise(peer(1), peer(3));
         let covered = |topology: &Topology| [2, 3].map(|to| topology.covered(peer(1), peer(to)));
         assert_eq!(covered(&topology), [true, true]);
         topology.withdraw(peer(2), peer(1));
@@ -216,34 +223,35 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whoever_can_be_reached_is_and_by_a_way_that_is_there(
+        fn incremental_routes_match_a_full_recomputation(
             steps in prop::collection::vec((any::<bool>(), 0_u8..8, 0_u8..8, any::<bool>()), 1..120),
         ) {
-            let mut kept = Topology::new(peer(0));
-            for (claim, from, to, both) in steps {
+            let mut incremental = Topology::new(peer(0));
+            for (advertise, from, to, both) in steps {
                 let pairs = [(from, to), (to, from)];
                 for (from, to) in pairs.into_iter().take(1 + usize::from(both)) {
-                    match claim {
-                        true => kept.claim(peer(from), peer(to)),
-                        false => kept.withdraw(peer(from), peer(to)),
+                    if advertise {
+                        incremental.advertise(peer(from), peer(to));
+                    } else {
+                        incremental.withdraw(peer(from), peer(to));
                     }
                 }
-                if kept.is_stale() {
-                    kept.refresh();
+                if incremental.is_stale() {
+                    incremental.refresh();
                 }
-                let mut anew = Topology::new(peer(0));
-                for (from, claims) in &kept.claims {
-                    for to in claims {
-                        anew.claim(*from, *to);
+                let mut recomputed = Topology::new(peer(0));
+                for (from, advertised) in &incremental.advertised {
+                    for to in advertised {
+                        recomputed.advertise(*from, *to);
                     }
                 }
-                anew.refresh();
-                prop_assert!(kept.ways.keys().eq(anew.ways.keys()));
-                if !kept.is_improvable() {
-                    prop_assert_eq!(&kept.ways, &anew.ways);
+                recomputed.refresh();
+                prop_assert!(incremental.routes.keys().eq(recomputed.routes.keys()));
+                if !incremental.is_improvable() {
+                    prop_assert_eq!(&incremental.routes, &recomputed.routes);
                 }
-                for way in kept.ways.values() {
-                    prop_assert!(kept.connected(kept.own, way.next));
+                for route in incremental.routes.values() {
+                    prop_assert!(incremental.connected(incremental.own, route.next));
                 }
             }
         }

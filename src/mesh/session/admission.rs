@@ -1,92 +1,99 @@
-//! Who may begin a handshake: bounds on what strangers can cost, without IO.
+//! Sans-IO admission control for inbound handshakes, which bounds the cost of unauthenticated
+//! clients.
+//!
+//! Each source has a leaky bucket, measured in time and draining in real time. Failed handshakes
+//! add to the bucket, and a source whose bucket is full is rejected. A global limit additionally
+//! caps the number of handshakes in progress.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
-use super::refusal::Fault;
-use crate::mesh::core::ConnId;
+use super::refusal::Penalty;
+use crate::mesh::state::ConnId;
 
-/// Most handshakes under way with peers that dialled.
+/// Maximum number of inbound handshakes in progress.
 const MAX_HALF_OPEN: usize = 128;
 
-/// What a source may owe before it has to wait. What it owes is forgiven as time passes.
-const MOST_OWED: Duration = Duration::from_secs(50);
+/// Capacity of each source's bucket.
+const BUCKET_CAPACITY: Duration = Duration::from_secs(50);
 
-/// What a handshake costs that may have been a guess of the password: 10 in a row, then 17,000 a day. Those under way
-/// cost the same until they end well: guesses made at the same time are no cheaper than others.
-const GUESS: Duration = Duration::from_secs(5);
+/// Cost of a handshake that may have been a password guess. This allows a burst of 10, then about
+/// 17,000 per day. Pending handshakes count at the same cost, so parallel guesses are no cheaper.
+const AUTH_FAILURE_COST: Duration = Duration::from_secs(5);
 
-/// What it costs to come without being a member: 10 a second, which take less than a hundredth of a processor. Many
-/// hosts that are about to join may share one address.
-const STRANGER: Duration = Duration::from_millis(100);
+/// Cost of a handshake by a non-member. This allows 10 per second, which uses less than 1% of a
+/// CPU. The cost is low because many hosts that are about to join may share one address.
+const NON_MEMBER_COST: Duration = Duration::from_millis(100);
 
-/// Most sources that are remembered. Beyond, the one that owes least is forgotten.
+/// Maximum number of sources tracked. Beyond it, the source with the emptiest bucket is evicted.
 const MAX_SOURCES: usize = 1024;
 
-/// Counts handshakes under way and failed ones by their source.
+/// Rate limits inbound handshakes by source address.
 #[derive(Debug, Default)]
-pub(crate) struct Admission {
-    /// Where each handshake under way came from.
+pub(crate) struct HandshakeLimiter {
+    /// The source of each handshake in progress.
     half_open: BTreeMap<ConnId, IpAddr>,
-    /// When all is forgiven.
-    owed_until: BTreeMap<IpAddr, Instant>,
+    /// The time at which each source's bucket will be empty.
+    empty_at: BTreeMap<IpAddr, Instant>,
 }
 
-impl Admission {
-    /// Whether a connection from there may begin a handshake. If so, [`end`](Self::end) is to be called when it is
-    /// over, and [`surplus`](Self::surplus) now.
+impl HandshakeLimiter {
+    /// Returns whether a connection from `source` may start a handshake.
+    ///
+    /// If so, the caller must check [`excess`](Self::excess) now and call [`end`](Self::end) when
+    /// the handshake finishes.
     pub(crate) fn begin(&mut self, conn: ConnId, source: IpAddr, now: Instant) -> bool {
-        let source = host_of(source);
+        let source = source_key(source);
         let from_source = self.half_open.values().filter(|other| **other == source);
-        let owed = self.owed(source, now) + GUESS * (from_source.count() as u32 + 1);
-        let may_begin = owed <= MOST_OWED;
+        let level = self.level(source, now) + AUTH_FAILURE_COST * (from_source.count() as u32 + 1);
+        let may_begin = level <= BUCKET_CAPACITY;
         if may_begin {
             self.half_open.insert(conn, source);
         }
         may_begin
     }
 
-    /// A handshake that is to be given up, if there are too many: the one that has taken longest. Peers need some
-    /// milliseconds; whoever holds places without a word must not keep them out.
-    pub(crate) fn surplus(&self) -> Option<ConnId> {
+    /// Returns the oldest handshake if too many are in progress; the caller must abort it. Real
+    /// peers finish within milliseconds, so idle connections cannot lock them out.
+    pub(crate) fn excess(&self) -> Option<ConnId> {
         let (oldest, _) = self.half_open.first_key_value()?;
         (self.half_open.len() > MAX_HALF_OPEN).then_some(*oldest)
     }
 
-    /// Notes that a handshake is over. Returns whether it was one of those that were let in.
-    pub(crate) fn end(&mut self, conn: ConnId, fault: Fault, now: Instant) -> bool {
+    /// Ends a handshake and charges its penalty. Returns whether it was an admitted inbound one.
+    pub(crate) fn end(&mut self, conn: ConnId, penalty: Penalty, now: Instant) -> bool {
         let Some(source) = self.half_open.remove(&conn) else {
             return false;
         };
-        match fault {
-            Fault::None => {}
-            Fault::Stranger => self.charge(source, STRANGER, now),
-            Fault::Guess => self.charge(source, GUESS, now),
+        match penalty {
+            Penalty::None => {}
+            Penalty::NonMember => self.charge(source, NON_MEMBER_COST, now),
+            Penalty::AuthFailure => self.charge(source, AUTH_FAILURE_COST, now),
         }
         true
     }
 
-    fn owed(&self, source: IpAddr, now: Instant) -> Duration {
-        let until = self.owed_until.get(&source);
+    fn level(&self, source: IpAddr, now: Instant) -> Duration {
+        let until = self.empty_at.get(&source);
         until.map_or(Duration::ZERO, |until| until.saturating_duration_since(now))
     }
 
     fn charge(&mut self, source: IpAddr, cost: Duration, now: Instant) {
-        if self.owed_until.len() >= MAX_SOURCES && !self.owed_until.contains_key(&source) {
-            let least = self.owed_until.iter().min_by_key(|(_, until)| **until);
+        if self.empty_at.len() >= MAX_SOURCES && !self.empty_at.contains_key(&source) {
+            let least = self.empty_at.iter().min_by_key(|(_, until)| **until);
             if let Some(least) = least.map(|(source, _)| *source) {
-                self.owed_until.remove(&least);
+                self.empty_at.remove(&least);
             }
         }
-        let owed = (self.owed(source, now) + cost).min(MOST_OWED);
-        self.owed_until.insert(source, now + owed);
+        let level = (self.level(source, now) + cost).min(BUCKET_CAPACITY);
+        self.empty_at.insert(source, now + level);
     }
 }
 
-/// The address by which a host is known: for IPv6 its /64 prefix, as a host has all addresses in it (RFC 4291, section
-/// 2.5.4).
-pub(crate) fn host_of(address: IpAddr) -> IpAddr {
+/// Returns the rate-limiting key for an address. For IPv6 this is the /64 prefix, because one host
+/// can use every address in it (RFC 4291, section 2.5.4).
+pub(crate) fn source_key(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         address => address,
@@ -105,12 +112,12 @@ mod tests {
         (0..).map(ConnId)
     }
 
-    /// How many of these handshakes, which are over at once, may begin.
-    fn count(fault: Fault, times: impl Iterator<Item = Instant>) -> usize {
-        let mut admission = Admission::default();
+    /// Returns how many handshakes are admitted if each one ends immediately with `penalty`.
+    fn count(penalty: Penalty, times: impl Iterator<Item = Instant>) -> usize {
+        let mut admission = HandshakeLimiter::default();
         let begun = conns().zip(times).filter(|(conn, now)| {
             let begun = admission.begin(*conn, source(1), *now);
-            admission.end(*conn, fault, *now);
+            admission.end(*conn, penalty, *now);
             begun
         });
         begun.count()
@@ -118,7 +125,7 @@ mod tests {
 
     #[test]
     fn a_flood_from_one_source_leaves_room_for_others() {
-        let (mut admission, now) = (Admission::default(), Instant::now());
+        let (mut admission, now) = (HandshakeLimiter::default(), Instant::now());
         let flood = conns().take(1000);
         let admitted = flood.filter(|conn| admission.begin(*conn, source(1), now));
         assert_eq!(admitted.count(), 10);
@@ -126,80 +133,83 @@ mod tests {
     }
 
     #[test]
-    fn guesses_at_the_same_time_are_no_cheaper() {
-        let (mut admission, start) = (Admission::default(), Instant::now());
+    fn parallel_guesses_are_no_cheaper() {
+        let (mut admission, start) = (HandshakeLimiter::default(), Instant::now());
         let (mut conns, mut guesses) = (conns(), 0);
         for second in 0..500 {
             let now = start + Duration::from_secs(second);
-            let under_way: Vec<_> = { conns.by_ref().take(100) }
+            let pending: Vec<_> = conns
+                .by_ref()
+                .take(100)
                 .filter(|conn| admission.begin(*conn, source(1), now))
                 .collect();
-            for conn in &under_way {
-                admission.end(*conn, Fault::Guess, now);
+            for conn in &pending {
+                admission.end(*conn, Penalty::AuthFailure, now);
             }
-            guesses += under_way.len();
+            guesses += pending.len();
         }
         assert!(guesses <= 110, "{guesses} guesses");
     }
 
     #[test]
-    fn a_flood_from_everywhere_is_bounded_and_keeps_nobody_out() {
-        let (mut admission, now) = (Admission::default(), Instant::now());
+    fn a_distributed_flood_evicts_the_oldest_handshakes() {
+        let (mut admission, now) = (HandshakeLimiter::default(), Instant::now());
         for (conn, number) in conns().zip(0..1000) {
             assert!(admission.begin(conn, source(number), now));
-            if let Some(surplus) = admission.surplus() {
-                assert_eq!(surplus.0, conn.0 - MAX_HALF_OPEN as u64);
-                admission.end(surplus, Fault::Guess, now);
+            if let Some(excess) = admission.excess() {
+                assert_eq!(excess.0, conn.0 - MAX_HALF_OPEN as u64);
+                admission.end(excess, Penalty::AuthFailure, now);
             }
             assert!(admission.half_open.len() <= MAX_HALF_OPEN);
         }
     }
 
     #[test]
-    fn guessing_costs_time_and_is_forgiven_after_a_while() {
+    fn the_bucket_allows_a_burst_and_then_drains() {
         let now = Instant::now();
         let at_once = || std::iter::repeat_n(now, 100);
-        assert_eq!(count(Fault::Guess, at_once()), 10);
-        let later = at_once().chain([now + GUESS]);
-        assert_eq!(count(Fault::Guess, later), 11);
+        assert_eq!(count(Penalty::AuthFailure, at_once()), 10);
+        let later = at_once().chain([now + AUTH_FAILURE_COST]);
+        assert_eq!(count(Penalty::AuthFailure, later), 11);
     }
 
     #[test]
-    fn strangers_are_slowed_down_and_hosts_that_are_about_to_join_are_not() {
+    fn non_member_floods_are_throttled_but_joining_hosts_are_not() {
         let start = Instant::now();
-        let in_a_minute = |a_second: u32| {
-            let times = 0..60 * a_second;
-            let times = times.map(|n| start + Duration::from_secs(1) * n / a_second);
-            count(Fault::Stranger, times)
+        let in_a_minute = |per_second: u32| {
+            let times =
+                (0..60 * per_second).map(|n| start + Duration::from_secs(1) * n / per_second);
+            count(Penalty::NonMember, times)
         };
         let flood = in_a_minute(500);
         assert!(flood < 1100, "{flood} handshakes");
-        // Three hundred hosts behind one address, each of which tries every 30 s.
+        // Equivalent to 300 hosts behind one address, each retrying every 30 s.
         assert_eq!(in_a_minute(10), 600);
     }
 
     #[test]
-    fn handshakes_that_end_well_cost_nothing() {
+    fn successful_handshakes_cost_nothing() {
         let now = Instant::now();
-        assert_eq!(count(Fault::None, std::iter::repeat_n(now, 1000)), 1000);
+        assert_eq!(count(Penalty::None, std::iter::repeat_n(now, 1000)), 1000);
     }
 
     #[test]
     fn sources_are_forgotten_when_there_are_too_many() {
-        let (mut admission, now) = (Admission::default(), Instant::now());
+        let (mut admission, now) = (HandshakeLimiter::default(), Instant::now());
         for (conn, number) in conns().zip(0..2 * MAX_SOURCES as u32) {
             assert!(admission.begin(conn, source(number), now));
-            admission.end(conn, Fault::Guess, now);
+            admission.end(conn, Penalty::AuthFailure, now);
         }
-        assert_eq!(admission.owed_until.len(), MAX_SOURCES);
+        assert_eq!(admission.empty_at.len(), MAX_SOURCES);
     }
 
     #[test]
     fn the_addresses_of_one_ipv6_host_count_as_one() {
-        let (mut admission, now) = (Admission::default(), Instant::now());
+        let (mut admission, now) = (HandshakeLimiter::default(), Instant::now());
         let hosts = (0..100_u128).map(|n| IpAddr::V6((0x2001_0db8_u128 << 96 | n).into()));
-        let admitted = conns().zip(hosts);
-        let admitted = admitted.filter(|(conn, host)| admission.begin(*conn, *host, now));
+        let admitted = conns()
+            .zip(hosts)
+            .filter(|(conn, host)| admission.begin(*conn, *host, now));
         assert_eq!(admitted.count(), 10);
     }
 }

@@ -1,4 +1,4 @@
-//! One TCP connection with a peer: dialling, the handshake, then messages in both directions.
+//! The task that drives one TCP connection: dialling, the handshake, and the read and write loops.
 
 use std::io;
 use std::net::SocketAddr;
@@ -18,71 +18,71 @@ use tokio::time::timeout;
 use super::credentials::Credentials;
 use super::framing::{self, Opener, Sealer};
 use super::handshake::{Established, Handshake, Role};
-use super::refusal::{Fault, Refusal};
-use super::silence;
+use super::keepalive;
+use super::refusal::{Penalty, Refusal};
 use crate::lock::Mutex;
 use crate::mesh::MeshCounters;
-use crate::mesh::core::{ConnId, Session};
 use crate::mesh::datagrams;
 use crate::mesh::gossip::message::Message;
 use crate::mesh::handle::Mesh;
+use crate::mesh::state::{ConnId, Session};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long one write may wait for the other side to read.
+/// Timeout for a single write to the socket.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How long a connection that is closed may take to send what is queued.
+/// Timeout for flushing the send queue of a closing connection.
 pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Bytes that may wait for a peer to read them. Beyond, updates are left out until it has caught up;
-/// it then asks for what it lacks.
-const MAX_QUEUED: usize = 4 * 1024 * 1024;
+/// High watermark of the send queue, in bytes. Above it, deltas are dropped until the queue has
+/// drained; the peer then recovers them through anti-entropy.
+const HIGH_WATERMARK: usize = 4 * 1024 * 1024;
 
-/// A peer for which no more than this waits has caught up.
-const CAUGHT_UP: usize = 512 * 1024;
+/// Low watermark of the send queue, in bytes.
+const LOW_WATERMARK: usize = 512 * 1024;
 
-/// Messages that are waiting are sealed and written together up to about this size.
-const BATCH: usize = 64 * 1024;
+/// Approximate number of queued bytes that are encrypted and written in one batch.
+const WRITE_BATCH_SIZE: usize = 64 * 1024;
 
-const READ_BUFFER: usize = 8 * 1024;
+const READ_BUFFER_SIZE: usize = 8 * 1024;
 
-/// The way out of a connection. Dropping it closes the connection after what is queued.
+/// The send queue of a connection. Dropping it closes the connection once it has been flushed.
 #[derive(Debug)]
-pub(crate) struct Queue {
+pub(crate) struct SendQueue {
     messages: mpsc::UnboundedSender<Bytes>,
-    level: Arc<Level>,
+    level: Arc<QueueLevel>,
 }
 
-/// The connection's end of a [`Queue`].
+/// The receiving half of a [`SendQueue`], owned by the connection task.
 #[derive(Debug)]
-pub(crate) struct Outbox {
+pub(crate) struct SendQueueReceiver {
     messages: mpsc::UnboundedReceiver<Bytes>,
-    level: Arc<Level>,
+    level: Arc<QueueLevel>,
     counters: Arc<Mutex<MeshCounters>>,
 }
 
-/// The number of bytes that wait in a queue.
+/// The size of a send queue, and whether deltas have been dropped from it.
 #[derive(Debug, Default)]
-struct Level {
+struct QueueLevel {
     bytes: AtomicUsize,
-    left_out: AtomicBool,
+    dropped_deltas: AtomicBool,
 }
 
-/// A message did not fit into a queue: the peer does not read.
+/// The send queue is full because the peer is not reading.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Overflow;
 
-/// A queue for a connection whose bytes are counted there.
-pub(crate) fn queue(counters: &Arc<Mutex<MeshCounters>>) -> (Queue, Outbox) {
+/// Creates the send queue for a connection that reports its traffic to `counters`.
+pub(crate) fn queue(counters: &Arc<Mutex<MeshCounters>>) -> (SendQueue, SendQueueReceiver) {
     let (sender, receiver) = mpsc::unbounded_channel();
-    let level = Arc::new(Level::default());
-    let queue = Queue {
+    let level = Arc::new(QueueLevel::default());
+    let queue = SendQueue {
         messages: sender,
         level: Arc::clone(&level),
     };
-    let outbox = Outbox {
+    let outbox = SendQueueReceiver {
         messages: receiver,
         level,
         counters: Arc::clone(counters),
@@ -90,57 +90,57 @@ pub(crate) fn queue(counters: &Arc<Mutex<MeshCounters>>) -> (Queue, Outbox) {
     (queue, outbox)
 }
 
-impl Queue {
-    /// Queues a message. Updates are left out while there is too much to read already.
+impl SendQueue {
+    /// Queues a message. Deltas are silently dropped while the queue is congested.
     ///
     /// # Errors
     ///
-    /// When there is so much that it cannot be updates alone.
+    /// Fails if other messages have filled the queue to twice the high watermark.
     pub(crate) fn push(&self, message: &Message) -> Result<(), Overflow> {
         let queued = self.level.bytes.load(Ordering::Relaxed);
         if matches!(message, Message::Delta(_)) {
-            let left_out = self.level.left_out.load(Ordering::Relaxed);
-            if left_out || queued > MAX_QUEUED {
-                self.level.left_out.store(true, Ordering::Relaxed);
+            let dropped_deltas = self.level.dropped_deltas.load(Ordering::Relaxed);
+            if dropped_deltas || queued > HIGH_WATERMARK {
+                self.level.dropped_deltas.store(true, Ordering::Relaxed);
                 return Ok(());
             }
-        } else if queued > 2 * MAX_QUEUED {
+        } else if queued > 2 * HIGH_WATERMARK {
             return Err(Overflow);
         }
         let message = Bytes::from(message.encode());
         self.level.bytes.fetch_add(message.len(), Ordering::Relaxed);
-        // A connection that is over has reported so, or is about to.
+        // If the connection task has ended, it reports that itself.
         let _ = self.messages.send(message);
         Ok(())
     }
 }
 
-impl Outbox {
+impl SendQueueReceiver {
     async fn next(&mut self) -> Option<Bytes> {
-        self.messages.recv().await.inspect(|m| self.left(m))
+        self.messages.recv().await.inspect(|m| self.dequeued(m))
     }
 
-    fn next_now(&mut self) -> Option<Bytes> {
-        self.messages.try_recv().ok().inspect(|m| self.left(m))
+    fn try_next(&mut self) -> Option<Bytes> {
+        self.messages.try_recv().ok().inspect(|m| self.dequeued(m))
     }
 
-    fn left(&self, message: &Bytes) {
+    fn dequeued(&self, message: &Bytes) {
         self.level.bytes.fetch_sub(message.len(), Ordering::Relaxed);
     }
 
-    /// Whether updates were left out and could be queued again; says so once.
+    /// Returns true, once, when deltas were dropped and the queue has drained to the low watermark.
     fn has_caught_up(&self) -> bool {
-        self.level.bytes.load(Ordering::Relaxed) <= CAUGHT_UP
-            && self.level.left_out.swap(false, Ordering::Relaxed)
+        self.level.bytes.load(Ordering::Relaxed) <= LOW_WATERMARK
+            && self.level.dropped_deltas.swap(false, Ordering::Relaxed)
     }
 }
 
-/// Connects to a peer and talks with it until one side closes.
+/// Dials a peer and runs the connection until either side closes it.
 pub(crate) async fn dial(
     conn: ConnId,
     address: SocketAddr,
     local: Arc<Credentials>,
-    outbox: Outbox,
+    outbox: SendQueueReceiver,
     mesh: Mesh,
 ) {
     let error = match timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await {
@@ -149,29 +149,29 @@ pub(crate) async fn dial(
             return run(conn, stream, address, role, local, outbox, mesh).await;
         }
         Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("no answer within {} s", DIAL_TIMEOUT.as_secs()),
+        Err(_) => format!("timed out after {} s", DIAL_TIMEOUT.as_secs()),
     };
     let refusal = Refusal::Unreachable(error);
-    mesh.change(|shell| shell.handle_failure(conn, address, &refusal, Fault::None));
+    mesh.change(|shell| shell.handle_failure(conn, address, &refusal, Penalty::None));
 }
 
-/// Shakes hands on a connection and talks until one side closes.
+/// Performs the handshake and runs the session until either side closes it.
 pub(crate) async fn run(
     conn: ConnId,
     mut stream: TcpStream,
     remote: SocketAddr,
     role: Role,
     local: Arc<Credentials>,
-    outbox: Outbox,
+    outbox: SendQueueReceiver,
     mesh: Mesh,
 ) {
-    let (near, established) = match begin(&mut stream, role, &local).await {
+    let (local_address, established) = match authenticate(&mut stream, role, &local).await {
         Ok(Some(session)) => session,
         Ok(None) => {
             return mesh.change(|shell| shell.handle_datagrams(conn, stream));
         }
-        Err((fault, refusal)) => {
-            mesh.change(|shell| shell.handle_failure(conn, remote, &refusal, fault));
+        Err((penalty, refusal)) => {
+            mesh.change(|shell| shell.handle_failure(conn, remote, &refusal, penalty));
             return linger(stream).await;
         }
     };
@@ -182,75 +182,81 @@ pub(crate) async fn run(
         member: established.member.clone(),
         instance: established.details.instance,
         remote,
-        local: canonical(near),
+        local: canonical(local_address),
         listen_port: established.details.port,
     };
     mesh.change(|shell| shell.handle_session(conn, session));
-    talk(conn, stream, established, outbox, mesh).await;
+    run_session(conn, stream, established, outbox, mesh).await;
 }
 
-/// Finds out who is at the other end; returns this host's address in the connection as well. `None` if it is no session
-/// but carries datagrams of the tunnel. A refusal comes with what it counts for against the other host.
-async fn begin(
+/// Performs the handshake, with a timeout, and returns the local address and the result.
+///
+/// Returns `None` if the connection carries tunnel datagrams instead of a session. An error
+/// includes the penalty to charge to the remote host.
+async fn authenticate(
     stream: &mut TcpStream,
     role: Role,
     local: &Arc<Credentials>,
-) -> Result<Option<(SocketAddr, Established)>, (Fault, Refusal)> {
+) -> Result<Option<(SocketAddr, Established)>, (Penalty, Refusal)> {
     let mut handshake = Handshake::new(role, Arc::clone(local), UnixTime::now());
-    let shaking = async {
+    let exchange = async {
         let start = match role {
             Role::Initiator => Vec::new(),
-            Role::Responder => datagrams::read_start(stream).await?,
+            Role::Responder => datagrams::read_prefix(stream).await?,
         };
-        if datagrams::are_announced_by(&start) {
+        if datagrams::is_datagram_prefix(&start) {
             return Ok(None);
         }
-        // Small messages leave at once.
+        // Send small messages without delay.
         stream.set_nodelay(true)?;
-        silence::ask(stream)?;
-        let near = stream.local_addr()?;
-        let outcome = shake_hands(stream, &mut handshake, &start).await?;
-        Ok::<_, io::Error>(Some((near, outcome)))
+        keepalive::enable(stream)?;
+        let local_address = stream.local_addr()?;
+        let outcome = run_handshake(stream, &mut handshake, &start).await?;
+        Ok::<_, io::Error>(Some((local_address, outcome)))
     };
-    match timeout(HANDSHAKE_TIMEOUT, shaking).await {
+    match timeout(HANDSHAKE_TIMEOUT, exchange).await {
         Ok(Ok(None)) => Ok(None),
-        Ok(Ok(Some((near, Ok(()))))) => match handshake.into_established() {
-            Some(established) => Ok(Some((near, established))),
-            None => Err((Fault::None, Refusal::abandoned("it is not over"))),
+        Ok(Ok(Some((local_address, Ok(()))))) => match handshake.into_established() {
+            Some(established) => Ok(Some((local_address, established))),
+            None => Err((Penalty::None, Refusal::abandoned("incomplete exchange"))),
         },
-        Ok(Ok(Some((_, Err(refusal))))) => Err((refusal.fault(), refusal)),
-        Ok(Err(error)) => Err((handshake.fault_of_abandoning(), Refusal::abandoned(error))),
-        Err(_) => Err((Fault::Guess, Refusal::abandoned("it took longer than 5 s"))),
+        Ok(Ok(Some((_, Err(refusal))))) => Err((refusal.penalty(), refusal)),
+        Ok(Err(error)) => Err((handshake.disconnect_penalty(), Refusal::abandoned(error))),
+        Err(_) => Err((
+            Penalty::AuthFailure,
+            Refusal::abandoned("timed out after 5 s"),
+        )),
     }
 }
 
-/// Goes through the handshake with a peer; `start` has come from it already.
-async fn shake_hands(
+/// Drives the handshake over the stream. `start` holds the bytes that have already been read.
+async fn run_handshake(
     stream: &mut TcpStream,
     handshake: &mut Handshake,
     start: &[u8],
 ) -> io::Result<Result<(), Refusal>> {
-    let mut taken = handshake.handle_bytes(start);
+    let mut result = handshake.handle_bytes(start);
     let mut buffer = [0; 2048];
     loop {
         if let Some(bytes) = handshake.poll_transmit() {
             stream.write_all(&bytes).await?;
         }
-        if taken.is_err() || handshake.is_done() {
-            return Ok(taken);
+        if result.is_err() || handshake.is_done() {
+            return Ok(result);
         }
         let len = stream.read(&mut buffer).await?;
         if len == 0 {
             return Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                "the other side closed the connection",
+                "connection closed by the remote host",
             ));
         }
-        taken = handshake.handle_bytes(&buffer[..len]);
+        result = handshake.handle_bytes(&buffer[..len]);
     }
 }
 
-/// Closes a connection once the other side has closed it, too: closing it with unread input would discard sent data.
+/// Shuts down the write half and drains the input until the peer closes too. Closing a socket with
+/// unread input would reset the connection and discard data that is still in flight.
 async fn linger(mut stream: TcpStream) {
     let drain = async {
         stream.shutdown().await?;
@@ -258,48 +264,48 @@ async fn linger(mut stream: TcpStream) {
         while stream.read(&mut rest).await? > 0 {}
         Ok::<_, io::Error>(())
     };
-    // Whatever comes of it, the connection is over.
+    // The connection is closed regardless of the outcome.
     let _ = timeout(CLOSE_TIMEOUT, drain).await;
 }
 
-async fn talk(
+async fn run_session(
     conn: ConnId,
     stream: TcpStream,
     established: Established,
-    outbox: Outbox,
+    outbox: SendQueueReceiver,
     mesh: Mesh,
 ) {
-    let (sealer, opener) = framing::split(established.transport, &established.surplus);
+    let (sealer, opener) = framing::split(established.transport, &established.trailing);
     let counters = Arc::clone(&outbox.counters);
-    // No answer is waited for.
+    // The ping only has to trigger a TCP acknowledgement, so the pong is ignored.
     let ping = || mesh.change(|shell| shell.send(conn, &Message::Ping(0)));
     let watched = stream.as_fd().try_clone_to_owned();
-    let (mut from_peer, mut to_peer) = stream.into_split();
+    let (mut reader, mut writer) = stream.into_split();
     let watch = async {
         match watched {
-            Ok(connection) => silence::lasts(connection, ping).await,
+            Ok(connection) => keepalive::wait_until_dead(connection, ping).await,
             Err(error) => error.to_string(),
         }
     };
     let reason = tokio::select! {
-        reason = listen(conn, &mut from_peer, opener, &counters, &mesh) => Some(reason),
-        written = speak(conn, &mut to_peer, sealer, outbox, &mesh) => written.err(),
+        reason = read_loop(conn, &mut reader, opener, &counters, &mesh) => Some(reason),
+        written = write_loop(conn, &mut writer, sealer, outbox, &mesh) => written.err(),
         reason = watch => Some(reason),
     };
     match reason {
         Some(reason) => mesh.change(|shell| shell.handle_closed(conn, &reason)),
         None => {
-            if let Ok(stream) = from_peer.reunite(to_peer) {
+            if let Ok(stream) = reader.reunite(writer) {
                 linger(stream).await;
             }
         }
     }
 }
 
-/// Hands on what comes until the connection ends; says why it did.
-async fn listen(
+/// Passes received messages to the mesh until the connection ends, and returns the reason.
+async fn read_loop(
     conn: ConnId,
-    from_peer: &mut OwnedReadHalf,
+    reader: &mut OwnedReadHalf,
     mut opener: Opener,
     counters: &Mutex<MeshCounters>,
     mesh: &Mesh,
@@ -313,19 +319,19 @@ async fn listen(
             };
             match message {
                 Ok(Some(message)) => mesh.handle_message(conn, message).await,
-                // Of a kind that only newer peers know.
+                // Skip an unknown message type from a newer peer.
                 Ok(None) => {}
                 Err(error) => return error.to_string(),
             }
         }
         opener.release();
-        if let Err(error) = from_peer.readable().await {
+        if let Err(error) = reader.readable().await {
             return error.to_string();
         }
         let buffer = opener.buffer();
-        buffer.reserve(READ_BUFFER);
-        match from_peer.try_read_buf(buffer) {
-            Ok(0) => return "the other side closed the connection".to_owned(),
+        buffer.reserve(READ_BUFFER_SIZE);
+        match reader.try_read_buf(buffer) {
+            Ok(0) => return "connection closed by the remote host".to_owned(),
             Ok(bytes) => counters.lock().received_bytes += bytes as u64,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
             Err(error) => return error.to_string(),
@@ -333,37 +339,37 @@ async fn listen(
     }
 }
 
-/// Writes what is queued until the queue is closed and empty.
-async fn speak(
+/// Writes queued messages until the queue is closed and empty.
+async fn write_loop(
     conn: ConnId,
-    to_peer: &mut OwnedWriteHalf,
+    writer: &mut OwnedWriteHalf,
     mut sealer: Sealer,
-    mut outbox: Outbox,
+    mut outbox: SendQueueReceiver,
     mesh: &Mesh,
 ) -> Result<(), String> {
     while let Some(message) = outbox.next().await {
         let mut wire = Vec::new();
         sealer.push(&message).map_err(|e| e.to_string())?;
-        while sealer.pending() < BATCH {
-            let Some(message) = outbox.next_now() else {
+        while sealer.pending() < WRITE_BATCH_SIZE {
+            let Some(message) = outbox.try_next() else {
                 break;
             };
             sealer.push(&message).map_err(|e| e.to_string())?;
         }
         sealer.seal(&mut wire).map_err(|e| e.to_string())?;
-        match timeout(WRITE_TIMEOUT, to_peer.write_all(&wire)).await {
+        match timeout(WRITE_TIMEOUT, writer.write_all(&wire)).await {
             Ok(Ok(())) => outbox.counters.lock().sent_bytes += wire.len() as u64,
             Ok(Err(error)) => return Err(error.to_string()),
-            Err(_) => return Err("the other side does not read what it is sent".to_owned()),
+            Err(_) => return Err("write timed out: the remote peer is not reading".to_owned()),
         }
         if outbox.has_caught_up() {
-            mesh.change(|shell| shell.core.handle_caught_up(conn));
+            mesh.change(|shell| shell.state.handle_caught_up(conn));
         }
     }
     Ok(())
 }
 
-/// An IPv4 address as such, also where a dual-stack socket shows it as an IPv6 address.
+/// Converts an IPv4-mapped IPv6 address, as reported by a dual-stack socket, to IPv4.
 pub(crate) fn canonical(address: SocketAddr) -> SocketAddr {
     SocketAddr::new(address.ip().to_canonical(), address.port())
 }
@@ -400,7 +406,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn who_stops_within_the_handshake_costs_no_processor_and_is_hung_up_on() {
+    async fn a_stalled_handshake_times_out_without_spinning() {
         let begun = b"\xd7wnr\x03\x03\x00\x20half of a message".as_slice();
         for sent in [0, 1, 3, 4, 6, 7, begun.len()] {
             let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -409,34 +415,34 @@ mod tests {
             client.write_all(&begun[..sent]).await.unwrap();
             let (mut stream, _) = listener.accept().await.unwrap();
             let credentials = credentials(None);
-            let mut begun = pin!(begin(&mut stream, Role::Responder, &credentials));
+            let mut begun = pin!(authenticate(&mut stream, Role::Responder, &credentials));
             let mut polls = 0;
             let begun = poll_fn(|context| {
                 polls += 1;
-                assert!(polls < 100, "it runs all the time after {sent} bytes");
+                assert!(polls < 100, "busy loop after {sent} bytes");
                 begun.as_mut().poll(context)
             });
-            assert!(matches!(begun.await, Err((Fault::Guess, _))));
+            assert!(matches!(begun.await, Err((Penalty::AuthFailure, _))));
         }
     }
 
     #[test]
-    fn a_queue_leaves_out_updates_until_the_peer_has_caught_up() {
+    fn a_congested_queue_drops_deltas_until_it_drains() {
         let (queue, mut outbox) = queue(&Arc::default());
         (0..1000).for_each(|_| queue.push(&updates()).unwrap());
         let level = outbox.level.bytes.load(Ordering::Relaxed);
-        assert!(level < MAX_QUEUED + 64 * 1024, "{level}");
+        assert!(level < HIGH_WATERMARK + 64 * 1024, "{level}");
         assert!(!outbox.has_caught_up());
         queue.push(&Message::Ping(1)).unwrap();
-        while outbox.next_now().is_some() {}
+        while outbox.try_next().is_some() {}
         assert!(outbox.has_caught_up());
         assert!(!outbox.has_caught_up());
         queue.push(&updates()).unwrap();
-        assert!(outbox.next_now().is_some());
+        assert!(outbox.try_next().is_some());
     }
 
     #[test]
-    fn a_queue_is_bounded_whatever_is_sent() {
+    fn a_queue_is_bounded_for_all_message_types() {
         let (queue, outbox) = queue(&Arc::default());
         let routed = Message::Routed(crate::mesh::gossip::message::Routed {
             from: PeerId::from_bytes([1; 16]),
@@ -444,7 +450,7 @@ mod tests {
             ttl: 1,
             kind: crate::mesh::Kind::TUNNEL,
             payload: vec![0; 32 * 1024].into(),
-            number: 0,
+            sequence: 0,
             signature: None,
         });
         let pushed = (0..1000)
@@ -452,6 +458,6 @@ mod tests {
             .count();
         assert!(pushed < 1000);
         let level = outbox.level.bytes.load(Ordering::Relaxed);
-        assert!(level <= 2 * MAX_QUEUED + 64 * 1024, "{level}");
+        assert!(level <= 2 * HIGH_WATERMARK + 64 * 1024, "{level}");
     }
 }

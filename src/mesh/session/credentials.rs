@@ -1,5 +1,4 @@
-//! What a peer brings to a handshake: its identity, its password, its membership of a swarm, and what it
-//! says of itself.
+//! The local inputs to a handshake: identity, passwords, swarm membership and peer details.
 
 use std::fmt;
 
@@ -11,16 +10,16 @@ use super::identity::Identity;
 use super::membership::Membership;
 use crate::types::{PeerId, Secret};
 
-/// The peers of a mesh share nothing but the password before they meet, so the salt is the same
-/// everywhere: it keeps tables made for other applications from fitting.
+/// A fixed salt, because peers share nothing but the password before they connect. It still defeats
+/// tables precomputed for other applications.
 const PASSWORD_SALT: &[u8] = b"weave mesh password v1";
 
-/// What the tunnel's handshakes need of the mesh's.
+/// The part of the mesh identity that tunnel handshakes use.
 #[derive(Clone)]
 pub struct TunnelKeys {
     /// The identifier of this peer.
     pub peer: PeerId,
-    /// The private half of the X25519 key that its name is made from.
+    /// The private X25519 key. The peer ID is derived from its public half.
     pub static_key: Zeroizing<[u8; 32]>,
 }
 
@@ -32,28 +31,28 @@ impl fmt::Debug for TunnelKeys {
     }
 }
 
-/// What a peer says of itself once it knows that the other side may hear it.
+/// Metadata that a peer sends only after it has authenticated the other side.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Details {
-    /// What it calls itself.
+    /// The peer's nickname.
     pub(crate) nickname: String,
-    /// A number of this start of the peer: greater for a later one.
+    /// The instance number, which increases with every start.
     pub(crate) instance: u64,
-    /// The TCP port on which it accepts sessions, 0 for none.
+    /// The TCP port on which the peer listens, or 0 if it does not.
     pub(crate) port: u16,
 }
 
-/// A password made slow to guess.
+/// A key derived from a password with a deliberately slow hash.
 #[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop)]
 pub struct StretchedPassword(pub(crate) [u8; 32]);
 
 impl StretchedPassword {
-    /// Stretches with argon2id. Takes some 20 ms and 19 MiB, which are given back: not for the
-    /// threads that run tasks.
+    /// Stretches a password with Argon2id. Takes about 20 ms and temporarily allocates 19 MiB, so
+    /// it must not run on an async worker thread.
     ///
     /// # Errors
     ///
-    /// When the password is longer than 4 GiB or there is no memory.
+    /// Fails if the password is longer than 4 GiB or memory cannot be allocated.
     pub(crate) fn stretch(password: &Secret) -> Result<Self, argon2::Error> {
         // OWASP Password Storage Cheat Sheet: 19 MiB, two passes, one lane.
         let params = Params::new(19 * 1024, 2, 1, Some(32))?;
@@ -66,7 +65,7 @@ impl StretchedPassword {
         Ok(Self(key))
     }
 
-    /// A password that nobody knows, for when the right one cannot be stretched.
+    /// Returns a random key that matches no peer. Used to fail closed if stretching fails.
     pub(crate) fn unknown() -> Self {
         Self(rand::random())
     }
@@ -78,22 +77,22 @@ impl fmt::Debug for StretchedPassword {
     }
 }
 
-/// What this peer uses in every handshake.
+/// The credentials that this peer uses in every handshake.
 #[derive(Debug, Clone)]
 pub struct Credentials {
     /// The identity of this peer.
     pub(crate) identity: Identity,
-    /// What it proves and wants proved, one of them: the password, and while it is changed the one before
-    /// it. None where there is no password.
+    /// The current password, followed by the old one during a rotation. The other side must know
+    /// one of them. Empty if no password is set.
     pub(crate) passwords: Vec<StretchedPassword>,
-    /// What it proves and wants proved where there is no password.
+    /// The swarm membership, which authenticates both sides if no password is set.
     pub(crate) membership: Membership,
-    /// What this peer tells of itself at the end of a handshake.
+    /// The metadata to send at the end of the handshake.
     pub(crate) details: Details,
 }
 
 impl Credentials {
-    /// The credentials of a peer that is in no swarm, and listens on this TCP port.
+    /// Creates the credentials of a standalone host that listens on TCP port `port`.
     pub fn new(
         identity: Identity,
         passwords: Vec<StretchedPassword>,
@@ -113,7 +112,7 @@ impl Credentials {
         }
     }
 
-    /// What the tunnel's handshakes need.
+    /// Returns the keys for tunnel handshakes.
     pub fn tunnel_keys(&self) -> TunnelKeys {
         TunnelKeys {
             peer: self.identity.id(),

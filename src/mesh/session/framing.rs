@@ -1,9 +1,9 @@
-//! Messages of a session on their way over TCP: packed, encrypted, cut and put together again.
+//! Framing and encryption of session messages over TCP.
 //!
-//! A message is preceded by its length (four bytes, big endian); the stream of messages is cut
-//! into Noise messages, each preceded by its own (two bytes). So many small messages share one
-//! Noise message, and a large one spreads over two. Order, loss and replay are noticed by Noise,
-//! whose nonces count.
+//! Each message is prefixed with its length as a big-endian `u32`. The resulting byte stream is
+//! split into Noise transport messages (frames), each prefixed with its length as a `u16`. Small
+//! messages can therefore share a frame, and a large message can span several. Noise's counter
+//! nonces detect reordering, loss and replay.
 
 use std::fmt;
 use std::sync::Arc;
@@ -15,33 +15,34 @@ use thiserror::Error;
 use crate::lock::Mutex;
 use crate::mesh::gossip::message::MAX_MESSAGE;
 
-/// Largest Noise message with its tag (Noise specification, section 3).
+/// Maximum size of a Noise message, including its tag (Noise specification, section 3).
 const MAX_NOISE: usize = 65535;
 
-/// Authentication tag of a Noise message.
+/// Length of the authentication tag of a Noise message.
 const TAG_LEN: usize = 16;
 
-/// Noise messages under one key, in each direction. Far below what the cipher bears: it bounds
-/// what a stolen key opens.
-const REKEY_EVERY: u64 = 1 << 14;
+/// Number of frames after which each direction is rekeyed. This is far below the cipher's limit; it
+/// bounds how much traffic a compromised key exposes.
+const REKEY_INTERVAL: u64 = 1 << 14;
 
-/// What cannot be framed, or is no frame.
+/// An error encoding or decoding a frame.
 #[derive(Debug, Error, PartialEq)]
 #[non_exhaustive]
 pub enum FrameError {
-    /// A message is larger than any that is sent.
-    #[error("expected at most {MAX_MESSAGE} bytes in a message, got {0}")]
+    /// A message exceeds [`MAX_MESSAGE`].
+    #[error("message of {0} bytes exceeds the limit of {MAX_MESSAGE} bytes")]
     TooLarge(usize),
-    /// A Noise message has less than a tag.
-    #[error("expected at least {TAG_LEN} bytes in a frame, got {0}")]
+    /// A frame is too short to hold an authentication tag.
+    #[error("frame of {0} bytes is shorter than the {TAG_LEN}-byte authentication tag")]
     TooShort(usize),
-    /// What came was not sealed by the other side, or not as the next.
-    #[error("cannot open a frame: {0}")]
+    /// A frame was forged, corrupted or out of sequence, or the nonces are exhausted.
+    #[error("failed to encrypt or decrypt a frame: {0}")]
     Noise(#[from] snow::Error),
 }
 
-/// Splits the keys of a session into its two directions.
-pub fn split(transport: TransportState, surplus: &[u8]) -> (Sealer, Opener) {
+/// Splits a session into its sending and receiving halves. `trailing` holds any bytes that were
+/// received after the handshake.
+pub fn split(transport: TransportState, trailing: &[u8]) -> (Sealer, Opener) {
     let transport = Arc::new(Mutex::new(transport));
     let sealer = Sealer {
         transport: Arc::clone(&transport),
@@ -50,7 +51,7 @@ pub fn split(transport: TransportState, surplus: &[u8]) -> (Sealer, Opener) {
     };
     let opener = Opener {
         transport,
-        cipher: BytesMut::from(surplus),
+        cipher: BytesMut::from(trailing),
         plain: BytesMut::new(),
         opened: 0,
     };
@@ -65,11 +66,11 @@ pub struct Sealer {
 }
 
 impl Sealer {
-    /// Adds a message to those that are sealed next.
+    /// Buffers a message for the next call to [`seal`](Self::seal).
     ///
     /// # Errors
     ///
-    /// When it is larger than [`MAX_MESSAGE`].
+    /// Fails if the message exceeds [`MAX_MESSAGE`].
     pub fn push(&mut self, message: &[u8]) -> Result<(), FrameError> {
         let len = match u32::try_from(message.len()) {
             Ok(len) if message.len() <= MAX_MESSAGE => len,
@@ -80,27 +81,27 @@ impl Sealer {
         Ok(())
     }
 
-    /// The number of bytes that are not yet sealed.
+    /// Returns the number of buffered plaintext bytes.
     pub(crate) fn pending(&self) -> usize {
         self.plain.len()
     }
 
-    /// Seals all that was added and appends it to `out`.
+    /// Encrypts all buffered messages and appends the frames to `out`.
     ///
     /// # Errors
     ///
-    /// When the session has used up its nonces.
+    /// Fails if the session has exhausted its nonces.
     pub fn seal(&mut self, out: &mut Vec<u8>) -> Result<(), FrameError> {
         let mut transport = self.transport.lock();
         for piece in self.plain.chunks(MAX_NOISE - TAG_LEN) {
             let len = piece.len() + TAG_LEN;
-            // At most MAX_NOISE, which fits.
+            // Cannot truncate: `len` is at most `MAX_NOISE`.
             out.extend_from_slice(&(len as u16).to_be_bytes());
             let start = out.len();
             out.resize(start + len, 0);
             transport.write_message(piece, &mut out[start..])?;
             self.sealed += 1;
-            if self.sealed.is_multiple_of(REKEY_EVERY) {
+            if self.sealed.is_multiple_of(REKEY_INTERVAL) {
                 transport.rekey_outgoing();
             }
         }
@@ -118,12 +119,12 @@ pub struct Opener {
 }
 
 impl Opener {
-    /// Where the next bytes from the socket go.
+    /// Returns the buffer to which received bytes must be appended.
     pub fn buffer(&mut self) -> &mut BytesMut {
         &mut self.cipher
     }
 
-    /// Gives back the memory of what has been read: a peer may say nothing for long.
+    /// Frees empty buffers, because a session may be idle for a long time.
     pub(crate) fn release(&mut self) {
         for buffer in [&mut self.cipher, &mut self.plain] {
             if buffer.is_empty() {
@@ -132,11 +133,11 @@ impl Opener {
         }
     }
 
-    /// The next message, or `None` until more bytes have come.
+    /// Returns the next message, or `None` if more input is needed.
     ///
     /// # Errors
     ///
-    /// When what came is not what the other side sealed next; the session is of no use then.
+    /// Fails if a frame is invalid or does not authenticate. The session must then be closed.
     pub fn next_message(&mut self) -> Result<Option<Bytes>, FrameError> {
         loop {
             if let Some(message) = self.take_message()? {
@@ -159,7 +160,7 @@ impl Opener {
         if self.plain.len() < 4 + len {
             return Ok(None);
         }
-        // A copy: what is kept of a message must not keep a whole buffer alive.
+        // Copy, so that a retained slice of the message does not pin the whole buffer.
         let message = Bytes::copy_from_slice(&self.plain[4..4 + len]);
         bytes::Buf::advance(&mut self.plain, 4 + len);
         Ok(Some(message))
@@ -182,7 +183,7 @@ impl Opener {
         let plain = transport.read_message(&self.cipher[2..2 + len], &mut self.plain[start..])?;
         self.plain.truncate(start + plain);
         self.opened += 1;
-        if self.opened.is_multiple_of(REKEY_EVERY) {
+        if self.opened.is_multiple_of(REKEY_INTERVAL) {
             transport.rekey_incoming();
         }
         bytes::Buf::advance(&mut self.cipher, 2 + len);
@@ -236,10 +237,10 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_replaced_on_both_sides_at_once() {
+    fn both_sides_rekey_at_the_same_frame() {
         let (mut sealer, mut opener) = ends();
         let mut wire = Vec::new();
-        for _ in 0..2 * REKEY_EVERY + 10 {
+        for _ in 0..2 * REKEY_INTERVAL + 10 {
             wire.clear();
             sealer.push(b"x").unwrap();
             sealer.seal(&mut wire).unwrap();
@@ -261,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn too_large_a_message_is_refused_where_it_is_made() {
+    fn the_sender_rejects_an_oversized_message() {
         let (mut sealer, _) = ends();
         let message = vec![0; MAX_MESSAGE + 1];
         let error = FrameError::TooLarge(message.len());

@@ -1,4 +1,4 @@
-//! How two peers get to know each other, from the first byte to a session; without IO.
+//! The sans-IO session handshake: Noise XX, authenticated by SPAKE2 or by swarm certificates.
 //!
 //! ```text
 //! initiator                                     responder
@@ -20,33 +20,37 @@
 //!    |<---------------------------------------------|
 //! ```
 //!
-//! `Hello` has PAKE elements where there is a password. Else it has what proves that the host belongs to its
-//! swarm, if it is in one.
+//! If a password is set, `Hello` carries SPAKE2 elements. Otherwise it carries the host's proof of
+//! swarm membership, if the host is in a swarm.
 //!
-//! **A listener** sees the preambles and two ephemeral keys; everything after is encrypted with
-//! what only the holders of those keys can compute, so a recorded session holds nothing to test
-//! guesses of the password against.
+//! # Security
 //!
-//! **An active attacker** can complete the Noise part with a key of its own, with either side or
-//! with both. What it then gets is a SPAKE2 element, which is a random point: for every password
-//! there is an exponent that gives this very point. To learn more it must commit to one guess in
-//! its own element, and the confirmation tells it whether that one guess was right. A connection has room
-//! for two guesses, because a password can be changed while both the old and the new one are accepted; each
-//! further one costs another connection, which the shell counts. Relaying the elements between two
-//! honest peers does not help either: the password key is bound to both static keys and to the
-//! hash of the whole Noise handshake, which differ on the two sides of a man in the middle, so
-//! the confirmations do not match.
+//! **A passive eavesdropper** sees the preambles and two ephemeral keys. Everything else is
+//! encrypted with keys that only the two endpoints can compute, so a recorded session cannot be
+//! used for offline password guessing.
 //!
-//! **A peer with a wrong password** gets a refusal and has seen a public key: nickname, version
-//! and everything else are in `Details`, which is said only after the confirmation of the other
-//! side proved right. Stretching the password (argon2id) makes guesses slow for someone who
-//! stole the derived key from a running peer's memory.
+//! **An active attacker** can complete the Noise handshake with either side using its own key. It
+//! then receives SPAKE2 elements, which are random points and consistent with every password. To
+//! learn more, it must commit to a guess in each of its own elements, and the confirmation reveals
+//! only whether that guess was right. To support password rotation, each local password is paired
+//! with up to two remote ones. A connection therefore allows two guesses, or four while an old
+//! password is set. Further guesses require new connections, which the shell rate limits.
 //!
-//! **In a swarm** without a password each side shows a certificate and what its key signed: see
-//! [`Membership`](crate::mesh::Membership). Whoever reaches the port can see it, as at swarm's own port.
+//! **A man in the middle** gains nothing by relaying elements between two honest peers. The
+//! confirmations are bound to both static keys and to the Noise handshake hash, which differ
+//! between its two connections.
 //!
-//! Without a password and a swarm the channel is encrypted against listeners, and whoever reaches the port
-//! may join.
+//! **A peer with the wrong password** is refused and learns only a public key. The nickname and
+//! all other metadata are in `Details`, which is sent only after the other side's confirmation has
+//! been verified. Stretching the password with Argon2id slows down guessing by an attacker who has
+//! stolen the derived key from a running peer's memory.
+//!
+//! **In a swarm** without a password, each side presents its node certificate and a signature; see
+//! [`Membership`](crate::mesh::Membership). Anyone who can reach the port can read the certificate,
+//! as they can on the swarm's own port.
+//!
+//! With neither a password nor a swarm, the channel is protected against eavesdropping, but anyone
+//! who can reach the port may join.
 
 use std::fmt;
 use std::sync::Arc;
@@ -62,56 +66,56 @@ use zeroize::Zeroize;
 
 use super::credentials::{Credentials, Details, StretchedPassword};
 use super::membership::{Member, Proof};
-use super::refusal::{Fault, Refusal, VersionRange};
+use super::refusal::{Penalty, Refusal, VersionRange};
 use crate::types::PeerId;
 
-/// The first bytes of every connection. Those of Go Weave Net are the ASCII letters `weave`.
+/// The first bytes of every session. The original Weave Net sends the ASCII string `weave` instead.
 const MAGIC: [u8; 4] = [0xd7, b'w', b'n', b'r'];
 const WEAVE_NET_MAGIC: &[u8] = b"weave";
 
-/// Magic, lowest and highest protocol version.
+/// Length of the preamble: the magic number, then the lowest and highest protocol version.
 const PREAMBLE_LEN: usize = MAGIC.len() + 2;
 
-/// The protocol versions that this side speaks. The greatest one changes with every format in which hosts tell each other
-/// anything.
+/// The supported protocol versions. The maximum must change whenever any format exchanged between
+/// hosts changes.
 pub(crate) const PROTOCOL: VersionRange = VersionRange { min: 3, max: 3 };
 
 const NOISE_PATTERN: &str = "Noise_XX_25519_ChaChaPoly_SHA256";
 
-/// Largest message of the handshake: that with a node's certificates, of which there are two while the
-/// swarm's authority is replaced.
+/// Maximum size of a handshake message, in bytes. The largest is a `Hello` with a node's
+/// certificate chain, which has two certificates during a CA rotation.
 const MAX_MESSAGE: usize = 4096;
 
-/// Authentication tag of a Noise message (Noise specification, section 5.1).
+/// Length of the authentication tag of a Noise message (Noise specification, section 5.1).
 const TAG_LEN: usize = 16;
 
-/// A SPAKE2 message: the role's letter and a compressed point.
+/// Length of a SPAKE2 message: one byte for the role, and a compressed point.
 const PAKE_LEN: usize = 33;
 
-/// The largest number of passwords that a side accepts.
-const PASSWORDS: usize = 2;
+/// Maximum number of passwords per side: the current one and the old one.
+const MAX_PASSWORDS: usize = 2;
 
-/// Which side of a connection this one is.
+/// The local side's role in a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// This side dialled.
+    /// This side dialled the connection.
     Initiator,
-    /// The other side dialled.
+    /// This side accepted the connection.
     Responder,
 }
 
-/// The result of a handshake.
+/// The result of a successful handshake.
 pub struct Established {
-    /// Who is at the other end: derived from the key it proved to hold.
+    /// The remote peer, derived from its authenticated static key.
     pub(crate) peer: PeerId,
-    /// The node of this host's swarm that the peer belongs to, where that had to be proved.
+    /// The peer's swarm node, if the handshake verified swarm membership.
     pub(crate) member: Option<Member>,
-    /// What the peer tells of itself.
+    /// The peer's metadata.
     pub(crate) details: Details,
-    /// The keys of the session.
+    /// The Noise transport state with the session keys.
     pub transport: TransportState,
-    /// What came after the end of the handshake.
-    pub surplus: Vec<u8>,
+    /// Bytes received after the end of the handshake.
+    pub trailing: Vec<u8>,
 }
 
 impl fmt::Debug for Established {
@@ -123,22 +127,23 @@ impl fmt::Debug for Established {
     }
 }
 
-/// What both sides say first inside the channel.
+/// The first message that each side sends in the encrypted channel.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Hello {
-    /// For each password of the sender and each that the receiver may have, one PAKE element.
+    /// One PAKE element for each pairing of a sender's password with a possible receiver's
+    /// password.
     elements: Vec<Vec<u8>>,
-    /// What proves that the sender belongs to its swarm, where it has no password.
+    /// The sender's proof of swarm membership, if it has no password.
     proof: Option<Proof>,
 }
 
-/// One handshake: bytes of the other side go in, bytes for it come out.
+/// The state machine of one handshake, which consumes received bytes and produces bytes to send.
 ///
-/// Ephemeral keys come from the system's random generator; it has no other input.
+/// Its only other input is the system's random number generator, for ephemeral keys.
 pub struct Handshake {
     role: Role,
     local: Arc<Credentials>,
-    /// When the handshake began, to check the dates of certificates.
+    /// The start time of the handshake, for validating certificates.
     now: UnixTime,
     phase: Phase,
     channel: Option<TransportState>,
@@ -149,31 +154,31 @@ pub struct Handshake {
     output: Vec<u8>,
 }
 
-/// The message that is expected next.
+/// The state of a handshake, named after the message that it expects next.
 enum Phase {
     Preamble,
     Noise(Box<HandshakeState>),
     Hello(Vec<Spake2<Ed25519Group>>),
-    /// One confirmation for each password, of which the other side knows at least one.
+    /// Holds the expected confirmation for each pair of passwords. At least one must match.
     Confirm(Vec<[u8; 32]>),
     Details,
     Done(Details),
     Refused(Refusal),
 }
 
-/// A message inside the channel.
+/// A handshake message within the encrypted channel.
 #[derive(Serialize, Deserialize)]
-enum Said {
-    /// There is no session, for the reason with this code.
+enum HandshakeMessage {
+    /// Refuses the session with a [`Refusal::code`].
     Refuse(u8),
     Hello(Hello),
-    /// For each pair of passwords, what only those can say who have them.
+    /// One key confirmation for each pair of passwords.
     Confirm(Vec<[u8; 32]>),
     Details(Details),
 }
 
 impl Handshake {
-    /// Begins a handshake.
+    /// Starts a handshake.
     pub fn new(role: Role, local: Arc<Credentials>, now: UnixTime) -> Self {
         let mut handshake = Self {
             role,
@@ -187,52 +192,54 @@ impl Handshake {
             input: Vec::new(),
             output: Vec::new(),
         };
-        // The responder stays silent until it has seen who calls.
+        // The responder sends nothing until it has received a valid preamble.
         if role == Role::Initiator {
             handshake.output.extend_from_slice(&own_preamble());
         }
         handshake
     }
 
-    /// Takes what came from the other side, in pieces of any size.
+    /// Processes received bytes, which may arrive in chunks of any size.
     ///
     /// # Errors
     ///
-    /// When there will be no session. What [`poll_transmit`](Self::poll_transmit) then gives
-    /// tells the other side.
+    /// Fails if the session is refused. The caller should still send the output of
+    /// [`poll_transmit`](Self::poll_transmit), which notifies the other side.
     pub fn handle_bytes(&mut self, bytes: &[u8]) -> Result<(), Refusal> {
         if let Phase::Refused(refusal) = &self.phase {
             return Err(refusal.clone());
         }
         self.input.extend_from_slice(bytes);
         self.advance().inspect_err(|refusal| {
-            // The other side is told if it can be; that it cannot changes nothing.
-            let _ = self.send(&Said::Refuse(refusal.code()));
+            // Notifying the other side is best effort.
+            let _ = self.send(&HandshakeMessage::Refuse(refusal.code()));
             self.phase = Phase::Refused(refusal.clone());
             self.input = Vec::new();
         })
     }
 
-    /// Returns the bytes that are to be sent.
+    /// Returns the bytes to send, if any.
     pub fn poll_transmit(&mut self) -> Option<Vec<u8>> {
         (!self.output.is_empty()).then(|| std::mem::take(&mut self.output))
     }
 
-    /// What it counts for to end the connection here. It may be an attempt to guess or to wear down once this side has
-    /// computed keys for the other one, or has even shown it if its guess of the password was right.
-    pub(crate) fn fault_of_abandoning(&self) -> Fault {
+    /// Returns the penalty for a remote host that disconnects in the current phase.
+    ///
+    /// Once this side has started computing keys, a disconnect may be a CPU exhaustion attack, or a
+    /// password guess whose result the attacker has already seen.
+    pub(crate) fn disconnect_penalty(&self) -> Penalty {
         match self.phase {
-            Phase::Noise(_) | Phase::Hello(_) | Phase::Confirm(_) => Fault::Guess,
-            _ => Fault::None,
+            Phase::Noise(_) | Phase::Hello(_) | Phase::Confirm(_) => Penalty::AuthFailure,
+            _ => Penalty::None,
         }
     }
 
-    /// Whether [`into_established`](Self::into_established) returns a session.
+    /// Returns whether the handshake has completed successfully.
     pub fn is_done(&self) -> bool {
         matches!(self.phase, Phase::Done(_))
     }
 
-    /// The session, once the handshake is done.
+    /// Returns the session, or `None` if the handshake has not completed.
     pub fn into_established(self) -> Option<Established> {
         let (Phase::Done(details), Some(transport)) = (self.phase, self.channel) else {
             return None;
@@ -242,14 +249,14 @@ impl Handshake {
             member: self.member,
             details,
             transport,
-            surplus: self.input,
+            trailing: self.input,
         })
     }
 
     fn advance(&mut self) -> Result<(), Refusal> {
         loop {
-            // A refusal is what remains if the next step fails.
-            let interrupted = Phase::Refused(Refusal::protocol("the handshake failed"));
+            // This placeholder stays in place if the step below returns an error.
+            let interrupted = Phase::Refused(Refusal::protocol("handshake aborted"));
             self.phase = match std::mem::replace(&mut self.phase, interrupted) {
                 Phase::Preamble => match self.take_preamble()? {
                     Some(theirs) => self.on_preamble(theirs)?,
@@ -262,8 +269,8 @@ impl Handshake {
                 phase @ (Phase::Done(_) | Phase::Refused(_)) => return self.wait(phase),
                 phase => match self.take_message()? {
                     Some(message) => {
-                        let said = self.open(&message)?;
-                        self.on_message(phase, said)?
+                        let decoded = self.open(&message)?;
+                        self.on_message(phase, decoded)?
                     }
                     None => return self.wait(phase),
                 },
@@ -276,16 +283,16 @@ impl Handshake {
         Ok(())
     }
 
-    /// The other side's preamble. Wrong magic is noticed at the first byte that differs: whoever
-    /// speaks something else may never send as much as a preamble.
+    /// Consumes the remote preamble once it is complete. A wrong magic number is rejected at the
+    /// first differing byte, because a client of another protocol may never send a full preamble.
     fn take_preamble(&mut self) -> Result<Option<[u8; PREAMBLE_LEN]>, Refusal> {
         let known = self.input.len().min(MAGIC.len());
         if self.input[..known] != MAGIC[..known] {
             let weave_net = self.input.starts_with(WEAVE_NET_MAGIC);
             return Err(Refusal::protocol(if weave_net {
-                "it is a peer of Weave Net 1 or 2, which cannot join this mesh"
+                "the remote host runs Weave Net 1 or 2, which is incompatible with this version"
             } else {
-                "its first bytes are not those of a peer"
+                "invalid magic number; the remote host is not a weave peer"
             }));
         }
         let Some(preamble) = self.input.first_chunk().copied() else {
@@ -345,10 +352,10 @@ impl Handshake {
         self.remote_key = noise
             .get_remote_static()
             .and_then(|key| key.try_into().ok())
-            .ok_or_else(|| Refusal::protocol("it showed no key"))?;
+            .ok_or_else(|| Refusal::protocol("missing static key"))?;
         self.binding = noise.get_handshake_hash().to_vec();
         self.channel = Some(noise.into_transport_mode().map_err(noise_refusal)?);
-        self.greet()
+        self.send_hello()
     }
 
     fn write_noise(&mut self, noise: &mut HandshakeState) -> Result<(), Refusal> {
@@ -360,13 +367,13 @@ impl Handshake {
         Ok(())
     }
 
-    /// Sends the first message in the encrypted channel. PAKE elements tell nothing to a peer that has no password, so
-    /// they are part of it.
-    fn greet(&mut self) -> Result<Phase, Refusal> {
+    /// Sends `Hello`. PAKE elements reveal nothing to a peer without the password, so they can be
+    /// sent right away.
+    fn send_hello(&mut self) -> Result<Phase, Refusal> {
         let mut hello = Hello::default();
         let mut exchanges = Vec::new();
         for StretchedPassword(password) in &self.local.passwords {
-            for _ in 0..PASSWORDS {
+            for _ in 0..MAX_PASSWORDS {
                 let (exchange, element) = self.begin_exchange(password);
                 exchanges.push(exchange);
                 hello.elements.push(element);
@@ -375,7 +382,7 @@ impl Handshake {
         if exchanges.is_empty() {
             hello.proof = self.local.membership.proof().cloned();
         }
-        self.send(&Said::Hello(hello))?;
+        self.send(&HandshakeMessage::Hello(hello))?;
         Ok(Phase::Hello(exchanges))
     }
 
@@ -394,24 +401,27 @@ impl Handshake {
         }
     }
 
-    fn on_message(&mut self, phase: Phase, said: Said) -> Result<Phase, Refusal> {
-        match (phase, said) {
-            (_, Said::Refuse(code)) => Err(Refusal::of_their_code(code)),
-            (Phase::Hello(exchanges), Said::Hello(hello)) => self.on_hello(exchanges, &hello),
-            (Phase::Confirm(expected), Said::Confirm(confirmed)) => {
+    fn on_message(&mut self, phase: Phase, message: HandshakeMessage) -> Result<Phase, Refusal> {
+        match (phase, message) {
+            (_, HandshakeMessage::Refuse(code)) => Err(Refusal::from_remote_code(code)),
+            (Phase::Hello(exchanges), HandshakeMessage::Hello(hello)) => {
+                self.on_hello(exchanges, &hello)
+            }
+            (Phase::Confirm(expected), HandshakeMessage::Confirm(confirmed)) => {
                 let mut pairs = expected.iter().zip(&confirmed);
-                match pairs.any(|(expected, came)| bool::from(expected.ct_eq(came))) {
-                    true => self.introduce(),
-                    false => Err(Refusal::PasswordMismatch),
+                if pairs.any(|(expected, received)| bool::from(expected.ct_eq(received))) {
+                    self.send_details()
+                } else {
+                    Err(Refusal::PasswordMismatch)
                 }
             }
-            (Phase::Details, Said::Details(details)) => {
+            (Phase::Details, HandshakeMessage::Details(details)) => {
                 if details.instance == self.local.details.instance {
                     return Err(Refusal::SelfConnection);
                 }
                 Ok(Phase::Done(details))
             }
-            _ => Err(Refusal::protocol("a message came out of turn")),
+            _ => Err(Refusal::protocol("unexpected handshake message")),
         }
     }
 
@@ -424,26 +434,27 @@ impl Handshake {
             (true, true) => {
                 let peer = PeerId::of_public_key(&self.remote_key);
                 let membership = &self.local.membership;
-                self.member = membership.judge(peer, hello.proof.as_ref(), self.now)?;
-                return self.introduce();
+                self.member = membership.authorize(peer, hello.proof.as_ref(), self.now)?;
+                return self.send_details();
             }
             (true, false) => return Err(Refusal::PasswordMissingHere),
             (false, true) => return Err(Refusal::PasswordMissingThere),
             (false, false) => {}
         }
-        let theirs = hello.elements.chunks(PASSWORDS);
-        let whole = theirs.clone().all(|of_one| of_one.len() == PASSWORDS);
-        if theirs.len() > PASSWORDS || !whole {
+        let theirs = hello.elements.chunks(MAX_PASSWORDS);
+        let whole = theirs.clone().all(|of_one| of_one.len() == MAX_PASSWORDS);
+        if theirs.len() > MAX_PASSWORDS || !whole {
             return Err(Refusal::protocol(format!(
-                "expected {PASSWORDS} PAKE elements for each of {PASSWORDS} passwords at most, got {}",
+                "expected {MAX_PASSWORDS} PAKE elements for each of at most {MAX_PASSWORDS} \
+                 passwords, got {}",
                 hello.elements.len()
             )));
         }
-        // The exchange of one password of each side, in the order that both sides have.
+        // Finish one exchange per pair of passwords, and sort them in an order both sides agree on.
         let mut confirmations = Vec::new();
-        for (place, exchange) in exchanges.into_iter().enumerate() {
-            let (own, other) = (place / PASSWORDS, place % PASSWORDS);
-            let Some(element) = hello.elements.get(other * PASSWORDS + own) else {
+        for (index, exchange) in exchanges.into_iter().enumerate() {
+            let (own, other) = (index / MAX_PASSWORDS, index % MAX_PASSWORDS);
+            let Some(element) = hello.elements.get(other * MAX_PASSWORDS + own) else {
                 continue;
             };
             let order = match self.role {
@@ -455,11 +466,11 @@ impl Handshake {
         confirmations.sort_by_key(|(order, _)| *order);
         let (ours, theirs): (Vec<_>, Vec<_>) =
             confirmations.into_iter().map(|(_, both)| both).unzip();
-        self.send(&Said::Confirm(ours))?;
+        self.send(&HandshakeMessage::Confirm(ours))?;
         Ok(Phase::Confirm(theirs))
     }
 
-    /// What this side says and what the other one has to say if both have the same password.
+    /// Finishes a SPAKE2 exchange. Returns the confirmation to send and the one to expect.
     fn end_exchange(
         &self,
         exchange: Spake2<Ed25519Group>,
@@ -473,7 +484,7 @@ impl Handshake {
         }
         let mut shared = exchange
             .finish(element)
-            .map_err(|error| Refusal::protocol(format!("bad PAKE element ({error:?})")))?;
+            .map_err(|error| Refusal::protocol(format!("invalid PAKE element ({error:?})")))?;
         let schedule = Hkdf::<Sha256>::new(Some(&self.binding), &shared);
         shared.zeroize();
         let initiator = confirmation(&schedule, Role::Initiator)?;
@@ -484,12 +495,12 @@ impl Handshake {
         })
     }
 
-    fn introduce(&mut self) -> Result<Phase, Refusal> {
-        self.send(&Said::Details(self.local.details.clone()))?;
+    fn send_details(&mut self) -> Result<Phase, Refusal> {
+        self.send(&HandshakeMessage::Details(self.local.details.clone()))?;
         Ok(Phase::Details)
     }
 
-    /// The next message without its length, or `None` until all of it is there.
+    /// Consumes the next length-prefixed message, or returns `None` if it is incomplete.
     fn take_message(&mut self) -> Result<Option<Vec<u8>>, Refusal> {
         let Some(&len) = self.input.first_chunk::<2>() else {
             return Ok(None);
@@ -497,7 +508,7 @@ impl Handshake {
         let len = usize::from(u16::from_be_bytes(len));
         if len > MAX_MESSAGE {
             return Err(Refusal::protocol(format!(
-                "expected at most {MAX_MESSAGE} bytes in a message, got {len}"
+                "handshake message of {len} bytes exceeds the limit of {MAX_MESSAGE} bytes"
             )));
         }
         if self.input.len() < 2 + len {
@@ -508,24 +519,26 @@ impl Handshake {
         Ok(Some(message))
     }
 
-    fn open(&mut self, message: &[u8]) -> Result<Said, Refusal> {
+    fn open(&mut self, message: &[u8]) -> Result<HandshakeMessage, Refusal> {
         let mut plain = [0; MAX_MESSAGE];
-        let channel = self.channel.as_mut();
-        let channel = channel.ok_or_else(|| Refusal::protocol("a message came out of turn"))?;
+        let channel = self
+            .channel
+            .as_mut()
+            .ok_or_else(|| Refusal::protocol("unexpected handshake message"))?;
         let len = channel
             .read_message(message, &mut plain)
             .map_err(noise_refusal)?;
         postcard::from_bytes(&plain[..len])
-            .map_err(|_| Refusal::protocol("its message is malformed"))
+            .map_err(|_| Refusal::protocol("malformed handshake message"))
     }
 
-    /// Sends a message in the encrypted channel; does nothing before there is one.
-    fn send(&mut self, said: &Said) -> Result<(), Refusal> {
+    /// Sends a message in the encrypted channel. Does nothing if the channel does not exist yet.
+    fn send(&mut self, message: &HandshakeMessage) -> Result<(), Refusal> {
         let Some(channel) = &mut self.channel else {
             return Ok(());
         };
-        let plain = postcard::to_stdvec(said);
-        let plain = plain.map_err(|error| Refusal::protocol(error.to_string()))?;
+        let plain =
+            postcard::to_stdvec(message).map_err(|error| Refusal::protocol(error.to_string()))?;
         let mut message = vec![0; plain.len() + TAG_LEN];
         let len = channel
             .write_message(&plain, &mut message)
@@ -535,7 +548,7 @@ impl Handshake {
     }
 
     fn queue(&mut self, message: &[u8]) {
-        // Every message is below MAX_MESSAGE, which fits.
+        // Cannot truncate: messages are shorter than `MAX_MESSAGE`.
         let len = message.len() as u16;
         self.output.extend_from_slice(&len.to_be_bytes());
         self.output.extend_from_slice(message);
@@ -547,8 +560,7 @@ fn own_preamble() -> [u8; PREAMBLE_LEN] {
     [a, b, c, d, PROTOCOL.min, PROTOCOL.max]
 }
 
-/// What proves to the other side that this one knows the password key: a value that only its
-/// holders can compute, another one for each role.
+/// Derives the key confirmation for `role`, which proves knowledge of the SPAKE2 shared secret.
 fn confirmation(schedule: &Hkdf<Sha256>, role: Role) -> Result<[u8; 32], Refusal> {
     let label: &[u8] = match role {
         Role::Initiator => b"weave mesh confirmation of the initiator",
@@ -557,7 +569,7 @@ fn confirmation(schedule: &Hkdf<Sha256>, role: Role) -> Result<[u8; 32], Refusal
     let mut tag = [0; 32];
     schedule
         .expand(label, &mut tag)
-        .map_err(|_| Refusal::protocol("the confirmation is too long"))?;
+        .map_err(|_| Refusal::protocol("failed to derive the key confirmation"))?;
     Ok(tag)
 }
 
@@ -589,7 +601,7 @@ pub(crate) mod tests {
     struct Pair {
         initiator: Handshake,
         responder: Handshake,
-        /// All bytes in both directions.
+        /// All bytes sent in either direction.
         wire: Vec<u8>,
     }
 
@@ -606,22 +618,22 @@ pub(crate) mod tests {
             }
         }
 
-        /// Carries bytes to and fro until nobody says anything more; `meddle` sees each flight.
+        /// Exchanges bytes until both sides are idle. `tamper` may modify each flight.
         fn run(
             &mut self,
-            mut meddle: impl FnMut(&mut Vec<u8>),
+            mut tamper: impl FnMut(&mut Vec<u8>),
         ) -> (Result<(), Refusal>, Result<(), Refusal>) {
             let (mut one, mut two) = (Ok(()), Ok(()));
             loop {
                 let mut silent = true;
                 if let Some(mut bytes) = self.initiator.poll_transmit() {
-                    meddle(&mut bytes);
+                    tamper(&mut bytes);
                     self.wire.extend_from_slice(&bytes);
                     two = two.and_then(|()| self.responder.handle_bytes(&bytes));
                     silent = false;
                 }
                 if let Some(mut bytes) = self.responder.poll_transmit() {
-                    meddle(&mut bytes);
+                    tamper(&mut bytes);
                     self.wire.extend_from_slice(&bytes);
                     one = one.and_then(|()| self.initiator.handle_bytes(&bytes));
                     silent = false;
@@ -647,7 +659,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn both_sides_learn_who_the_other_is_with_and_without_a_password() {
+    fn both_sides_authenticate_with_and_without_a_password() {
         for password in [None, Some(1)] {
             let (one, two) = (credentials(password), credentials(password));
             let mut pair = Pair::of(Arc::clone(&one), Arc::clone(&two));
@@ -661,7 +673,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn the_keys_of_a_session_fit_each_other() {
+    fn both_sides_derive_the_same_session_keys() {
         let mut pair = Pair::new(Some(1), Some(1));
         pair.run(|_| ()).0.unwrap();
         let mut one = pair.initiator.into_established().unwrap().transport;
@@ -673,11 +685,14 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_follows_the_handshake_is_kept_for_the_session() {
+    fn trailing_bytes_are_passed_to_the_session() {
         let mut pair = Pair::new(None, None);
         pair.run(|_| ()).0.unwrap();
         pair.responder.handle_bytes(b"frame").unwrap();
-        assert_eq!(pair.responder.into_established().unwrap().surplus, b"frame");
+        assert_eq!(
+            pair.responder.into_established().unwrap().trailing,
+            b"frame"
+        );
     }
 
     #[test]
@@ -690,7 +705,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn while_a_password_is_changed_the_old_and_the_new_one_are_accepted() {
+    fn both_passwords_are_accepted_during_a_rotation() {
         let with = |passwords: &[u8]| {
             let mut credentials = Credentials::clone(&credentials(None));
             let passwords = passwords.iter().map(|byte| StretchedPassword([*byte; 32]));
@@ -714,7 +729,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn in_a_swarm_its_nodes_alone_get_a_session() {
+    fn only_swarm_nodes_get_a_session_in_a_swarm() {
         let with = |swarm: &str, removed: &[&str]| {
             let mut credentials = Credentials::clone(&credentials(None));
             let removed = membership::tests::removed_from_one(removed);
@@ -760,19 +775,23 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn who_hangs_up_after_keys_were_computed_is_suspect() {
+    fn disconnecting_after_the_key_exchange_is_penalized() {
         let mut pair = Pair::new(Some(1), Some(1));
-        assert_eq!(pair.responder.fault_of_abandoning(), Fault::None);
-        let mut faults = Vec::new();
+        assert_eq!(pair.responder.disconnect_penalty(), Penalty::None);
+        let mut penalties = Vec::new();
         while let Some(bytes) = pair.initiator.poll_transmit() {
             pair.responder.handle_bytes(&bytes).unwrap();
-            faults.push(pair.responder.fault_of_abandoning());
-            let answer = pair.responder.poll_transmit().unwrap_or_default();
-            pair.initiator.handle_bytes(&answer).unwrap();
+            penalties.push(pair.responder.disconnect_penalty());
+            let response = pair.responder.poll_transmit().unwrap_or_default();
+            pair.initiator.handle_bytes(&response).unwrap();
         }
         assert!(pair.is_done());
-        assert_eq!(faults.pop(), Some(Fault::None));
-        assert!(faults.into_iter().all(|fault| fault == Fault::Guess));
+        assert_eq!(penalties.pop(), Some(Penalty::None));
+        assert!(
+            penalties
+                .into_iter()
+                .all(|penalty| penalty == Penalty::AuthFailure)
+        );
     }
 
     #[test]
@@ -788,7 +807,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_peer_that_calls_itself_is_told_so() {
+    fn a_self_connection_is_detected() {
         let own = credentials(Some(1));
         let (one, two) = Pair::of(Arc::clone(&own), own).run(|_| ());
         assert_eq!(one, Err(Refusal::SelfConnection));
@@ -796,7 +815,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_cloned_machine_is_not_taken_for_this_one() {
+    fn a_clone_is_not_mistaken_for_a_self_connection() {
         let one = credentials(None);
         let mut clone = Credentials::clone(&one);
         clone.details.instance ^= 1;
@@ -806,7 +825,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn versions_without_overlap_are_named_to_people() {
+    fn a_version_mismatch_reports_the_versions() {
         let mut responder = begin(Role::Responder, credentials(None));
         let mut preamble = own_preamble().to_vec();
         (preamble[4], preamble[5]) = (7, 9);
@@ -841,7 +860,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_listener_sees_neither_names_nor_what_comes_of_the_password() {
+    fn an_eavesdropper_sees_no_identities_or_password_material() {
         let (one, two) = (credentials(Some(9)), credentials(Some(9)));
         let mut pair = Pair::of(Arc::clone(&one), Arc::clone(&two));
         pair.run(|_| ()).0.unwrap();
@@ -852,29 +871,29 @@ pub(crate) mod tests {
         assert!(!contains(&pair.wire, one.identity.id().as_bytes()));
     }
 
-    /// The Noise part with a victim, by a stranger who holds a key of its own, and what the
-    /// victim says next.
+    /// Completes the Noise handshake with `victim` as an attacker with its own key. Returns the
+    /// channel and the victim's `Hello`.
     fn intrude(victim: &mut Handshake, role: Role) -> (TransportState, Vec<u8>) {
-        let stranger = begin(role, credentials(None));
-        let mut noise = stranger.noise(&[own_preamble(); 2].concat()).unwrap();
+        let attacker = begin(role, credentials(None));
+        let mut noise = attacker.noise(&[own_preamble(); 2].concat()).unwrap();
         let mut payload = [0; MAX_MESSAGE];
         victim.handle_bytes(&own_preamble()).unwrap();
-        let mut said = victim.poll_transmit().unwrap();
-        said.drain(..PREAMBLE_LEN);
+        let mut output = victim.poll_transmit().unwrap();
+        output.drain(..PREAMBLE_LEN);
         loop {
             if noise.is_my_turn() {
                 let mut message = [0; MAX_MESSAGE];
                 let len = noise.write_message(&[], &mut message).unwrap();
                 victim.handle_bytes(&framed(&message[..len])).unwrap();
-                said.extend(victim.poll_transmit().unwrap());
+                output.extend(victim.poll_transmit().unwrap());
             } else {
-                let message = take_framed(&mut said);
+                let message = take_framed(&mut output);
                 noise.read_message(&message, &mut payload).unwrap();
             }
             if noise.is_handshake_finished() {
                 let mut channel = noise.into_transport_mode().unwrap();
                 let len = channel
-                    .read_message(&take_framed(&mut said), &mut payload)
+                    .read_message(&take_framed(&mut output), &mut payload)
                     .unwrap();
                 return (channel, payload[..len].to_vec());
             }
@@ -890,8 +909,8 @@ pub(crate) mod tests {
         stream.drain(..2 + len).skip(2).collect()
     }
 
-    /// Says something to a victim and gives what the victim answers.
-    fn say(
+    /// Sends an encrypted message to `victim` and returns the decrypted response.
+    fn round_trip(
         channel: &mut TransportState,
         victim: &mut Handshake,
         plain: &[u8],
@@ -899,8 +918,8 @@ pub(crate) mod tests {
         let (mut message, mut payload) = ([0; MAX_MESSAGE], [0; MAX_MESSAGE]);
         let len = channel.write_message(plain, &mut message).unwrap();
         victim.handle_bytes(&framed(&message[..len]))?;
-        let answer = take_framed(&mut victim.poll_transmit().unwrap());
-        let len = channel.read_message(&answer, &mut payload).unwrap();
+        let response = take_framed(&mut victim.poll_transmit().unwrap());
+        let len = channel.read_message(&response, &mut payload).unwrap();
         Ok(payload[..len].to_vec())
     }
 
@@ -910,23 +929,23 @@ pub(crate) mod tests {
         let mut two = begin(Role::Responder, credentials(Some(1)));
         let (mut to_one, hello_of_one) = intrude(&mut one, Role::Responder);
         let (mut to_two, hello_of_two) = intrude(&mut two, Role::Initiator);
-        let confirm_of_one = say(&mut to_one, &mut one, &hello_of_two).unwrap();
-        let confirm_of_two = say(&mut to_two, &mut two, &hello_of_one).unwrap();
-        let said = postcard::from_bytes(&confirm_of_one);
-        assert!(matches!(said, Ok(Said::Confirm(_))));
+        let confirm_of_one = round_trip(&mut to_one, &mut one, &hello_of_two).unwrap();
+        let confirm_of_two = round_trip(&mut to_two, &mut two, &hello_of_one).unwrap();
+        let decoded = postcard::from_bytes(&confirm_of_one);
+        assert!(matches!(decoded, Ok(HandshakeMessage::Confirm(_))));
         let mismatch = Err(Refusal::PasswordMismatch);
-        assert_eq!(say(&mut to_one, &mut one, &confirm_of_two), mismatch);
-        assert_eq!(say(&mut to_two, &mut two, &confirm_of_one), mismatch);
+        assert_eq!(round_trip(&mut to_one, &mut one, &confirm_of_two), mismatch);
+        assert_eq!(round_trip(&mut to_two, &mut two, &confirm_of_one), mismatch);
     }
 
     #[test]
-    fn an_element_sent_back_to_its_sender_is_refused() {
+    fn a_reflected_element_is_refused() {
         let mut victim = begin(Role::Initiator, credentials(Some(1)));
         let (mut channel, hello) = intrude(&mut victim, Role::Responder);
-        let answer = say(&mut channel, &mut victim, &hello);
+        let response = round_trip(&mut channel, &mut victim, &hello);
         assert!(
-            matches!(answer, Err(Refusal::ProtocolError(_))),
-            "{answer:?}"
+            matches!(response, Err(Refusal::ProtocolError(_))),
+            "{response:?}"
         );
     }
 
@@ -982,7 +1001,7 @@ pub(crate) mod tests {
         }
 
         #[test]
-        fn pieces_of_any_size_make_a_session(size in 1_usize..40) {
+        fn input_may_arrive_in_chunks_of_any_size(size in 1_usize..40) {
             let mut pair = Pair::new(Some(1), Some(1));
             while !pair.is_done() {
                 for bytes in pair.initiator.poll_transmit().unwrap_or_default().chunks(size) {

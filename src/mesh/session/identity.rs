@@ -1,4 +1,4 @@
-//! Who this peer is: a key made once, and a counter of its starts.
+//! The identity of this peer: a long-lived key and a start counter.
 
 use std::fmt;
 use std::sync::Arc;
@@ -11,28 +11,29 @@ use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
 use crate::linux::clock;
-use crate::mesh::core::IDENTITY_STAYS;
 use crate::mesh::signature::{Signer, x25519_key};
+use crate::mesh::state::MIN_IDENTITY_LIFETIME;
 use crate::store::{Store, StoreError};
 use crate::types::{ParseError, PeerId};
 use crate::warnings::{Warning, Warnings};
 
-/// The document in which the identity is kept.
+/// Name of the identity document in the store.
 const DOCUMENT: &str = "identity";
 
-/// A peer's key and what tells this start of it from all others.
+/// A peer's key, and the numbers that distinguish this instance from all others.
 #[derive(Clone)]
 pub struct Identity {
-    /// What both forms of the key are made from.
+    /// The seed from which the Ed25519 and X25519 keys are derived.
     seed: SecretKey,
     secret: SecretKey,
     public: [u8; 32],
     signer: Arc<Signer>,
     epoch: u64,
     instance: u64,
-    /// When the key was made, in seconds since 1970, if that was because another machine had the one before.
+    /// The Unix time, in seconds, at which the key was regenerated to resolve a duplicate identity.
     renewed: Option<u64>,
-    /// Whether the stored key could not be read. It is left for the operator to repair, and this one ends with the process.
+    /// Whether this key stands in for a stored key that was unreadable. A temporary key is never
+    /// saved, so that the operator can still repair the stored one.
     is_temporary: bool,
 }
 
@@ -49,17 +50,18 @@ struct Document {
 }
 
 impl Identity {
-    /// The stored identity, or a new one that is stored now, with the next epoch.
+    /// Loads the stored identity and increments its start counter, or generates and stores a new
+    /// one.
     ///
-    /// Never fails: when nothing can be stored, the identity lasts as long as the process, and a warning says why and
-    /// what to do.
+    /// This never fails. If the store is unusable, the identity lasts only until the process exits,
+    /// and a warning explains the cause and the remedy.
     pub(crate) fn load(store: Option<&Store>, warnings: &Warnings) -> Self {
         let Some(store) = store else {
             return Self::generate();
         };
         let stored = match store.load::<Document>(DOCUMENT) {
             Ok(None) => Ok(Self::generate()),
-            Ok(Some(document)) => Self::of_document(&document).map_err(|error| error.to_string()),
+            Ok(Some(document)) => Self::from_document(&document).map_err(|error| error.to_string()),
             Err(error) => Err(error.to_string()),
         };
         let identity = match stored {
@@ -73,8 +75,8 @@ impl Identity {
             }
         };
         if identity.renewed().is_some() {
-            let what =
-                "another machine had the same identity, as clones do: this one has made a new one";
+            let what = "generated a new identity because another host had the same identity, \
+                        probably a clone";
             warnings.set("clone", Warning::new(what, ""));
         }
         if let Err(error) = identity.save(identity.epoch, store) {
@@ -83,13 +85,14 @@ impl Identity {
         identity
     }
 
-    /// Stores a new key in place of the one that is used: another machine has the same, as happens when disks are cloned.
+    /// Replaces the stored key with a new one. This resolves a duplicate identity, which typically
+    /// results from cloning a disk.
     ///
     /// # Errors
     ///
-    /// When the store is not writable.
+    /// Fails if the store is not writable.
     pub(crate) fn replace(store: &Store) -> Result<(), StoreError> {
-        let renewed = Some(seconds_since_1970());
+        let renewed = Some(unix_time());
         let new = Self {
             renewed,
             ..Self::generate()
@@ -97,11 +100,11 @@ impl Identity {
         new.save(new.epoch, store)
     }
 
-    /// Stores the key, and the greatest epoch that was used with it, unless the key ends with the process.
+    /// Stores the key and the highest start counter used with it. Does nothing for a temporary key.
     ///
     /// # Errors
     ///
-    /// When the store is not writable.
+    /// Fails if the store is not writable.
     pub(crate) fn save(&self, epoch: u64, store: &Store) -> Result<(), StoreError> {
         if self.is_temporary {
             return Ok(());
@@ -114,51 +117,53 @@ impl Identity {
         store.save(DOCUMENT, &document)
     }
 
-    /// An identity that is stored nowhere.
+    /// Generates a random identity without storing it.
     pub fn generate() -> Self {
         Self::new(rand::random(), 1, None)
     }
 
-    /// The peer's name in the mesh.
+    /// Returns the peer ID.
     pub fn id(&self) -> PeerId {
         PeerId::of_public_key(&self.public)
     }
 
-    /// What signs in the name of this peer.
+    /// Returns the signing key.
     pub fn signer(&self) -> &Arc<Signer> {
         &self.signer
     }
 
-    /// The private half of the X25519 key.
+    /// Returns the private X25519 key.
     pub(crate) fn secret_key(&self) -> &[u8; 32] {
         &self.secret.0
     }
 
-    /// The public half of the X25519 key.
+    /// Returns the public X25519 key.
     pub(crate) fn public_key(&self) -> &[u8; 32] {
         &self.public
     }
 
-    /// A number greater than that of every earlier start with this key.
+    /// Returns the start counter, which is higher than that of any earlier start with this key.
     pub(crate) fn epoch(&self) -> u64 {
         self.epoch
     }
 
-    /// A number of this start: what differs between two machines that have the same key. The later
-    /// one has the greater number, as far as their clocks agree: the upper half is the time in
-    /// seconds since 1970, the lower half is random.
+    /// Returns the instance number, which distinguishes two hosts with the same key.
+    ///
+    /// The high half is the Unix time in seconds and the low half is random, so the host that
+    /// started later has the higher number as long as their clocks agree.
     pub(crate) fn instance(&self) -> u64 {
         self.instance
     }
 
-    /// When this host made the key, if that was because another machine had the one before, and a short time ago. A copy
-    /// of its disk says the same, but the machine with the copy has started since then.
+    /// Returns when this host regenerated its key, if that was recent and after the last boot.
+    ///
+    /// A clone of the disk has the same timestamp, but the cloned host has booted since then.
     pub(crate) fn renewed(&self) -> Option<Instant> {
-        self.renewed_within(clock::uptime().min(IDENTITY_STAYS))
+        self.renewed_within(clock::uptime().min(MIN_IDENTITY_LIFETIME))
     }
 
     fn renewed_within(&self, time: Duration) -> Option<Instant> {
-        let age = seconds_since_1970().checked_sub(self.renewed?)?;
+        let age = unix_time().checked_sub(self.renewed?)?;
         let age = Duration::from_secs(age);
         Instant::now().checked_sub(age).filter(|_| age < time)
     }
@@ -171,19 +176,20 @@ impl Identity {
             secret: SecretKey(secret),
             seed: SecretKey(seed),
             epoch,
-            instance: seconds_since_1970() << 32 | u64::from(rand::random::<u32>()),
+            instance: unix_time() << 32 | u64::from(rand::random::<u32>()),
             renewed,
             is_temporary: false,
         }
     }
 
-    fn of_document(document: &Document) -> Result<Self, ParseError> {
+    fn from_document(document: &Document) -> Result<Self, ParseError> {
         let mut seed = BASE64_STANDARD
             .decode(&document.secret_key)
             .unwrap_or_default();
         let key = seed.as_slice().try_into();
         seed.zeroize();
-        let key = key.map_err(|_| ParseError::new("a key of 32 bytes in base64", "another"))?;
+        let key =
+            key.map_err(|_| ParseError::new("a base64-encoded 32-byte key", "an invalid key"))?;
         let epoch = document.epoch.saturating_add(1);
         Ok(Self::new(key, epoch, document.renewed))
     }
@@ -198,24 +204,23 @@ impl fmt::Debug for Identity {
     }
 }
 
-/// A clock before 1970 makes this start an early one.
-fn seconds_since_1970() -> u64 {
+/// Returns the Unix time in seconds, or 0 if the clock is set before 1970.
+fn unix_time() -> u64 {
     let now = SystemTime::now().duration_since(UNIX_EPOCH);
     now.map_or(0, |since| since.as_secs())
 }
 
 fn unreadable(store: &Store, error: &str) -> Warning {
     let what = format!(
-        "the stored identity could not be read ({error}): this peer has another until it is restarted"
+        "failed to load the peer identity ({error}); using a temporary one until the next restart"
     );
     let dir = store.dir().display();
     Warning::new(what, format!("repair or remove identity.json in {dir}"))
 }
 
 fn unwritable(store: &Store, error: &StoreError) -> Warning {
-    let what = format!(
-        "the identity could not be stored ({error}): this peer may have another after a restart"
-    );
+    let what =
+        format!("failed to store the peer identity ({error}); it may change after a restart");
     Warning::new(what, format!("make {} writable", store.dir().display()))
 }
 
@@ -237,17 +242,21 @@ mod tests {
     }
 
     #[test]
-    fn a_store_that_cannot_be_written_costs_a_warning_only() {
-        // Nobody, not even root, makes directories there.
+    fn an_unwritable_store_only_causes_a_warning() {
+        // Not even root can create directories in /proc.
         let store = Store::at("/proc/weave");
         let warnings = Warnings::default();
         Identity::load(Some(&store), &warnings);
-        assert!(warnings.all()[0].what.contains("could not be stored"));
+        assert!(
+            warnings.all()[0]
+                .what
+                .contains("failed to store the peer identity")
+        );
     }
 
     #[test]
-    fn a_machine_that_started_later_did_not_make_the_key() {
-        let renewed = Some(seconds_since_1970() - 60);
+    fn a_key_regenerated_before_boot_does_not_count_as_renewed() {
+        let renewed = Some(unix_time() - 60);
         let identity = Identity {
             renewed,
             ..Identity::generate()
@@ -257,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn the_key_does_not_show() {
+    fn debug_output_omits_the_key() {
         let identity = Identity::generate();
         let shown = format!("{identity:?}");
         assert!(!shown.contains(&BASE64_STANDARD.encode(identity.secret_key())));

@@ -1,4 +1,4 @@
-//! Where other peers reach this one.
+//! The TCP listener for inbound connections from other peers.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -11,19 +11,19 @@ use tokio::time::sleep;
 use super::connection::canonical;
 use crate::mesh::handle::Mesh;
 
-/// Pending connections in the kernel.
+/// Length of the kernel's accept queue.
 const BACKLOG: i32 = 256;
 
 const REBIND_DELAY: Duration = Duration::from_secs(2);
 
-/// The pause after a connection could not be accepted: the cause may last, such as too many open files.
+/// Delay after a failed `accept`. The cause, such as running out of file descriptors, may persist.
 const ACCEPT_DELAY: Duration = Duration::from_millis(100);
 
-/// Binds the address, all addresses of both families when there is none.
+/// Binds a listener to `host`, or to all IPv4 and IPv6 addresses if it is `None`.
 ///
 /// # Errors
 ///
-/// What the system says, with the address.
+/// Returns a message with the address and the OS error.
 pub(crate) fn bind(host: Option<IpAddr>, port: u16) -> Result<TcpListener, String> {
     let everywhere = [
         IpAddr::from(Ipv6Addr::UNSPECIFIED),
@@ -50,7 +50,7 @@ fn bind_to(address: SocketAddr) -> io::Result<TcpListener> {
     if address.is_ipv6() {
         socket.set_only_v6(!address.ip().is_unspecified())?;
     }
-    // A daemon that starts again must not wait for connections of the one before it.
+    // Allow a restarted daemon to bind while connections of the previous instance still linger.
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
     socket.bind(&address.into())?;
@@ -58,7 +58,7 @@ fn bind_to(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Accepts connections for ever; binds again and again while that fails.
+/// Accepts connections until the task is cancelled. If there is no listener, retries binding first.
 pub(crate) async fn run(
     mesh: Mesh,
     mut listener: Option<TcpListener>,
@@ -83,15 +83,15 @@ pub(crate) async fn run(
     }
 }
 
-/// The address that a listener is bound to.
+/// Returns the address that a listener is bound to.
 pub(crate) fn local_address(listener: &TcpListener) -> Result<SocketAddr, String> {
     listener.local_addr().map_err(|error| error.to_string())
 }
 
-/// The addresses from which this host would talk to the world: those of its default routes.
+/// Returns the source addresses of this host's IPv4 and IPv6 default routes.
 pub(crate) fn default_sources() -> Vec<IpAddr> {
-    // Addresses for documentation (RFC 5737, RFC 3849): a UDP socket that is connected looks up
-    // the route and sends nothing.
+    // Connecting a UDP socket performs a route lookup without sending anything. The destinations
+    // are documentation addresses (RFC 5737, RFC 3849).
     let probes: [(IpAddr, IpAddr); 2] = [
         (
             Ipv4Addr::UNSPECIFIED.into(),

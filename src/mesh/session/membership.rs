@@ -1,8 +1,8 @@
-//! Membership of a swarm: what a host shows to prove it, and whom it lets in.
+//! Proofs of swarm membership: creating them, verifying them and admitting nodes.
 //!
-//! Each node of a swarm has a certificate from the swarm's authority. With the certificate's key it signs
-//! the name of its peer. That name belongs to a key which the handshake proves, so nobody else can use
-//! what a node signed.
+//! Every swarm node has a certificate issued by the swarm's CA, and signs its peer ID with the
+//! certificate's key. The handshake proves possession of the key behind that peer ID, so no other
+//! peer can reuse the proof.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,34 +25,34 @@ use zeroize::Zeroizing;
 use super::refusal::Refusal;
 use crate::types::PeerId;
 
-/// The parts of a subject's name that swarm uses (X.520): the swarm's, the node's role, the node's.
+/// The X.520 subject attributes in which swarm stores the swarm ID, the role and the node ID.
 const ORGANIZATION: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.10");
 const ORGANIZATIONAL_UNIT: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.11");
 const COMMON_NAME: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.3");
 
-/// The role of a manager in its certificate (swarmkit, `ca.ManagerRole`).
+/// The role in a manager's certificate (swarmkit, `ca.ManagerRole`).
 const MANAGER: &str = "swarm-manager";
 
-/// What this host knows of its swarm.
+/// This host's swarm state and credentials.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Swarm {
-    /// The host is in no swarm.
+    /// The host is not in a swarm.
     #[default]
     None,
     /// The host is in a swarm.
     Node(Arc<SwarmNode>),
-    /// The host is in a swarm and cannot prove it: the reason, and what to do.
+    /// The host is in a swarm but has no usable credentials. Holds the cause and the remedy.
     Unproven(String),
 }
 
-/// The certificate of a node, its key, and the swarm's authority.
+/// A swarm node's certificate chain, private key and trusted roots.
 #[derive(Clone, PartialEq, Eq)]
 pub struct SwarmNode {
-    /// The node's certificate and those between it and the root, in DER.
+    /// The node's certificate followed by any intermediates, in DER.
     pub chain: Vec<Bytes>,
-    /// The key of the certificate, in PKCS #8; none while a manager is locked.
+    /// The private key in PKCS #8, or `None` while a manager is locked.
     pub key: Option<Zeroizing<Vec<u8>>>,
-    /// The certificates of the swarm's authority, in DER: while it is replaced there are two.
+    /// The swarm's CA certificates, in DER. There are two during a CA rotation.
     pub roots: Vec<Bytes>,
 }
 
@@ -62,14 +62,14 @@ impl std::fmt::Debug for SwarmNode {
     }
 }
 
-/// Something that a node of a swarm signed, with the certificate that belongs to the signature.
+/// A signature by a swarm node, and the certificate chain that verifies it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Proof {
     chain: Vec<Bytes>,
     signature: Bytes,
 }
 
-/// A node as its certificate names it.
+/// A swarm node, as identified by its certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
     /// The swarm's identifier.
@@ -78,8 +78,8 @@ pub struct Member {
     pub node: String,
     /// Whether the node is a manager.
     pub is_manager: bool,
-    /// How long the certificate is valid in all; 0 if that is not known.
-    pub life: Duration,
+    /// The total validity period of the certificate, or zero if unknown.
+    pub lifetime: Duration,
 }
 
 /// The nodes that were removed from a swarm.
@@ -87,32 +87,33 @@ pub struct Member {
 pub struct Removed {
     /// The swarm's identifier.
     pub(crate) swarm: String,
-    /// Until when each node is remembered, in seconds since 1970: then it has no valid certificate any more.
+    /// For each node ID, the Unix time in seconds by which all its certificates will have expired.
+    /// The entry is dropped at that time.
     pub(crate) until: BTreeMap<String, u64>,
 }
 
-/// Why a proof of membership is not accepted.
+/// An error creating or verifying a membership proof.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ProofError {
-    /// There is no certificate in it.
-    #[error("expected a certificate, got none")]
+    /// The certificate chain is empty.
+    #[error("the membership proof contains no certificate")]
     Empty,
-    /// The swarm's authority did not sign the certificate, or it is not valid now; or its key did not sign.
-    #[error("the certificate is not accepted: {0}")]
+    /// The certificate is untrusted or outside its validity period, or the signature is wrong.
+    #[error("certificate verification failed: {0}")]
     Certificate(#[from] webpki::Error),
-    /// The certificate names no node.
-    #[error("expected a certificate that names a swarm and a node")]
+    /// The certificate's subject does not identify a swarm node.
+    #[error("the certificate subject does not identify a swarm node")]
     Subject,
-    /// The key is not one of swarm's.
-    #[error("the node's key cannot be used: {0}")]
+    /// The private key is invalid or of an unsupported type.
+    #[error("cannot sign with the node's private key: {0}")]
     Key(String),
-    /// The key is encrypted, and nothing is left of what it signed before.
+    /// The private key is encrypted, and no earlier proof is stored.
     #[error("this manager is locked: unlock it with `docker swarm unlock`")]
     Locked,
 }
 
-/// Who this host is in its swarm, and whom it lets in.
+/// This host's swarm membership, and the policy for admitting other nodes.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Membership {
     swarm: Swarm,
@@ -121,26 +122,29 @@ pub struct Membership {
 }
 
 impl Membership {
-    /// What follows for the peer of this name from what the host has of its swarm. A manager that is locked
-    /// shows what it has `kept` from an earlier start. Which nodes were removed from another swarm does not matter.
+    /// Creates the membership of `peer` from the host's swarm credentials.
+    ///
+    /// A locked manager cannot sign, so it reuses the proof `stored` by an earlier instance.
+    /// `removed` is discarded if it belongs to a different swarm.
     ///
     /// # Errors
-    /// When the host cannot prove anything.
+    ///
+    /// Fails if no valid proof can be produced.
     pub fn new(
         swarm: Swarm,
         peer: PeerId,
         removed: &Arc<Removed>,
-        kept: Option<&Proof>,
+        stored: Option<&Proof>,
         now: UnixTime,
     ) -> Result<Self, ProofError> {
         let mut removed = Arc::clone(removed);
         let own = match &swarm {
             Swarm::Node(node) => {
-                let proof = match node.sign(&statement_of_peer(peer)) {
-                    Err(ProofError::Locked) => kept.cloned().ok_or(ProofError::Locked)?,
+                let proof = match node.sign(&peer_statement(peer)) {
+                    Err(ProofError::Locked) => stored.cloned().ok_or(ProofError::Locked)?,
                     signed => signed?,
                 };
-                let member = node.check(&proof, &statement_of_peer(peer), now)?;
+                let member = node.check(&proof, &peer_statement(peer), now)?;
                 if member.swarm != removed.swarm {
                     removed = Arc::new(Removed {
                         swarm: member.swarm.clone(),
@@ -158,17 +162,17 @@ impl Membership {
         })
     }
 
-    /// The proof of membership that this host publishes.
+    /// Returns the membership proof that this host publishes.
     pub fn proof(&self) -> Option<&Proof> {
         self.own.as_ref().map(|(_, proof)| proof)
     }
 
-    /// This host's node, as its certificate names it.
+    /// Returns this host's own node.
     pub fn own(&self) -> Option<&Member> {
         self.own.as_ref().map(|(member, _)| member)
     }
 
-    /// Why this host, which is in a swarm, cannot prove that.
+    /// Returns the reason if this host is in a swarm but cannot prove it.
     pub(crate) fn unproven(&self) -> Option<&str> {
         match &self.swarm {
             Swarm::Unproven(reason) => Some(reason),
@@ -176,16 +180,18 @@ impl Membership {
         }
     }
 
-    /// Whether this host is in a swarm.
+    /// Returns whether this host is in a swarm.
     pub(crate) fn is_in_swarm(&self) -> bool {
         self.swarm != Swarm::None
     }
 
-    /// Decides whether a peer is let in that shows this; returns who it is in the swarm.
+    /// Verifies a peer's proof and checks that its node is admitted. Returns the node, or `None` if
+    /// neither host is in a swarm.
     ///
     /// # Errors
-    /// When it is not let in.
-    pub(crate) fn judge(
+    ///
+    /// Fails if the peer must be refused.
+    pub(crate) fn authorize(
         &self,
         peer: PeerId,
         proof: Option<&Proof>,
@@ -196,10 +202,11 @@ impl Membership {
         Ok(member)
     }
 
-    /// Which node a peer belongs to that shows this; `None` outside a swarm.
+    /// Verifies a peer's proof. Returns its node, or `None` if neither host is in a swarm.
     ///
     /// # Errors
-    /// When it is no node of this host's swarm.
+    ///
+    /// Fails if the two hosts cannot be shown to be in the same swarm.
     pub(crate) fn identify(
         &self,
         peer: PeerId,
@@ -211,18 +218,18 @@ impl Membership {
             (Swarm::None, Some(_)) => Err(Refusal::OutsideSwarmHere),
             (Swarm::Unproven(reason), _) => Err(Refusal::SwarmUnproven(reason.clone())),
             (Swarm::Node(_), None) => Err(Refusal::OutsideSwarmThere),
-            (Swarm::Node(node), Some(proof)) => {
-                let member = node.check(proof, &statement_of_peer(peer), now);
-                let member = member.map_err(|error| Refusal::SwarmProof(error.to_string()));
-                member.map(Some)
-            }
+            (Swarm::Node(node), Some(proof)) => node
+                .check(proof, &peer_statement(peer), now)
+                .map(Some)
+                .map_err(|error| Refusal::SwarmProof(error.to_string())),
         }
     }
 
-    /// Whether a node of this host's swarm may take part.
+    /// Checks that a verified node may participate in the mesh.
     ///
     /// # Errors
-    /// When it may not.
+    ///
+    /// Fails if the node was removed, or if this host has no valid membership itself.
     pub(crate) fn admit(&self, member: &Member) -> Result<(), Refusal> {
         match &self.swarm {
             Swarm::None => Err(Refusal::OutsideSwarmHere),
@@ -235,17 +242,18 @@ impl Membership {
     }
 }
 
-fn statement_of_peer(peer: PeerId) -> Vec<u8> {
+fn peer_statement(peer: PeerId) -> Vec<u8> {
     [b"weave member 1".as_slice(), peer.as_bytes()].concat()
 }
 
 impl SwarmNode {
-    /// Looks whether key and certificate fit each other, and the certificate is the swarm's. All three are
-    /// replaced one after the other.
+    /// Checks that the key matches the certificate and that the certificate chains to a root.
+    /// Docker replaces the three files one at a time, so they can be inconsistent briefly.
     ///
     /// # Errors
-    /// When they do not fit.
-    pub fn check_itself(&self) -> Result<(), ProofError> {
+    ///
+    /// Fails if they do not match.
+    pub fn validate(&self) -> Result<(), ProofError> {
         let statement = b"weave test 1";
         match self.sign(statement) {
             Err(ProofError::Locked) => Ok(()),
@@ -256,17 +264,18 @@ impl SwarmNode {
     fn sign(&self, statement: &[u8]) -> Result<Proof, ProofError> {
         let random = SystemRandom::new();
         let key = self.key.as_ref().ok_or(ProofError::Locked)?;
-        let key = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, key, &random);
-        let key = key.map_err(|error| ProofError::Key(error.to_string()))?;
-        let signature = key.sign(&random, statement);
-        let signature = signature.map_err(|error| ProofError::Key(error.to_string()))?;
+        let key_pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, key, &random)
+            .map_err(|error| ProofError::Key(error.to_string()))?;
+        let signature = key_pair
+            .sign(&random, statement)
+            .map_err(|error| ProofError::Key(error.to_string()))?;
         Ok(Proof {
             chain: self.chain.clone(),
             signature: Bytes::copy_from_slice(signature.as_ref()),
         })
     }
 
-    /// Who signed a statement, if it was a node of this swarm. Takes about half a millisecond.
+    /// Verifies that a node of this swarm signed `statement`, and returns it. Takes about 0.5 ms.
     fn check(&self, proof: &Proof, statement: &[u8], now: UnixTime) -> Result<Member, ProofError> {
         let der = |bytes: &Bytes| CertificateDer::from(bytes.to_vec());
         let (first, others) = proof.chain.split_first().ok_or(ProofError::Empty)?;
@@ -274,8 +283,10 @@ impl SwarmNode {
         let others: Vec<_> = others.iter().map(der).collect();
         let certificate = EndEntityCert::try_from(&first)?;
         let roots: Vec<_> = self.roots.iter().map(der).collect();
-        let anchors = roots.iter().map(webpki::anchor_from_trusted_cert);
-        let anchors = anchors.collect::<Result<Vec<_>, _>>()?;
+        let anchors = roots
+            .iter()
+            .map(webpki::anchor_from_trusted_cert)
+            .collect::<Result<Vec<_>, _>>()?;
         let usage = KeyUsage::client_auth();
         certificate.verify_for_usage(
             ALL_VERIFICATION_ALGS,
@@ -287,39 +298,39 @@ impl SwarmNode {
             None,
         )?;
         certificate.verify_signature(ECDSA_P256_SHA256, statement, &proof.signature)?;
-        let mut member = Member::of_subject(certificate.subject()).ok_or(ProofError::Subject)?;
+        let mut member = Member::from_subject(certificate.subject()).ok_or(ProofError::Subject)?;
         if let Ok(whole) = Certificate::from_der(&first) {
             let validity = whole.tbs_certificate().validity();
             let (from, until) = (validity.not_before, validity.not_after);
             let (from, until) = (from.to_unix_duration(), until.to_unix_duration());
-            member.life = until.saturating_sub(from);
+            member.lifetime = until.saturating_sub(from);
         }
         Ok(member)
     }
 }
 
 impl Member {
-    /// Reads the name of a certificate's subject, given without its outer tag (RFC 5280, section 4.1.2.4).
-    fn of_subject(subject: &[u8]) -> Option<Self> {
+    /// Parses a certificate subject without its outer tag (RFC 5280, section 4.1.2.4).
+    fn from_subject(subject: &[u8]) -> Option<Self> {
         let mut reader = SliceReader::new(subject).ok()?;
         let (mut swarm, mut node, mut role) = (None, None, None);
         while !reader.is_finished() {
             let names = SetOfVec::<AttributeTypeAndValue>::decode(&mut reader).ok()?;
             for name in names.iter() {
-                let place = match name.oid {
+                let field = match name.oid {
                     ORGANIZATION => &mut swarm,
                     COMMON_NAME => &mut node,
                     ORGANIZATIONAL_UNIT => &mut role,
                     _ => continue,
                 };
-                *place = Some(String::from_utf8(name.value.value().to_vec()).ok()?);
+                *field = Some(String::from_utf8(name.value.value().to_vec()).ok()?);
             }
         }
         Some(Self {
             swarm: swarm?,
             node: node?,
             is_manager: role? == MANAGER,
-            life: Duration::ZERO,
+            lifetime: Duration::ZERO,
         })
     }
 }
@@ -330,8 +341,8 @@ pub(crate) mod tests {
 
     const DAY: u64 = 24 * 3600;
 
-    /// Certificates of a swarm that was made for these tests, on 18 December 2026, with `openssl`:
-    /// a root, a manager, a worker, and a worker of another swarm.
+    /// Loads test credentials, generated with `openssl` on 18 December 2026. The fixtures are a
+    /// root, a manager, a worker, and a worker of another swarm.
     pub(crate) fn node(name: &str) -> Swarm {
         let read = |file: &str| {
             let path = format!("{}/tests/swarm/{file}", env!("CARGO_MANIFEST_DIR"));
@@ -354,24 +365,24 @@ pub(crate) mod tests {
         Membership::new(swarm, peer, &removed_from_one(removed), None, at()).unwrap()
     }
 
-    /// These nodes of the first swarm were removed.
+    /// Returns a list of nodes removed from the first test swarm.
     pub(crate) fn removed_from_one(nodes: &[&str]) -> Arc<Removed> {
-        let until = { nodes.iter() }.map(|node| ((*node).to_owned(), u64::MAX));
+        let until = nodes.iter().map(|node| ((*node).to_owned(), u64::MAX));
         Arc::new(Removed {
             swarm: "swarm-one".to_owned(),
             until: until.collect(),
         })
     }
 
-    fn judge(here: &Membership, there: &Membership) -> Result<Option<Member>, Refusal> {
-        here.judge(PeerId::from_bytes([2; 16]), there.proof(), at())
+    fn authorize(here: &Membership, there: &Membership) -> Result<Option<Member>, Refusal> {
+        here.authorize(PeerId::from_bytes([2; 16]), there.proof(), at())
     }
 
     #[test]
-    fn nodes_of_one_swarm_let_each_other_in_and_nobody_else() {
+    fn only_nodes_of_the_same_swarm_are_admitted() {
         let manager = member(node("one-manager"), 1, &[]);
         let worker = member(node("one-worker"), 2, &[]);
-        let seen = judge(&manager, &worker).unwrap().unwrap();
+        let seen = authorize(&manager, &worker).unwrap().unwrap();
         assert_eq!(
             (seen.node.as_str(), seen.is_manager),
             ("worker-node", false)
@@ -380,33 +391,39 @@ pub(crate) mod tests {
         assert!(manager.own().unwrap().is_manager);
         let stranger = member(node("two-worker"), 2, &[]);
         assert!(matches!(
-            judge(&manager, &stranger),
+            authorize(&manager, &stranger),
             Err(Refusal::SwarmProof(_))
         ));
-        let outside = Membership::default();
-        assert_eq!(judge(&manager, &outside), Err(Refusal::OutsideSwarmThere));
-        assert_eq!(judge(&outside, &worker), Err(Refusal::OutsideSwarmHere));
-        assert_eq!(judge(&outside, &outside), Ok(None));
-        // What a node signed is of no use to another peer.
+        let standalone = Membership::default();
+        assert_eq!(
+            authorize(&manager, &standalone),
+            Err(Refusal::OutsideSwarmThere)
+        );
+        assert_eq!(
+            authorize(&standalone, &worker),
+            Err(Refusal::OutsideSwarmHere)
+        );
+        assert_eq!(authorize(&standalone, &standalone), Ok(None));
+        // A proof cannot be reused by another peer.
         let other = PeerId::from_bytes([3; 16]);
-        let used = manager.judge(other, worker.proof(), at());
+        let used = manager.authorize(other, worker.proof(), at());
         assert!(matches!(used, Err(Refusal::SwarmProof(_))));
     }
 
     #[test]
-    fn a_certificate_counts_while_it_is_valid() {
+    fn an_expired_certificate_is_rejected() {
         let manager = member(node("one-manager"), 1, &[]);
         let worker = member(node("one-worker"), 2, &[]);
         let late = UnixTime::since_unix_epoch(Duration::from_secs(at().as_secs() + 40_000 * DAY));
-        let late = manager.judge(PeerId::from_bytes([2; 16]), worker.proof(), late);
+        let late = manager.authorize(PeerId::from_bytes([2; 16]), worker.proof(), late);
         assert!(matches!(late, Err(Refusal::SwarmProof(_))));
     }
 
     #[test]
-    fn a_removed_node_is_not_let_in_while_its_swarm_is_the_same() {
+    fn a_removal_applies_only_within_its_swarm() {
         let worker = member(node("one-worker"), 2, &[]);
         let manager = member(node("one-manager"), 1, &["worker-node"]);
-        assert_eq!(judge(&manager, &worker), Err(Refusal::RemovedThere));
+        assert_eq!(authorize(&manager, &worker), Err(Refusal::RemovedThere));
         let (of_one, peer) = (manager.removed, PeerId::from_bytes([1; 16]));
         let moved = Membership::new(node("two-worker"), peer, &of_one, None, at()).unwrap();
         assert!(moved.removed.until.is_empty());
@@ -422,13 +439,13 @@ pub(crate) mod tests {
             ..SwarmNode::clone(&one)
         };
         let peer = PeerId::from_bytes([1; 16]);
-        let of = |node, kept: Option<&Proof>| {
+        let of = |node, stored: Option<&Proof>| {
             let (swarm, removed) = (Swarm::Node(Arc::new(node)), Arc::default());
-            Membership::new(swarm, peer, &removed, kept, at())
+            Membership::new(swarm, peer, &removed, stored, at())
         };
         assert!(matches!(of(mixed, None), Err(ProofError::Certificate(_))));
 
-        // A locked manager shows what it signed before.
+        // A locked manager reuses its earlier proof.
         let before = of(SwarmNode::clone(&two), None).unwrap();
         let locked = || SwarmNode {
             key: None,

@@ -1,4 +1,4 @@
-//! One authenticated connection between two peers, from the first byte on.
+//! Sessions: authenticated, encrypted TCP connections between two peers.
 
 pub(crate) mod admission;
 pub(crate) mod connection;
@@ -6,7 +6,7 @@ pub mod credentials;
 pub mod framing;
 pub mod handshake;
 pub mod identity;
+mod keepalive;
 pub(crate) mod listener;
 pub(crate) mod membership;
 pub(crate) mod refusal;
-mod silence;

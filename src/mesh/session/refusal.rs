@@ -1,66 +1,64 @@
-//! Why two peers do not get a session.
+//! The reasons why a session can fail to be established.
 
 use std::fmt;
 
 use thiserror::Error;
 
-/// Why no session came about, for machines by its variant and for people by its text.
+/// The reason why a session was not established. The messages are shown to operators.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[non_exhaustive]
 pub enum Refusal {
-    /// The address does not answer, or not in time.
+    /// The TCP connection failed or timed out.
     #[error("cannot connect: {0}")]
     Unreachable(String),
-    /// The connection ended before the two peers knew each other.
+    /// The connection closed or timed out during the handshake.
     #[error("handshake failed: {0}")]
     Abandoned(String),
-    /// Both sides have a password, and not the same.
-    #[error("the passwords differ: set WEAVE_PASSWORD to the same on both hosts")]
+    /// The two hosts have different passwords.
+    #[error("the passwords differ: set the same WEAVE_PASSWORD on both hosts")]
     PasswordMismatch,
-    /// Only the other side has a password.
-    #[error("the other host has a password and this one has none: set WEAVE_PASSWORD here too")]
+    /// Only the remote host has a password.
+    #[error("the remote host requires a password: set WEAVE_PASSWORD on this host too")]
     PasswordMissingHere,
-    /// Only this side has a password.
-    #[error("this host has a password and the other one has none: set WEAVE_PASSWORD there too")]
+    /// Only this host has a password.
+    #[error("this host requires a password: set WEAVE_PASSWORD on the remote host too")]
     PasswordMissingThere,
-    /// Only this host is in a swarm, and there is no password.
+    /// Only this host is in a swarm, and no password is set.
     #[error(
-        "this host is in a swarm, and the other one is not or cannot prove it: join it to the swarm, \
-         look at `weave status` there, or set the same WEAVE_PASSWORD on all hosts"
+        "the remote host presented no swarm certificate: join it to the swarm, run `weave status` \
+         on it if it has already joined, or set the same WEAVE_PASSWORD on all hosts"
     )]
     OutsideSwarmThere,
-    /// Only the other host is in a swarm, and there is no password.
+    /// Only the remote host is in a swarm, and no password is set.
     #[error(
-        "the other host is in a swarm and this one is not: join this host to the swarm, or set the \
+        "the remote host accepts only nodes of its swarm: join this host to the swarm, or set the \
          same WEAVE_PASSWORD on all hosts"
     )]
     OutsideSwarmHere,
-    /// This host is in a swarm and cannot prove that.
-    #[error("this host cannot prove that it belongs to its swarm: {0}")]
+    /// This host is in a swarm but cannot prove it.
+    #[error("cannot prove this host's swarm membership: {0}")]
     SwarmUnproven(String),
-    /// The other host is in a swarm and cannot prove that.
+    /// The remote host is in a swarm but cannot prove it.
     #[error(
-        "the other host cannot prove that it belongs to its swarm: `weave status` there says why"
+        "the remote host cannot prove its swarm membership: run `weave status` on it for details"
     )]
     SwarmUnprovenThere,
-    /// What the other host shows does not prove that it is in this host's swarm.
-    #[error("the other host does not belong to the swarm of this one: {0}")]
+    /// This host rejected the remote host's membership proof.
+    #[error("the remote host is not a member of this swarm: {0}")]
     SwarmProof(String),
-    /// What this host shows does not prove that it is in the other one's swarm.
-    #[error("this host does not belong to the swarm of the other one")]
+    /// The remote host rejected this host's membership proof.
+    #[error("this host is not a member of the remote host's swarm")]
     AnotherSwarm,
-    /// The other host's node was removed from the swarm.
-    #[error("the other host was removed from the swarm")]
+    /// The remote host's node was removed from the swarm.
+    #[error("the remote host was removed from the swarm")]
     RemovedThere,
     /// This host's node was removed from the swarm.
-    #[error(
-        "this host was removed from the swarm: leave it with `docker swarm leave --force`, then \
-         join again"
-    )]
+    #[error("this host was removed from the swarm: run `docker swarm leave --force`, then rejoin")]
     RemovedHere,
-    /// There is no protocol version that both sides speak.
+    /// The two hosts have no protocol version in common.
     #[error(
-        "this host speaks mesh protocol {ours} and the other one {theirs}: upgrade the older one"
+        "incompatible mesh protocol: this host supports {ours} and the remote host {theirs}; \
+         upgrade the older host"
     )]
     VersionMismatch {
         /// The versions that this side supports.
@@ -68,23 +66,23 @@ pub enum Refusal {
         /// The versions that the other side supports.
         theirs: VersionRange,
     },
-    /// The address is one of this peer itself.
-    #[error("this address leads back to this host")]
+    /// The daemon connected to itself.
+    #[error("this address belongs to this host")]
     SelfConnection,
-    /// What came is not what the protocol has at this point.
-    #[error("the other side does not speak the mesh protocol: {0}")]
+    /// The remote host violated the handshake protocol.
+    #[error("mesh protocol error: {0}")]
     ProtocolError(String),
 }
 
 impl Refusal {
-    /// What it counts for against the address from which the other side came.
-    pub(crate) fn fault(&self) -> Fault {
+    /// Returns the penalty to charge to the remote address.
+    pub(crate) fn penalty(&self) -> Penalty {
         match self {
-            Self::Unreachable(_) | Self::Abandoned(_) | Self::SelfConnection => Fault::None,
+            Self::Unreachable(_) | Self::Abandoned(_) | Self::SelfConnection => Penalty::None,
             Self::PasswordMismatch
             | Self::PasswordMissingHere
             | Self::PasswordMissingThere
-            | Self::ProtocolError(_) => Fault::Guess,
+            | Self::ProtocolError(_) => Penalty::AuthFailure,
             Self::VersionMismatch { .. }
             | Self::OutsideSwarmThere
             | Self::OutsideSwarmHere
@@ -93,20 +91,21 @@ impl Refusal {
             | Self::SwarmProof(_)
             | Self::AnotherSwarm
             | Self::RemovedThere
-            | Self::RemovedHere => Fault::Stranger,
+            | Self::RemovedHere => Penalty::NonMember,
         }
     }
 
-    /// Whether it ends when one of the two hosts joins the other one's swarm.
-    pub(crate) fn may_end_by_joining(&self) -> bool {
+    /// Returns whether the refusal would be resolved by one host joining the other's swarm.
+    pub(crate) fn is_resolved_by_joining(&self) -> bool {
         matches!(
             self,
             Self::OutsideSwarmThere | Self::OutsideSwarmHere | Self::SwarmUnproven(_)
         )
     }
 
-    /// Whether the two hosts would understand each other, and one does not let the other in.
-    pub(crate) fn is_of_membership(&self) -> bool {
+    /// Returns whether the refusal is an authentication or authorization failure, as opposed to a
+    /// transport or protocol error.
+    pub(crate) fn is_auth_failure(&self) -> bool {
         !matches!(
             self,
             Self::Unreachable(_)
@@ -125,7 +124,7 @@ impl Refusal {
         Self::ProtocolError(what.into())
     }
 
-    /// The number of the refusal in messages.
+    /// Returns the code that represents this refusal on the wire.
     pub(crate) fn code(&self) -> u8 {
         match self {
             Self::PasswordMismatch => 1,
@@ -137,13 +136,13 @@ impl Refusal {
             Self::SwarmUnproven(_) => 7,
             Self::SwarmProof(_) => 8,
             Self::RemovedThere => 9,
-            // Only the other side says some of these, and hears nothing of the others.
+            // The remaining variants are either only ever received, or have no code of their own.
             _ => 0,
         }
     }
 
-    /// What the other side's reason is, seen from here.
-    pub(crate) fn of_their_code(code: u8) -> Self {
+    /// Decodes the remote host's refusal code, translating it to this host's point of view.
+    pub(crate) fn from_remote_code(code: u8) -> Self {
         match code {
             1 => Self::PasswordMismatch,
             2 => Self::PasswordMissingThere,
@@ -154,23 +153,23 @@ impl Refusal {
             7 => Self::SwarmUnprovenThere,
             8 => Self::AnotherSwarm,
             9 => Self::RemovedHere,
-            _ => Self::protocol("it refused the session and did not say why"),
+            _ => Self::protocol("the remote host refused the session without a known reason"),
         }
     }
 }
 
-/// What a connection counts for against the address from which it came.
+/// What a failed handshake costs its source address in the rate limiter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fault {
-    /// Nothing.
+pub(crate) enum Penalty {
+    /// No cost.
     None,
-    /// It took some time of the processor. Nobody gets in by trying that often.
-    Stranger,
-    /// It may have been an attempt to guess the password, or to wear the listener down.
-    Guess,
+    /// A low cost. The handshake used CPU time, but repeating it cannot gain access.
+    NonMember,
+    /// A high cost. The handshake may have been a password guess or a denial-of-service attempt.
+    AuthFailure,
 }
 
-/// Protocol versions, both ends included.
+/// An inclusive range of protocol versions.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VersionRange {
     /// The lowest version.
@@ -180,7 +179,7 @@ pub struct VersionRange {
 }
 
 impl VersionRange {
-    /// Whether a version is in both ranges.
+    /// Returns whether the two ranges have a version in common.
     pub(crate) fn overlaps(self, other: Self) -> bool {
         self.max.min(other.max) >= self.min.max(other.min)
     }

@@ -23,7 +23,7 @@ use crate::datapath::tunnel::{Output, TunnelConfig, TunnelError};
 use crate::datapath::vxlan_probe::{Finding, Target, VxlanProbes};
 use crate::datapath::{DatapathError, HostDatapath, vxlan_filter};
 use crate::gather::Gather;
-use crate::mesh::datagrams::{self, Places};
+use crate::mesh::datagrams::{self, ConnectionLimiter};
 use crate::mesh::{Key, Kind, Mesh, MeshEvent, MeshEvents};
 use crate::network::record::Record;
 use crate::network::{Networks, SharedPeers};
@@ -66,7 +66,7 @@ pub async fn run(
         streams: StreamAddresses::default(),
         connected: BTreeMap::new(),
         accepted: Tasks::default(),
-        places: Places::default(),
+        limiter: ConnectionLimiter::default(),
     };
     shell.run(events, shared, accepted, updates).await;
 }
@@ -92,7 +92,7 @@ struct Shell {
     /// Inbound TCP fallback connections.
     accepted: Tasks,
     /// Limits the number of inbound connections.
-    places: Places,
+    limiter: ConnectionLimiter,
 }
 
 impl Shell {
@@ -339,7 +339,8 @@ impl Shell {
 
     fn accept(&mut self, stream: TcpStream) {
         let remote = stream.peer_addr().ok();
-        let Some(mut place) = remote.and_then(|remote| self.places.take(remote.ip())) else {
+        let Some(mut permit) = remote.and_then(|remote| self.limiter.try_acquire(remote.ip()))
+        else {
             debug!("rejected a tunnel TCP connection: too many unauthenticated connections");
             return;
         };
@@ -348,7 +349,7 @@ impl Shell {
         self.accepted.spawn(async move {
             // The connecting side logs errors and reconnects if necessary.
             if let Ok(datagrams) = DatagramStream::new(stream, address, port, streams).await {
-                let _ = datagrams.run(|| place.prove()).await;
+                let _ = datagrams.run(|| permit.authenticate()).await;
             }
         });
     }
