@@ -245,10 +245,8 @@ def proxy_names(target):
 
 @sabotage
 def endpoints(target):
-    """Leaves the daemon with an endpoint that neither Docker nor a container has."""
-    arguments = f"net:{ipv4_subnet(ATTACH_NETWORK)} h3a"
-    flush = f"nsenter -t {target.container('h3a').pid} -n ip -4 address flush dev ethwe"
-    return target.on_host(3, f"weave attach {arguments} && {flush}", f"weave detach {arguments}")
+    """Adds an interface that the daemon does not know. It would repair one of its own."""
+    return target.extra_address("h3a", "10.32.250.2")
 
 
 @sabotage
