@@ -129,9 +129,9 @@ pub async fn run(
     drop(stop);
     daemon.services.stop();
     let end = async {
-        if daemon.datapath.is_there() {
+        if daemon.datapath.is_available() {
             // It may have been deleted a moment ago.
-            let _ = daemon.datapath.keep_namespace().await;
+            let _ = daemon.datapath.pin_namespace().await;
         }
         daemon.mesh.stop().await;
         tasks.shutdown().await;
@@ -255,7 +255,7 @@ async fn open_datapath(front: &Front) -> HostDatapath {
     let opened = blocking(move || HostDatapath::open(&config)).await;
     opened.unwrap_or_else(|error| {
         tracing::error!(%error, "containers cannot be attached");
-        HostDatapath::absent(error.to_string())
+        HostDatapath::unavailable(error.to_string())
     })
 }
 

@@ -121,7 +121,7 @@ pub fn tunnel_frame(bytes: &[u8]) {
     }
     let start = usize::from(vnet.csum_start);
     complete_checksum(&mut frame.to_vec(), start, vnet.csum_offset.into());
-    let _ = icmp::answer(frame, icmp::inner_mtu(capacity, frame));
+    let _ = icmp::packet_too_big(frame, icmp::inner_mtu(capacity, frame));
     let plan = Plan::new(frame, &vnet, capacity);
     if let Plan::Segments(segments) | Plan::DatagramsTooLarge(segments) = plan {
         let mut out = vec![0; frame.len()];
@@ -199,7 +199,7 @@ struct Sink {
 }
 
 impl FrameSink for Sink {
-    fn takes_udp(&self) -> bool {
+    fn supports_udp_gso(&self) -> bool {
         true
     }
 

@@ -1,4 +1,4 @@
-//! The tunnel between hosts made of network namespaces. Needs root; skipped without.
+//! Tests the tunnel between hosts simulated by network namespaces. Skipped unless run as root.
 
 mod stopwatch;
 
@@ -27,7 +27,7 @@ use stopwatch::Stopwatch;
 
 static LABS: AtomicU32 = AtomicU32::new(0);
 
-/// Runs a command line; panics with its output when it fails.
+/// Runs a shell command and returns its output. Panics if the command fails.
 fn sh(line: &str) -> String {
     let outcome = try_sh(line);
     let text = String::from_utf8_lossy(&outcome.stdout).into_owned();
@@ -49,20 +49,20 @@ fn privileged() -> bool {
     allowed
 }
 
-/// Carries the handshakes, as the mesh would.
+/// A fake mesh that delivers handshake messages between the tunnels.
 #[derive(Default)]
 struct Mesh {
     tunnels: Mutex<BTreeMap<PeerId, Arc<Tunnel>>>,
-    stuck: AtomicBool,
-    /// Slower than the underlay, as a mesh that goes over TCP and other peers is.
+    stalled: AtomicBool,
+    /// Delays messages, to simulate a multi-hop TCP mesh that is slower than the underlay.
     slow: AtomicBool,
-    /// While a test holds this lock, the control threads wait when they send their next message.
+    /// Holding this lock blocks each control thread at its next output.
     gate: Mutex<()>,
 }
 
 impl Mesh {
-    fn carry(self: Arc<Self>, from: PeerId, to: PeerId, message: Bytes) {
-        if self.stuck.load(Ordering::Relaxed) {
+    fn send(self: Arc<Self>, from: PeerId, to: PeerId, message: Bytes) {
+        if self.stalled.load(Ordering::Relaxed) {
             return;
         }
         if self.slow.load(Ordering::Relaxed) {
@@ -75,12 +75,12 @@ impl Mesh {
         }
     }
 
-    /// Has all hosts find out every second whether their paths still work, as the daemon does.
-    fn keep_asking(mesh: &Weak<Self>) {
+    /// Verifies all paths once per second, as the daemon does.
+    fn verify_periodically(mesh: &Weak<Self>) {
         while let Some(mesh) = mesh.upgrade() {
             let tunnels = mesh.tunnels.lock().unwrap();
             for tunnel in tunnels.values() {
-                tunnel.ask(tunnels.keys().copied().collect());
+                tunnel.verify(tunnels.keys().copied().collect());
             }
             drop(tunnels);
             drop(mesh);
@@ -95,7 +95,7 @@ impl Mesh {
     }
 }
 
-/// Hosts on one underlay, each with one container of one segment.
+/// Hosts on a shared underlay, each with one container on the same segment.
 struct Lab {
     name: String,
     hosts: Vec<Host>,
@@ -121,7 +121,7 @@ impl Lab {
             mesh: Arc::default(),
         };
         let mesh = Arc::downgrade(&lab.mesh);
-        thread::spawn(move || Mesh::keep_asking(&mesh));
+        thread::spawn(move || Mesh::verify_periodically(&mesh));
         lab.make_underlay(hosts, underlay_mtu);
         for at in 0..hosts {
             lab.make_host(at, inner_mtu);
@@ -129,7 +129,7 @@ impl Lab {
         lab
     }
 
-    /// A lab in which every host can speak to every other.
+    /// Creates a lab with a direct path between every pair of hosts.
     fn full(hosts: u8, underlay_mtu: u16, inner_mtu: u16) -> Self {
         let lab = Self::new(hosts, underlay_mtu, inner_mtu);
         for at in 0..hosts {
@@ -148,7 +148,7 @@ impl Lab {
         format!("{}{kind}{at}", self.name)
     }
 
-    /// Two hosts have a wire between them, more have a bridge.
+    /// Connects two hosts with a veth pair, or more than two with a bridge.
     fn make_underlay(&self, hosts: u8, mtu: u16) {
         for at in 0..hosts {
             for kind in ["h", "w", "c"] {
@@ -157,7 +157,7 @@ impl Lab {
                     self.ns(kind, at)
                 ));
             }
-            // Bridges and TAPs are not to announce themselves to the containers.
+            // Stop bridges and TAPs from sending IPv6 traffic of their own to the containers.
             sh(&format!(
                 "ip netns exec {} sysctl -qw net.ipv6.conf.default.disable_ipv6=1",
                 self.ns("w", at)
@@ -222,10 +222,10 @@ impl Lab {
 
     fn open_tap(&self, at: u8) -> Tap {
         let namespace = self.namespace("w", at);
-        once_free(|| Tap::open("tap0", &namespace))
+        open_when_free(|| Tap::open("tap0", &namespace))
     }
 
-    /// Starts a host's daemon, or starts it again.
+    /// Starts or restarts a host's tunnel.
     fn start(&self, at: u8) {
         let host = &self.hosts[usize::from(at)];
         self.stop(at);
@@ -241,14 +241,14 @@ impl Lab {
             Tunnel::start(config, move |output| {
                 drop(mesh.gate.lock());
                 match output {
-                    Output::Message(to, message) => mesh.clone().carry(me, to, message),
+                    Output::Message(to, message) => mesh.clone().send(me, to, message),
                     Output::Path(peer, state) => eprintln!("{me:?}: {peer:?} {state:?}"),
-                    Output::Unrouted(peer) => eprintln!("{me:?}: no way to {peer:?}"),
-                    Output::Seen(..) => {}
+                    Output::Unrouted(peer) => eprintln!("{me:?}: no route to {peer:?}"),
+                    Output::ObservedAddress(..) => {}
                 }
             })
         };
-        let tunnel = self.inside("h", at, || once_free(start));
+        let tunnel = self.inside("h", at, || open_when_free(start));
         let vni = Vni::try_from(5).unwrap();
         let tap = Arc::new(self.open_tap(at));
         let id = SegmentId::of_name("lab");
@@ -264,7 +264,7 @@ impl Lab {
         let peer = self.hosts[usize::from(at)].peer;
         let tunnel = self.mesh.tunnels.lock().unwrap().remove(&peer);
         if let Some(mut tunnel) = tunnel {
-            // A thread that carries a message for this tunnel holds it for a moment.
+            // A thread that is delivering a message may briefly hold another reference.
             let tunnel = loop {
                 match Arc::try_unwrap(tunnel) {
                     Ok(tunnel) => break tunnel,
@@ -289,25 +289,25 @@ impl Lab {
         self.mesh.tunnels.lock().unwrap()[&peer].clone()
     }
 
-    /// What a tunnel says of itself. It gives up soon where its threads have no processor, and is asked again.
+    /// Returns a tunnel's status, retrying because the request can time out on a busy machine.
     fn status(&self, at: u8) -> TunnelStatus {
         let mut status = None;
-        wait_until("the tunnel answers", || {
+        wait_until("the tunnel responds", || {
             status = self.tunnel(at).status().ok();
             status.is_some()
         });
         status.unwrap()
     }
 
-    /// Waits until a host knows a path to another whose MTU is right.
-    fn mtu(&self, from: u8, to: u8, is_right: impl Fn(u16) -> bool) -> u16 {
+    /// Waits until the MTU from one host to another satisfies `is_expected`, and returns it.
+    fn mtu(&self, from: u8, to: u8, is_expected: impl Fn(u16) -> bool) -> u16 {
         let peer = self.hosts[usize::from(to)].peer;
         let mut mtu = None;
         wait_until("the path has the right MTU", || {
             let peers = self.status(from).peers;
             let status = peers.iter().find(|status| status.peer == peer);
             mtu = status.and_then(|status| status.mtu);
-            mtu.is_some_and(&is_right)
+            mtu.is_some_and(&is_expected)
         });
         mtu.unwrap()
     }
@@ -324,7 +324,7 @@ impl Lab {
         );
     }
 
-    fn by_way_of(&self, at: u8, other: u8, via: u8) {
+    fn relay_through(&self, at: u8, other: u8, via: u8) {
         let relay = Some(self.hosts[usize::from(via)].peer);
         let other = self.hosts[usize::from(other)].peer;
         self.tunnel(at).set_peer(
@@ -336,7 +336,7 @@ impl Lab {
         );
     }
 
-    /// What is for nobody known goes to all others.
+    /// Returns forwarding state that floods every frame to all other hosts.
     fn flood_all(&self, at: u8) -> Forwarding {
         let own = self.hosts[usize::from(at)].peer;
         let others = self
@@ -364,8 +364,8 @@ impl Lab {
         sh(&format!("ip netns exec {} {line}", self.ns("c", at)))
     }
 
-    /// Whether one ping is answered within a second, for repeated tries.
-    fn talks(&self, from: u8, to: u8) -> bool {
+    /// Returns `true` if a single ping gets a reply within a second. Intended for polling.
+    fn can_ping(&self, from: u8, to: u8) -> bool {
         let container = self.ns("c", from);
         let ping = format!("ping -q -c 1 -W 1 10.0.0.{}", to + 1);
         try_sh(&format!("ip netns exec {container} {ping}"))
@@ -373,38 +373,38 @@ impl Lab {
             .success()
     }
 
-    /// Whether all pings are answered, however long that takes.
+    /// Returns `true` if every ping gets a reply, allowing for long delays.
     fn ping(&self, from: u8, to: u8, options: &str) -> bool {
         let line = format!(
             "ip netns exec {} ping -q -i 0.01 -W 60 {options} 10.0.0.{}",
             self.ns("c", from),
             to + 1
         );
-        let answers = || self.echo_replies(from);
-        let before = answers();
+        let replies = || self.echo_replies(from);
+        let before = replies();
         let outcome = try_sh(&line);
         let text = String::from_utf8_lossy(&outcome.stdout);
         let sent = text.split_once(" packets transmitted");
         let sent = sent.and_then(|(before, _)| before.lines().last()?.parse().ok());
-        // `ping` waits for the last answer only twice as long as the others took, and on a busy
-        // machine may end before it: the kernel knows.
+        // `ping` waits only twice the longest RTT for the last reply, so on a busy machine it may
+        // exit too early. Use the kernel's counter instead.
         let end = Instant::now() + Duration::from_secs(60);
-        while sent > Some(answers() - before) && Instant::now() < end {
+        while sent > Some(replies() - before) && Instant::now() < end {
             thread::sleep(Duration::from_millis(5));
         }
-        let good = sent == Some(answers() - before);
+        let good = sent == Some(replies() - before);
         if !good {
             eprintln!("{line}: {text}");
         }
         good
     }
 
-    /// How many pings of a container were answered.
+    /// Returns the number of echo replies that a container has received.
     fn echo_replies(&self, at: u8) -> u64 {
         self.snmp(at, "Icmp", "InEchoReps")
     }
 
-    /// A counter of a container's kernel (`/proc/net/snmp`).
+    /// Reads a counter from a container's `/proc/net/snmp`.
     fn snmp(&self, at: u8, protocol: &str, counter: &str) -> u64 {
         let counters = self.in_container(at, "cat /proc/net/snmp");
         let mut lines = counters
@@ -416,25 +416,26 @@ impl Lab {
             .unwrap()
     }
 
-    /// One iperf3 run from one container to another; Gb/s received.
+    /// Runs iperf3 between two containers and returns the received throughput in Gb/s.
     fn iperf(&self, from: u8, to: u8, options: &str) -> f64 {
         let sum = self.iperf_sum(&format!("10.0.0.{}", to + 1), from, to, options);
         sum["bits_per_second"].as_f64().unwrap() / 1e9
     }
 
-    /// Sends 24 MB from one container to another by TCP. How long that takes says nothing on a busy machine, but a
-    /// stream that stops fails.
+    /// Sends 24 MB over TCP between two containers. Fails if the stream stalls, but does not check
+    /// throughput, which is meaningless on a busy machine.
     fn assert_stream(&self, from: u8, to: u8, options: &str) {
         self.assert_stream_to(&format!("10.0.0.{}", to + 1), from, to, options);
     }
 
     fn assert_stream_to(&self, address: &str, from: u8, to: u8, options: &str) {
         let sum = self.iperf_sum(address, from, to, &format!("-n 24M {options}"));
-        // The server stops reading when the client says that it is done; some megabytes are still on their way.
+        // The server stops reading when the client finishes, with several megabytes still in
+        // flight.
         assert!(sum["bytes"].as_u64() > Some(6_000_000), "{sum}");
     }
 
-    /// Sends 2,000 datagrams of this many bytes, slowly. A busy machine may lose some.
+    /// Sends 2,000 datagrams of `size` bytes at a low rate. Tolerates loss on a busy machine.
     fn assert_datagrams(&self, from: u8, to: u8, size: u32) {
         let options = format!("-u -b 10M -l {size} -n {}", 2000 * size);
         let sum = self.iperf_sum(&format!("10.0.0.{}", to + 1), from, to, &options);
@@ -442,7 +443,7 @@ impl Lab {
         assert!(packets >= 1000 && lost < packets * 9 / 10, "{sum}");
     }
 
-    /// What iperf3 says in sum of what was received.
+    /// Runs iperf3 and returns its receiver-side summary.
     fn iperf_sum(&self, address: &str, from: u8, to: u8, options: &str) -> serde_json::Value {
         let server = Server::start(&self.ns("c", to));
         let client = format!("timeout 60 iperf3 -J -c {address} {options}");
@@ -469,7 +470,7 @@ impl Drop for Lab {
     }
 }
 
-/// An iperf3 server that serves once.
+/// An iperf3 server that handles one client.
 struct Server(Child);
 
 impl Server {
@@ -498,14 +499,14 @@ impl Drop for Server {
 fn wait_until(what: &str, mut done: impl FnMut() -> bool) {
     let end = Instant::now() + Duration::from_secs(60);
     while !done() {
-        assert!(Instant::now() < end, "waited in vain until {what}");
+        assert!(Instant::now() < end, "timed out waiting until {what}");
         thread::sleep(Duration::from_millis(20));
     }
 }
 
-/// The least time that something takes in several tries: a busy machine may stop a program for seconds. Ends with the
-/// first that takes less than `enough`.
-fn quickest(enough: Duration, mut measure: impl FnMut() -> Duration) -> Duration {
+/// Returns the shortest of up to ten measurements, stopping at the first one below `enough`. A busy
+/// machine can stall a process for seconds.
+fn fastest_of(enough: Duration, mut measure: impl FnMut() -> Duration) -> Duration {
     let mut least = Duration::MAX;
     for _ in 0..10 {
         least = least.min(measure());
@@ -516,9 +517,9 @@ fn quickest(enough: Duration, mut measure: impl FnMut() -> Duration) -> Duration
     least
 }
 
-/// Opens what was in use until now. A program that another test starts at this moment may hold it a
-/// little longer: until it runs it has all our files.
-fn once_free<T, E: std::error::Error>(mut open: impl FnMut() -> Result<T, E>) -> T {
+/// Retries opening a resource that was just closed. A child process forked by another test holds
+/// copies of our file descriptors until it calls `exec`.
+fn open_when_free<T, E: std::error::Error>(mut open: impl FnMut() -> Result<T, E>) -> T {
     let end = Instant::now() + Duration::from_secs(10);
     loop {
         match open() {
@@ -552,18 +553,18 @@ fn every_kind_of_frame_gets_through() {
         let status = lab.status(1);
         (status.drops.clone(), status.peers[0].drops.clone())
     };
-    // What the kernel of a container announced of itself before there were keys.
+    // Exclude drops of packets that the containers sent before keys were established.
     let before = drops();
     lab.in_container(0, "ping -q -c 3 -i 0.01 -W 60 fd00::2");
     lab.assert_stream_to("fd00::2", 0, 1, "");
-    // Fragments of a datagram of 60,000 bytes.
+    // A 60,000-byte ping is sent as IP fragments.
     assert!(lab.ping(0, 1, "-c 3 -s 60000"));
     assert_eq!(drops(), before);
 }
 
-/// A TAP stands for a container whose frames are made by hand.
+/// An extra TAP on each bridge stands in for a container that sends hand-crafted frames.
 #[test]
-fn tagged_frames_and_frames_without_ip_arrive_as_they_were_sent() {
+fn vlan_tagged_and_non_ip_frames_arrive_unchanged() {
     if !privileged() {
         return;
     }
@@ -600,7 +601,7 @@ fn tagged_frames_and_frames_without_ip_arrive_as_they_were_sent() {
 }
 
 #[test]
-fn containers_without_offloads_are_served() {
+fn works_without_container_offloads() {
     if !privileged() {
         return;
     }
@@ -617,7 +618,7 @@ fn containers_without_offloads_are_served() {
 }
 
 #[test]
-fn datagrams_that_the_kernel_does_not_aggregate_are_taken_one_by_one() {
+fn works_without_udp_gso_and_gro_on_the_underlay() {
     if !privileged() {
         return;
     }
@@ -633,12 +634,12 @@ fn datagrams_that_the_kernel_does_not_aggregate_are_taken_one_by_one() {
 }
 
 #[test]
-fn underlays_from_1280_to_9000_are_filled_but_not_overfilled() {
+fn discovers_underlay_mtus_from_1280_to_9000() {
     if !privileged() {
         return;
     }
     for (underlay, expected) in [(1280, 1198), (1400, 1318), (9000, 8918)] {
-        // Containers that do not know the path send what does not fit.
+        // The container MTU exceeds what the smaller underlays can carry.
         let lab = Lab::full(2, underlay, 1450);
         let mtu = lab.mtu(0, 1, |mtu| (expected - 8..=expected).contains(&mtu));
         lab.assert_stream(0, 1, "");
@@ -646,7 +647,7 @@ fn underlays_from_1280_to_9000_are_filled_but_not_overfilled() {
         let before = sent();
         assert!(lab.ping(0, 1, "-c 3 -s 1400 -M dont"));
         let (packets, bytes) = (sent().packets - before.packets, sent().bytes - before.bytes);
-        // Ethernet, IPv4 and ICMP headers; and every packet, fragments too, is sealed for itself.
+        // Count the Ethernet, IPv4 and ICMP headers, plus the overhead of each tunnel packet.
         assert!(
             bytes >= 3 * (14 + 28 + 1400) + packets * OVERHEAD as u64,
             "{bytes} in {packets}"
@@ -667,19 +668,19 @@ fn underlays_from_1280_to_9000_are_filled_but_not_overfilled() {
     }
 }
 
-/// Small frames are packed together, the largest are fragmented, others go as they are. None overtakes another, also
-/// while both sides send.
+/// Small frames are packed, large ones are fragmented, and the rest are sent as they are. No frame
+/// may be reordered, even with traffic in both directions.
 #[test]
 fn frames_of_all_sizes_stay_in_order() {
     const DATAGRAMS: u32 = 5000;
-    /// What the sender is ahead of the receiver at most, so that few are lost in full queues.
+    /// Maximum number of datagrams in flight, which limits losses from full queues.
     const AHEAD: u32 = 100;
     if !privileged() {
         return;
     }
     let lab = Lab::full(2, 1300, 1450);
     let newest = [AtomicU32::new(0), AtomicU32::new(0)];
-    // What waits for a neighbour to be found is overtaken by what is sent just then.
+    // Resolve the neighbours first. Packets queued during ARP resolution can be overtaken.
     assert!(lab.ping(0, 1, "-c 1") && lab.ping(1, 0, "-c 1"));
     let both_listen = Barrier::new(2);
     let exchange = |at: u8| {
@@ -742,16 +743,16 @@ fn frames_of_all_sizes_stay_in_order() {
 }
 
 #[test]
-fn a_path_that_shrinks_does_not_stop_a_stream() {
+fn stream_survives_a_path_mtu_reduction() {
     if !privileged() {
         return;
     }
     let lab = Lab::full(3, 1500, 1400);
     thread::scope(|scope| {
-        // It takes six seconds at least.
+        // At this rate the stream lasts at least six seconds.
         let stream = scope.spawn(|| lab.assert_stream(0, 1, "-b 30M"));
         thread::sleep(Duration::from_secs(1));
-        // The hosts do not notice: nobody on the way says that something is too big.
+        // Create a black hole: the bridge drops large packets without sending an ICMP error.
         let underlay = lab.ns("u", 0);
         sh(&format!("ip -n {underlay} link set p1 mtu 1300"));
         stream.join().unwrap();
@@ -761,34 +762,34 @@ fn a_path_that_shrinks_does_not_stop_a_stream() {
 }
 
 #[test]
-fn a_restarted_host_is_talking_again_within_two_seconds() {
+fn restarted_host_reconnects_within_two_seconds() {
     if !privileged() {
         return;
     }
     let lab = Lab::full(2, 1500, 1400);
     assert!(lab.ping(0, 1, "-c 3"));
     for at in [1, 0] {
-        let took = quickest(Duration::from_secs(2), || {
+        let took = fastest_of(Duration::from_secs(2), || {
             lab.start(at);
             lab.direct(at, 1 - at);
             let begun = Stopwatch::start();
-            wait_until("the containers talk", || lab.talks(0, 1));
+            wait_until("the containers are connected", || lab.can_ping(0, 1));
             begun.elapsed()
         });
         assert!(took < Duration::from_secs(2), "{took:?}");
     }
 }
 
-/// The side that has the keys first probes when the other cannot answer yet; its next probe is due a
-/// second later.
+/// The side that gets its keys first sends a probe before the other can reply. It must not wait for
+/// its next regular probe, which is due a second later.
 #[test]
-fn both_sides_know_their_path_as_soon_as_they_have_keys() {
+fn both_sides_confirm_the_path_right_after_the_handshake() {
     if !privileged() {
         return;
     }
     let lab = Lab::new(2, 1500, 1400);
     lab.mesh.slow.store(true, Ordering::Relaxed);
-    let took = quickest(Duration::from_millis(800), || {
+    let took = fastest_of(Duration::from_millis(800), || {
         (0..2).for_each(|at| lab.start(at));
         let begun = Stopwatch::start();
         lab.direct(0, 1);
@@ -800,42 +801,42 @@ fn both_sides_know_their_path_as_soon_as_they_have_keys() {
 }
 
 #[test]
-fn a_session_ends_on_both_sides_when_the_only_one_that_wanted_it_is_done() {
+fn responder_drops_the_session_after_the_initiator_does() {
     if !privileged() {
         return;
     }
     let lab = Lab::new(2, 1500, 1400);
     (0..2).for_each(|at| lab.start(at));
     lab.direct(0, 1);
-    wait_until("the host that was asked knows its path", || {
+    wait_until("the responder has a path", || {
         let peers = lab.status(1).peers;
         peers.iter().any(|peer| peer.mtu.is_some())
     });
     lab.tunnel(0).remove_peer(lab.hosts[1].peer);
-    wait_until("the other has forgotten it too", || {
+    wait_until("the responder has dropped the peer", || {
         lab.status(1).peers.is_empty()
     });
 }
 
 #[test]
-fn an_address_that_changes_is_followed_while_the_mesh_is_stuck() {
+fn peer_roams_while_the_mesh_is_stalled() {
     if !privileged() {
         return;
     }
     let lab = Lab::full(2, 1500, 1400);
-    lab.mesh.stuck.store(true, Ordering::Relaxed);
+    lab.mesh.stalled.store(true, Ordering::Relaxed);
     let host = lab.ns("h", 1);
     sh(&format!(
         "ip -n {host} address flush dev eth0 && ip -n {host} address add 192.168.77.22/24 dev eth0"
     ));
-    wait_until("the containers talk", || lab.talks(1, 0));
+    wait_until("the containers are connected", || lab.can_ping(1, 0));
     assert!(lab.ping(0, 1, "-c 5"));
     let peers = lab.status(0).peers;
     assert_eq!(peers[0].address.unwrap().ip().to_string(), "192.168.77.22");
 }
 
 #[test]
-fn a_port_that_a_nat_changes_is_followed() {
+fn survives_nat_rebinding() {
     if !privileged() {
         return;
     }
@@ -856,16 +857,16 @@ fn a_port_that_a_nat_changes_is_followed() {
 }
 
 #[test]
-fn traffic_goes_on_while_the_control_thread_is_stuck() {
+fn traffic_continues_while_the_control_thread_is_blocked() {
     if !privileged() {
         return;
     }
     let lab = Lab::full(2, 1500, 1400);
     let gate = lab.mesh.gate.lock();
-    let stranger = PeerId::from_bytes([3; 16]);
-    lab.tunnel(0).set_peer(stranger, PeerRoute::default());
-    wait_until("it gives no answer", || {
-        matches!(lab.tunnel(0).status(), Err(TunnelError::Stuck))
+    let unknown_peer = PeerId::from_bytes([3; 16]);
+    lab.tunnel(0).set_peer(unknown_peer, PeerRoute::default());
+    wait_until("the status request times out", || {
+        matches!(lab.tunnel(0).status(), Err(TunnelError::Unresponsive))
     });
     assert!(lab.ping(0, 1, "-c 50"));
     lab.assert_stream(0, 1, "");
@@ -874,7 +875,7 @@ fn traffic_goes_on_while_the_control_thread_is_stuck() {
 }
 
 #[test]
-fn a_peer_that_cannot_be_reached_is_reached_by_way_of_another() {
+fn unreachable_peer_is_reached_through_a_relay() {
     if !privileged() {
         return;
     }
@@ -883,13 +884,13 @@ fn a_peer_that_cannot_be_reached_is_reached_by_way_of_another() {
     for (at, other) in [(0, 1), (1, 0), (1, 2), (2, 1)] {
         lab.direct(at, other);
     }
-    lab.by_way_of(0, 2, 1);
-    lab.by_way_of(2, 0, 1);
+    lab.relay_through(0, 2, 1);
+    lab.relay_through(2, 0, 1);
     lab.wait_for_paths();
     assert!(lab.ping(0, 2, "-c 20"));
     assert!(lab.ping(0, 1, "-c 20"));
     lab.assert_stream(0, 2, "");
-    // To everybody: one answer of each, no duplicates.
+    // A broadcast ping must get exactly one reply from each of the other containers.
     let container = lab.ns("c", 0);
     for at in 1..3 {
         sh(&format!(
@@ -898,11 +899,11 @@ fn a_peer_that_cannot_be_reached_is_reached_by_way_of_another() {
         ));
     }
     let before = lab.echo_replies(0);
-    let answers = || lab.echo_replies(0) - before;
+    let replies = || lab.echo_replies(0) - before;
     let ping = "ping -q -b -c 5 -i 0.2 10.0.0.255";
     sh(&format!("ip netns exec {container} {ping}"));
-    wait_until("both have answered all", || answers() >= 10);
-    assert_eq!(answers(), 10);
+    wait_until("all replies have arrived", || replies() >= 10);
+    assert_eq!(replies(), 10);
     let relay = lab.status(1);
     assert!(
         relay.peers.iter().all(|peer| peer.relayed.packets > 20),
@@ -911,7 +912,7 @@ fn a_peer_that_cannot_be_reached_is_reached_by_way_of_another() {
 }
 
 #[test]
-fn a_direct_path_that_breaks_is_replaced_and_taken_again() {
+fn fails_over_to_a_relay_and_back() {
     if !privileged() {
         return;
     }
@@ -941,7 +942,7 @@ fn a_direct_path_that_breaks_is_replaced_and_taken_again() {
         "ip -n {host} route add unreachable 192.168.77.3/32"
     ));
     let broken = Stopwatch::start();
-    wait_until("the other way is taken", || lab.talks(0, 2));
+    wait_until("the relayed path is used", || lab.can_ping(0, 2));
     assert!(
         broken.elapsed() < Duration::from_secs(20),
         "{:?}",
@@ -951,13 +952,13 @@ fn a_direct_path_that_breaks_is_replaced_and_taken_again() {
     sh(&format!(
         "ip -n {host} route del unreachable 192.168.77.3/32"
     ));
-    let mended = Stopwatch::start();
-    wait_until("the direct way is taken again", || path(2) == "direct");
-    assert!(mended.elapsed() < Duration::from_secs(30));
+    let repaired = Stopwatch::start();
+    wait_until("the direct path is used again", || path(2) == "direct");
+    assert!(repaired.elapsed() < Duration::from_secs(30));
 }
 
 #[test]
-fn a_listener_sees_nothing_of_a_frame() {
+fn eavesdropper_cannot_read_or_replay_frames() {
     if !privileged() {
         return;
     }
@@ -985,7 +986,7 @@ fn a_listener_sees_nothing_of_a_frame() {
     assert!(lab.ping(0, 1, "-c 20 -p 7765617665"));
     lab.in_container(0, "ping -q -c 3 -i 0.01 -W 60 fd00::2");
     let seen = || std::fs::read(&capture).unwrap();
-    // What is sent in a burst may be captured as one packet, and what is captured is written later.
+    // A burst may be captured as a single packet, and tcpdump writes with a delay.
     wait_until("more than 80 datagrams are captured", || {
         let enough = tunnelled(&seen()).len() > 80;
         assert!(enough || lab.ping(0, 1, "-c 1 -p 7765617665"));
@@ -1012,7 +1013,7 @@ fn a_listener_sees_nothing_of_a_frame() {
     replay(&lab, &seen);
 }
 
-/// The tunnel's datagrams in a capture of `tcpdump`, which may still be written.
+/// Extracts the tunnel datagrams from a pcap file, which may be incomplete.
 fn tunnelled(capture: &[u8]) -> Vec<&[u8]> {
     let mut rest = &capture[24..];
     let mut datagrams = Vec::new();
@@ -1022,7 +1023,7 @@ fn tunnelled(capture: &[u8]) -> Vec<&[u8]> {
             break;
         };
         rest = after;
-        // Ethernet, IPv4 and UDP headers before, to the tunnel's port.
+        // Select packets to the tunnel port, and strip the Ethernet, IPv4 and UDP headers.
         if packet.len() > 42 && packet[12..14] == [8, 0] && packet[36..38] == 6783u16.to_be_bytes()
         {
             datagrams.push(&packet[42..]);
@@ -1031,14 +1032,15 @@ fn tunnelled(capture: &[u8]) -> Vec<&[u8]> {
     datagrams
 }
 
-/// Sends again what was captured, as it was, changed and cut: no frame may come of it.
+/// Replays the captured datagrams unchanged, truncated and modified, and asserts that none of them
+/// is delivered.
 fn replay(lab: &Lab, capture: &[u8]) {
-    // Containers say something of themselves at any time: of what comes, none is to be theirs.
+    // Containers send unsolicited packets at any time, so disconnect the sender's bridge.
     let bridge = |state| sh(&format!("ip -n {} link set br0 {state}", lab.ns("w", 0)));
     bridge("down");
     let frames = || lab.in_container(1, "cat /sys/class/net/eth0/statistics/rx_packets");
     let mut before = frames();
-    wait_until("what was on its way has come", || {
+    wait_until("in-flight frames have arrived", || {
         let now = frames();
         now == std::mem::replace(&mut before, now.clone())
     });
@@ -1066,7 +1068,7 @@ fn replay(lab: &Lab, capture: &[u8]) {
 }
 
 #[test]
-fn garbage_is_counted_and_does_no_harm() {
+fn garbage_is_counted_and_dropped() {
     if !privileged() {
         return;
     }
@@ -1089,10 +1091,13 @@ fn garbage_is_counted_and_does_no_harm() {
     assert!(total >= 2000 - 10, "{drops:?}");
 }
 
-/// Figures for people, not a test: `cargo test --release --test tunnel_netns measure -- --ignored
-/// --nocapture`. `SECONDS` says how long each run takes.
+/// Benchmark that prints throughput and CPU cost. `SECONDS` sets the duration of each run.
+///
+/// ```sh
+/// cargo test --release --test tunnel_netns measure -- --ignored --nocapture
+/// ```
 #[test]
-#[ignore = "takes a minute and proves nothing"]
+#[ignore = "benchmark; takes a minute"]
 fn measure() {
     let seconds: u32 = std::env::var("SECONDS").map_or(5, |text| text.parse().unwrap());
     let lab = Lab::full(2, 1500, 1400);
@@ -1110,10 +1115,13 @@ fn measure() {
     println!("{:#?}", lab.status(1));
 }
 
-/// Figures with single packets lost on the way: `cargo test --release --test tunnel_netns
-/// lossy -- --ignored --nocapture`.
+/// Benchmark that prints throughput under random packet loss.
+///
+/// ```sh
+/// cargo test --release --test tunnel_netns lossy -- --ignored --nocapture
+/// ```
 #[test]
-#[ignore = "takes a minute and proves nothing"]
+#[ignore = "benchmark; takes a minute"]
 fn measure_lossy_underlay() {
     let seconds: u32 = std::env::var("SECONDS").map_or(5, |text| text.parse().unwrap());
     let lab = Lab::full(3, 1500, 1400);
@@ -1150,16 +1158,16 @@ fn measure_lossy_underlay() {
 
 fn measure_underlay(lab: &Lab, name: &str, seconds: u32) {
     for options in ["", "-P 4", "-R"] {
-        let before = busy_seconds();
+        let before = cpu_seconds();
         let rate = lab.iperf(0, 1, &format!("-t {seconds} {options}"));
         let gigabytes = rate * f64::from(seconds) / 8.0;
-        let cost = (busy_seconds() - before) / gigabytes;
+        let cost = (cpu_seconds() - before) / gigabytes;
         println!("{name} TCP {options:5} {rate:6.2} Gb/s {cost:6.2} s/GB");
     }
-    let before = (datagrams(lab), busy_seconds());
+    let before = (datagrams(lab), cpu_seconds());
     let rate = lab.iperf(0, 1, &format!("-u -l 64 -b 0 -t {seconds}"));
     let reached = (datagrams(lab) - before.0) / f64::from(seconds) / 1e3;
-    let cost = (busy_seconds() - before.1) / f64::from(seconds);
+    let cost = (cpu_seconds() - before.1) / f64::from(seconds);
     println!(
         "{name} UDP 64 B: {reached:.0} kpps reached the container, the application got {:.0}, {cost:.2} CPUs",
         rate * 1e6 / 512.0
@@ -1173,14 +1181,14 @@ fn measure_underlay(lab: &Lab, name: &str, seconds: u32) {
     );
 }
 
-/// Datagrams that reached UDP in the second container, whether read or not.
+/// Returns the number of datagrams that reached the second container's UDP layer, read or not.
 fn datagrams(lab: &Lab) -> f64 {
     let counted = |counter| lab.snmp(1, "Udp", counter);
     (counted("InDatagrams") + counted("RcvbufErrors")) as f64
 }
 
-/// CPU seconds of this process, in which both hosts' tunnels run.
-fn busy_seconds() -> f64 {
+/// Returns the CPU time, in seconds, of this process, which runs the tunnels of all hosts.
+fn cpu_seconds() -> f64 {
     use nix::sys::resource::{UsageWho, getrusage};
     use nix::sys::time::TimeValLike;
     let usage = getrusage(UsageWho::RUSAGE_SELF).unwrap();

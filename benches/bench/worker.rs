@@ -12,8 +12,8 @@ use bytes::Bytes;
 use weave_net::datapath::tunnel::io::stream::StreamAddresses;
 use weave_net::datapath::tunnel::{self, Output, PeerRoute, Tunnel, TunnelConfig};
 use weave_net::datapath::{
-    Datapath, DatapathConfig, Forwarding, Goal, HostDatapath, NAMESPACE, PortSpec, SegmentSpec,
-    Via, host_name,
+    Datapath, DatapathConfig, DesiredState, Forwarding, HostDatapath, NAMESPACE, PortSpec,
+    SegmentSpec, Via, host_name,
 };
 use weave_net::linux::netns::NetNs;
 use weave_net::types::{Mac, PeerId, SegmentId, Vni};
@@ -97,7 +97,7 @@ impl Worker {
             self.start_tunnel(&datapath);
         }
         datapath
-            .apply(Goal::Segment(segment.clone()))
+            .apply(DesiredState::Segment(segment.clone()))
             .await
             .expect("a segment");
         let port = PortSpec {
@@ -107,11 +107,17 @@ impl Worker {
             mtu: segment.mtu,
         };
         let interface = host_name(&port.endpoint);
-        datapath.apply(Goal::Port(port)).await.expect("a port");
+        datapath
+            .apply(DesiredState::Port(port))
+            .await
+            .expect("a port");
         println!("{interface}");
         wait_for_command();
         let forwarding = self.forwarding();
-        let set = datapath.apply(Goal::Forwarding(segment.id.clone(), forwarding.clone()));
+        let set = datapath.apply(DesiredState::Forwarding(
+            segment.id.clone(),
+            forwarding.clone(),
+        ));
         set.await.expect("forwarding");
         let tunnel = datapath.tunnel();
         if let Some(tunnel) = &tunnel {
@@ -188,7 +194,7 @@ impl Worker {
             tunnel.set_peer(peer(other), route);
         }
         wait_until("all paths are probed", || {
-            tunnel.ask(self.others().map(peer).collect());
+            tunnel.verify(self.others().map(peer).collect());
             let peers = tunnel.status().expect("a tunnel that answers").peers;
             peers.iter().all(|peer| peer.settled)
         });

@@ -12,7 +12,7 @@ use tokio::net::UdpSocket;
 use tokio::time::{Instant, interval_at};
 use weave_net::datapath::probe_frame;
 use weave_net::datapath::tunnel::{Output, Tunnel, TunnelConfig};
-use weave_net::datapath::vxlan_probe::{LARGEST, Message, PROBE_VNI};
+use weave_net::datapath::vxlan_probe::{MAX_PROBE_SIZE, Message, PROBE_VNI};
 use weave_net::linux::tap::VNET_HEADER;
 use weave_net::mesh::TunnelKeys;
 use weave_net::types::PeerId;
@@ -69,9 +69,9 @@ impl Transports {
 async fn probe(me: PeerId, address: IpAddr, period: Duration, tunnel: Arc<Tunnel>) {
     let socket = UdpSocket::bind((address, VXLAN_PORT)).await;
     let socket = socket.expect("VXLAN's port");
-    let send = async |(peer, at): (PeerId, IpAddr), seq, answer| {
-        let size = if answer { 0 } else { FULL_SIZE };
-        let frame = probe_frame::encode(peer, me, &Message { seq, answer }, size, false);
+    let send = async |(peer, at): (PeerId, IpAddr), seq, is_reply| {
+        let size = if is_reply { 0 } else { FULL_SIZE };
+        let frame = probe_frame::encode(peer, me, &Message { seq, is_reply }, size, false);
         // RFC 7348, section 5.
         let header = [[8, 0, 0, 0], (PROBE_VNI.get() << 8).to_be_bytes()];
         let datagram = [header.as_flattened(), &frame[VNET_HEADER..]].concat();
@@ -79,7 +79,7 @@ async fn probe(me: PeerId, address: IpAddr, period: Duration, tunnel: Arc<Tunnel
         let _ = socket.send_to(&datagram, (at, VXLAN_PORT)).await;
     };
     let mut ticks = interval_at(Instant::now() + period.mul_f64(rand::random()), period);
-    let mut buffer = vec![0; LARGEST.into()];
+    let mut buffer = vec![0; MAX_PROBE_SIZE.into()];
     let mut last_sender = None;
     loop {
         tokio::select! {
@@ -88,8 +88,8 @@ async fn probe(me: PeerId, address: IpAddr, period: Duration, tunnel: Arc<Tunnel
                     continue;
                 };
                 last_sender = Some((peer, from.ip()));
-                if message.answer {
-                    tunnel.ask([peer].into());
+                if message.is_reply {
+                    tunnel.verify([peer].into());
                 } else {
                     send((peer, from.ip()), message.seq, true).await;
                 }

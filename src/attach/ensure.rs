@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use super::record::Attachment;
 use super::{Shared, interface, refused};
 use crate::control::ControlError;
-use crate::datapath::{Datapath, Goal, port_name};
+use crate::datapath::{Datapath, DesiredState, port_name};
 use crate::linux::netns::NetNs;
 use crate::network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool};
 use crate::task::blocking;
@@ -60,7 +60,7 @@ impl Shared {
         networks.delete_endpoint(endpoint).await;
         // The networks remove the port a little later. Whoever detaches a container expects its interface to be gone
         // when the command ends. If this fails, the networks try again.
-        let _ = self.parts.datapath.apply(Goal::NoPort(port)).await;
+        let _ = self.parts.datapath.apply(DesiredState::NoPort(port)).await;
     }
 
     /// Removes the networks of attachments that are gone, where no other is left.

@@ -42,7 +42,7 @@ pub(super) fn masquerade(subnets: &BTreeSet<IpNet>) -> Result<(), NftError> {
         fill(&mut rules.batch, &ipv4);
     }
     // Who repeats `weave expose` may do so because the rules are gone from the table.
-    match firewall::set_anew(rules) {
+    match firewall::replace(rules) {
         // Without subnets there is nothing to miss.
         Err(error) if ipv4.is_empty() && error.is_unsupported() => Ok(()),
         result => result,
@@ -87,7 +87,7 @@ fn network(net: Ipv4Net) -> Vec<u8> {
 mod tests {
     use std::process::Command;
 
-    use crate::datapath::firewall::tests::{one_by_one, restored};
+    use crate::datapath::firewall::tests::{restored, serialize_tests};
     use crate::linux::netns::NetNs;
 
     use super::*;
@@ -97,7 +97,7 @@ mod tests {
         if !nix::unistd::geteuid().is_root() {
             return;
         }
-        let _running = one_by_one();
+        let _running = serialize_tests();
         let rules = |subnets: &[&str]| {
             masquerade(&subnets.iter().map(|s| s.parse().unwrap()).collect()).unwrap();
             let output = Command::new("nft").args(["list", "ruleset"]).output();

@@ -229,7 +229,7 @@ pub(super) async fn allocate_networks(daemon: Arc<Daemon>) {
 /// Warns, for ever, of routes of this host that lead where containers are thought to be.
 pub(super) async fn watch_routes(daemon: Arc<Daemon>) {
     let (range, warnings) = (daemon.front.settings.ipalloc_range, &daemon.front.warnings);
-    if !daemon.datapath.is_there() {
+    if !daemon.datapath.is_available() {
         return;
     }
     loop {

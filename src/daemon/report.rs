@@ -292,7 +292,10 @@ async fn capabilities(datapath: &HostDatapath) -> Vec<Capability> {
         available: false,
         detail,
     };
-    let limits = datapath.limits().await.unwrap_or_else(|error| vec![error]);
+    let limits = datapath
+        .limitations()
+        .await
+        .unwrap_or_else(|error| vec![error]);
     let limits = limits.into_iter().map(|limit| match limit {
         DatapathError::Unsupported { what, reason } => missing(what, reason),
         other => missing("something", other.to_string()),

@@ -18,12 +18,12 @@ const NAMESPACE_LOOK: Duration = Duration::from_secs(5);
 /// Keeps the namespace of the devices, for ever, from ending with the daemon: scripts that clean up delete all that
 /// `ip netns` lists.
 pub(super) async fn keep_namespace(datapath: Arc<HostDatapath>, warnings: Warnings) {
-    if !datapath.is_there() {
+    if !datapath.is_available() {
         return;
     }
     let topic = "namespace of the devices";
     loop {
-        match datapath.keep_namespace().await {
+        match datapath.pin_namespace().await {
             Ok(false) => warnings.clear(topic),
             Ok(true) => tracing::warn!(
                 "another program had deleted the network namespace `weave`; it is there again"

@@ -1,4 +1,4 @@
-//! The frames that tell neighbours whose address is where.
+//! Builds gratuitous ARP and unsolicited neighbour advertisement frames.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -6,15 +6,15 @@ use crate::datapath::tunnel::packet::frame::{fold, sum};
 use crate::types::Mac;
 
 const BROADCAST: Mac = Mac::new([0xff; 6]);
-/// `ff02::1`, all nodes of the link, as an Ethernet address (RFC 2464, section 7).
+/// Ethernet address of the all-nodes multicast group `ff02::1` (RFC 2464, section 7).
 const ALL_NODES_MAC: Mac = Mac::new([0x33, 0x33, 0, 0, 0, 1]);
 const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ETHERTYPE_ARP: u16 = 0x0806;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
-/// IPv6's number of ICMPv6 (RFC 4443, section 1).
+/// IPv6 next header value for ICMPv6 (RFC 4443, section 1).
 const ICMPV6: u8 = 58;
 
-/// A frame for everybody that says: this address is at this MAC.
+/// Builds a frame that announces to the whole segment that `address` is at `mac`.
 pub(super) fn frame(mac: Mac, address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(ip) => arp_announcement(mac, ip),
@@ -22,10 +22,11 @@ pub(super) fn frame(mac: Mac, address: IpAddr) -> Vec<u8> {
     }
 }
 
-/// Makes an ARP announcement: a request for one's own address (RFC 5227, section 3), in the format of RFC 826.
+/// Builds an ARP announcement: an ARP request (RFC 826) for the sender's own address (RFC 5227,
+/// section 3).
 fn arp_announcement(mac: Mac, ip: Ipv4Addr) -> Vec<u8> {
     let mut frame = ethernet(BROADCAST, mac, ETHERTYPE_ARP);
-    // Ethernet, IPv4, their lengths, request.
+    // Hardware type Ethernet, protocol type IPv4, address lengths, opcode request.
     frame.extend([0, 1, 8, 0, 6, 4, 0, 1]);
     frame.extend(mac.octets());
     frame.extend(ip.octets());
@@ -34,19 +35,20 @@ fn arp_announcement(mac: Mac, ip: Ipv4Addr) -> Vec<u8> {
     frame
 }
 
-/// Makes an unsolicited neighbour advertisement that overrides what is cached (RFC 4861, sections 4.4 and 7.2.6).
+/// Builds an unsolicited neighbour advertisement with the Override flag set (RFC 4861, sections 4.4
+/// and 7.2.6).
 fn neighbour_advertisement(mac: Mac, ip: Ipv6Addr) -> Vec<u8> {
-    // Type 136, code 0, checksum to come, flags: override.
+    // Type 136, code 0, checksum placeholder, Override flag.
     let mut body = vec![136, 0, 0, 0, 0x20, 0, 0, 0];
     body.extend(ip.octets());
-    // Option 2, one unit of 8 bytes: the target's link-layer address.
+    // Target link-layer address option: type 2, length 1 (in units of 8 bytes).
     body.extend([2, 1]);
     body.extend(mac.octets());
     let sum = checksum(ip, ALL_NODES, &body);
     body[2..4].copy_from_slice(&sum.to_be_bytes());
 
     let mut frame = ethernet(ALL_NODES_MAC, mac, ETHERTYPE_IPV6);
-    // Version 6, length, next header, hop limit 255 (others are refused).
+    // Version 6, payload length, next header, hop limit. Receivers require a hop limit of 255.
     frame.extend([0x60, 0, 0, 0, 0, body.len() as u8, ICMPV6, 255]);
     frame.extend(ip.octets());
     frame.extend(ALL_NODES.octets());
@@ -58,7 +60,7 @@ fn ethernet(to: Mac, from: Mac, ethertype: u16) -> Vec<u8> {
     [&to.octets()[..], &from.octets(), &ethertype.to_be_bytes()].concat()
 }
 
-/// Computes the Internet checksum with IPv6's pseudo-header (RFC 4443, section 2.3).
+/// Computes the ICMPv6 checksum, including the pseudo-header (RFC 4443, section 2.3).
 fn checksum(from: Ipv6Addr, to: Ipv6Addr, body: &[u8]) -> u16 {
     let mut bytes = [from.octets(), to.octets()].concat();
     bytes.extend((body.len() as u32).to_be_bytes());
@@ -74,7 +76,7 @@ mod tests {
     const MAC: Mac = Mac::new([2, 0x77, 10, 0, 0, 1]);
 
     #[test]
-    fn an_arp_announcement_asks_for_its_own_address() {
+    fn arp_announcement_targets_the_senders_address() {
         let frame = frame(MAC, "10.0.0.1".parse().unwrap());
         assert_eq!(frame.len(), 14 + 28);
         assert_eq!(&frame[..6], &[0xff; 6]);
@@ -84,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn a_neighbour_advertisement_passes_its_own_checksum() {
+    fn neighbour_advertisement_has_a_valid_checksum() {
         let ip: Ipv6Addr = "fd00::1".parse().unwrap();
         let frame = frame(MAC, ip.into());
         assert_eq!(frame.len(), 14 + 40 + 32);

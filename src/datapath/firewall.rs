@@ -1,8 +1,9 @@
-//! This host's own tables of rules: what they are to be, and how they are brought into force.
+//! Installs and maintains the daemon's own nftables tables in the host namespace.
 //!
-//! Other programs remove rules, as `nft flush ruleset` does, and a kernel may refuse them for a while. So what was asked
-//! for last is remembered, and [`restore`] brings it into force again. Sets change by element, so that the table's
-//! counters go on.
+//! Other programs can remove rules (`nft flush ruleset`, for example), and the kernel may reject
+//! them temporarily. This module therefore keeps the desired contents of each table, and
+//! [`restore`] reinstalls any that are missing. Sets are updated element by element, which
+//! preserves the table's counters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::MutexGuard;
@@ -12,38 +13,38 @@ use tokio::sync::Notify;
 use crate::linux::nftables::{Batch, Element, Family, KeyType, NftError, has_table};
 use crate::lock::Mutex;
 
-/// The table that keeps containers from the ports of the mesh.
+/// Table that blocks container access to the mesh ports.
 pub(super) const PORTS: &str = "weave-ports";
-/// The table that allows VXLAN with peers alone.
+/// Table that restricts VXLAN traffic to peers.
 pub(super) const VXLAN: &str = "weave-vxlan";
-/// The table that translates addresses where this host stands between a segment and the world.
+/// Table that performs NAT for segments exposed through this host.
 pub const EXPOSED: &str = "weave-expose";
 
-/// The tables that were asked for. There is one firewall for the process, as for the host.
+/// Desired tables by name. Global, because the host has only one firewall.
 static TABLES: Mutex<BTreeMap<&str, Table>> = Mutex::new(BTreeMap::new());
 
-/// Told when the kernel has refused a table.
-static REFUSED: Notify = Notify::const_new();
+/// Notified when the kernel rejects a table.
+static REJECTED: Notify = Notify::const_new();
 
 struct Table {
     rules: Rules,
-    in_force: bool,
+    installed: bool,
 }
 
 type Sets = BTreeMap<(Family, &'static str), BTreeSet<Element>>;
 
-/// What a table is to have, in one or several families.
+/// Desired contents of a table, in one or more address families.
 #[derive(Debug)]
 pub struct Rules {
     table: &'static str,
     families: Vec<Family>,
-    /// Makes the table anew, with empty sets.
+    /// Batch that recreates the table with empty sets.
     pub batch: Batch,
     sets: Sets,
 }
 
 impl Rules {
-    /// A table of this name that is in no family yet.
+    /// Creates the rules for `table`, with no address families yet.
     pub fn new(table: &'static str) -> Self {
         Self {
             table,
@@ -53,31 +54,31 @@ impl Rules {
         }
     }
 
-    /// Begins the table in one more family.
+    /// Starts the table in another address family. Later additions apply to that family.
     pub fn begin(&mut self, family: Family) {
         self.families.push(family);
         self.batch.family = family;
         self.batch.replace_table();
     }
 
-    /// Adds a set with these elements to the table in the family that was begun last.
+    /// Adds a set with the given elements in the current address family.
     pub(super) fn add_set(&mut self, set: &'static str, key: KeyType, elements: BTreeSet<Element>) {
         self.batch.add_set(set, key);
         self.sets.insert((self.batch.family, set), elements);
     }
 
-    /// Makes the table anew.
-    fn make(&self) -> Result<(), NftError> {
+    /// Recreates the table from scratch.
+    fn recreate(&self) -> Result<(), NftError> {
         let mut batch = self.batch.clone();
-        self.fill(&mut batch, &Sets::new());
+        self.diff_sets(&mut batch, &Sets::new());
         batch.apply()
     }
 
-    /// Changes what the sets had before to what they are to have.
-    fn fill(&self, batch: &mut Batch, before: &Sets) {
-        let nothing = BTreeSet::new();
-        for (place @ (family, set), wanted) in &self.sets {
-            let before = before.get(place).unwrap_or(&nothing);
+    /// Appends the element changes that turn the sets in `before` into the desired ones.
+    fn diff_sets(&self, batch: &mut Batch, before: &Sets) {
+        let empty = BTreeSet::new();
+        for (key @ (family, set), wanted) in &self.sets {
+            let before = before.get(key).unwrap_or(&empty);
             batch.family = *family;
             let gone: Vec<_> = before.difference(wanted).cloned().collect();
             batch.delete_elements(set, &gone);
@@ -87,43 +88,46 @@ impl Rules {
     }
 }
 
-/// Makes a table exactly this, in the namespace of the calling thread.
+/// Installs or updates a table in the calling thread's network namespace.
 ///
 /// # Errors
-/// When the kernel refuses; what was in force before still is, until [`restore`] succeeds.
+/// Fails if the kernel rejects the rules. The previous rules then remain in effect until
+/// [`restore`] succeeds.
 pub fn set(rules: Rules) -> Result<(), NftError> {
     let mut tables = tables();
-    let before = tables.get(rules.table).filter(|before| before.in_force);
+    let before = tables.get(rules.table).filter(|before| before.installed);
     let result = match before.filter(|before| before.rules.batch == rules.batch) {
         Some(before) => {
             let mut change = Batch::new(Family::Ipv4, rules.table);
-            rules.fill(&mut change, &before.rules.sets);
-            // Refused where another program has changed the table.
-            change.apply().or_else(|_| rules.make())
+            rules.diff_sets(&mut change, &before.rules.sets);
+            // The incremental update fails if another program has modified the table.
+            change.apply().or_else(|_| rules.recreate())
         }
-        None => rules.make(),
+        None => rules.recreate(),
     };
-    let in_force = result.is_ok();
-    if !in_force {
-        REFUSED.notify_one();
+    let installed = result.is_ok();
+    if !installed {
+        REJECTED.notify_one();
     }
-    tables.insert(rules.table, Table { rules, in_force });
+    tables.insert(rules.table, Table { rules, installed });
     result
 }
 
-/// Like [`set`], but makes the table anew also where it was made so before: another program may have emptied it.
+/// Like [`set`], but always recreates the table, in case another program has flushed it.
 ///
 /// # Errors
-/// As [`set`].
-pub fn set_anew(rules: Rules) -> Result<(), NftError> {
+/// See [`set`].
+pub fn replace(rules: Rules) -> Result<(), NftError> {
     if let Some(before) = tables().get_mut(rules.table) {
-        before.in_force = false;
+        before.installed = false;
     }
     set(rules)
 }
 
-/// Brings those tables into force that are not. Returns the names of those that another program had removed and that
-/// are in force again, and an error if the kernel refuses one.
+/// Reinstalls every table that is missing or was rejected earlier.
+///
+/// Returns the names of the tables that were reinstalled after another program removed them, and an
+/// error if the kernel rejected any table.
 pub fn restore() -> (Vec<&'static str>, Result<(), NftError>) {
     let mut removed = Vec::new();
     let mut result = Ok(());
@@ -137,24 +141,24 @@ pub fn restore() -> (Vec<&'static str>, Result<(), NftError>) {
     (removed, result)
 }
 
-/// Waits until the kernel has refused what [`set`] asked for, so that [`restore`] is to be tried.
+/// Waits until the kernel rejects a call to [`set`]. The caller should then retry with [`restore`].
 pub async fn refused() {
-    REFUSED.notified().await;
+    REJECTED.notified().await;
 }
 
-/// Removes all tables. Only for when no daemon runs, which would put them back.
+/// Removes all of the daemon's tables. The daemon must be stopped, or it will restore them.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Fails if the kernel rejects the deletion.
 pub fn remove() -> Result<(), NftError> {
     for name in [PORTS, VXLAN, EXPOSED] {
         for family in Family::ALL {
             let mut batch = Batch::new(family, name);
-            // Only one that is there can be removed.
+            // Deleting a missing table is an error, so create it first.
             batch.add_table();
             batch.delete_table();
             match batch.apply() {
-                // What the kernel lacks has no table.
+                // A family that the kernel does not support has no table to remove.
                 Err(error) if !error.is_unsupported() => return Err(error),
                 _ => {}
             }
@@ -164,20 +168,20 @@ pub fn remove() -> Result<(), NftError> {
 }
 
 impl Table {
-    /// Returns whether the table had been in force, and was removed.
+    /// Reinstalls the table if necessary. Returns `true` if it had been removed externally.
     fn restore(&mut self) -> Result<bool, NftError> {
-        let mut is_whole = self.in_force;
+        let mut is_intact = self.installed;
         for family in &self.rules.families {
-            is_whole = is_whole && has_table(*family, self.rules.table)?;
+            is_intact = is_intact && has_table(*family, self.rules.table)?;
         }
-        if is_whole {
+        if is_intact {
             return Ok(false);
         }
-        // If the kernel refuses, `set` must not take the table for one that is there.
-        let was_in_force = std::mem::take(&mut self.in_force);
-        self.rules.make()?;
-        self.in_force = true;
-        Ok(was_in_force)
+        // Clear the flag first, so that `set` does not assume the table exists if this fails.
+        let was_installed = std::mem::take(&mut self.installed);
+        self.rules.recreate()?;
+        self.installed = true;
+        Ok(was_installed)
     }
 }
 
@@ -190,16 +194,16 @@ pub(crate) mod tests {
     use super::*;
     use crate::linux::netns::NetNs;
 
-    /// Has the tests that bring rules into force run one after the other, each as if there had been none: they share
-    /// what the process wanted last, but not the namespace.
-    pub(crate) fn one_by_one() -> MutexGuard<'static, ()> {
+    /// Serialises tests that install rules, and resets the desired state for each. The tests use
+    /// separate namespaces but share the process-wide `TABLES`.
+    pub(crate) fn serialize_tests() -> MutexGuard<'static, ()> {
         static RUNNING: Mutex<()> = Mutex::new(());
         let running = RUNNING.lock();
         forget();
         running
     }
 
-    /// Forgets what was asked for, as a restart of the daemon does.
+    /// Clears the desired state, simulating a daemon restart.
     pub(crate) fn forget() {
         tables().clear();
     }
@@ -212,26 +216,26 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_refused_table_is_in_force_no_more_and_hides_no_other() {
+    fn rejected_table_is_marked_uninstalled_and_others_are_still_restored() {
         if !nix::unistd::geteuid().is_root() {
             return;
         }
-        let _running = one_by_one();
+        let _running = serialize_tests();
         let in_namespace = || {
             let mut refused = Rules::new(PORTS);
             refused.begin(Family::Ipv4);
             refused.batch.delete_set("missing");
             let mut other = Rules::new(VXLAN);
             other.begin(Family::Ipv4);
-            // As if both had been made, and then removed by another program.
+            // Simulate both tables having been installed and then removed by another program.
             for rules in [refused, other] {
-                let in_force = true;
-                tables().insert(rules.table, Table { rules, in_force });
+                let installed = true;
+                tables().insert(rules.table, Table { rules, installed });
             }
             let (removed, result) = restore();
             assert_eq!(removed, [VXLAN]);
             assert!(result.is_err());
-            assert!(!tables()[PORTS].in_force);
+            assert!(!tables()[PORTS].installed);
         };
         NetNs::anonymous().unwrap().run(in_namespace).unwrap();
     }

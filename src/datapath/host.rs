@@ -1,5 +1,8 @@
-//! The datapath of this host: one bridge per segment, a veth pair per container, and to other hosts the kernel's VXLAN
-//! and the tunnel.
+//! The kernel-backed datapath.
+//!
+//! Each segment has one bridge, and each container is attached to it by a veth pair. VXLAN devices
+//! and the tunnel's TAP device connect the bridge to other hosts. Netlink calls block, so they run
+//! on the blocking thread pool with a timeout.
 
 mod devices;
 mod errors;
@@ -20,7 +23,8 @@ use tokio::time::timeout;
 
 use super::tunnel::{Output, Tunnel, TunnelConfig, TunnelError};
 use super::{
-    Datapath, DatapathError, Forwarding, Goal, Inventory, Learned, SegmentSpec, announcement,
+    Datapath, DatapathError, DesiredState, Forwarding, Inventory, Learned, SegmentSpec,
+    announcement,
 };
 use crate::linux::fdb::{self, FdbWriter, Learning};
 use crate::linux::link::LinkTraffic;
@@ -32,36 +36,40 @@ use crate::lock::Mutex;
 use crate::task::spawn_blocking;
 use crate::types::{Mac, PeerId, SegmentId};
 use devices::Devices;
-use probe::Probed;
+use probe::ProbeTargets;
 
-pub use probe::ProbeWire;
+pub use probe::ProbeSockets;
 
-/// The name of the namespace of the segments' devices.
+/// Name of the network namespace that holds the segments' devices.
 pub const NAMESPACE: &str = "weave";
 
-/// How long a call may take; Docker waits 10 seconds before it tries again
-/// (docker, pkg/plugins/client.go).
-const CALL_DEADLINE: Duration = Duration::from_secs(8);
+/// Default timeout for an operation. Docker retries a plugin call after 10 seconds (docker,
+/// `pkg/plugins/client.go`).
+const CALL_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// How long it may take to set the forwarding of a segment, for which no call of Docker's waits: that of 100,000 containers
-/// costs two seconds of a processor, which a busy host may not get for long. And to make a port: whoever gave up before is
-/// to know when it is there, because it has to be removed.
-const LONG_DEADLINE: Duration = Duration::from_secs(120);
+/// Timeout for updating a forwarding table and for creating a port.
+///
+/// No Docker call waits for a forwarding update. With 100,000 containers it needs two seconds of
+/// CPU time, which can take much longer on a busy host. Port creation must report its result even
+/// after the requester has given up, because the port then has to be removed.
+const LONG_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The settings of the datapath.
+/// Datapath configuration.
 #[derive(Debug, Clone)]
 pub struct DatapathConfig {
-    /// The host's `/run`.
+    /// Path to the host's `/run` directory.
     pub run_dir: PathBuf,
-    /// The UDP port of VXLAN, on all hosts.
+    /// VXLAN UDP port. Must be the same on all hosts.
     pub vxlan_port: u16,
 }
 
-/// The datapath of this host; cloning gives another handle. The daemon runs without one where there can be none, and
-/// says why.
+/// Handle to this host's datapath. Clones refer to the same datapath.
+///
+/// If the datapath cannot be opened, the daemon keeps running with an
+/// [`unavailable`](Self::unavailable) handle, whose operations return the reason as an error.
 #[derive(Debug, Clone)]
 pub struct HostDatapath {
-    /// The reason where there is none.
+    /// The datapath, or the reason why it is unavailable.
     inner: Result<Arc<Inner>, String>,
 }
 
@@ -69,38 +77,40 @@ pub struct HostDatapath {
 struct Inner {
     weave: NetNs,
     devices: Mutex<Devices>,
-    /// The tunnel, once it runs.
+    /// Set once the tunnel has started.
     tunnel: Arc<OnceLock<Arc<Tunnel>>>,
-    /// The connection to the kernel for reading what bridges have. 100,000 entries take half a second: no call of Docker's
-    /// waits for that. Held while the forwarding of a segment is set, so that the last one given counts.
+    /// Netlink socket for FDB dumps. Dumping 100,000 entries takes half a second, which must not
+    /// delay Docker's calls. The lock also serialises forwarding updates, so that the latest one
+    /// wins.
     reader: Mutex<Netlink>,
-    /// The connection to the kernel for removing devices: that takes long, and sometimes for ever.
+    /// Netlink socket for deleting devices, which is slow and can hang indefinitely.
     teardown: Mutex<Netlink>,
-    /// Held while a segment is made or removed: the one would undo the other.
+    /// Serialises segment creation and removal, which would otherwise undo each other.
     segments: Mutex<()>,
     announcer: PacketSocket,
-    /// What tells of the bridges' learning; `None` until somebody has asked for it.
+    /// Subscription to bridge learning events, opened on first use.
     learning: tokio::sync::Mutex<Option<Learning>>,
-    probed: Arc<Mutex<Probed>>,
-    /// Where the host's `/run` is seen.
+    probed: Arc<Mutex<ProbeTargets>>,
+    /// Path to the host's `/run` directory.
     run_dir: PathBuf,
 }
 
 impl HostDatapath {
-    /// Opens the datapath of the calling thread's namespace, and the namespace `weave` for the
-    /// devices, which is made if need be. Devices found there are adopted untouched.
+    /// Opens the datapath, treating the calling thread's network namespace as the host's.
     ///
-    /// What the kernel lacks is no error here; [`limits`](Self::limits) tells it.
+    /// Creates the `weave` namespace if necessary, and adopts any devices in it without modifying
+    /// them. Missing kernel features are not an error here. They are reported by
+    /// [`limitations`](Self::limitations).
     ///
     /// # Errors
-    /// When there can be no namespace or no netlink: then no segment can have devices.
+    /// Fails if network namespaces, netlink or packet sockets are unavailable.
     pub fn open(config: &DatapathConfig) -> Result<Self, DatapathError> {
         let host = NetNs::current().map_err(unsupported("the host's network namespace"))?;
-        let weave = NetNs::persistent(&config.run_dir, NAMESPACE);
-        let weave = weave.map_err(unsupported("a network namespace"))?;
-        // Both are tried again: `keep_namespace` and `limits` say why they fail.
+        let weave = NetNs::persistent(&config.run_dir, NAMESPACE)
+            .map_err(unsupported("network namespaces"))?;
+        // Both steps are retried later by `pin_namespace` and `limitations`, which report errors.
         let _ = weave.keep(&config.run_dir, NAMESPACE);
-        let _ = keep_firewall_out(&weave);
+        let _ = disable_bridge_netfilter(&weave);
         let netlink = |namespace: &NetNs| Netlink::open(namespace).map_err(unsupported("netlink"));
         let tunnel = Arc::default();
         let devices = Devices {
@@ -110,7 +120,7 @@ impl HostDatapath {
             host,
             weave: weave.clone(),
             vxlan_port: config.vxlan_port,
-            port_user: None,
+            port_owner: None,
             segments: BTreeMap::new(),
             tunnel: Arc::clone(&tunnel),
         };
@@ -126,32 +136,35 @@ impl HostDatapath {
             weave,
             run_dir: config.run_dir.clone(),
         };
-        let inner = Ok(Arc::new(inner));
-        Ok(Self { inner })
+        Ok(Self {
+            inner: Ok(Arc::new(inner)),
+        })
     }
 
-    /// Says for ever that there is no datapath, for this reason.
-    pub fn absent(reason: String) -> Self {
+    /// Creates a handle whose operations always fail with `reason`.
+    pub fn unavailable(reason: String) -> Self {
         Self { inner: Err(reason) }
     }
 
-    /// Whether there is a datapath.
-    pub fn is_there(&self) -> bool {
+    /// Returns `true` if the datapath was opened successfully.
+    pub fn is_available(&self) -> bool {
         self.inner.is_ok()
     }
 
     fn inner(&self) -> Result<&Arc<Inner>, DatapathError> {
-        let absent = |reason: &String| DatapathError::Unsupported {
-            what: "a datapath",
+        let unavailable = |reason: &String| DatapathError::Unsupported {
+            what: "the datapath",
             reason: reason.clone(),
         };
-        self.inner.as_ref().map_err(absent)
+        self.inner.as_ref().map_err(unavailable)
     }
 
-    /// Starts the tunnel, which is told of all segments, and of no peer yet. To be called until it succeeds.
+    /// Starts the tunnel with all current segments and no peers.
+    ///
+    /// The caller should retry until this succeeds. Does nothing if the datapath is unavailable.
     ///
     /// # Errors
-    /// When the port is taken, or the kernel gives no threads.
+    /// Fails if the UDP port is in use or the threads cannot be spawned.
     pub fn start_tunnel(
         &self,
         config: TunnelConfig,
@@ -161,106 +174,110 @@ impl HostDatapath {
             return Ok(());
         };
         let tunnel = Tunnel::start(config, output)?;
-        // Another one would have the port.
+        // Cannot already be set: a second tunnel would have failed to bind the port.
         let _ = inner.tunnel.set(Arc::new(tunnel));
-        inner.devices().tell_tunnel();
+        inner.devices().sync_all_to_tunnel();
         Ok(())
     }
 
-    /// The tunnel, once it runs.
+    /// Returns the tunnel if it has been started.
     pub fn tunnel(&self) -> Option<Arc<Tunnel>> {
         self.inner.as_ref().ok()?.tunnel.get().cloned()
     }
 
-    /// Tells the tunnel something, if it runs. If it is started later, it has to be told anew.
-    pub fn tell_tunnel(&self, tell: impl FnOnce(&Tunnel)) {
+    /// Calls `f` if the tunnel is running. The call is not replayed if the tunnel starts later.
+    pub fn with_tunnel(&self, f: impl FnOnce(&Tunnel)) {
         if let Some(tunnel) = self.tunnel() {
-            tell(&tunnel);
+            f(&tunnel);
         }
     }
 
-    /// What cannot be had here, and why. The kernel is asked each time: a module may have been
-    /// loaded since.
+    /// Returns one error for each required kernel feature that is missing.
+    ///
+    /// The result is not cached, because a module may be loaded at any time.
     ///
     /// # Errors
-    /// When the kernel does not answer.
-    pub async fn limits(&self) -> Result<Vec<DatapathError>, DatapathError> {
-        self.run("ask what the kernel can do", |inner| Ok(inner.limits()))
+    /// Fails if the datapath is unavailable or the kernel does not respond in time.
+    pub async fn limitations(&self) -> Result<Vec<DatapathError>, DatapathError> {
+        self.run("detect kernel features", |inner| Ok(inner.limitations()))
             .await
     }
 
-    /// The namespace of the devices.
+    /// Returns the network namespace that holds the devices.
     ///
     /// # Errors
-    /// Where there is no datapath.
+    /// Fails if the datapath is unavailable.
     pub fn namespace(&self) -> Result<&NetNs, DatapathError> {
         Ok(&self.inner()?.weave)
     }
 
-    /// Sees to it that the devices' namespace outlives the daemon although another program has deleted it. Returns
-    /// whether one had.
+    /// Ensures that the device namespace outlives the daemon. Returns `true` if another program had
+    /// deleted the namespace's name and it had to be restored.
     ///
     /// # Errors
-    /// When containers will lose their ports with the daemon's end.
-    pub async fn keep_namespace(&self) -> Result<bool, DatapathError> {
-        self.run("keep the devices' namespace", |inner| {
-            // The module that lets the firewall in may have been loaded since. If it cannot be kept out, `limits` says so.
-            let _ = keep_firewall_out(&inner.weave);
-            let kept = inner.weave.keep(&inner.run_dir, NAMESPACE);
-            kept.map_err(|error| DatapathError::Step {
-                step: format!("keep the network namespace {NAMESPACE}"),
-                reason: error.to_string(),
-            })
+    /// Fails if the namespace cannot be pinned. Containers then lose their ports when the daemon
+    /// exits.
+    pub async fn pin_namespace(&self) -> Result<bool, DatapathError> {
+        self.run("pin the device namespace", |inner| {
+            // `br_netfilter` may have been loaded in the meantime. `limitations` reports failures.
+            let _ = disable_bridge_netfilter(&inner.weave);
+            inner
+                .weave
+                .keep(&inner.run_dir, NAMESPACE)
+                .map_err(|error| DatapathError::Step {
+                    step: format!("pin network namespace {NAMESPACE}"),
+                    reason: error.to_string(),
+                })
         })
         .await
     }
 
-    /// What VXLAN carried of each segment, by the segment's [`tag`](SegmentId::tag).
+    /// Returns the VXLAN traffic counters of each segment, keyed by [`tag`](SegmentId::tag).
     pub async fn vxlan_traffic(&self) -> Result<BTreeMap<u32, LinkTraffic>, DatapathError> {
-        self.ask("count what VXLAN carries", |devices| {
-            let mut of_segments = BTreeMap::<u32, LinkTraffic>::new();
+        self.query("read VXLAN traffic counters", |devices| {
+            let mut by_segment = BTreeMap::<u32, LinkTraffic>::new();
             for (name, traffic) in devices.in_weave.traffic()? {
                 if let Some(tag) = devices::vxlan_tag(&name) {
-                    of_segments.entry(tag).or_default().add(traffic);
+                    by_segment.entry(tag).or_default().add(traffic);
                 }
             }
-            Ok(of_segments)
+            Ok(by_segment)
         })
         .await
     }
 
-    /// The way of probes through VXLAN itself.
+    /// Creates the sockets that send and receive VXLAN probes.
     ///
     /// # Errors
-    /// Where there is no datapath, or too many files are open.
-    pub fn probe_wire(&self, me: PeerId) -> Result<ProbeWire, DatapathError> {
+    /// Fails if the datapath is unavailable or the file descriptor limit is reached.
+    pub fn probe_sockets(&self, me: PeerId) -> Result<ProbeSockets, DatapathError> {
         let inner = self.inner()?;
         let (namespace, probed) = (inner.weave.clone(), Arc::clone(&inner.probed));
-        ProbeWire::new(me, namespace, probed).map_err(unsupported("probes through VXLAN"))
+        ProbeSockets::new(me, namespace, probed).map_err(unsupported("VXLAN probes"))
     }
 
-    /// Lets probes go to exactly these peers, at their underlay addresses.
+    /// Replaces the set of peers that VXLAN probes can reach, given their underlay addresses.
     ///
     /// # Errors
-    /// When a device cannot be made; nothing is probed over it then.
+    /// Fails if a probe device cannot be created. Peers that need it are then not probed.
     pub async fn set_probed(&self, peers: BTreeMap<PeerId, IpAddr>) -> Result<(), DatapathError> {
-        self.run("set up probes through VXLAN", move |inner| {
+        self.run("set up VXLAN probes", move |inner| {
             inner.devices().set_probed(&inner.probed, peers)
         })
         .await
     }
 
-    /// Asks the kernel something.
-    async fn ask<T: Send + 'static>(
+    /// Runs a netlink query. `what` names the operation in error messages.
+    async fn query<T: Send + 'static>(
         &self,
         what: &'static str,
-        question: impl FnOnce(&mut Devices) -> netlink::Result<T> + Send + 'static,
+        query: impl FnOnce(&mut Devices) -> netlink::Result<T> + Send + 'static,
     ) -> Result<T, DatapathError> {
-        let ask = move |inner: &Inner| {
-            let answer = question(&mut inner.devices());
-            answer.map_err(step(|| what.to_owned()))
-        };
-        self.run(what, ask).await
+        self.run(what, move |inner| {
+            let result = query(&mut inner.devices());
+            result.map_err(step(|| what.to_owned()))
+        })
+        .await
     }
 
     async fn run<T: Send + 'static>(
@@ -268,10 +285,10 @@ impl HostDatapath {
         what: &'static str,
         call: impl FnOnce(&Inner) -> Result<T, DatapathError> + Send + 'static,
     ) -> Result<T, DatapathError> {
-        self.run_within(CALL_DEADLINE, what, call).await
+        self.run_with_timeout(CALL_TIMEOUT, what, call).await
     }
 
-    async fn run_within<T: Send + 'static>(
+    async fn run_with_timeout<T: Send + 'static>(
         &self,
         deadline: Duration,
         what: &'static str,
@@ -286,7 +303,7 @@ impl HostDatapath {
             Ok(Ok(result)) => result,
             Ok(Err(error)) => Err(failed(error.to_string())),
             Err(_) => Err(failed(format!(
-                "the kernel took longer than {} s",
+                "timed out after {} s waiting for the kernel",
                 deadline.as_secs()
             ))),
         }
@@ -298,14 +315,14 @@ impl Inner {
         self.devices.lock()
     }
 
-    fn limits(&self) -> Vec<DatapathError> {
-        let mut limits = probe(&mut self.devices());
-        limits.extend(keep_firewall_out(&self.weave).err());
-        limits
+    fn limitations(&self) -> Vec<DatapathError> {
+        let mut limitations = probe(&mut self.devices());
+        limitations.extend(disable_bridge_netfilter(&self.weave).err());
+        limitations
     }
 
     fn ensure_segment(&self, spec: SegmentSpec) -> Result<(), DatapathError> {
-        let _alone = self.segments.lock();
+        let _guard = self.segments.lock();
         self.devices().ensure_segment(spec)
     }
 
@@ -315,19 +332,21 @@ impl Inner {
         forwarding: Forwarding,
     ) -> Result<(), DatapathError> {
         let mut netlink = self.reader.lock();
-        let unread = self.devices().want_forwarding(segment, forwarding)?;
-        let found = unread.map(|bridge| netlink.fdb(bridge)).transpose();
-        let found = found.map_err(step(|| format!("read the forwarding of {segment}")))?;
-        let forwarded = self.devices().forward(segment, found);
-        if unread.is_some() {
-            // Reading and comparing the entries of 100,000 containers takes 40 MB.
+        let bridge_to_dump = self.devices().set_desired_forwarding(segment, forwarding)?;
+        let found = bridge_to_dump
+            .map(|bridge| netlink.fdb(bridge))
+            .transpose()
+            .map_err(step(|| format!("read the forwarding table of {segment}")))?;
+        let forwarded = self.devices().apply_forwarding(segment, found);
+        if bridge_to_dump.is_some() {
+            // Dumping and diffing the entries of 100,000 containers allocates 40 MB.
             memory::release();
         }
         forwarded
     }
 
-    /// What containers use beside the addresses of their endpoints, after these changes. Without them the kernel is
-    /// asked for all.
+    /// Applies `changes` and returns all learned addresses. With `None`, reloads them from the
+    /// kernel instead.
     fn learned(
         &self,
         changes: Option<Vec<(fdb::Learned, bool)>>,
@@ -336,16 +355,17 @@ impl Inner {
             return Ok(self.devices().learned(changes));
         }
         let all = self.reader.lock().learned();
-        let all = all.map_err(step(|| "list what the bridges learned".to_owned()))?;
+        let all = all.map_err(step(|| "list learned MAC addresses".to_owned()))?;
         let mut devices = self.devices();
         devices.forget_learned();
         Ok(devices.learned(all.into_iter().map(|entry| (entry, true)).collect()))
     }
 
     fn remove_segment(&self, tag: u32) -> Result<(), DatapathError> {
-        // First, as it may never be free again: no new segment waits for that.
+        // Take this lock first. It may be held indefinitely, and waiting for it while holding
+        // `segments` would block the creation of new segments.
         let mut netlink = self.teardown.lock();
-        let _alone = self.segments.lock();
+        let _guard = self.segments.lock();
         self.devices().forget_segment(tag);
         let errors: Vec<_> = devices::names(tag)
             .filter_map(|name| {
@@ -353,15 +373,15 @@ impl Inner {
                 result.map_err(step(|| format!("remove {name}"))).err()
             })
             .collect();
-        devices::all_done(errors)
+        devices::combine_errors(errors)
     }
 
-    fn unplug(&self, port: &str) -> Result<(), DatapathError> {
+    fn remove_port(&self, port: &str) -> Result<(), DatapathError> {
         let failed = || format!("remove port {port}");
         if !devices::is_port(port) {
             return Err(DatapathError::Step {
                 step: failed(),
-                reason: "expected the name of a container's port".to_owned(),
+                reason: "not a container port name".to_owned(),
             });
         }
         let mut netlink = self.teardown.lock();
@@ -370,7 +390,7 @@ impl Inner {
         };
         netlink.delete_link(port).map_err(step(failed))?;
         drop(netlink);
-        self.devices().unplugged(&link)
+        self.devices().handle_port_removed(&link)
     }
 
     fn announce(
@@ -396,54 +416,56 @@ impl Datapath for HostDatapath {
             .await
     }
 
-    async fn apply(&self, goal: Goal) -> Result<(), DatapathError> {
-        let (deadline, what) = match goal {
-            Goal::Forwarding(..) => (LONG_DEADLINE, "set up forwarding"),
-            Goal::Port(_) => (LONG_DEADLINE, "plug in a container"),
-            _ => (CALL_DEADLINE, "change devices"),
+    async fn apply(&self, desired: DesiredState) -> Result<(), DatapathError> {
+        let (deadline, what) = match desired {
+            DesiredState::Forwarding(..) => (LONG_TIMEOUT, "set up forwarding"),
+            DesiredState::Port(_) => (LONG_TIMEOUT, "attach a container"),
+            _ => (CALL_TIMEOUT, "configure network devices"),
         };
-        self.run_within(deadline, what, move |inner| match goal {
-            Goal::Segment(spec) => inner.ensure_segment(spec),
-            Goal::NoSegment(tag) => inner.remove_segment(tag),
-            Goal::Forwarding(segment, forwarding) => inner.set_forwarding(&segment, forwarding),
-            Goal::Announced(segment, mac, addresses) => inner.announce(&segment, mac, &addresses),
-            Goal::Port(port) => inner.devices().plug(&port),
-            Goal::NoPort(port) => inner.unplug(&port),
+        self.run_with_timeout(deadline, what, move |inner| match desired {
+            DesiredState::Segment(spec) => inner.ensure_segment(spec),
+            DesiredState::NoSegment(tag) => inner.remove_segment(tag),
+            DesiredState::Forwarding(segment, forwarding) => {
+                inner.set_forwarding(&segment, forwarding)
+            }
+            DesiredState::Announced(segment, mac, addresses) => {
+                inner.announce(&segment, mac, &addresses)
+            }
+            DesiredState::Port(port) => inner.devices().add_port(&port),
+            DesiredState::NoPort(port) => inner.remove_port(&port),
         })
         .await
     }
 
     async fn learned(&self) -> Result<Learned, DatapathError> {
         let Ok(inner) = &self.inner else {
-            // Without devices there are never any updates.
+            // Without a datapath, nothing is ever learned.
             return std::future::pending().await;
         };
         let mut learning = inner.learning.lock().await;
         let changes = match &*learning {
             Some(learning) => {
                 let changes = learning.changes().await;
-                changes.map_err(step(|| "hear what the bridges learn".to_owned()))?
+                changes.map_err(step(|| "receive bridge FDB notifications".to_owned()))?
             }
             None => {
                 let opened = Learning::listen(&inner.weave);
-                *learning =
-                    Some(opened.map_err(unsupported("notifications of what the bridges learn"))?);
+                *learning = Some(opened.map_err(unsupported("bridge FDB notifications"))?);
                 None
             }
         };
-        let learned = self.run("list what the bridges learned", |inner| {
-            inner.learned(changes)
-        });
-        let learned = learned.await;
+        let learned = self
+            .run("list learned MAC addresses", |inner| inner.learned(changes))
+            .await;
         if learned.is_err() {
-            // Changes that nobody heard are not told again: the next call reads all.
+            // The kernel does not repeat notifications, so make the next call do a full reload.
             *learning = None;
         }
         learned
     }
 }
 
-/// Asks the kernel for every kind of device that will be needed.
+/// Checks that the kernel supports every required device type.
 fn probe(devices: &mut Devices) -> Vec<DatapathError> {
     let kinds = [
         (InfoKind::Bridge, "bridges"),
@@ -459,11 +481,11 @@ fn probe(devices: &mut Devices) -> Vec<DatapathError> {
     probed.into_iter().flatten().collect()
 }
 
-/// Keeps bridged packets out of the namespace's firewall, which is empty. Where `br_netfilter` is loaded, they would
-/// pass it, and that takes time.
-fn keep_firewall_out(namespace: &NetNs) -> Result<(), DatapathError> {
-    let names = ["iptables", "ip6tables", "arptables"];
-    let names = names.map(|name| format!("net/bridge/bridge-nf-call-{name}"));
+/// Stops bridged packets from traversing netfilter in `namespace`. The namespace has no rules for
+/// them, but with `br_netfilter` loaded the traversal still costs CPU time.
+fn disable_bridge_netfilter(namespace: &NetNs) -> Result<(), DatapathError> {
+    let names = ["iptables", "ip6tables", "arptables"]
+        .map(|name| format!("net/bridge/bridge-nf-call-{name}"));
     sysctl::set(namespace, &names, "0").map_err(unsupported("bridges without netfilter"))
 }
 

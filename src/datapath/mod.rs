@@ -1,13 +1,14 @@
-//! The devices that carry frames: bridges, veth pairs, VXLAN.
+//! The network devices that carry container traffic: bridges, veth pairs, VXLAN and the tunnel.
 //!
-//! Everything shared between containers lives in a network namespace of its own (`weave`), out of
-//! reach of the host's firewall; the sockets that carry frames between hosts stay in the host's
-//! namespace, where Docker also finds the container's end of each veth pair. The devices outlive
-//! the daemon: restarting it interrupts no traffic.
+//! Devices shared between containers live in a dedicated network namespace (`weave`), where the
+//! host's firewall does not apply. The sockets that carry frames between hosts stay in the host
+//! namespace. The container end of each veth pair is also created there, so that Docker can find
+//! it. The devices outlive the daemon, so VXLAN and host-local traffic continue across a restart.
 
 mod announcement;
 pub mod firewall;
 mod host;
+mod mac_table;
 pub mod mtu;
 pub mod offload_probe;
 pub mod port_filter;
@@ -16,7 +17,6 @@ pub(crate) mod tests;
 pub mod tunnel;
 pub mod vxlan_filter;
 pub mod vxlan_probe;
-mod ways;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -25,146 +25,155 @@ use std::sync::Arc;
 
 use thiserror::Error;
 
-pub use host::{DatapathConfig, HostDatapath, NAMESPACE, ProbeWire, probe_frame};
-pub use ways::Ways;
+pub use host::{DatapathConfig, HostDatapath, NAMESPACE, ProbeSockets, probe_frame};
+pub use mac_table::MacTable;
 
 use crate::types::{EndpointId, Mac, PeerId, SegmentId, Vni};
 
-/// The devices of one segment on this host.
+/// Desired configuration of a segment's devices on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SegmentSpec {
-    /// The segment's identifier. Its [`tag`](SegmentId::tag) is in the names of the devices.
+    /// Segment ID. Device names include its [`tag`](SegmentId::tag).
     pub id: SegmentId,
-    /// The identifier of the segment on the wire.
+    /// VNI that identifies the segment on the wire.
     pub vni: Vni,
-    /// The largest IP packet that containers may send, in bytes.
+    /// Container MTU, in bytes.
     pub mtu: u16,
-    /// Whether frames may travel in the clear. Without this the segment has no VXLAN device at
-    /// all: nothing is sent by it and nothing is accepted.
+    /// Whether unencrypted traffic is allowed. If `false`, the segment has no VXLAN device, so it
+    /// can neither send nor receive plaintext frames.
     pub vxlan: bool,
 }
 
-/// The way by which frames reach another host.
+/// Transport and next hop for frames to another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Via {
-    /// In the clear, by the kernel's VXLAN, to this underlay address.
+    /// Unencrypted kernel VXLAN to the given underlay address.
     Vxlan(IpAddr),
-    /// Through the tunnel to this peer.
+    /// The encrypted tunnel to the given peer.
     Tunnel(PeerId),
 }
 
-/// Where a segment's frames go beyond this host. Copies share what they have in common.
+/// A segment's forwarding state for remote hosts. Clones share their data and are cheap.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Forwarding {
-    /// Frames for these addresses go to one host.
-    pub unicast: Ways,
-    /// The ways to learned addresses, which belong to no endpoint: the peers there have learned them from
-    /// frames. Once such an address speaks on this host, it is here.
-    pub learned: Ways,
-    /// Frames for everybody, and for nobody known, go to all of these. No address has a way that is not here.
+    /// Next hops for the MAC addresses of remote endpoints.
+    pub unicast: MacTable,
+    /// Next hops for MAC addresses that belong to no endpoint and that remote bridges learned from
+    /// traffic. Such an address moves to this host as soon as a local port sends from it.
+    pub learned: MacTable,
+    /// Flood list for broadcast, multicast and unknown unicast frames. Contains every next hop that
+    /// appears in `unicast` or `learned`.
     pub flood: Arc<BTreeSet<Via>>,
-    /// The largest IP packets, in bytes, that the containers of these peers take: those whose frames go
-    /// through the tunnel, and only where containers here may send larger ones. What is larger is
-    /// fragmented or answered, as by a router.
+    /// Container MTU of remote peers, in bytes.
+    ///
+    /// Lists only tunnel peers whose MTU is smaller than that of local containers. Like a router,
+    /// the tunnel fragments larger packets or rejects them with an ICMP error.
     pub limits: Arc<BTreeMap<PeerId, u16>>,
 }
 
 impl Forwarding {
-    /// Whether frames go through the tunnel to anybody.
+    /// Returns `true` if any peer is reached through the tunnel.
     pub fn uses_tunnel(&self) -> bool {
-        // The tunnel's ways are the last in order.
+        // `Via::Tunnel` sorts last.
         matches!(self.flood.last(), Some(Via::Tunnel(_)))
     }
 }
 
-/// A container's port on a segment.
+/// Desired configuration of a container's bridge port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PortSpec {
-    /// The endpoint that has the port. The names of the veth pair are made from its identifier.
+    /// Endpoint that owns the port. The veth names are derived from this ID.
     pub endpoint: EndpointId,
-    /// The segment to plug it into, as its devices are to be.
+    /// Desired configuration of the segment to attach to.
     pub segment: SegmentSpec,
-    /// The address of the container's end.
+    /// MAC address of the container end.
     pub mac: Mac,
-    /// The largest IP packet of the container's end, in bytes.
+    /// MTU of the container end, in bytes.
     pub mtu: u16,
 }
 
-/// A state that devices are to have.
+/// Desired state of one datapath object, as passed to [`Datapath::apply`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Goal {
-    /// A segment's devices are as given.
+pub enum DesiredState {
+    /// The segment's devices exist and match the spec.
     Segment(SegmentSpec),
-    /// There are no devices of the segment with this tag.
+    /// The segment with this tag has no devices.
     NoSegment(u32),
-    /// A segment's frames go exactly where this says.
+    /// The segment's forwarding entries match the given state exactly.
     Forwarding(SegmentId, Forwarding),
-    /// A segment's containers, here and elsewhere, know that these addresses belong to this MAC (gratuitous ARP, RFC 5227
-    /// section 3; unsolicited neighbour advertisement, RFC 4861 section 7.2.6).
+    /// The IP addresses have been announced for this MAC address to all containers on the segment,
+    /// local and remote.
+    ///
+    /// Uses gratuitous ARP (RFC 5227, section 3) or an unsolicited neighbour advertisement (RFC
+    /// 4861, section 7.2.6).
     Announced(SegmentId, Mac, Vec<IpAddr>),
-    /// An endpoint has a new veth pair, with one end in the segment's bridge and the other in the host's namespace, from
-    /// where Docker moves it into the container. [`host_name`] says what it is called there. Where the segment still has a
-    /// way in the clear, and is to have none, the endpoint gets no port.
+    /// The endpoint has a newly created veth pair.
+    ///
+    /// One end is attached to the segment's bridge. The other, named by [`host_name`], is left in
+    /// the host namespace for Docker to move into the container. Fails if the spec forbids
+    /// plaintext but the segment still has a VXLAN device.
     Port(PortSpec),
-    /// There is no veth pair whose bridge port has this name, as [`port_name`] makes it.
+    /// The veth pair with this bridge port name (see [`port_name`]) does not exist.
     NoPort(String),
 }
 
-impl fmt::Display for Goal {
+impl fmt::Display for DesiredState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Segment(spec) => write!(f, "setting up segment {}", spec.id),
             Self::NoSegment(tag) => write!(f, "removing the devices with tag {tag:08x}"),
             Self::Forwarding(segment, _) => {
-                write!(f, "setting the forwarding of segment {segment}")
+                write!(f, "updating the forwarding table of segment {segment}")
             }
             Self::Announced(segment, mac, _) => {
                 write!(f, "announcing {mac} on segment {segment}")
             }
-            Self::Port(port) => write!(f, "plugging in endpoint {}", port.endpoint),
+            Self::Port(port) => write!(f, "attaching endpoint {}", port.endpoint),
             Self::NoPort(port) => write!(f, "removing port {port}"),
         }
     }
 }
 
-/// The devices that were found in the kernel.
+/// Devices that currently exist in the kernel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Inventory {
     /// Tags of the segments that have devices.
     pub segments: BTreeSet<u32>,
-    /// Names of the bridge ports of containers, as [`port_name`] makes them.
+    /// Names of the container bridge ports (see [`port_name`]).
     pub ports: BTreeSet<String>,
 }
 
-/// The addresses that containers of this host use beside those of their endpoints, by the tag of
-/// the segment: virtual machines, virtual routers, nested networks.
+/// MAC addresses learned from local containers that belong to no endpoint, keyed by segment tag.
+///
+/// Typical sources are virtual machines, virtual routers and nested networks.
 pub type Learned = BTreeMap<u32, BTreeMap<Mac, Arrival>>;
 
-/// How an address came to this host.
+/// How a learned MAC address appeared on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Arrival {
-    /// No other host was known to have the address.
+    /// The address was not known on any other host.
     New,
-    /// Frames for the address went to another host until the address spoke here.
+    /// The address was forwarded to another host until a local port sent from it.
     Moved,
 }
 
-/// Why the kernel's devices are not as they should be.
+/// Error returned by datapath operations.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum DatapathError {
-    /// The kernel, or a permission, lacks something that every segment needs.
-    #[error("{what} cannot be used here: {reason}")]
+    /// A kernel feature or privilege that every segment needs is missing.
+    #[error("cannot use {what} on this host: {reason}")]
     Unsupported {
         /// The missing feature.
         what: &'static str,
-        /// What the kernel said when it was tried.
+        /// The error that the kernel returned.
         reason: String,
     },
-    /// A step failed. The steps before it remain and are completed by the next try.
+    /// One step of an operation failed. Earlier steps are not rolled back, and a retry completes
+    /// the operation.
     #[error("cannot {step}: {reason}")]
     Step {
-        /// The step that failed, with the names of its devices.
+        /// The failed step, including the names of the devices involved.
         step: String,
         /// The kernel's error.
         reason: String,
@@ -172,38 +181,43 @@ pub enum DatapathError {
     /// The segment has no devices on this host.
     #[error("segment {0} has no devices on this host")]
     UnknownSegment(SegmentId),
-    /// Several steps of a teardown failed; everything that could be removed was.
+    /// Several independent steps failed. The remaining steps were still carried out.
     #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))]
-    Several(Vec<DatapathError>),
+    Multiple(Vec<DatapathError>),
 }
 
-/// What the network layer asks of the devices.
+/// Interface through which the network layer manages devices.
 ///
-/// Every call is idempotent and completes what an earlier one left undone. [`HostDatapath`]
-/// implements it for real; tests of the layers above have a twin in memory.
+/// Every call is idempotent and completes any work that an earlier call left unfinished.
+/// [`HostDatapath`] is the real implementation. Tests of higher layers use an in-memory fake.
 pub trait Datapath: Send + Sync + 'static {
-    /// Lists the devices that are there already, from an earlier start of the daemon.
+    /// Lists existing devices, including those created by a previous daemon instance.
     fn inventory(&self) -> impl Future<Output = Result<Inventory, DatapathError>> + Send;
 
-    /// Brings devices into this state.
-    fn apply(&self, goal: Goal) -> impl Future<Output = Result<(), DatapathError>> + Send;
+    /// Reconciles the devices with the desired state.
+    fn apply(
+        &self,
+        desired: DesiredState,
+    ) -> impl Future<Output = Result<(), DatapathError>> + Send;
 
-    /// Waits until containers of this host have begun or ceased to use addresses that are no
-    /// endpoint's, and returns all of these; the first call returns at once.
+    /// Waits for the set of learned MAC addresses to change, then returns the whole set.
+    ///
+    /// The first call returns immediately.
     fn learned(&self) -> impl Future<Output = Result<Learned, DatapathError>> + Send;
 }
 
-/// The name of the TAP of the segment with this tag.
+/// Returns the name of the TAP device for the segment with this tag.
 pub fn tap_name(tag: u32) -> String {
     format!("vt-{tag:08x}")
 }
 
-/// The name of an endpoint's bridge port: at most 15 bytes, the kernel's limit (`IFNAMSIZ`).
+/// Returns the name of an endpoint's bridge port. It fits the kernel's limit of 15 bytes
+/// (`IFNAMSIZ`).
 pub fn port_name(endpoint: &EndpointId) -> String {
     format!("vp{}", endpoint.short())
 }
 
-/// The name of an endpoint's other end while it is in the host's namespace.
+/// Returns the name that the container end of the veth pair has in the host namespace.
 pub fn host_name(endpoint: &EndpointId) -> String {
     format!("vw{}", endpoint.short())
 }

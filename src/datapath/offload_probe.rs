@@ -1,86 +1,92 @@
-//! Finds out whether packets arrive intact whose checksums, and whose cutting into segments, are left to the
-//! network card.
+//! Detects NICs that corrupt packets when checksum and segmentation offloads are used.
 //!
-//! Many cards and drivers get these wrong inside VXLAN: small packets that the kernel completed itself arrive,
-//! TCP does not. Pure: call [`OffloadProber::handle_timeout`] and then
-//! [`OffloadProber::poll_transmit`] after [`OffloadProber::ask`], and whenever [`OffloadProber::poll_timeout`] says so.
+//! Many NICs and drivers get these offloads wrong inside VXLAN. Small packets that the kernel has
+//! checksummed in software then arrive, but TCP traffic does not.
+//!
+//! The prober is sans-IO. Call [`OffloadProber::handle_timeout`] followed by
+//! [`OffloadProber::poll_transmit`] after each [`OffloadProber::verify`], and whenever the deadline
+//! from [`OffloadProber::poll_timeout`] expires.
 
 use std::time::{Duration, Instant};
 
-/// How long an answer may take at least before a probe counts as lost.
+/// Minimum time to wait for a reply before a probe can count as lost.
 const MIN_TIMEOUT: Duration = Duration::from_millis(400);
-/// Probes lost in a row, while others are answered, until packets count as damaged. On a path that loses
-/// every hundredth packet that happens by chance once in three years.
-const LOST: u32 = 4;
+/// Number of consecutive offloaded probes that must be lost, while plain probes succeed, before
+/// offloads are considered broken. At 1% packet loss, this happens by chance once in three years.
+const LOSS_THRESHOLD: u32 = 4;
 
-/// Probes one path with packets whose checksums the network card computes.
+/// Probes one path with packets that rely on NIC offloads.
 #[derive(Debug)]
 pub struct OffloadProber {
     first_seq: u64,
     next_seq: u64,
     sent: Option<Instant>,
-    /// Whether a probe without offloads has to show if the one that was sent is lost.
-    unclear: bool,
+    /// Whether the outstanding probe has timed out and a plain probe must confirm the loss.
+    unconfirmed: bool,
     timeout: Duration,
-    /// Whether the next probe is to be sent.
-    asked: bool,
+    /// Whether a probe is due.
+    probe_due: bool,
     lost: u32,
     settled: bool,
     intact_since: Option<Instant>,
 }
 
 impl OffloadProber {
-    /// A path of which nothing is known, and that is asked at once. Numbers of probes begin with `first_seq`.
+    /// Creates a prober whose first probe is due immediately. Sequence numbers start at
+    /// `first_seq`.
     pub fn new(first_seq: u64) -> Self {
         Self {
             first_seq,
             next_seq: first_seq,
             sent: None,
-            unclear: false,
+            unconfirmed: false,
             timeout: MIN_TIMEOUT,
-            asked: true,
+            probe_due: true,
             lost: 0,
             settled: false,
             intact_since: None,
         }
     }
 
-    /// Since when packets have arrived intact; `None` while they do not, or nothing is known yet.
+    /// Returns the time since which offloaded packets have arrived intact, or `None` if they do not
+    /// or the result is still unknown.
     pub fn intact_since(&self) -> Option<Instant> {
         self.intact_since
     }
 
-    /// Whether it is known if packets arrive intact.
+    /// Returns `true` once it is known whether offloaded packets arrive intact.
     pub fn settled(&self) -> bool {
         self.settled
     }
 
-    /// Finds out whether what is known still holds.
-    pub fn ask(&mut self) {
-        self.asked = true;
+    /// Schedules a probe to check that the current result still holds.
+    pub fn verify(&mut self) {
+        self.probe_due = true;
     }
 
-    /// Takes the answer to a probe; late ones count as well.
-    pub fn handle_answer(&mut self, seq: u64, now: Instant) {
+    /// Handles a probe reply. Late replies are accepted.
+    pub fn handle_reply(&mut self, seq: u64, now: Instant) {
         if (self.first_seq..self.next_seq).contains(&seq) {
             self.handle_intact(now);
         }
     }
 
-    /// Takes note that this host cannot send such probes: then containers cannot either, and the kernel
-    /// completes their packets itself.
+    /// Records that this host cannot send offloaded probes. This counts as success, because
+    /// containers cannot use the offloads either and the kernel falls back to software.
     pub fn handle_unsupported(&mut self, now: Instant) {
         self.handle_intact(now);
     }
 
-    /// Counts what is lost: a probe without an answer, while one without offloads that was sent later has one.
-    /// `answered` says when the latest of those was sent that has been answered, and `rtt` how long that took.
+    /// Runs loss detection. An offloaded probe is lost if it has timed out and a plain probe that
+    /// was sent after it has been acknowledged.
     ///
-    /// Returns whether one without offloads has to be sent now, so that this is found out.
+    /// `last_acked` is the send time of the latest acknowledged plain probe, and `rtt` is its
+    /// round-trip time. Returns `true` if the caller must send a plain probe now to settle the
+    /// question.
     #[must_use]
     pub fn handle_timeout(
         &mut self,
-        answered: Option<Instant>,
+        last_acked: Option<Instant>,
         rtt: Option<Duration>,
         now: Instant,
     ) -> bool {
@@ -89,37 +95,37 @@ impl OffloadProber {
         let Some(sent) = self.sent.filter(overdue) else {
             return false;
         };
-        if answered <= Some(sent) {
-            return !std::mem::replace(&mut self.unclear, true);
+        if last_acked <= Some(sent) {
+            return !std::mem::replace(&mut self.unconfirmed, true);
         }
         self.sent = None;
         self.lost += 1;
-        self.asked = self.lost < LOST;
-        if !self.asked {
+        self.probe_due = self.lost < LOSS_THRESHOLD;
+        if !self.probe_due {
             self.settled = true;
             self.intact_since = None;
         }
         false
     }
 
-    /// The number of the next probe to send, if one is due.
+    /// Returns the sequence number of the next probe to send, if one is due.
     #[must_use]
     pub fn poll_transmit(&mut self, now: Instant) -> Option<u64> {
-        if !self.asked || self.sent.is_some() {
+        if !self.probe_due || self.sent.is_some() {
             return None;
         }
-        self.asked = false;
+        self.probe_due = false;
         self.sent = Some(now);
-        self.unclear = false;
+        self.unconfirmed = false;
         self.next_seq += 1;
         Some(self.next_seq - 1)
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) is due; `None` while the answer to a probe without offloads is what
-    /// comes next, or the next question.
+    /// Returns the deadline for [`handle_timeout`](Self::handle_timeout), or `None` while the
+    /// prober is idle or waiting for the reply to a plain probe.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let sent = self.sent.filter(|_| !self.unclear)?;
+        let sent = self.sent.filter(|_| !self.unconfirmed)?;
         Some(sent + self.timeout)
     }
 
@@ -135,36 +141,37 @@ impl OffloadProber {
 mod tests {
     use super::*;
 
-    /// Lets a path work or not for a while, with others answered at once or not at all.
+    /// Simulates a path for `seconds`. Offloaded probes get an immediate reply if `intact` is set,
+    /// and plain probes if `plain_ok` is set.
     fn run(
         prober: &mut OffloadProber,
         now: &mut Instant,
         seconds: u64,
         intact: bool,
-        others: bool,
+        plain_ok: bool,
     ) {
         let end = *now + Duration::from_secs(seconds);
-        let mut ask_at = *now;
+        let mut verify_at = *now;
         while *now < end {
-            if ask_at <= *now {
-                ask_at += Duration::from_secs(1);
-                prober.ask();
+            if verify_at <= *now {
+                verify_at += Duration::from_secs(1);
+                prober.verify();
             }
-            let answered = others.then_some(*now);
-            let _ = prober.handle_timeout(answered, None, *now);
+            let last_acked = plain_ok.then_some(*now);
+            let _ = prober.handle_timeout(last_acked, None, *now);
             if let Some(seq) = prober.poll_transmit(*now)
                 && intact
             {
-                prober.handle_answer(seq, *now + Duration::from_millis(1));
+                prober.handle_reply(seq, *now + Duration::from_millis(1));
             }
             let next = *now + Duration::from_millis(1);
-            let timeout = prober.poll_timeout().unwrap_or(ask_at);
-            *now = timeout.min(ask_at).max(next);
+            let timeout = prober.poll_timeout().unwrap_or(verify_at);
+            *now = timeout.min(verify_at).max(next);
         }
     }
 
     #[test]
-    fn damage_is_found_within_two_seconds_and_its_end_within_one() {
+    fn detects_corruption_within_two_seconds_and_recovery_within_one() {
         let mut now = Instant::now();
         let mut prober = OffloadProber::new(7);
         run(&mut prober, &mut now, 2, false, true);
@@ -176,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_answers_nothing_proves_nothing() {
+    fn dead_path_does_not_change_the_result() {
         let mut now = Instant::now();
         let mut prober = OffloadProber::new(7);
         run(&mut prober, &mut now, 9, false, false);
@@ -187,22 +194,22 @@ mod tests {
     }
 
     #[test]
-    fn answers_that_are_all_late_prove_nothing() {
+    fn uniformly_late_replies_are_not_counted_as_loss() {
         let start = Instant::now();
         let mut prober = OffloadProber::new(7);
         run(&mut prober, &mut start.clone(), 1, true, true);
-        // Others that were sent before are answered meanwhile.
+        // Only plain probes that were sent earlier are acknowledged in the meantime.
         let before = start + Duration::from_secs(1);
         let sent = before + Duration::from_millis(1);
-        prober.ask();
+        prober.verify();
         let seq = prober.poll_transmit(sent).unwrap();
         for late in 400..2000 {
             let now = sent + Duration::from_millis(late);
-            let ask = prober.handle_timeout(Some(before), None, now);
-            assert_eq!(ask, late == 400);
+            let verify = prober.handle_timeout(Some(before), None, now);
+            assert_eq!(verify, late == 400);
             assert_eq!(prober.poll_transmit(now), None);
         }
-        prober.handle_answer(seq, sent + Duration::from_secs(2));
+        prober.handle_reply(seq, sent + Duration::from_secs(2));
         assert!(prober.intact_since().is_some() && prober.lost == 0);
     }
 }

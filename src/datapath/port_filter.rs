@@ -1,12 +1,13 @@
-//! Keeps containers away from the ports by which hosts talk to each other, and from the host's loopback addresses.
+//! Blocks container access to the mesh, tunnel and VXLAN ports, and to the host's loopback
+//! addresses.
 //!
-//! Who reaches these ports may try to become a peer, or to put frames into networks. So nothing that comes from a
-//! container gets to them, neither on this host nor on others: on its way there this host gives it an address of its
-//! own, and the others could not tell it from what the host itself sends.
+//! Anyone who can reach these ports can try to join the mesh or inject frames. Container traffic to
+//! them is therefore dropped whether it is addressed to this host or to another. Outgoing traffic
+//! is masqueraded, so a remote host could not distinguish it from this host's own.
 //!
-//! Containers are told from others by the port of the bridge by which a packet comes in, not by the bridge: the host's
-//! card or a virtual machine may be on the same one. The rules are in tables of our own in the host's namespace, where
-//! a drop is final, whatever the tables of others say.
+//! Containers are identified by their ingress bridge port rather than by the bridge, because the
+//! host's NIC or a virtual machine may share the bridge. The rules live in dedicated nftables
+//! tables in the host namespace, where a drop is final regardless of any other table's verdict.
 
 use std::collections::BTreeSet;
 
@@ -19,39 +20,41 @@ use crate::linux::nftables::{
     Verdict,
 };
 
-/// What the first interface that `weave expose` made on this host is called, as was Weave Net's bridge; those after it have a
-/// number. Containers are at their other end.
+/// Name of the first interface created by `weave expose`, chosen to match Weave Net's bridge.
+/// Further interfaces get a numeric suffix. All of them lead to containers.
 pub const EXPOSED_INTERFACE: &str = "weave";
 
-/// In the table for interfaces: those by which containers come.
-const CONTAINERS: &str = "containers";
+/// Set in the `inet` table: interfaces that receive only container traffic.
+const CONTAINERS_SET: &str = "containers";
 
-/// In the table for bridges: ports that are named like those of containers, and are none.
-const OTHERS: &str = "others";
+/// Set in the `bridge` table: ports that have the `veth` prefix but do not belong to a container.
+const OTHERS_SET: &str = "others";
 
-/// In the table for bridges: the chain that drops what does not stay among containers.
-const OUTWARDS: &str = "outwards";
+/// Chain in the `bridge` table that drops everything except container-to-container traffic.
+const OUTWARDS_CHAIN: &str = "outwards";
 
-/// How Docker names a container's port of a bridge: this, and seven hexadecimal digits (moby,
+/// Docker names a container's bridge port with this prefix and seven hexadecimal digits (moby,
 /// `daemon/libnetwork/drivers/bridge/bridge.go`, `vethPrefix` and `vethLen`).
-const PORT: &str = "veth";
-const PORT_DIGITS: usize = 7;
+const VETH_PREFIX: &str = "veth";
+const VETH_DIGITS: usize = 7;
 
 /// The ports that are closed to containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Ports {
-    /// The port of the mesh (TCP) and of the tunnel (UDP).
+    /// Port used by the mesh (TCP) and the tunnel (UDP).
     pub control: u16,
-    /// The UDP port of VXLAN.
+    /// VXLAN UDP port.
     pub vxlan: u16,
 }
 
-/// Closes the ports to all containers, in the namespace of the calling thread, whose interfaces have these names.
-/// `by_port` says whether the kernel tells the ports of bridges apart. If not, the bridges that Docker named are closed
-/// as a whole, and others are not.
+/// Closes `ports` to all containers in the calling thread's network namespace.
+///
+/// `interfaces` lists the interface names in that namespace. Set `by_port` if the kernel can filter
+/// on bridge ports. Otherwise, bridges with Docker's default names are blocked entirely, and other
+/// bridges are not filtered.
 ///
 /// # Errors
-/// When the kernel refuses; what was in force before still is.
+/// Fails if the kernel rejects the rules. The previous rules then remain in effect.
 pub fn close(ports: Ports, interfaces: &BTreeSet<String>, by_port: bool) -> Result<(), NftError> {
     let mut rules = Rules::new(PORTS);
     ports.close_interfaces(&mut rules, interfaces, by_port);
@@ -62,23 +65,24 @@ pub fn close(ports: Ports, interfaces: &BTreeSet<String>, by_port: bool) -> Resu
 }
 
 impl Ports {
-    /// Makes the table about interfaces whose packets all come from containers.
+    /// Builds the `inet` table, which filters interfaces that receive only container traffic.
     fn close_interfaces(self, rules: &mut Rules, interfaces: &BTreeSet<String>, by_port: bool) {
         let is_exposed = |name: &str| {
-            let number = name.strip_prefix(EXPOSED_INTERFACE);
-            number.is_some_and(|number| number.is_empty() || number.starts_with('-'))
+            name.strip_prefix(EXPOSED_INTERFACE)
+                .is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('-'))
         };
-        let is_of_containers = |name: &str| is_exposed(name) || !by_port && is_docker_bridge(name);
+        let carries_containers =
+            |name: &str| is_exposed(name) || !by_port && is_docker_bridge(name);
         begin(
             rules,
             Family::Inet,
-            CONTAINERS,
+            CONTAINERS_SET,
             interfaces,
-            is_of_containers,
+            carries_containers,
         );
-        let from_containers = [Expr::InputInterface, is_in(CONTAINERS)];
-        // Containers may use the same ports among themselves.
-        let to_others = [Expr::OutputInterface, is_not_in(CONTAINERS)];
+        let from_containers = [Expr::InputInterface, is_in(CONTAINERS_SET)];
+        // Containers may still use these port numbers with each other.
+        let to_others = [Expr::OutputInterface, is_not_in(CONTAINERS_SET)];
         let drop = [Expr::Counter, Expr::Verdict(Verdict::Drop)];
         let mut rule = |chain, steps: &[&[Expr]]| {
             rules.batch.add_rule(chain, &steps.concat());
@@ -90,59 +94,62 @@ impl Ports {
         }
     }
 
-    /// Makes the table about containers' ports of bridges. On the hook `input` is what a bridge hands to the host, for
-    /// itself or to be routed.
+    /// Builds the `bridge` table, which filters container bridge ports. In this family, the `input`
+    /// hook sees both packets for the host and packets that the host will route.
     fn close_bridge_ports(self, rules: &mut Rules, interfaces: &BTreeSet<String>) {
-        let is_other = |name: &str| name.starts_with(PORT) && !is_containers_port(name);
-        begin(rules, Family::Bridge, OTHERS, interfaces, is_other);
-        let is_of_container = |interface: Expr| {
-            let begins = Expr::Equals(PORT.as_bytes().to_vec());
-            [interface.clone(), begins, interface, is_not_in(OTHERS)]
+        let is_other = |name: &str| name.starts_with(VETH_PREFIX) && !is_container_port(name);
+        begin(rules, Family::Bridge, OTHERS_SET, interfaces, is_other);
+        let match_container = |interface: Expr| {
+            let begins = Expr::Equals(VETH_PREFIX.as_bytes().to_vec());
+            [interface.clone(), begins, interface, is_not_in(OTHERS_SET)]
         };
-        let from_container = is_of_container(Expr::InputInterface);
-        let to_container = is_of_container(Expr::OutputInterface);
+        let from_container = match_container(Expr::InputInterface);
+        let to_container = match_container(Expr::OutputInterface);
         let drop = [Expr::Counter, Expr::Verdict(Verdict::Drop)];
-        rules.batch.add_chain(OUTWARDS);
+        rules.batch.add_chain(OUTWARDS_CHAIN);
         let mut rule = |chain, steps: &[&[Expr]]| {
             rules.batch.add_rule(chain, &steps.concat());
         };
         rule("prerouting", &[&to_loopback(), &from_container, &drop]);
-        // Containers may use the same ports among themselves.
+        // Containers may still use these port numbers with each other.
         rule(
-            OUTWARDS,
+            OUTWARDS_CHAIN,
             &[&to_container, &[Expr::Verdict(Verdict::Return)]],
         );
-        rule(OUTWARDS, &[&drop]);
-        let judge = [Expr::Verdict(Verdict::Jump(OUTWARDS.to_owned()))];
+        rule(OUTWARDS_CHAIN, &[&drop]);
+        let jump_outwards = [Expr::Verdict(Verdict::Jump(OUTWARDS_CHAIN.to_owned()))];
         for port in self.steps() {
             for chain in ["input", "forward"] {
-                rule(chain, &[&port, &from_container, &judge]);
+                rule(chain, &[&port, &from_container, &jump_outwards]);
             }
         }
     }
 
-    /// For each closed port the steps that only packets to it pass.
+    /// Returns the expressions that match each closed port.
     fn steps(self) -> [[Expr; 4]; 3] {
         let ports = [(TCP, self.control), (UDP, self.control), (UDP, self.vxlan)];
         ports.map(|(protocol, port)| Expr::to_port(protocol, port))
     }
 }
 
-/// Makes a table anew with a set of those interfaces that are meant, and the chains that packets come to.
+/// Starts a table with its base chains and a set of the interfaces that satisfy `include`.
 fn begin(
     rules: &mut Rules,
     family: Family,
     set: &'static str,
     interfaces: &BTreeSet<String>,
-    is_meant: impl Fn(&str) -> bool,
+    include: impl Fn(&str) -> bool,
 ) {
     rules.begin(family);
-    let meant = interfaces.iter().filter(|name| is_meant(name));
-    let meant = meant.map(|name| Element::interface(name)).gather();
-    rules.add_set(set, KeyType::Interface, meant);
+    let members = interfaces
+        .iter()
+        .filter(|name| include(name))
+        .map(|name| Element::interface(name))
+        .gather();
+    rules.add_set(set, KeyType::Interface, members);
     for (chain, hook, priority) in [
-        // Before translation: answers to what the host sends from 127.0.0.1 to a published port are translated back to
-        // this address.
+        // Run before NAT. When the host connects from 127.0.0.1 to a published port, the replies
+        // are translated back to that address and must not be dropped.
         ("prerouting", Hook::Prerouting, PRIORITY_RAW),
         ("input", Hook::Input, PRIORITY_FILTER),
         ("forward", Hook::Forward, PRIORITY_FILTER),
@@ -152,8 +159,8 @@ fn begin(
     }
 }
 
-/// The steps that only packets to 127.0.0.0/8 pass. The kernel drops them by itself, but not where Docker has
-/// `--userland-proxy=false`, which sets `route_localnet`.
+/// Returns the expressions that match packets to 127.0.0.0/8. The kernel normally drops these, but
+/// Docker's `--userland-proxy=false` disables that by setting `route_localnet`.
 fn to_loopback() -> [Expr; 4] {
     [
         Expr::EtherType,
@@ -180,12 +187,12 @@ fn is_not_in(set: &str) -> Expr {
     }
 }
 
-/// Whether Docker gives a container's port of a bridge this name. Other programs make ports for virtual machines and
-/// hosts, whose names begin in the same way: `veth100i0`.
-fn is_containers_port(name: &str) -> bool {
+/// Returns `true` if `name` follows Docker's naming scheme for container bridge ports. Other
+/// programs use the same prefix for virtual machines and hosts, as in `veth100i0`.
+fn is_container_port(name: &str) -> bool {
     let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
-    name.strip_prefix(PORT)
-        .is_some_and(|digits| digits.len() == PORT_DIGITS && digits.bytes().all(is_digit))
+    name.strip_prefix(VETH_PREFIX)
+        .is_some_and(|digits| digits.len() == VETH_DIGITS && digits.bytes().all(is_digit))
 }
 
 #[cfg(test)]
@@ -196,7 +203,7 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::datapath::firewall::tests::{one_by_one, restored};
+    use crate::datapath::firewall::tests::{restored, serialize_tests};
     use crate::linux::interfaces;
     use crate::linux::netlink::Netlink;
     use crate::linux::netns::NetNs;
@@ -208,7 +215,7 @@ mod tests {
         vxlan: 6784,
     };
 
-    /// A machine on a bridge of this host, or the host itself, which listens on some ports.
+    /// The host, or a machine attached to its bridge, listening on the test ports.
     struct Machine {
         address: &'static str,
         namespace: NetNs,
@@ -231,7 +238,7 @@ mod tests {
             }
         }
 
-        /// Plugs a new machine into the bridge `docker0`, by a port of this name.
+        /// Attaches a new machine to `docker0` through a bridge port named `port`.
         fn plug(port: &str, address: &'static str) -> Self {
             let namespace = NetNs::anonymous().unwrap();
             ip(&format!("link add {port} type veth peer name inside"));
@@ -244,30 +251,31 @@ mod tests {
             Self::listen(address, namespace)
         }
 
-        fn connects(&self, address: &str, port: u16, time_limit: Duration) -> bool {
+        fn connects(&self, address: &str, port: u16, timeout: Duration) -> bool {
             let to = format!("{address}:{port}").parse().unwrap();
-            let connect = || TcpStream::connect_timeout(&to, time_limit).is_ok();
+            let connect = || TcpStream::connect_timeout(&to, timeout).is_ok();
             self.namespace.run(connect).unwrap()
         }
 
-        /// Expects that this machine reaches the closed ports of another one, or that it does not. It reaches others in
-        /// any case.
+        /// Asserts whether this machine can reach the closed ports of `to`. An unrelated port must
+        /// be reachable either way.
         fn expect(&self, to: &Self, reaches: bool) {
             let what = format!("{} to {}", self.address, to.address);
-            let time_limit = match reaches {
-                true => Duration::from_secs(20),
-                false => Duration::from_millis(150),
+            let timeout = if reaches {
+                Duration::from_secs(20)
+            } else {
+                Duration::from_millis(150)
             };
             let connects = self.connects(to.address, 6785, Duration::from_secs(20));
             assert!(connects, "{what}, another port");
-            let connects = self.connects(to.address, 6783, time_limit);
+            let connects = self.connects(to.address, 6783, timeout);
             assert_eq!(connects, reaches, "{what}, TCP");
             let send = || {
                 let sender = UdpSocket::bind("0.0.0.0:0").unwrap();
                 sender.send_to(b"x", (to.address, 6784)).unwrap();
             };
             self.namespace.run(send).unwrap();
-            to.udp.set_read_timeout(Some(time_limit)).unwrap();
+            to.udp.set_read_timeout(Some(timeout)).unwrap();
             assert_eq!(to.udp.recv(&mut [0]).is_ok(), reaches, "{what}, UDP");
         }
     }
@@ -284,8 +292,11 @@ mod tests {
     }
 
     fn nft(rules: &str) {
-        let mut nft = Command::new("nft");
-        let mut nft = nft.args(["-f", "-"]).stdin(Stdio::piped()).spawn().unwrap();
+        let mut nft = Command::new("nft")
+            .args(["-f", "-"])
+            .stdin(Stdio::piped())
+            .spawn()
+            .unwrap();
         nft.stdin
             .take()
             .unwrap()
@@ -294,7 +305,7 @@ mod tests {
         assert!(nft.wait().unwrap().success(), "{rules}");
     }
 
-    /// Makes this namespace a host with a bridge.
+    /// Sets up the current namespace as a host with a `docker0` bridge.
     fn host() -> Machine {
         for arguments in [
             "link set lo up",
@@ -308,19 +319,19 @@ mod tests {
     }
 
     #[test]
-    fn containers_do_not_reach_what_listens_on_the_hosts_loopback_addresses() {
-        let _running = one_by_one();
+    fn containers_cannot_reach_host_loopback_addresses() {
+        let _running = serialize_tests();
         in_namespace(|| {
             let host = host();
             let container = Machine::plug("veth0123abc", "10.9.0.4");
-            // As where Docker has no proxies for published ports.
+            // Mimic Docker with `--userland-proxy=false`.
             let both = [("docker0", &host), ("eth0", &container)];
             for (interface, Machine { namespace, .. }) in both {
                 let setting = format!("net/ipv4/conf/{interface}/route_localnet");
                 sysctl::set(namespace, &[setting], "1").unwrap();
             }
-            let way = || ip("route add 127.0.0.0/8 via 10.9.0.1");
-            container.namespace.run(way).unwrap();
+            let add_route = || ip("route add 127.0.0.0/8 via 10.9.0.1");
+            container.namespace.run(add_route).unwrap();
             nft("table ip nat {
                     chain output {
                         type nat hook output priority -100
@@ -340,16 +351,16 @@ mod tests {
     }
 
     #[test]
-    fn containers_are_kept_out_and_others_on_their_bridge_are_not() {
-        let _running = one_by_one();
+    fn blocks_containers_but_not_other_machines_on_their_bridge() {
+        let _running = serialize_tests();
         in_namespace(|| {
             let host = host();
-            // The host's card and a virtual host are on the same bridge as two containers.
+            // The host's NIC and a virtual machine share the bridge with two containers.
             let peer = Machine::plug("eth0", "10.9.0.2");
             let guest = Machine::plug("veth100i0", "10.9.0.3");
             let container = Machine::plug("veth0123abc", "10.9.0.4");
             let second = Machine::plug("vethfedcba9", "10.9.0.5");
-            let all_may = || {
+            let assert_allowed_traffic = || {
                 for (from, to) in [(&peer, &host), (&host, &peer), (&guest, &host)] {
                     from.expect(to, true);
                 }
@@ -361,13 +372,13 @@ mod tests {
             let close_now = || close(MESH, &interfaces::names(), true).unwrap();
             close_now();
             for _ in 0..2 {
-                all_may();
+                assert_allowed_traffic();
                 for to in [&host, &peer, &guest] {
                     container.expect(to, false);
                 }
                 close_now();
                 assert!(restored().is_empty());
-                // What is listed can be saved and loaded.
+                // The listed ruleset must be loadable again.
                 nft(&run("nft", &["list", "ruleset"]));
                 nft("flush ruleset");
                 container.expect(&host, true);
@@ -376,7 +387,7 @@ mod tests {
             firewall::remove().unwrap();
             assert_eq!(run("nft", &["list", "ruleset"]), "");
 
-            // Without rules for bridges those of Docker are closed as a whole.
+            // Without bridge port filtering, Docker's bridges are blocked entirely.
             close(MESH, &interfaces::names(), false).unwrap();
             container.expect(&host, false);
             firewall::remove().unwrap();
@@ -384,11 +395,11 @@ mod tests {
     }
 
     #[test]
-    fn only_names_as_docker_makes_them_are_of_containers() {
+    fn only_docker_style_names_are_container_ports() {
         for name in ["veth0123abc", "vethfedcba9"] {
-            assert!(is_containers_port(name), "{name}");
+            assert!(is_container_port(name), "{name}");
         }
-        // Of Proxmox, LXC, Incus and people.
+        // Names used by Proxmox, LXC and Incus, and names chosen by hand.
         for name in [
             "veth100i0",
             "veth10000i0",
@@ -397,7 +408,7 @@ mod tests {
             "veth-router",
             "eth0",
         ] {
-            assert!(!is_containers_port(name), "{name}");
+            assert!(!is_container_port(name), "{name}");
         }
     }
 }

@@ -1,5 +1,4 @@
-//! A datapath that only remembers what it was told: the twin of `HostDatapath` for tests of
-//! the layers above.
+//! An in-memory fake of `HostDatapath` for testing higher layers.
 
 use std::collections::BTreeMap;
 use std::sync::MutexGuard;
@@ -7,12 +6,13 @@ use std::sync::MutexGuard;
 use tokio::sync::Notify;
 
 use super::{
-    Datapath, DatapathError, Forwarding, Goal, Inventory, Learned, PortSpec, SegmentSpec, port_name,
+    Datapath, DatapathError, DesiredState, Forwarding, Inventory, Learned, PortSpec, SegmentSpec,
+    port_name,
 };
 use crate::lock::Mutex;
 use crate::types::SegmentId;
 
-/// The devices that a host would have.
+/// Simulated device state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Devices {
     /// The segments, by tag.
@@ -21,13 +21,13 @@ pub(crate) struct Devices {
     pub forwarding: BTreeMap<SegmentId, Forwarding>,
     /// The ports, by name.
     pub ports: BTreeMap<String, PortSpec>,
-    /// Whether segments get no transport, only their bridge.
+    /// Simulates a VXLAN failure: segments get a bridge, but setting them up returns an error.
     pub lacks_transports: bool,
-    /// Updates of what containers use beside the addresses of their endpoints.
+    /// Pending result for the next call to `Datapath::learned`.
     learned: Option<Learned>,
 }
 
-/// A datapath in memory, for tests.
+/// A datapath that only records the state applied to it.
 #[derive(Debug, Default)]
 pub(crate) struct MemoryDatapath {
     devices: Mutex<Devices>,
@@ -35,12 +35,12 @@ pub(crate) struct MemoryDatapath {
 }
 
 impl MemoryDatapath {
-    /// The devices, to look at and to change behind the daemon's back.
+    /// Returns the devices, so that a test can inspect them or simulate an external change.
     pub(crate) fn devices(&self) -> MutexGuard<'_, Devices> {
         self.devices.lock()
     }
 
-    /// Lets containers use these addresses.
+    /// Simulates the bridges learning these addresses.
     pub(crate) fn learn(&self, learned: Learned) {
         self.devices().learned = Some(learned);
         self.updates.notify_one();
@@ -56,10 +56,10 @@ impl Datapath for MemoryDatapath {
         })
     }
 
-    async fn apply(&self, goal: Goal) -> Result<(), DatapathError> {
+    async fn apply(&self, desired: DesiredState) -> Result<(), DatapathError> {
         let mut devices = self.devices();
-        match goal {
-            Goal::Segment(spec) => {
+        match desired {
+            DesiredState::Segment(spec) => {
                 devices.segments.insert(spec.id.tag(), spec);
                 if devices.lacks_transports {
                     return Err(DatapathError::Step {
@@ -68,18 +68,20 @@ impl Datapath for MemoryDatapath {
                     });
                 }
             }
-            Goal::NoSegment(tag) => {
+            DesiredState::NoSegment(tag) => {
                 devices.segments.remove(&tag);
                 devices.forwarding.retain(|segment, _| segment.tag() != tag);
             }
-            Goal::Forwarding(segment, _) if !devices.segments.contains_key(&segment.tag()) => {
+            DesiredState::Forwarding(segment, _)
+                if !devices.segments.contains_key(&segment.tag()) =>
+            {
                 return Err(DatapathError::UnknownSegment(segment));
             }
-            Goal::Forwarding(segment, forwarding) => {
+            DesiredState::Forwarding(segment, forwarding) => {
                 devices.forwarding.insert(segment, forwarding);
             }
-            Goal::Announced(..) => {}
-            Goal::Port(port) => {
+            DesiredState::Announced(..) => {}
+            DesiredState::Port(port) => {
                 let segment = &port.segment;
                 let known = devices.segments.get(&segment.id.tag());
                 if known.is_none_or(|known| known.vxlan && !segment.vxlan) {
@@ -87,7 +89,7 @@ impl Datapath for MemoryDatapath {
                 }
                 devices.ports.insert(port_name(&port.endpoint), port);
             }
-            Goal::NoPort(port) => drop(devices.ports.remove(&port)),
+            DesiredState::NoPort(port) => drop(devices.ports.remove(&port)),
         }
         Ok(())
     }

@@ -1,9 +1,11 @@
-//! With whom this host exchanges VXLAN: the peers that it may be used with, and nobody else.
+//! An nftables allowlist of the hosts that may exchange VXLAN traffic with this one.
 //!
-//! A VXLAN device takes frames from every host. So a filter stands before it, in tables of our own
-//! in the host's namespace, and is there before the device. What would be sent to others in the clear is dropped as well:
-//! after the settings have changed, devices may still have ways that are forbidden by now. The same tables remember to whom
-//! containers' frames were sent lately.
+//! A VXLAN device accepts frames from any host, so the filter is installed in the host namespace
+//! before any device is created. It also drops outgoing VXLAN packets to other hosts, because after
+//! a configuration change the devices may still have FDB entries for hosts that must no longer
+//! receive plaintext.
+//!
+//! The same table records which hosts were recently sent container traffic (see [`used`]).
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -17,38 +19,42 @@ use crate::linux::nftables::{
     ChainKind, Element, Expr, Family, Hook, KeyType, NftError, PRIORITY_FILTER, Verdict, keys,
 };
 
-const SET: &str = "peers";
-const CHAIN: &str = "input";
-const USED: &str = "used";
-const USED_CHAIN: &str = "output";
+const PEERS_SET: &str = "peers";
+const INPUT_CHAIN: &str = "input";
+const USED_SET: &str = "used";
+const OUTPUT_CHAIN: &str = "output";
 
-/// What begins the header of VXLAN (RFC 7348, section 5): it has a VNI.
+/// First word of a VXLAN header, with the "valid VNI" flag set (RFC 7348, section 5).
 const VXLAN_FLAGS: [u8; 4] = [8, 0, 0, 0];
 
-/// How long it is known that frames were sent to a host: longer than from one call of [`used`] to the next.
-const USED_FOR: Duration = Duration::from_millis(1500);
+/// How long a host stays in the set of recent destinations. Must exceed the interval between calls
+/// to [`used`].
+const USED_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Allows VXLAN with those alone with whom it was allowed when the daemon ended, as far as that still `may_be`: their
-/// containers keep talking until the mesh tells who the peers are. Returns who that is. `known` are the peers to begin
-/// with where there is no filter: after the host's start, or when another program has removed it.
+/// Restores the previous daemon instance's allowlist, keeping only addresses that pass
+/// `is_allowed`. Returns the resulting list.
+///
+/// This keeps containers connected until the mesh has reported the current peers. If no filter
+/// exists, after a reboot or because another program removed it, `known` is used instead.
 ///
 /// # Errors
-/// When the kernel refuses.
+/// Fails if the kernel rejects the rules.
 pub fn resume(
     port: u16,
     known: BTreeSet<IpAddr>,
-    may_be: impl Fn(IpAddr) -> bool,
+    is_allowed: impl Fn(IpAddr) -> bool,
 ) -> Result<BTreeSet<IpAddr>, NftError> {
-    let mut addresses = members(SET).unwrap_or(known);
-    addresses.retain(|address| may_be(*address));
+    let mut addresses = members(PEERS_SET).unwrap_or(known);
+    addresses.retain(|address| is_allowed(*address));
     allow(port, &addresses)?;
     Ok(addresses)
 }
 
-/// Allows VXLAN with these addresses alone, in the namespace of the calling thread.
+/// Restricts VXLAN traffic to `addresses` in the calling thread's network namespace.
 ///
 /// # Errors
-/// When the kernel refuses; what was in force before still is, until [`firewall::restore`] succeeds.
+/// Fails if the kernel rejects the rules. The previous rules then remain in effect until
+/// [`firewall::restore`] succeeds.
 pub fn allow(port: u16, addresses: &BTreeSet<IpAddr>) -> Result<(), NftError> {
     let mut rules = Rules::new(VXLAN);
     for family in [Family::Ipv4, Family::Ipv6] {
@@ -57,16 +63,16 @@ pub fn allow(port: u16, addresses: &BTreeSet<IpAddr>) -> Result<(), NftError> {
     firewall::set(rules)
 }
 
-/// The hosts to which frames of containers were sent by VXLAN within about the last second. What was sent to all
-/// does not count.
+/// Returns the hosts that were sent unicast container traffic over VXLAN in roughly the last
+/// second.
 ///
 /// # Errors
-/// When the filter is not in force.
+/// Fails if the filter is not installed.
 pub fn used() -> Result<BTreeSet<IpAddr>, NftError> {
-    members(USED)
+    members(USED_SET)
 }
 
-/// The addresses that are in a set of the filter, of both families.
+/// Returns the IPv4 and IPv6 addresses in one of the filter's sets.
 fn members(set: &str) -> Result<BTreeSet<IpAddr>, NftError> {
     let mut members = BTreeSet::new();
     for key in keys(Family::Ipv4, VXLAN, set)? {
@@ -78,55 +84,59 @@ fn members(set: &str) -> Result<BTreeSet<IpAddr>, NftError> {
     Ok(members)
 }
 
-/// Makes the filter for one family.
+/// Adds the filter for one address family to `rules`.
 fn filter(rules: &mut Rules, family: Family, port: u16, addresses: &BTreeSet<IpAddr>) {
     let (source, destination, length, key) = match family {
         Family::Ipv6 => (8, 24, 16, KeyType::Ipv6),
         _ => (12, 16, 4, KeyType::Ipv4),
     };
     let is_vxlan = Expr::to_port(UDP, port);
-    let of_family = { addresses.iter() }.filter(|ip| ip.is_ipv6() == (family == Family::Ipv6));
-    let peers = of_family.map(|ip| Element::address(*ip)).gather();
+    let peers = addresses
+        .iter()
+        .filter(|ip| ip.is_ipv6() == (family == Family::Ipv6))
+        .map(|ip| Element::address(*ip))
+        .gather();
     rules.begin(family);
-    rules.add_set(SET, key, peers);
+    rules.add_set(PEERS_SET, key, peers);
     let batch = &mut rules.batch;
-    for (chain, hook) in [(CHAIN, Hook::Input), (USED_CHAIN, Hook::Output)] {
+    for (chain, hook) in [(INPUT_CHAIN, Hook::Input), (OUTPUT_CHAIN, Hook::Output)] {
         let kind = ChainKind::Filter;
         batch.add_base_chain(chain, kind, hook, PRIORITY_FILTER);
     }
-    // What this host sends to that port need not be VXLAN: behind a router it may be another host's tunnel, or a client's port.
-    let begins_as_vxlan = [
+    // Outgoing packets to this port are not necessarily VXLAN. Behind NAT, the port may belong to
+    // another host's tunnel or to an unrelated client.
+    let has_vxlan_header = [
         Expr::TransportHeader {
             offset: 8,
             length: 4,
         },
         Expr::Equals(VXLAN_FLAGS.to_vec()),
     ];
-    let sent = [&is_vxlan[..], &begins_as_vxlan].concat();
+    let sent = [&is_vxlan[..], &has_vxlan_header].concat();
     for (chain, datagrams, offset) in [
-        (CHAIN, &is_vxlan[..], source),
-        (USED_CHAIN, &sent, destination),
+        (INPUT_CHAIN, &is_vxlan[..], source),
+        (OUTPUT_CHAIN, &sent, destination),
     ] {
-        let refuse = [
+        let drop_others = [
             Expr::NetworkHeader { offset, length },
             Expr::InSet {
-                set: SET.to_owned(),
+                set: PEERS_SET.to_owned(),
                 inverted: true,
             },
             Expr::Counter,
             Expr::Verdict(Verdict::Drop),
         ];
-        batch.add_rule(chain, &[datagrams, &refuse].concat());
+        batch.add_rule(chain, &[datagrams, &drop_others].concat());
     }
-    batch.add_dynamic_set(USED, key, USED_FOR);
-    let remember = [
-        // The VNI, after the headers of UDP (8 bytes) and VXLAN's flags.
+    batch.add_dynamic_set(USED_SET, key, USED_TIMEOUT);
+    let record_use = [
+        // The VNI follows the UDP header (8 bytes) and the VXLAN flags (4 bytes).
         Expr::TransportHeader {
             offset: 12,
             length: 3,
         },
         Expr::NotEquals(PROBE_VNI.get().to_be_bytes()[1..].to_vec()),
-        // Whether the frame is for one address: the lowest bit of its first byte.
+        // Match unicast frames only: the group bit of the inner destination MAC must be clear.
         Expr::TransportHeader {
             offset: 16,
             length: 1,
@@ -137,10 +147,10 @@ fn filter(rules: &mut Rules, family: Family, port: u16, addresses: &BTreeSet<IpA
             offset: destination,
             length,
         },
-        Expr::Dynset(USED.to_owned()),
+        Expr::Dynset(USED_SET.to_owned()),
     ];
-    let remember = [&sent[..], &remember].concat();
-    batch.add_rule(USED_CHAIN, &remember);
+    let record_use = [&sent[..], &record_use].concat();
+    batch.add_rule(OUTPUT_CHAIN, &record_use);
 }
 
 #[cfg(test)]
@@ -149,20 +159,21 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::datapath::firewall::tests::{one_by_one, restored};
+    use crate::datapath::firewall::tests::{restored, serialize_tests};
     use crate::linux::netns::tests::in_namespace;
 
-    fn switch_on_loopback() {
-        let mut up = std::process::Command::new("ip");
-        let up = up.args(["link", "set", "lo", "up"]).status();
-        assert!(up.unwrap().success());
+    fn bring_up_loopback() {
+        let status = std::process::Command::new("ip")
+            .args(["link", "set", "lo", "up"])
+            .status();
+        assert!(status.unwrap().success());
     }
 
     #[test]
-    fn the_hosts_in_use_are_known_for_a_while_and_those_of_probes_and_broadcasts_are_not() {
-        let _running = one_by_one();
+    fn used_reports_recent_destinations_but_not_probes_or_broadcasts() {
+        let _running = serialize_tests();
         in_namespace(|| {
-            switch_on_loopback();
+            bring_up_loopback();
             assert!(used().is_err());
             let peers = [2, 3, 4, 5].map(|last| [127, 0, 0, last].into());
             allow(6784, &BTreeSet::from(peers)).unwrap();
@@ -173,7 +184,7 @@ mod tests {
                 sender.send_to(&frame, to).unwrap();
             };
             let in_use = BTreeSet::from([[127, 0, 0, 2].into()]);
-            // A busy machine may take longer than it is remembered.
+            // Retry, because on a busy machine the entry may expire before it is read.
             let known = (0..100).any(|_| {
                 send("127.0.0.3:6784", PROBE_VNI.get(), 2);
                 send("127.0.0.4:6784", 5, 0xff);
@@ -187,10 +198,10 @@ mod tests {
     }
 
     #[test]
-    fn who_was_allowed_still_is_after_a_restart_unless_not_trusted_any_more() {
-        let _running = one_by_one();
+    fn resume_keeps_the_previous_allowlist_minus_untrusted_peers() {
+        let _running = serialize_tests();
         in_namespace(|| {
-            let resume = |may_be: fn(IpAddr) -> bool| resume(6784, BTreeSet::new(), may_be);
+            let resume = |is_allowed: fn(IpAddr) -> bool| resume(6784, BTreeSet::new(), is_allowed);
             assert_eq!(resume(|_| true).unwrap(), BTreeSet::new());
             let peers = ["192.0.2.1", "198.51.100.1", "2001:db8::1"];
             let peers = BTreeSet::from(peers.map(|peer| peer.parse().unwrap()));
@@ -204,31 +215,31 @@ mod tests {
     }
 
     #[test]
-    fn where_the_filter_was_removed_the_peers_are_those_that_are_known() {
-        let _running = one_by_one();
+    fn resume_falls_back_to_known_peers_without_a_filter() {
+        let _running = serialize_tests();
         in_namespace(|| {
             let known = BTreeSet::from([[192, 0, 2, 1].into(), [192, 0, 2, 2].into()]);
-            let may_be = |address| address != IpAddr::from([192, 0, 2, 2]);
+            let is_allowed = |address| address != IpAddr::from([192, 0, 2, 2]);
             let left = BTreeSet::from([[192, 0, 2, 1].into()]);
-            assert_eq!(resume(6784, known, may_be).unwrap(), left);
-            assert_eq!(members(SET).unwrap(), left);
+            assert_eq!(resume(6784, known, is_allowed).unwrap(), left);
+            assert_eq!(members(PEERS_SET).unwrap(), left);
         });
     }
 
     #[test]
-    fn only_the_allowed_get_through() {
-        let _running = one_by_one();
+    fn only_allowed_hosts_get_through() {
+        let _running = serialize_tests();
         in_namespace(|| {
-            switch_on_loopback();
+            bring_up_loopback();
             let receiver = UdpSocket::bind("127.0.0.1:6784").unwrap();
-            let time_limit = Duration::from_millis(200);
-            receiver.set_read_timeout(Some(time_limit)).unwrap();
-            let hears = |from: &str| {
+            let timeout = Duration::from_millis(200);
+            receiver.set_read_timeout(Some(timeout)).unwrap();
+            let receives_from = |from: &str| {
                 let sender = UdpSocket::bind((from, 0)).unwrap();
                 sender.send_to(b"x", "127.0.0.1:6784").unwrap();
                 receiver.recv(&mut [0]).is_ok()
             };
-            // Besides the receiver itself.
+            // The receiver's own address is always allowed.
             let allow_also = |last: u8| {
                 let both = [1, last].map(|last| [127, 0, 0, last].into());
                 allow(6784, &BTreeSet::from(both)).unwrap();
@@ -239,30 +250,30 @@ mod tests {
                     .status();
                 assert!(flushed.unwrap().success());
             };
-            assert!(hears("127.0.0.2"));
+            assert!(receives_from("127.0.0.2"));
             allow_also(9);
-            assert!(!hears("127.0.0.2"));
+            assert!(!receives_from("127.0.0.2"));
             let others = UdpSocket::bind("127.0.0.1:0").unwrap();
             assert!(others.send_to(&VXLAN_FLAGS, "127.0.0.9:6784").is_ok());
             assert!(others.send_to(&VXLAN_FLAGS, "127.0.0.8:6784").is_err());
-            // It is not VXLAN's port on every host.
+            // Other hosts may use this port for something other than VXLAN.
             assert!(others.send_to(b"else", "127.0.0.8:6784").is_ok());
             allow_also(2);
-            assert!(hears("127.0.0.2"));
-            assert!(!hears("127.0.0.3"));
+            assert!(receives_from("127.0.0.2"));
+            assert!(!receives_from("127.0.0.3"));
             allow_also(3);
-            assert!(hears("127.0.0.3") && !hears("127.0.0.2"));
+            assert!(receives_from("127.0.0.3") && !receives_from("127.0.0.2"));
             allow_also(2);
             assert!(restored().is_empty());
             flush();
-            assert!(hears("127.0.0.3"));
+            assert!(receives_from("127.0.0.3"));
             assert_eq!(restored(), [VXLAN]);
-            assert!(hears("127.0.0.2") && !hears("127.0.0.3"));
+            assert!(receives_from("127.0.0.2") && !receives_from("127.0.0.3"));
             flush();
             allow_also(4);
-            assert!(hears("127.0.0.4") && !hears("127.0.0.2"));
+            assert!(receives_from("127.0.0.4") && !receives_from("127.0.0.2"));
             firewall::remove().unwrap();
-            assert!(hears("127.0.0.3"));
+            assert!(receives_from("127.0.0.3"));
         });
     }
 }

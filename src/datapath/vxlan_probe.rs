@@ -1,12 +1,13 @@
-//! Probes through VXLAN itself: frames between the hosts' ends of a VXLAN device that no segment
-//! uses ([`PROBE_VNI`]).
+//! Tests whether VXLAN works to each peer by sending probes on a reserved VNI ([`PROBE_VNI`]).
 //!
-//! Probes take the way that frames would take, so that whatever stops frames stops them. Some are made as containers
-//! make packets, with work left to the network card: see [`offload_probe`](super::offload_probe). Probes are not
-//! authenticated: whoever can forge them can move traffic between the transports, and no more; where a password forbids
-//! VXLAN, none are sent.
+//! Probes follow the same path as container traffic, so anything that blocks that traffic also
+//! blocks them. Some probes rely on NIC offloads, as container packets do (see
+//! [`offload_probe`](super::offload_probe)).
 //!
-//! A path is probed when it is new, and when somebody [asks](VxlanProbes::ask) whether it still works.
+//! Probes are not authenticated. An attacker who forges them can only shift traffic between the
+//! transports, and no probes are sent where a password rules out VXLAN.
+//!
+//! A path is probed when it is added and on each call to [`VxlanProbes::verify`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -19,70 +20,73 @@ use super::offload_probe::OffloadProber;
 use crate::datapath::tunnel::path::probe::Prober;
 use crate::types::{PeerId, Vni};
 
-/// The VNI of probes through VXLAN: no segment is given it.
+/// VNI reserved for probes. It is never assigned to a segment.
 pub const PROBE_VNI: Vni = Vni::LAST;
 
-/// The first bytes of each probe.
+/// Magic number at the start of every probe message.
 const MAGIC: [u8; 4] = *b"wvxp";
-/// The least time between two looks for probes that are overdue: there may be a thousand on their way.
-const PAUSE: Duration = Duration::from_millis(20);
-/// The longest wait for a probe, and so until the thread notices that it is to end.
-const IDLE: Duration = Duration::from_secs(2);
-/// The pause after the wire has failed.
-const RETRY: Duration = Duration::from_millis(100);
-/// How long probes that began anew may take to be answered.
-const BEGIN: Duration = Duration::from_secs(2);
-/// How long an answer proves that a peer is reached, although the peer seems not to be answered itself.
-const PROOF: Duration = Duration::from_secs(5);
-/// Bytes of the largest probe: Ethernet's jumbo frames.
-pub const LARGEST: u16 = 9216;
-/// What distinguishes the numbers of probes with offloads from those of the others.
+/// Minimum interval between scans for timed-out probes, of which a thousand may be in flight.
+const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum time to block waiting for a probe. Also bounds how long the thread takes to shut down.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay after a receive error.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long the previous result is kept after probing of a peer restarts.
+const RESTART_HOLD_TIME: Duration = Duration::from_secs(2);
+/// How long after a reply the path is assumed to work, even if the peer's probes suggest that our
+/// packets are not reaching it.
+const REPLY_VALIDITY: Duration = Duration::from_secs(5);
+/// Maximum probe size in bytes (an Ethernet jumbo frame).
+pub const MAX_PROBE_SIZE: u16 = 9216;
+/// Sequence number bit that marks offloaded probes.
 const OFFLOADED: u64 = 1 << 31;
 
-/// What carries probes to peers and from them.
-pub trait Wire: Send + 'static {
-    /// Sends a probe to a peer, as a frame of this size if it fits in. With `offloads` it is sent as a container's TCP
-    /// segment is sent: twice as large as such a frame can be, its checksum and its cutting into two frames left to the
-    /// network card.
+/// Sends probes to peers and receives theirs.
+pub trait ProbeIo: Send + 'static {
+    /// Sends a probe to a peer, padded to a frame of `size` bytes.
+    ///
+    /// With `offloads`, the probe is sent like a container's TCP traffic: as one double-size packet
+    /// that the NIC must checksum and segment into two frames.
     ///
     /// # Errors
-    /// `EMSGSIZE` when this host's own device does not take that much, `Unsupported` when its kernel takes no such
-    /// packets.
+    /// Returns `EMSGSIZE` if the frame exceeds the local device's MTU, and `Unsupported` if the
+    /// kernel does not accept offloaded packets.
     fn send(&mut self, to: PeerId, probe: &Message, size: u16, offloads: bool) -> io::Result<()>;
 
-    /// Waits for a probe, up to this long; returns whose it is as well.
+    /// Waits up to `timeout` for a message and returns it along with its sender.
     ///
     /// # Errors
-    /// `WouldBlock` when none came.
-    fn receive(&mut self, time_limit: Duration) -> io::Result<(Message, PeerId)>;
+    /// Returns `WouldBlock` if no message arrived.
+    fn receive(&mut self, timeout: Duration) -> io::Result<(Message, PeerId)>;
 
-    /// Returns a function by which another thread ends the current or the next wait of [`receive`](Self::receive).
+    /// Returns a function that interrupts the current or next [`receive`](Self::receive) from
+    /// another thread.
     fn waker(&self) -> Box<dyn Fn() + Send + Sync>;
 }
 
-/// A probe or its answer.
+/// A probe or a probe reply.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Message {
-    /// The number of the probe.
+    /// Sequence number, echoed in the reply.
     pub seq: u64,
-    /// Whether this is the answer to a probe.
-    pub answer: bool,
+    /// `true` for a reply, `false` for a probe.
+    pub is_reply: bool,
 }
 
 impl Message {
-    /// Bytes of a message.
+    /// Encoded length in bytes.
     pub const LEN: usize = 16;
 
-    /// The message's bytes, without padding.
+    /// Encodes the message without padding.
     pub fn encode(&self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
         bytes[..4].copy_from_slice(&MAGIC);
-        bytes[4] = u8::from(self.answer);
+        bytes[4] = u8::from(self.is_reply);
         bytes[8..].copy_from_slice(&self.seq.to_be_bytes());
         bytes
     }
 
-    /// Reads a message; `None` when it is not one.
+    /// Decodes a message, or returns `None` if `bytes` does not start with a valid one.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
         let bytes: &[u8; Self::LEN] = bytes.first_chunk()?;
         if bytes[..4] != MAGIC || bytes[4] > 1 {
@@ -90,106 +94,106 @@ impl Message {
         }
         Some(Self {
             seq: u64::from_be_bytes(*bytes.last_chunk()?),
-            answer: bytes[4] == 1,
+            is_reply: bytes[4] == 1,
         })
     }
 }
 
-/// How VXLAN to a peer is probed.
+/// Parameters for probing one peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Target {
     /// The peer's underlay address.
     pub address: IpAddr,
-    /// Bytes of the largest frame that containers exchange with it.
+    /// Size of the largest frame that containers exchange with the peer, in bytes.
     pub size: u16,
-    /// A number that changes when earlier findings no longer hold.
+    /// Changing this value invalidates earlier results and restarts probing.
     pub generation: u64,
 }
 
-/// The findings about VXLAN to one peer.
+/// The state of VXLAN to one peer, as measured by probes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Finding {
-    /// Since when probes have been answered without a break.
-    pub answered_since: Option<Instant>,
-    /// Whether probes of full size are answered, as far as that is known.
+pub struct ProbeResult {
+    /// Start of the current period of uninterrupted replies, or `None` if the path is down.
+    pub alive_since: Option<Instant>,
+    /// Whether full-size probes get through. Assumed to be `true` until disproved.
     pub full_size: bool,
-    /// Since when packets have arrived intact whose checksums are left to the network card; `None`
-    /// while they do not.
+    /// Time since which offloaded packets have arrived intact, or `None` if they do not.
     pub intact_since: Option<Instant>,
 }
 
 enum Command {
     Set(BTreeMap<PeerId, Target>),
-    Ask(BTreeSet<PeerId>),
+    Verify(BTreeSet<PeerId>),
 }
 
-/// The running probes; they stop soon after this is dropped.
+/// Handle to the probe thread, which exits shortly after the handle is dropped.
 pub struct VxlanProbes {
     commands: Sender<Command>,
     wake: Box<dyn Fn() + Send + Sync>,
 }
 
 impl VxlanProbes {
-    /// Probes over this wire. `output` is told each change, and must not wait.
+    /// Starts the probe thread. `output` is called whenever a result changes and must not block.
     ///
     /// # Errors
-    /// When the kernel gives no thread.
+    /// Fails if the thread cannot be spawned.
     pub fn start(
-        wire: impl Wire,
-        output: impl Fn(PeerId, Finding) + Send + 'static,
+        link: impl ProbeIo,
+        output: impl Fn(PeerId, ProbeResult) + Send + 'static,
     ) -> io::Result<Self> {
         let (commands, queue) = channel();
-        let wake = wire.waker();
-        let state = State {
-            wire,
+        let wake = link.waker();
+        let state = ProbeThread {
+            link,
             peers: BTreeMap::new(),
-            busy: BTreeSet::new(),
+            active: BTreeSet::new(),
             started: 0,
             output: Box::new(output),
         };
-        let thread = thread::Builder::new().name("weave-vxlan".to_owned());
-        thread.spawn(move || state.run(&queue))?;
+        thread::Builder::new()
+            .name("weave-vxlan".to_owned())
+            .spawn(move || state.run(&queue))?;
         Ok(Self { commands, wake })
     }
 
-    /// Probes exactly these peers: from the beginning where one is probed in another way than before.
+    /// Replaces the set of probed peers. Probing restarts for any peer whose target has changed.
     pub fn set(&self, peers: BTreeMap<PeerId, Target>) {
         self.command(Command::Set(peers));
     }
 
-    /// Finds out whether VXLAN still reaches these peers, as far as they are probed.
-    pub fn ask(&self, peers: BTreeSet<PeerId>) {
-        self.command(Command::Ask(peers));
+    /// Checks that VXLAN still reaches these peers. Peers that are not being probed are ignored.
+    pub fn verify(&self, peers: BTreeSet<PeerId>) {
+        self.command(Command::Verify(peers));
     }
 
     fn command(&self, command: Command) {
-        // The thread ends only when the sending half is gone.
+        // Cannot fail: the thread runs until the sender is dropped.
         let _ = self.commands.send(command);
         (self.wake)();
     }
 }
 
-struct State<W> {
-    wire: W,
+struct ProbeThread<W> {
+    link: W,
     peers: BTreeMap<PeerId, Peer>,
-    /// Those peers to which a probe is to be sent, or is on its way.
-    busy: BTreeSet<PeerId>,
+    /// Peers with a probe that is due or in flight.
+    active: BTreeSet<PeerId>,
     started: u64,
-    output: Box<dyn Fn(PeerId, Finding) + Send>,
+    output: Box<dyn Fn(PeerId, ProbeResult) + Send>,
 }
 
 struct Peer {
     target: Target,
     prober: Prober,
     offload: OffloadProber,
-    /// When it answered last.
-    answered_at: Option<Instant>,
-    told: Finding,
-    /// Until when the last finding is kept, because probes that began anew have not shown enough yet.
-    hold: Instant,
+    /// Time of the last reply.
+    last_reply: Option<Instant>,
+    reported: ProbeResult,
+    /// Until this time the previous result stands, because restarted probing is still inconclusive.
+    hold_until: Instant,
 }
 
-impl<W: Wire> State<W> {
+impl<W: ProbeIo> ProbeThread<W> {
     fn run(mut self, commands: &Receiver<Command>) {
         let mut due = Instant::now();
         loop {
@@ -204,19 +208,21 @@ impl<W: Wire> State<W> {
                 Err(TryRecvError::Disconnected) => return,
             }
             if due <= now {
-                let busy = std::mem::take(&mut self.busy).into_iter();
-                let timeouts = busy.filter_map(|id| self.work(id, now));
-                due = timeouts.fold(now + IDLE, Instant::min).max(now + PAUSE);
+                let active = std::mem::take(&mut self.active).into_iter();
+                let timeouts = active.filter_map(|id| self.drive_peer(id, now));
+                due = timeouts
+                    .fold(now + IDLE_TIMEOUT, Instant::min)
+                    .max(now + MIN_SCAN_INTERVAL);
             }
-            match self.wire.receive(due.saturating_duration_since(now)) {
+            match self.link.receive(due.saturating_duration_since(now)) {
                 Ok((probe, from)) => {
                     let now = Instant::now();
                     self.handle_probe(probe, from, now);
-                    due = self.work(from, now).map_or(due, |at| at.min(due));
+                    due = self.drive_peer(from, now).map_or(due, |at| at.min(due));
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-                // The device may have gone down; it must not keep a processor busy.
-                Err(_) => thread::sleep(RETRY),
+                // The device may be down. Sleep to avoid a busy loop.
+                Err(_) => thread::sleep(RETRY_DELAY),
             }
         }
     }
@@ -230,25 +236,30 @@ impl<W: Wire> State<W> {
                     if before.is_some_and(|before| before.target == target) {
                         continue;
                     }
-                    let told = before.map_or_else(Finding::default, |before| before.told);
+                    let reported =
+                        before.map_or_else(ProbeResult::default, |before| before.reported);
                     self.started += 1;
                     let state = Peer {
                         target,
-                        prober: Prober::new(self.started << 32, target.size.min(LARGEST), now),
+                        prober: Prober::new(
+                            self.started << 32,
+                            target.size.min(MAX_PROBE_SIZE),
+                            now,
+                        ),
                         offload: OffloadProber::new(self.started << 32 | OFFLOADED),
-                        answered_at: None,
-                        told,
-                        hold: now + BEGIN,
+                        last_reply: None,
+                        reported,
+                        hold_until: now + RESTART_HOLD_TIME,
                     };
                     self.peers.insert(id, state);
-                    self.busy.insert(id);
+                    self.active.insert(id);
                 }
             }
-            Command::Ask(peers) => {
+            Command::Verify(peers) => {
                 for id in peers {
                     if let Some(peer) = self.peers.get_mut(&id) {
-                        peer.ask(now);
-                        self.busy.insert(id);
+                        peer.verify(now);
+                        self.active.insert(id);
                     }
                 }
             }
@@ -256,80 +267,86 @@ impl<W: Wire> State<W> {
     }
 
     fn handle_probe(&mut self, message: Message, from: PeerId, now: Instant) {
-        if !message.answer {
-            let answer = Message {
-                answer: true,
+        if !message.is_reply {
+            let reply = Message {
+                is_reply: true,
                 ..message
             };
-            let _ = self.wire.send(from, &answer, 0, false);
+            let _ = self.link.send(from, &reply, 0, false);
         }
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
         };
         let plain = message.seq & OFFLOADED == 0;
-        if message.answer {
-            match plain {
-                true => peer.prober.handle_answer(message.seq, now),
-                false => peer.offload.handle_answer(message.seq, now),
+        if message.is_reply {
+            if plain {
+                peer.prober.handle_reply(message.seq, now);
+            } else {
+                peer.offload.handle_reply(message.seq, now);
             }
-            peer.answered_at = Some(now);
+            peer.last_reply = Some(now);
         } else {
-            // A peer that gets answers sends no plain ones, see `Peer::ask`: it may be that none get through. And
-            // what this host sent before the peer was ready got no answer.
-            let proof = |at: Instant| now.saturating_duration_since(at) < PROOF;
-            if (!plain && peer.prober.alive()) || peer.answered_at.is_some_and(proof) {
+            // A peer that receives replies sends only offloaded probes (see `Peer::verify`), so a
+            // plain probe suggests that our packets are being lost. Also probe again if the path
+            // looks down, because our earlier probes may have arrived before the peer was ready.
+            let is_recent = |at: Instant| now.saturating_duration_since(at) < REPLY_VALIDITY;
+            if (!plain && peer.prober.alive()) || peer.last_reply.is_some_and(is_recent) {
                 return;
             }
-            peer.ask(now);
+            peer.verify(now);
         }
     }
 
-    /// Sends what is due to a peer and tells what changed; returns when there is something to do for it again.
-    fn work(&mut self, id: PeerId, now: Instant) -> Option<Instant> {
+    /// Sends any due probes to a peer and reports a changed result. Returns the peer's next
+    /// deadline.
+    fn drive_peer(&mut self, id: PeerId, now: Instant) -> Option<Instant> {
         let peer = self.peers.get_mut(&id)?;
-        peer.probe(id, &mut self.wire, now);
-        if let Some(finding) = peer.finding(now) {
-            (self.output)(id, finding);
+        peer.probe(id, &mut self.link, now);
+        if let Some(result) = peer.result(now) {
+            (self.output)(id, result);
         }
         let timeout = peer.poll_timeout()?;
-        self.busy.insert(id);
+        self.active.insert(id);
         Some(timeout)
     }
 }
 
 impl Peer {
-    /// Asks the path as containers would use it, which proves as much as other probes. Those are needed where
-    /// such a probe gets no answer.
-    fn ask(&mut self, now: Instant) {
+    /// Verifies the path with an offloaded probe. That is sufficient on a healthy path, so plain
+    /// probes are added only if the path is not known to be fully working.
+    fn verify(&mut self, now: Instant) {
         let works = self.prober.alive() && self.prober.full_size() == Some(true);
         if !(works && self.offload.intact_since().is_some()) {
-            self.prober.ask(now);
+            self.prober.verify(now);
         }
-        self.offload.ask();
+        self.offload.verify();
     }
 
-    fn probe(&mut self, id: PeerId, wire: &mut impl Wire, now: Instant) {
+    fn probe(&mut self, id: PeerId, link: &mut impl ProbeIo, now: Instant) {
         let (prober, offload) = (&mut self.prober, &mut self.offload);
         prober.handle_timeout(now);
-        if offload.handle_timeout(prober.answered(), prober.rtt(), now) {
+        if offload.handle_timeout(prober.last_acked(), prober.rtt(), now) {
             prober.handle_silence(now);
         }
         if prober.alive()
             && let Some(seq) = offload.poll_transmit(now)
         {
-            let message = Message { seq, answer: false };
-            let sent = wire.send(id, &message, prober.mtu(), true);
+            let message = Message {
+                seq,
+                is_reply: false,
+            };
+            let sent = link.send(id, &message, prober.mtu(), true);
             if sent.is_err_and(|error| error.kind() == io::ErrorKind::Unsupported) {
                 offload.handle_unsupported(now);
-                prober.ask(now);
+                prober.verify(now);
             }
         }
         while let Some(request) = prober.poll_transmit(now) {
             let message = Message {
                 seq: request.seq,
-                answer: false,
+                is_reply: false,
             };
-            let sent = wire.send(id, &message, request.size, false);
+            let sent = link.send(id, &message, request.size, false);
             let too_large = Some(nix::libc::EMSGSIZE);
             if sent.is_err_and(|error| error.raw_os_error() == too_large) {
                 prober.handle_too_large(request.seq, now);
@@ -337,36 +354,37 @@ impl Peer {
         }
     }
 
-    /// What is to be told, if that has changed.
-    fn finding(&mut self, now: Instant) -> Option<Finding> {
-        let (answered_since, full_size) = (self.prober.alive_since(), self.prober.full_size());
+    /// Returns the current result if it differs from the last one reported.
+    fn result(&mut self, now: Instant) -> Option<ProbeResult> {
+        let (alive_since, full_size) = (self.prober.alive_since(), self.prober.full_size());
         let settled = self.offload.settled();
-        // A host without processor time answers late. What is answered at all works, until it is found out that it
-        // does not.
-        let finding = Finding {
-            answered_since,
+        // A CPU-starved host replies late. If the path replies at all, assume that it works fully
+        // until a probe shows otherwise.
+        let result = ProbeResult {
+            alive_since,
             full_size: full_size.unwrap_or(true),
-            intact_since: match settled {
-                true => self.offload.intact_since(),
-                false => answered_since,
+            intact_since: if settled {
+                self.offload.intact_since()
+            } else {
+                alive_since
             },
         };
         if full_size == Some(true) && settled {
-            self.hold = now;
+            self.hold_until = now;
         }
-        if finding == self.told || now < self.hold {
+        if result == self.reported || now < self.hold_until {
             return None;
         }
-        self.told = finding;
-        Some(finding)
+        self.reported = result;
+        Some(result)
     }
 
-    /// When there is something to do, if no answer comes and nobody asks.
+    /// Returns the next deadline, assuming that no reply or verification request arrives first.
     fn poll_timeout(&self) -> Option<Instant> {
-        let differs = self.told.answered_since != self.prober.alive_since();
-        let hold = differs.then_some(self.hold);
+        let differs = self.reported.alive_since != self.prober.alive_since();
+        let hold_until = differs.then_some(self.hold_until);
         let probes = [self.prober.poll_timeout(), self.offload.poll_timeout()];
-        probes.into_iter().chain([hold]).flatten().min()
+        probes.into_iter().chain([hold_until]).flatten().min()
     }
 }
 
@@ -376,40 +394,40 @@ mod tests {
 
     use super::*;
 
-    /// One end of a wire between two peers.
-    struct End {
+    /// One end of an in-memory link between two peers.
+    struct LinkEnd {
         peer: PeerId,
         to: Sender<Message>,
         from: Receiver<Message>,
     }
 
-    impl Wire for End {
+    impl ProbeIo for LinkEnd {
         fn send(&mut self, _: PeerId, probe: &Message, _: u16, _: bool) -> io::Result<()> {
             let gone = |_| io::ErrorKind::NotConnected.into();
             self.to.send(*probe).map_err(gone)
         }
 
-        fn receive(&mut self, time_limit: Duration) -> io::Result<(Message, PeerId)> {
-            let probe = self.from.recv_timeout(time_limit.min(PAUSE));
+        fn receive(&mut self, timeout: Duration) -> io::Result<(Message, PeerId)> {
+            let probe = self.from.recv_timeout(timeout.min(MIN_SCAN_INTERVAL));
             let probe = probe.map_err(|_| io::Error::from(io::ErrorKind::WouldBlock))?;
             Ok((probe, self.peer))
         }
 
-        /// No wait is long.
+        /// No wakeup is needed, because `receive` only blocks briefly.
         fn waker(&self) -> Box<dyn Fn() + Send + Sync> {
             Box::new(|| ())
         }
     }
 
     #[test]
-    fn what_gets_through_is_found_and_its_end_is_noticed() {
+    fn detects_a_working_path_and_its_failure() {
         let (one, two) = (PeerId::from_bytes([1; 16]), PeerId::from_bytes([2; 16]));
         let ((to_one, at_one), (to_two, at_two)) = (channel(), channel());
-        let end = |peer, to, from| End { peer, to, from };
-        let (found, findings) = channel();
-        let answering = VxlanProbes::start(end(one, to_one, at_two), |_, _| {}).unwrap();
-        let report = move |_, finding| {
-            let _ = found.send(finding);
+        let end = |peer, to, from| LinkEnd { peer, to, from };
+        let (found, results) = channel();
+        let responder = VxlanProbes::start(end(one, to_one, at_two), |_, _| {}).unwrap();
+        let report = move |_, result| {
+            let _ = found.send(result);
         };
         let probing = VxlanProbes::start(end(two, to_two, at_one), report).unwrap();
         let target = Target {
@@ -419,21 +437,22 @@ mod tests {
         };
         probing.set([(two, target)].into());
         let next = || {
-            let mut turns = (0..600).map(|_| {
-                probing.ask(BTreeSet::from([two]));
-                findings.recv_timeout(Duration::from_millis(100)).ok()
-            });
-            turns.find_map(|finding| finding).unwrap()
+            (0..600)
+                .find_map(|_| {
+                    probing.verify(BTreeSet::from([two]));
+                    results.recv_timeout(Duration::from_millis(100)).ok()
+                })
+                .unwrap()
         };
-        while next().answered_since.is_none() {}
-        drop(answering);
-        while next().answered_since.is_some() {}
+        while next().alive_since.is_none() {}
+        drop(responder);
+        while next().alive_since.is_some() {}
     }
 
     proptest! {
         #[test]
-        fn messages_survive_the_wire(seq: u64, answer: bool) {
-            let message = Message { seq, answer };
+        fn message_round_trips(seq: u64, is_reply: bool) {
+            let message = Message { seq, is_reply };
             prop_assert_eq!(Message::decode(&message.encode()), Some(message));
         }
 

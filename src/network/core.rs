@@ -31,7 +31,7 @@ use super::{
     EXPOSED, EndpointSpec, EndpointsByNetwork, HOST, Joined, JoinedEndpoints, NetworkError,
     NetworkSpec, SharedPeers, VNI_OPTION,
 };
-use crate::datapath::{Goal, Inventory, PortSpec, SegmentSpec, Via, port_name};
+use crate::datapath::{DesiredState, Inventory, PortSpec, SegmentSpec, Via, port_name};
 use crate::gather::Gather;
 use crate::mesh::{Key, Kind, MeshEvent};
 use crate::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId, Vni};
@@ -91,7 +91,7 @@ pub(super) enum Action {
     /// Publishes a record in the mesh.
     Publish(Key, Option<Bytes>),
     /// Bring devices into a state.
-    Devices(Goal),
+    Devices(DesiredState),
     /// Write down in a moment what [`Core::take_ways`] returns then.
     Remember,
     /// Tell who takes part in segments of this host.
@@ -232,7 +232,7 @@ impl Core {
         self.actions.push_back(Action::Publish(key, value));
     }
 
-    fn want(&mut self, goal: Goal) {
+    fn want(&mut self, goal: DesiredState) {
         self.actions.push_back(Action::Devices(goal));
     }
 
@@ -249,7 +249,7 @@ impl Core {
         let mut used: BTreeMap<_, _> = used.map(|(id, _)| (port_name(id), id.clone())).gather();
         for port in &inventory.ports {
             if used.remove(port).is_none() {
-                self.want(Goal::NoPort(port.clone()));
+                self.want(DesiredState::NoPort(port.clone()));
             }
         }
         for gone in used.into_values() {
@@ -259,7 +259,7 @@ impl Core {
         self.drop_unused_global_networks(|_| true);
         let tags: BTreeSet<_> = self.segments.keys().map(SegmentId::tag).gather();
         for tag in inventory.segments.difference(&tags) {
-            self.want(Goal::NoSegment(*tag));
+            self.want(DesiredState::NoSegment(*tag));
         }
     }
 
@@ -339,7 +339,7 @@ impl Core {
                 self.segments.remove(&name);
                 self.unshared = true;
                 self.changes.remove(&name);
-                self.want(Goal::NoSegment(name.tag()));
+                self.want(DesiredState::NoSegment(name.tag()));
                 self.publish(SegmentRecord::key(&name), None);
             } else {
                 self.refresh_segment(&name);
@@ -445,9 +445,9 @@ impl Core {
     ) -> Result<(), NetworkError> {
         let tag = made.id.tag();
         match self.segment_spec(&made.id) {
-            Some(now) if now != *made => self.want(Goal::Segment(now)),
+            Some(now) if now != *made => self.want(DesiredState::Segment(now)),
             None if self.segments.keys().all(|name| name.tag() != tag) => {
-                self.want(Goal::NoSegment(tag));
+                self.want(DesiredState::NoSegment(tag));
             }
             _ => {}
         }
@@ -455,7 +455,7 @@ impl Core {
         if endpoint.is_some_and(|endpoint| endpoint.sandbox.is_some()) {
             return Ok(());
         }
-        self.want(Goal::NoPort(port_name(id)));
+        self.want(DesiredState::NoPort(port_name(id)));
         Err(NetworkError::UnknownEndpoint(id.clone()))
     }
 
@@ -467,7 +467,7 @@ impl Core {
             && let Some(network) = self.networks.get(&endpoint.spec.network)
         {
             let (mac, addresses) = (endpoint.assigned_mac, endpoint.addresses());
-            self.want(Goal::Announced(segment_of(network), mac, addresses));
+            self.want(DesiredState::Announced(segment_of(network), mac, addresses));
         }
     }
 
@@ -482,7 +482,7 @@ impl Core {
             && endpoint.sandbox.take().is_some()
         {
             endpoint.routes.clear();
-            self.want(Goal::NoPort(port_name(id)));
+            self.want(DesiredState::NoPort(port_name(id)));
         }
     }
 
@@ -608,7 +608,7 @@ impl Core {
         if self.is_current
             && let Some((name, forwarding)) = self.next_forwarding()
         {
-            return Some(Action::Devices(Goal::Forwarding(name, forwarding)));
+            return Some(Action::Devices(DesiredState::Forwarding(name, forwarding)));
         }
         // What was learned may have been given up.
         self.actions.pop_front()
@@ -700,7 +700,7 @@ impl Core {
             return;
         };
         if endpoint.sandbox.is_some() {
-            self.want(Goal::NoPort(port_name(id)));
+            self.want(DesiredState::NoPort(port_name(id)));
         }
         self.publish(EndpointRecord::key(id), None);
         if let Some(name) = self.networks.get(&endpoint.spec.network).map(segment_of) {

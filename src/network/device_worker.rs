@@ -10,12 +10,12 @@ use tokio::sync::Notify;
 use tracing::{info, warn};
 
 use self::work::{Job, Outcome, Subject, Work};
-use crate::datapath::{Datapath, DatapathError, Goal, PortSpec, port_name};
+use crate::datapath::{Datapath, DatapathError, DesiredState, PortSpec, port_name};
 use crate::lock::Mutex;
 use crate::task;
 
 /// Brings devices into a state, whatever the datapath is.
-type Apply = dyn Fn(Goal) -> task::Work<Result<(), DatapathError>> + Send + Sync;
+type Apply = dyn Fn(DesiredState) -> task::Work<Result<(), DatapathError>> + Send + Sync;
 
 /// The way to the task that works.
 pub(super) struct DeviceWorker(Arc<Shared>);
@@ -53,7 +53,7 @@ impl DeviceWorker {
     }
 
     /// Brings devices into a state, instead of one that was asked for before.
-    pub(super) fn add(&self, goal: Goal) {
+    pub(super) fn add(&self, goal: DesiredState) {
         self.0.state().work.add(goal, Instant::now());
         self.0.wake.notify_one();
     }
@@ -68,7 +68,10 @@ impl DeviceWorker {
         self.0.until(is_free).await;
         // The removal may have failed meanwhile.
         self.0.state().work.cancel(&port);
-        let (devices, port) = (Goal::Segment(spec.segment.clone()), Goal::Port(spec));
+        let (devices, port) = (
+            DesiredState::Segment(spec.segment.clone()),
+            DesiredState::Port(spec),
+        );
         if (self.0.apply)(port.clone()).await.is_ok() {
             return Ok(());
         }
@@ -170,7 +173,7 @@ mod tests {
             vxlan: true,
         };
         datapath
-            .apply(Goal::Segment(in_clear.clone()))
+            .apply(DesiredState::Segment(in_clear.clone()))
             .await
             .unwrap();
         let encrypted = SegmentSpec {
@@ -178,7 +181,7 @@ mod tests {
             ..in_clear
         };
         // The worker gets no turn before the container is plugged in.
-        worker.add(Goal::Segment(encrypted.clone()));
+        worker.add(DesiredState::Segment(encrypted.clone()));
         let port = PortSpec {
             endpoint: "e1".parse().unwrap(),
             segment: encrypted.clone(),

@@ -1,5 +1,7 @@
-//! Hosts and containers made of namespaces: hosts on one underlay, containers plugged into their
-//! datapaths. Everything is gone when the lab is dropped.
+//! Test fixture that builds hosts and containers from network namespaces.
+//!
+//! The hosts share one underlay bridge, and each runs a real datapath. Dropping the lab removes
+//! everything.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd};
@@ -11,8 +13,8 @@ use std::time::{Duration, Instant};
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use weave_net::datapath::{
-    Datapath, DatapathConfig, Forwarding, Goal, HostDatapath, NAMESPACE, PortSpec, SegmentSpec,
-    Via, host_name, port_name,
+    Datapath, DatapathConfig, DesiredState, Forwarding, HostDatapath, NAMESPACE, PortSpec,
+    SegmentSpec, Via, host_name, port_name,
 };
 use weave_net::linux::link::VethSpec;
 use weave_net::linux::netlink::Netlink;
@@ -21,12 +23,12 @@ use weave_net::linux::packet::PacketSocket;
 use weave_net::types::{EndpointId, Mac, SegmentId};
 
 pub const VXLAN_PORT: u16 = 6784;
-/// How long to wait for what must come.
-pub const SOON: Duration = Duration::from_secs(60);
-/// How long to wait for what must not come.
-pub const A_WHILE: Duration = Duration::from_millis(150);
-/// An EtherType for experiments (IEEE 802, local experimental 1).
-const EXPERIMENT: [u8; 2] = [0x88, 0xb5];
+/// Timeout for events that are expected to happen.
+pub const TIMEOUT: Duration = Duration::from_secs(60);
+/// How long to watch for events that must not happen.
+pub const QUIET_PERIOD: Duration = Duration::from_millis(150);
+/// IEEE 802 local experimental EtherType 1.
+const ETHERTYPE_EXPERIMENTAL: [u8; 2] = [0x88, 0xb5];
 
 pub struct Lab {
     pub hosts: Vec<Host>,
@@ -75,9 +77,10 @@ impl Lab {
                 peer_mtu: mtu,
             };
             netlink.add_veth(&port).unwrap();
-            let address: IpAddr = match ipv6 {
-                false => [198, 51, 100, number].into(),
-                true => format!("2001:db8::{number}").parse().unwrap(),
+            let address: IpAddr = if ipv6 {
+                format!("2001:db8::{number}").parse().unwrap()
+            } else {
+                [198, 51, 100, number].into()
             };
             let prefix = if ipv6 { "64 nodad" } else { "24" };
             ip(
@@ -93,47 +96,48 @@ impl Lab {
         }
     }
 
-    /// Sets the segment up on all hosts.
+    /// Sets up the segment on all hosts.
     pub async fn ensure(&self, spec: &SegmentSpec) {
         for host in &self.hosts {
             host.datapath
-                .apply(Goal::Segment(spec.clone()))
+                .apply(DesiredState::Segment(spec.clone()))
                 .await
                 .unwrap();
         }
     }
 
-    /// Tells all hosts where the containers of a segment are.
+    /// Installs forwarding entries for `containers` on all hosts.
     pub async fn connect(&self, segment: &SegmentId, containers: &[&Container]) {
         for (number, host) in self.hosts.iter().enumerate() {
             let forwarding = self.forwarding(segment, number, containers);
             let set = host
                 .datapath
-                .apply(Goal::Forwarding(segment.clone(), forwarding));
+                .apply(DesiredState::Forwarding(segment.clone(), forwarding));
             set.await.unwrap();
         }
     }
 
-    /// Where one host sends frames for the containers of a segment.
+    /// Returns the forwarding state that `host` needs to reach the segment's remote containers.
     pub fn forwarding(
         &self,
         segment: &SegmentId,
         host: usize,
         containers: &[&Container],
     ) -> Forwarding {
-        let away = || {
-            let members = containers.iter().filter(|c| c.segment == *segment);
-            members.filter(|c| c.host != host)
+        let remote = || {
+            containers
+                .iter()
+                .filter(|c| c.segment == *segment && c.host != host)
         };
         let via = |c: &&&Container| Via::Vxlan(self.hosts[c.host].address);
         Forwarding {
-            unicast: away().map(|c| (c.mac, via(&c))).collect(),
-            flood: Arc::new(away().map(|c| via(&c)).collect()),
+            unicast: remote().map(|c| (c.mac, via(&c))).collect(),
+            flood: Arc::new(remote().map(|c| via(&c)).collect()),
             ..Forwarding::default()
         }
     }
 
-    /// Starts a container as Docker does.
+    /// Simulates Docker starting a container.
     pub async fn run(&self, host: usize, spec: &SegmentSpec, ip: [u8; 4]) -> Container {
         let mac = Mac::of_ip(ip.into());
         self.run_with_mac(host, spec, ip, mac).await
@@ -154,7 +158,7 @@ impl Lab {
             mtu: spec.mtu,
         };
         let datapath = &self.hosts[host].datapath;
-        datapath.apply(Goal::Port(port)).await.unwrap();
+        datapath.apply(DesiredState::Port(port)).await.unwrap();
         let interface = host_name(&endpoint);
         let namespace = NetNs::anonymous().unwrap();
         let there = format!(
@@ -186,11 +190,14 @@ impl Lab {
         }
     }
 
-    /// Stops a container as Docker does.
+    /// Simulates Docker stopping a container.
     pub async fn stop(&self, container: Container) {
         let datapath = &self.hosts[container.host].datapath;
         let port = port_name(&container.endpoint);
-        datapath.apply(Goal::NoPort(port.clone())).await.unwrap();
+        datapath
+            .apply(DesiredState::NoPort(port.clone()))
+            .await
+            .unwrap();
     }
 }
 
@@ -206,17 +213,17 @@ impl Host {
         }
     }
 
-    /// Lets the daemon die and start anew.
+    /// Simulates a daemon restart.
     pub fn restart(&mut self) {
         self.datapath = open(&self.namespace, &self.run_dir);
     }
 
-    /// The names of the devices in the host's namespace.
+    /// Returns the names of the devices in the host namespace.
     pub fn links(&self) -> Vec<String> {
         links(&self.namespace)
     }
 
-    /// Listens on the underlay.
+    /// Starts capturing frames on the underlay interface.
     pub fn tap(&self) -> PacketSocket {
         listen(&self.namespace, "eth0")
     }
@@ -231,10 +238,10 @@ impl Drop for Host {
 impl Container {
     pub fn udp(&self) -> UdpSocket {
         let address = (Ipv4Addr::UNSPECIFIED, 7);
-        // A process that another test is just starting may still hold the last one.
+        // A child process forked by another test may briefly hold the previous socket open.
         let bind = || self.namespace.run(|| UdpSocket::bind(address).ok());
-        let socket = soon("the port is free", || bind().unwrap());
-        socket.set_read_timeout(Some(SOON)).unwrap();
+        let socket = wait_for("the port is free", || bind().unwrap());
+        socket.set_read_timeout(Some(TIMEOUT)).unwrap();
         socket
     }
 
@@ -242,12 +249,12 @@ impl Container {
         listen(&self.namespace, "eth0")
     }
 
-    /// Sends a frame that is not IP, from and to any address.
+    /// Sends a non-IP frame with arbitrary source and destination addresses.
     pub fn send_frame(&self, from: Mac, to: Mac, text: &str) {
         let frame = [
             &to.octets()[..],
             &from.octets(),
-            &EXPERIMENT,
+            &ETHERTYPE_EXPERIMENTAL,
             text.as_bytes(),
         ]
         .concat();
@@ -256,12 +263,12 @@ impl Container {
         socket.send(interface, &frame).unwrap();
     }
 
-    /// Whether a datagram reaches another container and is answered from there, however long that takes.
+    /// Returns `true` if a UDP round trip to `other` succeeds within the default timeout.
     pub fn reaches(&self, other: &Container) -> bool {
-        self.reaches_within(other, SOON)
+        self.reaches_within(other, TIMEOUT)
     }
 
-    /// Whether a datagram reaches another container, and the answer this one, each within this time.
+    /// Returns `true` if a UDP round trip to `other` succeeds within `limit` in each direction.
     pub fn reaches_within(&self, other: &Container, limit: Duration) -> bool {
         let (here, there) = (self.udp(), other.udp());
         let target = SocketAddr::from((other.ip, 7));
@@ -303,7 +310,7 @@ pub fn links(namespace: &NetNs) -> Vec<String> {
     links.into_iter().map(|link| link.name).collect()
 }
 
-/// Runs commands of `ip`, one a line, in a namespace; returns what the last one printed.
+/// Runs one `ip` command per line in `namespace`, and returns the output of the last one.
 pub fn ip(namespace: &NetNs, commands: &str) -> String {
     let mut printed = String::new();
     for command in commands.lines() {
@@ -319,31 +326,32 @@ pub fn ip(namespace: &NetNs, commands: &str) -> String {
     printed
 }
 
-/// Waits until a condition holds.
-pub fn soon<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
-    let deadline = Instant::now() + SOON;
+/// Polls `condition` until it returns `Some`. Panics on timeout.
+pub fn wait_for<T>(what: &str, mut condition: impl FnMut() -> Option<T>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         if let Some(value) = condition() {
             return value;
         }
-        assert!(Instant::now() < deadline, "waited in vain until {what}");
+        assert!(Instant::now() < deadline, "timed out waiting until {what}");
         thread::sleep(Duration::from_millis(1));
     }
 }
 
-/// Some milliseconds after both ends of a pair are up the kernel lets its bridge use it.
+/// Waits for a bridge port to start forwarding, which takes a few milliseconds after both ends of
+/// the veth pair are up.
 fn wait_for_port(namespace: &NetNs, port: &str) {
-    soon(&format!("{port} forwards"), || {
+    wait_for(&format!("{port} forwards"), || {
         let state = ip(namespace, &format!("-d link show {port}"));
         state.contains("state forwarding").then_some(())
     });
 }
 
-/// The next frame within this time.
-pub fn next_frame(socket: &PacketSocket, time_limit: Duration) -> Option<Vec<u8>> {
+/// Returns the next captured frame, or `None` on timeout.
+pub fn next_frame(socket: &PacketSocket, timeout: Duration) -> Option<Vec<u8>> {
     let mut ready = [PollFd::new(socket.as_fd(), PollFlags::POLLIN)];
-    let time_limit = PollTimeout::try_from(time_limit).unwrap();
-    if poll(&mut ready, time_limit).unwrap() == 0 {
+    let timeout = PollTimeout::try_from(timeout).unwrap();
+    if poll(&mut ready, timeout).unwrap() == 0 {
         return None;
     }
     let mut frame = vec![0; 65_536];
@@ -352,10 +360,9 @@ pub fn next_frame(socket: &PacketSocket, time_limit: Duration) -> Option<Vec<u8>
     Some(frame)
 }
 
-/// How many frames that contain this text come within this time; returns early with the first
-/// `enough`.
-pub fn count(socket: &PacketSocket, text: &str, enough: usize, time_limit: Duration) -> usize {
-    let deadline = Instant::now() + time_limit;
+/// Counts captured frames that contain `text`, until `enough` have arrived or the timeout expires.
+pub fn count(socket: &PacketSocket, text: &str, enough: usize, timeout: Duration) -> usize {
+    let deadline = Instant::now() + timeout;
     let mut found = 0;
     while found < enough
         && let Some(frame) = next_frame(socket, deadline.saturating_duration_since(Instant::now()))
@@ -366,7 +373,7 @@ pub fn count(socket: &PacketSocket, text: &str, enough: usize, time_limit: Durat
     found
 }
 
-/// Forbids a socket's packets to be fragmented, as `ping -M do` does.
+/// Sets the Don't Fragment flag on a socket's packets, like `ping -M do`.
 pub fn forbid_fragments(socket: &UdpSocket) {
     let value = libc::IP_PMTUDISC_DO;
     // SAFETY: the pointer and the length describe `value`, which outlives the call.

@@ -1,4 +1,6 @@
-//! The kernel's datapath between hosts that are namespaces. Needs root and iproute2, not Docker.
+//! Tests the kernel datapath between hosts simulated by network namespaces.
+//!
+//! Requires root and iproute2, but not Docker.
 
 mod lab;
 
@@ -8,11 +10,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use lab::{A_WHILE, Container, Lab, SOON, VXLAN_PORT, count, forbid_fragments, ip, links, soon};
-use weave_net::datapath::vxlan_probe::{Finding, Message, Target, VxlanProbes, Wire};
+use lab::{
+    Container, Lab, QUIET_PERIOD, TIMEOUT, VXLAN_PORT, count, forbid_fragments, ip, links, wait_for,
+};
+use weave_net::datapath::vxlan_probe::{Message, ProbeIo, ProbeResult, Target, VxlanProbes};
 use weave_net::datapath::{
-    Arrival, Datapath, DatapathError, Forwarding, Goal, Learned, PortSpec, SegmentSpec, Via, Ways,
-    host_name, mtu, port_name, tap_name,
+    Arrival, Datapath, DatapathError, DesiredState, Forwarding, Learned, MacTable, PortSpec,
+    SegmentSpec, Via, host_name, mtu, port_name, tap_name,
 };
 use weave_net::linux::fdb::{FdbEntry, MovePolicy};
 use weave_net::linux::netlink::Netlink;
@@ -30,29 +34,29 @@ fn segment(name: &str, vni: u32) -> SegmentSpec {
     }
 }
 
-fn devices(spec: &SegmentSpec) -> Goal {
-    Goal::Segment(spec.clone())
+fn devices(spec: &SegmentSpec) -> DesiredState {
+    DesiredState::Segment(spec.clone())
 }
 
-fn ways(spec: &SegmentSpec, forwarding: &Forwarding) -> Goal {
-    Goal::Forwarding(spec.id.clone(), forwarding.clone())
+fn forwarding_state(spec: &SegmentSpec, forwarding: &Forwarding) -> DesiredState {
+    DesiredState::Forwarding(spec.id.clone(), forwarding.clone())
 }
 
 #[tokio::test]
-async fn containers_of_a_segment_talk_here_and_there() {
+async fn containers_communicate_locally_and_across_hosts() {
     let (lab, web) = (Lab::new(2), segment("web", 100));
     lab.ensure(&web).await;
     let one = lab.run(0, &web, [10, 9, 0, 1]).await;
     let two = lab.run(0, &web, [10, 9, 0, 2]).await;
     let three = lab.run(1, &web, [10, 9, 0, 3]).await;
     lab.connect(&web.id, &[&one, &two, &three]).await;
-    // Addresses are asked for by ARP: broadcasts go across as well.
+    // Address resolution uses ARP, so this also tests broadcasts between hosts.
     assert!(one.reaches(&two));
     assert!(one.reaches(&three));
     assert!(three.reaches(&two));
     let carried = lab.hosts[0].datapath.vxlan_traffic().await.unwrap();
     let carried = carried[&web.id.tag()];
-    // The question for the address, and at least one ping of 64 bytes, either way.
+    // Expect an ARP packet and at least one data packet in each direction.
     assert!(carried.sent.packets >= 2 && carried.received.packets >= 2);
     assert!(carried.sent.bytes >= 98 && carried.received.bytes >= 98);
     assert_eq!(carried.dropped, 0);
@@ -73,11 +77,11 @@ async fn containers_of_a_segment_talk_here_and_there() {
 
     let tap = three.tap();
     one.send_frame(one.mac, three.mac, "not IP at all");
-    assert_eq!(count(&tap, "not IP at all", 1, SOON), 1);
+    assert_eq!(count(&tap, "not IP at all", 1, TIMEOUT), 1);
 }
 
 #[tokio::test]
-async fn the_underlay_may_be_ipv6() {
+async fn works_over_an_ipv6_underlay() {
     let (lab, web) = (Lab::with_underlay(2, 1500, true), segment("web", 101));
     lab.ensure(&web).await;
     let one = lab.run(0, &web, [10, 9, 0, 1]).await;
@@ -87,7 +91,7 @@ async fn the_underlay_may_be_ipv6() {
 }
 
 #[tokio::test]
-async fn what_came_from_one_host_never_goes_to_a_third() {
+async fn frames_from_one_host_are_never_forwarded_to_another() {
     let (lab, web) = (Lab::new(3), segment("web", 115));
     for (number, host) in (1..).zip(&lab.hosts) {
         let address = format!("addr add 2001:db8::{number}/64 nodad dev eth0");
@@ -97,7 +101,8 @@ async fn what_came_from_one_host_never_goes_to_a_third() {
     let one = lab.run(0, &web, [10, 9, 0, 1]).await;
     let two = lab.run(1, &web, [10, 9, 0, 2]).await;
     let three = lab.run(2, &web, [10, 9, 0, 3]).await;
-    // The first host reaches the second by IPv4 and the third by IPv6; those two are strangers.
+    // The first host reaches the second over IPv4 and the third over IPv6. Those two have no
+    // entries for each other.
     let v4 = |number: usize| Via::Vxlan(lab.hosts[number].address);
     let v6 = |number: u16| Via::Vxlan(Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, number).into());
     let known = [
@@ -112,19 +117,22 @@ async fn what_came_from_one_host_never_goes_to_a_third() {
             ..Forwarding::default()
         };
         let datapath = &lab.hosts[host].datapath;
-        datapath.apply(ways(&web, &forwarding)).await.unwrap();
+        datapath
+            .apply(forwarding_state(&web, &forwarding))
+            .await
+            .unwrap();
     }
     assert!(one.reaches(&two));
     assert!(one.reaches(&three));
     let (near, far) = (one.tap(), three.tap());
     two.send_frame(two.mac, BROADCAST, "to all");
     two.send_frame(two.mac, three.mac, "to all");
-    assert_eq!(count(&near, "to all", 1, SOON), 1);
-    assert_eq!(count(&far, "to all", 1, A_WHILE), 0);
+    assert_eq!(count(&near, "to all", 1, TIMEOUT), 1);
+    assert_eq!(count(&far, "to all", 1, QUIET_PERIOD), 0);
 }
 
 #[tokio::test]
-async fn segments_with_one_subnet_are_apart_even_for_forged_frames() {
+async fn segments_with_the_same_subnet_are_isolated_even_for_spoofed_frames() {
     let lab = Lab::new(2);
     let (red, blue) = (segment("red", 102), segment("blue", 103));
     lab.ensure(&red).await;
@@ -146,14 +154,14 @@ async fn segments_with_one_subnet_are_apart_even_for_forged_frames() {
         red_here.send_frame(red_here.mac, to, "forged");
         red_here.send_frame(blue_else.mac, to, "forged");
     }
-    assert!(count(&proof, "forged", 2, SOON) >= 2);
+    assert!(count(&proof, "forged", 2, TIMEOUT) >= 2);
     for tap in &taps {
-        assert_eq!(count(tap, "forged", 1, A_WHILE), 0);
+        assert_eq!(count(tap, "forged", 1, QUIET_PERIOD), 0);
     }
 }
 
 #[tokio::test]
-async fn the_largest_packet_fits_whatever_the_underlay() {
+async fn mtu_sized_packet_fits_any_underlay() {
     for underlay in [1400, 1500, 9000] {
         let lab = Lab::with_underlay(2, underlay, false);
         let peer = lab.hosts[1].address;
@@ -169,7 +177,7 @@ async fn the_largest_packet_fits_whatever_the_underlay() {
         lab.connect(&web.id, &[&one, &two]).await;
         let (here, there) = (one.udp(), two.udp());
         forbid_fragments(&here);
-        // 28 bytes are IP's and UDP's headers.
+        // The IP and UDP headers take 28 bytes.
         let payload = vec![1; usize::from(web.mtu) - 28];
         here.send_to(&payload, (two.ip, 7)).unwrap();
         let mut buffer = vec![0; 65_536];
@@ -183,7 +191,7 @@ async fn the_largest_packet_fits_whatever_the_underlay() {
 }
 
 #[tokio::test]
-async fn senders_are_told_when_the_path_is_narrower_than_they_think() {
+async fn senders_get_an_icmp_error_when_the_path_mtu_is_smaller() {
     let (lab, web) = (Lab::new(2), segment("web", 105));
     lab.ensure(&web).await;
     let one = lab.run(0, &web, [10, 9, 0, 1]).await;
@@ -199,9 +207,9 @@ async fn senders_are_told_when_the_path_is_narrower_than_they_think() {
     let too_large = [1; 1450 - 28];
     here.connect((two.ip, 7)).unwrap();
     here.send(&too_large).unwrap();
-    // The complaint arrives as the socket's error.
-    soon("somebody complains", || here.send(&too_large).err());
-    // The first refusal may have come from the route, the complaint still being there.
+    // The ICMP error is reported as a socket error.
+    wait_for("the sender gets an error", || here.send(&too_large).err());
+    // That error may have come from the cached route MTU, leaving the ICMP error still pending.
     here.take_error().unwrap();
     here.send(&[1; 1300 - 50 - 28]).unwrap();
     let mut buffer = [0; 2048];
@@ -209,7 +217,7 @@ async fn senders_are_told_when_the_path_is_narrower_than_they_think() {
 }
 
 #[tokio::test]
-async fn a_moved_container_is_reached_at_once() {
+async fn moved_container_is_reachable_immediately() {
     let (lab, web) = (Lab::new(3), segment("web", 106));
     lab.ensure(&web).await;
     let client = lab.run(0, &web, [10, 9, 0, 1]).await;
@@ -217,7 +225,7 @@ async fn a_moved_container_is_reached_at_once() {
     lab.connect(&web.id, &[&client, &server]).await;
     assert!(client.reaches(&server));
 
-    // To another host with its MAC, and then to the client's own, and back.
+    // Move the server, keeping its MAC address, to a third host, to the client's host and back.
     let mut server = server;
     for host in [2, 0, 1] {
         lab.stop(server).await;
@@ -226,15 +234,16 @@ async fn a_moved_container_is_reached_at_once() {
         assert!(client.reaches(&server), "on host {host}");
     }
 
-    // The same address with another MAC: the client's ARP cache is wrong until it is told.
+    // Reuse the IP address with a new MAC address. The client's ARP cache is stale until the
+    // address is announced.
     lab.stop(server).await;
     let mac = Mac::new([2, 9, 9, 9, 9, 9]);
     let server = lab.run_with_mac(2, &web, [10, 9, 0, 2], mac).await;
     lab.connect(&web.id, &[&client, &server]).await;
-    let reached = client.reaches_within(&server, A_WHILE);
+    let reached = client.reaches_within(&server, QUIET_PERIOD);
     assert!(!reached, "the cache was not warm");
     let datapath = &lab.hosts[2].datapath;
-    let announced = Goal::Announced(web.id.clone(), mac, vec![server.ip.into()]);
+    let announced = DesiredState::Announced(web.id.clone(), mac, vec![server.ip.into()]);
     datapath.apply(announced).await.unwrap();
     wait_for_neighbour(&client, "10.9.0.2", mac);
     assert!(client.reaches(&server));
@@ -242,52 +251,52 @@ async fn a_moved_container_is_reached_at_once() {
     // The same for IPv6.
     let neighbour = "neigh add fd00::2 lladdr 02:08:08:08:08:08 nud stale dev eth0";
     ip(&client.namespace, neighbour);
-    let announced = Goal::Announced(web.id.clone(), mac, vec!["fd00::2".parse().unwrap()]);
+    let announced = DesiredState::Announced(web.id.clone(), mac, vec!["fd00::2".parse().unwrap()]);
     datapath.apply(announced).await.unwrap();
     wait_for_neighbour(&client, "fd00::2", mac);
 }
 
-/// Frames are on their way for some microseconds after they were sent.
+/// Waits for a neighbour cache update, since the announcement is delivered asynchronously.
 fn wait_for_neighbour(container: &Container, address: &str, mac: Mac) {
-    soon(&format!("{address} is at {mac}"), || {
+    wait_for(&format!("{address} is at {mac}"), || {
         let known = ip(&container.namespace, &format!("neigh show {address}"));
         known.contains(&mac.to_string()).then_some(())
     });
 }
 
 #[tokio::test]
-async fn what_is_known_is_never_flooded() {
+async fn known_unicast_is_never_flooded() {
     let (lab, web) = (Lab::new(3), segment("web", 107));
     lab.ensure(&web).await;
     let one = lab.run(0, &web, [10, 9, 0, 1]).await;
     let two = lab.run(1, &web, [10, 9, 0, 2]).await;
     let three = lab.run(2, &web, [10, 9, 0, 3]).await;
     lab.connect(&web.id, &[&one, &two, &three]).await;
-    // Nobody has told of this one yet.
+    // This container is not in any forwarding table yet.
     let beside = lab.run(0, &web, [10, 9, 0, 4]).await;
 
-    // None of them has said a word yet.
+    // No container has sent a frame yet, so the bridges have learned nothing.
     let (underlay, bystander, receiver) = (lab.hosts[2].tap(), beside.tap(), two.tap());
     for _ in 0..20 {
         one.send_frame(one.mac, two.mac, "for two");
     }
-    assert_eq!(count(&receiver, "for two", 20, SOON), 20);
-    assert_eq!(count(&underlay, "for two", 1, A_WHILE), 0);
-    assert_eq!(count(&bystander, "for two", 1, A_WHILE), 0);
+    assert_eq!(count(&receiver, "for two", 20, TIMEOUT), 20);
+    assert_eq!(count(&underlay, "for two", 1, QUIET_PERIOD), 0);
+    assert_eq!(count(&bystander, "for two", 1, QUIET_PERIOD), 0);
 
     let local = beside.tap();
     one.send_frame(one.mac, beside.mac, "for the one beside");
-    assert_eq!(count(&local, "for the one beside", 1, SOON), 1);
-    assert_eq!(count(&underlay, "for the one beside", 1, A_WHILE), 0);
+    assert_eq!(count(&local, "for the one beside", 1, TIMEOUT), 1);
+    assert_eq!(count(&underlay, "for the one beside", 1, QUIET_PERIOD), 0);
 
-    one.send_frame(one.mac, Mac::new([2, 1, 1, 1, 1, 1]), "for nobody");
-    assert_eq!(count(&underlay, "for nobody", 1, SOON), 1);
-    // What came from one host is not sent on to another.
-    assert_eq!(count(&underlay, "for nobody", 1, A_WHILE), 0);
+    one.send_frame(one.mac, Mac::new([2, 1, 1, 1, 1, 1]), "unknown unicast");
+    assert_eq!(count(&underlay, "unknown unicast", 1, TIMEOUT), 1);
+    // The receiving hosts must not flood the frame again.
+    assert_eq!(count(&underlay, "unknown unicast", 1, QUIET_PERIOD), 0);
 }
 
 #[tokio::test]
-async fn an_address_beside_those_of_endpoints_is_where_it_speaks() {
+async fn learned_address_follows_its_traffic() {
     let (lab, web) = (Lab::new(3), segment("web", 120));
     lab.ensure(&web).await;
     let one = lab.run(0, &web, [10, 9, 0, 1]).await;
@@ -300,54 +309,57 @@ async fn an_address_beside_those_of_endpoints_is_where_it_speaks() {
     assert_eq!(host(0).learned().await.unwrap(), Learned::new());
     assert_eq!(host(1).learned().await.unwrap(), Learned::new());
 
-    // A virtual machine in the first container says something.
+    // A virtual machine in the first container sends a frame.
     one.send_frame(machine, BROADCAST, "here I am");
     assert_eq!(host(0).learned().await.unwrap(), at(Arrival::New));
-    let tell = async |of: usize, to: usize| {
+    let set_location = async |of: usize, to: usize| {
         let via = Via::Vxlan(lab.hosts[to].address);
         let mut forwarding = lab.forwarding(&web.id, of, &[&one, &two, &three]);
         forwarding.learned.set(machine, Some(via));
-        host(of).apply(ways(&web, &forwarding)).await.unwrap();
+        host(of)
+            .apply(forwarding_state(&web, &forwarding))
+            .await
+            .unwrap();
     };
-    tell(1, 0).await;
-    tell(2, 0).await;
-    let (receiver, stranger) = (one.tap(), two.tap());
+    set_location(1, 0).await;
+    set_location(2, 0).await;
+    let (receiver, bystander) = (one.tap(), two.tap());
     three.send_frame(three.mac, machine, "for the machine");
-    assert_eq!(count(&receiver, "for the machine", 1, SOON), 1);
-    assert_eq!(count(&stranger, "for the machine", 1, A_WHILE), 0);
+    assert_eq!(count(&receiver, "for the machine", 1, TIMEOUT), 1);
+    assert_eq!(count(&bystander, "for the machine", 1, QUIET_PERIOD), 0);
 
-    // It moves to the second host.
+    // The virtual machine moves to the second host.
     two.send_frame(machine, BROADCAST, "now I am here");
     assert_eq!(host(1).learned().await.unwrap(), at(Arrival::Moved));
-    // Its old host still knows it, from before.
-    assert_eq!(count(&receiver, "now I am here", 1, SOON), 1);
-    tell(0, 1).await;
-    tell(2, 1).await;
+    // The first host still has its old entry for the address.
+    assert_eq!(count(&receiver, "now I am here", 1, TIMEOUT), 1);
+    set_location(0, 1).await;
+    set_location(2, 1).await;
     for (from, text) in [(&one, "from the old host"), (&three, "from a third")] {
-        let (receiver, stranger) = (
+        let (receiver, bystander) = (
             two.tap(),
             lab.hosts[if from.host == 0 { 2 } else { 0 }].tap(),
         );
         from.send_frame(from.mac, machine, text);
-        assert_eq!(count(&receiver, text, 1, SOON), 1);
-        assert_eq!(count(&stranger, text, 1, A_WHILE), 0);
+        assert_eq!(count(&receiver, text, 1, TIMEOUT), 1);
+        assert_eq!(count(&bystander, text, 1, QUIET_PERIOD), 0);
     }
 
-    // Whoever speaks with an endpoint's address does not get its frames.
+    // Spoofing an endpoint's MAC address does not divert its frames.
     two.send_frame(one.mac, BROADCAST, "I am one");
-    let (receiver, liar) = (one.tap(), two.tap());
+    let (receiver, spoofer) = (one.tap(), two.tap());
     three.send_frame(three.mac, one.mac, "for one");
     two.send_frame(two.mac, one.mac, "for one");
-    assert_eq!(count(&receiver, "for one", 2, SOON), 2);
+    assert_eq!(count(&receiver, "for one", 2, TIMEOUT), 2);
     assert_eq!(
-        count(&liar, "for one", 2, A_WHILE),
+        count(&spoofer, "for one", 2, QUIET_PERIOD),
         1,
         "only what it sent itself"
     );
 }
 
 #[tokio::test]
-async fn a_restart_loses_no_packet_and_corrects_what_changed() {
+async fn restart_loses_no_packets_and_reconciles_changes() {
     let (mut lab, web) = (Lab::new(2), segment("web", 108));
     lab.ensure(&web).await;
     let one = lab.run(0, &web, [10, 9, 0, 1]).await;
@@ -380,7 +392,7 @@ async fn a_restart_loses_no_packet_and_corrects_what_changed() {
             here.send(&[]).unwrap();
             (sent, lost)
         });
-        // Not on this test's own runtime, which is blocked here.
+        // Use a separate runtime, because the test's own is blocked in this scope.
         let restarted = scope.spawn(|| {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
@@ -409,17 +421,17 @@ async fn a_restart_loses_no_packet_and_corrects_what_changed() {
     assert!(lost.0 > 5, "only {} packets were sent", lost.0);
     assert_eq!(lost.1, 0);
 
-    // The second container is gone while the daemon was away: the entries that led to it are removed.
+    // The second container disappears while the daemon is down. Its entries must be removed.
     lab.hosts[0].restart();
     lab.hosts[0].datapath.apply(devices(&web)).await.unwrap();
     lab.connect(&web.id, &[&one]).await;
     let tap = two.tap();
     one.send_frame(one.mac, two.mac, "for the departed");
-    assert_eq!(count(&tap, "for the departed", 1, A_WHILE), 0);
+    assert_eq!(count(&tap, "for the departed", 1, QUIET_PERIOD), 0);
 }
 
 #[tokio::test]
-async fn another_vni_takes_effect_without_touching_the_containers() {
+async fn vni_change_takes_effect_without_reattaching_containers() {
     let (lab, web) = (Lab::new(2), segment("web", 109));
     lab.ensure(&web).await;
     let one = lab.run(0, &web, [10, 9, 0, 1]).await;
@@ -428,10 +440,10 @@ async fn another_vni_takes_effect_without_touching_the_containers() {
     let renumbered = segment("web", 110);
     let first = &lab.hosts[0].datapath;
     first.apply(devices(&renumbered)).await.unwrap();
-    assert!(!one.reaches_within(&two, A_WHILE));
+    assert!(!one.reaches_within(&two, QUIET_PERIOD));
     lab.ensure(&renumbered).await;
-    // The kernel gives up a datagram whose first questions for the address had no answer.
-    soon("the containers talk again", || {
+    // Retry, because the kernel drops a queued datagram if its ARP requests go unanswered.
+    wait_for("the containers are connected again", || {
         let reached = one.reaches_within(&two, Duration::from_secs(1));
         reached.then_some(())
     });
@@ -454,20 +466,20 @@ async fn without_vxlan_nothing_is_sent_or_accepted() {
     let (inside, underlay) = (two.tap(), lab.hosts[0].tap());
     one.send_frame(one.mac, two.mac, "in the clear");
     two.send_frame(two.mac, one.mac, "out in the clear");
-    assert_eq!(count(&inside, "\u{0}in the clear", 1, A_WHILE), 0);
-    assert_eq!(count(&underlay, "out in the clear", 1, A_WHILE), 0);
+    assert_eq!(count(&inside, "\u{0}in the clear", 1, QUIET_PERIOD), 0);
+    assert_eq!(count(&underlay, "out in the clear", 1, QUIET_PERIOD), 0);
     lab.ensure(&web).await;
     assert!(one.reaches(&two));
 }
 
-/// As when encryption is switched on and the kernel does not remove what there was before.
+/// Simulates enabling encryption when the kernel fails to remove the existing VXLAN device.
 #[tokio::test]
-async fn no_container_gets_a_port_where_its_frames_could_leave_in_the_clear() {
+async fn port_is_refused_while_the_segment_can_send_plaintext() {
     let (lab, web) = (Lab::new(1), segment("web", 121));
     let datapath = &lab.hosts[0].datapath;
     datapath.apply(devices(&web)).await.unwrap();
     let namespace = datapath.namespace().unwrap();
-    // The kernel never removes the loopback device, whatever its name is.
+    // The loopback device cannot be deleted, whatever its name.
     let vxlan = format!("vx-{:08x}", web.id.tag());
     let in_place = format!("link delete {vxlan}\nlink set lo name {vxlan}");
     ip(namespace, &in_place);
@@ -483,52 +495,64 @@ async fn no_container_gets_a_port_where_its_frames_could_leave_in_the_clear() {
         mtu: 1450,
     };
     let refused = datapath
-        .apply(Goal::Port(port(&encrypted)))
+        .apply(DesiredState::Port(port(&encrypted)))
         .await
         .unwrap_err();
-    assert!(refused.to_string().contains("in the clear"), "{refused}");
-    datapath.apply(Goal::Port(port(&web))).await.unwrap();
+    assert!(
+        refused
+            .to_string()
+            .contains("can still send unencrypted traffic"),
+        "{refused}"
+    );
+    datapath
+        .apply(DesiredState::Port(port(&web)))
+        .await
+        .unwrap();
 
     ip(namespace, &format!("link set {vxlan} name lo"));
     datapath.apply(devices(&encrypted)).await.unwrap();
-    datapath.apply(Goal::Port(port(&encrypted))).await.unwrap();
+    datapath
+        .apply(DesiredState::Port(port(&encrypted)))
+        .await
+        .unwrap();
 }
 
 #[tokio::test]
-async fn a_taken_port_leaves_containers_of_one_host_connected() {
+async fn local_containers_stay_connected_when_the_vxlan_port_is_in_use() {
     let (lab, web) = (Lab::new(2), segment("web", 116));
     let host = &lab.hosts[0];
-    let squatter = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, VXLAN_PORT)).unwrap();
-    let squatter = host.namespace.run(squatter).unwrap();
+    let occupant = || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, VXLAN_PORT)).unwrap();
+    let occupant = host.namespace.run(occupant).unwrap();
     let refused = host.datapath.apply(devices(&web)).await.unwrap_err();
     let refused = refused.to_string();
     assert!(refused.contains("in use"), "{refused}");
-    let holder = format!("(process {}) has UDP port 6784", std::process::id());
+    let holder = format!("(process {}) is using UDP port 6784", std::process::id());
     assert!(refused.contains(&holder), "{refused}");
     let one = lab.run(0, &web, [10, 9, 0, 1]).await;
     let two = lab.run(0, &web, [10, 9, 0, 2]).await;
     assert!(one.reaches(&two));
 
-    drop(squatter);
-    soon_ok(|| host.datapath.apply(devices(&web))).await;
+    drop(occupant);
+    retry_until_ok(|| host.datapath.apply(devices(&web))).await;
     lab.ensure(&web).await;
     let three = lab.run(1, &web, [10, 9, 0, 3]).await;
     lab.connect(&web.id, &[&one, &two, &three]).await;
     assert!(one.reaches(&three));
 }
 
-/// A process that another test is just starting may hold a closed socket a little longer.
-async fn soon_ok<F: Future<Output = Result<(), DatapathError>>>(attempt: impl Fn() -> F) {
-    let deadline = Instant::now() + SOON;
+/// Retries `attempt` until it succeeds. A child process forked by another test may briefly keep a
+/// closed socket open.
+async fn retry_until_ok<F: Future<Output = Result<(), DatapathError>>>(attempt: impl Fn() -> F) {
+    let deadline = Instant::now() + TIMEOUT;
     while let Err(error) = attempt().await {
         assert!(Instant::now() < deadline, "{error}");
     }
 }
 
 #[tokio::test]
-async fn without_vxlan_the_tunnel_still_has_its_way() {
+async fn tunnel_entries_are_installed_when_vxlan_fails() {
     let (lab, web) = (Lab::new(1), segment("web", 120));
-    // As Weave Net 2.x leaves it.
+    // Weave Net 2.x leaves this device behind.
     let leftover = "link add vxlan-6784 type vxlan external dstport 6784\nlink set vxlan-6784 up";
     ip(&lab.hosts[0].namespace, leftover);
     let datapath = &lab.hosts[0].datapath;
@@ -538,10 +562,10 @@ async fn without_vxlan_the_tunnel_still_has_its_way() {
     let tunnel = Via::Tunnel(PeerId::from_bytes([7; 16]));
     let forwarding = Forwarding {
         flood: Arc::new([tunnel].into()),
-        unicast: Ways::from_iter([(mac, tunnel)]),
+        unicast: MacTable::from_iter([(mac, tunnel)]),
         ..Forwarding::default()
     };
-    let set = datapath.apply(ways(&web, &forwarding)).await;
+    let set = datapath.apply(forwarding_state(&web, &forwarding)).await;
     assert!(set.is_err());
     let mut netlink = Netlink::open(datapath.namespace().unwrap()).unwrap();
     let tap = netlink.link(&tap_name(web.id.tag())).unwrap().unwrap();
@@ -558,20 +582,20 @@ async fn without_vxlan_the_tunnel_still_has_its_way() {
 }
 
 #[tokio::test]
-async fn probes_find_out_what_vxlan_carries() {
+async fn probes_detect_vxlan_state() {
     let lab = Lab::new(2);
     let peers = [1, 2].map(|number| PeerId::from_bytes([number; 16]));
-    let (found, findings) = std::sync::mpsc::channel();
+    let (found, results) = std::sync::mpsc::channel();
     let mut probes = Vec::new();
     for at in 0..2 {
         let (datapath, other) = (&lab.hosts[at].datapath, 1 - at);
         let addresses = [(peers[other], lab.hosts[other].address)].into();
         datapath.set_probed(addresses).await.unwrap();
-        let (wire, found) = (datapath.probe_wire(peers[at]).unwrap(), found.clone());
-        let tell = move |_, finding| {
-            let _ = found.send((at, finding));
+        let (sockets, found) = (datapath.probe_sockets(peers[at]).unwrap(), found.clone());
+        let report = move |_, result| {
+            let _ = found.send((at, result));
         };
-        probes.push(VxlanProbes::start(wire, tell).unwrap());
+        probes.push(VxlanProbes::start(sockets, report).unwrap());
         let target = Target {
             address: lab.hosts[other].address,
             size: 1464,
@@ -579,51 +603,54 @@ async fn probes_find_out_what_vxlan_carries() {
         };
         probes[at].set([(peers[other], target)].into());
     }
-    let is_good = |finding: Finding| {
-        finding.answered_since.is_some() && finding.full_size && finding.intact_since.is_some()
+    let is_good = |result: ProbeResult| {
+        result.alive_since.is_some() && result.full_size && result.intact_since.is_some()
     };
     let mut good = [false; 2];
     while good != [true; 2] {
-        let (at, finding) = findings.recv_timeout(SOON).unwrap();
-        good[at] = is_good(finding);
+        let (at, result) = results.recv_timeout(TIMEOUT).unwrap();
+        good[at] = is_good(result);
     }
     ip(&lab.hosts[0].namespace, "link set eth0 down");
-    let ask = |at: usize| probes[at].ask([peers[1 - at]].into());
-    soon("the end is noticed", || {
-        ask(1);
-        let (at, finding) = findings.recv_timeout(A_WHILE).ok()?;
-        (at == 1 && finding.answered_since.is_none()).then_some(())
+    let verify = |at: usize| probes[at].verify([peers[1 - at]].into());
+    wait_for("the failure is detected", || {
+        verify(1);
+        let (at, result) = results.recv_timeout(QUIET_PERIOD).ok()?;
+        (at == 1 && result.alive_since.is_none()).then_some(())
     });
 }
 
 #[tokio::test]
-async fn a_thousand_probes_that_come_at_once_are_all_received() {
+async fn burst_of_a_thousand_probes_is_received() {
     let lab = Lab::new(2);
     let peers = [1, 2].map(|number| PeerId::from_bytes([number; 16]));
-    let mut wires = Vec::new();
+    let mut sockets = Vec::new();
     for at in 0..2 {
         let (datapath, other) = (&lab.hosts[at].datapath, 1 - at);
         let addresses = [(peers[other], lab.hosts[other].address)].into();
         datapath.set_probed(addresses).await.unwrap();
-        wires.push(datapath.probe_wire(peers[at]).unwrap());
+        sockets.push(datapath.probe_sockets(peers[at]).unwrap());
     }
-    let probe = |seq| Message { seq, answer: false };
-    soon("the hosts know each other", || {
-        wires[0].send(peers[1], &probe(0), 1464, false).ok()?;
-        wires[1].receive(A_WHILE).ok()
+    let probe = |seq| Message {
+        seq,
+        is_reply: false,
+    };
+    wait_for("the first probe arrives", || {
+        sockets[0].send(peers[1], &probe(0), 1464, false).ok()?;
+        sockets[1].receive(QUIET_PERIOD).ok()
     });
-    // The kernel's own queues may drop some on a busy machine.
-    soon("none of a thousand is lost", || {
+    // Retry, because the kernel's queues may drop packets on a busy machine.
+    wait_for("none of a thousand is lost", || {
         for seq in 1..=1000 {
-            wires[0].send(peers[1], &probe(seq), 1464, false).ok()?;
+            sockets[0].send(peers[1], &probe(seq), 1464, false).ok()?;
         }
-        let received = std::iter::from_fn(|| wires[1].receive(A_WHILE).ok());
+        let received = std::iter::from_fn(|| sockets[1].receive(QUIET_PERIOD).ok());
         (received.count() >= 1000).then_some(())
     });
 }
 
 #[tokio::test]
-async fn a_tap_that_somebody_deleted_is_made_again() {
+async fn deleted_tap_is_recreated() {
     let (lab, web) = (Lab::new(1), segment("web", 119));
     let datapath = &lab.hosts[0].datapath;
     datapath.apply(devices(&web)).await.unwrap();
@@ -631,7 +658,10 @@ async fn a_tap_that_somebody_deleted_is_made_again() {
         flood: Arc::new([Via::Tunnel(PeerId::from_bytes([7; 16]))].into()),
         ..Forwarding::default()
     };
-    datapath.apply(ways(&web, &forwarding)).await.unwrap();
+    datapath
+        .apply(forwarding_state(&web, &forwarding))
+        .await
+        .unwrap();
     let tap = tap_name(web.id.tag());
     let there = || links(datapath.namespace().unwrap()).contains(&tap);
     assert!(there());
@@ -641,7 +671,10 @@ async fn a_tap_that_somebody_deleted_is_made_again() {
     datapath.apply(devices(&web)).await.unwrap();
     assert!(there());
     delete();
-    datapath.apply(ways(&web, &forwarding)).await.unwrap();
+    datapath
+        .apply(forwarding_state(&web, &forwarding))
+        .await
+        .unwrap();
     assert!(there());
 }
 
@@ -649,23 +682,23 @@ async fn a_tap_that_somebody_deleted_is_made_again() {
 async fn nothing_is_left_behind() {
     let (lab, web) = (Lab::new(1), segment("web", 112));
     let host = &lab.hosts[0];
-    assert!(host.datapath.limits().await.unwrap().is_empty());
+    assert!(host.datapath.limitations().await.unwrap().is_empty());
     let before = host.links();
     lab.ensure(&web).await;
     let one = lab.run(0, &web, [10, 9, 0, 1]).await;
     let port = port_name(&one.endpoint);
     let found = host.datapath.inventory().await.unwrap();
     assert_eq!(found.ports, [port.clone()].into());
-    // Addresses of the devices' own would be announced to the containers.
+    // The devices must have no IP addresses, which they would announce to the containers.
     let addresses = ip(host.datapath.namespace().unwrap(), "address show");
     assert!(!addresses.contains("inet"), "{addresses}");
     lab.stop(one).await;
     host.datapath
-        .apply(Goal::NoPort(port.clone()))
+        .apply(DesiredState::NoPort(port.clone()))
         .await
         .unwrap();
     for _ in 0..2 {
-        let removed = host.datapath.apply(Goal::NoSegment(web.id.tag()));
+        let removed = host.datapath.apply(DesiredState::NoSegment(web.id.tag()));
         removed.await.unwrap();
     }
     assert_eq!(host.links(), before);
@@ -675,7 +708,7 @@ async fn nothing_is_left_behind() {
 }
 
 #[test]
-fn the_namespace_outlives_its_handles_until_it_is_forgotten() {
+fn pinned_namespace_outlives_its_handles() {
     let dir = tempfile::tempdir().unwrap();
     let namespace = || {
         let namespace = NetNs::persistent(dir.path(), "weave").unwrap();
@@ -684,7 +717,7 @@ fn the_namespace_outlives_its_handles_until_it_is_forgotten() {
     };
     ip(&namespace(), "link add trace type bridge");
     assert_eq!(links(&namespace()), ["lo", "trace"]);
-    // As `ip -all netns delete` does it.
+    // Simulate `ip -all netns delete`.
     let open = namespace();
     assert!(!open.keep(dir.path(), "weave").unwrap());
     NetNs::forget(dir.path(), "weave").unwrap();
@@ -698,7 +731,7 @@ fn the_namespace_outlives_its_handles_until_it_is_forgotten() {
 }
 
 #[tokio::test]
-async fn a_stale_pair_of_the_same_endpoint_is_replaced() {
+async fn stale_veth_pair_is_replaced() {
     let (lab, web) = (Lab::new(1), segment("web", 113));
     let datapath = &lab.hosts[0].datapath;
     let port = PortSpec {
@@ -707,7 +740,7 @@ async fn a_stale_pair_of_the_same_endpoint_is_replaced() {
         mac: Mac::new([2, 0, 0, 0, 0, 9]),
         mtu: 1450,
     };
-    let plug = || datapath.apply(Goal::Port(port.clone()));
+    let plug = || datapath.apply(DesiredState::Port(port.clone()));
     let refused = plug().await.unwrap_err();
     assert!(matches!(refused, DatapathError::UnknownSegment(_)));
     lab.ensure(&web).await;
@@ -716,15 +749,15 @@ async fn a_stale_pair_of_the_same_endpoint_is_replaced() {
     assert!(lab.hosts[0].links().contains(&host_name(&port.endpoint)));
     assert!(
         datapath
-            .apply(Goal::NoPort("br-00000000".to_owned()))
+            .apply(DesiredState::NoPort("br-00000000".to_owned()))
             .await
             .is_err()
     );
 }
 
-/// Reading them takes half a second of a processor where there are 100,000.
+/// Dumping an FDB of 100,000 entries takes half a second of CPU time.
 #[tokio::test]
-async fn after_a_restart_no_attach_waits_until_all_entries_are_read() {
+async fn attach_does_not_wait_for_the_fdb_dump_after_a_restart() {
     let (mut lab, web) = (Lab::new(1), segment("web", 115));
     lab.ensure(&web).await;
     let mac = |number: u32| Mac::of_ip(IpAddr::V4((0x0a00_0000 + number).into()));
@@ -735,7 +768,10 @@ async fn after_a_restart_no_attach_waits_until_all_entries_are_read() {
         ..Forwarding::default()
     };
     let datapath = &lab.hosts[0].datapath;
-    datapath.apply(ways(&web, &forwarding)).await.unwrap();
+    datapath
+        .apply(forwarding_state(&web, &forwarding))
+        .await
+        .unwrap();
     let port = PortSpec {
         endpoint: "0123456789abcdef".parse().unwrap(),
         segment: web.clone(),
@@ -743,16 +779,21 @@ async fn after_a_restart_no_attach_waits_until_all_entries_are_read() {
         mtu: 1450,
     };
     let mut waited = true;
-    // A busy machine may stop the attach until all is read.
+    // Retry, because a busy machine may delay the attach until the dump has finished.
     for _ in 0..10 {
         lab.hosts[0].restart();
         lab.ensure(&web).await;
         let (datapath, id) = (lab.hosts[0].datapath.clone(), web.id.clone());
         let forwarding = forwarding.clone();
-        let reading =
-            tokio::spawn(async move { datapath.apply(Goal::Forwarding(id, forwarding)).await });
+        let reading = tokio::spawn(async move {
+            datapath
+                .apply(DesiredState::Forwarding(id, forwarding))
+                .await
+        });
         tokio::time::sleep(Duration::from_millis(20)).await;
-        let plugged = lab.hosts[0].datapath.apply(Goal::Port(port.clone()));
+        let plugged = lab.hosts[0]
+            .datapath
+            .apply(DesiredState::Port(port.clone()));
         plugged.await.unwrap();
         waited = reading.is_finished();
         reading.await.unwrap().unwrap();
@@ -763,9 +804,9 @@ async fn after_a_restart_no_attach_waits_until_all_entries_are_read() {
     assert!(!waited);
 }
 
-/// Prints what an attach and a detach cost.
+/// Prints the latency of attaching, detaching and updating the forwarding table.
 #[tokio::test]
-async fn plugging_in_is_quick() {
+async fn measure_attach_latency() {
     let (lab, web) = (Lab::new(1), segment("web", 114));
     lab.ensure(&web).await;
     let datapath = &lab.hosts[0].datapath;
@@ -778,10 +819,16 @@ async fn plugging_in_is_quick() {
             mtu: 1450,
         };
         let start = Instant::now();
-        datapath.apply(Goal::Port(port.clone())).await.unwrap();
+        datapath
+            .apply(DesiredState::Port(port.clone()))
+            .await
+            .unwrap();
         let plugged = start.elapsed();
         let name = port_name(&port.endpoint);
-        datapath.apply(Goal::NoPort(name.clone())).await.unwrap();
+        datapath
+            .apply(DesiredState::NoPort(name.clone()))
+            .await
+            .unwrap();
         times.push((plugged, start.elapsed() - plugged));
     }
     times.sort();
@@ -798,13 +845,13 @@ async fn plugging_in_is_quick() {
             mac: Mac::new([2, 0, 0, 0, kind, number]),
             mtu: 1450,
         };
-        datapath.apply(Goal::Port(port(1))).await.unwrap();
+        datapath.apply(DesiredState::Port(port(1))).await.unwrap();
         let (old, background) = (port_name(&endpoint(1)), datapath.clone());
         let removal =
-            tokio::spawn(async move { background.apply(Goal::NoPort(old.clone())).await });
+            tokio::spawn(async move { background.apply(DesiredState::NoPort(old.clone())).await });
         tokio::time::sleep(Duration::from_millis(1)).await;
         let start = Instant::now();
-        datapath.apply(Goal::Port(port(2))).await.unwrap();
+        datapath.apply(DesiredState::Port(port(2))).await.unwrap();
         busy.push(start.elapsed());
         removal.await.unwrap().unwrap();
     }
@@ -821,7 +868,10 @@ async fn plugging_in_is_quick() {
     };
     for what in ["new", "unchanged"] {
         let start = Instant::now();
-        datapath.apply(ways(&web, &forwarding)).await.unwrap();
+        datapath
+            .apply(forwarding_state(&web, &forwarding))
+            .await
+            .unwrap();
         println!(
             "forwarding to 1000 containers, {what}: {:?}",
             start.elapsed()

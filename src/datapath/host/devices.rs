@@ -1,11 +1,15 @@
-//! The devices of the segments: made, compared with what they should be, corrected.
+//! Reconciles each segment's bridge, container ports and FDB with the desired state.
+//!
+//! The state last written to the kernel is cached as [`Applied`], so that a forwarding update
+//! normally only writes a diff. Any failure invalidates the cache, and the next update then reads
+//! the FDB back from the kernel.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use nix::errno::Errno;
 
-use super::errors::PortUser;
+use super::errors::PortOwner;
 use super::forwarding::{self, Ports, RemotePort};
 use super::step;
 use crate::datapath::tunnel::Tunnel;
@@ -21,11 +25,11 @@ use crate::linux::netns::NetNs;
 use crate::linux::tap::Tap;
 use crate::types::{Mac, SegmentId};
 
-/// The prefix of all names that [`port_name`] makes.
+/// Prefix of every name returned by [`port_name`].
 const PORT_PREFIX: &str = "vp";
 const BRIDGE_PREFIX: &str = "br-";
 
-/// The devices and the ways to them.
+/// The desired device state, and the netlink sockets used to apply it.
 #[derive(Debug)]
 pub(super) struct Devices {
     pub(super) host: NetNs,
@@ -34,10 +38,10 @@ pub(super) struct Devices {
     pub(super) in_weave: Netlink,
     pub(super) fdb: FdbWriter,
     pub(super) vxlan_port: u16,
-    pub(super) port_user: PortUser,
-    /// The segments by tag, as their devices should be. The devices themselves are in the kernel.
+    pub(super) port_owner: PortOwner,
+    /// Desired state of each segment, keyed by tag.
     pub(super) segments: BTreeMap<u32, Segment>,
-    /// The tunnel, once it runs.
+    /// Set once the tunnel has started.
     pub(super) tunnel: Arc<OnceLock<Arc<Tunnel>>>,
 }
 
@@ -45,40 +49,44 @@ pub(super) struct Devices {
 pub(super) struct Segment {
     pub(super) spec: SegmentSpec,
     pub(super) bridge: u32,
-    /// Where the segment's frames go; `None` until it is set: entries found in the kernel are then left as they are.
+    /// Desired forwarding state. Until it is first set, existing kernel entries are left untouched.
     pub(super) forwarding: Option<Forwarding>,
-    /// The addresses that the bridge has learned from containers.
+    /// MAC addresses that the bridge has learned from local containers.
     learned: BTreeSet<Mac>,
-    /// What the kernel has, as the last change left it; `None` if it has to be asked.
-    pub(super) in_force: Option<InForce>,
-    /// Whether the bridge's entries are being read for [`Devices::forward`], which then brings the forwarding into force.
+    /// State last written to the kernel, or `None` if it must be read back.
+    pub(super) applied: Option<Applied>,
+    /// Set while the bridge's FDB is being dumped. [`Devices::apply_forwarding`] applies the
+    /// forwarding state once the dump is complete.
     reading: bool,
-    /// The segment's TAP, by which the tunnel takes frames. As long as it is open, the kernel lets nobody else open it.
+    /// TAP device that connects the bridge to the tunnel. The kernel lets no other process open it
+    /// while we hold it.
     pub(super) tap: Option<Arc<Tap>>,
 }
 
-/// The entries that the kernel has: those of this forwarding, with these ports.
+/// The forwarding state and ports from which the kernel's current FDB entries were derived.
 #[derive(Debug)]
-pub(super) struct InForce {
+pub(super) struct Applied {
     forwarding: Forwarding,
     pub(super) ports: Ports,
 }
 
-/// The names of all devices that a segment may have, those first that let frames in.
+/// Returns the names of all devices that a segment can have, ingress devices first.
 pub(super) fn names(tag: u32) -> impl Iterator<Item = String> {
     let remote = RemotePort::ALL.into_iter().map(move |port| port.name(tag));
     remote.chain([bridge_name(tag)])
 }
 
-/// Whether a device of this name is a container's port.
+/// Returns `true` if `name` is the name of a container's bridge port.
 pub(super) fn is_port(name: &str) -> bool {
     name.starts_with(PORT_PREFIX)
 }
 
 impl Devices {
     pub(super) fn inventory(&mut self) -> Result<Inventory, DatapathError> {
-        let links = self.in_weave.links(None);
-        let links = links.map_err(step(|| "list devices".to_owned()))?;
+        let links = self
+            .in_weave
+            .links(None)
+            .map_err(step(|| "list devices".to_owned()))?;
         let names = links.into_iter().map(|link| link.name);
         let (ports, others): (Vec<_>, Vec<_>) = names.partition(|name| is_port(name));
         Ok(Inventory {
@@ -88,8 +96,8 @@ impl Devices {
     }
 
     pub(super) fn segment(&mut self, id: &SegmentId) -> Result<&mut Segment, DatapathError> {
-        let segment = self.segments.get_mut(&id.tag());
-        segment
+        self.segments
+            .get_mut(&id.tag())
             .filter(|segment| segment.spec.id == *id)
             .ok_or_else(|| DatapathError::UnknownSegment(id.clone()))
     }
@@ -105,7 +113,8 @@ impl Devices {
             });
         }
         if !spec.vxlan {
-            // First, and without it nothing else: until then the segment counts as one with a way in the clear.
+            // This must succeed before anything else changes. Until it does, the stored spec keeps
+            // recording that the segment can carry plaintext.
             self.remove_vxlan(tag)?;
         }
         let bridge = self.ensure_bridge(&spec)?;
@@ -114,22 +123,22 @@ impl Devices {
             bridge,
             forwarding: None,
             learned: BTreeSet::new(),
-            in_force: None,
+            applied: None,
             reading: false,
             tap: None,
         });
         segment.spec = spec;
         if segment.bridge != bridge {
-            // Somebody had deleted the one before, with all that it knew.
+            // The previous bridge was deleted externally, along with its FDB.
             segment.bridge = bridge;
             segment.learned.clear();
-            segment.in_force = None;
+            segment.applied = None;
             segment.reading = false;
         }
         self.apply(tag, None)
     }
 
-    /// Forgets what a segment should be: its devices are about to be removed.
+    /// Drops a segment's desired state before its devices are removed.
     pub(super) fn forget_segment(&mut self, tag: u32) {
         if let Some(segment) = self.segments.remove(&tag)
             && let Some(tunnel) = self.tunnel.get()
@@ -138,15 +147,18 @@ impl Devices {
         }
     }
 
-    /// Gives all segments to the tunnel, which has just been started.
-    pub(super) fn tell_tunnel(&self) {
-        let segments = self.segments.values();
-        segments.for_each(|segment| segment.tell(self.tunnel.get()));
+    /// Passes all segments to a newly started tunnel.
+    pub(super) fn sync_all_to_tunnel(&self) {
+        for segment in self.segments.values() {
+            segment.sync_to_tunnel(self.tunnel.get());
+        }
     }
 
-    /// Notes where a segment's frames are to go, and tells the tunnel. Returns the segment's bridge if it is not known
-    /// which entries the kernel has.
-    pub(super) fn want_forwarding(
+    /// Records a segment's desired forwarding state and passes it to the tunnel.
+    ///
+    /// Returns the bridge's interface index if the caller must dump its FDB before calling
+    /// [`apply_forwarding`](Self::apply_forwarding).
+    pub(super) fn set_desired_forwarding(
         &mut self,
         id: &SegmentId,
         forwarding: Forwarding,
@@ -155,18 +167,19 @@ impl Devices {
         let uses_tunnel = forwarding.uses_tunnel();
         let before = segment.forwarding.replace(forwarding);
         let used_tunnel = before.is_some_and(|before| before.uses_tunnel());
-        let unread = segment.in_force.is_none().then_some(segment.bridge);
-        segment.reading = unread.is_some();
-        // The tunnel takes no frames of a segment whose frames all go another way.
+        let bridge_to_dump = segment.applied.is_none().then_some(segment.bridge);
+        segment.reading = bridge_to_dump.is_some();
+        // The tunnel needs no update while it carries none of this segment's traffic.
         if uses_tunnel || used_tunnel || segment.lacks_tap() {
-            // If there can be no TAP, `forward` says why.
-            let _ = self.hold_tap(id.tag());
+            // `apply_forwarding` retries this and reports any error.
+            let _ = self.open_tap(id.tag());
         }
-        Ok(unread)
+        Ok(bridge_to_dump)
     }
 
-    /// Brings the forwarding of a segment into force. `found` are the entries that its bridge has, if that was not known.
-    pub(super) fn forward(
+    /// Writes a segment's desired forwarding state to the kernel. `found` is the dump of the
+    /// bridge's FDB, if one was required.
+    pub(super) fn apply_forwarding(
         &mut self,
         id: &SegmentId,
         found: Option<BTreeSet<FdbEntry>>,
@@ -175,19 +188,19 @@ impl Devices {
         segment.reading = false;
         let forwarding = segment.forwarding.clone().unwrap_or_default();
         let (lacks_tap, has_tap) = (segment.lacks_tap(), segment.tap.is_some());
-        let is_enough = |known: &mut InForce| {
+        let has_all_ports = |known: &mut Applied| {
             let has_port = !has_tap || known.ports.remote.contains_key(&RemotePort::Tap);
             !lacks_tap && has_port && known.ports.suffice_for(&forwarding)
         };
         let tag = id.tag();
-        let Some(mut known) = segment.in_force.take_if(is_enough) else {
+        let Some(mut known) = segment.applied.take_if(has_all_ports) else {
             return self.apply(tag, found);
         };
         let changes = forwarding::changes_between(&known.forwarding, &forwarding, &known.ports);
         self.change_fdb(tag, &changes)?;
         known.forwarding = forwarding;
         if let Some(segment) = self.segments.get_mut(&tag) {
-            segment.in_force = Some(known);
+            segment.applied = Some(known);
         }
         Ok(())
     }
@@ -196,7 +209,7 @@ impl Devices {
         let Some(segment) = self.segments.get_mut(&tag) else {
             return Ok(());
         };
-        // What is set is learned no more. The kernel does not tell of that.
+        // Setting an entry replaces a learned one, and the kernel sends no notification for that.
         for change in changes {
             if let FdbChange::Set(FdbEntry::Bridge { mac, .. }) = change {
                 segment.learned.remove(mac);
@@ -204,21 +217,21 @@ impl Devices {
         }
         let changed = self.fdb.change(changes);
         if changed.is_err() {
-            // Some of them may be made: the next change asks the kernel.
-            segment.in_force = None;
+            // The changes may have been partially applied, so the next update must re-read the FDB.
+            segment.applied = None;
         }
         changed.map_err(step(|| {
-            format!("set up the forwarding of {}", segment.spec.id)
+            format!("update the forwarding table of {}", segment.spec.id)
         }))
     }
 
-    /// Forgets what bridges have learned: [`learned`](Self::learned) is about to be told everything.
+    /// Clears the learned addresses before a full reload through [`learned`](Self::learned).
     pub(super) fn forget_learned(&mut self) {
         let segments = self.segments.values_mut();
         segments.for_each(|segment| segment.learned.clear());
     }
 
-    /// What containers use beside the addresses of their endpoints, after these changes.
+    /// Applies bridge learning events and returns all learned addresses.
     pub(super) fn learned(&mut self, changes: Vec<(fdb::Learned, bool)>) -> Learned {
         for (entry, is_known) in changes {
             let mut segments = self.segments.values_mut();
@@ -228,25 +241,27 @@ impl Devices {
                 None => {}
             }
         }
-        let with_some = { self.segments.iter() }.filter(|(_, s)| !s.learned.is_empty());
-        let learned = with_some.map(|(tag, segment)| {
-            let learned = segment.learned.iter();
-            (
-                *tag,
-                learned.map(|mac| (*mac, segment.arrival(*mac))).gather(),
-            )
-        });
-        learned.gather()
+        self.segments
+            .iter()
+            .filter(|(_, segment)| !segment.learned.is_empty())
+            .map(|(tag, segment)| {
+                let arrivals = segment
+                    .learned
+                    .iter()
+                    .map(|mac| (*mac, segment.arrival(*mac)));
+                (*tag, arrivals.gather())
+            })
+            .gather()
     }
 
-    pub(super) fn plug(&mut self, port: &PortSpec) -> Result<(), DatapathError> {
-        let failed = || format!("plug endpoint {} into {}", port.endpoint, port.segment.id);
+    pub(super) fn add_port(&mut self, port: &PortSpec) -> Result<(), DatapathError> {
+        let failed = || format!("attach endpoint {} to {}", port.endpoint, port.segment.id);
         let id = &port.segment.id;
         let segment = self.segment(id)?;
         if segment.spec.vxlan && !port.segment.vxlan {
             return Err(DatapathError::Step {
                 step: failed(),
-                reason: "its frames could leave in the clear".to_owned(),
+                reason: "the segment can still send unencrypted traffic".to_owned(),
             });
         }
         let (bridge, segment_mtu) = (segment.bridge, segment.spec.mtu);
@@ -270,7 +285,7 @@ impl Devices {
             result => result,
         };
         let index = index.map_err(step(failed))?;
-        // Known from the start, it is never looked for on other ports.
+        // Install the entry up front, so that frames for this address are never flooded.
         let entry = FdbEntry::Bridge {
             mac: port.mac,
             port: index,
@@ -280,26 +295,29 @@ impl Devices {
             .change(&[FdbChange::Set(entry)])
             .map_err(step(failed))?;
         let segment = self.segments.get_mut(&id.tag());
-        if let Some(known) = segment.and_then(|segment| segment.in_force.as_mut()) {
+        if let Some(known) = segment.and_then(|segment| segment.applied.as_mut()) {
             known.ports.local.insert(port.mac, index);
         }
         Ok(())
     }
 
-    /// Corrects the forwarding after the removal of a port, if the port's address is also known on another host.
-    pub(super) fn unplugged(&mut self, port: &Link) -> Result<(), DatapathError> {
+    /// Updates the FDB after a port is removed, in case its MAC address also exists on another
+    /// host.
+    pub(super) fn handle_port_removed(&mut self, port: &Link) -> Result<(), DatapathError> {
         let Some(mac) = mac_of(port) else {
             return Ok(());
         };
-        let mut segments = self.segments.values_mut();
-        let segment = segments.find(|segment| Some(segment.bridge) == port.master);
-        let Some(segment) = segment else {
+        let Some(segment) = self
+            .segments
+            .values_mut()
+            .find(|segment| Some(segment.bridge) == port.master)
+        else {
             return Ok(());
         };
-        let Some(InForce { forwarding, ports }) = &mut segment.in_force else {
+        let Some(Applied { forwarding, ports }) = &mut segment.applied else {
             return Ok(());
         };
-        // Another container may have the address by now.
+        // Another container may have taken over the address in the meantime.
         if ports.local.get(&mac) == Some(&port.index) {
             ports.local.remove(&mac);
         }
@@ -317,19 +335,19 @@ impl Devices {
         let bridge = match found {
             Some(bridge) => bridge,
             None => {
-                let added = self.in_weave.add_bridge(&name);
-                added.map_err(step(failed))?;
+                self.in_weave.add_bridge(&name).map_err(step(failed))?;
                 let found = self.in_weave.link(&name).map_err(step(failed))?;
                 found.ok_or_else(|| DatapathError::Step {
                     step: failed(),
-                    reason: "it vanished while it was being made".to_owned(),
+                    reason: "the device disappeared during creation".to_owned(),
                 })?
             }
         };
         let mtu = u32::from(spec.mtu);
         if bridge.mtu != mtu {
             let ports = self.in_weave.links(Some(bridge.index));
-            // Containers that have more keep it: they hear from the kernel what is too large.
+            // Only raise port MTUs. A container with a larger MTU keeps it, and the kernel notifies
+            // it of oversized packets.
             let mut smaller: Vec<_> = ports
                 .map_err(step(failed))?
                 .iter()
@@ -337,77 +355,86 @@ impl Devices {
                 .map(|port| port.index)
                 .collect();
             smaller.push(bridge.index);
-            let set = self.in_weave.set_mtu(&smaller, spec.mtu);
-            set.map_err(step(failed))?;
+            self.in_weave
+                .set_mtu(&smaller, spec.mtu)
+                .map_err(step(failed))?;
         }
-        // After the MTU: below 1280 bytes the kernel knows nothing of IPv6 that could be set.
+        // Must follow the MTU change: below 1280 bytes a device has no IPv6 settings to configure.
         if !bridge.up || bridge.alias != alias {
-            let switched = self.in_weave.set_link_up(&name, &alias);
-            switched.map_err(step(failed))?;
+            self.in_weave
+                .set_link_up(&name, &alias)
+                .map_err(step(failed))?;
         }
         Ok(bridge.index)
     }
 
-    /// Makes the remote ports and the forwarding of a segment what they should be.
+    /// Reconciles a segment's remote ports and FDB.
     fn apply(&mut self, tag: u32, found: Option<BTreeSet<FdbEntry>>) -> Result<(), DatapathError> {
-        let held = self.hold_tap(tag);
+        let tap_result = self.open_tap(tag);
         let Some(segment) = self.segments.get_mut(&tag) else {
             return Ok(());
         };
-        let known = segment.in_force.take();
+        let known = segment.applied.take();
         let (spec, bridge) = (segment.spec.clone(), segment.bridge);
-        // Reading a large bridge takes seconds, and Docker's calls would wait for it here.
-        let forwarding = { segment.forwarding.clone() }.filter(|_| !segment.reading);
+        // Skip the FDB while a dump is in progress. Dumping a large bridge takes seconds, and doing
+        // it here would block Docker's calls.
+        let forwarding = segment.forwarding.clone().filter(|_| !segment.reading);
         let (remote, mut errors) = self.ensure_remote_ports(&spec, bridge, forwarding.as_ref())?;
         let failed = || format!("list the ports of {}", spec.id);
-        let local = self.in_weave.links(Some(bridge)).map_err(step(failed))?;
-        let local = local.iter().filter(|port| is_port(&port.name));
-        let local = local.filter_map(|port| Some((mac_of(port)?, port.index)));
-        let local = local.gather();
+        let local = self
+            .in_weave
+            .links(Some(bridge))
+            .map_err(step(failed))?
+            .iter()
+            .filter(|port| is_port(&port.name))
+            .filter_map(|port| Some((mac_of(port)?, port.index)))
+            .gather();
         let ports = Ports { remote, local };
         let Some(forwarding) = forwarding else {
-            errors.extend(held.err());
-            return all_done(errors);
+            errors.extend(tap_result.err());
+            return combine_errors(errors);
         };
         let current = match (known, found) {
             (Some(known), _) => {
-                forwarding::entries(&known.forwarding, &known.ports.left_in(&ports))
+                forwarding::entries(&known.forwarding, &known.ports.retain_existing(&ports))
             }
             (None, Some(found)) => found,
-            // A change has failed since.
+            // A failed update has invalidated the cached state.
             (None, None) => {
                 let current = self.in_weave.fdb(bridge);
-                current.map_err(step(|| format!("read the forwarding of {}", spec.id)))?
+                current.map_err(step(|| format!("read the forwarding table of {}", spec.id)))?
             }
         };
         let changes = forwarding::changes(&current, &forwarding::entries(&forwarding, &ports));
         errors.extend(self.change_fdb(tag, &changes).err());
         if let Some(segment) = self.segments.get_mut(&tag) {
-            segment.in_force = errors.is_empty().then_some(InForce { forwarding, ports });
+            segment.applied = errors.is_empty().then_some(Applied { forwarding, ports });
         }
-        errors.extend(held.err());
-        all_done(errors)
+        errors.extend(tap_result.err());
+        combine_errors(errors)
     }
 }
 
 impl Segment {
-    /// How an address came that the bridge has learned.
+    /// Determines whether a learned address is new or has moved here from another host.
     fn arrival(&self, mac: Mac) -> Arrival {
-        let known = self.in_force.as_ref();
-        // Without entries in force the bridge may still know it from before it went there.
-        match known.is_some_and(|known| known.forwarding.learned.get(mac).is_some()) {
-            true => Arrival::Moved,
-            false => Arrival::New,
+        let known = self.applied.as_ref();
+        // Until our entries are applied, the bridge may hold a stale entry from before the address
+        // moved away, so that case does not count as a move.
+        if known.is_some_and(|known| known.forwarding.learned.get(mac).is_some()) {
+            Arrival::Moved
+        } else {
+            Arrival::New
         }
     }
 }
 
-/// Success if there are no errors, else all of them in one.
-pub(super) fn all_done(mut errors: Vec<DatapathError>) -> Result<(), DatapathError> {
+/// Combines `errors` into a single result, which is `Ok` if there are none.
+pub(super) fn combine_errors(mut errors: Vec<DatapathError>) -> Result<(), DatapathError> {
     match errors.len() {
         0 => Ok(()),
         1 => Err(errors.remove(0)),
-        _ => Err(DatapathError::Several(errors)),
+        _ => Err(DatapathError::Multiple(errors)),
     }
 }
 
@@ -415,21 +442,22 @@ fn bridge_name(tag: u32) -> String {
     format!("{BRIDGE_PREFIX}{tag:08x}")
 }
 
-/// The tag in the name of a segment's device.
+/// Parses the segment tag from the name of a segment's device.
 fn segment_tag(name: &str) -> Option<u32> {
     let (_, digits) = name.split_once('-')?;
     let tag = u32::from_str_radix(digits, 16).ok()?;
     names(tag).any(|known| known == name).then_some(tag)
 }
 
-/// The tag of the segment whose VXLAN device has this name.
+/// Parses the segment tag from the name of a VXLAN device.
 pub(super) fn vxlan_tag(name: &str) -> Option<u32> {
     let tag = segment_tag(name)?;
     let names = [Family::Ipv4, Family::Ipv6].map(|family| RemotePort::Vxlan(family).name(tag));
     names.iter().any(|known| known == name).then_some(tag)
 }
 
-/// The alias of a port. It holds the MAC address of the container's end, which is in another namespace.
+/// Returns the interface alias for a port. It records the MAC address of the container end, which
+/// is in another namespace and cannot be queried from here.
 fn port_alias(port: &PortSpec) -> String {
     format!("weave {} {}", port.endpoint, port.mac)
 }
@@ -443,7 +471,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_devices_tell_their_segment_and_fit() {
+    fn device_names_encode_the_tag_and_fit_ifnamsiz() {
         for name in names(0xdead_beef) {
             assert_eq!(segment_tag(&name), Some(0xdead_beef));
             assert!(name.len() <= 15, "{name}");

@@ -1,4 +1,4 @@
-//! Why a device cannot be had, in words that say what to do.
+//! Turns device errors into messages that name the cause and a remedy.
 
 use nix::errno::Errno;
 
@@ -7,26 +7,25 @@ use crate::datapath::DatapathError;
 use crate::linux::netlink::NetlinkError;
 use crate::linux::port;
 
-/// The program that had the UDP port the last time, by its socket: looking for it means looking at all
-/// processes, and a device is tried again every few seconds.
-pub(super) type PortUser = Option<(u64, Option<String>)>;
+/// Cached owner of the VXLAN port: the socket and its process, if found. Finding the process means
+/// scanning all processes, and device setup is retried every few seconds.
+pub(super) type PortOwner = Option<(u64, Option<String>)>;
 
-/// Why the kernel refused a device of the kind that this module of the kernel makes.
+/// Describes a failure to create a device of the type that the kernel module `module` provides.
 pub(super) fn reason(error: &NetlinkError, module: &str) -> String {
-    match error.is(Errno::EOPNOTSUPP) {
-        true => {
-            format!("{error}: the kernel's module {module} is not loaded; try `modprobe {module}`")
-        }
-        false => error.to_string(),
+    if error.is(Errno::EOPNOTSUPP) {
+        format!("{error}: kernel module {module} is not loaded; try `modprobe {module}`")
+    } else {
+        error.to_string()
     }
 }
 
 impl Devices {
-    /// The error of a VXLAN device that could not be made or switched on.
+    /// Builds the error for a VXLAN device that could not be created or brought up.
     pub(super) fn vxlan_failed(&mut self, name: &str, error: &NetlinkError) -> DatapathError {
         let mut reason = reason(error, "vxlan");
         if error.is(Errno::EADDRINUSE) {
-            reason = format!("{reason}: {}", self.port_user());
+            reason = format!("{reason}: {}", self.port_owner());
         }
         DatapathError::Step {
             step: format!("set up VXLAN device {name}"),
@@ -34,32 +33,32 @@ impl Devices {
         }
     }
 
-    /// The program or the device that has VXLAN's UDP port.
-    fn port_user(&mut self) -> String {
+    /// Describes the process or device that is using the VXLAN port.
+    fn port_owner(&mut self) -> String {
         let port = self.vxlan_port;
         let links = self.in_host.links(None).unwrap_or_default();
         if let Some(link) = links.iter().find(|link| link.vxlan_port == Some(port)) {
             let name = &link.name;
             return format!(
-                "the network device {name} has UDP port {port}; if it is a leftover of Weave Net \
-                 2.x, `ip link delete {name}` removes it"
+                "network device {name} is using UDP port {port}; if it was left behind by Weave \
+                 Net 2.x, remove it with `ip link delete {name}`"
             );
         }
         let program = match port::udp_socket(&self.host, port) {
-            Ok(Some(socket)) => match &self.port_user {
+            Ok(Some(socket)) => match &self.port_owner {
                 Some((known, program)) if *known == socket => program.clone(),
                 _ => {
                     let program = port::process_of(socket);
-                    self.port_user = Some((socket, program.clone()));
+                    self.port_owner = Some((socket, program.clone()));
                     program
                 }
             },
             _ => None,
         };
         match program {
-            Some(program) => format!("{program} has UDP port {port}"),
+            Some(program) => format!("{program} is using UDP port {port}"),
             None => format!(
-                "another program has UDP port {port}; `ss -ulpn sport = {port}` tells which"
+                "another program is using UDP port {port}; find it with `ss -ulpn sport = {port}`"
             ),
         }
     }

@@ -1,4 +1,8 @@
-//! Which entries the forwarding databases of a segment should have, and how to get there.
+//! Computes a segment's desired FDB entries and the ordered changes that install them.
+//!
+//! A remote MAC address needs a bridge entry that selects the port and, for VXLAN, an entry in the
+//! VXLAN device that selects the host. Local ports take precedence over remote endpoints, which
+//! take precedence over remotely learned addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
@@ -9,25 +13,26 @@ use crate::linux::fdb::{FLOOD, FdbChange, FdbEntry, MovePolicy};
 use crate::linux::link::Family;
 use crate::types::Mac;
 
-/// A port of a segment's bridge that leads to other hosts. All of them are isolated from each
-/// other: a frame that came from another host never goes to a third.
+/// A bridge port that leads to other hosts.
+///
+/// Remote ports are isolated from each other (split horizon), so a frame received from one host is
+/// never forwarded to another.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum RemotePort {
-    /// The kernel's VXLAN, over IPv4 or IPv6.
+    /// A kernel VXLAN device over IPv4 or IPv6.
     Vxlan(Family),
-    /// The TAP by which the tunnel takes frames.
+    /// The tunnel's TAP device.
     Tap,
 }
 
 impl RemotePort {
-    /// All kinds of ports.
     pub(super) const ALL: [Self; 3] = [
         Self::Vxlan(Family::Ipv4),
         Self::Vxlan(Family::Ipv6),
         Self::Tap,
     ];
 
-    /// The name of the device.
+    /// Returns the device name for the segment with this tag.
     pub(super) fn name(self, tag: u32) -> String {
         match self {
             Self::Vxlan(Family::Ipv4) => format!("vx-{tag:08x}"),
@@ -36,8 +41,8 @@ impl RemotePort {
         }
     }
 
-    /// The port by which frames go this way, and the host to which the kernel then sends them;
-    /// the tunnel knows itself where to.
+    /// Returns the egress port for `via` and, for VXLAN, the destination host. The tunnel does its
+    /// own lookup.
     fn towards(via: Via) -> (Self, Option<IpAddr>) {
         match via {
             Via::Vxlan(host @ IpAddr::V4(_)) => (Self::Vxlan(Family::Ipv4), Some(host)),
@@ -47,24 +52,26 @@ impl RemotePort {
     }
 }
 
-/// The ports of a segment's bridge, by their numbers.
+/// Interface indexes of a bridge's ports.
 #[derive(Debug, Default)]
 pub(super) struct Ports {
-    /// The ports that lead to other hosts.
+    /// Ports that lead to other hosts.
     pub(super) remote: BTreeMap<RemotePort, u32>,
-    /// The ports of this host's containers, by the addresses of these.
+    /// Ports of local containers, keyed by the container's MAC address.
     pub(super) local: BTreeMap<Mac, u32>,
 }
 
 impl Ports {
-    /// Whether there is a port for each way that this forwarding uses.
+    /// Returns `true` if every remote port that `forwarding` needs exists.
     pub(super) fn suffice_for(&self, forwarding: &Forwarding) -> bool {
-        let mut used = ports_used(forwarding).into_iter();
-        used.all(|port| self.remote.contains_key(&port))
+        ports_used(forwarding)
+            .iter()
+            .all(|port| self.remote.contains_key(port))
     }
 
-    /// Those of these ports that are there still. The entries of others went with them.
-    pub(super) fn left_in(mut self, now: &Self) -> Self {
+    /// Keeps only the ports that still exist in `now`. The kernel deletes a port's FDB entries
+    /// along with the port.
+    pub(super) fn retain_existing(mut self, now: &Self) -> Self {
         self.remote
             .retain(|port, index| now.remote.get(port) == Some(index));
         self.local
@@ -73,20 +80,22 @@ impl Ports {
     }
 }
 
-/// The remote ports that this forwarding uses.
+/// Returns the remote ports that `forwarding` needs.
 pub(super) fn ports_used(forwarding: &Forwarding) -> BTreeSet<RemotePort> {
-    // The ways are ordered by their ports: VXLAN over IPv4, VXLAN over IPv6, the tunnel. There may be a thousand.
+    // The flood list can hold a thousand next hops. It is sorted by port (IPv4 VXLAN, IPv6 VXLAN,
+    // tunnel), so three samples are enough to find every port in use.
     let flood = &forwarding.flood;
     let after_ipv4 = flood
         .range(Via::Vxlan(Ipv6Addr::UNSPECIFIED.into())..)
         .next();
-    let ways = [flood.first(), after_ipv4, flood.last()]
+    [flood.first(), after_ipv4, flood.last()]
         .into_iter()
-        .flatten();
-    ways.map(|via| RemotePort::towards(*via).0).gather()
+        .flatten()
+        .map(|via| RemotePort::towards(*via).0)
+        .gather()
 }
 
-/// The entries that make frames go where `forwarding` says. An address that is local stays local.
+/// Returns all FDB entries that implement `forwarding`.
 pub(super) fn entries(forwarding: &Forwarding, ports: &Ports) -> BTreeSet<FdbEntry> {
     let known = forwarding.unicast.iter().chain(forwarding.learned.iter());
     let macs = known.map(|(mac, _)| mac).chain(ports.local.keys().copied());
@@ -97,7 +106,7 @@ pub(super) fn entries(forwarding: &Forwarding, ports: &Ports) -> BTreeSet<FdbEnt
     entries.into_iter().gather()
 }
 
-/// The changes that lead from one forwarding to another, if the kernel has all entries of the first.
+/// Returns the changes from `before` to `after`, assuming that `before` is fully installed.
 pub(super) fn changes_between(
     before: &Forwarding,
     after: &Forwarding,
@@ -110,7 +119,7 @@ pub(super) fn changes_between(
         let changed = (before.flood != after.flood).then(|| flood(forwarding, ports));
         changed.into_iter().flatten()
     };
-    // An address may have become local since: what led elsewhere is still there.
+    // An address that has since become local still has its old remote entries.
     let current = macs
         .iter()
         .flat_map(|mac| remote_entries(*mac, before, ports));
@@ -119,7 +128,7 @@ pub(super) fn changes_between(
     changes(&current, &wanted.chain(flood_of(after)).gather())
 }
 
-/// The entries for one address.
+/// Returns the FDB entries for one MAC address.
 pub(super) fn entries_for(mac: Mac, forwarding: &Forwarding, ports: &Ports) -> Vec<FdbEntry> {
     match ports.local.get(&mac) {
         Some(port) => vec![FdbEntry::Bridge {
@@ -131,7 +140,7 @@ pub(super) fn entries_for(mac: Mac, forwarding: &Forwarding, ports: &Ports) -> V
     }
 }
 
-/// The entries for an address elsewhere: of the bridge, and of the VXLAN device behind it.
+/// Returns the bridge entry and, if applicable, the VXLAN entry for a remote MAC address.
 fn remote_entries(mac: Mac, forwarding: &Forwarding, ports: &Ports) -> Vec<FdbEntry> {
     let known = forwarding
         .unicast
@@ -151,7 +160,7 @@ fn remote_entries(mac: Mac, forwarding: &Forwarding, ports: &Ports) -> Vec<FdbEn
     [in_bridge].into_iter().chain(vxlan).collect()
 }
 
-/// The entries for frames to everybody, and to nobody known.
+/// Returns the VXLAN entries for broadcast, multicast and unknown unicast frames.
 fn flood(forwarding: &Forwarding, ports: &Ports) -> impl Iterator<Item = FdbEntry> {
     forwarding.flood.iter().filter_map(|via| {
         let (port, host) = RemotePort::towards(*via);
@@ -163,24 +172,27 @@ fn flood(forwarding: &Forwarding, ports: &Ports) -> impl Iterator<Item = FdbEntr
     })
 }
 
-/// The changes that lead from what is to what should be. New entries come first, what is beyond
-/// the bridge before what is in it, so that at no time a frame is sent to where nobody waits.
+/// Returns the changes that turn `current` into `wanted`.
+///
+/// Additions precede removals, and VXLAN entries precede the bridge entries that depend on them, so
+/// that no frame is blackholed during the update.
 pub(super) fn changes(current: &BTreeSet<FdbEntry>, wanted: &BTreeSet<FdbEntry>) -> Vec<FdbChange> {
-    let replaced: BTreeSet<_> = wanted.iter().filter_map(place).gather();
+    let replaced: BTreeSet<_> = wanted.iter().filter_map(fdb_key).gather();
     let is_bridge = |entry: &&FdbEntry| matches!(entry, FdbEntry::Bridge { .. });
     let missing = || wanted.difference(current);
     let removed = current
         .difference(wanted)
-        .filter(|entry| place(entry).is_none_or(|place| !replaced.contains(&place)));
-    // The kernel would keep what holds an entry that is merely replaced.
-    let moving: BTreeSet<_> = wanted
+        .filter(|entry| fdb_key(entry).is_none_or(|fdb_key| !replaced.contains(&fdb_key)));
+    // Replacing an entry preserves its sticky flag, so a sticky entry that becomes movable must be
+    // removed first.
+    let movable: BTreeSet<_> = wanted
         .iter()
-        .filter(|e| moves(e))
-        .filter_map(place)
+        .filter(|e| is_movable(e))
+        .filter_map(fdb_key)
         .gather();
-    let held = current
-        .iter()
-        .filter(|entry| !moves(entry) && place(entry).is_some_and(|place| moving.contains(&place)));
+    let held = current.iter().filter(|entry| {
+        !is_movable(entry) && fdb_key(entry).is_some_and(|fdb_key| movable.contains(&fdb_key))
+    });
     let remote = missing().filter(|entry| !is_bridge(entry));
     remote
         .map(|entry| FdbChange::Set(*entry))
@@ -194,8 +206,8 @@ pub(super) fn changes(current: &BTreeSet<FdbEntry>, wanted: &BTreeSet<FdbEntry>)
         .collect()
 }
 
-/// Whether the entry moves and ages like one that the bridge has learned ([`MovePolicy::Movable`]).
-fn moves(entry: &FdbEntry) -> bool {
+/// Returns `true` if the entry can move and age like a dynamically learned one.
+fn is_movable(entry: &FdbEntry) -> bool {
     matches!(
         entry,
         FdbEntry::Bridge {
@@ -205,9 +217,9 @@ fn moves(entry: &FdbEntry) -> bool {
     )
 }
 
-/// The place in a database that only one entry can have, so that a new one replaces the old; `None` where there may be
-/// several.
-fn place(entry: &FdbEntry) -> Option<(Option<u32>, Mac)> {
+/// Returns the key under which a new entry replaces an existing one, or `None` for flood entries,
+/// which can coexist.
+fn fdb_key(entry: &FdbEntry) -> Option<(Option<u32>, Mac)> {
     match entry {
         FdbEntry::Bridge { mac, .. } => Some((None, *mac)),
         FdbEntry::Vxlan { mac: FLOOD, .. } => None,
@@ -223,7 +235,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::datapath::Ways;
+    use crate::datapath::MacTable;
     use crate::types::PeerId;
 
     fn mac(number: u8) -> Mac {
@@ -265,14 +277,14 @@ mod tests {
             .prop_map(|(forwarding, ports)| entries(&forwarding, &ports))
     }
 
-    /// Applies a change to a forwarding database as the kernel would. What is already gone is no error.
+    /// Applies a change as the kernel would. Removing a missing entry is not an error.
     fn apply(table: &mut BTreeSet<FdbEntry>, change: FdbChange) {
         match change {
             FdbChange::Set(entry) => {
-                let keeps_hold = |old: &FdbEntry| moves(&entry) && !moves(old);
-                let replaced = table.iter().filter(|old| place(old) == place(&entry));
-                assert!(!replaced.clone().any(keeps_hold) || place(&entry).is_none());
-                table.retain(|old| place(&entry).is_none() || place(old) != place(&entry));
+                let keeps_hold = |old: &FdbEntry| is_movable(&entry) && !is_movable(old);
+                let replaced = table.iter().filter(|old| fdb_key(old) == fdb_key(&entry));
+                assert!(!replaced.clone().any(keeps_hold) || fdb_key(&entry).is_none());
+                table.retain(|old| fdb_key(&entry).is_none() || fdb_key(old) != fdb_key(&entry));
                 table.insert(entry);
             }
             FdbChange::Remove(entry) => drop(table.remove(&entry)),
@@ -280,9 +292,9 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_is_local_is_never_sent_away() {
+    fn local_port_overrides_remote_endpoint() {
         let forwarding = Forwarding {
-            unicast: Ways::from_iter([(mac(1), via(1))]),
+            unicast: MacTable::from_iter([(mac(1), via(1))]),
             ..Forwarding::default()
         };
         let entries = entries(&forwarding, &ports([(mac(1), 7)].into()));
@@ -295,10 +307,10 @@ mod tests {
     }
 
     #[test]
-    fn what_another_host_has_learned_never_displaces_an_endpoint() {
+    fn remotely_learned_address_never_overrides_an_endpoint() {
         let forwarding = Forwarding {
-            unicast: Ways::from_iter([(mac(1), via(0))]),
-            learned: Ways::from_iter([(mac(1), via(4)), (mac(2), via(4)), (mac(3), via(4))]),
+            unicast: MacTable::from_iter([(mac(1), via(0))]),
+            learned: MacTable::from_iter([(mac(1), via(4)), (mac(2), via(4)), (mac(3), via(4))]),
             ..Forwarding::default()
         };
         let entries = entries(&forwarding, &ports([(mac(2), 7)].into()));
@@ -315,10 +327,10 @@ mod tests {
     }
 
     #[test]
-    fn frames_for_the_tunnel_leave_by_its_port_and_by_no_vxlan() {
+    fn tunnel_peers_get_a_tap_entry_and_no_vxlan_entry() {
         let peer = Via::Tunnel(PeerId::from_bytes([1; 16]));
         let forwarding = Forwarding {
-            unicast: Ways::from_iter([(mac(1), peer)]),
+            unicast: MacTable::from_iter([(mac(1), peer)]),
             flood: Arc::new([peer].into()),
             ..Forwarding::default()
         };
@@ -333,7 +345,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn changes_lead_to_what_is_wanted(current in some_entries(), wanted in some_entries()) {
+        fn changes_produce_the_wanted_table(current in some_entries(), wanted in some_entries()) {
             let mut table = current.clone();
             for change in changes(&current, &wanted) {
                 apply(&mut table, change);
@@ -342,7 +354,7 @@ mod tests {
         }
 
         #[test]
-        fn changes_between_two_forwardings_lead_to_the_second(
+        fn incremental_changes_match_a_full_rebuild(
             before in some_forwarding(),
             after in some_forwarding(),
             ports in some_ports(),
@@ -355,7 +367,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_right_already_is_left_alone(wanted in some_entries()) {
+        fn identical_tables_need_no_changes(wanted in some_entries()) {
             prop_assert_eq!(changes(&wanted, &wanted), vec![]);
         }
     }

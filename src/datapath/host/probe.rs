@@ -1,4 +1,4 @@
-//! This host's ends of the VXLAN devices that probes go through.
+//! The dedicated VXLAN devices and packet sockets that carry VXLAN probes.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -16,7 +16,7 @@ use nix::sys::socket::{MsgFlags, recv};
 use super::devices::Devices;
 use super::{probe_frame, step};
 use crate::datapath::DatapathError;
-use crate::datapath::vxlan_probe::{LARGEST, Message, PROBE_VNI, Wire};
+use crate::datapath::vxlan_probe::{MAX_PROBE_SIZE, Message, PROBE_VNI, ProbeIo};
 use crate::linux::fdb::{FdbChange, FdbEntry};
 use crate::linux::link::{Family, VxlanSpec};
 use crate::linux::netns::NetNs;
@@ -24,40 +24,40 @@ use crate::linux::packet::PacketSocket;
 use crate::lock::Mutex;
 use crate::types::PeerId;
 
-/// The names of the devices that send probes.
-const NAMES: [(Family, &str); 2] = [(Family::Ipv4, "vx-probe"), (Family::Ipv6, "vy-probe")];
+/// Name of the probe device for each address family.
+const DEVICE_NAMES: [(Family, &str); 2] = [(Family::Ipv4, "vx-probe"), (Family::Ipv6, "vy-probe")];
 
-/// Bytes of the largest frame that may come: a probe that was cut in two may arrive in one piece.
-const BUFFER: usize = 2 * LARGEST as usize + 256;
+/// Receive buffer size in bytes. Both segments of an offloaded probe may arrive as one frame.
+const BUFFER_SIZE: usize = 2 * MAX_PROBE_SIZE as usize + 256;
 
-/// The hosts that are probed, and the devices that probe them.
+/// The peers being probed and the devices used to reach them.
 #[derive(Debug, Default)]
-pub(super) struct Probed {
-    /// The devices that send probes; `None` until they are set for the first time, because an earlier start of the
-    /// daemon may have left some.
+pub(super) struct ProbeTargets {
+    /// Interface indexes of the probe devices. `None` before the first update, when devices from a
+    /// previous daemon instance may still exist.
     devices: Option<BTreeMap<Family, u32>>,
     peers: BTreeMap<PeerId, IpAddr>,
-    /// Whether the devices have an entry for each of these peers.
+    /// Whether every peer is known to have an FDB entry.
     is_complete: bool,
 }
 
-/// The way of probes through the devices.
+/// Sends and receives probes through packet sockets on the probe devices.
 #[derive(Debug)]
-pub struct ProbeWire {
+pub struct ProbeSockets {
     me: PeerId,
     namespace: NetNs,
-    /// The sockets by device.
+    /// Sockets keyed by interface index.
     sockets: BTreeMap<u32, PacketSocket>,
-    probed: Arc<Mutex<Probed>>,
+    probed: Arc<Mutex<ProbeTargets>>,
     buffer: Vec<u8>,
     wake: Arc<EventFd>,
 }
 
-impl ProbeWire {
+impl ProbeSockets {
     pub(super) fn new(
         me: PeerId,
         namespace: NetNs,
-        probed: Arc<Mutex<Probed>>,
+        probed: Arc<Mutex<ProbeTargets>>,
     ) -> nix::Result<Self> {
         let wake = EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC)?;
         Ok(Self {
@@ -65,12 +65,12 @@ impl ProbeWire {
             namespace,
             sockets: BTreeMap::new(),
             probed,
-            buffer: vec![0; BUFFER],
+            buffer: vec![0; BUFFER_SIZE],
             wake: Arc::new(wake),
         })
     }
 
-    /// The device by which a peer is probed.
+    /// Returns the interface index of the device used to probe `peer`.
     fn device_to(&self, peer: PeerId) -> io::Result<u32> {
         let probed = self.probed.lock();
         let family = probed.peers.get(&peer).map(family_of);
@@ -88,7 +88,7 @@ impl ProbeWire {
     }
 }
 
-impl Wire for ProbeWire {
+impl ProbeIo for ProbeSockets {
     fn send(&mut self, to: PeerId, probe: &Message, size: u16, offloads: bool) -> io::Result<()> {
         let device = self.device_to(to)?;
         let frame = probe_frame::encode(to, self.me, probe, size, offloads);
@@ -99,7 +99,7 @@ impl Wire for ProbeWire {
         })
     }
 
-    fn receive(&mut self, time_limit: Duration) -> io::Result<(Message, PeerId)> {
+    fn receive(&mut self, timeout: Duration) -> io::Result<(Message, PeerId)> {
         let devices: Vec<u32> = {
             let probed = self.probed.lock();
             let devices = probed.devices.iter().flat_map(BTreeMap::values);
@@ -107,7 +107,7 @@ impl Wire for ProbeWire {
         };
         self.sockets.retain(|device, _| devices.contains(device));
         for device in devices {
-            // One that is just being removed has none.
+            // Fails if the device is being removed.
             let _ = self.socket(device);
         }
         let sockets = self.sockets.values().map(AsFd::as_fd);
@@ -115,11 +115,11 @@ impl Wire for ProbeWire {
             .chain([self.wake.as_fd()])
             .map(|fd| PollFd::new(fd, PollFlags::POLLIN))
             .collect();
-        let time_limit = u16::try_from(time_limit.as_millis() + 1).unwrap_or(u16::MAX);
-        poll(&mut ready, time_limit)?;
-        let came = ready.iter().position(|fd| fd.any() == Some(true));
-        let Some(socket) = came.and_then(|at| self.sockets.values().nth(at)) else {
-            // It fails where the time is over and nobody has woken the thread.
+        let timeout = u16::try_from(timeout.as_millis() + 1).unwrap_or(u16::MAX);
+        poll(&mut ready, timeout)?;
+        let readable = ready.iter().position(|fd| fd.any() == Some(true));
+        let Some(socket) = readable.and_then(|at| self.sockets.values().nth(at)) else {
+            // The read fails if `poll` timed out without a wakeup, which is fine.
             let _ = self.wake.read();
             return Err(io::ErrorKind::WouldBlock.into());
         };
@@ -132,17 +132,17 @@ impl Wire for ProbeWire {
     fn waker(&self) -> Box<dyn Fn() + Send + Sync> {
         let wake = Arc::clone(&self.wake);
         Box::new(move || {
-            // It fails only after 2^64 times that the thread has not noticed.
+            // Fails only if 2^64 wakeups are pending.
             let _ = wake.write(1);
         })
     }
 }
 
 impl Devices {
-    /// Makes what leads to exactly these peers.
+    /// Reconciles the probe devices and their FDB entries with `peers`.
     pub(super) fn set_probed(
         &mut self,
-        probed: &Mutex<Probed>,
+        probed: &Mutex<ProbeTargets>,
         peers: BTreeMap<PeerId, IpAddr>,
     ) -> Result<(), DatapathError> {
         let (known, before, was_complete) = {
@@ -151,11 +151,11 @@ impl Devices {
             (probed.devices.clone(), probed.peers.clone(), was_complete)
         };
         let mut devices = known.unwrap_or_default();
-        for (family, name) in NAMES {
+        for (family, name) in DEVICE_NAMES {
             let wanted = peers.values().any(|address| family_of(address) == family);
             let known = devices.contains_key(&family);
             if wanted && !known {
-                devices.insert(family, self.make_probe_device(name, family)?);
+                devices.insert(family, self.create_probe_device(name, family)?);
             } else if !wanted && (known || probed.lock().devices.is_none()) {
                 self.remove_probe_device(name)?;
                 devices.remove(&family);
@@ -173,7 +173,7 @@ impl Devices {
             now.is_none_or(|now| family_of(now) != family_of(address))
         });
         let removed = gone.filter_map(entry).map(FdbChange::Remove);
-        // After a failure it is not known which entries the kernel has.
+        // After a failure the kernel's entries are unknown, so set all of them again.
         let is_new = |(peer, address): &(&PeerId, &IpAddr)| {
             !was_complete || before.get(*peer) != Some(*address)
         };
@@ -186,27 +186,29 @@ impl Devices {
         let changed = self.fdb.change(&changes);
         let mut probed = probed.lock();
         probed.devices = Some(devices);
-        changed.map_err(step(|| "set up probes through VXLAN".to_owned()))?;
+        changed.map_err(step(|| "set up VXLAN probes".to_owned()))?;
         probed.peers = peers;
         probed.is_complete = true;
         Ok(())
     }
 
-    fn make_probe_device(&mut self, name: &str, family: Family) -> Result<u32, DatapathError> {
+    fn create_probe_device(&mut self, name: &str, family: Family) -> Result<u32, DatapathError> {
         let spec = VxlanSpec {
             vni: PROBE_VNI,
             port: self.vxlan_port,
         };
-        let link = self.make_vxlan(name, &spec, family)?;
-        // Switched on, it takes its UDP port.
-        let on = self.in_weave.set_link_up(name, "weave probes");
-        on.map_err(|error| self.vxlan_failed(name, &error))?;
+        let link = self.create_vxlan(name, &spec, family)?;
+        // Bringing the device up binds its UDP port, which may be in use.
+        self.in_weave
+            .set_link_up(name, "weave probes")
+            .map_err(|error| self.vxlan_failed(name, &error))?;
         Ok(link.index)
     }
 
     fn remove_probe_device(&mut self, name: &str) -> Result<(), DatapathError> {
-        let removed = self.in_weave.delete_link(name);
-        removed.map_err(step(|| format!("remove {name}")))
+        self.in_weave
+            .delete_link(name)
+            .map_err(step(|| format!("remove {name}")))
     }
 }
 

@@ -1,4 +1,4 @@
-//! The frames of probes, which look like what containers send: TCP over IPv4.
+//! Encodes VXLAN probes as TCP/IPv4 frames, so that they are handled like container traffic.
 
 use crate::datapath::tunnel::packet::frame::{
     ETHERNET, Layout, TCP, complete_checksum, fold, put, verify_checksum,
@@ -7,25 +7,27 @@ use crate::datapath::vxlan_probe::Message;
 use crate::linux::tap::{Gso, VNET_HEADER, VnetHeader};
 use crate::types::{Mac, PeerId};
 
-/// Bytes of the headers of IPv4 and TCP without options (RFC 791, RFC 9293).
-const IP: usize = 20;
+/// Lengths of the IPv4 and TCP headers without options, in bytes (RFC 791, RFC 9293).
+const IP_HEADER: usize = 20;
 const TCP_HEADER: usize = 20;
-/// Where the checksum is in the header of TCP.
-const CHECKSUM: usize = 16;
-/// Addresses that no network has (RFC 5737): only the other end's probes look at these packets.
+/// Offset of the checksum field in the TCP header.
+const CHECKSUM_OFFSET: usize = 16;
+/// Documentation addresses (RFC 5737). Only the peer's prober ever sees these packets.
 const SOURCE: [u8; 4] = [192, 0, 2, 1];
 const DESTINATION: [u8; 4] = [192, 0, 2, 2];
-/// TCP's port for what is thrown away (RFC 863).
-const PORT: u16 = 9;
-/// Bytes at the end of a probe: the message and who sent it.
+/// The TCP discard port (RFC 863).
+const DISCARD_PORT: u16 = 9;
+/// Length of the trailer that ends every probe: the message and the sender's peer ID.
 const TRAILER: usize = Message::LEN + 16;
 
-/// A probe as a frame of `size` bytes from `me` to another peer, after its offload header. With `offloads` it
-/// is twice as large, and its checksum and its cutting into two such frames are left to the network card.
+/// Encodes a probe from `me` as a virtio-net header followed by a frame of `size` bytes.
+///
+/// With `offloads`, the payload is doubled, and the NIC must compute the checksum and segment the
+/// frame into two frames of `size` bytes.
 pub fn encode(to: PeerId, me: PeerId, probe: &Message, size: u16, offloads: bool) -> Vec<u8> {
-    let headers = ETHERNET + IP + TCP_HEADER;
+    let headers = ETHERNET + IP_HEADER + TCP_HEADER;
     let segment = usize::from(size).saturating_sub(headers).max(TRAILER);
-    let l4 = ETHERNET + IP;
+    let l4 = ETHERNET + IP_HEADER;
     let payload = segment * if offloads { 2 } else { 1 };
     let mut frame = Vec::with_capacity(headers + payload);
     frame.extend(mac_of(to).octets());
@@ -33,9 +35,9 @@ pub fn encode(to: PeerId, me: PeerId, probe: &Message, size: u16, offloads: bool
     frame.extend([8, 0, 0x45, 0, 0, 0, 0, 0, 0x40, 0, 64, TCP, 0, 0]);
     frame.extend(SOURCE);
     frame.extend(DESTINATION);
-    frame.extend(PORT.to_be_bytes());
-    frame.extend(PORT.to_be_bytes());
-    // Sequence and acknowledgement, a header of 5 words, ACK, a window.
+    frame.extend(DISCARD_PORT.to_be_bytes());
+    frame.extend(DISCARD_PORT.to_be_bytes());
+    // Sequence number, acknowledgement number, data offset 5, ACK flag, window.
     frame.extend([0, 0, 0, 1, 0, 0, 0, 1, 0x50, 0x10, 1, 0, 0, 0, 0, 0]);
     frame.resize(headers + payload - TRAILER, 0);
     frame.extend(probe.encode());
@@ -44,18 +46,18 @@ pub fn encode(to: PeerId, me: PeerId, probe: &Message, size: u16, offloads: bool
         let len = frame.len() - layout.l3;
         layout.set_len(&mut frame, len);
         let pseudo = fold(layout.pseudo_sum(&frame, frame.len() - l4));
-        put(&mut frame, l4 + CHECKSUM, pseudo);
+        put(&mut frame, l4 + CHECKSUM_OFFSET, pseudo);
     }
     let mut vnet = VnetHeader::default();
     if offloads {
         #[expect(
             clippy::cast_possible_truncation,
-            reason = "two frames of at most 64 KiB are cut by the caller"
+            reason = "header lengths are constant and the segment size comes from a u16"
         )]
         {
             vnet = VnetHeader {
                 csum_start: l4 as u16,
-                csum_offset: CHECKSUM as u16,
+                csum_offset: CHECKSUM_OFFSET as u16,
                 gso: Gso::Tcp4,
                 ecn: false,
                 gso_size: segment as u16,
@@ -63,12 +65,12 @@ pub fn encode(to: PeerId, me: PeerId, probe: &Message, size: u16, offloads: bool
             };
         }
     } else {
-        complete_checksum(&mut frame, l4, CHECKSUM);
+        complete_checksum(&mut frame, l4, CHECKSUM_OFFSET);
     }
     [&vnet.encode()[..], &frame].concat()
 }
 
-/// The message in a frame that came, if it is the end of a probe and arrived intact.
+/// Decodes a received frame. Returns `None` unless it is the intact last segment of a probe.
 pub(super) fn decode(bytes: &[u8]) -> Option<(Message, PeerId)> {
     let (header, frame) = bytes.split_first_chunk::<VNET_HEADER>()?;
     let vnet = VnetHeader::decode(header)?;
@@ -78,14 +80,15 @@ pub(super) fn decode(bytes: &[u8]) -> Option<(Message, PeerId)> {
     {
         return None;
     }
-    // Between hosts on one machine nobody computes a checksum; the kernel vouches for these.
+    // Between hosts on the same machine the checksum is never completed. The kernel marks such
+    // frames as partial and treats them as valid.
     if vnet.csum_start == 0 && !verify_checksum(frame, &layout) {
         return None;
     }
     trailer(&frame[..end])
 }
 
-/// The message at the end of a probe, and who sent it.
+/// Parses the message and the sender's peer ID from the end of a probe frame.
 pub fn trailer(frame: &[u8]) -> Option<(Message, PeerId)> {
     let trailer = frame.last_chunk::<TRAILER>()?;
     let (message, from) = trailer.split_at(Message::LEN);
@@ -95,7 +98,7 @@ pub fn trailer(frame: &[u8]) -> Option<(Message, PeerId)> {
     ))
 }
 
-/// A peer's address in probes: a unicast address that no manufacturer gave.
+/// Derives the locally administered unicast MAC address that represents `peer` in probes.
 pub(super) fn mac_of(peer: PeerId) -> Mac {
     let [a, b, c, d, e, ..] = *peer.as_bytes();
     Mac::new([2, a, b, c, d, e])
@@ -112,17 +115,17 @@ mod tests {
     fn probe(offloads: bool) -> (Message, Vec<u8>) {
         let message = Message {
             seq: 9,
-            answer: false,
+            is_reply: false,
         };
         (message, encode(ME, ME, &message, 1464, offloads))
     }
 
     #[test]
-    fn a_probe_is_known_with_its_checksum_open_or_right_and_not_with_a_wrong_one() {
-        let (message, mut open) = probe(true);
-        assert_eq!(decode(&open), Some((message, ME)));
-        open[..VNET_HEADER].fill(0);
-        assert_eq!(decode(&open), None);
+    fn decode_accepts_partial_or_valid_checksums_only() {
+        let (message, mut partial) = probe(true);
+        assert_eq!(decode(&partial), Some((message, ME)));
+        partial[..VNET_HEADER].fill(0);
+        assert_eq!(decode(&partial), None);
         let (message, complete) = probe(false);
         assert_eq!(complete.len(), VNET_HEADER + 1464);
         assert_eq!(decode(&complete), Some((message, ME)));

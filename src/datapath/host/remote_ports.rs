@@ -1,4 +1,4 @@
-//! The ports of a segment's bridge that lead to other hosts: VXLAN devices, and the TAP of the tunnel.
+//! Manages the bridge ports that lead to other hosts: VXLAN devices and the tunnel's TAP device.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -13,26 +13,30 @@ use crate::linux::netlink::NetlinkError;
 use crate::linux::tap::Tap;
 
 impl Devices {
-    /// Opens the segment's TAP if there is to be one, and tells the tunnel. There is one once somebody on another host takes
-    /// part in the segment: making a device takes time, which a container's start should not have to wait for.
-    pub(super) fn hold_tap(&mut self, tag: u32) -> Result<(), DatapathError> {
+    /// Opens the segment's TAP device if it needs one, and passes the segment to the tunnel.
+    ///
+    /// The TAP is created only once another host joins the segment, because creating a device is
+    /// slow and should not delay a container's start.
+    pub(super) fn open_tap(&mut self, tag: u32) -> Result<(), DatapathError> {
         let Some(segment) = self.segments.get_mut(&tag) else {
             return Ok(());
         };
         if segment.lacks_tap() {
             let tap = Tap::open(&tap_name(tag), &self.weave);
             segment.tap = Some(Arc::new(tap.map_err(unsupported("the tunnel"))?));
-            // It is no port of the bridge yet, or another one than before.
-            if let Some(known) = &mut segment.in_force {
+            // The new device is not attached to the bridge yet, so any recorded index is stale.
+            if let Some(known) = &mut segment.applied {
                 known.ports.remote.remove(&RemotePort::Tap);
             }
         }
-        segment.tell(self.tunnel.get());
+        segment.sync_to_tunnel(self.tunnel.get());
         Ok(())
     }
 
-    /// The remote ports that there are, and why others are not: a host without IPv6 still reaches
-    /// the peers that have IPv4.
+    /// Reconciles a segment's remote ports.
+    ///
+    /// Returns the interface indexes of the working ports and the errors for the others. Failures
+    /// are independent, so a host without IPv6 can still reach its IPv4 peers.
     pub(super) fn ensure_remote_ports(
         &mut self,
         spec: &SegmentSpec,
@@ -43,14 +47,14 @@ impl Devices {
         let names = RemotePort::ALL.map(|port| port.name(tag));
         let found = self
             .in_weave
-            .links_named(names.each_ref().map(String::as_str));
-        let found = found.map_err(step(|| format!("look for the devices of {}", spec.id)))?;
+            .links_named(names.each_ref().map(String::as_str))
+            .map_err(step(|| format!("look up the devices of {}", spec.id)))?;
         let used = forwarding.map(forwarding::ports_used);
         let (mut ports, mut errors) = (BTreeMap::new(), Vec::new());
         for ((port, name), link) in RemotePort::ALL.into_iter().zip(&names).zip(found) {
             let ensured = match (port, &used) {
                 (RemotePort::Tap, _) => self.ensure_tap(name, link, spec, bridge),
-                // There are none, see `ensure_segment`.
+                // `ensure_segment` has already removed these devices.
                 (RemotePort::Vxlan(_), _) if !spec.vxlan => Ok(None),
                 (RemotePort::Vxlan(family), used) => {
                     let needed = match (family, used) {
@@ -82,22 +86,22 @@ impl Devices {
             vni: spec.vni,
             port: self.vxlan_port,
         };
-        let right = found.filter(|link| needed && link.vxlan == Some(wanted));
-        let link = match right {
+        let reusable = found.filter(|link| needed && link.vxlan == Some(wanted));
+        let link = match reusable {
             Some(link) => link,
-            None if needed => self.make_vxlan(name, &wanted, family)?,
+            None if needed => self.create_vxlan(name, &wanted, family)?,
             None => return self.remove_vxlan_device(name).map(|()| None),
         };
-        // Switched on, it takes its UDP port.
-        self.plug_in(name, &link, spec, bridge)
+        // Bringing the device up binds its UDP port, which may be in use.
+        self.attach_remote_port(name, &link, spec, bridge)
             .map_err(|error| self.vxlan_failed(name, &error))?;
         Ok(Some(link.index))
     }
 
-    /// Removes the ways in the clear that a segment may have.
+    /// Removes the segment's VXLAN devices, if it has any.
     pub(super) fn remove_vxlan(&mut self, tag: u32) -> Result<(), DatapathError> {
         let names = [Family::Ipv4, Family::Ipv6].map(|family| RemotePort::Vxlan(family).name(tag));
-        // One that cannot be removed keeps no other.
+        // Try both devices even if removing the first one fails.
         let removed = names.map(|name| self.remove_vxlan_device(&name));
         removed.into_iter().collect()
     }
@@ -107,8 +111,8 @@ impl Devices {
         removed.map_err(step(|| format!("remove VXLAN device {name}")))
     }
 
-    /// Makes a VXLAN device, in place of whatever has its name.
-    pub(super) fn make_vxlan(
+    /// Creates a VXLAN device, replacing any existing device with the same name.
+    pub(super) fn create_vxlan(
         &mut self,
         name: &str,
         spec: &VxlanSpec,
@@ -118,14 +122,14 @@ impl Devices {
         self.in_weave.delete_link(name).map_err(step(failed))?;
         let added = self.in_host.add_vxlan(name, spec, family, &self.weave);
         added.map_err(|error| self.vxlan_failed(name, &error))?;
-        let made = self.in_weave.link(name).map_err(step(failed))?;
-        made.ok_or_else(|| DatapathError::Step {
+        let created = self.in_weave.link(name).map_err(step(failed))?;
+        created.ok_or_else(|| DatapathError::Step {
             step: failed(),
-            reason: "it vanished while it was being made".to_owned(),
+            reason: "the device disappeared during creation".to_owned(),
         })
     }
 
-    /// Plugs the segment's TAP into the bridge, if there is one.
+    /// Attaches the segment's TAP device to the bridge, if the TAP exists.
     fn ensure_tap(
         &mut self,
         name: &str,
@@ -141,13 +145,13 @@ impl Devices {
             let set = self.in_weave.set_mtu(&[link.index], spec.mtu);
             set.map_err(step(failed))?;
         }
-        self.plug_in(name, &link, spec, bridge)
+        self.attach_remote_port(name, &link, spec, bridge)
             .map_err(step(failed))?;
         Ok(Some(link.index))
     }
 
-    /// Makes a device a port that leads to other hosts.
-    fn plug_in(
+    /// Attaches a device to the bridge as an isolated port and brings it up.
+    fn attach_remote_port(
         &mut self,
         name: &str,
         link: &Link,
@@ -166,15 +170,18 @@ impl Devices {
 }
 
 impl Segment {
-    /// Whether there is no TAP although somebody on another host takes part in the segment. Who has the right to may
-    /// have deleted the device.
+    /// Returns `true` if the segment spans other hosts but has no usable TAP device. A privileged
+    /// process may have deleted the device.
     pub(super) fn lacks_tap(&self) -> bool {
-        let is_local = { self.forwarding.as_ref() }.is_none_or(|way| way.flood.is_empty());
-        let is_there = self.tap.as_ref().is_some_and(|tap| tap.is_attached());
-        !is_local && !is_there
+        let is_local = self
+            .forwarding
+            .as_ref()
+            .is_none_or(|forwarding| forwarding.flood.is_empty());
+        let has_tap = self.tap.as_ref().is_some_and(|tap| tap.is_attached());
+        !is_local && !has_tap
     }
 
-    pub(super) fn tell(&self, tunnel: Option<&Arc<Tunnel>>) {
+    pub(super) fn sync_to_tunnel(&self, tunnel: Option<&Arc<Tunnel>>) {
         if let (Some(tap), Some(tunnel)) = (&self.tap, tunnel) {
             let forwarding = self.forwarding.clone().unwrap_or_default();
             let (id, vni, tap) = (self.spec.id.clone(), self.spec.vni, Arc::clone(tap));

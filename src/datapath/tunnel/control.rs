@@ -1,4 +1,7 @@
-//! The control thread: keys, probes, and the table that the datapath's threads look into.
+//! The tunnel's control thread.
+//!
+//! It drives key negotiation, probes every candidate path to each peer, selects the best working
+//! one, and publishes the result in the table that the sender and receiver threads read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -15,42 +18,43 @@ use crate::datapath::tunnel::crypto::seal::{ReceiveKey, SendKey};
 use crate::datapath::tunnel::io::receiver::seal_probe;
 use crate::datapath::tunnel::io::stream::StreamAddresses;
 use crate::datapath::tunnel::packet::wire::{BodyKind, MAX_HOPS, Probe, RelayHeader};
-use crate::datapath::tunnel::path::probe::{BASE, MAX, Prober};
+use crate::datapath::tunnel::path::probe::{BASE_PLPMTU, MAX_PLPMTU, Prober};
 use crate::datapath::tunnel::path::table::{Path, PeerEntry, Segment, Shared};
 use crate::linux::udp::UdpSocket;
 use crate::types::{PeerId, SegmentId};
 
-/// What the daemon wants done.
+/// A request from the daemon, executed on the control thread.
 pub(super) type Command = Box<dyn FnOnce(&mut Control, Instant) + Send>;
 
-/// An event that the datapath's threads saw.
+/// An event reported by the sender or receiver thread.
 pub(super) enum Event {
-    /// The first packet under the key of this index.
+    /// The first packet arrived for the receive key with this index.
     FirstUse(u32),
-    /// The newest packet of a peer came from another address than before.
+    /// A peer's newest packet arrived from a new address.
     Roamed(PeerId, SocketAddr),
-    /// A probe was answered.
-    ProbeAnswered(PeerId, Probe),
-    /// A packet was to be passed on to a peer to which no way is known here.
+    /// A probe reply arrived.
+    ProbeAcked(PeerId, Probe),
+    /// A packet could not be relayed because there is no path to this peer.
     Unrouted(PeerId),
-    /// A datagram was larger than this host's device takes, or a peer probes that has answered
-    /// nothing yet: to be probed at once.
-    Suspicion(PeerId),
+    /// The paths to this peer should be probed now: either a send failed with `EMSGSIZE`, or a
+    /// probe arrived from a peer that is considered down.
+    ProbeNeeded(PeerId),
 }
 
-/// The queue for events that the datapath's threads saw. They never wait for room: an event that does not fit occurs
-/// again.
+/// Bounded, non-blocking queue of events for the control thread.
+///
+/// Events are dropped when the queue is full. This is safe because their causes recur.
 #[derive(Clone)]
 pub(crate) struct Events {
     pub(super) inputs: Sender<Input>,
-    pub(super) waiting: Arc<AtomicUsize>,
+    pub(super) queued: Arc<AtomicUsize>,
 }
 
 impl Events {
     pub(super) fn push(&self, event: Event) {
-        if self.waiting.load(Ordering::Relaxed) < MAX_EVENTS {
-            self.waiting.fetch_add(1, Ordering::Relaxed);
-            // Whoever is told to stop needs no updates.
+        if self.queued.load(Ordering::Relaxed) < MAX_EVENTS {
+            self.queued.fetch_add(1, Ordering::Relaxed);
+            // Fails only during shutdown, when events no longer matter.
             let _ = self.inputs.send(Input::Event(event));
         }
     }
@@ -63,12 +67,13 @@ pub(super) enum Input {
     Stop,
 }
 
-/// How long no path works until new keys are tried: a peer that restarted cannot answer.
+/// How long all paths must be down before the keys are renegotiated. A peer that has restarted has
+/// lost its keys and cannot reply to probes.
 const RENEW_AFTER: Duration = Duration::from_secs(5);
-/// Events that wait at most.
+/// Maximum number of queued events.
 const MAX_EVENTS: usize = 1024;
-/// The most inputs that are taken before the work that follows from them is done.
-const BURST: usize = 256;
+/// Maximum number of additional inputs handled before running timers and publishing the table.
+const MAX_INPUT_BATCH: usize = 256;
 
 /// The state of the control thread.
 pub(super) struct Control {
@@ -80,48 +85,48 @@ pub(super) struct Control {
     pub(super) peers: BTreeMap<PeerId, Peer>,
     pub(super) segments: BTreeMap<SegmentId, Segment>,
     pub(super) receive: BTreeMap<u32, Arc<ReceiveKey>>,
-    pub(super) waiting: Arc<AtomicUsize>,
+    pub(super) queued: Arc<AtomicUsize>,
     pub(super) streams: StreamAddresses,
-    /// How many probers there were. Their number is in those of their probes, which never repeat: an answer can only be
-    /// for one of them.
+    /// Number of probers created so far. It forms the upper half of each prober's sequence numbers,
+    /// so a reply can match only one prober.
     pub(super) probers: u64,
-    /// The peers whose paths are to be looked at now, or whose probes are on their way.
-    pub(super) busy: BTreeSet<PeerId>,
-    /// When the keys are to be looked at.
-    pub(super) keys_at: Option<Instant>,
-    /// Whether the published table lacks a change of the peers or their keys.
+    /// Peers whose paths need re-evaluating or that have probes in flight.
+    pub(super) active: BTreeSet<PeerId>,
+    /// When the key state machine next needs to run.
+    pub(super) keys_deadline: Option<Instant>,
+    /// Whether peers or keys have changed since the table was last published.
     pub(super) dirty: bool,
 }
 
 pub(super) struct Peer {
-    /// What the datapath's threads know of the peer.
+    /// The state published to the sender and receiver threads.
     entry: PeerEntry,
-    /// Set by the daemon; a peer that only speaks to us has none.
+    /// Route set by the daemon, or `None` if only the remote side wants the connection.
     route: Option<PeerRoute>,
-    /// What probes each way, in the order of [`Control::ways`].
-    probers: [Option<Prober>; WAYS],
-    /// The address at which the peer sees this host.
-    sees_us: Option<SocketAddr>,
+    /// One prober per candidate path, in the order of [`Control::candidates`].
+    probers: [Option<Prober>; PATH_COUNT],
+    /// This host's address as observed by the peer.
+    observed_address: Option<SocketAddr>,
     renew_at: Option<Instant>,
 }
 
-/// The ways that there may be to a peer.
-const WAYS: usize = 3;
+/// Number of candidate paths per peer.
+const PATH_COUNT: usize = 3;
 const DIRECT: usize = 0;
 const RELAYED: usize = 1;
 const OVER_TCP: usize = 2;
 
-/// Where datagrams go, and what precedes them if another peer passes them on.
-type Way = (SocketAddr, Option<RelayHeader>);
+/// A candidate path: the destination address and, for a relayed path, the relay header.
+type Candidate = (SocketAddr, Option<RelayHeader>);
 
 impl Control {
-    /// Runs the control thread until it is told to stop.
+    /// Runs the control thread until it receives [`Input::Stop`].
     pub(super) fn run(mut self, inputs: &Receiver<Input>) {
         loop {
             let now = Instant::now();
-            let deadline = self.work(now);
-            let time_limit = deadline.saturating_duration_since(now);
-            match inputs.recv_timeout(time_limit) {
+            let deadline = self.drive(now);
+            let timeout = deadline.saturating_duration_since(now);
+            match inputs.recv_timeout(timeout) {
                 Ok(input) => {
                     if !self.handle_input(input) {
                         return;
@@ -130,7 +135,7 @@ impl Control {
                 Err(RecvTimeoutError::Timeout) => continue,
                 Err(RecvTimeoutError::Disconnected) => return,
             }
-            for input in inputs.try_iter().take(BURST) {
+            for input in inputs.try_iter().take(MAX_INPUT_BATCH) {
                 if !self.handle_input(input) {
                     return;
                 }
@@ -138,27 +143,27 @@ impl Control {
         }
     }
 
-    /// Does what is due; returns when the next thing is.
-    fn work(&mut self, now: Instant) -> Instant {
-        if self.keys_at.is_some_and(|at| at <= now) {
+    /// Runs expired timers, publishes any changes and returns the next deadline.
+    fn drive(&mut self, now: Instant) -> Instant {
+        if self.keys_deadline.is_some_and(|at| at <= now) {
             self.keys.handle_timeout(now);
             self.drain_keys(now);
-            self.keys_at = self.keys.poll_timeout();
+            self.keys_deadline = self.keys.poll_timeout();
         }
-        let busy = std::mem::take(&mut self.busy);
-        for peer in &busy {
+        let active = std::mem::take(&mut self.active);
+        for peer in &active {
             self.probe(*peer, now);
             self.renew(*peer, now);
         }
         if self.dirty {
             self.publish_peers();
         }
-        let mut next = self.keys_at.unwrap_or(now + Duration::from_secs(60));
-        for peer in busy {
+        let mut next = self.keys_deadline.unwrap_or(now + Duration::from_secs(60));
+        for peer in active {
             let timeout = self.peers.get(&peer).and_then(Peer::poll_timeout);
             if let Some(at) = timeout {
                 next = next.min(at);
-                self.busy.insert(peer);
+                self.active.insert(peer);
             }
         }
         next
@@ -170,7 +175,7 @@ impl Control {
             Input::Stop => return false,
             Input::Command(command) => command(self, now),
             Input::Event(event) => {
-                self.waiting.fetch_sub(1, Ordering::Relaxed);
+                self.queued.fetch_sub(1, Ordering::Relaxed);
                 self.handle_event(event, now);
             }
         }
@@ -188,9 +193,9 @@ impl Control {
     }
 
     pub(super) fn handle_message(&mut self, from: PeerId, payload: &[u8], now: Instant) {
-        self.keys_at = Some(now);
+        self.keys_deadline = Some(now);
         if let Err(error) = self.keys.handle_message(from, payload, now) {
-            tracing::warn!(peer = %from.short(), %error, "tunnel handshake refused");
+            tracing::warn!(peer = %from.short(), %error, "rejected tunnel handshake message");
         }
     }
 
@@ -198,7 +203,7 @@ impl Control {
         match event {
             Event::FirstUse(index) => {
                 self.keys.handle_first_use(index, now);
-                self.keys_at = Some(now);
+                self.keys_deadline = Some(now);
             }
             Event::Roamed(peer, from) if self.streams.contains(&from) => {
                 self.set_stream(peer, from);
@@ -207,29 +212,29 @@ impl Control {
                 if let Some(state) = self.peers.get_mut(&peer)
                     && state.entry.address != Some(from)
                 {
-                    tracing::info!(peer = %peer.short(), address = %from, "a peer's address changed");
+                    tracing::info!(peer = %peer.short(), address = %from, "peer address changed");
                     state.entry.address = Some(from);
-                    // What came from there is proof that the path works, if not how well.
+                    // The packet shows that the new address is reachable, but not its path MTU.
                     if let Some(prober) = &mut state.probers[DIRECT] {
-                        prober.ask(now);
+                        prober.verify(now);
                     }
-                    self.handle_moved(peer);
+                    self.handle_address_change(peer);
                 }
             }
-            Event::ProbeAnswered(peer, probe) => {
+            Event::ProbeAcked(peer, probe) => {
                 let Some(state) = self.peers.get_mut(&peer) else {
                     return;
                 };
                 for prober in state.probers.iter_mut().flatten() {
-                    prober.handle_answer(probe.seq, now);
+                    prober.handle_reply(probe.seq, now);
                 }
-                self.busy.insert(peer);
+                self.active.insert(peer);
                 if let Some(seen) = probe.seen
                     && !seen.ip().is_loopback()
-                    && state.sees_us != Some(seen)
+                    && state.observed_address != Some(seen)
                 {
-                    state.sees_us = Some(seen);
-                    (self.output)(Output::Seen(peer, seen));
+                    state.observed_address = Some(seen);
+                    (self.output)(Output::ObservedAddress(peer, seen));
                 }
             }
             Event::Unrouted(peer) => {
@@ -237,48 +242,48 @@ impl Control {
                     (self.output)(Output::Unrouted(peer));
                 }
             }
-            Event::Suspicion(peer) => {
+            Event::ProbeNeeded(peer) => {
                 if let Some(state) = self.peers.get_mut(&peer) {
-                    state.ask(now);
-                    self.busy.insert(peer);
+                    state.verify(now);
+                    self.active.insert(peer);
                 }
             }
         }
     }
 
-    /// Finds out whether the paths to these peers still work. Those that only the other side wants are known here
-    /// alone.
-    pub(super) fn ask(&mut self, peers: &BTreeSet<PeerId>, now: Instant) {
+    /// Probes the paths to `peers`, and to all peers without a route, which the daemon does not
+    /// know about and so cannot list.
+    pub(super) fn verify(&mut self, peers: &BTreeSet<PeerId>, now: Instant) {
         for (id, state) in &mut self.peers {
             if state.route.is_none() || peers.contains(id) {
-                state.ask(now);
-                self.busy.insert(*id);
+                state.verify(now);
+                self.active.insert(*id);
             }
         }
-        // Packets are no event for the keys.
-        self.keys_at = Some(now);
+        // Sending packets does not notify the key state machine, so poll it for key usage here.
+        self.keys_deadline = Some(now);
     }
 
-    /// Looks at the paths again that lead to the address of this peer, which is another now.
-    fn handle_moved(&mut self, peer: PeerId) {
+    /// Re-evaluates all paths that depend on this peer's address, after the address has changed.
+    fn handle_address_change(&mut self, peer: PeerId) {
         let relays = |state: &Peer| state.route.is_some_and(|route| route.relay == Some(peer));
         let relayed = self.peers.iter().filter(|(_, state)| relays(state));
-        self.busy.extend(relayed.map(|(id, _)| *id));
-        self.busy.insert(peer);
+        self.active.extend(relayed.map(|(id, _)| *id));
+        self.active.insert(peer);
         self.dirty = true;
     }
 
     pub(super) fn set_peer(&mut self, peer: PeerId, route: PeerRoute, now: Instant) {
         self.keys.want(peer, now);
-        self.keys_at = Some(now);
-        self.busy.insert(peer);
+        self.keys_deadline = Some(now);
+        self.active.insert(peer);
         let state = self.peer(peer);
         if state.route == Some(route) {
             return;
         }
         let before = state.route.replace(route);
-        // An address that was learned from the peer's packets is newer than one that was told
-        // before them.
+        // Apply the address only if the mesh reports a different one than before. An address
+        // learned from the peer's packets is more recent than a repeated report.
         if route.address.is_some() && before.and_then(|route| route.address) != route.address {
             state.entry.address = route.address;
             state.probers[DIRECT] = None;
@@ -286,7 +291,7 @@ impl Control {
         if before.and_then(|route| route.relay) != route.relay {
             state.probers[RELAYED] = None;
         }
-        self.handle_moved(peer);
+        self.handle_address_change(peer);
     }
 
     pub(super) fn set_stream(&mut self, peer: PeerId, stream: SocketAddr) {
@@ -294,7 +299,7 @@ impl Control {
         if state.entry.stream != Some(stream) {
             state.entry.stream = Some(stream);
             state.probers[OVER_TCP] = None;
-            self.busy.insert(peer);
+            self.active.insert(peer);
             self.dirty = true;
         }
     }
@@ -306,8 +311,8 @@ impl Control {
             Peer {
                 entry: PeerEntry::new(peer),
                 route: None,
-                probers: [const { None }; WAYS],
-                sees_us: None,
+                probers: [const { None }; PATH_COUNT],
+                observed_address: None,
                 renew_at: None,
             }
         })
@@ -328,14 +333,14 @@ impl Control {
                     let state = self.peer(peer);
                     state.entry.send = Some(key);
                     state.renew_at = None;
-                    state.ask(now);
-                    self.busy.insert(peer);
+                    state.verify(now);
+                    self.active.insert(peer);
                 }
                 KeyEvent::Retire(index) => drop(self.receive.remove(&index)),
             }
         }
-        // Keys before messages and probes: as soon as the peer has one, it may use what was agreed
-        // on, and asks for answers.
+        // Publish keys before sending handshake messages or probes. The peer may use the new keys
+        // as soon as it receives a message, and will expect replies.
         if keys_changed {
             self.publish_peers();
         }
@@ -344,30 +349,33 @@ impl Control {
         }
     }
 
-    /// Sends the probes that are due to a peer, and takes the best of the ways on which it answers.
+    /// Sends any due probes to a peer and selects the best working path.
     fn probe(&mut self, peer: PeerId, now: Instant) {
         if let Some(state) = self.peers.get_mut(&peer)
-            && { state.entry.stream }.is_some_and(|stream| !self.streams.contains(&stream))
+            && state
+                .entry
+                .stream
+                .is_some_and(|stream| !self.streams.contains(&stream))
         {
             state.entry.stream = None;
             self.dirty = true;
         }
-        let ways = self.ways(peer);
+        let candidates = self.candidates(peer);
         let Some(state) = self.peers.get_mut(&peer) else {
             return;
         };
-        for (way, prober) in ways.into_iter().zip(&mut state.probers) {
-            let (Some((to, relay)), Some(key)) = (way, &state.entry.send) else {
+        for (candidate, prober) in candidates.into_iter().zip(&mut state.probers) {
+            let (Some((to, relay)), Some(key)) = (candidate, &state.entry.send) else {
                 *prober = None;
                 continue;
             };
             let prober = prober.get_or_insert_with(|| {
                 self.probers += 1;
-                Prober::new(self.probers << 32, MAX, now)
+                Prober::new(self.probers << 32, MAX_PLPMTU, now)
             });
             send_probes(prober, &self.socket, key, to, relay, now);
         }
-        let (new, path) = state.choose(ways);
+        let (new, path) = state.select_path(candidates);
         let entry = &mut state.entry;
         self.dirty |= path != entry.path || new != entry.state;
         entry.path = path;
@@ -377,13 +385,14 @@ impl Control {
         }
     }
 
-    /// The ways to a peer, the best first: to itself, by the peer that passes packets on, over TCP.
-    fn ways(&self, peer: PeerId) -> [Option<Way>; WAYS] {
+    /// Returns the candidate paths to a peer in order of preference: direct, relayed, TCP.
+    fn candidates(&self, peer: PeerId) -> [Option<Candidate>; PATH_COUNT] {
         let Some(state) = self.peers.get(&peer) else {
-            return [None; WAYS];
+            return [None; PATH_COUNT];
         };
-        let relay = state.route.and_then(|route| route.relay);
-        let relay = relay.and_then(|relay| self.peers.get(&relay)?.entry.address);
+        let relay = state
+            .route
+            .and_then(|route| self.peers.get(&route.relay?)?.entry.address);
         let header = RelayHeader {
             hops_left: MAX_HOPS,
             to: peer,
@@ -411,18 +420,18 @@ impl Control {
             return;
         }
         state.renew_at = Some(now + RENEW_AFTER);
-        // One that only it wanted has ended: it used this host as a relay, and has its way again.
+        // A peer without a route was only using this host as a relay, and no longer needs it.
         if state.route.is_none() {
             self.forget(peer, now);
         } else {
             self.keys.renew(peer, now);
-            self.keys_at = Some(now);
+            self.keys_deadline = Some(now);
         }
     }
 
     pub(super) fn forget(&mut self, peer: PeerId, now: Instant) {
         self.keys.forget(peer);
-        self.keys_at = Some(now);
+        self.keys_deadline = Some(now);
         self.peers.remove(&peer);
         self.dirty = true;
     }
@@ -449,7 +458,10 @@ impl Control {
                 PathState::Relayed(via) => ("relayed", None, Some(via)),
                 PathState::OverTcp => ("tcp", None, None),
             };
-            let proven = { entry.path.as_ref() }.filter(|_| entry.state != PathState::Down);
+            let confirmed = entry
+                .path
+                .as_ref()
+                .filter(|_| entry.state != PathState::Down);
             let established = self.keys.established_at(entry.id);
             TunnelPeerStatus {
                 peer: entry.id,
@@ -457,8 +469,8 @@ impl Control {
                 path: path.to_owned(),
                 address,
                 via: via.map(|via| via.to_string()),
-                mtu: proven.map(inner_mtu),
-                settled: proven.is_some_and(|path| path.settled),
+                mtu: confirmed.map(inner_mtu),
+                settled: confirmed.is_some_and(|path| path.settled),
                 cipher: entry.send.as_ref().map(|key| key.cipher().to_string()),
                 key_age_seconds: established.map(|at| (now - at).as_secs()),
                 handshakes: handshakes.established,
@@ -475,25 +487,31 @@ impl Control {
 }
 
 impl Peer {
-    fn ask(&mut self, now: Instant) {
+    fn verify(&mut self, now: Instant) {
         for prober in self.probers.iter_mut().flatten() {
-            prober.ask(now);
+            prober.verify(now);
         }
     }
 
     fn poll_timeout(&self) -> Option<Instant> {
-        let probes = self.probers.iter().flatten();
-        let probes = probes.filter_map(Prober::poll_timeout);
-        probes.chain(self.renew_at).min()
+        self.probers
+            .iter()
+            .flatten()
+            .filter_map(Prober::poll_timeout)
+            .chain(self.renew_at)
+            .min()
     }
 
-    /// The best of the ways on which the peer answers.
-    fn choose(&self, ways: [Option<Way>; WAYS]) -> (PathState, Option<Path>) {
+    /// Selects the most preferred candidate whose probes succeed.
+    fn select_path(
+        &self,
+        candidates: [Option<Candidate>; PATH_COUNT],
+    ) -> (PathState, Option<Path>) {
         if self.entry.send.is_none() {
             return (PathState::Down, None);
         }
-        for (at, (way, prober)) in ways.into_iter().zip(&self.probers).enumerate() {
-            let (Some((to, relay)), Some(prober)) = (way, prober) else {
+        for (at, (candidate, prober)) in candidates.into_iter().zip(&self.probers).enumerate() {
+            let (Some((to, relay)), Some(prober)) = (candidate, prober) else {
                 continue;
             };
             if !prober.alive() {
@@ -513,14 +531,14 @@ impl Peer {
             };
             return (state, Some(path));
         }
-        // Nothing has answered: frames go to where the peer should be, if that is known.
-        let unproven = self.entry.address.map(|to| Path {
+        // No path is confirmed. Fall back to the peer's direct address, if it is known.
+        let unconfirmed = self.entry.address.map(|to| Path {
             to,
             relay: None,
-            mtu: BASE,
+            mtu: BASE_PLPMTU,
             settled: false,
         });
-        (PathState::Down, unproven)
+        (PathState::Down, unconfirmed)
     }
 }
 

@@ -1,12 +1,17 @@
-//! The tunnel: container traffic between two hosts, encrypted and authenticated, over UDP.
+//! The tunnel: an encrypted, authenticated user-space transport for container traffic over UDP.
 //!
-//! Each segment has a TAP in its bridge. One thread reads frames and super-frames from the TAPs,
-//! cuts, seals and sends them; one receives, opens, puts together and writes, and sends what the
-//! containers answer at once; one does all that is not per packet. Keys are agreed on through the
-//! mesh, end to end, so that a peer which passes packets on for others cannot read them. [`packet::wire`]
-//! says what travels and what a listener can see.
+//! Each segment's bridge has a TAP port. The tunnel runs three threads:
 //!
-//! [`crypto`], [`packet`] and [`path`] are pure; the threads are in [`io`] and `control`.
+//! - The sender reads frames from the TAPs, then segments, encrypts and sends them. A frame may be
+//!   a GSO super-frame, which holds many segments behind one set of headers.
+//! - The receiver decrypts and coalesces packets and writes them to the TAPs. It also sends the
+//!   containers' immediate replies.
+//! - The control thread handles keys, probes and everything else that is not per-packet work.
+//!
+//! Keys are negotiated end to end over the mesh, so a relay cannot decrypt the packets that it
+//! forwards. [`packet::wire`] describes the wire format and what an eavesdropper can learn.
+//!
+//! [`crypto`], [`packet`] and [`path`] are sans-IO. The threads are in [`io`] and `control`.
 
 mod control;
 pub mod crypto;
@@ -37,11 +42,11 @@ use crate::datapath::tunnel::crypto::handshake::Identity;
 use crate::datapath::tunnel::crypto::key_rotation::PeerKeys;
 use crate::datapath::tunnel::crypto::seal::RawKey;
 use crate::datapath::tunnel::io::forwarder::{Forwarder, SharedForwarder};
+use crate::datapath::tunnel::io::poller::TapPoller;
 use crate::datapath::tunnel::io::receiver::Receiver;
-use crate::datapath::tunnel::io::replies::Answers;
+use crate::datapath::tunnel::io::replies::InlineReplies;
 use crate::datapath::tunnel::io::sender::Sender;
 use crate::datapath::tunnel::io::stream::StreamAddresses;
-use crate::datapath::tunnel::io::watch::Watch;
 use crate::datapath::tunnel::packet::frame::ETHERNET;
 use crate::datapath::tunnel::path::table::{Path, Reader, Segment, Shared};
 use crate::gather::Gather;
@@ -49,30 +54,30 @@ use crate::linux::tap::{Tap, TapOffloads};
 use crate::linux::udp::UdpSocket;
 use crate::types::{PeerId, SegmentId, Vni};
 
-/// The tunnel's UDP port, that of Weave Net's encrypted traffic.
+/// Default UDP port of the tunnel. Weave Net used the same port for encrypted traffic.
 pub const PORT: u16 = 6783;
-/// How long an answer of the control thread may take.
-const TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a response from the control thread.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// What the tunnel has to know from the start.
+/// Tunnel configuration.
 pub struct TunnelConfig {
-    /// The identifier of this peer.
+    /// ID of the local peer.
     pub peer: PeerId,
-    /// The X25519 key that its name is made from.
+    /// Static X25519 private key. The peer ID is derived from its public key.
     pub static_key: RawKey,
-    /// The address to listen on, of this host's; all without it.
+    /// Local address to listen on, or `None` for all addresses.
     pub address: Option<IpAddr>,
     /// The UDP port to listen on.
     pub port: u16,
-    /// Where peers are found whose datagrams TCP carries.
+    /// Local addresses that stand in for peers reached over TCP.
     pub streams: StreamAddresses,
 }
 
-/// Why the tunnel could not be started.
+/// Error returned by tunnel operations.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum TunnelError {
-    /// The UDP port cannot be used.
+    /// The UDP socket could not be bound.
     #[error("cannot listen on UDP port {port}: {source}; is another program using it?")]
     Listen {
         /// The UDP port.
@@ -80,68 +85,70 @@ pub enum TunnelError {
         /// The kernel's error.
         source: std::io::Error,
     },
-    /// A thread cannot be started.
+    /// A thread, or a file descriptor that it needs, could not be created.
     #[error("cannot start the tunnel's threads: {0}")]
     Thread(#[source] std::io::Error),
-    /// The control thread does not answer.
-    #[error("the tunnel's control thread does not answer within {TIMEOUT:?}")]
-    Stuck,
+    /// The control thread did not respond in time.
+    #[error("the tunnel's control thread did not respond within {STATUS_TIMEOUT:?}")]
+    Unresponsive,
 }
 
 impl TunnelError {
-    /// Tells an operator what helps.
+    /// Returns advice for the operator on how to fix the error.
     pub fn remedy(&self) -> &'static str {
         match self {
             Self::Listen { .. } => {
-                "end the other program, or give all hosts another port (WEAVE_PORT)"
+                "stop the other program, or set WEAVE_PORT to a different port on all hosts"
             }
             Self::Thread(_) => {
-                "raise this host's limits for threads and open files; the daemon tries again"
+                "raise this host's thread and open file limits; the daemon retries automatically"
             }
-            Self::Stuck => "restart the daemon; containers keep their addresses",
+            Self::Unresponsive => "restart the daemon; containers keep their addresses",
         }
     }
 }
 
-/// How a peer can be reached, as far as the mesh knows.
+/// Routing information for a peer, as provided by the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct PeerRoute {
-    /// The peer's underlay address as the mesh knows it. The source address of the peer's packets wins over it.
+    /// The peer's underlay address. The source address of the peer's packets overrides it.
     pub address: Option<SocketAddr>,
-    /// The next peer on the way to it, used while it does not answer itself. That peer must be
-    /// set too, with an address.
+    /// Next hop to use while the direct path is down. The relay must itself be registered with
+    /// [`Tunnel::set_peer`] and have an address.
     pub relay: Option<PeerId>,
 }
 
-/// How packets reach a peer at the moment.
+/// The path currently used to reach a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PathState {
-    /// The peer answers no probe.
+    /// The peer does not reply to probes on any path.
     Down,
-    /// Packets reach the peer directly, at this address.
+    /// Packets are sent directly to this address.
     Direct(SocketAddr),
-    /// Packets reach the peer by way of this other peer.
+    /// Packets are relayed through this peer.
     Relayed(PeerId),
-    /// Over a TCP connection.
+    /// Packets are carried over a TCP connection.
     OverTcp,
 }
 
-/// What the tunnel tells the daemon, from its control thread: whoever is told must not wait.
+/// Notification from the tunnel to the daemon.
+///
+/// Notifications are delivered on the control thread, so the handler must not block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// A message of kind [`TUNNEL`](crate::mesh::Kind::TUNNEL) for a peer, to be carried by the
-    /// mesh, best-effort.
+    /// A [`TUNNEL`](crate::mesh::Kind::TUNNEL) message to send to a peer over the mesh, on a
+    /// best-effort basis.
     Message(PeerId, Bytes),
     /// The path to a peer changed.
     Path(PeerId, PathState),
-    /// Another peer wants packets passed on to this one, for which there is no route. This may be told many
-    /// times.
+    /// A packet could not be relayed because there is no route to this peer. May be reported
+    /// repeatedly.
     Unrouted(PeerId),
-    /// A peer sees this host's tunnel at this address.
-    Seen(PeerId, SocketAddr),
+    /// A peer reported the source address from which it receives this host's packets.
+    ObservedAddress(PeerId, SocketAddr),
 }
 
-/// The running tunnel; it stops when dropped.
+/// Handle to the running tunnel. Dropping it stops the tunnel.
 #[derive(Debug)]
 pub struct Tunnel {
     inputs: mpsc::Sender<Input>,
@@ -152,10 +159,10 @@ pub struct Tunnel {
 }
 
 impl Tunnel {
-    /// Listens and starts the threads. Must be called in the host's network namespace.
+    /// Binds the UDP socket and spawns the threads. Must be called in the host network namespace.
     ///
     /// # Errors
-    /// When the port is taken, or the kernel gives no threads.
+    /// Fails if the port is in use or the threads cannot be spawned.
     pub fn start(
         config: TunnelConfig,
         output: impl Fn(Output) + Send + 'static,
@@ -170,7 +177,7 @@ impl Tunnel {
         let (inputs, queue) = channel();
         let events = Events {
             inputs: inputs.clone(),
-            waiting: Arc::default(),
+            queued: Arc::default(),
         };
         let mut tunnel = Self {
             inputs,
@@ -194,22 +201,23 @@ impl Tunnel {
             peers: BTreeMap::new(),
             segments: BTreeMap::new(),
             receive: BTreeMap::new(),
-            waiting: events.waiting.clone(),
+            queued: events.queued.clone(),
             streams: config.streams,
             probers: 0,
-            busy: BTreeSet::new(),
-            keys_at: None,
+            active: BTreeSet::new(),
+            keys_deadline: None,
             dirty: false,
         };
-        let [of_sender, of_receiver] = Reader::all(&shared);
-        let watch = Watch::new(of_sender.wake()).map_err(TunnelError::Thread)?;
-        let forwarder = SharedForwarder::new(Forwarder::new(socket.clone(), events.clone()), watch);
-        let sender = Sender::new(of_sender, forwarder.clone());
+        let [sender_table, receiver_table] = Reader::all(&shared);
+        let poller = TapPoller::new(sender_table.wake()).map_err(TunnelError::Thread)?;
+        let forwarder =
+            SharedForwarder::new(Forwarder::new(socket.clone(), events.clone()), poller);
+        let sender = Sender::new(sender_table, forwarder.clone());
         let receiver = Receiver::new(
             me,
-            of_receiver,
+            receiver_table,
             socket,
-            Answers::new(forwarder),
+            InlineReplies::new(forwarder),
             events,
             tunnel.drops.clone(),
         );
@@ -219,8 +227,9 @@ impl Tunnel {
         Ok(tunnel)
     }
 
-    /// Takes part in a segment, whose bridge has this TAP as a port. Its frames go where `forwarding` says; what goes by
-    /// VXLAN is left alone.
+    /// Adds or updates a segment. `tap` must be a port of the segment's bridge.
+    ///
+    /// Frames are forwarded according to `forwarding`. VXLAN next hops are left to the kernel.
     pub fn set_segment(&self, id: SegmentId, vni: Vni, tap: Arc<Tap>, forwarding: Forwarding) {
         let segment = Segment {
             vni,
@@ -230,92 +239,96 @@ impl Tunnel {
         self.command(|control, _| control.set_segment(id, segment));
     }
 
-    /// Removes a segment from the tunnel. The device stays.
+    /// Removes a segment from the tunnel without deleting its TAP device.
     pub fn remove_segment(&self, segment: &SegmentId) {
         let segment = segment.clone();
         self.command(move |control, _| control.remove_segment(&segment));
     }
 
-    /// Sees to it that there are keys with this peer, and finds the paths to it. To be called
-    /// again whenever the mesh reports the peer reachable.
+    /// Adds or updates a peer, negotiating keys and probing paths as needed.
+    ///
+    /// Call this again whenever the mesh reports the peer as reachable.
     pub fn set_peer(&self, peer: PeerId, route: PeerRoute) {
         self.command(move |control, now| control.set_peer(peer, route, now));
     }
 
-    /// Tells where this peer is found by datagrams that TCP carries.
+    /// Sets the local address through which `peer` is reached over TCP.
     pub fn set_stream(&self, peer: PeerId, stream: SocketAddr) {
         self.command(move |control, _| control.set_stream(peer, stream));
     }
 
-    /// Finds out whether the paths to these peers still work. Without this, one that worked counts as working. To be
-    /// called every second, so that keys are replaced in time.
-    pub fn ask(&self, peers: BTreeSet<PeerId>) {
-        self.command(move |control, now| control.ask(&peers, now));
+    /// Probes the paths to these peers. A path is assumed to keep working until it is verified.
+    ///
+    /// Must be called every second, because it also drives key rotation.
+    pub fn verify(&self, peers: BTreeSet<PeerId>) {
+        self.command(move |control, now| control.verify(&peers, now));
     }
 
-    /// The peers to which frames were sent since this was called last, and those to which others' packets were
-    /// passed on. What was sent to all does not count.
+    /// Returns the peers that were sent unicast frames or relayed packets since the last call.
     pub fn take_used(&self) -> BTreeSet<PeerId> {
         let table = self.shared.latest();
-        let used = table.peers.iter();
-        let used = used.filter(|peer| peer.counters.take_use());
-        used.map(|peer| peer.id).gather()
+        table
+            .peers
+            .iter()
+            .filter(|peer| peer.counters.take_used())
+            .map(|peer| peer.id)
+            .gather()
     }
 
-    /// Forgets a peer, and all keys with it.
+    /// Removes a peer and discards its keys.
     pub fn remove_peer(&self, peer: PeerId) {
         self.command(move |control, now| control.forget(peer, now));
     }
 
-    /// Takes a message of kind [`TUNNEL`](crate::mesh::Kind::TUNNEL) from a peer.
+    /// Handles a [`TUNNEL`](crate::mesh::Kind::TUNNEL) message received from a peer.
     pub fn handle_mesh_message(&self, from: PeerId, payload: Bytes) {
         self.command(move |control, now| control.handle_message(from, &payload, now));
     }
 
-    /// Returns the state of the tunnel.
+    /// Returns the current status.
     ///
     /// # Errors
-    /// When the control thread does not answer.
+    /// Fails if the control thread does not respond within two seconds.
     pub fn status(&self) -> Result<TunnelStatus, TunnelError> {
-        let (reply, answer) = sync_channel(1);
+        let (reply, response) = sync_channel(1);
         self.command(move |control, now| {
-            // Who asked may have given up.
+            // The caller may have timed out.
             let _ = reply.try_send(control.peer_statuses(now));
         });
-        let peers = answer.recv_timeout(TIMEOUT);
+        let peers = response.recv_timeout(STATUS_TIMEOUT);
         let table = self.shared.latest();
-        let of_taps = |has: fn(TapOffloads) -> bool| {
+        let all_taps = |has: fn(TapOffloads) -> bool| {
             let mut taps = table.segments.iter().map(|segment| segment.tap.offloads());
             !table.segments.is_empty() && taps.all(has)
         };
         let offloads = [
             ("udp_segment", self.socket.segmentation()),
             ("udp_gro", self.socket.aggregation()),
-            ("tap_checksum", of_taps(|tap| tap.checksum)),
-            ("tap_tcp", of_taps(|tap| tap.tcp)),
-            ("tap_udp", of_taps(|tap| tap.udp)),
+            ("tap_checksum", all_taps(|tap| tap.checksum)),
+            ("tap_tcp", all_taps(|tap| tap.tcp)),
+            ("tap_udp", all_taps(|tap| tap.udp)),
         ];
         let in_use = offloads.into_iter().filter(|(_, in_use)| *in_use);
         Ok(TunnelStatus {
             listening: self.socket.local_addr().ok(),
             offloads: in_use.map(|(name, _)| name.to_owned()).collect(),
-            peers: peers.map_err(|_| TunnelError::Stuck)?,
+            peers: peers.map_err(|_| TunnelError::Unresponsive)?,
             drops: self.drops.snapshot(),
             problem: None,
         })
     }
 
     fn command(&self, command: impl FnOnce(&mut Control, Instant) + Send + 'static) {
-        // The control thread ends only when told to, after the last command.
+        // Cannot fail: the control thread runs until `drop` stops it.
         let _ = self.inputs.send(Input::Command(Box::new(command)));
     }
 
     fn spawn(
         &mut self,
         name: &str,
-        work: impl FnOnce() + Send + 'static,
+        drive: impl FnOnce() + Send + 'static,
     ) -> Result<(), TunnelError> {
-        let thread = thread::Builder::new().name(name.to_owned()).spawn(work);
+        let thread = thread::Builder::new().name(name.to_owned()).spawn(drive);
         self.threads.push(thread.map_err(TunnelError::Thread)?);
         Ok(())
     }
@@ -331,13 +344,14 @@ impl Drop for Tunnel {
     }
 }
 
-/// The largest IP packet in a frame without VLAN tag that one packet takes.
+/// Returns the size of the largest untagged IP packet that fits into one datagram on `path`.
 fn inner_mtu(path: &Path) -> u16 {
     let inner = path.capacity().saturating_sub(ETHERNET);
     u16::try_from(inner).unwrap_or(u16::MAX)
 }
 
-/// How many fragments a frame makes; `None` when there would be too many, or no room at all.
+/// Returns the number of fragments needed for `len` bytes, or `None` if it exceeds 255 or
+/// `capacity` is zero.
 fn fragment_count(len: usize, capacity: usize) -> Option<u8> {
     if capacity == 0 {
         return None;

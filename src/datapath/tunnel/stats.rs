@@ -1,4 +1,4 @@
-//! What the tunnel counts.
+//! Lock-free traffic and drop counters.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -6,47 +6,47 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use crate::gather::Gather;
 use crate::linux::link::Traffic;
 
-/// Why a packet or a frame was dropped.
+/// Reason for dropping a packet or frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(usize)]
 pub enum DropReason {
-    /// No keys have been agreed on with the peer yet.
+    /// No keys are established with the peer yet.
     NoSession,
     /// The peer's address is not known.
     NoPath,
-    /// The frame cannot be cut into pieces that fit.
+    /// The frame exceeds the path MTU and cannot be fragmented.
     TooLarge,
-    /// A packet too large for its path was answered instead ("packet too big").
-    Answered,
-    /// The kernel did not take the datagram.
+    /// The packet exceeds the path MTU, and an ICMP "packet too big" error was returned.
+    PacketTooBig,
+    /// The kernel failed to send the datagram.
     SendFailed,
-    /// A datagram that is not the tunnel's.
+    /// The datagram is not a tunnel packet.
     Garbage,
-    /// A packet for a key that is not known here, or not any more.
+    /// The packet's receiver index refers to an unknown or retired key.
     UnknownKey,
-    /// A packet that was seen before, or is too old to tell.
+    /// The packet is a duplicate or is older than the replay window.
     Replayed,
-    /// A packet that was not sealed by the peer, or changed on its way.
+    /// The packet failed authentication.
     Forged,
-    /// A packet to be passed on, from an address that no peer has.
+    /// A packet to be relayed came from an address that belongs to no peer.
     RelayRefused,
-    /// A packet to be passed on, to a peer that cannot be reached, or after too many hops.
+    /// A packet to be relayed has an unreachable destination or has exceeded its hop limit.
     RelayFailed,
-    /// A frame whose headers make no sense.
+    /// The frame has invalid headers.
     Malformed,
-    /// A frame of a segment that this host does not take part in.
+    /// The frame belongs to a segment that does not exist on this host.
     NoSegment,
-    /// The device did not take the frame.
+    /// Writing the frame to the TAP device failed.
     DeviceFailed,
 }
 
 impl DropReason {
-    /// All reasons, each with its label in metrics.
+    /// Every reason with its metric label.
     const ALL: [(Self, &str); 14] = [
         (Self::NoSession, "no_session"),
         (Self::NoPath, "no_path"),
         (Self::TooLarge, "too_large"),
-        (Self::Answered, "answered_too_big"),
+        (Self::PacketTooBig, "answered_too_big"),
         (Self::SendFailed, "send_failed"),
         (Self::Garbage, "garbage"),
         (Self::UnknownKey, "unknown_key"),
@@ -60,7 +60,7 @@ impl DropReason {
     ];
 }
 
-/// Counters of what was dropped.
+/// Drop counters, one per [`DropReason`].
 #[derive(Debug, Default)]
 pub struct Drops([AtomicU64; DropReason::ALL.len()]);
 
@@ -75,19 +75,25 @@ impl Drops {
         self.0[reason as usize].fetch_add(count, Ordering::Relaxed);
     }
 
-    /// The number of packets and frames that were dropped for this reason.
+    /// Returns the number of drops for `reason`.
     pub fn get(&self, reason: DropReason) -> u64 {
         self.0[reason as usize].load(Ordering::Relaxed)
     }
 
-    /// How much was dropped, by the reason's label.
+    /// Returns the non-zero counters, keyed by metric label.
     pub fn snapshot(&self) -> BTreeMap<String, u64> {
-        let all = DropReason::ALL.map(|(reason, label)| (label.to_owned(), self.get(reason)));
-        all.into_iter().filter(|(_, count)| *count > 0).gather()
+        DropReason::ALL
+            .into_iter()
+            .map(|(reason, label)| (label.to_owned(), self.get(reason)))
+            .filter(|(_, count)| *count > 0)
+            .gather()
     }
 }
 
-/// Counters of one direction, on a cache line of their own: mostly, each direction has its thread.
+/// Packet and byte counters for one direction.
+///
+/// Aligned to a cache line to avoid false sharing, since each direction is mostly updated by a
+/// different thread.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub struct TrafficCounter {
@@ -102,7 +108,7 @@ impl TrafficCounter {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// The current values of the counters.
+    /// Returns the current counter values.
     pub fn snapshot(&self) -> Traffic {
         Traffic {
             packets: self.packets.load(Ordering::Relaxed),
@@ -111,32 +117,32 @@ impl TrafficCounter {
     }
 }
 
-/// Counters of one peer.
+/// Per-peer counters.
 #[derive(Debug, Default)]
 pub struct PeerCounters {
-    /// Traffic to the peer. What the kernel did not take of it is counted in `drops`, too.
+    /// Traffic to the peer. Includes failed sends, which are also counted in `drops`.
     pub sent: TrafficCounter,
-    /// Traffic from the peer that has proved to be authentic.
+    /// Authenticated traffic from the peer.
     pub received: TrafficCounter,
-    /// Traffic passed on to the peer for other peers. What the kernel did not take of it is counted in `drops`, too.
+    /// Traffic relayed to the peer. Includes failed sends, which are also counted in `drops`.
     pub relayed: TrafficCounter,
     /// Packets and frames to or from the peer that were dropped.
     pub drops: Drops,
-    /// Whether the path to the peer was used since that was asked last.
+    /// Whether the path has been used since the last call to `take_used`.
     used: AtomicBool,
 }
 
 impl PeerCounters {
-    /// Notes that there is something for this peer.
-    pub fn note_use(&self) {
-        // Most of the time it is known: what is not written stays in the caches of all processors.
+    /// Marks the path to this peer as used.
+    pub fn mark_used(&self) {
+        // The flag is usually set already. Skipping the store keeps the cache line shared.
         if !self.used.load(Ordering::Relaxed) {
             self.used.store(true, Ordering::Relaxed);
         }
     }
 
-    /// Whether there was something for this peer since this was called last.
-    pub fn take_use(&self) -> bool {
+    /// Returns and clears the flag set by [`mark_used`](Self::mark_used).
+    pub fn take_used(&self) -> bool {
         self.used.load(Ordering::Relaxed) && self.used.swap(false, Ordering::Relaxed)
     }
 }

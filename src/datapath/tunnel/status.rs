@@ -1,4 +1,4 @@
-//! What the tunnel says of itself.
+//! Tunnel status types, as serialised in the status report.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -8,55 +8,55 @@ use serde::{Deserialize, Serialize};
 use crate::linux::link::Traffic;
 use crate::types::PeerId;
 
-/// The state of the tunnel.
+/// Status of the tunnel.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelStatus {
     /// The UDP address that the tunnel listens on.
     pub listening: Option<SocketAddr>,
-    /// What the kernel does for it: `udp_segment`, `udp_gro`, `tap_checksum`, `tap_tcp`, `tap_udp`.
+    /// Kernel offloads in use: `udp_segment`, `udp_gro`, `tap_checksum`, `tap_tcp`, `tap_udp`.
     pub offloads: Vec<String>,
-    /// The peers with which the tunnel has keys, or wants some.
+    /// Peers for which keys are established or being negotiated.
     pub peers: Vec<TunnelPeerStatus>,
-    /// Packets dropped that belong to no peer, by cause.
+    /// Dropped packets that cannot be attributed to a peer, by reason.
     pub drops: BTreeMap<String, u64>,
-    /// The reason why the tunnel does not work, if it does not.
+    /// The error that prevents the tunnel from working, if any.
     pub problem: Option<String>,
 }
 
-/// The tunnel to one peer. It leaves the nicknames for others to fill in.
+/// Status of the tunnel to one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelPeerStatus {
-    /// The peer.
+    /// The peer's ID.
     pub peer: PeerId,
-    /// The peer's nickname.
+    /// The peer's nickname. The tunnel leaves this empty for the caller to fill in.
     pub nickname: String,
     /// `direct`, `relayed`, `tcp` or `down`.
     pub path: String,
-    /// The address that packets for the peer are sent to.
+    /// Destination address of packets to the peer.
     pub address: Option<SocketAddr>,
-    /// The peer that passes them on: its identifier, in whose place a report has the nickname.
+    /// Peer ID of the relay, if any. The status report replaces it with the nickname.
     pub via: Option<String>,
-    /// The largest IP packet of containers that is not fragmented, in bytes.
+    /// Largest container IP packet that is carried without fragmentation, in bytes.
     pub mtu: Option<u16>,
-    /// Whether the search for a larger one has ended.
+    /// Whether path MTU discovery has finished.
     #[serde(skip)]
     pub settled: bool,
-    /// How packets are sealed, once keys are agreed on.
+    /// Negotiated cipher, once keys are established.
     pub cipher: Option<String>,
-    /// How long the keys have been in use, in seconds.
+    /// Age of the current keys, in seconds.
     pub key_age_seconds: Option<u64>,
-    /// The number of completed handshakes with the peer.
+    /// Number of completed handshakes.
     pub handshakes: u64,
-    /// Handshake messages sent again.
+    /// Number of retransmitted handshake messages.
     pub handshakes_retransmitted: u64,
-    /// The number of handshake messages that were refused.
+    /// Number of rejected handshake messages.
     pub handshakes_refused: u64,
     /// Traffic to the peer.
     pub sent: Traffic,
     /// Traffic from the peer.
     pub received: Traffic,
-    /// What was passed on to it for others.
+    /// Traffic relayed to the peer on behalf of other peers.
     pub relayed: Traffic,
-    /// The number of dropped packets and frames, by cause.
+    /// Number of dropped packets and frames, by reason.
     pub drops: BTreeMap<String, u64>,
 }

@@ -18,7 +18,7 @@ impl Core {
             .filter(|peer| peer.reachable)
             .filter_map(|peer| peer.segments.get(name))
             .map(|record| record.underlay_mtu)
-            .filter(|underlay_mtu| *underlay_mtu >= mtu::SMALLEST_IPV6);
+            .filter(|underlay_mtu| *underlay_mtu >= mtu::MIN_IPV6);
         let underlay = mtu::common(self.underlay_mtu, others);
         // Some peer's being reached over IPv6 decides for all: they share the segment.
         let to = self
@@ -33,7 +33,7 @@ impl Core {
         };
         // What is then too large for the underlay travels in pieces.
         let has_ipv6 = spec.pools.iter().any(|pool| pool.subnet.addr().is_ipv6());
-        let largest = fits.max(if has_ipv6 { mtu::SMALLEST_IPV6 } else { 0 });
+        let largest = fits.max(if has_ipv6 { mtu::MIN_IPV6 } else { 0 });
         let wanted = spec.options.mtu.or(self.config.mtu);
         wanted.map_or(largest, |wanted| wanted.min(largest))
     }

@@ -134,7 +134,7 @@ mod tests {
     use super::super::mac_of_endpoint;
     use super::super::tests::{Host, exchange};
     use super::*;
-    use crate::datapath::{Via, Ways};
+    use crate::datapath::{MacTable, Via};
     use crate::mesh::MeshEvent;
 
     const MACHINE: Mac = Mac::new([0x52, 0x54, 0, 0x12, 0x34, 0x56]);
@@ -235,7 +235,7 @@ mod tests {
         hosts[2].core.handle_mesh_event(lie);
         let two = hosts[1].via();
         let forwarding = hosts[2].forwarding();
-        assert_eq!(forwarding.learned, Ways::default());
+        assert_eq!(forwarding.learned, MacTable::default());
         assert_eq!(forwarding.unicast.get(theirs), Some(two));
         assert_eq!(forwarding.unicast.get(ours), None);
     }

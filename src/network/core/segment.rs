@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use super::vni::vni_of;
 use super::{Action, Core, Endpoint, Peer};
-use crate::datapath::{Goal, SegmentSpec, mtu};
+use crate::datapath::{DesiredState, SegmentSpec, mtu};
 use crate::gather::Gather;
 use crate::network::SharedPeers;
 use crate::network::record::{Record, SegmentRecord};
@@ -31,7 +31,7 @@ impl Core {
             // Devices that are made anew know no forwarding.
             segment.told = None;
             segment.ensured = Some(spec.clone());
-            let goal = Goal::Segment(spec);
+            let goal = DesiredState::Segment(spec);
             self.actions.push_back(Action::Devices(goal));
             self.changes.entry(name.clone()).or_default();
         }

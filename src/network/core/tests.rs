@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::super::{NetworkOptions, Pool};
 use super::*;
-use crate::datapath::{Forwarding, Via, Ways};
+use crate::datapath::{Forwarding, MacTable, Via};
 
 fn endpoint_spec(network: &str, id: &str, ip: &str) -> EndpointSpec {
     EndpointSpec {
@@ -51,7 +51,7 @@ fn endpoints_of_other_hosts_are_forwarded_to_and_flooded_to() {
     let mac = two.endpoint("n2", "e2", "10.5.0.3/16").unwrap();
     exchange(&mut one, &mut two);
     let forwarding = one.forwarding();
-    assert_eq!(forwarding.unicast, Ways::from_iter([(mac, two.via())]));
+    assert_eq!(forwarding.unicast, MacTable::from_iter([(mac, two.via())]));
     assert_eq!(*forwarding.flood, BTreeSet::from([two.via()]));
     assert_eq!(two.forwarding().unicast.iter().count(), 1);
 }
@@ -235,7 +235,7 @@ fn an_address_that_the_engine_gives_away_again_was_free() {
     host.actions();
     host.endpoint("n1", "e2", "10.5.0.3/16").unwrap();
     let actions = host.actions();
-    assert!(actions.contains(&Action::Devices(Goal::NoPort("vpe1".to_owned()))));
+    assert!(actions.contains(&Action::Devices(DesiredState::NoPort("vpe1".to_owned()))));
     assert_eq!(host.core.status().endpoints.len(), 1);
 }
 
@@ -715,7 +715,8 @@ fn devices_are_left_as_they_are_until_all_is_known_that_the_mesh_knows() {
     two.network("n2", "10.5.0.0/16");
     two.endpoint("n2", "e2", "10.5.0.3/16").unwrap();
     exchange(&mut one, &mut two);
-    let is_forwarding = |action: &Action| matches!(action, Action::Devices(Goal::Forwarding(..)));
+    let is_forwarding =
+        |action: &Action| matches!(action, Action::Devices(DesiredState::Forwarding(..)));
     let mut again = one.restarted();
     again.core.is_current = false;
     assert!(!again.actions().iter().any(is_forwarding));
@@ -779,10 +780,10 @@ fn what_the_kernel_has_and_nobody_owns_is_removed() {
     host.core.handle_inventory(&inventory);
     let actions = host.actions();
     assert!(
-        actions.contains(&Action::Devices(Goal::NoSegment(1))),
+        actions.contains(&Action::Devices(DesiredState::NoSegment(1))),
         "{actions:?}"
     );
-    assert!(actions.contains(&Action::Devices(Goal::NoPort("vpold".to_owned()))));
+    assert!(actions.contains(&Action::Devices(DesiredState::NoPort("vpold".to_owned()))));
     assert!(host.core.status().endpoints.is_empty());
 }
 
@@ -806,7 +807,7 @@ fn the_port_of_a_container_that_left_is_removed_at_the_start() {
     let mut again = host.restarted();
     again.core.handle_inventory(&inventory(&["e1", "e2"]));
     let unplugged = |action: Action| match action {
-        Action::Devices(Goal::NoPort(port)) => Some(port),
+        Action::Devices(DesiredState::NoPort(port)) => Some(port),
         _ => None,
     };
     let unplugged: Vec<_> = again.actions().into_iter().filter_map(unplugged).collect();
@@ -848,7 +849,7 @@ fn an_endpoint_goes_only_when_the_engine_does_not_know_it() {
     assert!(host.core.status().endpoints.is_empty());
     assert!(
         host.actions()
-            .contains(&Action::Devices(Goal::NoPort("vpe1".to_owned())))
+            .contains(&Action::Devices(DesiredState::NoPort("vpe1".to_owned())))
     );
 }
 
@@ -881,7 +882,7 @@ fn a_port_that_is_made_after_its_endpoint_has_gone_is_removed() {
     host.core.handle_delete_endpoint(&id);
     host.actions();
     assert!(host.core.handle_plugged(&id, &made).is_err());
-    let removal = Action::Devices(Goal::NoPort(port_name(&id)));
+    let removal = Action::Devices(DesiredState::NoPort(port_name(&id)));
     assert_eq!(host.actions(), [removal]);
 }
 
@@ -901,12 +902,12 @@ fn devices_that_a_join_made_as_they_were_to_be_before_are_mended() {
         ..wanted.clone()
     };
     host.core.handle_plugged(&id, &outdated).unwrap();
-    let mended = Action::Devices(Goal::Segment(wanted.clone()));
+    let mended = Action::Devices(DesiredState::Segment(wanted.clone()));
     assert_eq!(host.actions(), [mended]);
     host.core.handle_delete_network(&"n1".parse().unwrap());
     host.actions();
     assert!(host.core.handle_plugged(&id, &wanted).is_err());
-    let removal = Action::Devices(Goal::NoSegment(wanted.id.tag()));
+    let removal = Action::Devices(DesiredState::NoSegment(wanted.id.tag()));
     assert!(host.actions().contains(&removal));
 }
 
@@ -919,11 +920,11 @@ fn deleting_a_network_leaves_nothing() {
     host.actions();
     assert!(host.core.handle_delete_network(&"n1".parse().unwrap()));
     let actions = host.actions();
-    assert!(actions.contains(&Action::Devices(Goal::NoPort("vpe1".to_owned()))));
+    assert!(actions.contains(&Action::Devices(DesiredState::NoPort("vpe1".to_owned()))));
     assert!(
         actions
             .iter()
-            .any(|a| matches!(a, Action::Devices(Goal::NoSegment(_))))
+            .any(|a| matches!(a, Action::Devices(DesiredState::NoSegment(_))))
     );
     assert!(!host.core.handle_delete_network(&"n1".parse().unwrap()));
     assert_eq!(host.core.attachments(), Attachments::default());
@@ -1081,7 +1082,7 @@ impl Host {
     fn forwarding_of(&mut self, is_meant: impl Fn(&SegmentId) -> bool) -> Forwarding {
         self.actions();
         let last = self.other_actions.iter().rev().find_map(|a| match a {
-            Action::Devices(Goal::Forwarding(name, forwarding)) if is_meant(name) => {
+            Action::Devices(DesiredState::Forwarding(name, forwarding)) if is_meant(name) => {
                 Some(forwarding.clone())
             }
             _ => None,

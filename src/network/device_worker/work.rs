@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use crate::datapath::{DatapathError, Goal, port_name};
+use crate::datapath::{DatapathError, DesiredState, port_name};
 use crate::types::{Mac, SegmentId};
 
 /// The pause after a first failure. Each further one makes it longer by as much.
@@ -30,7 +30,7 @@ pub(super) enum Subject {
 /// A goal, and how often it was missed.
 #[derive(Debug)]
 pub(super) struct Job {
-    pub(super) goal: Goal,
+    pub(super) goal: DesiredState,
     due: Instant,
     failures: u32,
 }
@@ -60,8 +60,8 @@ pub(super) struct Work {
 
 impl Work {
     /// Takes a goal; an earlier one for the same subject is void.
-    pub(super) fn add(&mut self, goal: Goal, now: Instant) {
-        if let Goal::NoSegment(tag) = goal {
+    pub(super) fn add(&mut self, goal: DesiredState, now: Instant) {
+        if let DesiredState::NoSegment(tag) = goal {
             let is_left =
                 |subject: &Subject| !matches!(subject, Subject::Forwarding(id) if id.tag() == tag);
             self.jobs.retain(|subject, _| is_left(subject));
@@ -91,7 +91,7 @@ impl Work {
     /// Whether there are segments whose devices nobody has tried to make yet.
     pub(super) fn has_new_segments(&self) -> bool {
         let mut jobs = self.jobs.values();
-        jobs.any(|job| matches!(job.goal, Goal::Segment(_)) && job.failures == 0)
+        jobs.any(|job| matches!(job.goal, DesiredState::Segment(_)) && job.failures == 0)
     }
 
     /// When [`next`](Self::next) will have something that it has not now.
@@ -112,7 +112,7 @@ impl Work {
         }
         let reason = match (result, &job.goal) {
             (Ok(()), goal) => {
-                if let Goal::Segment(spec) = goal
+                if let DesiredState::Segment(spec) = goal
                     && let Some(waiting) = self.jobs.get_mut(&Subject::Forwarding(spec.id.clone()))
                 {
                     waiting.due = now;
@@ -121,7 +121,7 @@ impl Work {
             }
             (
                 Err(DatapathError::UnknownSegment(_)),
-                Goal::Forwarding(segment, _) | Goal::Announced(segment, ..),
+                DesiredState::Forwarding(segment, _) | DesiredState::Announced(segment, ..),
             ) => {
                 // Its devices were removed meanwhile, or are still to be made.
                 if !self.jobs.contains_key(&Subject::Segment(segment.tag())) {
@@ -166,7 +166,7 @@ impl Work {
     }
 }
 
-impl Goal {
+impl DesiredState {
     pub(super) fn subject(&self) -> Subject {
         match self {
             Self::Segment(spec) => Subject::Segment(spec.id.tag()),
@@ -190,8 +190,8 @@ mod tests {
         SegmentId::of_name("web")
     }
 
-    fn devices() -> Goal {
-        Goal::Segment(SegmentSpec {
+    fn devices() -> DesiredState {
+        DesiredState::Segment(SegmentSpec {
             id: segment(),
             vni: 7.try_into().unwrap(),
             mtu: 1450,
@@ -199,12 +199,12 @@ mod tests {
         })
     }
 
-    fn forwarding(host: u8) -> Goal {
+    fn forwarding(host: u8) -> DesiredState {
         let forwarding = Forwarding {
             flood: Arc::new([Via::Vxlan([192, 0, 2, host].into())].into()),
             ..Forwarding::default()
         };
-        Goal::Forwarding(segment(), forwarding)
+        DesiredState::Forwarding(segment(), forwarding)
     }
 
     fn failure() -> Result<(), DatapathError> {
@@ -215,7 +215,7 @@ mod tests {
     }
 
     /// All that is handed out at this time, each done at once.
-    fn drain(work: &mut Work, now: Instant) -> Vec<Goal> {
+    fn drain(work: &mut Work, now: Instant) -> Vec<DesiredState> {
         let mut done = Vec::new();
         while let Some(job) = work.next(now) {
             done.push(job.goal.clone());
@@ -250,7 +250,7 @@ mod tests {
     #[test]
     fn a_port_that_is_wanted_again_is_not_removed_by_a_retry() {
         let (mut work, now) = (Work::default(), Instant::now());
-        work.add(Goal::NoPort("vpe1".to_owned()), now);
+        work.add(DesiredState::NoPort("vpe1".to_owned()), now);
         let removal = work.next(now).unwrap();
         let port = removal.goal.subject();
         work.finish(removal, failure(), now);
@@ -262,7 +262,7 @@ mod tests {
     #[test]
     fn a_segment_that_is_made_again_is_not_removed_by_a_retry() {
         let (mut work, now) = (Work::default(), Instant::now());
-        work.add(Goal::NoSegment(segment().tag()), now);
+        work.add(DesiredState::NoSegment(segment().tag()), now);
         let removal = work.next(now).unwrap();
         work.add(devices(), now);
         work.finish(removal, failure(), now);
@@ -320,7 +320,7 @@ mod tests {
         work.add(forwarding(1), now);
         let job = work.next(now).unwrap();
         work.finish(job, failure(), now);
-        work.add(Goal::NoSegment(segment().tag()), now);
+        work.add(DesiredState::NoSegment(segment().tag()), now);
         assert_eq!(drain(&mut work, now + LONGEST_RETRY).len(), 1);
         assert_eq!(work.problems(), Vec::<String>::new());
         assert_eq!(work.poll_timeout(), None);

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use super::{Config, Transport};
 use crate::datapath::tunnel::PathState;
-use crate::datapath::vxlan_probe::Finding;
+use crate::datapath::vxlan_probe::ProbeResult;
 use crate::types::PeerId;
 
 /// How long VXLAN must work before traffic switches back to it. Dampens a flapping path.
@@ -80,7 +80,7 @@ pub(super) struct Evidence {
     /// Whether this host can send and probe VXLAN.
     pub has_vxlan: bool,
     /// Result of the VXLAN probes.
-    pub vxlan: Finding,
+    pub vxlan: ProbeResult,
     /// Result of the tunnel probes.
     pub tunnel: PathState,
 }
@@ -184,7 +184,7 @@ pub(super) struct Chooser {
 impl Chooser {
     /// Re-evaluates the choice, and returns it if the transport or the reason changed.
     pub(super) fn handle_evidence(&mut self, evidence: &Evidence, now: Instant) -> Option<Choice> {
-        self.tunnel_only_since = match (evidence.tunnel, evidence.vxlan.answered_since) {
+        self.tunnel_only_since = match (evidence.tunnel, evidence.vxlan.alive_since) {
             (PathState::Direct(_), None) if !evidence.is_behind_nat() => {
                 self.tunnel_only_since.or(Some(now))
             }
@@ -201,7 +201,7 @@ impl Chooser {
     /// Returns the next time at which the choice can change without new evidence.
     pub(super) fn poll_timeout(&self, evidence: &Evidence, now: Instant) -> Option<Instant> {
         if self.choice.map(|choice| choice.reason) == Some(Reason::VxlanUnstable)
-            && let Some(answered) = evidence.vxlan.answered_since
+            && let Some(answered) = evidence.vxlan.alive_since
             && let Some(intact) = evidence.vxlan.intact_since
         {
             let at = answered.max(intact) + VXLAN_HOLD_DOWN;
@@ -244,7 +244,7 @@ impl Chooser {
                 PathState::OverTcp => tunnel(Reason::OverTcp),
             };
         }
-        let answered = evidence.vxlan.answered_since.is_some();
+        let answered = evidence.vxlan.alive_since.is_some();
         let unclear = self
             .tunnel_only_since
             .is_some_and(|since| now.saturating_duration_since(since) < MAX_PROBE_SKEW);
@@ -282,7 +282,7 @@ impl Chooser {
     /// Selects a transport while the tunnel is down: VXLAN if it responds at all, even with faults,
     /// and otherwise the previous transport.
     fn choose_without_tunnel(&self, evidence: &Evidence, objection: Reason) -> Choice {
-        if evidence.address.is_none() || evidence.vxlan.answered_since.is_none() {
+        if evidence.address.is_none() || evidence.vxlan.alive_since.is_none() {
             let before = self.choice.map(|choice| choice.transport);
             let first = match evidence.address {
                 Some(_) => Transport::Vxlan,
@@ -311,7 +311,7 @@ impl Chooser {
         if evidence.address.is_none() {
             return Some(Reason::NoAddress);
         }
-        let Some(answered) = vxlan.answered_since else {
+        let Some(answered) = vxlan.alive_since else {
             return Some(Reason::VxlanBlocked);
         };
         if !vxlan.full_size {
@@ -352,8 +352,8 @@ mod tests {
             plaintext: PlaintextPolicy::NoPassword,
             address: Some(address()),
             has_vxlan: true,
-            vxlan: Finding {
-                answered_since: since,
+            vxlan: ProbeResult {
+                alive_since: since,
                 full_size: true,
                 intact_since: since,
             },
@@ -407,7 +407,7 @@ mod tests {
         assert_eq!(chooser.poll_timeout(&evidence, later), None);
         // The peer is reachable again, but has not responded to VXLAN probes yet.
         evidence.reached_since = Some(later);
-        evidence.vxlan.answered_since = None;
+        evidence.vxlan.alive_since = None;
         assert_eq!(chooser.handle_evidence(&evidence, later), None);
         let due = chooser.poll_timeout(&evidence, later).unwrap();
         assert_eq!(due, later + FIRST_PROBE_TIMEOUT);

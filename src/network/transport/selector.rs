@@ -18,7 +18,7 @@ use super::connect::TcpState;
 use super::route::is_within;
 use super::{Policy, Route, relay};
 use crate::datapath::tunnel::{PathState, PeerRoute};
-use crate::datapath::vxlan_probe::{Finding, Target};
+use crate::datapath::vxlan_probe::{ProbeResult, Target};
 use crate::gather::Gather;
 use crate::mesh::{Kind, MeshEvent, MeshStatus};
 use crate::network::SharedPeers;
@@ -123,7 +123,7 @@ pub(super) struct Peer {
     /// The route currently installed in the tunnel.
     pub(super) route: Option<PeerRoute>,
     pub(super) tcp: TcpState,
-    finding: Finding,
+    finding: ProbeResult,
     /// This host's tunnel address as observed by the peer.
     pub(super) observed_address: Option<SocketAddr>,
     chooser: Chooser,
@@ -284,7 +284,7 @@ impl PathSelector {
     pub(super) fn is_silent(&self, id: PeerId, peer: &Peer) -> bool {
         let is_probed = |probed: &BTreeMap<_, _>| probed.contains_key(&id);
         let vxlan_is_down =
-            peer.finding.answered_since.is_none() && self.probed.as_ref().is_some_and(is_probed);
+            peer.finding.alive_since.is_none() && self.probed.as_ref().is_some_and(is_probed);
         peer.path == PathState::Down || vxlan_is_down
     }
 
@@ -326,7 +326,7 @@ impl PathSelector {
     }
 
     /// Handles a VXLAN probe result.
-    pub(super) fn handle_finding(&mut self, peer: PeerId, finding: Finding, now: Instant) {
+    pub(super) fn handle_finding(&mut self, peer: PeerId, finding: ProbeResult, now: Instant) {
         if let Some(known) = self.peers.get_mut(&peer) {
             known.changed_at = now;
             known.finding = finding;
@@ -502,7 +502,7 @@ impl PathSelector {
         }
         for (id, peer) in &mut self.peers {
             if !wanted.contains_key(id) {
-                peer.finding = Finding::default();
+                peer.finding = ProbeResult::default();
             }
         }
         // During a retry, VXLAN counts as unavailable until the shell reports success.
@@ -602,7 +602,7 @@ impl Peer {
             relay: None,
             route: None,
             tcp: TcpState::None,
-            finding: Finding::default(),
+            finding: ProbeResult::default(),
             observed_address: None,
             chooser: Chooser::default(),
             reported: None,

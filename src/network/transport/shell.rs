@@ -20,7 +20,7 @@ use super::probe_schedule::{self, ActivePeers};
 use super::selector::{Action, Config, PathSelector};
 use crate::datapath::tunnel::io::stream::{DatagramStream, StreamAddresses};
 use crate::datapath::tunnel::{Output, TunnelConfig, TunnelError};
-use crate::datapath::vxlan_probe::{Finding, Target, VxlanProbes};
+use crate::datapath::vxlan_probe::{ProbeResult, Target, VxlanProbes};
 use crate::datapath::{DatapathError, HostDatapath, vxlan_filter};
 use crate::gather::Gather;
 use crate::mesh::datagrams::{self, ConnectionLimiter};
@@ -45,7 +45,7 @@ pub async fn run(
     datapath: Arc<HostDatapath>,
     warnings: Warnings,
 ) {
-    if !datapath.is_there() {
+    if !datapath.is_available() {
         return;
     }
     let trusted = Some(&config.policy.trusted).filter(|subnets| !subnets.is_empty());
@@ -74,7 +74,7 @@ pub async fn run(
 /// An event from one of the threads or tasks that the shell has started.
 enum Update {
     Tunnel(Output),
-    Vxlan(PeerId, Finding),
+    Vxlan(PeerId, ProbeResult),
     Disconnected(PeerId),
 }
 
@@ -153,7 +153,7 @@ impl Shell {
                 payload,
             } => self
                 .datapath
-                .tell_tunnel(|tunnel| tunnel.handle_mesh_message(from, payload)),
+                .with_tunnel(|tunnel| tunnel.handle_mesh_message(from, payload)),
             event => self.selector.handle_mesh_event(event, Instant::now()),
         }
     }
@@ -168,7 +168,9 @@ impl Shell {
             }
             Update::Tunnel(Output::Path(peer, path)) => self.selector.handle_path(peer, path, now),
             Update::Tunnel(Output::Unrouted(peer)) => self.selector.handle_unrouted(peer),
-            Update::Tunnel(Output::Seen(peer, at)) => self.selector.handle_seen(peer, at),
+            Update::Tunnel(Output::ObservedAddress(peer, at)) => {
+                self.selector.handle_seen(peer, at)
+            }
             Update::Vxlan(peer, finding) => self.selector.handle_finding(peer, finding, now),
             Update::Disconnected(peer) => {
                 self.connected.remove(&peer);
@@ -184,10 +186,10 @@ impl Shell {
                 Action::QueryTopology => self.selector.handle_mesh_status(self.mesh.status()),
                 Action::Route(peer, route) => {
                     self.datapath
-                        .tell_tunnel(|tunnel| tunnel.set_peer(peer, route));
+                        .with_tunnel(|tunnel| tunnel.set_peer(peer, route));
                 }
                 Action::Unroute(peer) => {
-                    self.datapath.tell_tunnel(|tunnel| tunnel.remove_peer(peer));
+                    self.datapath.with_tunnel(|tunnel| tunnel.remove_peer(peer));
                 }
                 Action::AllowSenders(senders) => self.allow_senders(senders).await,
                 Action::Probe(peers) => self.set_probed(peers).await,
@@ -218,7 +220,7 @@ impl Shell {
     /// Returns the name of the interface that leads to a peer, for use in messages.
     async fn nic_to(&self, peer: PeerId) -> Option<String> {
         let address = self.selector.peers.get(&peer)?.address?;
-        self.datapath.card_to(address).await
+        self.datapath.nic_towards(address).await
     }
 
     /// Sends one round of probes.
@@ -234,9 +236,9 @@ impl Shell {
         };
         let peers = self.selector.next_probe_round(&used, Instant::now());
         if let Some(probes) = &self.probes {
-            probes.ask(peers.clone());
+            probes.verify(peers.clone());
         }
-        self.datapath.tell_tunnel(|tunnel| tunnel.ask(peers));
+        self.datapath.with_tunnel(|tunnel| tunnel.verify(peers));
     }
 
     /// Starts the tunnel unless it is already running.
@@ -291,7 +293,7 @@ impl Shell {
         let addresses = wanted.iter().map(|(id, target)| (*id, target.address));
         self.datapath.set_probed(addresses.gather()).await?;
         if self.probes.is_none() && !wanted.is_empty() {
-            let wire = self.datapath.probe_wire(self.mesh.id())?;
+            let wire = self.datapath.probe_sockets(self.mesh.id())?;
             let updates_tx = self.updates_tx.clone();
             let output = move |peer, finding| {
                 let _ = updates_tx.send(Update::Vxlan(peer, finding));
@@ -324,7 +326,7 @@ impl Shell {
         let carry = async move {
             let stream = timeout(CONNECT_TIMEOUT, datagrams::connect(to)).await??;
             let datagrams = DatagramStream::new(stream, address, port, streams).await?;
-            datapath.tell_tunnel(|tunnel| tunnel.set_stream(peer, datagrams.address()));
+            datapath.with_tunnel(|tunnel| tunnel.set_stream(peer, datagrams.address()));
             datagrams.run(|| true).await
         };
         let updates_tx = self.updates_tx.clone();

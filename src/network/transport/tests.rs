@@ -12,7 +12,7 @@ use super::probe_schedule::ActivePeers;
 use super::selector::{Action, Config, PathSelector};
 use super::{Policy, Route, Transport};
 use crate::datapath::tunnel::{PathState, PeerRoute};
-use crate::datapath::vxlan_probe::{Finding, Target};
+use crate::datapath::vxlan_probe::{ProbeResult, Target};
 use crate::mesh::{Key, Kind, MeshEvent, MeshStatus, PeerStatus};
 use crate::network::SharedPeers;
 use crate::network::record::Record;
@@ -104,8 +104,8 @@ impl Host {
     }
 
     fn find(&mut self, answered: bool, intact: bool) {
-        let finding = Finding {
-            answered_since: answered.then_some(self.now),
+        let finding = ProbeResult {
+            alive_since: answered.then_some(self.now),
             full_size: answered,
             intact_since: intact.then_some(self.now),
         };
@@ -276,8 +276,8 @@ impl LargeMesh {
         for (id, address) in &others {
             let path = direct(SocketAddr::new(*address, 7000));
             host.selector.handle_path(*id, path, host.now);
-            let finding = Finding {
-                answered_since: Some(host.now),
+            let finding = ProbeResult {
+                alive_since: Some(host.now),
                 full_size: true,
                 intact_since: Some(host.now),
             };

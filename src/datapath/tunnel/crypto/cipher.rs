@@ -1,4 +1,4 @@
-//! The ciphers that packets are sealed with.
+//! The AEAD ciphers used for tunnel packets.
 
 use std::fmt;
 
@@ -7,18 +7,18 @@ use ring::aead::{AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, Unboun
 use super::seal::RawKey;
 use crate::datapath::tunnel::packet::wire::TAG;
 
-/// The cipher that seals packets.
+/// An AEAD cipher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cipher {
-    /// AES-256-GCM: 40 to 50 Gb/s per core where the CPU has AES instructions for wide registers,
-    /// 25 Gb/s where it has others.
+    /// AES-256-GCM. Reaches 40 to 50 Gb/s per core with vector AES instructions, and 25 Gb/s with
+    /// other AES instructions.
     Aes256Gcm,
-    /// ChaCha20-Poly1305: 11 Gb/s per core where registers are wide.
+    /// ChaCha20-Poly1305. Reaches 11 Gb/s per core with wide vector registers.
     ChaCha20Poly1305,
 }
 
 impl Cipher {
-    /// The cipher that is fastest on this processor.
+    /// Returns the fastest cipher for this CPU.
     pub fn preferred() -> Self {
         #[cfg(target_arch = "x86_64")]
         let aes =
@@ -44,7 +44,7 @@ impl fmt::Display for Cipher {
     }
 }
 
-/// A key, ready for use. A packet of 1,440 bytes is sealed in 290 ns where the CPU has VAES with AVX2.
+/// An expanded AEAD key. Sealing a 1,440-byte packet takes 290 ns on a CPU with VAES and AVX2.
 pub(crate) struct CipherKey(LessSafeKey);
 
 impl CipherKey {
@@ -53,12 +53,12 @@ impl CipherKey {
             Cipher::Aes256Gcm => &AES_256_GCM,
             Cipher::ChaCha20Poly1305 => &CHACHA20_POLY1305,
         };
-        // Both take keys of exactly 32 bytes, which the type guarantees.
-        let key = UnboundKey::new(algorithm, &key[..]).expect("a key of 32 bytes");
+        // Both ciphers take 32-byte keys, and `RawKey` guarantees that length.
+        let key = UnboundKey::new(algorithm, &key[..]).expect("key is 32 bytes long");
         Self(LessSafeKey::new(key))
     }
 
-    /// Seals a body in its place and writes its tag. A nonce must never come twice.
+    /// Encrypts `body` in place and writes its tag. A nonce must never be reused.
     #[inline]
     pub(crate) fn seal(
         &self,
@@ -72,8 +72,8 @@ impl CipherKey {
             .0
             .seal_in_place_separate_tag(nonce, Aad::from(header), body)
         {
-            Ok(made) => tag.copy_from_slice(made.as_ref()),
-            // It fails only for bodies beyond 2^36 bytes; even then nothing leaves in the clear.
+            Ok(computed) => tag.copy_from_slice(computed.as_ref()),
+            // Only bodies over 2^36 bytes fail. Zero the buffer so that plaintext is never sent.
             Err(_) => {
                 body.fill(0);
                 tag.fill(0);
@@ -81,7 +81,8 @@ impl CipherKey {
         }
     }
 
-    /// Opens a body with its tag after it in its place; `None` when it is not authentic.
+    /// Decrypts `sealed` (ciphertext followed by the tag) in place. Returns `None` if
+    /// authentication fails.
     #[inline]
     pub(crate) fn open<'a>(
         &self,
@@ -106,23 +107,23 @@ mod tests {
         (0..hex.len()).step_by(2).map(byte).collect()
     }
 
-    fn seals(key: &CipherKey, nonce: &str, header: &str, body: &[u8], tag: &str) {
+    fn assert_tag(key: &CipherKey, nonce: &str, header: &str, body: &[u8], tag: &str) {
         let nonce = bytes(nonce).try_into().unwrap();
-        let (mut body, mut made) = (body.to_vec(), [0; TAG]);
-        key.seal(nonce, &bytes(header), &mut body, &mut made);
-        assert_eq!(made[..], bytes(tag));
+        let (mut body, mut computed) = (body.to_vec(), [0; TAG]);
+        key.seal(nonce, &bytes(header), &mut body, &mut computed);
+        assert_eq!(computed[..], bytes(tag));
     }
 
-    /// Test case 16 of the specification of GCM (McGrew and Viega, 2005).
+    /// Test case 16 of the GCM specification (McGrew and Viega, 2005).
     #[test]
-    fn aes_makes_what_its_specification_says() {
+    fn aes_gcm_matches_test_vector() {
         let key = bytes("feffe9928665731c6d6a8f9467308308feffe9928665731c6d6a8f9467308308");
         let key = Zeroizing::new(key.try_into().unwrap());
         let body = bytes(
             "d9313225f88406e5a55909c5aff5269a86a7a9531534f7da2e4c303d8a318a72\
              1c3c0c95956809532fcf0e2449a6b525b16aedf5aa0de657ba637b39",
         );
-        seals(
+        assert_tag(
             &CipherKey::new(Cipher::Aes256Gcm, &key),
             "cafebabefacedbaddecaf888",
             "feedfacedeadbeeffeedfacedeadbeefabaddad2",
@@ -133,10 +134,10 @@ mod tests {
 
     /// RFC 8439, section 2.8.2.
     #[test]
-    fn chacha_makes_what_its_specification_says() {
+    fn chacha20_poly1305_matches_test_vector() {
         let key: Vec<u8> = (0x80..0xa0).collect();
         let key = Zeroizing::new(key.try_into().unwrap());
-        seals(
+        assert_tag(
             &CipherKey::new(Cipher::ChaCha20Poly1305, &key),
             "070000004041424344454647",
             "50515253c0c1c2c3c4c5c6c7",
@@ -148,7 +149,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_sealed_is_opened_and_nothing_else(
+        fn open_accepts_only_unmodified_ciphertext(
             key: [u8; 32], nonce: [u8; 12], header: [u8; 16],
             body in prop::collection::vec(any::<u8>(), 0..2000), changed: prop::sample::Index,
         ) {

@@ -1,8 +1,10 @@
-//! How two peers agree on keys for the tunnel: Noise XX with both peers' long-lived keys.
+//! The tunnel's key exchange: a Noise XX handshake between the peers' static keys.
 //!
-//! `PeerId` is the hash of the key that the peer proves to hold, so nobody between can stand in for it. Who may be a
-//! peer was decided when it joined the mesh, by password or swarm. The messages travel over the mesh, which may lose
-//! them.
+//! A `PeerId` is the hash of a static public key, and each side checks it against the key that the
+//! other proves to hold. This rules out a man in the middle. The handshake does not authorise
+//! peers: that was done by password or swarm membership when they joined the mesh.
+//!
+//! Handshake messages travel over the mesh and may be lost.
 
 use serde::{Deserialize, Serialize};
 use snow::{Builder, HandshakeState};
@@ -15,66 +17,66 @@ use crate::types::PeerId;
 
 const PATTERN: &str = "Noise_XX_25519_ChaChaPoly_SHA256";
 const PROLOGUE: &[u8] = b"weave tunnel session 1";
-/// Bytes of a handshake message: three X25519 values, tags and a payload of a few bytes.
-const MAX_MESSAGE: usize = 512;
+/// Maximum message size in bytes: enough for three X25519 keys, their tags and a short payload.
+const MAX_MESSAGE_LEN: usize = 512;
 
-/// The identity of this peer in handshakes.
+/// The local peer's handshake credentials.
 #[derive(Clone)]
 pub struct Identity {
-    /// The X25519 key that its name is made from.
+    /// Static X25519 private key. The peer ID is derived from its public key.
     pub static_key: RawKey,
-    /// The identifier of this peer.
+    /// ID of the local peer.
     pub peer: PeerId,
-    /// The cipher that this peer prefers.
+    /// Preferred cipher.
     pub cipher: Cipher,
 }
 
-/// Why a handshake failed.
+/// Error returned when a handshake fails.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum HandshakeError {
-    /// The message is not one of ours.
-    #[error("expected a handshake message, got {0} other bytes")]
+    /// The message could not be parsed. Contains its length in bytes.
+    #[error("malformed handshake message ({0} bytes)")]
     Malformed(usize),
-    /// The message does not fit to the state or the keys.
-    #[error("handshake refused: {0}")]
+    /// Noise rejected the message for the current state or keys.
+    #[error("handshake failed: {0}")]
     Noise(#[from] snow::Error),
-    /// The key is not the one that belongs to the sender's name.
-    #[error("expected the key of peer {expected}, got that of {got}")]
+    /// The remote static key does not match the expected peer ID.
+    #[error("peer identity mismatch: expected {expected}, got {got}")]
     WrongPeer {
         /// The peer that was expected.
         expected: PeerId,
-        /// The peer that answered.
+        /// The peer ID derived from the key that was presented.
         got: PeerId,
     },
 }
 
-/// A message between the tunnels of two peers.
+/// A handshake message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Message {
-    /// The step of the handshake.
+    /// Position of the message in the handshake.
     pub step: Step,
-    /// The initiator's number for the attempt.
+    /// Handshake ID, chosen by the initiator.
     pub attempt: u32,
-    /// The message of Noise.
+    /// The Noise message. Empty for [`Step::Done`].
     pub noise: Vec<u8>,
 }
 
-/// The messages of a handshake, in their order.
+/// The four handshake messages, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Step {
-    /// The first message of Noise.
-    Begin,
-    /// The second one.
-    Answer,
-    /// The third one.
+    /// First Noise message, from the initiator.
+    Init,
+    /// Second Noise message, from the responder.
+    Response,
+    /// Third Noise message, from the initiator.
     Finish,
-    /// The third one came.
+    /// The responder's acknowledgement of the third message.
     Done,
 }
 
 impl Message {
-    /// Makes a message; the last one has nothing of Noise.
+    /// Creates a message.
     pub fn new(step: Step, attempt: u32, noise: Vec<u8>) -> Self {
         Self {
             step,
@@ -89,36 +91,36 @@ impl Message {
         postcard::to_allocvec(self).unwrap_or_default()
     }
 
-    /// Reads a message.
+    /// Decodes a message.
     ///
     /// # Errors
-    /// When it is not one.
+    /// Returns [`HandshakeError::Malformed`] if `bytes` is too long or cannot be parsed.
     pub fn decode(bytes: &[u8]) -> Result<Self, HandshakeError> {
-        if bytes.len() > MAX_MESSAGE {
+        if bytes.len() > MAX_MESSAGE_LEN {
             return Err(HandshakeError::Malformed(bytes.len()));
         }
         postcard::from_bytes(bytes).map_err(|_| HandshakeError::Malformed(bytes.len()))
     }
 }
 
-/// What the peers tell each other inside the handshake.
+/// Session parameters, exchanged as the Noise payload.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 struct Offer {
-    /// The number that names the sender's key in packets to the sender.
+    /// Receiver index to use in packets addressed to the sender of this offer.
     receiver: u32,
-    /// Whether AES is fast on the sender's processor.
+    /// Whether the sender's CPU has hardware AES support.
     aes: bool,
 }
 
-/// The outcome: keys for both directions.
+/// Session keys produced by a completed handshake.
 pub struct Keys {
-    /// The cipher that seals packets.
+    /// The negotiated cipher.
     pub cipher: Cipher,
     /// The key for packets to the peer.
     pub send: RawKey,
     /// The key for packets from the peer.
     pub receive: RawKey,
-    /// The number that names the other peer's key in packets to it.
+    /// Receiver index to use in packets to the peer.
     pub remote_index: u32,
 }
 
@@ -130,10 +132,10 @@ pub struct Handshake {
 }
 
 impl Handshake {
-    /// Begins a handshake; also returns its first message.
+    /// Starts a handshake as the initiator. Returns the state and the first message.
     ///
     /// # Errors
-    /// When Noise refuses the keys.
+    /// Fails if Noise rejects the static key.
     pub fn initiate(
         identity: &Identity,
         remote: PeerId,
@@ -146,10 +148,10 @@ impl Handshake {
         Ok((handshake, first))
     }
 
-    /// Answers the first message; returns the second.
+    /// Processes the first message as the responder. Returns the state and the second message.
     ///
     /// # Errors
-    /// When Noise refuses the message.
+    /// Fails if Noise rejects the message.
     pub fn respond(
         identity: &Identity,
         remote: PeerId,
@@ -165,10 +167,10 @@ impl Handshake {
         Ok((handshake, second))
     }
 
-    /// Takes the second message; returns the third and the keys.
+    /// Processes the second message as the initiator. Returns the third message and the keys.
     ///
     /// # Errors
-    /// When it does not prove to be the peer's.
+    /// Fails if the message does not authenticate the expected peer.
     pub fn finish(mut self, second: &[u8]) -> Result<(Vec<u8>, Keys), HandshakeError> {
         let offer = self.read(second)?;
         self.check_remote()?;
@@ -177,10 +179,10 @@ impl Handshake {
         Ok((third, self.keys(&offer, true)?))
     }
 
-    /// Takes the third message; returns the keys.
+    /// Processes the third message as the responder and returns the keys.
     ///
     /// # Errors
-    /// When it does not prove to be the peer's.
+    /// Fails if the message does not authenticate the expected peer.
     pub fn complete(mut self, third: &[u8]) -> Result<Keys, HandshakeError> {
         let offer = self.read(third)?;
         self.check_remote()?;
@@ -204,22 +206,23 @@ impl Handshake {
     }
 
     fn write(&mut self, payload: &[u8]) -> Result<Vec<u8>, HandshakeError> {
-        let mut message = vec![0; MAX_MESSAGE];
+        let mut message = vec![0; MAX_MESSAGE_LEN];
         let len = self.noise.write_message(payload, &mut message)?;
         message.truncate(len);
         Ok(message)
     }
 
     fn read(&mut self, message: &[u8]) -> Result<Vec<u8>, HandshakeError> {
-        let mut payload = vec![0; MAX_MESSAGE];
+        let mut payload = vec![0; MAX_MESSAGE_LEN];
         let len = self.noise.read_message(message, &mut payload)?;
         payload.truncate(len);
         Ok(payload)
     }
 
     fn check_remote(&self) -> Result<(), HandshakeError> {
-        let key = self.noise.get_remote_static();
-        let key: &[u8; 32] = key
+        let key: &[u8; 32] = self
+            .noise
+            .get_remote_static()
             .and_then(|key| key.try_into().ok())
             .ok_or(HandshakeError::Malformed(0))?;
         let got = PeerId::of_public_key(key);
@@ -235,12 +238,13 @@ impl Handshake {
     fn keys(mut self, offer: &[u8], initiator: bool) -> Result<Keys, HandshakeError> {
         let theirs: Offer =
             postcard::from_bytes(offer).map_err(|_| HandshakeError::Malformed(offer.len()))?;
-        let (forth, back) = self.noise.dangerously_get_raw_split();
-        let (forth, back) = (Zeroizing::new(forth), Zeroizing::new(back));
+        let (to_responder, to_initiator) = self.noise.dangerously_get_raw_split();
+        let (to_responder, to_initiator) =
+            (Zeroizing::new(to_responder), Zeroizing::new(to_initiator));
         let (send, receive) = if initiator {
-            (forth, back)
+            (to_responder, to_initiator)
         } else {
-            (back, forth)
+            (to_initiator, to_responder)
         };
         let cipher = if self.offer.aes && theirs.aes {
             Cipher::Aes256Gcm
@@ -281,7 +285,7 @@ pub(crate) mod tests {
         }
     }
 
-    fn shake(
+    fn run_handshake(
         one: &Identity,
         two: &Identity,
         expected: PeerId,
@@ -293,9 +297,9 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn both_sides_have_the_same_keys_crosswise() {
+    fn both_sides_derive_matching_keys() {
         let (one, two) = (identity(1), identity(2));
-        let (a, b) = shake(&one, &two, two.peer).unwrap();
+        let (a, b) = run_handshake(&one, &two, two.peer).unwrap();
         assert_eq!((&a.send, &a.receive), (&b.receive, &b.send));
         assert_ne!(a.send, a.receive);
         assert_eq!((a.remote_index, b.remote_index), (22, 11));
@@ -303,18 +307,18 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn one_side_without_aes_makes_both_use_chacha() {
+    fn falls_back_to_chacha_if_one_side_lacks_aes() {
         let (one, mut two) = (identity(1), identity(2));
         two.cipher = Cipher::ChaCha20Poly1305;
-        let (a, b) = shake(&one, &two, two.peer).unwrap();
+        let (a, b) = run_handshake(&one, &two, two.peer).unwrap();
         assert_eq!((a.cipher, b.cipher), (two.cipher, two.cipher));
     }
 
     #[test]
-    fn nobody_can_answer_for_another() {
+    fn impersonation_is_rejected() {
         let (one, two) = (identity(1), identity(2));
         let other = identity(3).peer;
-        assert!(shake(&one, &two, other).is_err());
+        assert!(run_handshake(&one, &two, other).is_err());
     }
 
     proptest! {

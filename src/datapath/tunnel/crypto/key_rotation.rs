@@ -1,12 +1,12 @@
-//! The keys for the traffic with all peers: when they are agreed on, taken into use, replaced and forgotten.
+//! Lifecycle of the session keys for all peers: negotiation, activation, rotation and retirement.
 //!
-//! Pure: messages, events and `now` go in; [`PeerKeys::poll_message`], [`PeerKeys::poll_event`]
-//! and [`PeerKeys::poll_timeout`] say what comes out.
+//! [`PeerKeys`] is sans-IO. It takes handshake messages, events and the current time, and produces
+//! output through [`PeerKeys::poll_message`], [`PeerKeys::poll_event`] and
+//! [`PeerKeys::poll_timeout`].
 //!
-//! No packet is lost when keys are replaced: a key for receiving is in place before the other
-//! side can have the one for sending, and the old one stays for a while after. Keys are used
-//! beyond their time when no new ones can be agreed on: traffic does not stop because the mesh
-//! is stuck.
+//! Rotation loses no packets. A receive key is installed before the peer can start using the
+//! matching send key, and the previous key is accepted for a grace period. If new keys cannot be
+//! negotiated, the old ones stay in use, so that a stalled mesh does not stop traffic.
 
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -20,55 +20,58 @@ use super::handshake::{Handshake, HandshakeError, Identity, Keys, Message, Step}
 use super::seal::{MAX_PACKETS, ReceiveKey, SendKey};
 use crate::types::PeerId;
 
-/// How long a key is used, as WireGuard does (`REKEY_AFTER_TIME`). One that protects nothing stays: new keys take
-/// both hosts, and those that pass on the messages, more time than all else between hosts at rest.
+/// Key rotation interval, the same as WireGuard's `REKEY_AFTER_TIME`.
+///
+/// Keys that have carried no frames are not rotated. On idle hosts, handshakes would otherwise be
+/// the dominant cost, both for the two peers and for those that forward their messages.
 const REKEY_AFTER: Duration = Duration::from_secs(120);
-/// After how many packets a key is replaced though its time has not come: half of what it may
-/// seal, so that new ones can be agreed on meanwhile.
+/// Number of packets that triggers an early rotation. Half the hard limit, which leaves time to
+/// complete the handshake.
 const REKEY_AFTER_PACKETS: u64 = MAX_PACKETS / 2;
-/// How much longer the side that did not begin the handshake waits before it renews the keys.
+/// Extra delay before the responder of the last handshake starts a rotation itself.
 const REKEY_DELAY: Duration = Duration::from_secs(10);
-/// How long packets under a replaced key are still taken, counted anew while some come.
-const GRACE: Duration = Duration::from_secs(20);
-/// First wait for an answer; doubled with each try.
-const RETRY: Duration = Duration::from_millis(500);
-/// Longest wait for an answer.
-const MAX_RETRY: Duration = Duration::from_secs(5);
-/// Tries of one message, after which the handshake begins anew: the peer may have forgotten it.
-const TRIES: u32 = 4;
-/// Most peers that are known only because they asked for keys, such as those that use this host
-/// as a relay. Beyond, the one that asked first is forgotten; it asks again if it lives.
-const MAX_STRANGERS: usize = 256;
+/// How long a replaced receive key is still accepted. Extended while packets keep arriving for it.
+const GRACE_PERIOD: Duration = Duration::from_secs(20);
+/// Initial retransmission timeout. Doubles with each attempt (exponential backoff).
+const INITIAL_RTO: Duration = Duration::from_millis(500);
+/// Maximum retransmission timeout.
+const MAX_RTO: Duration = Duration::from_secs(5);
+/// Number of times a message is sent before the handshake restarts, in case the peer has lost its
+/// state.
+const MAX_TRANSMISSIONS: u32 = 4;
+/// Maximum number of peers that are tracked only because they initiated a handshake, such as peers
+/// that use this host as a relay. The oldest is evicted first, and reconnects if it is still alive.
+const MAX_UNSOLICITED_PEERS: usize = 256;
 
-/// What the datapath has to do with a key.
+/// A key change that the datapath must apply.
 #[derive(Debug, Clone)]
 pub enum KeyEvent {
-    /// Open packets with this key too.
+    /// Start accepting packets sealed with this key, in addition to existing keys.
     Receive(Arc<ReceiveKey>),
-    /// Seal what goes to this peer with this key.
+    /// Use this key for all further packets to the peer.
     Send(PeerId, Arc<SendKey>),
-    /// Open nothing any more with the key of this index.
+    /// Stop accepting packets for the key with this index.
     Retire(u32),
 }
 
-/// Counts of a peer's handshakes.
+/// Handshake counters for one peer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct KeyCounts {
-    /// Keys agreed on: the first, and each that replaced others.
+    /// Number of completed handshakes, including rotations.
     pub established: u64,
-    /// Handshake messages sent again.
+    /// Number of retransmitted handshake messages.
     pub retransmitted: u64,
-    /// The number of handshake messages that were refused.
+    /// Number of rejected handshake messages.
     pub refused: u64,
 }
 
-/// The keys for the traffic with all peers, and their rotation.
+/// State machine that negotiates and rotates the session keys for all peers.
 pub struct PeerKeys {
     identity: Identity,
     rng: ChaCha20Rng,
     peers: BTreeMap<PeerId, Peer>,
-    /// Peers that asked for keys before this peer wanted any with them, in that order.
-    strangers: VecDeque<PeerId>,
+    /// Peers that initiated a handshake before we requested keys with them, oldest first.
+    unsolicited: VecDeque<PeerId>,
     owners: BTreeMap<u32, PeerId>,
     messages: VecDeque<(PeerId, Message)>,
     events: VecDeque<KeyEvent>,
@@ -77,16 +80,16 @@ pub struct PeerKeys {
 #[derive(Default)]
 struct Peer {
     wanted: bool,
-    attempt: Option<Attempt>,
-    answered: Option<Answered>,
+    attempt: Option<Initiator>,
+    responder: Option<Responder>,
     completed: Option<u32>,
-    current: Option<Current>,
+    current: Option<Session>,
     retiring: VecDeque<Retiring>,
     counts: KeyCounts,
 }
 
-/// A handshake that this side began.
-struct Attempt {
+/// A handshake in which we are the initiator.
+struct Initiator {
     number: u32,
     local_index: u32,
     stage: Stage,
@@ -96,32 +99,32 @@ struct Attempt {
 }
 
 enum Stage {
-    Began(Box<Handshake>),
-    Finished(KeyPair),
+    InitSent(Box<Handshake>),
+    FinishSent(KeyPair),
 }
 
-/// The two keys from one handshake, one for each direction.
+/// The send and receive keys from one handshake.
 struct KeyPair {
     send: Arc<SendKey>,
     receive: Arc<ReceiveKey>,
 }
 
-/// A handshake that the other side began.
-struct Answered {
+/// A handshake in which we are the responder.
+struct Responder {
     number: u32,
     local_index: u32,
     first: Vec<u8>,
-    answer: Message,
+    response: Message,
     handshake: Box<Handshake>,
 }
 
-struct Current {
+struct Session {
     keys: KeyPair,
     since: Instant,
     initiator: bool,
 }
 
-/// A replaced key that is still opened with.
+/// A replaced receive key in its grace period.
 struct Retiring {
     key: Arc<ReceiveKey>,
     /// The value of `key.opened()` when `until` was set.
@@ -130,40 +133,40 @@ struct Retiring {
 }
 
 impl PeerKeys {
-    /// Makes a state without keys. The generator must be seeded with true randomness.
+    /// Creates a state machine with no peers. `rng` must be seeded from a secure entropy source.
     pub fn new(identity: Identity, rng: ChaCha20Rng) -> Self {
         Self {
             identity,
             rng,
             peers: BTreeMap::new(),
-            strangers: VecDeque::new(),
+            unsolicited: VecDeque::new(),
             owners: BTreeMap::new(),
             messages: VecDeque::new(),
             events: VecDeque::new(),
         }
     }
 
-    /// Sees to it that there are keys for this peer from now on.
+    /// Establishes keys with `peer` if there are none, and keeps rotating them from now on.
     pub fn want(&mut self, peer: PeerId, now: Instant) {
         let state = self.peers.entry(peer).or_default();
         state.wanted = true;
         if state.current.is_none() && state.attempt.is_none() {
-            self.begin(peer, now, RETRY);
+            self.initiate(peer, now, INITIAL_RTO);
         }
     }
 
-    /// Agrees on new keys, because those in use seem not to be the peer's any more.
+    /// Starts a new handshake. Used when the peer appears to have lost the current keys.
     pub fn renew(&mut self, peer: PeerId, now: Instant) {
         if self
             .peers
             .get(&peer)
             .is_some_and(|p| p.wanted && p.attempt.is_none())
         {
-            self.begin(peer, now, RETRY);
+            self.initiate(peer, now, INITIAL_RTO);
         }
     }
 
-    /// Forgets a peer with all its keys.
+    /// Removes a peer and retires all of its keys.
     pub fn forget(&mut self, peer: PeerId) {
         self.peers.remove(&peer);
         let gone: Vec<u32> = self
@@ -175,22 +178,23 @@ impl PeerKeys {
         gone.into_iter().for_each(|index| self.retire(index));
     }
 
-    /// The counts of handshakes with a peer.
+    /// Returns the handshake counters for `peer`.
     pub fn counts(&self, peer: PeerId) -> KeyCounts {
         self.peers
             .get(&peer)
             .map_or_else(KeyCounts::default, |peer| peer.counts)
     }
 
-    /// Since when the keys in use have been in use.
+    /// Returns the time at which the current keys for `peer` were activated.
     pub fn established_at(&self, peer: PeerId) -> Option<Instant> {
         Some(self.peers.get(&peer)?.current.as_ref()?.since)
     }
 
-    /// Takes a message that the mesh brought from a peer.
+    /// Handles a handshake message received over the mesh.
     ///
     /// # Errors
-    /// When it makes no sense or proves nothing; the keys in use stay.
+    /// Fails if the message is malformed or does not authenticate the peer. The current keys are
+    /// unaffected.
     pub fn handle_message(
         &mut self,
         from: PeerId,
@@ -200,8 +204,8 @@ impl PeerKeys {
         let handled = Message::decode(bytes).and_then(|message| {
             let (attempt, noise) = (message.attempt, message.noise);
             match message.step {
-                Step::Begin => self.handle_begin(from, attempt, noise),
-                Step::Answer => self.handle_answer(from, attempt, &noise, now),
+                Step::Init => self.handle_init(from, attempt, noise),
+                Step::Response => self.handle_response(from, attempt, &noise, now),
                 Step::Finish => self.handle_finish(from, attempt, &noise, now),
                 Step::Done => {
                     self.handle_done(from, attempt, now);
@@ -217,7 +221,8 @@ impl PeerKeys {
         handled
     }
 
-    /// Notes that the first packet under the key of this index came: the peer has its key.
+    /// Handles the first packet received for the key `index`. This shows that the peer has
+    /// completed the handshake, so it acts as an implicit [`Step::Done`].
     pub fn handle_first_use(&mut self, index: u32, now: Instant) {
         let Some(&peer) = self.owners.get(&index) else {
             return;
@@ -229,10 +234,13 @@ impl PeerKeys {
         self.handle_done(peer, attempt.number, now);
     }
 
-    /// Does what is due. Packets are no event: to be called every few seconds under traffic, so
-    /// that keys are replaced before they are used up.
+    /// Runs retransmissions, rotations and key expiry.
+    ///
+    /// Key usage is not reflected in [`poll_timeout`](Self::poll_timeout). While traffic flows,
+    /// call this every few seconds so that keys are rotated before they are exhausted.
     pub fn handle_timeout(&mut self, now: Instant) {
-        let is_due = |peer: &Peer| peer.used_up() || peer.deadline().is_some_and(|at| at <= now);
+        let is_due =
+            |peer: &Peer| peer.needs_early_rekey() || peer.deadline().is_some_and(|at| at <= now);
         let due = self.peers.iter().filter(|(_, peer)| is_due(peer));
         for peer in due.map(|(id, _)| *id).collect::<Vec<_>>() {
             self.retry(peer, now);
@@ -241,88 +249,88 @@ impl PeerKeys {
         }
     }
 
-    /// The next message for the mesh to carry to a peer, best-effort.
+    /// Returns the next handshake message to send over the mesh. Delivery may be unreliable.
     #[must_use]
     pub fn poll_message(&mut self) -> Option<(PeerId, Vec<u8>)> {
         let (peer, message) = self.messages.pop_front()?;
         Some((peer, message.encode()))
     }
 
-    /// The next thing for the datapath to do.
+    /// Returns the next key change for the datapath to apply.
     #[must_use]
     pub fn poll_event(&mut self) -> Option<KeyEvent> {
         self.events.pop_front()
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) is due.
+    /// Returns the deadline for [`handle_timeout`](Self::handle_timeout).
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
         self.peers.values().filter_map(Peer::deadline).min()
     }
 
-    /// Begins a handshake, and tries again after this wait.
-    fn begin(&mut self, peer: PeerId, now: Instant, wait: Duration) {
+    /// Initiates a handshake, with the first retransmission after `wait`.
+    fn initiate(&mut self, peer: PeerId, now: Instant, wait: Duration) {
         let (number, local_index) = (self.rng.random(), self.new_index(peer));
         let begun = Handshake::initiate(&self.identity, peer, local_index);
-        // Only keys of a wrong length could be refused here, and their type forbids it.
+        // Only a key of the wrong length could fail here, and `RawKey` rules that out.
         let Ok((handshake, noise)) = begun else {
             self.owners.remove(&local_index);
             return;
         };
-        let message = Message::new(Step::Begin, number, noise);
+        let message = Message::new(Step::Init, number, noise);
         self.messages.push_back((peer, message.clone()));
         let state = self.peers.entry(peer).or_default();
-        state.attempt = Some(Attempt {
+        state.attempt = Some(Initiator {
             number,
             local_index,
-            stage: Stage::Began(Box::new(handshake)),
+            stage: Stage::InitSent(Box::new(handshake)),
             message,
             tries: 1,
             retry_at: now + wait,
         });
     }
 
-    fn make_room(&mut self, stranger: PeerId) {
-        if self.peers.contains_key(&stranger) {
+    fn track_unsolicited(&mut self, peer: PeerId) {
+        if self.peers.contains_key(&peer) {
             return;
         }
-        self.strangers.push_back(stranger);
-        if self.strangers.len() > MAX_STRANGERS
-            && let Some(oldest) = self.strangers.pop_front()
+        self.unsolicited.push_back(peer);
+        if self.unsolicited.len() > MAX_UNSOLICITED_PEERS
+            && let Some(oldest) = self.unsolicited.pop_front()
             && self.peers.get(&oldest).is_some_and(|peer| !peer.wanted)
         {
             self.forget(oldest);
         }
     }
 
-    fn handle_begin(
+    fn handle_init(
         &mut self,
         from: PeerId,
         number: u32,
         noise: Vec<u8>,
     ) -> Result<(), HandshakeError> {
-        self.make_room(from);
-        let own_first = self.identity.peer < from;
+        self.track_unsolicited(from);
+        let we_win = self.identity.peer < from;
         let state = self.peers.entry(from).or_default();
-        if let Some(answered) = &state.answered
-            && answered.number == number
-            && answered.first == noise
+        if let Some(responder) = &state.responder
+            && responder.number == number
+            && responder.first == noise
         {
-            let answer = answered.answer.clone();
+            let response = responder.response.clone();
             state.counts.retransmitted += 1;
-            self.messages.push_back((from, answer));
+            self.messages.push_back((from, response));
             return Ok(());
         }
-        if let Some(Attempt {
-            stage: Stage::Began(_),
+        if let Some(Initiator {
+            stage: Stage::InitSent(_),
             local_index,
             message,
             ..
         }) = &state.attempt
         {
-            // Both began: the handshake of the lower name goes on. The other peer may have been away when that began,
-            // so it is told again, and answers.
-            if own_first {
+            // Simultaneous open: the handshake of the lower peer ID wins. Retransmit our first
+            // message, because the peer may have been offline when it was sent.
+            if we_win {
                 self.messages.push_back((from, message.clone()));
                 state.counts.retransmitted += 1;
                 return Ok(());
@@ -331,18 +339,18 @@ impl PeerKeys {
             state.attempt = None;
         }
         let local_index = self.new_index(from);
-        let answered = Handshake::respond(&self.identity, from, local_index, &noise);
-        let (handshake, second) = answered.inspect_err(|_| {
+        let responder = Handshake::respond(&self.identity, from, local_index, &noise);
+        let (handshake, second) = responder.inspect_err(|_| {
             self.owners.remove(&local_index);
         })?;
-        let answer = Message::new(Step::Answer, number, second);
-        self.messages.push_back((from, answer.clone()));
+        let response = Message::new(Step::Response, number, second);
+        self.messages.push_back((from, response.clone()));
         let state = self.peers.entry(from).or_default();
-        let before = state.answered.replace(Answered {
+        let before = state.responder.replace(Responder {
             number,
             local_index,
             first: noise,
-            answer,
+            response,
             handshake: Box::new(handshake),
         });
         if let Some(before) = before {
@@ -351,7 +359,7 @@ impl PeerKeys {
         Ok(())
     }
 
-    fn handle_answer(
+    fn handle_response(
         &mut self,
         from: PeerId,
         number: u32,
@@ -365,8 +373,8 @@ impl PeerKeys {
             return Ok(());
         };
         let handshake = match attempt.stage {
-            Stage::Began(handshake) => handshake,
-            Stage::Finished(_) => {
+            Stage::InitSent(handshake) => handshake,
+            Stage::FinishSent(_) => {
                 state.attempt = Some(attempt);
                 return Ok(());
             }
@@ -374,10 +382,10 @@ impl PeerKeys {
         let (third, keys) = match handshake.finish(second) {
             Ok(finished) => finished,
             Err(error) => {
-                // Noise is spent; the next try begins anew.
+                // The Noise state has been consumed, so a retry needs a new handshake.
                 self.owners.remove(&attempt.local_index);
                 if state.current.is_none() {
-                    self.begin(from, now, MAX_RETRY);
+                    self.initiate(from, now, MAX_RTO);
                     self.messages.pop_back();
                 }
                 return Err(error);
@@ -386,13 +394,13 @@ impl PeerKeys {
         let message = Message::new(Step::Finish, number, third);
         let keys = self.install(from, attempt.local_index, &keys);
         self.messages.push_back((from, message.clone()));
-        self.peers.entry(from).or_default().attempt = Some(Attempt {
+        self.peers.entry(from).or_default().attempt = Some(Initiator {
             number,
             local_index: attempt.local_index,
-            stage: Stage::Finished(keys),
+            stage: Stage::FinishSent(keys),
             message,
             tries: 1,
-            retry_at: now + RETRY,
+            retry_at: now + INITIAL_RTO,
         });
         Ok(())
     }
@@ -412,18 +420,21 @@ impl PeerKeys {
             self.messages.push_back((from, done));
             return Ok(());
         }
-        let Some(answered) = state.answered.take_if(|answered| answered.number == number) else {
+        let Some(responder) = state
+            .responder
+            .take_if(|responder| responder.number == number)
+        else {
             return Ok(());
         };
-        let local_index = answered.local_index;
-        let keys = answered.handshake.complete(third).inspect_err(|_| {
+        let local_index = responder.local_index;
+        let keys = responder.handshake.complete(third).inspect_err(|_| {
             self.owners.remove(&local_index);
         })?;
         state.completed = Some(number);
         let keys = self.install(from, local_index, &keys);
         let done = Message::new(Step::Done, number, Vec::new());
         self.messages.push_back((from, done));
-        self.take_into_use(from, keys, false, now);
+        self.activate(from, keys, false, now);
         Ok(())
     }
 
@@ -431,14 +442,14 @@ impl PeerKeys {
         let Some(state) = self.peers.get_mut(&from) else {
             return;
         };
-        let finished = |attempt: &mut Attempt| {
-            attempt.number == number && matches!(attempt.stage, Stage::Finished(_))
+        let finished = |attempt: &mut Initiator| {
+            attempt.number == number && matches!(attempt.stage, Stage::FinishSent(_))
         };
         let Some(attempt) = state.attempt.take_if(finished) else {
             return;
         };
-        if let Stage::Finished(keys) = attempt.stage {
-            self.take_into_use(from, keys, true, now);
+        if let Stage::FinishSent(keys) = attempt.stage {
+            self.activate(from, keys, true, now);
         }
     }
 
@@ -450,12 +461,12 @@ impl PeerKeys {
         KeyPair { send, receive }
     }
 
-    fn take_into_use(&mut self, peer: PeerId, keys: KeyPair, initiator: bool, now: Instant) {
+    fn activate(&mut self, peer: PeerId, keys: KeyPair, initiator: bool, now: Instant) {
         self.events
             .push_back(KeyEvent::Send(peer, keys.send.clone()));
         let state = self.peers.entry(peer).or_default();
         state.counts.established += 1;
-        let before = state.current.replace(Current {
+        let before = state.current.replace(Session {
             keys,
             since: now,
             initiator,
@@ -473,31 +484,31 @@ impl PeerKeys {
             return;
         };
         state.counts.retransmitted += 1;
-        if attempt.tries < TRIES {
-            attempt.retry_at = now + (RETRY * 2u32.pow(attempt.tries)).min(MAX_RETRY);
+        if attempt.tries < MAX_TRANSMISSIONS {
+            attempt.retry_at = now + (INITIAL_RTO * 2u32.pow(attempt.tries)).min(MAX_RTO);
             attempt.tries += 1;
             let message = attempt.message.clone();
             self.messages.push_back((peer, message));
             return;
         }
-        let Some(given_up) = state.attempt.take() else {
+        let Some(abandoned) = state.attempt.take() else {
             return;
         };
-        match given_up.stage {
-            Stage::Began(_) => drop(self.owners.remove(&given_up.local_index)),
-            // The peer may have taken the keys into use, though its answer was lost.
-            Stage::Finished(keys) => state.start_grace(keys.receive, now),
+        match abandoned.stage {
+            Stage::InitSent(_) => drop(self.owners.remove(&abandoned.local_index)),
+            // The peer may have activated these keys even though its `Done` was lost.
+            Stage::FinishSent(keys) => state.start_grace(keys.receive, now),
         }
-        self.begin(peer, now, MAX_RETRY);
+        self.initiate(peer, now, MAX_RTO);
     }
 
     fn replace(&mut self, peer: PeerId, now: Instant) {
         let due = self.peers.get(&peer).is_some_and(|state| {
-            let due = state.used_up() || state.rekey_at().is_some_and(|at| at <= now);
+            let due = state.needs_early_rekey() || state.rekey_at().is_some_and(|at| at <= now);
             state.wanted && state.attempt.is_none() && due
         });
         if due {
-            self.begin(peer, now, RETRY);
+            self.initiate(peer, now, INITIAL_RTO);
         }
     }
 
@@ -505,8 +516,8 @@ impl PeerKeys {
         while let Some(state) = self.peers.get_mut(&peer)
             && let Some(old) = state.retiring.pop_front_if(|old| old.until <= now)
         {
-            // Where two handshakes overlapped and an answer was lost, the peer may have settled on
-            // this one: it is in use there until the next is agreed on.
+            // If two handshakes overlapped and a message was lost, the peer may have settled on
+            // this key. It then keeps using the key until the next rotation.
             if old.key.opened() > old.opened {
                 state.start_grace(old.key, now);
             } else {
@@ -545,7 +556,7 @@ impl Peer {
         self.retiring.push_back(Retiring {
             opened: key.opened(),
             key,
-            until: now + GRACE,
+            until: now + GRACE_PERIOD,
         });
     }
 
@@ -562,9 +573,10 @@ impl Peer {
         Some(current.since + REKEY_AFTER + delay)
     }
 
-    fn used_up(&self) -> bool {
-        let current = self.current.as_ref();
-        current.is_some_and(|current| current.keys.send.used() >= REKEY_AFTER_PACKETS)
+    fn needs_early_rekey(&self) -> bool {
+        self.current
+            .as_ref()
+            .is_some_and(|current| current.keys.send.used() >= REKEY_AFTER_PACKETS)
     }
 }
 
@@ -576,7 +588,7 @@ mod tests {
     use super::*;
     use crate::datapath::tunnel::packet::wire::{HEADER, TAG};
 
-    /// One peer and what its datapath would hold.
+    /// A peer's state machine and the keys that its datapath would hold.
     struct Node {
         id: PeerId,
         keys: PeerKeys,
@@ -585,9 +597,9 @@ mod tests {
     }
 
     impl Node {
-        fn new(seed: u8, life: u64) -> Self {
+        fn new(seed: u8, instance: u64) -> Self {
             let identity = identity(seed);
-            let rng = ChaCha20Rng::seed_from_u64(u64::from(seed) + 1000 * life);
+            let rng = ChaCha20Rng::seed_from_u64(u64::from(seed) + 1000 * instance);
             Self {
                 id: identity.peer,
                 keys: PeerKeys::new(identity, rng),
@@ -631,7 +643,7 @@ mod tests {
         nodes: [Node; 2],
         now: Instant,
         rng: ChaCha20Rng,
-        /// Of 100 messages of the mesh, so many are lost.
+        /// Percentage of mesh messages that are lost.
         loss: u32,
         lost_packets: usize,
         opened_packets: usize,
@@ -654,25 +666,27 @@ mod tests {
             self.nodes[at].keys.want(other, self.now);
         }
 
-        /// Lets 100 ms pass: messages go across, and one packet each way.
+        /// Advances the clock by 100 ms, exchanging handshake messages and packets in both
+        /// directions.
         fn step(&mut self) {
             self.now += Duration::from_millis(100);
             for _ in 0..4 {
                 for at in 0..2 {
                     self.nodes[at].keys.handle_timeout(self.now);
-                    self.carry(at, |pair, _| pair.rng.random_range(0..100) < pair.loss);
+                    self.deliver(at, |pair, _| pair.rng.random_range(0..100) < pair.loss);
                     if let Some(mut packet) = self.nodes[at].seal() {
-                        match self.nodes[1 - at].open(&mut packet, self.now) {
-                            true => self.opened_packets += 1,
-                            false => self.lost_packets += 1,
+                        if self.nodes[1 - at].open(&mut packet, self.now) {
+                            self.opened_packets += 1;
+                        } else {
+                            self.lost_packets += 1;
                         }
                     }
                 }
             }
         }
 
-        /// Carries what one side has to say, but what is lost.
-        fn carry(&mut self, at: usize, lost: impl Fn(&mut Self, &[u8]) -> bool) {
+        /// Delivers one node's pending messages, dropping those for which `lost` returns `true`.
+        fn deliver(&mut self, at: usize, lost: impl Fn(&mut Self, &[u8]) -> bool) {
             let from = self.nodes[at].id;
             while let Some((_, message)) = self.nodes[at].keys.poll_message() {
                 if !lost(self, &message) {
@@ -689,26 +703,26 @@ mod tests {
     }
 
     #[test]
-    fn strangers_fill_no_memory_and_wanted_peers_stay() {
+    fn unsolicited_peers_are_bounded_and_do_not_evict_wanted_peers() {
         let mut pair = Pair::new(0, 1);
         pair.want(0);
         pair.step();
-        let begin = Message::new(Step::Begin, 1, vec![7; 32]);
+        let initiate = Message::new(Step::Init, 1, vec![7; 32]);
         for number in 0..2000_u64 {
             let from = [[9; 8], number.to_be_bytes()].concat();
             let from = PeerId::from_bytes(from.try_into().unwrap());
             let keys = &mut pair.nodes[0].keys;
-            let _ = keys.handle_message(from, &begin.encode(), pair.now);
+            let _ = keys.handle_message(from, &initiate.encode(), pair.now);
             let _ = keys.handle_message(from, b"nonsense", pair.now);
         }
-        assert!(pair.nodes[0].keys.peers.len() <= MAX_STRANGERS + 1);
-        assert!(pair.nodes[0].keys.owners.len() <= MAX_STRANGERS + 2);
+        assert!(pair.nodes[0].keys.peers.len() <= MAX_UNSOLICITED_PEERS + 1);
+        assert!(pair.nodes[0].keys.owners.len() <= MAX_UNSOLICITED_PEERS + 2);
         pair.step();
         assert!(pair.connected());
     }
 
     #[test]
-    fn peers_that_begin_at_once_agree_on_keys_once() {
+    fn simultaneous_open_establishes_one_session() {
         let mut pair = Pair::new(0, 1);
         pair.want(0);
         pair.want(1);
@@ -720,7 +734,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_replaced_under_traffic_and_no_packet_is_lost() {
+    fn rotation_under_traffic_loses_no_packets() {
         for seed in 0..10 {
             let mut pair = Pair::new(20, seed);
             pair.want(0);
@@ -739,7 +753,7 @@ mod tests {
     }
 
     #[test]
-    fn a_restarted_peer_is_talking_again_at_once() {
+    fn restarted_peer_reconnects_immediately() {
         for at in 0..2 {
             let mut pair = Pair::new(0, 3);
             pair.want(0);
@@ -756,11 +770,11 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_that_was_away_gets_keys_as_soon_as_it_asks() {
+    fn returning_peer_does_not_wait_for_the_retransmission_timer() {
         for waiting in 0..2 {
             let mut pair = Pair::new(100, 3);
             pair.want(waiting);
-            // The next try of the one that waits is seconds away.
+            // Let the waiting side back off until its next retry is seconds away.
             (0..40).for_each(|_| pair.step());
             pair.loss = 0;
             pair.want(1 - waiting);
@@ -770,7 +784,7 @@ mod tests {
     }
 
     #[test]
-    fn handshakes_that_overlap_cost_no_packet() {
+    fn overlapping_handshakes_lose_no_packets() {
         let mut pair = Pair::new(0, 8);
         pair.want(0);
         pair.want(1);
@@ -782,7 +796,7 @@ mod tests {
             let other = pair.nodes[1 - at].id;
             pair.nodes[at].keys.renew(other, pair.now);
             for side in [0, 1, 0, 1] {
-                pair.carry(side, done);
+                pair.deliver(side, done);
             }
         }
         for at in 0..2 {
@@ -796,13 +810,13 @@ mod tests {
     }
 
     #[test]
-    fn keys_that_protect_no_frames_stay_until_they_do() {
+    fn keys_are_not_rotated_until_they_carry_frames() {
         let mut pair = Pair::new(0, 9);
         pair.want(0);
         let exchange = |pair: &mut Pair| {
             for at in [0, 1, 0, 1, 0, 1] {
                 pair.nodes[at].keys.handle_timeout(pair.now);
-                pair.carry(at, |_, _| false);
+                pair.deliver(at, |_, _| false);
             }
             pair.nodes[0].keys.counts(pair.nodes[1].id).established
         };
@@ -816,7 +830,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_replaced_before_they_are_used_up() {
+    fn keys_are_rotated_before_exhaustion() {
         let mut pair = Pair::new(0, 7);
         pair.want(0);
         pair.want(1);
@@ -831,7 +845,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_outlive_a_mesh_that_is_stuck() {
+    fn keys_stay_valid_while_the_mesh_is_stalled() {
         let mut pair = Pair::new(0, 4);
         pair.want(0);
         pair.want(1);
@@ -847,7 +861,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forgotten_peer_leaves_nothing() {
+    fn forgetting_a_peer_removes_its_keys_and_timers() {
         let mut pair = Pair::new(0, 5);
         pair.want(0);
         pair.step();
@@ -859,7 +873,7 @@ mod tests {
     }
 
     #[test]
-    fn messages_that_make_no_sense_change_nothing() {
+    fn invalid_messages_do_not_affect_the_session() {
         let mut pair = Pair::new(0, 6);
         pair.want(0);
         pair.step();

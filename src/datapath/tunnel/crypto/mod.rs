@@ -1,4 +1,4 @@
-//! Keys of the tunnel: handshake, rotation, sealing, protection against replay.
+//! Tunnel cryptography: handshake, key rotation, packet encryption and replay protection.
 
 pub mod cipher;
 pub mod handshake;

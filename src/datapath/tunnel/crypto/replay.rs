@@ -1,14 +1,15 @@
-//! The window that tells new counters from replayed ones (RFC 6479).
+//! Sliding-window replay protection, using the ring-buffer bitmap of RFC 6479.
 
-/// Words of the bitmap, one of which is always being cleared.
+/// Number of words in the bitmap. One is spare, so that the window can advance a word at a time.
 const WORDS: usize = 257;
 const BITS: u64 = 64;
 
-/// How far behind the highest counter a packet may come: 16,384 packets, or 180 ms at 1 Gb/s of
-/// full-size ones.
+/// Maximum distance behind the highest counter at which a packet is still accepted.
+///
+/// 16,384 full-size packets correspond to 180 ms at 1 Gb/s.
 pub const WINDOW: u64 = (WORDS as u64 - 1) * BITS;
 
-/// Remembers which packet counters have been received.
+/// Tracks which packet counters have been received.
 #[derive(Debug, Clone)]
 pub struct ReplayWindow {
     /// The highest received counter plus one.
@@ -17,7 +18,7 @@ pub struct ReplayWindow {
 }
 
 impl ReplayWindow {
-    /// A window that has seen nothing.
+    /// Creates an empty window.
     pub const fn new() -> Self {
         Self {
             next: 0,
@@ -25,12 +26,12 @@ impl ReplayWindow {
         }
     }
 
-    /// The highest received counter plus one; zero when none was received.
+    /// Returns the highest received counter plus one, or zero if nothing has been received.
     pub const fn next(&self) -> u64 {
         self.next
     }
 
-    /// Whether a packet with this counter would be new. Cheap enough to ask before decrypting.
+    /// Returns `true` if `counter` would be accepted. Cheap enough to call before decrypting.
     pub fn is_new(&self, counter: u64) -> bool {
         if counter >= self.next {
             return counter != u64::MAX;
@@ -38,12 +39,11 @@ impl ReplayWindow {
         if self.next - counter > WINDOW {
             return false;
         }
-        let (word, bit) = place(counter);
+        let (word, bit) = bit_position(counter);
         self.bitmap[word] & bit == 0
     }
 
-    /// Marks a counter as seen, once its packet is known to be authentic. Returns whether it was
-    /// new and whether it is the highest so far.
+    /// Marks `counter` as received. Call this only after the packet has been authenticated.
     pub fn accept(&mut self, counter: u64) -> Accepted {
         if !self.is_new(counter) {
             return Accepted::Replayed;
@@ -52,7 +52,7 @@ impl ReplayWindow {
         if latest {
             self.advance(counter);
         }
-        let (word, bit) = place(counter);
+        let (word, bit) = bit_position(counter);
         self.bitmap[word] |= bit;
         if latest {
             Accepted::Latest
@@ -65,7 +65,7 @@ impl ReplayWindow {
         let highest = self.next.checked_sub(1).map_or(0, |c| c / BITS);
         let words = (counter / BITS - highest).min(WORDS as u64);
         for ahead in 1..=words {
-            let (word, _) = place((highest + ahead) * BITS);
+            let (word, _) = bit_position((highest + ahead) * BITS);
             self.bitmap[word] = 0;
         }
         self.next = counter + 1;
@@ -78,18 +78,18 @@ impl Default for ReplayWindow {
     }
 }
 
-/// Whether a counter was accepted.
+/// Result of [`ReplayWindow::accept`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Accepted {
-    /// New, and higher than all before.
+    /// The counter is new and the highest so far.
     Latest,
-    /// New, but others overtook it.
+    /// The counter is new but arrived out of order.
     Late,
-    /// Seen before, or too old to tell.
+    /// The counter is a duplicate or is older than the window.
     Replayed,
 }
 
-fn place(counter: u64) -> (usize, u64) {
+fn bit_position(counter: u64) -> (usize, u64) {
     let word = (counter / BITS) % WORDS as u64;
     (word as usize, 1 << (counter % BITS))
 }
@@ -102,7 +102,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn a_gap_larger_than_the_window_forgets_everything_before() {
+    fn jump_beyond_the_window_rejects_older_counters() {
         let mut window = ReplayWindow::new();
         assert_eq!(window.accept(5), Accepted::Latest);
         assert_eq!(window.accept(5 + 10 * WINDOW), Accepted::Latest);
@@ -111,7 +111,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_counter_is_never_used() {
+    fn maximum_counter_is_rejected() {
         assert_eq!(ReplayWindow::new().accept(u64::MAX), Accepted::Replayed);
     }
 
@@ -135,7 +135,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_agrees_with_a_set_of_all_counters(counters in counters()) {
+        fn window_matches_a_set_based_model(counters in counters()) {
             let mut window = ReplayWindow::new();
             let mut seen = BTreeSet::new();
             for counter in counters {

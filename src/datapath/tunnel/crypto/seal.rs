@@ -1,4 +1,6 @@
-//! Sealing and opening packets under the keys from one handshake.
+//! Authenticated encryption (sealing) and decryption (opening) of packets with session keys.
+//!
+//! The packet counter is the nonce, so a counter must never be used twice with the same key.
 
 use std::fmt;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -12,37 +14,39 @@ use crate::datapath::tunnel::packet::wire::{HEADER, Header, OVERHEAD, TAG};
 use crate::lock::Mutex;
 use crate::types::PeerId;
 
-/// Packets under one key: 2^34 of 1.4 kB are 2^41 blocks of AES, of which distinguishing the cipher
-/// from chance would take some 2^64. At ten million packets a second they last half an hour; keys
-/// in use are replaced every two minutes, and in any case after half of them.
+/// Maximum number of packets sealed with one key.
+///
+/// 2^34 packets of 1.4 kB are 2^41 AES blocks, well below the roughly 2^64 blocks needed to
+/// distinguish the cipher from random. At ten million packets per second the limit lasts half an
+/// hour. Active keys are rotated every two minutes, or at half this limit if that comes first.
 pub const MAX_PACKETS: u64 = 1 << 34;
 
-/// Why a packet cannot be opened.
+/// Error returned by [`ReceiveKey::open`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
 pub enum OpenError {
-    /// The packet was received before, or is too old to tell.
-    #[error("the packet was received before, or is too old to tell")]
+    /// The packet is a duplicate or is older than the replay window.
+    #[error("packet is a duplicate or outside the replay window")]
     Replayed,
-    /// The packet was not sealed with this key, or was changed on its way.
-    #[error("the packet is not authentic")]
+    /// The packet was modified or was not sealed with this key.
+    #[error("packet authentication failed")]
     Forged,
 }
 
-/// The key for one direction, as raw bytes.
+/// Raw key material, zeroed on drop.
 pub type RawKey = Zeroizing<[u8; 32]>;
 
-/// Seals what goes to a peer.
+/// Key and packet counter for traffic to a peer.
 pub struct SendKey {
     key: CipherKey,
     receiver: u32,
     counter: AtomicU64,
-    /// How many of the packets were probes or answers to some.
+    /// Number of counters used for probes and probe replies.
     probes: AtomicU64,
     cipher: Cipher,
 }
 
 impl SendKey {
-    /// A key that nothing has been sealed with.
+    /// Creates a key with its counter at zero. `receiver` is the index that the peer assigned.
     pub fn new(cipher: Cipher, key: &RawKey, receiver: u32) -> Self {
         Self {
             key: CipherKey::new(cipher, key),
@@ -53,36 +57,37 @@ impl SendKey {
         }
     }
 
-    /// The cipher that seals the packets.
+    /// Returns the key's cipher.
     pub fn cipher(&self) -> Cipher {
         self.cipher
     }
 
-    /// The number of packets that were sealed.
+    /// Returns the number of counters reserved so far.
     pub fn used(&self) -> u64 {
         self.counter.load(Ordering::Relaxed)
     }
 
-    /// Whether containers' frames were sealed.
+    /// Returns `true` if the key has sealed container traffic, as opposed to only probes.
     pub fn carried_frames(&self) -> bool {
         self.used() > self.probes.load(Ordering::Relaxed)
     }
 
-    /// Takes the counter of a packet that has no frame in it.
+    /// Reserves a counter for a probe or probe reply. Returns `None` if the key is exhausted.
     pub fn reserve_probe(&self) -> Option<u64> {
         self.probes.fetch_add(1, Ordering::Relaxed);
         self.reserve(1)
     }
 
-    /// Takes consecutive counters; the first of them, or `None` when the key is used up.
+    /// Reserves `packets` consecutive counters and returns the first, or `None` if the key is
+    /// exhausted.
     pub fn reserve(&self, packets: u64) -> Option<u64> {
-        // Even if all threads of a machine overshot at once, nothing near u64::MAX is reached.
+        // The counter may overshoot the limit, but it cannot get anywhere near `u64::MAX`.
         let first = self.counter.fetch_add(packets, Ordering::Relaxed);
         (first < MAX_PACKETS).then_some(first)
     }
 
-    /// Seals a packet in its place: writes the header before and the tag after the body that
-    /// lies between them.
+    /// Encrypts a packet in place. `packet` must have room for the header before the plaintext and
+    /// for the tag after it.
     pub fn seal(&self, counter: u64, packet: &mut [u8]) {
         let header = Header {
             receiver: self.receiver,
@@ -106,7 +111,7 @@ impl fmt::Debug for SendKey {
     }
 }
 
-/// Opens what comes from a peer.
+/// Key and replay window for traffic from a peer.
 pub struct ReceiveKey {
     key: CipherKey,
     peer: PeerId,
@@ -116,7 +121,7 @@ pub struct ReceiveKey {
 }
 
 impl ReceiveKey {
-    /// A key that nothing has been opened with.
+    /// Creates a key with an empty replay window.
     pub fn new(cipher: Cipher, key: &RawKey, peer: PeerId, index: u32) -> Self {
         Self {
             key: CipherKey::new(cipher, key),
@@ -127,31 +132,32 @@ impl ReceiveKey {
         }
     }
 
-    /// The peer that seals packets with this key.
+    /// Returns the peer that sends with this key.
     pub fn peer(&self) -> PeerId {
         self.peer
     }
 
-    /// The number that names this key in packets.
+    /// Returns the receiver index that identifies this key in packets.
     pub fn index(&self) -> u32 {
         self.index
     }
 
-    /// Notes that it was used; returns whether that was the first time.
+    /// Marks the key as used. Returns `true` on the first call only.
     pub fn first_use(&self) -> bool {
         !self.used.load(Ordering::Relaxed) && !self.used.swap(true, Ordering::Relaxed)
     }
 
-    /// The highest counter of what was opened, plus one; zero when nothing was.
+    /// Returns the highest accepted counter plus one, or zero if no packet has been accepted.
     pub fn opened(&self) -> u64 {
         self.lock().next()
     }
 
-    /// Opens a packet in its place. Returns its body, and whether it is the newest so far.
+    /// Decrypts a packet in place. Returns the plaintext and whether the packet has the highest
+    /// counter so far.
     ///
     /// # Errors
-    /// When it was seen before or is not authentic; nothing has changed then, but the packet's
-    /// bytes are lost.
+    /// Fails if the packet is replayed or not authentic. The replay window is then unchanged, but
+    /// the contents of `packet` are unspecified.
     pub fn open<'a>(&self, packet: &'a mut [u8]) -> Result<(&'a mut [u8], bool), OpenError> {
         if packet.len() < OVERHEAD {
             return Err(OpenError::Forged);
@@ -217,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn a_packet_is_opened_once() {
+    fn replayed_packet_is_rejected() {
         let (send, receive) = keys(Cipher::Aes256Gcm);
         let packet = seal(&send, b"sixteen bytes...");
         assert_eq!(
@@ -228,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn a_used_up_key_seals_nothing() {
+    fn exhausted_key_reserves_no_counters() {
         let (send, _) = keys(Cipher::Aes256Gcm);
         send.counter.store(MAX_PACKETS, Ordering::Relaxed);
         assert_eq!(send.reserve(1), None);
@@ -236,7 +242,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn bodies_survive_and_do_not_show(
+        fn body_round_trips_and_is_encrypted(
             body in prop::collection::vec(any::<u8>(), 16..2000), aes: bool,
         ) {
             let cipher = if aes { Cipher::Aes256Gcm } else { Cipher::ChaCha20Poly1305 };
@@ -247,7 +253,7 @@ mod tests {
         }
 
         #[test]
-        fn changed_packets_are_refused_and_do_no_harm(
+        fn tampered_packets_are_rejected_without_advancing_the_window(
             body in prop::collection::vec(any::<u8>(), 16..200), at: prop::sample::Index, bit in 0..8,
         ) {
             let (send, receive) = keys(Cipher::Aes256Gcm);

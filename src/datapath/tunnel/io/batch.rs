@@ -1,4 +1,4 @@
-//! Packets on their way out: cut, packed, sealed, and sent many at once.
+//! The transmit path: segments, packs and seals frames, then sends them in batches.
 
 use std::io::IoSlice;
 use std::mem;
@@ -22,13 +22,13 @@ use crate::types::Vni;
 use crate::datapath::tunnel::fragment_count;
 use crate::datapath::tunnel::packet::{icmp, ip_fragment};
 
-/// Bytes sealed before they are sent: enough for several super-frames.
-const ARENA: usize = 512 * 1024;
-/// Frames up to this size are packed together: two then fit into a datagram of an underlay of
-/// 1,500 bytes.
-pub(crate) const SMALL: usize = 700;
+/// Size of the transmit buffer in bytes. Holds several super-frames.
+const ARENA_SIZE: usize = 512 * 1024;
+/// Maximum size in bytes of a frame that is packed with others. Two such frames fit into one
+/// datagram on a 1,500-byte underlay.
+pub(crate) const MAX_PACKED_FRAME: usize = 700;
 
-/// Sealed packets that are not yet sent.
+/// A batch of sealed packets waiting to be sent.
 pub(crate) struct Outbox {
     socket: Arc<UdpSocket>,
     events: Events,
@@ -36,11 +36,11 @@ pub(crate) struct Outbox {
     used: usize,
     transmits: Vec<Transmit>,
     packers: Vec<Packer>,
-    /// Whether packets wait when the socket's buffer is full; otherwise they are lost.
-    waits: bool,
+    /// Whether to block when the socket buffer is full, instead of dropping packets.
+    blocking: bool,
 }
 
-/// Small frames for one peer and segment, waiting until the TAP is empty or the datagram full.
+/// Collects small frames for one peer and segment until the datagram is full or the TAP is drained.
 struct Packer {
     slot: Slot,
     segment: usize,
@@ -53,20 +53,20 @@ impl Outbox {
         Self {
             socket,
             events,
-            arena: vec![0; ARENA],
+            arena: vec![0; ARENA_SIZE],
             used: 0,
             transmits: Vec::with_capacity(256),
             packers: Vec::new(),
-            waits: true,
+            blocking: true,
         }
     }
 
-    /// Sets whether packets wait when the socket's buffer is full; otherwise they are lost.
-    pub(crate) fn set_waits(&mut self, waits: bool) {
-        self.waits = waits;
+    /// Sets whether to block when the socket buffer is full, instead of dropping packets.
+    pub(crate) fn set_blocking(&mut self, blocking: bool) {
+        self.blocking = blocking;
     }
 
-    /// Takes one frame for one peer. Some of it may wait until [`flush`](Self::flush).
+    /// Queues a frame for one peer. It may not be sent until [`flush`](Self::flush) is called.
     pub(crate) fn emit(
         &mut self,
         table: &Table,
@@ -76,18 +76,20 @@ impl Outbox {
         vnet: &VnetHeader,
         scratch: &mut [u8],
     ) {
-        let Some(lane) = Lane::new(table, segment, slot) else {
+        let Some(route) = Route::new(table, segment, slot) else {
             return;
         };
-        let taken = { lane.limit }.map_or(usize::MAX, |limit| ETHERNET + usize::from(limit));
-        let plan = Plan::new(frame, vnet, lane.path.capacity().min(taken));
+        let max_frame = route
+            .limit
+            .map_or(usize::MAX, |limit| ETHERNET + usize::from(limit));
+        let plan = Plan::new(frame, vnet, route.path.capacity().min(max_frame));
         if let Plan::Whole {
             csum_start,
             csum_offset,
         } = plan
-            && frame.len() <= SMALL
+            && frame.len() <= MAX_PACKED_FRAME
         {
-            self.pack(&lane, frame, csum_start, csum_offset);
+            self.pack(&route, frame, csum_start, csum_offset);
             return;
         }
         self.flush_packer(table, slot);
@@ -99,87 +101,89 @@ impl Outbox {
                 let header = BodyHeader {
                     csum_start,
                     csum_offset,
-                    ..lane.header(BodyKind::Segment(Gso::None))
+                    ..route.header(BodyKind::Segment(Gso::None))
                 };
-                self.send_body(&lane, &header, frame);
+                self.send_body(&route, &header, frame);
             }
-            Plan::Segments(segments) => self.send_segments(&lane, frame, &segments),
+            Plan::Segments(segments) => self.send_segments(&route, frame, &segments),
             Plan::TooLarge => {
-                self.send_large(&lane, frame, vnet);
+                self.send_large(&route, frame, vnet);
             }
             Plan::DatagramsTooLarge(segments) => {
                 for index in 0..segments.count() {
                     let len = segments.len(index);
                     let single = segments.write_frame(frame, index, &mut scratch[..len]);
                     let datagram = &scratch[..len];
-                    if !self.send_large(&lane, datagram, &single) {
+                    if !self.send_large(&route, datagram, &single) {
                         break;
                     }
                 }
             }
-            Plan::Malformed => lane.counters.drops.count(DropReason::Malformed),
+            Plan::Malformed => route.counters.drops.count(DropReason::Malformed),
         }
     }
 
-    /// Sends a frame that does not fit, in pieces, or tells its sender what does; returns whether it was sent.
-    fn send_large(&mut self, lane: &Lane<'_>, frame: &[u8], vnet: &VnetHeader) -> bool {
-        let capacity = lane.path.capacity();
-        let limit = lane
+    /// Handles an oversized frame by returning an ICMP error to its sender or by fragmenting it.
+    /// Returns `true` if the frame was sent.
+    fn send_large(&mut self, route: &Route<'_>, frame: &[u8], vnet: &VnetHeader) -> bool {
+        let capacity = route.path.capacity();
+        let limit = route
             .limit
             .filter(|limit| frame.len() > ETHERNET + usize::from(*limit));
-        let fits = icmp::inner_mtu(capacity, frame);
-        let fits = fits.min(limit.unwrap_or(u16::MAX));
-        let mut told = lane.path.settled && lane.answer(fits, frame);
-        if let Some(limit) = limit.filter(|_| !told) {
-            // What fits the path may be less than the smallest MTU that can be told. Then the limit of the other
-            // container is told, and the tunnel fragments for the path.
-            told = lane.answer(limit, frame);
+        let fits = icmp::inner_mtu(capacity, frame).min(limit.unwrap_or(u16::MAX));
+        let mut rejected = route.path.settled && route.send_too_big(fits, frame);
+        if let Some(limit) = limit.filter(|_| !rejected) {
+            // The path MTU may be below the minimum that ICMP can report. In that case, report the
+            // remote container's MTU and let the tunnel fragment for the path.
+            rejected = route.send_too_big(limit, frame);
         }
-        if told {
-            lane.counters.drops.count(DropReason::Answered);
+        if rejected {
+            route.counters.drops.count(DropReason::PacketTooBig);
             return false;
         }
         let Some(limit) = limit else {
-            self.send_fragments(lane, frame, vnet);
+            self.send_fragments(route, frame, vnet);
             return true;
         };
         let Some(fragments) = ip_fragment::split(frame, vnet, limit) else {
-            lane.counters.drops.count(DropReason::TooLarge);
+            route.counters.drops.count(DropReason::TooLarge);
             return false;
         };
         for fragment in &fragments {
-            self.send_fragments(lane, fragment, &VnetHeader::default());
+            self.send_fragments(route, fragment, &VnetHeader::default());
         }
         true
     }
 
-    /// Sends all that waits.
+    /// Sends everything that is queued.
     pub(crate) fn flush(&mut self, table: &Table) {
         self.flush_packers(table);
         self.transmit(table);
     }
 
-    fn pack(&mut self, lane: &Lane<'_>, frame: &[u8], csum_start: u8, csum_offset: u8) {
+    fn pack(&mut self, route: &Route<'_>, frame: &[u8], csum_start: u8, csum_offset: u8) {
         let Ok(len) = u16::try_from(frame.len()) else {
             return;
         };
         let at = self
             .packers
             .iter()
-            .position(|packer| packer.slot == lane.slot);
+            .position(|packer| packer.slot == route.slot);
         let at = at.unwrap_or_else(|| {
             self.packers.push(Packer {
-                slot: lane.slot,
-                segment: lane.segment,
-                body: Vec::with_capacity(usize::from(crate::datapath::tunnel::path::probe::MAX)),
+                slot: route.slot,
+                segment: route.segment,
+                body: Vec::with_capacity(usize::from(
+                    crate::datapath::tunnel::path::probe::MAX_PLPMTU,
+                )),
                 frames: 0,
             });
             self.packers.len() - 1
         });
         let packer = &self.packers[at];
-        let full = packer.body.len() + RECORD_HEADER + frame.len() > lane.path.capacity();
-        if packer.frames > 0 && (full || packer.segment != lane.segment) {
-            self.flush_packer(lane.table, lane.slot);
+        let full = packer.body.len() + RECORD_HEADER + frame.len() > route.path.capacity();
+        if packer.frames > 0 && (full || packer.segment != route.segment) {
+            self.flush_packer(route.table, route.slot);
         }
         let record = Record {
             len,
@@ -187,7 +191,7 @@ impl Outbox {
             csum_offset,
         };
         let packer = &mut self.packers[at];
-        packer.segment = lane.segment;
+        packer.segment = route.segment;
         packer.body.extend(record.encode());
         packer.body.extend(frame);
         packer.frames += 1;
@@ -212,17 +216,17 @@ impl Outbox {
         let packer = &mut self.packers[at];
         let (segment, frames) = (packer.segment, mem::take(&mut packer.frames));
         let mut body = mem::take(&mut packer.body);
-        if let Some(lane) = Lane::new(table, segment, slot) {
-            self.send_packed(&lane, &body, frames);
+        if let Some(route) = Route::new(table, segment, slot) {
+            self.send_packed(&route, &body, frames);
         }
-        // The room is used again.
+        // Reuse the allocation.
         body.clear();
         self.packers[at].body = body;
     }
 
-    fn send_packed(&mut self, lane: &Lane<'_>, body: &[u8], frames: u64) {
+    fn send_packed(&mut self, route: &Route<'_>, body: &[u8], frames: u64) {
         if frames > 1 {
-            self.send_body(lane, &lane.header(BodyKind::Packed), body);
+            self.send_body(route, &route.header(BodyKind::Packed), body);
             return;
         }
         let Some((record, frame, _)) = Record::split(body) else {
@@ -231,114 +235,115 @@ impl Outbox {
         let header = BodyHeader {
             csum_start: record.csum_start,
             csum_offset: record.csum_offset,
-            ..lane.header(BodyKind::Segment(Gso::None))
+            ..route.header(BodyKind::Segment(Gso::None))
         };
-        self.send_body(lane, &header, frame);
+        self.send_body(route, &header, frame);
     }
 
-    fn send_segments(&mut self, lane: &Lane<'_>, frame: &[u8], segments: &Segments) {
+    fn send_segments(&mut self, route: &Route<'_>, frame: &[u8], segments: &Segments) {
         let total = segments.count();
         let mut index = 0;
         let mut bytes = 0;
         while index < total {
             let count = (total - index).min(MAX_PER_FRAME);
-            let Some(first) = lane.key.reserve(count as u64) else {
-                lane.counters.drops.count(DropReason::NoSession);
+            let Some(first) = route.key.reserve(count as u64) else {
+                route.counters.drops.count(DropReason::NoSession);
                 return;
             };
             for (counter, index) in (first..).zip(index..index + count) {
                 let len = segments.len(index);
-                let packet = self.place(lane, len);
+                let packet = self.allocate(route, len);
                 let body = &mut packet[HEADER..];
                 body[..BODY_HEADER]
-                    .copy_from_slice(&segments.header(index, lane.vni().get()).encode());
+                    .copy_from_slice(&segments.header(index, route.vni().get()).encode());
                 segments.write(frame, index, &mut body[BODY_HEADER..BODY_HEADER + len]);
-                lane.key.seal(counter, packet);
-                bytes += packet.len() + lane.path.prefix();
+                route.key.seal(counter, packet);
+                bytes += packet.len() + route.path.prefix();
             }
             index += count;
         }
-        lane.counters.sent.count(total as u64, bytes as u64);
+        route.counters.sent.count(total as u64, bytes as u64);
     }
 
-    fn send_fragments(&mut self, lane: &Lane<'_>, frame: &[u8], vnet: &VnetHeader) {
-        let capacity = lane.path.capacity();
+    fn send_fragments(&mut self, route: &Route<'_>, frame: &[u8], vnet: &VnetHeader) {
+        let capacity = route.path.capacity();
         let Some(count) = fragment_count(frame.len(), capacity) else {
-            lane.counters.drops.count(DropReason::TooLarge);
+            route.counters.drops.count(DropReason::TooLarge);
             return;
         };
         let (Ok(csum_start), Ok(csum_offset)) = (
             u8::try_from(vnet.csum_start),
             u8::try_from(vnet.csum_offset),
         ) else {
-            lane.counters.drops.count(DropReason::Malformed);
+            route.counters.drops.count(DropReason::Malformed);
             return;
         };
-        let Some(first) = lane.key.reserve(count.into()) else {
-            lane.counters.drops.count(DropReason::NoSession);
+        let Some(first) = route.key.reserve(count.into()) else {
+            route.counters.drops.count(DropReason::NoSession);
             return;
         };
         let mut header = BodyHeader {
             count,
             csum_start,
             csum_offset,
-            ..lane.header(BodyKind::Fragment)
+            ..route.header(BodyKind::Fragment)
         };
         let mut bytes = 0;
         for (index, piece) in (0..count).zip(frame.chunks(capacity)) {
             header.index = index;
-            bytes += self.seal_body(lane, first + u64::from(index), &header, piece);
+            bytes += self.seal_body(route, first + u64::from(index), &header, piece);
         }
-        lane.counters.sent.count(count.into(), bytes as u64);
+        route.counters.sent.count(count.into(), bytes as u64);
     }
 
-    fn send_body(&mut self, lane: &Lane<'_>, header: &BodyHeader, body: &[u8]) {
-        let Some(counter) = lane.key.reserve(1) else {
-            lane.counters.drops.count(DropReason::NoSession);
+    fn send_body(&mut self, route: &Route<'_>, header: &BodyHeader, body: &[u8]) {
+        let Some(counter) = route.key.reserve(1) else {
+            route.counters.drops.count(DropReason::NoSession);
             return;
         };
-        let len = self.seal_body(lane, counter, header, body);
-        lane.counters.sent.count(1, len as u64);
+        let len = self.seal_body(route, counter, header, body);
+        route.counters.sent.count(1, len as u64);
     }
 
     fn seal_body(
         &mut self,
-        lane: &Lane<'_>,
+        route: &Route<'_>,
         counter: u64,
         header: &BodyHeader,
         body: &[u8],
     ) -> usize {
-        let packet = self.place(lane, body.len());
+        let packet = self.allocate(route, body.len());
         let inside = &mut packet[HEADER..];
         inside[..BODY_HEADER].copy_from_slice(&header.encode());
         inside[BODY_HEADER..BODY_HEADER + body.len()].copy_from_slice(body);
-        lane.key.seal(counter, packet);
-        packet.len() + lane.path.prefix()
+        route.key.seal(counter, packet);
+        packet.len() + route.path.prefix()
     }
 
-    /// A place for a packet whose body has `len` bytes, after those that go the same way.
-    fn place(&mut self, lane: &Lane<'_>, len: usize) -> &mut [u8] {
-        let prefix = lane.path.prefix();
+    /// Allocates buffer space for a packet with a body of `len` bytes. Consecutive packets to the
+    /// same destination are merged into one transmit where possible.
+    fn allocate(&mut self, route: &Route<'_>, len: usize) -> &mut [u8] {
+        let prefix = route.path.prefix();
         let total = prefix + OVERHEAD + len;
         if self.used + total > self.arena.len() {
-            self.transmit(lane.table);
+            self.transmit(route.table);
         }
         let start = self.used;
         self.used += total;
-        self.join(lane, start, total);
+        self.join(route, start, total);
         let packet = &mut self.arena[start..start + total];
-        if let Some(relay) = &lane.path.relay {
+        if let Some(relay) = &route.path.relay {
             packet[..prefix].copy_from_slice(&relay.encode());
         }
         &mut packet[prefix..]
     }
 
-    fn join(&mut self, lane: &Lane<'_>, start: usize, total: usize) {
+    fn join(&mut self, route: &Route<'_>, start: usize, total: usize) {
         let transmit = Transmit {
-            to: lane.path.to,
+            to: route.path.to,
             range: start..start + total,
             segment: total,
-            tag: lane.slot,
+            tag: route.slot,
         };
         let last = self.transmits.last_mut();
         if !last.is_some_and(|last| last.join(&transmit)) {
@@ -354,13 +359,13 @@ impl Outbox {
         self.socket.send(
             &self.arena[..self.used],
             &self.transmits,
-            self.waits,
+            self.blocking,
             |failure| {
                 let peer = &table.peers[failure.tag];
                 let lost = failure.datagrams as u64;
                 peer.counters.drops.add(DropReason::SendFailed, lost);
                 if failure.error.raw_os_error() == Some(libc::EMSGSIZE) {
-                    events.push(Event::Suspicion(peer.id));
+                    events.push(Event::ProbeNeeded(peer.id));
                 }
             },
         );
@@ -369,20 +374,20 @@ impl Outbox {
     }
 }
 
-/// The way to one peer from one segment.
-struct Lane<'a> {
+/// Everything needed to send frames from one segment to one peer.
+struct Route<'a> {
     table: &'a Table,
     segment: usize,
     slot: Slot,
     key: &'a SendKey,
     path: Path,
-    /// The largest IP packet that the containers there take, where they take less than others send.
+    /// MTU of the peer's containers, if it is smaller than that of local containers.
     limit: Option<u16>,
     counters: &'a PeerCounters,
 }
 
-impl<'a> Lane<'a> {
-    /// The way, if there is one. If not, a frame is dropped.
+impl<'a> Route<'a> {
+    /// Looks up the route. Counts a drop and returns `None` if the peer has no key or no path.
     fn new(table: &'a Table, segment: usize, slot: Slot) -> Option<Self> {
         let peer = &table.peers[slot];
         let Some(key) = &peer.send else {
@@ -399,7 +404,9 @@ impl<'a> Lane<'a> {
             slot,
             key,
             path,
-            limit: { &table.segments[segment].forwarding.limits }
+            limit: table.segments[segment]
+                .forwarding
+                .limits
                 .get(&peer.id)
                 .copied(),
             counters: &peer.counters,
@@ -414,13 +421,14 @@ impl<'a> Lane<'a> {
         BodyHeader::new(kind, self.vni().get())
     }
 
-    /// Tells the sender of a frame what fits, if it can be told.
-    fn answer(&self, mtu: u16, frame: &[u8]) -> bool {
-        let Some(answer) = icmp::answer(frame, mtu) else {
+    /// Returns an ICMP "packet too big" error to the sender of `frame`. Returns `false` if no error
+    /// could be sent.
+    fn send_too_big(&self, mtu: u16, frame: &[u8]) -> bool {
+        let Some(error) = icmp::packet_too_big(frame, mtu) else {
             return false;
         };
         let header = VnetHeader::default().encode();
-        let pieces = [IoSlice::new(&header), IoSlice::new(&answer)];
+        let pieces = [IoSlice::new(&header), IoSlice::new(&error)];
         self.table.segments[self.segment].tap.write(&pieces).is_ok()
     }
 }

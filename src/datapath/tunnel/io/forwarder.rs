@@ -1,29 +1,31 @@
-//! From the segments' TAPs to the peers: what reads, looks up and hands on.
+//! Reads frames from the TAP devices, looks up their destination and queues them for sending.
 
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use nix::libc;
 
-use super::watch::Watch;
+use super::poller::TapPoller;
 use crate::datapath::Via;
 use crate::datapath::tunnel::control::Events;
-use crate::datapath::tunnel::io::batch::{Outbox, SMALL};
+use crate::datapath::tunnel::io::batch::{MAX_PACKED_FRAME, Outbox};
 use crate::datapath::tunnel::packet::frame::complete_checksum;
 use crate::datapath::tunnel::path::table::Table;
 use crate::linux::tap::{Gso, VNET_HEADER, VnetHeader};
 use crate::linux::udp::UdpSocket;
 use crate::types::{Mac, PeerId};
 
-/// Bytes of the largest frame with its header (tun's `gso_max_size` is 64 KiB).
-const FRAME: usize = 64 * 1024 + 256;
-/// Frames read from one TAP before the others have their turn.
-const BATCH: usize = 64;
-/// Answers that the receiving thread sends itself before it receives again.
-const ANSWERS: usize = 32;
+/// Maximum size of a frame and its virtio-net header, in bytes (tun's `gso_max_size` is 64 KiB).
+const MAX_FRAME_LEN: usize = 64 * 1024 + 256;
+/// Maximum number of frames read from one TAP before moving on to the next.
+const MAX_READ_BATCH: usize = 64;
+/// Maximum number of replies that the receiver thread sends from one TAP before receiving again.
+const MAX_INLINE_REPLIES: usize = 32;
 
-/// Takes frames from TAPs and sends them. One at a time, from reading to sending: only so do the
-/// frames of a flow stay in order, whichever thread reads them.
+/// Forwards frames from the TAP devices to peers.
+///
+/// A thread holds the forwarder exclusively from reading a frame until sending it. This keeps each
+/// flow in order, whichever thread reads its frames.
 pub(crate) struct Forwarder {
     out: Outbox,
     frame: Vec<u8>,
@@ -34,20 +36,20 @@ impl Forwarder {
     pub(crate) fn new(socket: Arc<UdpSocket>, events: Events) -> Self {
         Self {
             out: Outbox::new(socket, events),
-            frame: vec![0; FRAME],
-            scratch: vec![0; FRAME],
+            frame: vec![0; MAX_FRAME_LEN],
+            scratch: vec![0; MAX_FRAME_LEN],
         }
     }
 
-    /// Sends what is waiting in one TAP; returns whether the device is still there.
+    /// Forwards a batch of frames from one TAP. Returns `false` if the device no longer exists.
     pub(crate) fn drain(&mut self, table: &Table, index: usize) -> bool {
         let mut alive = true;
-        for _ in 0..BATCH {
+        for _ in 0..MAX_READ_BATCH {
             if let Err(error) = self.forward_next(table, index) {
-                alive = is_passing(&error);
+                alive = is_transient(&error);
                 if !alive {
                     let name = table.segments[index].tap.name();
-                    tracing::warn!(tap = name, %error, "a TAP device is gone");
+                    tracing::warn!(tap = name, %error, "cannot read from TAP device; it is gone");
                 }
                 break;
             }
@@ -56,28 +58,30 @@ impl Forwarder {
         alive
     }
 
-    /// Sends what a container answered at once to the frames that were just written. More than
-    /// a few small frames are left to the sending thread, and what the socket has no room for is
-    /// lost: the caller has to receive. Returns whether that was all.
-    pub(crate) fn answer(&mut self, table: &Table, index: usize) -> bool {
-        self.out.set_waits(false);
-        let mut all = false;
-        for _ in 0..ANSWERS {
+    /// Forwards a container's immediate replies to frames that were just written to its TAP.
+    /// Returns `true` if the TAP was fully drained.
+    ///
+    /// The caller must get back to receiving quickly. This therefore sends only a few small frames,
+    /// leaves the rest to the sender thread, and drops packets if the socket buffer is full.
+    pub(crate) fn forward_replies(&mut self, table: &Table, index: usize) -> bool {
+        self.out.set_blocking(false);
+        let mut drained = false;
+        for _ in 0..MAX_INLINE_REPLIES {
             match self.forward_next(table, index) {
-                Ok(len) if len <= SMALL => {}
+                Ok(len) if len <= MAX_PACKED_FRAME => {}
                 Ok(_) => break,
                 Err(_) => {
-                    all = true;
+                    drained = true;
                     break;
                 }
             }
         }
         self.out.flush(table);
-        self.out.set_waits(true);
-        all
+        self.out.set_blocking(true);
+        drained
     }
 
-    /// Reads one frame and hands it on; returns its bytes.
+    /// Reads and forwards one frame, and returns its length.
     fn forward_next(&mut self, table: &Table, index: usize) -> io::Result<usize> {
         let len = table.segments[index].tap.read(&mut self.frame)?;
         self.forward(table, index, len);
@@ -95,7 +99,8 @@ impl Forwarder {
         let Some(mac) = frame.first_chunk().map(|mac| Mac::new(*mac)) else {
             return;
         };
-        // What the packet's hint cannot say is completed here; only headers beyond 255 bytes.
+        // The wire format cannot express a checksum offset above 255, so complete such checksums
+        // here.
         if vnet.gso == Gso::None && vnet.csum_start > u16::from(u8::MAX) {
             complete_checksum(frame, vnet.csum_start.into(), vnet.csum_offset.into());
             vnet.csum_start = 0;
@@ -112,11 +117,11 @@ impl Forwarder {
         match known.or_else(|| forwarding.learned.get(mac)) {
             Some(Via::Tunnel(peer)) => {
                 if let Some(slot) = table.slots.get(&peer) {
-                    table.peers[*slot].counters.note_use();
+                    table.peers[*slot].counters.mark_used();
                 }
                 emit(&peer);
             }
-            // The kernel sends it there.
+            // The kernel's VXLAN device handles this destination.
             Some(Via::Vxlan(_)) => {}
             None => {
                 for via in &*forwarding.flood {
@@ -129,38 +134,39 @@ impl Forwarder {
     }
 }
 
-/// The forwarder, for the threads that take turns with it.
+/// A [`Forwarder`] shared by the sender and receiver threads.
 #[derive(Clone)]
 pub(crate) struct SharedForwarder {
     forwarder: Arc<Mutex<Forwarder>>,
-    /// The TAPs whose frames the sending thread waits for.
-    pub(crate) watch: Arc<Watch>,
+    /// The sender thread's epoll set.
+    pub(crate) poller: Arc<TapPoller>,
 }
 
 impl SharedForwarder {
-    pub(crate) fn new(forwarder: Forwarder, watch: Watch) -> Self {
+    pub(crate) fn new(forwarder: Forwarder, poller: TapPoller) -> Self {
         Self {
             forwarder: Arc::new(Mutex::new(forwarder)),
-            watch: Arc::new(watch),
+            poller: Arc::new(poller),
         }
     }
 
-    /// Waits until no other thread uses the forwarder, and locks it.
+    /// Locks the forwarder, blocking until it is available.
     pub(crate) fn lock(&self) -> MutexGuard<'_, Forwarder> {
-        // A panic ends the program. Where it does not, in tests, what the dead thread left is not sent: it may not be
-        // sealed yet.
-        let forwarder = self.forwarder.lock();
-        forwarder.expect("no thread that died while it was sending")
+        // A panic aborts the process, except in tests. Do not ignore poisoning there: the panicking
+        // thread may have left unencrypted data in the outbox.
+        self.forwarder
+            .lock()
+            .expect("forwarder lock is not poisoned")
     }
 
-    /// Locks the forwarder if no other thread uses it.
+    /// Locks the forwarder if it is available.
     pub(crate) fn try_lock(&self) -> Option<MutexGuard<'_, Forwarder>> {
         self.forwarder.try_lock().ok()
     }
 }
 
-/// Whether a read error is temporary.
-fn is_passing(error: &io::Error) -> bool {
+/// Returns `true` if a read error is transient.
+fn is_transient(error: &io::Error) -> bool {
     match error.raw_os_error() {
         Some(libc::EAGAIN | libc::EINTR) => true,
         code => {

@@ -1,9 +1,9 @@
-//! The tunnel's threads and what they share: frames in from the TAPs, datagrams out, and back.
+//! The tunnel's I/O: the sender and receiver threads, and the TCP fallback.
 
 pub(crate) mod batch;
 pub(crate) mod forwarder;
+pub(crate) mod poller;
 pub(crate) mod receiver;
 pub(crate) mod replies;
 pub(crate) mod sender;
 pub mod stream;
-pub(crate) mod watch;

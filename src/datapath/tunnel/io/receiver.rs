@@ -1,6 +1,7 @@
-//! From the underlay to the segments' TAPs: the thread that receives, opens, puts together and
-//! writes; it also answers probes and passes on what is for other peers. What containers answer
-//! at once it sends itself, without waiting until the sending thread is awake.
+//! The receiver thread, which decrypts and reassembles packets and writes the frames to the TAPs.
+//!
+//! It also replies to probes, relays packets for other peers, and sends containers' immediate
+//! replies (see [`replies`](super::replies)).
 
 use std::io::{ErrorKind, IoSlice};
 use std::net::SocketAddr;
@@ -13,7 +14,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use crate::datapath::tunnel::PathState;
 use crate::datapath::tunnel::control::{Event, Events};
 use crate::datapath::tunnel::crypto::seal::{OpenError, SendKey};
-use crate::datapath::tunnel::io::replies::Answers;
+use crate::datapath::tunnel::io::replies::InlineReplies;
 use crate::datapath::tunnel::packet::fragment::Reassembler;
 use crate::datapath::tunnel::packet::gro::{Coalescer, FrameSink};
 use crate::datapath::tunnel::packet::wire::{
@@ -26,10 +27,10 @@ use crate::linux::tap::Gso;
 use crate::linux::udp::{ReceiveBuffers, Transmit, UdpSocket};
 use crate::types::PeerId;
 
-/// Datagrams that one receive call can bring, for which room is kept.
-const OPENED: usize = 2048;
+/// Number of datagrams per receive call for which capacity is preallocated.
+const BATCH_CAPACITY: usize = 2048;
 
-/// The state of a thread that receives packets.
+/// State of the receiver thread.
 pub(crate) struct Receiver {
     me: PeerId,
     reader: Reader,
@@ -39,12 +40,12 @@ pub(crate) struct Receiver {
     buffers: ReceiveBuffers,
     opened: Vec<Opened>,
     relays: Vec<Transmit>,
-    replies: Vec<Reply>,
+    probe_replies: Vec<ProbeReply>,
     reassembler: Reassembler,
-    answers: Answers,
+    inline_replies: InlineReplies,
 }
 
-/// The contents of an opened packet.
+/// A decrypted packet awaiting delivery.
 struct Opened {
     key: u32,
     counter: u64,
@@ -53,17 +54,17 @@ struct Opened {
 }
 
 enum Body {
-    /// Opened in its place in the buffers.
+    /// Byte range in the receive buffers, decrypted in place.
     Received(Range<usize>),
-    /// Put together from fragments.
+    /// A frame reassembled from fragments.
     Reassembled(Vec<u8>),
 }
 
-/// An answer to a probe.
-struct Reply {
+/// A probe reply waiting to be sent.
+struct ProbeReply {
     slot: usize,
     to: SocketAddr,
-    /// Whether another peer passed the probe on.
+    /// Whether the probe arrived through a relay.
     relayed: bool,
     probe: Probe,
 }
@@ -73,7 +74,7 @@ impl Receiver {
         me: PeerId,
         reader: Reader,
         socket: Arc<UdpSocket>,
-        answers: Answers,
+        inline_replies: InlineReplies,
         events: Events,
         drops: Arc<Drops>,
     ) -> Self {
@@ -84,34 +85,34 @@ impl Receiver {
             events,
             drops,
             buffers: ReceiveBuffers::new(),
-            opened: Vec::with_capacity(OPENED),
-            relays: Vec::with_capacity(OPENED),
-            replies: Vec::with_capacity(OPENED),
+            opened: Vec::with_capacity(BATCH_CAPACITY),
+            relays: Vec::with_capacity(BATCH_CAPACITY),
+            probe_replies: Vec::with_capacity(BATCH_CAPACITY),
             reassembler: Reassembler::default(),
-            answers,
+            inline_replies,
         }
     }
 
-    /// Works until told to stop.
+    /// Runs until the tunnel is stopped.
     pub(crate) fn run(mut self) {
         let mut table = self.reader.table();
         while !self.reader.is_stopped() {
             let received = self.socket.receive(&mut self.buffers);
-            // The table is renewed after the call, because what came may be for keys that were published meanwhile.
-            // This is done even if nothing came, so that ended keys do not stay.
+            // Refresh after receiving, because the packets may use keys that were only just
+            // published. Refresh even if nothing arrived, so that retired keys are released.
             if self.reader.refresh() {
-                self.answers.release(&table);
+                self.inline_replies.release(&table);
                 table = self.reader.table();
             }
             match received {
                 Ok(count) => self.handle_batch(&table, count),
                 Err(error) if error.kind() == ErrorKind::WouldBlock => {
-                    self.answers.release(&table);
+                    self.inline_replies.release(&table);
                     self.wait();
                 }
                 Err(error) if error.kind() == ErrorKind::Interrupted => {}
-                // What the kernel reports of earlier sends; the call has cleared it.
-                Err(error) => tracing::debug!(%error, "the tunnel's socket reports an error"),
+                // An asynchronous error from an earlier send. The receive call has cleared it.
+                Err(error) => tracing::debug!(%error, "tunnel socket error"),
             }
         }
     }
@@ -122,7 +123,7 @@ impl Receiver {
             PollFd::new(self.socket.as_fd(), PollFlags::POLLIN),
             PollFd::new(wake.as_fd(), PollFlags::POLLIN),
         ];
-        // Whatever interrupts the wait, the socket is asked next.
+        // Errors can be ignored, because the caller retries the socket either way.
         let ready = poll(&mut fds, PollTimeout::NONE);
         if ready.is_ok() && fds[1].any() == Some(true) {
             let _ = wake.read();
@@ -134,9 +135,9 @@ impl Receiver {
             self.open_entry(table, at);
         }
         self.send_relays(table);
-        self.send_replies(table);
+        self.send_probe_replies(table);
         self.deliver(table);
-        self.answers.send(table, &self.reader);
+        self.inline_replies.send(table, &self.reader);
     }
 
     fn open_entry(&mut self, table: &Table, at: usize) {
@@ -149,7 +150,7 @@ impl Receiver {
             drops: &self.drops,
             opened: &mut self.opened,
             relays: &mut self.relays,
-            replies: &mut self.replies,
+            probe_replies: &mut self.probe_replies,
             reassembler: &mut self.reassembler,
             from: received.from,
             last: None,
@@ -178,12 +179,12 @@ impl Receiver {
             let counters = &table.peers[relay.tag].counters;
             let (packets, bytes) = (relay.datagrams() as u64, relay.range.len() as u64);
             counters.relayed.count(packets, bytes);
-            counters.note_use();
+            counters.mark_used();
         }
     }
 
-    fn send_replies(&mut self, table: &Table) {
-        for reply in self.replies.drain(..) {
+    fn send_probe_replies(&mut self, table: &Table) {
+        for reply in self.probe_replies.drain(..) {
             let peer = &table.peers[reply.slot];
             let relay = reply.relayed.then_some(RelayHeader {
                 hops_left: MAX_HOPS,
@@ -201,10 +202,10 @@ impl Receiver {
     }
 
     fn deliver(&mut self, table: &Table) {
-        let mut sink = Taps {
+        let mut sink = TapSink {
             table,
             drops: &self.drops,
-            answers: &mut self.answers,
+            inline_replies: &mut self.inline_replies,
         };
         let bytes = self.buffers.bytes();
         let mut coalescer = Coalescer::new();
@@ -220,7 +221,8 @@ impl Receiver {
     }
 }
 
-/// What the packets of one receive call are sorted into.
+/// Sorts the datagrams of one receive call into frames to deliver, packets to relay and probes to
+/// reply to.
 struct Batch<'a> {
     me: PeerId,
     table: &'a Table,
@@ -228,14 +230,14 @@ struct Batch<'a> {
     drops: &'a Drops,
     opened: &'a mut Vec<Opened>,
     relays: &'a mut Vec<Transmit>,
-    replies: &'a mut Vec<Reply>,
+    probe_replies: &'a mut Vec<ProbeReply>,
     reassembler: &'a mut Reassembler,
     from: SocketAddr,
     last: Option<(u32, &'a ReceiveEntry)>,
 }
 
 impl<'a> Batch<'a> {
-    /// Takes one datagram, which begins at `start` in the buffers.
+    /// Handles one datagram, located at offset `start` in the receive buffers.
     fn handle_datagram(&mut self, datagram: &mut [u8], start: usize) {
         match Outer::decode(datagram) {
             Some(Outer::Sealed(header)) => {
@@ -298,12 +300,13 @@ impl<'a> Batch<'a> {
                 body: Body::Received(start + HEADER + BODY_HEADER..start + len - TAG),
             }),
             BodyKind::Fragment => {
-                let name = (receiver, counter.wrapping_sub(header.index.into()));
+                let frame_id = (receiver, counter.wrapping_sub(header.index.into()));
                 let frame = self
                     .reassembler
-                    .push(name, header.index, header.count, payload);
+                    .push(frame_id, header.index, header.count, payload);
                 if let Some(frame) = frame {
-                    // In its turn: those of the flow that came before it are not delivered yet.
+                    // Queue the frame behind earlier ones that are still undelivered, to preserve
+                    // order.
                     let header = BodyHeader {
                         kind: BodyKind::Segment(Gso::None),
                         index: 0,
@@ -324,11 +327,11 @@ impl<'a> Batch<'a> {
                         seen: (!relayed).then_some(self.from),
                         ..probe
                     };
-                    // Probes of our own that came before the peer had the keys got no answer.
+                    // Our own probes may have arrived before the peer had the keys, so retry.
                     if peer.state == PathState::Down {
-                        self.events.push(Event::Suspicion(peer.id));
+                        self.events.push(Event::ProbeNeeded(peer.id));
                     }
-                    self.replies.push(Reply {
+                    self.probe_replies.push(ProbeReply {
                         slot: entry.slot,
                         to: self.from,
                         relayed,
@@ -338,7 +341,7 @@ impl<'a> Batch<'a> {
             }
             BodyKind::ProbeReply => {
                 if let Some(probe) = Probe::decode(payload) {
-                    self.events.push(Event::ProbeAnswered(peer.id, probe));
+                    self.events.push(Event::ProbeAcked(peer.id, probe));
                 }
             }
         }
@@ -354,7 +357,7 @@ impl<'a> Batch<'a> {
             self.events.push(Event::Unrouted(relay.to));
             return self.drops.count(DropReason::RelayFailed);
         };
-        // A packet is never sent back to where it came from, nor passed on without end.
+        // Prevent loops: enforce the hop limit and never return a packet to the previous hop.
         if relay.hops_left == 0 || path.to == self.from {
             return self.drops.count(DropReason::RelayFailed);
         }
@@ -383,7 +386,8 @@ impl<'a> Batch<'a> {
     }
 }
 
-/// A probe or its answer, sealed; padded to its size if `size` is not zero.
+/// Builds a sealed probe or probe reply, padded to at least `size` bytes. Returns `None` if the key
+/// is exhausted.
 pub(crate) fn seal_probe(
     key: &SendKey,
     relay: Option<RelayHeader>,
@@ -404,15 +408,15 @@ pub(crate) fn seal_probe(
     Some(packet)
 }
 
-/// The TAPs of all segments.
-struct Taps<'a> {
+/// Delivers frames to the TAP device of their segment.
+struct TapSink<'a> {
     table: &'a Table,
     drops: &'a Drops,
-    answers: &'a mut Answers,
+    inline_replies: &'a mut InlineReplies,
 }
 
-impl FrameSink for Taps<'_> {
-    fn takes_udp(&self) -> bool {
+impl FrameSink for TapSink<'_> {
+    fn supports_udp_gso(&self) -> bool {
         self.table
             .segments
             .first()
@@ -424,7 +428,7 @@ impl FrameSink for Taps<'_> {
             return self.drops.count(DropReason::NoSegment);
         };
         let tap = &self.table.segments[index].tap;
-        self.answers.expect(self.table, index);
+        self.inline_replies.expect(self.table, index);
         if tap.write(pieces).is_err() {
             self.drops.count(DropReason::DeviceFailed);
         }

@@ -1,89 +1,91 @@
-//! What containers answer at once to what they were sent, as their kernels do with pings and
-//! acknowledgements: the receiving thread sends it, without waking the sending thread.
+//! Sends containers' immediate replies from the receiver thread.
+//!
+//! The kernel generates some replies, such as echo replies and TCP ACKs, while a frame is being
+//! written to the TAP. Sending them from the receiver thread avoids waking the sender thread.
 
 use super::forwarder::SharedForwarder;
 use crate::datapath::tunnel::path::table::{Reader, Table};
 
-/// Batches for which the sending thread is left to its work once it has some.
-const BUSY: u32 = 64;
+/// Number of batches for which TAPs are not paused after the sender thread was needed.
+const BACKOFF_BATCHES: u32 = 64;
 
-/// The receiving thread's view of the TAPs it writes to.
-pub(crate) struct Answers {
+/// Tracks the TAP devices that the receiver thread should check for replies.
+pub(crate) struct InlineReplies {
     forwarder: SharedForwarder,
-    /// The segments that got frames from the batch at hand.
+    /// Segments that received frames in the current batch.
     written: Vec<usize>,
-    /// The segments whose TAPs the sending thread does not wait for at the moment.
+    /// Segments whose TAPs are paused in the sender thread's epoll set.
     paused: Vec<usize>,
-    /// Batches until the sending thread may be kept from waiting again.
-    busy: u32,
+    /// Number of batches left until TAPs may be paused again.
+    backoff: u32,
 }
 
-impl Answers {
+impl InlineReplies {
     pub(crate) fn new(forwarder: SharedForwarder) -> Self {
         Self {
             forwarder,
             written: Vec::new(),
             paused: Vec::new(),
-            busy: 0,
+            backoff: 0,
         }
     }
 
-    /// Prepares for answers from a segment; must be called before a frame is written to the segment's TAP.
+    /// Prepares for replies from a segment. Must be called before writing a frame to its TAP.
     pub(crate) fn expect(&mut self, table: &Table, index: usize) {
         if self.written.contains(&index) {
             return;
         }
         self.written.push(index);
-        if self.busy == 0 && !self.paused.contains(&index) {
-            self.forwarder.watch.pause(&table.segments[index].tap);
+        if self.backoff == 0 && !self.paused.contains(&index) {
+            self.forwarder.poller.pause(&table.segments[index].tap);
             self.paused.push(index);
         }
     }
 
-    /// Sends what was answered to the batch at hand.
+    /// Sends the replies to the current batch.
     pub(crate) fn send(&mut self, table: &Table, reader: &Reader) {
-        self.busy = self.busy.saturating_sub(1);
+        self.backoff = self.backoff.saturating_sub(1);
         if !self.send_all(table, reader) {
-            self.busy = BUSY;
+            self.backoff = BACKOFF_BATCHES;
             self.release(table);
         }
-        // Only this thread reads a paused TAP, and only after it has written to it.
-        let (watch, written) = (&self.forwarder.watch, &self.written);
+        // Only this thread reads a paused TAP, and only after writing to it, so resume the others.
+        let (poller, written) = (&self.forwarder.poller, &self.written);
         self.paused.retain(|index| {
             let kept = written.contains(index);
             if !kept {
-                watch.resume(&table.segments[*index].tap);
+                poller.resume(&table.segments[*index].tap);
             }
             kept
         });
         self.written.clear();
     }
 
-    /// Lets the sending thread wait for all TAPs again. To be called before waiting, and before
-    /// taking up another table than this one.
+    /// Resumes all paused TAPs. Must be called before blocking and before switching tables.
     pub(crate) fn release(&mut self, table: &Table) {
         for index in self.paused.drain(..) {
-            self.forwarder.watch.resume(&table.segments[index].tap);
+            self.forwarder.poller.resume(&table.segments[index].tap);
         }
     }
 
-    /// Returns whether nothing is left for the sending thread.
+    /// Returns `true` if no frames are left for the sender thread.
     fn send_all(&self, table: &Table, reader: &Reader) -> bool {
         if self.written.is_empty() {
             return true;
         }
-        // Another thread that uses the forwarder sends these answers, too.
+        // If the sender thread holds the forwarder, it will send these replies too.
         let Some(mut forwarder) = self.forwarder.try_lock() else {
             return false;
         };
-        // If another thread has used a later table meanwhile, these answers might overtake its frames, or be overtaken.
+        // If the sender thread has already used a newer table, sending with ours could reorder
+        // frames.
         if !reader.is_latest() {
             return false;
         }
-        let mut all = true;
+        let mut drained = true;
         for &index in &self.written {
-            all &= forwarder.answer(table, index);
+            drained &= forwarder.forward_replies(table, index);
         }
-        all
+        drained
     }
 }

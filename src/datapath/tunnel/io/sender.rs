@@ -1,11 +1,11 @@
-//! The thread that waits for frames in the segments' TAPs.
+//! The sender thread, which waits for frames on the TAP devices and forwards them.
 
 use std::os::fd::AsRawFd;
 
 use super::forwarder::SharedForwarder;
 use crate::datapath::tunnel::path::table::{Reader, Segment, Table};
 
-/// The state of a thread that sends packets.
+/// State of the sender thread.
 pub(crate) struct Sender {
     reader: Reader,
     forwarder: SharedForwarder,
@@ -16,41 +16,51 @@ impl Sender {
         Self { reader, forwarder }
     }
 
-    /// Works until told to stop.
+    /// Runs until the tunnel is stopped.
     pub(crate) fn run(mut self) {
         let mut table = self.reader.table();
-        self.watch_instead(&Table::default(), &table);
+        self.update_poller(&Table::default(), &table);
         let mut ready = Vec::new();
         while !self.reader.is_stopped() {
-            self.forwarder.watch.wait(&mut ready);
+            self.forwarder.poller.wait(&mut ready);
             if ready.contains(&self.reader.wake().as_raw_fd()) {
                 let _ = self.reader.wake().read();
             }
             for descriptor in &ready {
                 let mut forwarder = self.forwarder.lock();
-                // If another thread has used a later table meanwhile, these frames might overtake others, or be
-                // overtaken. Frames that are left are reported again.
+                // Check for a newer table while holding the lock. If the receiver thread has
+                // already used one, sending with the old table could reorder frames. epoll reports
+                // any unread frames again.
                 if self.reader.refresh() {
-                    let former = std::mem::replace(&mut table, self.reader.table());
-                    self.watch_instead(&former, &table);
+                    let previous = std::mem::replace(&mut table, self.reader.table());
+                    self.update_poller(&previous, &table);
                     break;
                 }
                 if let Some(&index) = table.taps.get(descriptor)
                     && !forwarder.drain(&table, index)
                 {
-                    self.forwarder.watch.remove(&table.segments[index].tap);
+                    self.forwarder.poller.remove(&table.segments[index].tap);
                 }
             }
         }
     }
 
-    fn watch_instead(&self, former: &Table, table: &Table) {
-        let within = |table: &Table, one: &Segment| table.taps.contains_key(&one.tap.descriptor());
-        for segment in former.segments.iter().filter(|one| !within(table, one)) {
-            self.forwarder.watch.remove(&segment.tap);
+    fn update_poller(&self, previous: &Table, table: &Table) {
+        let within =
+            |table: &Table, segment: &Segment| table.taps.contains_key(&segment.tap.descriptor());
+        for segment in previous
+            .segments
+            .iter()
+            .filter(|segment| !within(table, segment))
+        {
+            self.forwarder.poller.remove(&segment.tap);
         }
-        for segment in table.segments.iter().filter(|one| !within(former, one)) {
-            self.forwarder.watch.add(&segment.tap);
+        for segment in table
+            .segments
+            .iter()
+            .filter(|segment| !within(previous, segment))
+        {
+            self.forwarder.poller.add(&segment.tap);
         }
     }
 }

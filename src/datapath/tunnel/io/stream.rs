@@ -1,11 +1,11 @@
-//! The tunnel's datagrams over a TCP connection, for hosts between which no UDP passes.
+//! Carries tunnel datagrams over TCP, for hosts between which UDP is blocked.
 //!
-//! Each end of the connection has a UDP socket on this host. The tunnel exchanges datagrams with it as it
-//! does with a peer, so that keys, probes and fragments are the same as over UDP. Before each datagram the
-//! connection carries its length in two bytes, big-endian.
+//! Each end of the connection proxies to a local UDP socket, which the tunnel treats like any other
+//! peer address. Keys, probes and fragmentation therefore work exactly as they do over UDP. On the
+//! TCP stream, each datagram is prefixed with its length as a big-endian `u16`.
 //!
-//! A connection that is slower than the containers drops datagrams instead of delaying them: what waits is
-//! bounded by the receive buffer of that socket and by `UNSENT`.
+//! If the connection is slower than the containers, datagrams are dropped rather than delayed.
+//! Queueing is bounded by the UDP socket's receive buffer and by `MAX_UNSENT`.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -21,23 +21,24 @@ use tokio::time::timeout;
 
 use crate::lock::Mutex;
 
-/// Bytes that wait in the kernel's TCP queue at most, beyond those that are under way.
-const UNSENT: u32 = 128 * 1024;
-/// Datagrams that are waiting are written together up to about this size.
-const BATCH: usize = 64 * 1024;
-/// Room for the largest datagram: jumbo frames and what precedes a packet that is passed on.
-const LARGEST: usize = 10 * 1024;
-/// Bytes of the length before each datagram.
-const LENGTH: usize = 2;
-/// How long the tunnel may have nothing to say to a new connection. It answers only who has keys.
-const PROOF_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum number of unsent bytes in the kernel's TCP queue (`TCP_NOTSENT_LOWAT`).
+const MAX_UNSENT: u32 = 128 * 1024;
+/// Queued datagrams are combined into writes of about this many bytes.
+const WRITE_BATCH_SIZE: usize = 64 * 1024;
+/// Maximum datagram size in bytes: enough for a jumbo frame and a relay header.
+const MAX_DATAGRAM: usize = 10 * 1024;
+/// Size of the length prefix in bytes.
+const LENGTH_PREFIX: usize = 2;
+/// Time allowed for the tunnel to send its first datagram on a new connection. The tunnel only
+/// replies to peers that have valid keys, so this acts as an authentication timeout.
+const AUTH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The addresses, on this host, at which the tunnel finds such connections; cloning gives another handle.
+/// The local UDP addresses that stand in for TCP connections. Clones share the same set.
 #[derive(Debug, Clone, Default)]
 pub struct StreamAddresses(Arc<Mutex<BTreeSet<SocketAddr>>>);
 
 impl StreamAddresses {
-    /// Whether datagrams from this address came over TCP.
+    /// Returns `true` if `address` stands in for a TCP connection.
     pub fn contains(&self, address: &SocketAddr) -> bool {
         self.0.lock().contains(address)
     }
@@ -48,21 +49,22 @@ impl StreamAddresses {
 pub struct DatagramStream {
     stream: TcpStream,
     socket: UdpSocket,
-    entry: Entry,
+    registration: Registration,
 }
 
-/// Keeps an address in the list.
+/// Guard that removes an address from [`StreamAddresses`] on drop.
 #[derive(Debug)]
-struct Entry {
+struct Registration {
     address: SocketAddr,
     addresses: StreamAddresses,
 }
 
 impl DatagramStream {
-    /// Prepares a connection for the tunnel that listens on `port` of `host`, on all addresses without one.
+    /// Connects `stream` to the local tunnel, which listens on `host` and `port`. A `host` of
+    /// `None` means that the tunnel listens on all addresses.
     ///
     /// # Errors
-    /// When the system gives no socket.
+    /// Fails if a socket cannot be created or configured.
     pub async fn new(
         stream: TcpStream,
         host: Option<IpAddr>,
@@ -71,10 +73,11 @@ impl DatagramStream {
     ) -> io::Result<Self> {
         let tcp = SockRef::from(&stream);
         tcp.set_tcp_nodelay(true)?;
-        tcp.set_tcp_notsent_lowat(UNSENT)?;
-        tcp.set_tcp_user_timeout(Some(PROOF_TIMEOUT))?;
-        let host = host.filter(|host| !host.is_unspecified());
-        let host = host.unwrap_or(Ipv4Addr::LOCALHOST.into());
+        tcp.set_tcp_notsent_lowat(MAX_UNSENT)?;
+        tcp.set_tcp_user_timeout(Some(AUTH_TIMEOUT))?;
+        let host = host
+            .filter(|host| !host.is_unspecified())
+            .unwrap_or(Ipv4Addr::LOCALHOST.into());
         let socket = UdpSocket::bind((host, 0)).await?;
         socket.connect((host, port)).await?;
         let address = socket.local_addr()?;
@@ -82,72 +85,75 @@ impl DatagramStream {
         Ok(Self {
             stream,
             socket,
-            entry: Entry { address, addresses },
+            registration: Registration { address, addresses },
         })
     }
 
-    /// Where the tunnel finds the peer at the other end.
+    /// Returns the local address through which the tunnel reaches the remote peer.
     pub fn address(&self) -> SocketAddr {
-        self.entry.address
+        self.registration.address
     }
 
-    /// Carries datagrams both ways until a side closes the connection, or the tunnel has nothing to say to
-    /// the other side within 10 seconds. `proven` is called once the tunnel has answered, which shows that the
-    /// other side has keys, and says whether the connection may stay.
+    /// Forwards datagrams in both directions until either side closes the connection.
+    ///
+    /// `on_authenticated` is called when the tunnel sends its first datagram, which shows that the
+    /// remote side has valid keys. It returns whether to keep the connection.
     ///
     /// # Errors
-    /// What ended the connection.
-    pub async fn run(self, proven: impl FnOnce() -> bool) -> io::Result<()> {
+    /// Fails on an I/O error, if `on_authenticated` returns `false`, or if the tunnel sends nothing
+    /// within the first 10 seconds.
+    pub async fn run(self, on_authenticated: impl FnOnce() -> bool) -> io::Result<()> {
         let Self {
             stream,
             socket,
-            entry: _entry,
+            registration: _registration,
         } = self;
         let (read, write) = stream.into_split();
         tokio::select! {
-            ended = send(&socket, write, proven) => ended,
+            ended = send(&socket, write, on_authenticated) => ended,
             ended = receive(&socket, read) => ended,
         }
     }
 }
 
-impl Drop for Entry {
+impl Drop for Registration {
     fn drop(&mut self) {
         self.addresses.0.lock().remove(&self.address);
     }
 }
 
-/// Carries datagrams from the tunnel to the other host.
+/// Forwards datagrams from the local tunnel to the remote host.
 async fn send(
     socket: &UdpSocket,
     mut write: OwnedWriteHalf,
-    proven: impl FnOnce() -> bool,
+    on_authenticated: impl FnOnce() -> bool,
 ) -> io::Result<()> {
-    let mut buffer = vec![0; BATCH + LARGEST];
-    let mut wait = PROOF_TIMEOUT;
-    let mut proven = Some(proven);
+    let mut buffer = vec![0; WRITE_BATCH_SIZE + MAX_DATAGRAM];
+    let mut wait = AUTH_TIMEOUT;
+    let mut on_authenticated = Some(on_authenticated);
     loop {
         timeout(wait, socket.readable()).await??;
         let mut used = 0;
-        while used < BATCH {
+        while used < WRITE_BATCH_SIZE {
             let room = &mut buffer[used..];
-            match socket.try_recv(&mut room[LENGTH..]) {
+            match socket.try_recv(&mut room[LENGTH_PREFIX..]) {
                 Ok(len) => {
                     let length = u16::try_from(len).map_err(io::Error::other)?;
-                    room[..LENGTH].copy_from_slice(&length.to_be_bytes());
-                    used += LENGTH + len;
+                    room[..LENGTH_PREFIX].copy_from_slice(&length.to_be_bytes());
+                    used += LENGTH_PREFIX + len;
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                // The tunnel is being started again.
+                // The tunnel is restarting.
                 Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
                 Err(error) => return Err(error),
             }
         }
         if used > 0 {
-            if proven.take().is_some_and(|proven| !proven()) {
-                return Err(io::Error::other(
-                    "other hosts have too many connections open",
-                ));
+            if on_authenticated
+                .take()
+                .is_some_and(|on_authenticated| !on_authenticated())
+            {
+                return Err(io::Error::other("too many inbound tunnel connections"));
             }
             wait = Duration::MAX;
             write.write_all(&buffer[..used]).await?;
@@ -155,9 +161,9 @@ async fn send(
     }
 }
 
-/// Carries datagrams from the other host to the tunnel.
+/// Forwards datagrams from the remote host to the local tunnel.
 async fn receive(socket: &UdpSocket, mut read: OwnedReadHalf) -> io::Result<()> {
-    let mut buffer = vec![0; BATCH + LARGEST];
+    let mut buffer = vec![0; WRITE_BATCH_SIZE + MAX_DATAGRAM];
     let mut filled = 0;
     loop {
         let count = read.read(&mut buffer[filled..]).await?;
@@ -167,7 +173,7 @@ async fn receive(socket: &UdpSocket, mut read: OwnedReadHalf) -> io::Result<()> 
         filled += count;
         let mut rest = &buffer[..filled];
         while let Some((datagram, after)) = split(rest)? {
-            // What the tunnel has no room for is lost, as it would be on any network.
+            // Drop the datagram if the socket buffer is full, as any network would.
             let _ = socket.try_send(datagram);
             rest = after;
         }
@@ -177,15 +183,15 @@ async fn receive(socket: &UdpSocket, mut read: OwnedReadHalf) -> io::Result<()> 
     }
 }
 
-/// Takes the first datagram off; `None` when it is not complete yet.
+/// Splits the first datagram off `bytes`, or returns `None` if it is incomplete.
 fn split(bytes: &[u8]) -> io::Result<Option<(&[u8], &[u8])>> {
-    let Some((length, rest)) = bytes.split_first_chunk::<LENGTH>() else {
+    let Some((length, rest)) = bytes.split_first_chunk::<LENGTH_PREFIX>() else {
         return Ok(None);
     };
     let length = usize::from(u16::from_be_bytes(*length));
-    if length > LARGEST {
+    if length > MAX_DATAGRAM {
         let problem =
-            format!("expected a datagram of at most {LARGEST} bytes, got one of {length}");
+            format!("datagram of {length} bytes exceeds the limit of {MAX_DATAGRAM} bytes");
         return Err(io::Error::other(problem));
     }
     Ok(rest.split_at_checked(length))
@@ -198,7 +204,7 @@ mod tests {
 
     use super::*;
 
-    /// Two connected ends, each with a socket that plays its host's tunnel.
+    /// Returns both ends of a connection, each with a UDP socket that stands in for its tunnel.
     async fn pair() -> [(DatagramStream, UdpSocket); 2] {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let dialled = TcpStream::connect(listener.local_addr().unwrap())
@@ -219,16 +225,16 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn datagrams_arrive_as_they_were_sent() {
+    async fn datagrams_round_trip() {
         let [(one, at_one), (two, at_two)] = pair().await;
         let (to_two, to_one) = (one.address(), two.address());
-        let addresses = one.entry.addresses.clone();
+        let addresses = one.registration.addresses.clone();
         assert!(addresses.contains(&to_two));
         let running = [
             tokio::spawn(one.run(|| true)),
             tokio::spawn(two.run(|| true)),
         ];
-        let mut buffer = [0; LARGEST];
+        let mut buffer = [0; MAX_DATAGRAM];
         for size in [1, 1200, 8972] {
             let sent = vec![7; size];
             at_one.send_to(&sent, to_two).await.unwrap();
@@ -246,7 +252,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_connection_that_the_tunnel_does_not_answer_ends() {
+    async fn unauthenticated_connection_times_out() {
         let [(one, _at_one), _two] = pair().await;
         assert_eq!(
             one.run(|| true).await.unwrap_err().kind(),

@@ -1,19 +1,20 @@
-//! Putting together the frames that were cut because they did not fit.
+//! Reassembles frames that the tunnel has fragmented.
 //!
-//! This is the way of last resort, for what can neither be segmented nor answered with "packet
-//! too big", and while the path's MTU is not known yet.
+//! Tunnel fragmentation is the last resort for an oversized frame. It is used when the frame can be
+//! neither segmented nor rejected with ICMP "packet too big", and while the path MTU is still
+//! unknown.
 
 use std::collections::VecDeque;
 
-/// Frames being put together at once. At 64 KiB each this bounds the memory to 2 MiB.
+/// Maximum number of frames under reassembly. At 64 KiB each, this bounds memory use to 2 MiB.
 const MAX_FRAMES: usize = 32;
-/// Bytes of a frame put together.
+/// Maximum length of a reassembled frame, in bytes.
 const MAX_LEN: usize = 65_535;
 
-/// Names the frame that a fragment belongs to: the key's number and the first fragment's counter.
-pub type FrameName = (u32, u64);
+/// Identifies a fragmented frame by its receiver index and the counter of its first fragment.
+pub type FrameId = (u32, u64);
 
-/// Frames of which some fragments have come.
+/// Buffers fragments until their frame is complete.
 #[derive(Debug, Default)]
 pub struct Reassembler {
     frames: VecDeque<Partial>,
@@ -21,31 +22,32 @@ pub struct Reassembler {
 
 #[derive(Debug)]
 struct Partial {
-    name: FrameName,
+    id: FrameId,
     pieces: Vec<Vec<u8>>,
     missing: usize,
     len: usize,
 }
 
 impl Reassembler {
-    /// Takes fragment `index` of `count`; returns the frame when it was the last one missing.
-    /// The oldest incomplete frame is given up when there are too many.
-    pub fn push(&mut self, name: FrameName, index: u8, count: u8, piece: &[u8]) -> Option<Vec<u8>> {
+    /// Adds fragment `index` of `count`, and returns the frame if it is now complete.
+    ///
+    /// If too many frames are incomplete, the oldest is discarded.
+    pub fn push(&mut self, id: FrameId, index: u8, count: u8, piece: &[u8]) -> Option<Vec<u8>> {
         if index >= count || piece.is_empty() {
             return None;
         }
-        let at = match self.frames.iter().position(|frame| frame.name == name) {
+        let at = match self.frames.iter().position(|frame| frame.id == id) {
             Some(at) => at,
-            None => self.begin(name, count),
+            None => self.begin(id, count),
         };
         let frame = &mut self.frames[at];
-        let place = frame.pieces.get_mut(usize::from(index))?;
-        if !place.is_empty() {
+        let slot = frame.pieces.get_mut(usize::from(index))?;
+        if !slot.is_empty() {
             return None;
         }
         frame.len += piece.len();
         frame.missing -= 1;
-        place.extend(piece);
+        slot.extend(piece);
         if frame.len > MAX_LEN {
             self.frames.remove(at);
             return None;
@@ -56,12 +58,12 @@ impl Reassembler {
         self.frames.remove(at).map(|frame| frame.pieces.concat())
     }
 
-    fn begin(&mut self, name: FrameName, count: u8) -> usize {
+    fn begin(&mut self, id: FrameId, count: u8) -> usize {
         if self.frames.len() == MAX_FRAMES {
             self.frames.pop_front();
         }
         self.frames.push_back(Partial {
-            name,
+            id,
             pieces: vec![Vec::new(); usize::from(count)],
             missing: usize::from(count),
             len: 0,
@@ -78,27 +80,27 @@ mod tests {
 
     proptest! {
         #[test]
-        fn fragments_in_any_order_make_the_frame(
+        fn reassembles_fragments_in_any_order(
             frame in prop::collection::vec(any::<u8>(), 1..5000), size in 30usize..1500, seed: u64,
         ) {
             let mut pieces: Vec<_> = frame.chunks(size).enumerate().collect();
             let count = pieces.len() as u8;
             pieces.sort_by_key(|(index, _)| (*index as u64 + 1).wrapping_mul(seed | 1));
             let mut reassembler = Reassembler::default();
-            let mut made: Vec<Vec<u8>> = Vec::new();
+            let mut reassembled: Vec<Vec<u8>> = Vec::new();
             for (index, piece) in &pieces {
-                made.extend(reassembler.push((1, 2), *index as u8, count, piece));
+                reassembled.extend(reassembler.push((1, 2), *index as u8, count, piece));
             }
-            prop_assert_eq!(made, vec![frame]);
+            prop_assert_eq!(reassembled, vec![frame]);
         }
 
         #[test]
-        fn memory_is_bounded_whatever_comes(
+        fn memory_is_bounded_for_any_input(
             fragments in prop::collection::vec((0u64..100, any::<u8>(), any::<u8>(), 0usize..9000), 0..300),
         ) {
             let mut reassembler = Reassembler::default();
-            for (name, index, count, len) in fragments {
-                let _ = reassembler.push((0, name), index, count, &vec![0; len]);
+            for (id, index, count, len) in fragments {
+                let _ = reassembler.push((0, id), index, count, &vec![0; len]);
                 prop_assert!(reassembler.frames.len() <= MAX_FRAMES);
                 prop_assert!(reassembler.frames.iter().all(|frame| frame.len <= MAX_LEN));
             }

@@ -1,6 +1,6 @@
-//! Where the headers of an Ethernet frame lie, and the checksums in them.
+//! Parses the headers of Ethernet frames and computes Internet checksums.
 
-/// Bytes of an Ethernet header without VLAN tags.
+/// Length of an Ethernet header without VLAN tags, in bytes.
 pub const ETHERNET: usize = 14;
 /// The protocol number of TCP (IANA).
 pub const TCP: u8 = 6;
@@ -14,12 +14,12 @@ pub const ICMP6: u8 = 58;
 const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
 const ETHERTYPE_VLAN: [u16; 2] = [0x8100, 0x88a8];
-/// Tags that are looked through: a customer's inside a provider's (IEEE 802.1ad).
+/// Maximum number of VLAN tags skipped: a service tag and a customer tag (IEEE 802.1ad).
 const MAX_VLAN_TAGS: usize = 2;
-/// IPv6 extension headers that are looked through.
+/// Maximum number of IPv6 extension headers skipped.
 const MAX_EXTENSIONS: usize = 4;
 
-/// The version of IP that a frame carries.
+/// IP version of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Version {
     /// IPv4.
@@ -28,10 +28,10 @@ pub enum Version {
     V6,
 }
 
-/// Where the headers of a frame with an IP packet lie.
+/// Header offsets of an Ethernet frame that carries an IP packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Layout {
-    /// The version of IP.
+    /// The IP version.
     pub version: Version,
     /// The offset of the IP header in the frame.
     pub l3: usize,
@@ -39,12 +39,12 @@ pub struct Layout {
     pub l4: usize,
     /// The protocol number of the transport header.
     pub protocol: u8,
-    /// Whether it is a part of a larger packet.
+    /// Whether the packet is an IP fragment.
     pub fragment: bool,
 }
 
 impl Layout {
-    /// Looks at a frame; `None` when it carries no IP, or not all of the headers.
+    /// Parses `frame`. Returns `None` if it does not carry IP or its headers are truncated.
     pub fn parse(frame: &[u8]) -> Option<Self> {
         let mut l3 = ETHERNET;
         let mut ethertype = word(frame, 12)?;
@@ -72,7 +72,7 @@ impl Layout {
             l3,
             l4: l3 + len,
             protocol: header[9],
-            // More fragments follow, or this is not the first (RFC 791, section 3.1).
+            // More Fragments is set or the fragment offset is non-zero (RFC 791, section 3.1).
             fragment: word(header, 6)? & 0x3fff != 0,
         })
     }
@@ -108,7 +108,7 @@ impl Layout {
         })
     }
 
-    /// Where the payload of TCP or UDP begins.
+    /// Returns the offset of the TCP or UDP payload.
     pub fn payload(&self, frame: &[u8]) -> Option<usize> {
         let len = match self.protocol {
             TCP => usize::from(frame.get(self.l4 + 12)? >> 4) * 4,
@@ -121,7 +121,7 @@ impl Layout {
         (self.l4 + len <= frame.len()).then_some(self.l4 + len)
     }
 
-    /// Where the IP packet ends, which may be before the frame does.
+    /// Returns the offset at which the IP packet ends. The frame may have padding after it.
     pub fn end(&self, frame: &[u8]) -> Option<usize> {
         let end = match self.version {
             Version::V4 => self.l3 + usize::from(word(frame, self.l3 + 2)?),
@@ -130,7 +130,7 @@ impl Layout {
         (self.l4 <= end && end <= frame.len()).then_some(end)
     }
 
-    /// Where the checksum of TCP or UDP is, counted from the transport header.
+    /// Returns the offset of the TCP or UDP checksum field within the transport header.
     pub fn csum_offset(&self) -> Option<usize> {
         match self.protocol {
             TCP => Some(16),
@@ -139,21 +139,21 @@ impl Layout {
         }
     }
 
-    /// Writes the length of an IP packet that ends `len` bytes after its header begins, and for
-    /// IPv4 the sum over the header.
+    /// Sets the IP length field for a packet of `len` bytes, including the IP header, and updates
+    /// the IPv4 header checksum.
     pub fn set_len(&self, headers: &mut [u8], len: usize) {
         #[expect(clippy::cast_possible_truncation, reason = "callers keep to 64 KiB")]
         match self.version {
             Version::V4 => {
                 put(headers, self.l3 + 2, len as u16);
-                self.sum_ip(headers);
+                self.update_ip_checksum(headers);
             }
             Version::V6 => put(headers, self.l3 + 4, len.saturating_sub(40) as u16),
         }
     }
 
-    /// Completes the sum over an IPv4 header; IPv6 has none.
-    pub fn sum_ip(&self, headers: &mut [u8]) {
+    /// Recomputes the IPv4 header checksum. Does nothing for IPv6.
+    pub fn update_ip_checksum(&self, headers: &mut [u8]) {
         if self.version == Version::V6 {
             return;
         }
@@ -162,8 +162,8 @@ impl Layout {
         put(headers, self.l3 + 10, sum);
     }
 
-    /// The sum over the pseudo header of a transport of `len` bytes (RFC 9293 section 3.1,
-    /// RFC 8200 section 8.1), neither folded nor inverted.
+    /// Returns the unfolded sum of the pseudo-header for a transport segment of `len` bytes (RFC
+    /// 9293, section 3.1; RFC 8200, section 8.1).
     pub fn pseudo_sum(&self, headers: &[u8], len: usize) -> u64 {
         let addresses = match self.version {
             Version::V4 => self.l3 + 12..self.l3 + 20,
@@ -173,7 +173,8 @@ impl Layout {
     }
 }
 
-/// Completes a checksum that covers only the pseudo header yet. Returns whether it could.
+/// Completes a partial checksum, which so far covers only the pseudo-header. Returns `false` if the
+/// checksum field is out of bounds.
 pub fn complete_checksum(frame: &mut [u8], start: usize, offset: usize) -> bool {
     if start + offset + 2 > frame.len() {
         return false;
@@ -185,7 +186,7 @@ pub fn complete_checksum(frame: &mut [u8], start: usize, offset: usize) -> bool 
         return false;
     }
     let complete = match !fold(sum(&frame[start..end])) {
-        // Zero means that there is none (RFC 768).
+        // In UDP, zero means "no checksum" (RFC 768).
         0 => 0xffff,
         complete => complete,
     };
@@ -193,7 +194,7 @@ pub fn complete_checksum(frame: &mut [u8], start: usize, offset: usize) -> bool 
     true
 }
 
-/// Whether the checksum of a TCP or UDP packet is right.
+/// Returns `true` if the TCP or UDP checksum is valid.
 pub fn verify_checksum(frame: &[u8], layout: &Layout) -> bool {
     let Some(end) = layout.end(frame) else {
         return false;
@@ -202,7 +203,7 @@ pub fn verify_checksum(frame: &[u8], layout: &Layout) -> bool {
     fold(sum) == 0xffff
 }
 
-/// The sum of big-endian words (RFC 1071), of which an odd last byte is the upper half.
+/// Sums `bytes` as big-endian 16-bit words, padding an odd length with a zero byte (RFC 1071).
 pub fn sum(bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<2>();
     let sum: u64 = words
@@ -212,18 +213,18 @@ pub fn sum(bytes: &[u8]) -> u64 {
     sum + rest.first().map_or(0, |&last| u64::from(last) << 8)
 }
 
-/// Brings a sum to 16 bits.
+/// Folds a sum into 16 bits with end-around carry.
 pub fn fold(mut sum: u64) -> u16 {
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
     }
-    #[expect(clippy::cast_possible_truncation, reason = "just made to fit")]
+    #[expect(clippy::cast_possible_truncation, reason = "folded to 16 bits above")]
     {
         sum as u16
     }
 }
 
-/// The word at this place, if there is one.
+/// Reads the big-endian `u16` at offset `at`, or returns `None` if it is out of bounds.
 pub fn word(bytes: &[u8], at: usize) -> Option<u16> {
     bytes
         .get(at..)?
@@ -232,10 +233,10 @@ pub fn word(bytes: &[u8], at: usize) -> Option<u16> {
         .map(u16::from_be_bytes)
 }
 
-/// Writes a word, if there is room.
+/// Writes a big-endian `u16` at offset `at`. Does nothing if it is out of bounds.
 pub fn put(bytes: &mut [u8], at: usize, word: u16) {
-    if let Some(place) = bytes.get_mut(at..).and_then(|rest| rest.first_chunk_mut()) {
-        *place = word.to_be_bytes();
+    if let Some(field) = bytes.get_mut(at..).and_then(|rest| rest.first_chunk_mut()) {
+        *field = word.to_be_bytes();
     }
 }
 
@@ -245,7 +246,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// An Ethernet frame with TCP or UDP in it, its checksum complete.
+    /// Builds an Ethernet frame that carries a TCP or UDP packet with a valid checksum.
     pub(in crate::datapath::tunnel) fn packet(
         version: Version,
         protocol: u8,
@@ -257,7 +258,7 @@ pub(crate) mod tests {
             frame.extend([0x81, 0, 0, tag as u8]);
         }
         let mut transport = match protocol {
-            // Ports, sequence, acknowledgement, header of 32 bytes, ACK and PSH and CWR.
+            // Ports, sequence and acknowledgement numbers, 32-byte header, flags ACK, PSH and CWR.
             TCP => {
                 let mut tcp = vec![
                     0, 80, 1, 2, 0, 0, 1, 0, 0, 0, 0, 9, 0x80, 0x98, 1, 0, 0, 0, 0, 0,
@@ -315,7 +316,7 @@ pub(crate) mod tests {
 
     proptest! {
         #[test]
-        fn sums_are_those_of_the_textbook(bytes: Vec<u8>) {
+        fn checksum_matches_a_naive_implementation(bytes: Vec<u8>) {
             prop_assert_eq!(fold(sum(&bytes)), naive_sum(&bytes));
         }
 

@@ -1,7 +1,7 @@
-//! Putting segments together again, so that a super-frame enters the receiving host as one.
+//! Generic receive offload (GRO) in user space: coalesces segments back into super-frames.
 //!
-//! The sender said how it cut, and segments of one frame come one after the other: nothing is
-//! kept beyond one batch, and nothing is copied but headers.
+//! The body header identifies the frame that each segment came from, and a frame's segments are
+//! sent consecutively. No state is therefore kept beyond one batch, and only headers are copied.
 
 use std::io::IoSlice;
 
@@ -10,22 +10,22 @@ use super::wire::{BodyHeader, BodyKind, Record};
 use crate::datapath::tunnel::packet::gso::{MAX_HEADERS, MAX_PER_FRAME};
 use crate::linux::tap::{Gso, VNET_HEADER, VnetHeader};
 
-/// Bytes of IP packet in one frame for the kernel.
+/// Maximum IP packet size of a coalesced frame, in bytes.
 const MAX_PACKET: usize = 65_535;
 
 const FIN_PSH: u8 = 0x09;
 
-/// Takes frames for a segment; returns whether the kernel took it.
+/// Destination for the frames produced by a [`Coalescer`].
 pub trait FrameSink {
-    /// Whether the TAP device accepts super-frames of UDP.
-    fn takes_udp(&self) -> bool;
-    /// Delivers one frame, its header first, to the segment with this VNI.
+    /// Returns `true` if the TAP device accepts UDP super-frames.
+    fn supports_udp_gso(&self) -> bool;
+    /// Delivers one frame to the network segment `vni`. `pieces` starts with the virtio-net header.
     fn deliver(&mut self, vni: u32, pieces: &[IoSlice<'_>]);
-    /// Notes that something made no sense.
+    /// Reports a malformed packet.
     fn malformed(&mut self);
 }
 
-/// Segments that have arrived and are kept until it is known whether more belong to them.
+/// Merges consecutive segments into super-frames.
 pub struct Coalescer<'a> {
     run: Option<Run<'a>>,
     payloads: [IoSlice<'a>; MAX_PER_FRAME + 1],
@@ -37,8 +37,8 @@ impl Default for Coalescer<'_> {
     }
 }
 
-/// A frame that may be part of a larger one.
-struct Part<'a> {
+/// A parsed segment that may be merged with its neighbours.
+struct Segment<'a> {
     origin: Origin,
     vni: u32,
     gso: Gso,
@@ -49,28 +49,28 @@ struct Part<'a> {
 }
 
 struct Run<'a> {
-    /// All segments but the last have as much payload as the first.
-    first: Part<'a>,
-    /// Where the next segment comes from.
+    /// Every segment except the last must have the same payload length as this one.
+    first: Segment<'a>,
+    /// The origin that the next segment must have.
     next: Origin,
     count: usize,
     bytes: usize,
     flags: u8,
-    /// A shorter segment has come, which can only be the last.
+    /// Set after a shorter segment, which ends the run.
     closed: bool,
 }
 
-/// What two segments must have in common to be joined.
+/// Determines which segments may be merged.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Origin {
-    /// Cut from one frame: the key's index, the frame's first counter, the index that follows.
+    /// A segment of a super-frame: receiver index, the frame's first counter, and segment index.
     Frame(u32, u64, u8),
-    /// Datagrams of one flow that were packed one after the other.
+    /// A packed UDP datagram, which may be merged with adjacent datagrams of the same flow.
     Flow,
 }
 
 impl<'a> Coalescer<'a> {
-    /// Makes a coalescer without segments.
+    /// Creates an empty coalescer.
     pub fn new() -> Self {
         Self {
             run: None,
@@ -78,7 +78,8 @@ impl<'a> Coalescer<'a> {
         }
     }
 
-    /// Takes a body with a frame, a segment or packed frames, opened with the key of this index.
+    /// Adds a decrypted body that holds a frame, a segment or packed frames. `key` and `counter`
+    /// are the receiver index and counter of its packet.
     pub fn push(
         &mut self,
         key: u32,
@@ -90,7 +91,7 @@ impl<'a> Coalescer<'a> {
         match header.kind {
             BodyKind::Segment(Gso::None) => {
                 self.flush(sink);
-                whole(
+                deliver_whole(
                     header.vni,
                     header.csum_start,
                     header.csum_offset,
@@ -104,7 +105,7 @@ impl<'a> Coalescer<'a> {
         }
     }
 
-    /// Delivers the segments that are kept, joined into one frame.
+    /// Delivers the pending segments as one frame.
     pub fn flush(&mut self, sink: &mut impl FrameSink) {
         let Some(run) = self.run.take() else {
             return;
@@ -130,16 +131,16 @@ impl<'a> Coalescer<'a> {
         sink: &mut impl FrameSink,
     ) {
         let expected = if gso == Gso::Udp { UDP } else { TCP };
-        let opened = open(body).filter(|(layout, ..)| layout.protocol == expected);
-        let Some((layout, headers, payload)) = opened else {
+        let parsed = parse_segment(body).filter(|(layout, ..)| layout.protocol == expected);
+        let Some((layout, headers, payload)) = parsed else {
             self.flush(sink);
             return sink.malformed();
         };
-        if gso == Gso::Udp && !sink.takes_udp() {
+        if gso == Gso::Udp && !sink.supports_udp_gso() {
             self.flush(sink);
         }
         let frame = counter.wrapping_sub(u64::from(header.index));
-        let part = Part {
+        let segment = Segment {
             origin: Origin::Frame(key, frame, header.index),
             vni: header.vni,
             gso,
@@ -148,7 +149,7 @@ impl<'a> Coalescer<'a> {
             headers,
             payload,
         };
-        self.add(part, sink);
+        self.add(segment, sink);
     }
 
     fn push_packed(&mut self, vni: u32, body: &'a [u8], sink: &mut impl FrameSink) {
@@ -164,20 +165,21 @@ impl<'a> Coalescer<'a> {
     }
 
     fn push_small(&mut self, vni: u32, record: Record, frame: &'a [u8], sink: &mut impl FrameSink) {
-        // Only with a partial checksum is it certain that a new one hides no damage.
-        let opened = open(frame).filter(|(layout, headers, payload)| {
+        // Merge only frames with a partial checksum. Recomputing a complete one could hide
+        // corruption.
+        let parsed = parse_segment(frame).filter(|(layout, headers, payload)| {
             layout.protocol == UDP
                 && !layout.fragment
                 && usize::from(record.csum_start) == layout.l4
                 && layout.end(frame) == Some(headers.len() + payload.len())
-                && sink.takes_udp()
+                && sink.supports_udp_gso()
         });
-        let Some((layout, headers, payload)) = opened else {
+        let Some((layout, headers, payload)) = parsed else {
             self.flush(sink);
-            whole(vni, record.csum_start, record.csum_offset, frame, sink);
+            deliver_whole(vni, record.csum_start, record.csum_offset, frame, sink);
             return;
         };
-        let part = Part {
+        let segment = Segment {
             origin: Origin::Flow,
             vni,
             gso: Gso::Udp,
@@ -186,30 +188,34 @@ impl<'a> Coalescer<'a> {
             headers,
             payload,
         };
-        self.add(part, sink);
+        self.add(segment, sink);
     }
 
-    /// Joins a part to those that are kept, or delivers these and begins anew.
-    fn add(&mut self, part: Part<'a>, sink: &mut impl FrameSink) {
-        if !self.run.as_ref().is_some_and(|run| run.takes(&part)) {
+    /// Appends a segment to the current run, or flushes the run and starts a new one.
+    fn add(&mut self, segment: Segment<'a>, sink: &mut impl FrameSink) {
+        if !self
+            .run
+            .as_ref()
+            .is_some_and(|run| run.can_append(&segment))
+        {
             self.flush(sink);
-            self.payloads[0] = IoSlice::new(part.payload);
+            self.payloads[0] = IoSlice::new(segment.payload);
             self.run = Some(Run {
-                next: part.origin.next(),
+                next: segment.origin.next(),
                 count: 1,
-                bytes: part.payload.len(),
+                bytes: segment.payload.len(),
                 flags: 0,
                 closed: false,
-                first: part,
+                first: segment,
             });
         } else if let Some(run) = &mut self.run {
-            self.payloads[run.count] = IoSlice::new(part.payload);
-            run.next = part.origin.next();
+            self.payloads[run.count] = IoSlice::new(segment.payload);
+            run.next = segment.origin.next();
             run.count += 1;
-            run.bytes += part.payload.len();
-            run.closed = part.payload.len() < run.first.payload.len();
-            if part.layout.protocol == TCP {
-                run.flags |= part.headers[part.layout.l4 + 13] & FIN_PSH;
+            run.bytes += segment.payload.len();
+            run.closed = segment.payload.len() < run.first.payload.len();
+            if segment.layout.protocol == TCP {
+                run.flags |= segment.headers[segment.layout.l4 + 13] & FIN_PSH;
             }
         }
     }
@@ -225,21 +231,22 @@ impl Origin {
 }
 
 impl Run<'_> {
-    fn takes(&self, part: &Part<'_>) -> bool {
+    fn can_append(&self, segment: &Segment<'_>) -> bool {
         let first = &self.first;
-        self.next == part.origin
-            && first.vni == part.vni
+        self.next == segment.origin
+            && first.vni == segment.vni
             && !self.closed
             && self.count < MAX_PER_FRAME
-            && !part.payload.is_empty()
-            && part.payload.len() <= first.payload.len()
-            && first.headers.len() + self.bytes + part.payload.len() <= MAX_PACKET
-            && first.layout == part.layout
-            && first.headers.len() == part.headers.len()
-            && (part.origin != Origin::Flow || same_flow(&part.layout, first.headers, part.headers))
+            && !segment.payload.is_empty()
+            && segment.payload.len() <= first.payload.len()
+            && first.headers.len() + self.bytes + segment.payload.len() <= MAX_PACKET
+            && first.layout == segment.layout
+            && first.headers.len() == segment.headers.len()
+            && (segment.origin != Origin::Flow
+                || same_flow(&segment.layout, first.headers, segment.headers))
     }
 
-    /// Makes the first segment's headers those of the whole, with a partial checksum.
+    /// Rewrites the first segment's headers to describe the merged frame, with a partial checksum.
     fn finish(&self, headers: &mut [u8]) -> VnetHeader {
         let (first, layout) = (&self.first, &self.first.layout);
         let len = headers.len() + self.bytes;
@@ -277,30 +284,36 @@ impl Run<'_> {
     }
 }
 
-/// The headers and the payload of a frame that may be part of a larger one.
-fn open(frame: &[u8]) -> Option<(Layout, &[u8], &[u8])> {
+/// Splits a TCP or UDP frame into its layout, headers and payload.
+fn parse_segment(frame: &[u8]) -> Option<(Layout, &[u8], &[u8])> {
     let layout = Layout::parse(frame)?;
     let (headers, payload) = frame.split_at_checked(layout.payload(frame)?)?;
     (headers.len() <= MAX_HEADERS).then_some((layout, headers, payload))
 }
 
-/// Whether two UDP frames differ in nothing but what follows from their length and number.
+/// Returns `true` if the headers of two UDP frames differ only in their per-packet fields.
 fn same_flow(layout: &Layout, one: &[u8], two: &[u8]) -> bool {
     let (l3, l4) = (layout.l3, layout.l4);
     let ip = match layout.version {
-        // All but length, identification and checksum.
+        // Ignore the total length, identification and checksum.
         Version::V4 => {
             one[l3..l3 + 2] == two[l3..l3 + 2]
                 && one[l3 + 6..l3 + 10] == two[l3 + 6..l3 + 10]
                 && one[l3 + 12..l4] == two[l3 + 12..l4]
         }
-        // All but the length.
+        // Ignore the payload length.
         Version::V6 => one[l3..l3 + 4] == two[l3..l3 + 4] && one[l3 + 6..l4] == two[l3 + 6..l4],
     };
     ip && one[..l3] == two[..l3] && one[l4..l4 + 4] == two[l4..l4 + 4]
 }
 
-fn whole(vni: u32, csum_start: u8, csum_offset: u8, frame: &[u8], sink: &mut impl FrameSink) {
+fn deliver_whole(
+    vni: u32,
+    csum_start: u8,
+    csum_offset: u8,
+    frame: &[u8],
+    sink: &mut impl FrameSink,
+) {
     if frame.len() < ETHERNET {
         sink.malformed();
         return;
@@ -330,7 +343,7 @@ mod tests {
     }
 
     impl FrameSink for Frames {
-        fn takes_udp(&self) -> bool {
+        fn supports_udp_gso(&self) -> bool {
             !self.without_udp
         }
 
@@ -372,7 +385,7 @@ mod tests {
         coalescer.flush(sink);
     }
 
-    /// The frame as it would look on a wire: checksum complete.
+    /// Completes the checksum, yielding the frame as it would appear on the wire.
     fn completed((vnet, mut frame): (VnetHeader, Vec<u8>)) -> Vec<u8> {
         let (start, offset) = (usize::from(vnet.csum_start), usize::from(vnet.csum_offset));
         assert!(complete_checksum(&mut frame, start, offset));
@@ -381,7 +394,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_cut_is_whole_again(
+        fn coalescing_reverses_segmentation(
             v4: bool, tcp: bool, vlans in 0usize..3, len in 1201usize..30_000, size in 1000u16..1800,
         ) {
             let payload: Vec<u8> = (0..len).map(|i| i as u8).collect();
@@ -449,7 +462,7 @@ mod tests {
     }
 
     #[test]
-    fn packed_datagrams_of_one_flow_become_one_frame_and_others_stay() {
+    fn only_packed_datagrams_of_one_udp_flow_are_merged() {
         let mut body = Vec::new();
         for (protocol, payload) in [
             (UDP, &[1; 64]),
@@ -490,7 +503,7 @@ mod tests {
     }
 
     #[test]
-    fn a_super_frame_without_its_middle_is_two() {
+    fn lost_segment_splits_the_super_frame() {
         let frame = packet(Version::V4, TCP, 0, &[7; 5000]);
         let mut bodies: Vec<_> = segments(&frame, Gso::Tcp4, 1000)
             .into_iter()

@@ -1,49 +1,49 @@
-//! Cutting frames so that each piece fits into a datagram.
+//! Generic segmentation offload (GSO) in user space: splits frames to fit into tunnel datagrams.
 //!
-//! A super-frame of TCP or UDP becomes segments, each a frame in its own right, so that a lost
-//! datagram costs one segment. A TCP frame can be cut smaller than its sender asked for: TCP is a
-//! stream of bytes. Everything else that does not fit is cut into fragments that only the other
-//! end of the tunnel understands.
+//! A TCP or UDP super-frame is split into segments that are each a self-contained frame, so a lost
+//! datagram costs only one segment. Because TCP is a byte stream, its segments can be made smaller
+//! than the sender requested. Any other oversized frame needs tunnel fragmentation (see
+//! [`fragment`](super::fragment)).
 
 use super::frame::{Layout, TCP, UDP, Version, fold, put, verify_checksum};
 use super::wire::{BodyHeader, BodyKind};
 use crate::linux::tap::{Gso, VnetHeader};
 
-/// Segments of one super-frame: as many as one send takes.
+/// Maximum number of segments per super-frame, which is the most that one send call accepts.
 pub const MAX_PER_FRAME: usize = 64;
-/// Bytes of headers that are copied to each segment.
+/// Maximum length of the headers that are copied into each segment, in bytes.
 pub const MAX_HEADERS: usize = 320;
 
 const FIN: u8 = 0x01;
 const PSH: u8 = 0x08;
 const CWR: u8 = 0x80;
 
-/// How a frame travels through the tunnel.
+/// How to fit a frame into tunnel packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Plan {
-    /// The frame travels whole.
+    /// Send the frame in one packet.
     Whole {
-        /// The offset where a partial checksum begins; 0 where the checksum is complete.
+        /// Offset at which the partial checksum starts, or 0 if the checksum is complete.
         csum_start: u8,
-        /// The offset of the checksum field, counted from `csum_start`.
+        /// Offset of the checksum field, relative to `csum_start`.
         csum_offset: u8,
     },
-    /// The frame is cut into segments.
+    /// Split the frame into segments.
     Segments(Segments),
-    /// The frame would travel whole, and does not fit.
+    /// The frame does not fit and cannot be segmented.
     TooLarge,
-    /// A super-frame of UDP whose datagrams do not fit.
+    /// The frame is a UDP super-frame whose individual datagrams do not fit.
     DatagramsTooLarge(Segments),
-    /// The frame is dropped: its headers contradict its offload header.
+    /// Drop the frame, because its headers contradict its virtio-net header.
     Malformed,
 }
 
 impl Plan {
-    /// How this frame travels when a body can hold `capacity` bytes.
+    /// Plans how to send `frame` in packet bodies of at most `capacity` bytes.
     pub fn new(frame: &[u8], vnet: &VnetHeader, capacity: usize) -> Self {
         match vnet.gso {
             Gso::None if frame.len() <= capacity => Self::whole(vnet),
-            Gso::None => Self::smaller(frame, vnet, capacity),
+            Gso::None => Self::resegment(frame, vnet, capacity),
             Gso::Tcp4 | Gso::Tcp6 | Gso::Udp => Self::segments(frame, vnet, capacity),
         }
     }
@@ -81,11 +81,11 @@ impl Plan {
         }
     }
 
-    fn smaller(frame: &[u8], vnet: &VnetHeader, capacity: usize) -> Self {
+    fn resegment(frame: &[u8], vnet: &VnetHeader, capacity: usize) -> Self {
         let Some(segments) = Segments::new(frame, Gso::None, false, usize::MAX) else {
             return Self::TooLarge;
         };
-        // The receiver computes new checksums; a wrong one must not become right by that.
+        // The receiver recomputes checksums, which must not turn a corrupt packet into a valid one.
         let good = vnet.csum_start != 0 || verify_checksum(frame, &segments.layout);
         if segments.layout.protocol != TCP || !good {
             return Self::TooLarge;
@@ -96,7 +96,7 @@ impl Plan {
     }
 }
 
-/// The segments into which a super-frame is cut.
+/// Describes how a super-frame is split into segments.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Segments {
     layout: Layout,
@@ -111,7 +111,7 @@ impl Segments {
     fn new(frame: &[u8], gso: Gso, ecn: bool, size: usize) -> Option<Self> {
         let layout = Layout::parse(frame)?;
         let headers = layout.payload(frame)?;
-        // A kernel that hands out super-frames beyond 64 KiB leaves the length zero.
+        // The kernel sets the IP length field to zero in super-frames larger than 64 KiB.
         let end = if gso == Gso::None {
             layout.end(frame)?
         } else {
@@ -141,23 +141,23 @@ impl Segments {
         Some(self)
     }
 
-    /// The number of segments.
+    /// Returns the number of segments.
     pub fn count(&self) -> usize {
         (self.end - self.headers).div_ceil(self.size)
     }
 
-    /// Bytes of one segment.
+    /// Returns the length of segment `index` in bytes, including headers.
     pub fn len(&self, index: usize) -> usize {
         self.headers + self.payload(index).len()
     }
 
-    /// What precedes a segment in its body. More segments than one frame may have count as
-    /// several frames.
+    /// Returns the body header for segment `index`. Each group of [`MAX_PER_FRAME`] segments is
+    /// numbered as a separate frame.
     pub fn header(&self, index: usize, vni: u32) -> BodyHeader {
         let first = index - index % MAX_PER_FRAME;
         #[expect(
             clippy::cast_possible_truncation,
-            reason = "both made to fit when constructed"
+            reason = "bounded by MAX_PER_FRAME and by the checks in `new`"
         )]
         BodyHeader {
             kind: BodyKind::Segment(self.gso),
@@ -170,8 +170,8 @@ impl Segments {
         }
     }
 
-    /// Writes one segment of the frame into a place of [`len`](Self::len) bytes. The checksum of
-    /// the transport is left to who hands the segment on.
+    /// Writes segment `index` to `out`, which must be [`len`](Self::len) bytes long. The transport
+    /// checksum is left for the receiver to fix up.
     pub fn write(&self, frame: &[u8], index: usize, out: &mut [u8]) {
         let payload = self.payload(index);
         let (headers, rest) = out.split_at_mut(self.headers);
@@ -193,7 +193,8 @@ impl Segments {
         }
     }
 
-    /// Writes one segment as a frame of its own, its partial checksum right for it.
+    /// Writes segment `index` as a standalone frame with a valid partial checksum, and returns its
+    /// virtio-net header.
     pub fn write_frame(&self, frame: &[u8], index: usize, out: &mut [u8]) -> VnetHeader {
         self.write(frame, index, out);
         let layout = &self.layout;
@@ -243,7 +244,7 @@ mod tests {
     use super::super::frame::{ETHERNET, complete_checksum};
     use super::*;
 
-    fn cut(frame: &[u8], vnet: &VnetHeader, capacity: usize) -> Vec<Vec<u8>> {
+    fn segment_frame(frame: &[u8], vnet: &VnetHeader, capacity: usize) -> Vec<Vec<u8>> {
         let Plan::Segments(segments) = Plan::new(frame, vnet, capacity) else {
             panic!("expected segments");
         };
@@ -266,7 +267,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn tcp_segments_are_the_stream_in_order(
+        fn tcp_segments_preserve_the_byte_stream(
             v4: bool, vlans in 0usize..3, len in 1usize..9000, mss in 1u16..3000, capacity in 200usize..2000,
         ) {
             let payload: Vec<u8> = (0..len).map(|i| i as u8).collect();
@@ -274,7 +275,7 @@ mod tests {
             let frame = packet(version, TCP, vlans, &payload);
             let gso = if v4 { Gso::Tcp4 } else { Gso::Tcp6 };
             let vnet = VnetHeader { gso, gso_size: mss, csum_start: 34, ..VnetHeader::default() };
-            let segments = cut(&frame, &vnet, capacity);
+            let segments = segment_frame(&frame, &vnet, capacity);
             let mut stream: Vec<u8> = Vec::new();
             for (index, segment) in segments.iter().enumerate() {
                 let mut segment = segment.clone();
@@ -293,11 +294,11 @@ mod tests {
         }
 
         #[test]
-        fn udp_segments_are_the_datagrams(v4: bool, len in 1usize..9000, size in 1u16..1200) {
+        fn udp_segments_preserve_datagrams(v4: bool, len in 1usize..9000, size in 1u16..1200) {
             let payload: Vec<u8> = (0..len).map(|i| i as u8).collect();
             let frame = packet(if v4 { Version::V4 } else { Version::V6 }, UDP, 0, &payload);
             let vnet = VnetHeader { gso: Gso::Udp, gso_size: size, csum_start: 34, ..VnetHeader::default() };
-            let segments = cut(&frame, &vnet, 1400);
+            let segments = segment_frame(&frame, &vnet, 1400);
             let datagrams: Vec<_> = payload.chunks(usize::from(size)).collect();
             prop_assert_eq!(segments.len(), datagrams.len());
             for (mut segment, datagram) in segments.into_iter().zip(datagrams) {
@@ -336,14 +337,14 @@ mod tests {
     }
 
     #[test]
-    fn tcp_that_does_not_fit_is_cut_though_nobody_asked() {
+    fn oversized_tcp_frame_is_segmented_without_gso() {
         let frame = packet(Version::V4, TCP, 0, &[5; 1400]);
-        let segments = cut(&frame, &VnetHeader::default(), 1000);
+        let segments = segment_frame(&frame, &VnetHeader::default(), 1000);
         assert_eq!(segments.len(), 2);
     }
 
     #[test]
-    fn a_wrong_checksum_does_not_become_right_by_cutting() {
+    fn frame_with_a_bad_checksum_is_not_segmented() {
         let mut frame = packet(Version::V4, TCP, 0, &[5; 1400]);
         *frame.last_mut().unwrap() ^= 1;
         let plan = Plan::new(&frame, &VnetHeader::default(), 1000);
@@ -351,7 +352,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_without_ip_pass_whole() {
+    fn non_ip_frames_are_never_segmented() {
         let frame = [0xff; ETHERNET + 100];
         let whole = Plan::Whole {
             csum_start: 0,

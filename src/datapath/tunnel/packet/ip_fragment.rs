@@ -1,17 +1,22 @@
-//! Cuts IPv4 packets as a router does (RFC 791, section 3.2), for containers that take smaller packets than
-//! others send. The fragments are packets of their own: the container puts them together.
+//! IPv4 fragmentation as performed by a router (RFC 791, section 3.2).
+//!
+//! Used when the destination container has a smaller MTU than the sender. The fragments are
+//! ordinary IP packets, which the destination container reassembles.
 
 use super::frame::{Layout, Version, complete_checksum, put, word};
 use crate::linux::tap::VnetHeader;
 
-/// The flag that more fragments follow, and the mask of the offset, which counts 8 bytes (RFC 791, section 3.1).
-const MORE: u16 = 0x2000;
-const OFFSET: u16 = 0x1fff;
-/// The flag that forbids fragments.
+/// The More Fragments flag, and the mask of the fragment offset, which is in units of 8 bytes (RFC
+/// 791, section 3.1).
+const MORE_FRAGMENTS: u16 = 0x2000;
+const OFFSET_MASK: u16 = 0x1fff;
+/// The Don't Fragment (DF) flag.
 const DONT_FRAGMENT: u16 = 0x4000;
 
-/// The frames whose packets of at most `mtu` bytes make up the packet in `frame`; `None` where it may not be
-/// cut: IPv6, the flag that forbids it, options in the header, or an MTU that holds no data.
+/// Splits the packet in `frame` into frames that each carry at most `mtu` bytes of IP packet.
+///
+/// Returns `None` for IPv6, if DF is set, if the header has options, or if `mtu` leaves no room for
+/// data.
 pub fn split(frame: &[u8], vnet: &VnetHeader, mtu: u16) -> Option<Vec<Vec<u8>>> {
     let layout = Layout::parse(frame)?;
     let end = layout.end(frame)?;
@@ -25,19 +30,23 @@ pub fn split(frame: &[u8], vnet: &VnetHeader, mtu: u16) -> Option<Vec<Vec<u8>>> 
         return None;
     }
     let mut whole = frame[..end].to_vec();
-    // Over all of the data, of which each fragment has a part.
+    // The transport checksum covers the whole payload, so complete it before splitting.
     if vnet.csum_start != 0 {
         let (start, offset) = (vnet.csum_start.into(), vnet.csum_offset.into());
         complete_checksum(&mut whole, start, offset).then_some(())?;
     }
     let (headers, data) = whole.split_at(layout.l4);
     let count = data.len().div_ceil(room);
-    let cut = |(index, piece): (usize, &[u8])| {
+    let make_fragment = |(index, piece): (usize, &[u8])| {
         let mut fragment = [headers, piece].concat();
-        let offset = usize::from(flags & OFFSET) + index * room / 8;
+        let offset = usize::from(flags & OFFSET_MASK) + index * room / 8;
         let last = index + 1 == count;
-        // The last fragment of a fragment is followed by what followed that.
-        let more = if last { flags & MORE } else { MORE };
+        // If the packet was already a fragment, its last piece inherits the More Fragments flag.
+        let more = if last {
+            flags & MORE_FRAGMENTS
+        } else {
+            MORE_FRAGMENTS
+        };
         put(
             &mut fragment,
             layout.l3 + 6,
@@ -46,7 +55,7 @@ pub fn split(frame: &[u8], vnet: &VnetHeader, mtu: u16) -> Option<Vec<Vec<u8>>> 
         layout.set_len(&mut fragment, header + piece.len());
         Some(fragment)
     };
-    data.chunks(room).enumerate().map(cut).collect()
+    data.chunks(room).enumerate().map(make_fragment).collect()
 }
 
 #[cfg(test)]
@@ -57,19 +66,19 @@ mod tests {
     use super::super::frame::{UDP, fold, sum, verify_checksum};
     use super::*;
 
-    fn may_be_cut(payload: &[u8]) -> Vec<u8> {
+    fn fragmentable(payload: &[u8]) -> Vec<u8> {
         let mut frame = packet(Version::V4, UDP, 1, payload);
         put(&mut frame, 18 + 6, 0);
         let layout = Layout::parse(&frame).unwrap();
-        layout.sum_ip(&mut frame);
+        layout.update_ip_checksum(&mut frame);
         frame
     }
 
-    fn together(fragments: &[Vec<u8>]) -> Vec<u8> {
+    fn reassemble(fragments: &[Vec<u8>]) -> Vec<u8> {
         let mut frame = fragments[0].clone();
         for fragment in &fragments[1..] {
             let layout = Layout::parse(fragment).unwrap();
-            let offset = usize::from(word(fragment, layout.l3 + 6).unwrap() & OFFSET) * 8;
+            let offset = usize::from(word(fragment, layout.l3 + 6).unwrap() & OFFSET_MASK) * 8;
             assert_eq!(offset, frame.len() - layout.l4);
             frame.extend(&fragment[layout.l4..]);
         }
@@ -82,10 +91,10 @@ mod tests {
 
     proptest! {
         #[test]
-        fn fragments_fit_and_make_up_the_packet(
+        fn fragments_fit_the_mtu_and_reassemble(
             payload in prop::collection::vec(any::<u8>(), 1..9000), mtu in 68u16..1500, twice: bool,
         ) {
-            let frame = may_be_cut(&payload);
+            let frame = fragmentable(&payload);
             let mut fragments = split(&frame, &VnetHeader::default(), mtu).unwrap();
             if twice {
                 let again = |f: &Vec<u8>| split(f, &VnetHeader::default(), 68).unwrap();
@@ -96,10 +105,10 @@ mod tests {
                 prop_assert!(fragment.len() - layout.l3 <= usize::from(mtu));
                 prop_assert_eq!(fold(sum(&fragment[layout.l3..layout.l4])), 0xffff);
             }
-            let more = |f: &Vec<u8>| word(f, 18 + 6).unwrap() & MORE != 0;
+            let more = |f: &Vec<u8>| word(f, 18 + 6).unwrap() & MORE_FRAGMENTS != 0;
             let following = fragments.iter().filter(|f| more(f)).count();
             prop_assert_eq!(following, fragments.len() - 1);
-            prop_assert_eq!(together(&fragments), frame);
+            prop_assert_eq!(reassemble(&fragments), frame);
         }
 
         #[test]
@@ -112,7 +121,7 @@ mod tests {
 
     #[test]
     fn a_partial_checksum_is_completed_first() {
-        let frame = may_be_cut(&[7; 3000]);
+        let frame = fragmentable(&[7; 3000]);
         let layout = Layout::parse(&frame).unwrap();
         let mut partial = frame.clone();
         let pseudo = fold(layout.pseudo_sum(&frame, frame.len() - layout.l4));
@@ -122,12 +131,12 @@ mod tests {
             csum_offset: 6,
             ..VnetHeader::default()
         };
-        let whole = together(&split(&partial, &vnet, 1280).unwrap());
+        let whole = reassemble(&split(&partial, &vnet, 1280).unwrap());
         assert!(verify_checksum(&whole, &layout));
     }
 
     #[test]
-    fn what_forbids_fragments_is_left_whole() {
+    fn df_and_ipv6_packets_are_not_fragmented() {
         let forbidden = packet(Version::V4, UDP, 0, &[7; 3000]);
         let ipv6 = packet(Version::V6, UDP, 0, &[7; 3000]);
         for frame in [forbidden, ipv6] {

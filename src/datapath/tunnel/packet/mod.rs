@@ -1,4 +1,4 @@
-//! What the tunnel does to a packet: form on the wire, segments, fragments, ICMP answers.
+//! Packet processing: wire format, segmentation, coalescing, fragmentation and ICMP errors.
 
 pub mod fragment;
 pub mod frame;

@@ -1,47 +1,49 @@
-//! What travels in a datagram.
+//! The tunnel's wire format.
 //!
 //! ```text
-//! sealed packet   version 4 bits = 1, type 4 bits = 1 | 3 B zero | receiver index 4 B | counter 8 B
-//!                 | sealed: body header 8 B, body | tag 16 B
+//! sealed packet   version 4 bits = 1, type 4 bits = 1 | 3 B zero | receiver index 4 B
+//!                 | counter 8 B | encrypted: body header 8 B, body | tag 16 B
 //! relayed packet  version 4 bits = 1, type 4 bits = 2 | hops left 1 B | 2 B zero
 //!                 | destination peer 16 B | source peer 16 B | sealed packet
 //! ```
 //!
-//! Numbers are big-endian. The 16 bytes before the sealed part are authenticated with it. Who
-//! listens on the underlay learns the size and time of each datagram, the receiver index (a
-//! random number per pair of peers, new with each key) and the counter, and of packets that other
-//! peers pass on the names of both ends. Whether a datagram is a part of a larger frame, its segment, its
-//! addresses and its content are inside the sealed part.
+//! Integers are big-endian. The 16-byte header of a sealed packet is authenticated as associated
+//! data.
+//!
+//! An eavesdropper on the underlay sees the size and timing of each datagram, its counter, and its
+//! receiver index, which is random and changes with every key. Relayed packets also reveal both
+//! peer IDs. The VNI, the frame's addresses and contents, and whether the datagram is part of a
+//! larger frame are all encrypted.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use crate::linux::tap::Gso;
 use crate::types::PeerId;
 
-/// Bytes before the sealed part of a packet.
+/// Length of the cleartext packet header, in bytes.
 pub const HEADER: usize = 16;
-/// Bytes of the authentication tag after the sealed part of a packet.
+/// Length of the authentication tag, in bytes.
 pub const TAG: usize = 16;
-/// Bytes before the body in the sealed part.
+/// Length of an encoded [`BodyHeader`], in bytes.
 pub const BODY_HEADER: usize = 8;
-/// Bytes that sealing adds to a body.
+/// Total number of bytes that a sealed packet adds to its body.
 pub const OVERHEAD: usize = HEADER + BODY_HEADER + TAG;
-/// Bytes before a packet that another peer passes on.
+/// Length of an encoded [`RelayHeader`], in bytes.
 pub const RELAY_HEADER: usize = 36;
-/// Bytes before each of the small frames packed into one body.
+/// Length of the [`Record`] header that precedes each packed frame, in bytes.
 pub const RECORD_HEADER: usize = 4;
-/// How many peers pass a packet on at most: more than a sensible mesh has across.
+/// Maximum number of relays per packet. Exceeds the diameter of any reasonable mesh.
 pub const MAX_HOPS: u8 = 8;
 
 const SEALED: u8 = 0x11;
 const RELAYED: u8 = 0x12;
 
-/// The outside of a sealed packet.
+/// Cleartext header of a sealed packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Header {
-    /// The number that names the receiver's key.
+    /// Receiver index, which identifies the key at the receiver.
     pub receiver: u32,
-    /// The number of the packet under its key, and its nonce.
+    /// Per-key packet counter, also used as the nonce.
     pub counter: u64,
 }
 
@@ -56,21 +58,21 @@ impl Header {
     }
 }
 
-/// One datagram, as far as it can be read without a key.
+/// The outermost header of a datagram, which can be parsed without a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outer {
-    /// The packet is for this host.
+    /// A packet sent directly to this host.
     Sealed(Header),
-    /// For another peer, or for this host by way of another.
+    /// A relayed packet, addressed either to this host or to another peer.
     Relayed(RelayHeader),
 }
 
-/// The outside of a packet that another peer passes on.
+/// Cleartext header of a relayed packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RelayHeader {
-    /// How many more peers may pass it on.
+    /// Number of further relays allowed.
     pub hops_left: u8,
-    /// The peer that the packet is for.
+    /// The final destination.
     pub to: PeerId,
     /// The peer that sealed the packet.
     pub from: PeerId,
@@ -89,7 +91,7 @@ impl RelayHeader {
 }
 
 impl Outer {
-    /// Reads the outside of a datagram; `None` when it is not one of ours.
+    /// Parses the outermost header, or returns `None` if the datagram is not a tunnel packet.
     pub fn decode(datagram: &[u8]) -> Option<Self> {
         match *datagram.first()? {
             SEALED => {
@@ -119,40 +121,40 @@ impl Outer {
 /// The kind of a packet's body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BodyKind {
-    /// A whole frame, or one segment of a super-frame that the receiver may put together again.
+    /// A complete frame, or one segment of a super-frame that the receiver may coalesce.
     Segment(Gso),
-    /// Several small frames, each after its [`Record`] header.
+    /// Several small frames, each preceded by a [`Record`] header.
     Packed,
-    /// A piece of a frame that did not fit: `index` of `count`.
+    /// Fragment `index` of `count` of an oversized frame.
     Fragment,
-    /// A question whether packets of this size get through.
+    /// A liveness and path MTU probe.
     Probe,
-    /// The answer to a probe.
+    /// The reply to a probe.
     ProbeReply,
 }
 
-/// The first bytes of the sealed part.
+/// Header at the start of the encrypted part of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BodyHeader {
     /// The kind of the body.
     pub kind: BodyKind,
-    /// Whether the TCP segments of the super-frame have the CWR flag.
+    /// Whether the TCP super-frame has the CWR flag set.
     pub ecn: bool,
-    /// The segment's VNI; zero for what belongs to none.
+    /// VNI of the frame's network segment, or zero for probes.
     pub vni: u32,
-    /// The index of the segment or fragment in its frame. Those of one frame have consecutive counters, so the
-    /// counter minus the index names the frame.
+    /// Index of this segment or fragment within its frame. The pieces of a frame have consecutive
+    /// counters, so `counter - index` identifies the frame.
     pub index: u8,
-    /// The number of packed frames.
+    /// Number of segments or fragments in the frame.
     pub count: u8,
-    /// Where the transport header begins if its checksum is partial, else zero.
+    /// Offset of the transport header if its checksum is partial, otherwise zero.
     pub csum_start: u8,
-    /// The offset of the checksum field, counted from `csum_start`.
+    /// Offset of the checksum field, relative to `csum_start`.
     pub csum_offset: u8,
 }
 
 impl BodyHeader {
-    /// A header with nothing but its kind and segment.
+    /// Creates a header for an unsegmented body with no partial checksum.
     pub const fn new(kind: BodyKind, vni: u32) -> Self {
         Self {
             kind,
@@ -190,7 +192,7 @@ impl BodyHeader {
         ]
     }
 
-    /// Reads the header; `None` for kinds not known here.
+    /// Decodes the header, or returns `None` if it is truncated or of an unknown kind.
     pub fn decode(body: &[u8]) -> Option<Self> {
         let bytes: [u8; BODY_HEADER] = array(body, 0)?;
         let kind = match bytes[0] & !ECN {
@@ -221,11 +223,11 @@ const ECN: u8 = 0x80;
 /// The header of a packed frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Record {
-    /// Bytes of the frame.
+    /// Length of the frame, in bytes.
     pub len: u16,
-    /// The offset where a partial checksum begins, as in [`BodyHeader`].
+    /// See [`BodyHeader::csum_start`].
     pub csum_start: u8,
-    /// The offset of the checksum field, as in [`BodyHeader`].
+    /// See [`BodyHeader::csum_offset`].
     pub csum_offset: u8,
 }
 
@@ -236,7 +238,8 @@ impl Record {
         [high, low, self.csum_start, self.csum_offset]
     }
 
-    /// Takes the first record off a packed body; `None` when it is cut short.
+    /// Splits a packed body into its first record, that record's frame and the remaining bytes.
+    /// Returns `None` if the body is truncated.
     pub fn split(body: &[u8]) -> Option<(Self, &[u8], &[u8])> {
         let [high, low, csum_start, csum_offset] = array(body, 0)?;
         let len = u16::from_be_bytes([high, low]);
@@ -251,17 +254,18 @@ impl Record {
     }
 }
 
-/// What a probe and its answer say; the rest of the probe is padding.
+/// Payload of a probe or probe reply. Any bytes after it are padding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Probe {
-    /// The number of the probe.
+    /// Sequence number, echoed in the reply.
     pub seq: u64,
-    /// In an answer: from where the probe came. Behind a NAT that is not where the peer is.
+    /// In a reply, the probe's source address as seen by the responder. Behind NAT, this differs
+    /// from the sender's local address.
     pub seen: Option<SocketAddr>,
 }
 
 impl Probe {
-    /// Bytes of a probe without padding.
+    /// Encoded length in bytes, without padding.
     pub const LEN: usize = 26;
 
     /// Encodes the probe.
@@ -279,7 +283,7 @@ impl Probe {
         bytes
     }
 
-    /// Reads a probe; `None` when it is cut short.
+    /// Decodes a probe, or returns `None` if it is truncated.
     pub fn decode(body: &[u8]) -> Option<Self> {
         let ip = Ipv6Addr::from(array::<16>(body, 8)?).to_canonical();
         let port = u16::from_be_bytes(array(body, 24)?);
@@ -315,7 +319,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn outer_headers_survive_the_wire(
+        fn outer_headers_round_trip(
             receiver: u32, counter: u64, hops_left: u8, to: [u8; 16], from: [u8; 16],
         ) {
             let header = Header { receiver, counter };
@@ -332,7 +336,7 @@ mod tests {
         }
 
         #[test]
-        fn body_headers_survive_the_wire(
+        fn body_header_round_trips(
             kind in kinds(), ecn: bool, vni in 0..1u32 << 24, index: u8, count: u8,
             csum_start: u8, csum_offset: u8,
         ) {
@@ -341,7 +345,7 @@ mod tests {
         }
 
         #[test]
-        fn probes_survive_the_wire(
+        fn probe_round_trips(
             seq: u64, ip: [u8; 4], port in 1u16.., known: bool,
         ) {
             let seen = known.then(|| SocketAddr::new(ip.into(), port));
@@ -350,7 +354,7 @@ mod tests {
         }
 
         #[test]
-        fn records_are_split_as_they_were_packed(frames: Vec<Vec<u8>>) {
+        fn packed_records_round_trip(frames: Vec<Vec<u8>>) {
             let mut body = Vec::new();
             for frame in &frames {
                 let len = u16::try_from(frame.len()).unwrap();

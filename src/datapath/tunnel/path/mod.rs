@@ -1,4 +1,4 @@
-//! The addresses by which each peer is reached, and the probes that measure them.
+//! Paths to peers: the lookup table used for forwarding, and the prober that measures each path.
 
 pub mod probe;
 pub(crate) mod table;

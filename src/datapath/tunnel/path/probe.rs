@@ -1,63 +1,66 @@
-//! Probing one path: whether it works, and how large a datagram gets through.
+//! Liveness detection and path MTU discovery for a single path.
 //!
-//! Packetization-layer path MTU discovery (RFC 8899): no ICMP is needed. Whoever has the prober says when
-//! the path is to be [asked](Prober::ask), and how often. That is done with a datagram of the largest known size, so
-//! that a path that lets small ones through and drops large ones is found out soon. It is pure, and knows
-//! nothing of what carries the probes: the tunnel and VXLAN use the same.
+//! Implements datagram packetization layer path MTU discovery (DPLPMTUD, RFC 8899), which does not
+//! depend on ICMP. The owner decides when to [verify](Prober::verify) the path. Verification uses a
+//! probe of the current path MTU, so it also quickly detects a black hole that drops only large
+//! packets.
+//!
+//! The prober is sans-IO and independent of the transport. Both the tunnel and VXLAN use it. For
+//! the tunnel, all sizes are in bytes of UDP payload.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// A size that every path is taken to carry (RFC 8899, section 5.1.2, `BASE_PLPMTU`).
-pub const BASE: u16 = 1200;
-/// The largest size that is tried: jumbo frames of 9,000 bytes over IPv4.
-pub const MAX: u16 = 8972;
-/// Sizes tried first: Ethernet and jumbo frames, each over IPv4 and IPv6.
-const LIKELY: [u16; 4] = [1472, 1452, 8972, 8952];
-/// The search ends when what it could gain is below this.
-const PRECISION: u16 = 8;
-/// How long an answer may take at least before a probe counts as lost, and at most.
-const TIMEOUT: [Duration; 2] = [Duration::from_millis(400), Duration::from_secs(1)];
-/// Tries of one size in the search.
+/// Size in bytes that every path is assumed to support (RFC 8899, section 5.1.2).
+pub const BASE_PLPMTU: u16 = 1200;
+/// Largest size probed, in bytes: the UDP payload of a 9,000-byte jumbo frame over IPv4.
+pub const MAX_PLPMTU: u16 = 8972;
+/// Sizes tried before the binary search: standard Ethernet and jumbo frames, over IPv4 and IPv6.
+const COMMON_SIZES: [u16; 4] = [1472, 1452, 8972, 8952];
+/// The binary search stops once its interval is no larger than this many bytes.
+const SEARCH_PRECISION: u16 = 8;
+/// Lower and upper bounds for the probe timeout, which is otherwise twice the RTT.
+const TIMEOUT_BOUNDS: [Duration; 2] = [Duration::from_millis(400), Duration::from_secs(1)];
+/// Number of times the search probes a size before treating it as too large.
 const SEARCH_TRIES: u32 = 3;
-/// Lost probes of the known size, while small ones get through, until it is given up.
-const SHRINK_AFTER: u32 = 3;
-/// Rounds without any answer until the path is taken for dead: 4 x 0.4 s after it was asked.
-const DEAD_AFTER: u32 = 4;
-/// Probes without an answer yet that no question adds to: what comes back may lead to another.
-const MAX_HURRIED: usize = 8;
-/// How long after a probe counts as lost its answer still proves what an earlier one would have proved: by
-/// satellite, behind a full queue, or where a host is short of processor time, round trips take longer than is waited
-/// for an answer.
-const LATE: Duration = Duration::from_secs(3);
-/// How often packet sizes above the current one are probed again, on a path that is asked all the time.
+/// Number of MTU-sized probes that must be lost, while small ones succeed, to detect a black hole.
+const BLACK_HOLE_THRESHOLD: u32 = 3;
+/// Number of rounds without any reply after which the path is declared dead (at least 4 x 0.4 s).
+const MAX_SILENT_ROUNDS: u32 = 4;
+/// Number of in-flight probes at which [`Prober::verify`] stops adding more. Incoming packets can
+/// trigger verification, so it needs a bound.
+const MAX_IN_FLIGHT: usize = 8;
+/// How long after its timeout a probe's reply is still accepted. The RTT can exceed the timeout on
+/// satellite links, behind full queues and on CPU-starved hosts.
+const LATE_REPLY_WINDOW: Duration = Duration::from_secs(3);
+/// Interval between searches for a larger MTU on a path that is verified continuously.
 const RAISE_INTERVAL: Duration = Duration::from_secs(60);
-/// How long ago the last answer may be on such a path.
-const RECENT: Duration = Duration::from_secs(5);
+/// A path counts as continuously verified if a probe sent within this period was acknowledged.
+const RECENT_ACK_WINDOW: Duration = Duration::from_secs(5);
 
 /// A probe to be sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ProbeRequest {
-    /// The number of the probe, which its answer repeats.
+    /// Sequence number, echoed in the reply.
     pub seq: u64,
-    /// Bytes of the UDP payload it has to fill.
+    /// Size to pad the probe to, in bytes.
     pub size: u16,
 }
 
-/// Probes one path: whether it works, and how large its packets may be.
+/// State machine that tracks the liveness and MTU of one path.
 #[derive(Debug)]
 pub struct Prober {
     next_seq: u64,
     in_flight: BTreeMap<u64, InFlight>,
-    /// Those probes that count as lost but may still be answered.
+    /// Probes that have timed out but whose replies are still accepted.
     late: BTreeMap<u64, InFlight>,
-    answered: Option<Instant>,
-    /// Whether the next round is to begin.
-    asked: bool,
+    last_acked: Option<Instant>,
+    /// Whether a new round of probes is due.
+    round_due: bool,
     raise_at: Instant,
     max: u16,
     alive: bool,
-    answered_since: Option<Instant>,
+    alive_since: Option<Instant>,
     rtt: Option<Duration>,
     mtu: u16,
     too_large: u16,
@@ -71,8 +74,8 @@ pub struct Prober {
 struct InFlight {
     size: u16,
     sent: Instant,
-    /// Whether a small one that was sent at the same time has been answered.
-    small_answered: bool,
+    /// Whether the small probe sent in the same round has been acknowledged.
+    small_acked: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -83,66 +86,68 @@ struct Search {
 }
 
 impl Prober {
-    /// A path of which nothing is known, and that is asked at once. Numbers of probes begin with `first_seq`;
-    /// nothing larger than `max` is tried.
+    /// Creates a prober whose first probe is due immediately.
+    ///
+    /// Sequence numbers start at `first_seq`. Sizes above `max` are never probed.
     pub fn new(first_seq: u64, max: u16, now: Instant) -> Self {
         Self {
             next_seq: first_seq,
             in_flight: BTreeMap::new(),
             late: BTreeMap::new(),
-            answered: None,
-            asked: true,
+            last_acked: None,
+            round_due: true,
             raise_at: now + RAISE_INTERVAL,
-            max: max.max(BASE),
+            max: max.max(BASE_PLPMTU),
             alive: false,
-            answered_since: None,
+            alive_since: None,
             rtt: None,
-            mtu: BASE,
-            too_large: max.max(BASE) + 1,
-            full_size: (max <= BASE).then_some(true),
+            mtu: BASE_PLPMTU,
+            too_large: max.max(BASE_PLPMTU) + 1,
+            full_size: (max <= BASE_PLPMTU).then_some(true),
             search: None,
             silent_rounds: 0,
             large_lost: 0,
         }
     }
 
-    /// Whether the path works.
+    /// Returns `true` if the path is replying to probes.
     pub fn alive(&self) -> bool {
         self.alive
     }
 
-    /// Since when it has worked without a break.
+    /// Returns the time since which the path has been continuously alive.
     pub fn alive_since(&self) -> Option<Instant> {
-        self.answered_since.filter(|_| self.alive)
+        self.alive_since.filter(|_| self.alive)
     }
 
-    /// When the latest probe was sent that has been answered. What was sent before it and is not answered is lost.
-    pub fn answered(&self) -> Option<Instant> {
-        self.answered
+    /// Returns the send time of the latest acknowledged probe. Unacknowledged probes sent before
+    /// that time are considered lost.
+    pub fn last_acked(&self) -> Option<Instant> {
+        self.last_acked
     }
 
-    /// Round-trip time of the latest answer.
+    /// Returns the most recent round-trip time sample.
     pub fn rtt(&self) -> Option<Duration> {
         self.rtt
     }
 
-    /// The largest datagram known to get through, in bytes of UDP payload.
+    /// Returns the largest size confirmed to get through, in bytes.
     pub fn mtu(&self) -> u16 {
         self.mtu
     }
 
-    /// Whether the largest size that is of interest gets through; `None` until that has been found out.
+    /// Returns whether the path supports the `max` size, or `None` if that is not yet known.
     pub fn full_size(&self) -> Option<bool> {
         self.full_size
     }
 
-    /// Whether the search has ended: nothing larger gets through.
+    /// Returns `true` if the path is alive and the MTU search has finished.
     pub fn settled(&self) -> bool {
         self.alive && self.search.is_none()
     }
 
-    /// Takes the answer to a probe.
-    pub fn handle_answer(&mut self, seq: u64, now: Instant) {
+    /// Handles a probe reply.
+    pub fn handle_reply(&mut self, seq: u64, now: Instant) {
         let in_time = self.in_flight.remove(&seq);
         let Some(probe) = in_time.or_else(|| self.late.remove(&seq)) else {
             return;
@@ -150,7 +155,7 @@ impl Prober {
         if probe.size >= self.mtu {
             self.large_lost = 0;
         } else {
-            self.note_small_answered(probe.sent);
+            self.record_small_ack(probe.sent);
         }
         if probe.size > self.mtu {
             self.mtu = probe.size;
@@ -164,25 +169,26 @@ impl Prober {
                 self.begin_search();
             }
         }
-        self.heard(probe.sent, now);
+        self.record_ack(probe.sent, now);
         self.check_search(now);
     }
 
-    /// Takes note that this host's own device does not take a probe of this size.
+    /// Handles a probe that could not be sent because it exceeds the local device's MTU.
     pub fn handle_too_large(&mut self, seq: u64, now: Instant) {
         let Some(probe) = self.in_flight.get(&seq).copied() else {
             return;
         };
-        // Less is never tried: to a device that does not take this much, the path is lost.
-        if probe.size <= BASE {
+        // There is no smaller size to fall back to. Let the probe time out, so the path goes down.
+        if probe.size <= BASE_PLPMTU {
             return;
         }
         self.in_flight.remove(&seq);
-        self.note_too_large(probe.size);
-        // The answer to a large one from before the device came to take less proves no more than that of a small one.
+        self.record_too_large(probe.size);
+        // Large probes sent before the device MTU shrank may still be acknowledged. Treat them as
+        // small ones, so that they do not raise the MTU again.
         let before = self.in_flight.values_mut().chain(self.late.values_mut());
         for earlier in before.filter(|earlier| earlier.size >= probe.size) {
-            earlier.size = BASE;
+            earlier.size = BASE_PLPMTU;
         }
         if probe.size <= self.mtu {
             self.shrink(now);
@@ -195,13 +201,15 @@ impl Prober {
         }
     }
 
-    /// Finds out whether what is known of the path still holds. [`poll_transmit`](Self::poll_transmit) has the probes.
-    pub fn ask(&mut self, now: Instant) {
-        // While answers are missing, one round follows the other: more at a time would count as more that are lost.
-        let is_asked = self.silent_rounds > 0 && !self.in_flight.is_empty();
-        self.asked |= !is_asked && self.in_flight.len() < MAX_HURRIED;
-        let recent = |at: Instant| now.saturating_duration_since(at) < RECENT;
-        if now >= self.raise_at && self.answered.is_some_and(recent) {
+    /// Schedules a round of probes to confirm the path's liveness and MTU. Call
+    /// [`poll_transmit`](Self::poll_transmit) afterwards.
+    pub fn verify(&mut self, now: Instant) {
+        // While replies are missing, run one round at a time. Overlapping rounds would inflate the
+        // loss count.
+        let round_in_progress = self.silent_rounds > 0 && !self.in_flight.is_empty();
+        self.round_due |= !round_in_progress && self.in_flight.len() < MAX_IN_FLIGHT;
+        let recent = |at: Instant| now.saturating_duration_since(at) < RECENT_ACK_WINDOW;
+        if now >= self.raise_at && self.last_acked.is_some_and(recent) {
             self.raise_at = now + RAISE_INTERVAL;
             self.too_large = self.max + 1;
             if self.alive && self.search.is_none() {
@@ -210,57 +218,60 @@ impl Prober {
         }
     }
 
-    /// Notes that something else than a probe of this prober was not answered: finds out whether the path is lost,
-    /// and counts that as the first round without an answer.
+    /// Reports that some other packet on this path got no reply. Counts that as the first silent
+    /// round and starts verifying the path.
     pub fn handle_silence(&mut self, now: Instant) {
         self.silent_rounds = self.silent_rounds.max(1);
-        self.ask(now);
+        self.verify(now);
     }
 
-    /// Counts what is lost and begins what is due.
+    /// Runs loss detection and schedules any follow-up probes.
     pub fn handle_timeout(&mut self, now: Instant) {
         let timeout = self.timeout();
         let lost = |probe: &InFlight| now.saturating_duration_since(probe.sent) >= timeout;
-        let gone: Vec<(u64, InFlight)> = self
+        let expired: Vec<(u64, InFlight)> = self
             .in_flight
             .iter()
             .filter(|(_, probe)| lost(probe))
             .map(|(seq, probe)| (*seq, *probe))
             .collect();
         let mut small_lost = false;
-        self.late
-            .retain(|_, probe| now.saturating_duration_since(probe.sent) < timeout + LATE);
-        for (seq, probe) in gone {
+        self.late.retain(|_, probe| {
+            now.saturating_duration_since(probe.sent) < timeout + LATE_REPLY_WINDOW
+        });
+        for (seq, probe) in expired {
             self.in_flight.remove(&seq);
             self.late.insert(seq, probe);
             if self
                 .search
                 .is_some_and(|search| search.waiting == Some(seq))
             {
-                // Whether it is lost, or all answers are late, the next round shows.
-                self.asked = true;
+                // The next round will show whether this probe was lost or all replies are delayed.
+                self.round_due = true;
                 continue;
             }
-            self.large_lost += u32::from(probe.small_answered);
+            self.large_lost += u32::from(probe.small_acked);
             small_lost = true;
         }
         self.check_search(now);
         if small_lost {
             self.silent_rounds = self.silent_rounds.saturating_add(1);
-            // The last round follows when the path is taken for dead: the other host may only have been busy.
-            self.asked |= self.alive;
+            // This also schedules one more round as the path is declared dead, in case the peer was
+            // only busy.
+            self.round_due |= self.alive;
         }
-        if self.alive && self.silent_rounds >= DEAD_AFTER {
+        if self.alive && self.silent_rounds >= MAX_SILENT_ROUNDS {
             self.alive = false;
-            self.answered_since = None;
+            self.alive_since = None;
             self.search = None;
-        } else if self.large_lost >= SHRINK_AFTER {
-            self.note_too_large(self.mtu);
+        } else if self.large_lost >= BLACK_HOLE_THRESHOLD {
+            self.record_too_large(self.mtu);
             self.shrink(now);
         }
     }
 
-    /// The next probe to send. Ask after every other call until there is none.
+    /// Returns the next probe to send. After any other mutating call, call this until it returns
+    /// `None`.
     #[must_use]
     pub fn poll_transmit(&mut self, now: Instant) -> Option<ProbeRequest> {
         if let Some(search) = &mut self.search
@@ -271,44 +282,45 @@ impl Prober {
             let size = search.size;
             return Some(self.send(size, now));
         }
-        if !self.asked {
+        if !self.round_due {
             return None;
         }
-        // A round is one probe of the known size, and a small one when answers are missing.
+        // A round is one MTU-sized probe, plus a small one if replies have been missing.
         let begun = self
             .in_flight
             .values()
             .any(|probe| probe.sent == now && probe.size == self.mtu);
         if !begun {
-            self.asked = self.silent_rounds > 0 || self.large_lost > 0;
+            self.round_due = self.silent_rounds > 0 || self.large_lost > 0;
             return Some(self.send(self.mtu, now));
         }
-        self.asked = false;
-        (self.mtu > BASE).then(|| self.send(BASE, now))
+        self.round_due = false;
+        (self.mtu > BASE_PLPMTU).then(|| self.send(BASE_PLPMTU, now))
     }
 
-    /// When [`handle_timeout`](Self::handle_timeout) is due; `None` while the path is to be asked next.
+    /// Returns the deadline for [`handle_timeout`](Self::handle_timeout), or `None` if no probe is
+    /// in flight.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<Instant> {
-        let sent = self.in_flight.values().map(|probe| probe.sent);
-        Some(sent.min()? + self.timeout())
+        let oldest = self.in_flight.values().map(|probe| probe.sent).min()?;
+        Some(oldest + self.timeout())
     }
 
-    fn heard(&mut self, sent: Instant, now: Instant) {
+    fn record_ack(&mut self, sent: Instant, now: Instant) {
         self.rtt = Some(now.saturating_duration_since(sent));
-        self.answered = self.answered.max(Some(sent));
+        self.last_acked = self.last_acked.max(Some(sent));
         self.silent_rounds = 0;
         if !self.alive {
             self.alive = true;
-            self.answered_since = Some(now);
+            self.alive_since = Some(now);
             self.begin_search();
         }
     }
 
     fn timeout(&self) -> Duration {
         let rtt = self.rtt.unwrap_or_default();
-        let [least, most] = TIMEOUT;
-        (rtt * 2).clamp(least, most)
+        let [min, max] = TIMEOUT_BOUNDS;
+        (rtt * 2).clamp(min, max)
     }
 
     fn send(&mut self, size: u16, now: Instant) -> ProbeRequest {
@@ -317,36 +329,38 @@ impl Prober {
         let probe = InFlight {
             size,
             sent: now,
-            small_answered: false,
+            small_acked: false,
         };
         self.in_flight.insert(seq, probe);
         ProbeRequest { seq, size }
     }
 
-    /// Only what gets lost beside a small one that does not proves that large ones are lost.
-    fn note_small_answered(&mut self, sent: Instant) {
+    /// Records a reply to a small probe. A lost large probe only indicates an MTU problem if the
+    /// small probe of the same round got through.
+    fn record_small_ack(&mut self, sent: Instant) {
         let mtu = self.mtu;
-        let beside = |probe: &InFlight| probe.sent == sent && probe.size == mtu;
-        if let Some(large) = self.in_flight.values_mut().find(|probe| beside(probe)) {
-            large.small_answered = true;
-        } else if self.late.values().any(beside) {
+        let same_round = |probe: &InFlight| probe.sent == sent && probe.size == mtu;
+        if let Some(large) = self.in_flight.values_mut().find(|probe| same_round(probe)) {
+            large.small_acked = true;
+        } else if self.late.values().any(same_round) {
             self.large_lost += 1;
         }
     }
 
-    fn note_too_large(&mut self, size: u16) {
+    fn record_too_large(&mut self, size: u16) {
         self.too_large = self.too_large.min(size);
         self.full_size = Some(false);
     }
 
     fn shrink(&mut self, now: Instant) {
-        self.mtu = BASE;
+        self.mtu = BASE_PLPMTU;
         self.large_lost = 0;
         self.raise_at = now + RAISE_INTERVAL;
         self.begin_search();
     }
 
-    /// Tries again, or another size, when the probe of the search is lost: when one that was sent later was answered.
+    /// Retries or moves on to another size if the search probe was lost. It counts as lost once it
+    /// has timed out and a later probe has been acknowledged.
     fn check_search(&mut self, now: Instant) {
         let Some(search) = &mut self.search else {
             return;
@@ -354,14 +368,14 @@ impl Prober {
         let Some(seq) = search.waiting else {
             return;
         };
-        let unclear = |probe: &InFlight| self.answered <= Some(probe.sent);
-        if self.in_flight.contains_key(&seq) || self.late.get(&seq).is_some_and(unclear) {
+        let unconfirmed = |probe: &InFlight| self.last_acked <= Some(probe.sent);
+        if self.in_flight.contains_key(&seq) || self.late.get(&seq).is_some_and(unconfirmed) {
             return;
         }
         search.waiting = None;
         if search.tries >= SEARCH_TRIES {
             let size = search.size;
-            self.note_too_large(size);
+            self.record_too_large(size);
             self.raise_at = now + RAISE_INTERVAL;
             self.begin_search();
         }
@@ -369,13 +383,13 @@ impl Prober {
 
     fn begin_search(&mut self) {
         let fits = |size: u16| self.mtu < size && size < self.too_large;
-        let likely = LIKELY.into_iter().chain([self.max]);
-        let mut likely = likely.filter(|&size| fits(size));
-        let likely = likely.next();
-        let room = self.too_large.saturating_sub(self.mtu);
-        let middle = self.mtu + room / 2;
-        let worth = room > PRECISION;
-        let size = likely.or(worth.then_some(middle));
+        let common = COMMON_SIZES
+            .into_iter()
+            .chain([self.max])
+            .find(|&size| fits(size));
+        let gap = self.too_large.saturating_sub(self.mtu);
+        let middle = self.mtu + gap / 2;
+        let size = common.or((gap > SEARCH_PRECISION).then_some(middle));
         self.search = size.map(|size| Search {
             size,
             tries: 0,
@@ -390,67 +404,69 @@ mod tests {
 
     use super::*;
 
-    struct Path {
+    struct SimulatedPath {
         prober: Prober,
         now: Instant,
-        /// The largest datagram that gets through; 0 for a cut line.
+        /// Actual path MTU, or 0 if the link is down.
         limit: u16,
-        /// The largest that this host's device takes.
+        /// MTU of the local device.
         device: u16,
         delay: Duration,
-        /// How often the path is asked, and when it is asked next.
+        /// Interval between verifications.
         interval: Duration,
-        ask_at: Instant,
-        /// Until when the other host has no time to answer.
+        verify_at: Instant,
+        /// The peer delays all replies until this time.
         stalled: Instant,
-        answers: BTreeMap<(Instant, u64), ()>,
+        replies: BTreeMap<(Instant, u64), ()>,
     }
 
-    impl Path {
+    impl SimulatedPath {
         fn new(limit: u16, device: u16) -> Self {
             let now = Instant::now();
             Self {
-                prober: Prober::new(0, MAX, now),
+                prober: Prober::new(0, MAX_PLPMTU, now),
                 now,
                 limit,
                 device,
                 delay: Duration::from_millis(20),
                 interval: Duration::from_secs(1),
-                ask_at: now + Duration::from_secs(1),
+                verify_at: now + Duration::from_secs(1),
                 stalled: now,
-                answers: BTreeMap::new(),
+                replies: BTreeMap::new(),
             }
         }
 
         fn run(&mut self, duration: Duration) {
             let end = self.now + duration;
             while self.now < end {
-                if self.ask_at <= self.now {
-                    self.ask_at = self.now + self.interval;
-                    self.prober.ask(self.now);
+                if self.verify_at <= self.now {
+                    self.verify_at = self.now + self.interval;
+                    self.prober.verify(self.now);
                 }
                 self.prober.handle_timeout(self.now);
                 let mut sent = 0;
                 while let Some(probe) = self.prober.poll_transmit(self.now) {
                     sent += 1;
-                    assert!(sent < 30, "probes without end");
+                    assert!(sent < 30, "unbounded probe loop");
                     if probe.size > self.device {
                         self.prober.handle_too_large(probe.seq, self.now);
                     } else if probe.size <= self.limit {
-                        let answered = self.now.max(self.stalled) + self.delay;
-                        self.answers.insert((answered, probe.seq), ());
+                        let reply_at = self.now.max(self.stalled) + self.delay;
+                        self.replies.insert((reply_at, probe.seq), ());
                     }
                 }
                 let timeout = self.prober.poll_timeout();
-                let answer = self.answers.keys().next().map(|(at, _)| *at);
-                let next = [timeout, answer].into_iter().flatten();
-                let next = next.fold(self.ask_at, Instant::min);
+                let reply = self.replies.keys().next().map(|(at, _)| *at);
+                let next = [timeout, reply]
+                    .into_iter()
+                    .flatten()
+                    .fold(self.verify_at, Instant::min);
                 self.now = next.min(end).max(self.now + Duration::from_micros(1));
-                while let Some((&(at, seq), ())) = self.answers.first_key_value()
+                while let Some((&(at, seq), ())) = self.replies.first_key_value()
                     && at <= self.now
                 {
-                    self.answers.remove(&(at, seq));
-                    self.prober.handle_answer(seq, self.now);
+                    self.replies.remove(&(at, seq));
+                    self.prober.handle_reply(seq, self.now);
                 }
             }
         }
@@ -458,24 +474,24 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_search_finds_what_gets_through(limit in BASE..=MAX, device in BASE..=MAX) {
-            let mut path = Path::new(limit, device);
+        fn search_finds_the_path_mtu(limit in BASE_PLPMTU..=MAX_PLPMTU, device in BASE_PLPMTU..=MAX_PLPMTU) {
+            let mut path = SimulatedPath::new(limit, device);
             path.run(Duration::from_secs(40));
             prop_assert!(path.prober.alive() && path.prober.settled());
-            let truth = limit.min(device);
-            prop_assert!(path.prober.mtu() <= truth && path.prober.mtu() + PRECISION >= truth,
-                "found {} of {truth}", path.prober.mtu());
+            let actual = limit.min(device);
+            prop_assert!(path.prober.mtu() <= actual && path.prober.mtu() + SEARCH_PRECISION >= actual,
+                "found {} of {actual}", path.prober.mtu());
         }
 
         #[test]
-        fn a_host_without_time_to_answer_does_not_make_the_path_smaller(
+        fn stalled_peer_does_not_reduce_the_mtu(
             stalls in prop::collection::vec((0_u64..1500, 0_u64..1500, any::<bool>()), 1..20),
         ) {
-            let mut path = Path::new(1472, 1472);
+            let mut path = SimulatedPath::new(1472, 1472);
             path.run(Duration::from_millis(100));
             for (stall, pause, restarts) in stalls {
                 path.stalled = path.now + Duration::from_millis(stall);
-                // What comes while its daemon is not there is never answered.
+                // Probes that arrive while the peer's daemon is restarting are lost.
                 path.limit = if restarts { 0 } else { 1472 };
                 path.run(Duration::from_millis(stall));
                 path.limit = 1472;
@@ -489,15 +505,15 @@ mod tests {
     }
 
     #[test]
-    fn ethernet_is_found_within_a_moment() {
-        let mut path = Path::new(1472, 1472);
+    fn ethernet_mtu_is_found_quickly() {
+        let mut path = SimulatedPath::new(1472, 1472);
         path.run(Duration::from_millis(200));
         assert_eq!((path.prober.mtu(), path.prober.settled()), (1472, true));
     }
 
     #[test]
-    fn a_cut_line_is_noticed_within_four_seconds_and_its_return_within_two() {
-        let mut path = Path::new(1472, 1472);
+    fn detects_link_failure_within_four_seconds_and_recovery_within_two() {
+        let mut path = SimulatedPath::new(1472, 1472);
         path.run(Duration::from_secs(10));
         path.limit = 0;
         path.run(Duration::from_secs(4));
@@ -510,8 +526,8 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_is_rarely_asked_costs_one_probe_each_time_and_its_end_is_noticed_as_soon() {
-        let mut path = Path::new(1472, 1472);
+    fn infrequent_verification_costs_one_probe_and_still_detects_failure() {
+        let mut path = SimulatedPath::new(1472, 1472);
         path.run(Duration::from_secs(10));
         path.interval = Duration::from_secs(60);
         path.run(Duration::from_secs(1));
@@ -519,22 +535,22 @@ mod tests {
         path.run(Duration::from_secs(600));
         assert_eq!(path.prober.next_seq - before, 10);
         path.limit = 0;
-        path.ask_at = path.now;
+        path.verify_at = path.now;
         path.run(Duration::from_secs(2));
         assert!(!path.prober.alive());
     }
 
     #[test]
-    fn one_small_answer_after_silence_does_not_make_the_path_smaller() {
-        let mut path = Path::new(1472, 1472);
+    fn single_small_reply_after_an_outage_does_not_reduce_the_mtu() {
+        let mut path = SimulatedPath::new(1472, 1472);
         path.prober = Prober::new(0, 1472, path.now);
         path.run(Duration::from_secs(10));
         path.limit = 0;
         while path.prober.silent_rounds < 3 {
             path.run(Duration::from_millis(10));
         }
-        // Of the next pair, the large one still came too early.
-        path.limit = BASE;
+        // The link recovers between the large and the small probe of the next round.
+        path.limit = BASE_PLPMTU;
         path.run(Duration::from_millis(100));
         path.limit = 1472;
         path.run(Duration::from_secs(2));
@@ -544,8 +560,8 @@ mod tests {
     }
 
     #[test]
-    fn a_size_of_interest_is_tried_exactly() {
-        let mut path = Path::new(1402, 9000);
+    fn maximum_size_is_probed_exactly() {
+        let mut path = SimulatedPath::new(1402, 9000);
         path.prober = Prober::new(0, 1402, path.now);
         path.run(Duration::from_millis(200));
         assert_eq!(path.prober.full_size(), Some(true));
@@ -556,8 +572,8 @@ mod tests {
     }
 
     #[test]
-    fn a_path_that_shrinks_is_followed_within_three_seconds() {
-        let mut path = Path::new(1472, 1472);
+    fn detects_mtu_reduction_within_three_seconds() {
+        let mut path = SimulatedPath::new(1472, 1472);
         path.run(Duration::from_secs(10));
         path.limit = 1300;
         path.run(Duration::from_secs(3));
@@ -571,27 +587,27 @@ mod tests {
     }
 
     #[test]
-    fn questions_without_end_do_not_lead_to_probes_without_end() {
+    fn repeated_verification_is_bounded() {
         let now = Instant::now();
-        let mut prober = Prober::new(0, MAX, now);
+        let mut prober = Prober::new(0, MAX_PLPMTU, now);
         for after in 0..100 {
             let now = now + Duration::from_millis(after);
-            prober.ask(now);
+            prober.verify(now);
             while prober.poll_transmit(now).is_some() {}
         }
         let sent = prober.in_flight.len();
-        assert_eq!(sent, MAX_HURRIED);
+        assert_eq!(sent, MAX_IN_FLIGHT);
     }
 
     #[test]
-    fn a_path_slower_than_the_wait_for_an_answer_works() {
-        let mut path = Path::new(1472, 1472);
+    fn path_with_rtt_above_the_timeout_stays_alive() {
+        let mut path = SimulatedPath::new(1472, 1472);
         path.delay = Duration::from_millis(700);
         path.run(Duration::from_secs(10));
         assert!(path.prober.alive() && path.prober.settled());
         assert_eq!(path.prober.mtu(), 1472);
-        // It was fast, and a queue fills.
-        let mut path = Path::new(1472, 1472);
+        // A fast path becomes slow as a queue fills up.
+        let mut path = SimulatedPath::new(1472, 1472);
         path.run(Duration::from_secs(10));
         path.delay = Duration::from_millis(700);
         for _ in 0..20 {
@@ -601,17 +617,17 @@ mod tests {
     }
 
     #[test]
-    fn an_answer_from_before_the_device_shrank_does_not_count() {
-        let mut path = Path::new(1472, 1472);
+    fn reply_from_before_a_device_mtu_reduction_is_ignored() {
+        let mut path = SimulatedPath::new(1472, 1472);
         path.run(Duration::from_secs(10));
-        // One is under way for as long as it takes to find out.
-        path.prober.ask(path.now);
+        // Keep one probe in flight until the reduction has been detected.
+        path.prober.verify(path.now);
         let before = path.prober.poll_transmit(path.now).unwrap();
         path.now += Duration::from_micros(1);
         path.device = 1272;
-        path.prober.ask(path.now);
+        path.prober.verify(path.now);
         path.run(Duration::from_micros(10));
-        path.prober.handle_answer(before.seq, path.now);
+        path.prober.handle_reply(before.seq, path.now);
         path.run(Duration::from_secs(1));
         assert!(path.prober.alive());
         assert!(
@@ -622,26 +638,26 @@ mod tests {
     }
 
     #[test]
-    fn a_device_that_does_not_even_take_the_smallest_loses_the_path() {
+    fn device_mtu_below_the_base_size_kills_the_path() {
         for lost_before in [false, true] {
-            let mut path = Path::new(1472, 1472);
+            let mut path = SimulatedPath::new(1472, 1472);
             path.run(Duration::from_secs(10));
             if lost_before {
                 path.limit = 0;
                 path.run(Duration::from_millis(1500));
             }
-            path.device = BASE - 1;
+            path.device = BASE_PLPMTU - 1;
             path.run(Duration::from_secs(5));
             assert!(!path.prober.alive());
         }
     }
 
     #[test]
-    fn a_device_that_shrinks_is_followed_at_once() {
-        let mut path = Path::new(1472, 1472);
+    fn device_mtu_reduction_is_detected_immediately() {
+        let mut path = SimulatedPath::new(1472, 1472);
         path.run(Duration::from_secs(10));
         path.device = 1372;
-        path.prober.ask(path.now);
+        path.prober.verify(path.now);
         path.run(Duration::from_millis(100));
         assert!(path.prober.mtu() <= 1372);
     }

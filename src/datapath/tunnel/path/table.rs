@@ -1,7 +1,7 @@
-//! What the datapath's threads look things up in.
+//! The lookup table of the sender and receiver threads.
 //!
-//! A table is never changed: the control thread makes a new one, and each datapath thread takes
-//! it up before its next batch. Looking something up takes no lock.
+//! Tables are immutable snapshots, in the style of read-copy-update. The control thread publishes a
+//! new table, and each reader switches to it before its next batch. Lookups take no lock.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
@@ -20,26 +20,28 @@ use crate::linux::tap::Tap;
 use crate::lock::Mutex;
 use crate::types::{PeerId, Vni};
 
-/// A peer's place in [`Table::peers`].
+/// Index of a peer in [`Table::peers`].
 pub(crate) type Slot = usize;
 
-/// Everything that a frame or a packet may need. What it has about the peers is shared with the next table if only a
-/// segment changes, as one does with each container that starts elsewhere.
+/// The segments, peers and keys needed to forward packets.
+///
+/// The peer data is reference-counted, so that it need not be copied when only a segment changes.
+/// That happens whenever a container starts on another host.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Table {
     pub(crate) segments: Vec<Segment>,
     pub(crate) vnis: HashMap<u32, usize>,
-    /// The index in `segments` of each TAP device's descriptor.
+    /// Maps a TAP file descriptor to its index in `segments`.
     pub(crate) taps: HashMap<RawFd, usize>,
     pub(crate) peers: Arc<[PeerEntry]>,
     pub(crate) slots: Arc<HashMap<PeerId, Slot>>,
     pub(crate) receive: Arc<HashMap<u32, ReceiveEntry>>,
-    /// The addresses from which packets are accepted that are to be passed on.
+    /// Source addresses from which packets are accepted for relaying.
     pub(crate) sources: Arc<HashSet<SocketAddr>>,
 }
 
 impl Table {
-    /// The same table with these segments.
+    /// Returns a copy of the table with its segments replaced.
     pub(crate) fn with_segments(&self, segments: Vec<Segment>) -> Self {
         let numbered = || segments.iter().zip(0..);
         Self {
@@ -52,7 +54,8 @@ impl Table {
         }
     }
 
-    /// The same table with these peers, and with those of the keys that are theirs.
+    /// Returns a copy of the table with its peers and receive keys replaced. Keys of unknown peers
+    /// are omitted.
     pub(crate) fn with_peers(
         &self,
         peers: Arc<[PeerEntry]>,
@@ -89,13 +92,13 @@ pub(crate) struct Segment {
     pub(crate) forwarding: Forwarding,
 }
 
-/// A peer in the table.
+/// Forwarding state for one peer.
 #[derive(Debug, Clone)]
 pub(crate) struct PeerEntry {
     pub(crate) id: PeerId,
     pub(crate) send: Option<Arc<SendKey>>,
     pub(crate) address: Option<SocketAddr>,
-    /// The local address of the TCP stream that carries datagrams, if there is one.
+    /// Local address that stands in for the peer if it is reachable over TCP.
     pub(crate) stream: Option<SocketAddr>,
     pub(crate) path: Option<Path>,
     pub(crate) state: PathState,
@@ -103,7 +106,7 @@ pub(crate) struct PeerEntry {
 }
 
 impl PeerEntry {
-    /// A peer of which nothing is known.
+    /// Creates an entry with no keys and no path.
     pub(crate) fn new(id: PeerId) -> Self {
         Self {
             id,
@@ -117,50 +120,50 @@ impl PeerEntry {
     }
 }
 
-/// The path of packets to a peer.
+/// The selected path to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Path {
-    /// Where datagrams go: to the peer, or to the next on the way to it.
+    /// Address of the peer or of the relay.
     pub(crate) to: SocketAddr,
-    /// What precedes each packet, if another peer passes it on.
+    /// Header to prepend to each packet on a relayed path.
     pub(crate) relay: Option<RelayHeader>,
-    /// Bytes of UDP payload that get through.
+    /// Path MTU, in bytes of UDP payload.
     pub(crate) mtu: u16,
-    /// Whether `mtu` is final: larger datagrams are known not to get through.
+    /// Whether MTU discovery has finished, so that larger datagrams are known not to fit.
     pub(crate) settled: bool,
 }
 
 impl Path {
-    /// Bytes before the sealed packet.
+    /// Returns the number of bytes that precede the sealed packet.
     pub(crate) fn prefix(&self) -> usize {
         self.relay.map_or(0, |_| RELAY_HEADER)
     }
 
-    /// Bytes of frame that one packet takes.
+    /// Returns the maximum number of frame bytes per packet.
     pub(crate) fn capacity(&self) -> usize {
         usize::from(self.mtu).saturating_sub(self.prefix() + OVERHEAD)
     }
 }
 
-/// One key that packets may be opened with.
+/// A receive key and the peer that it belongs to.
 #[derive(Debug, Clone)]
 pub(crate) struct ReceiveEntry {
     pub(crate) key: Arc<ReceiveKey>,
     pub(crate) slot: Slot,
 }
 
-/// What the threads share: the latest table, and whether they are to go on.
+/// The latest table and the shutdown flag, shared by all tunnel threads.
 #[derive(Debug)]
 pub(crate) struct Shared {
     generation: AtomicU64,
     table: Mutex<Arc<Table>>,
     stop: AtomicBool,
-    /// For each reader what wakes it, because there is a new table or the tunnel ends.
+    /// One eventfd per reader, signalled on a new table and on shutdown.
     wake: [EventFd; 2],
 }
 
 impl Shared {
-    /// Makes an empty table.
+    /// Creates the shared state with an empty table.
     pub(crate) fn new() -> nix::Result<Self> {
         let wake = || EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC);
         Ok(Self {
@@ -178,7 +181,7 @@ impl Shared {
         self.wake();
     }
 
-    /// Has the readers' threads end.
+    /// Signals the reader threads to exit.
     pub(crate) fn stop(&self) {
         self.stop.store(true, Ordering::Relaxed);
         self.wake();
@@ -186,7 +189,7 @@ impl Shared {
 
     fn wake(&self) {
         for reader in &self.wake {
-            // It fails only where a reader has been woken 2^64 times and has not noticed.
+            // Fails only if 2^64 wakeups are pending.
             let _ = reader.write(1);
         }
     }
@@ -197,18 +200,18 @@ impl Shared {
     }
 }
 
-/// A thread's copy of the table.
+/// A thread's snapshot of the table.
 #[derive(Debug)]
 pub(crate) struct Reader {
     shared: Arc<Shared>,
-    /// Which of the readers this is.
+    /// Index of this reader's eventfd in `Shared::wake`.
     number: usize,
     generation: u64,
     table: Arc<Table>,
 }
 
 impl Reader {
-    /// Makes the readers, which have the latest table.
+    /// Creates the readers for the sender and receiver threads.
     pub(crate) fn all(shared: &Arc<Shared>) -> [Self; 2] {
         [0, 1].map(|number| Self {
             number,
@@ -218,17 +221,18 @@ impl Reader {
         })
     }
 
-    /// Whether the thread is to end.
+    /// Returns `true` if the thread should exit.
     pub(crate) fn is_stopped(&self) -> bool {
         self.shared.stop.load(Ordering::Relaxed)
     }
 
-    /// What can be read when there is a new table, or the thread is to end. It is to be read then.
+    /// Returns the eventfd that signals a new table or shutdown. The caller must read it to clear
+    /// the signal.
     pub(crate) fn wake(&self) -> &EventFd {
         &self.shared.wake[self.number]
     }
 
-    /// Takes up the latest table; returns whether it is another.
+    /// Switches to the latest table. Returns `true` if the snapshot changed.
     pub(crate) fn refresh(&mut self) -> bool {
         if self.is_latest() {
             return false;
@@ -238,12 +242,12 @@ impl Reader {
         true
     }
 
-    /// Whether there is no later table than the one taken up last.
+    /// Returns `true` if no newer table has been published.
     pub(crate) fn is_latest(&self) -> bool {
         self.shared.generation.load(Ordering::Acquire) == self.generation
     }
 
-    /// The table taken up last.
+    /// Returns the current snapshot.
     pub(crate) fn table(&self) -> Arc<Table> {
         self.table.clone()
     }

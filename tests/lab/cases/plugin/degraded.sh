@@ -37,7 +37,7 @@ run 2 c2 web
 there=$(address 2 c2 web)
 wait_for 30 reaches 1 c1 "$there"
 wait_for 30 goes_by 1 2 tunnel
-assert_contains "$(weave 1 status)" 'has UDP port 6784'
+assert_contains "$(weave 1 status)" 'is using UDP port 6784'
 # Status no longer shows problems that have ended.
 on 1 pkill -x socat
 nothing_said() { ! weave 1 status | grep -e 'UDP port 6784' -e 'cannot set up'; }

@@ -1,4 +1,4 @@
-//! The TAPs in which the sending thread waits for frames.
+//! The epoll set with which the sender thread waits for frames.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
@@ -7,17 +7,17 @@ use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTime
 
 use crate::linux::tap::Tap;
 
-/// Descriptors reported in one turn.
-const READY: usize = 64;
+/// Maximum number of events returned by one wait.
+const MAX_EVENTS: usize = 64;
 
-/// What one thread waits for and another can keep from it for a moment.
+/// An epoll set of TAP devices, in which another thread can temporarily pause individual devices.
 #[derive(Debug)]
-pub(crate) struct Watch {
+pub(crate) struct TapPoller {
     epoll: Epoll,
 }
 
-impl Watch {
-    /// Waits for what wakes the thread, and for no TAP yet.
+impl TapPoller {
+    /// Creates a set that contains only the wakeup descriptor.
     pub(crate) fn new(wake: impl AsFd) -> io::Result<Self> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         let event = event(EpollFlags::EPOLLIN, wake.as_fd().as_raw_fd());
@@ -25,38 +25,38 @@ impl Watch {
         Ok(Self { epoll })
     }
 
-    /// Waits; puts the descriptors that have something into `ready`.
+    /// Blocks until at least one descriptor is readable, and stores those descriptors in `ready`.
     pub(crate) fn wait(&self, ready: &mut Vec<RawFd>) {
         ready.clear();
-        let mut events = [EpollEvent::empty(); READY];
-        // Of an open descriptor and room for events, a signal can interrupt the wait, and nothing else.
+        let mut events = [EpollEvent::empty(); MAX_EVENTS];
+        // With a valid descriptor and buffer, the only possible error is `EINTR`.
         let count = self.epoll.wait(&mut events, EpollTimeout::NONE);
         let descriptors = events[..count.unwrap_or(0)].iter().map(EpollEvent::data);
         ready.extend(descriptors.filter_map(|data| RawFd::try_from(data).ok()));
     }
 
-    /// Waits for this TAP, too.
+    /// Adds a TAP to the set.
     pub(crate) fn add(&self, tap: &Tap) {
         if let Err(errno) = self.epoll.add(tap, readable(tap)) {
             tracing::warn!(tap = tap.name(), %errno, "cannot watch a TAP device");
         }
     }
 
-    /// Waits for this TAP no more.
+    /// Removes a TAP from the set.
     pub(crate) fn remove(&self, tap: &Tap) {
-        // It may have been removed already because its device was gone.
+        // The TAP may have been removed already when its device disappeared.
         let _ = self.epoll.delete(tap);
     }
 
-    /// Does not wait for this TAP until [`resume`](Self::resume), because the caller will read what
-    /// is there itself: to wake a thread that nobody needs costs some 30 µs on a virtual machine.
+    /// Suppresses events for a TAP until [`resume`](Self::resume), while the caller reads it
+    /// itself. A needless wakeup costs about 30 µs on a virtual machine.
     pub(crate) fn pause(&self, tap: &Tap) {
         let mut nothing = event(EpollFlags::empty(), tap.descriptor());
-        // A TAP that is not waited for needs no pause.
+        // Fails if the TAP is not in the set, in which case there is nothing to pause.
         let _ = self.epoll.modify(tap, &mut nothing);
     }
 
-    /// Waits for this TAP again. What is still there is reported now.
+    /// Re-enables events for a TAP. Any frames still queued are reported immediately.
     pub(crate) fn resume(&self, tap: &Tap) {
         let _ = self.epoll.modify(tap, &mut readable(tap));
     }
