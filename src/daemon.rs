@@ -3,7 +3,9 @@
 mod addresses;
 mod control;
 mod dns;
+mod dns_reachability;
 mod firewall;
+mod firewall_commands;
 mod follow;
 mod front;
 mod last_answer;
@@ -28,6 +30,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use self::dns_reachability::DnsReachability;
 use self::firewall::Firewall;
 use self::front::Front;
 use crate::attach::{self, Attachments};
@@ -241,7 +244,21 @@ async fn build(
 fn serve_status(daemon: &Arc<Daemon>, tasks: &mut Tasks) {
     let warnings = || daemon.front.warnings.clone();
     let path = daemon.front.paths.control_socket();
-    tasks.spawn(socket::serve(path, Arc::clone(daemon), warnings()));
+    let control = socket::serve(path, Arc::clone(daemon), warnings());
+    let reachability = daemon.dns.clone().map(|dns| DnsReachability {
+        dns,
+        engine: daemon.front.engine.clone(),
+        paths: daemon.front.paths.clone(),
+        warnings: warnings(),
+    });
+    tasks.spawn(async move {
+        let Some(reachability) = reachability else {
+            return control.await;
+        };
+        // `weave launch` prints the warnings as soon as the control socket answers.
+        reachability.first_check().await;
+        tokio::join!(control, reachability.run());
+    });
     if let Some(address) = daemon.front.settings.status_addr {
         tasks.spawn(http::serve(address, Arc::clone(daemon), warnings()));
     }

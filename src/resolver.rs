@@ -105,7 +105,8 @@ impl Resolver {
         })
     }
 
-    fn read(&self, file: &str) -> String {
+    /// Reads a file on the host. Returns an empty string if it cannot be read.
+    pub fn read(&self, file: &str) -> String {
         let bytes = fs::read(self.paths.of_operator(Path::new(file)));
         String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
     }

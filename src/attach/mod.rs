@@ -12,6 +12,7 @@ mod given_away;
 mod interface;
 mod keeper;
 mod record;
+mod runtime;
 mod wrong_subnet;
 
 use std::collections::BTreeSet;
@@ -204,6 +205,12 @@ impl Shared {
         let container = self.container(name).await?;
         if let Some(reason) = shares_network(name, &container.host_config.network_mode) {
             return Err(refused(reason));
+        }
+        if runtime::is_gvisor(&container) {
+            return Err(refused(format!(
+                "cannot attach container {name}: it runs under gVisor, which ignores interfaces \
+                 added after the start; start it with `--network` instead"
+            )));
         }
         let sandbox = container.network_settings.sandbox_key;
         if !container.state.running || sandbox.is_empty() {

@@ -5,6 +5,7 @@ use std::path::Path;
 
 use crate::config::Paths;
 use crate::docker::engine::{Engine, EngineError, Plugin};
+use crate::linux::dockerd_mounts;
 
 /// The plugin's manifest.
 const MANIFEST: &str = include_str!("../../config.json");
@@ -55,7 +56,8 @@ pub(super) async fn is_in(
     paths: &Paths,
 ) -> Result<bool, EngineError> {
     let data_root = engine.info().await?.docker_root_dir;
-    let plugins = paths.of_operator(Path::new(&data_root)).join("plugins");
+    let plugins =
+        dockerd_mounts::resolve(&paths.of_operator(Path::new(&data_root))).join("plugins");
     let there = fs::read(plugins.join(&plugin.id).join("rootfs/weave"));
     Ok(there.is_ok_and(|there| there == program))
 }

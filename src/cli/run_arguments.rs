@@ -54,6 +54,7 @@ impl RunArguments {
             ));
         }
         let mut words = vec![format!("--dns={}", address.ip())];
+        words.extend(dns.fallbacks.iter().map(|server| format!("--dns={server}")));
         let hostname = match (&self.hostname, &self.name) {
             (Some(hostname), _) => Some(hostname.clone()),
             (None, Some(name)) => Some(format!("{name}.{}", dns.domain)),
@@ -97,25 +98,26 @@ mod tests {
     fn docker_is_told_server_host_name_and_search_domain() {
         assert_eq!(
             words(|_| ()),
-            "--dns=172.17.0.1 --dns-search=weave.local --dns-option=ndots:1"
+            "--dns=172.17.0.1 --dns=192.0.2.53 --dns-search=weave.local --dns-option=ndots:1"
         );
         assert_eq!(
             words(|a| a.name = Some("foo".to_owned())),
-            "--dns=172.17.0.1 --hostname=foo --domainname=weave.local --dns-search=weave.local \
-             --dns-option=ndots:1"
+            "--dns=172.17.0.1 --dns=192.0.2.53 --hostname=foo --domainname=weave.local \
+             --dns-search=weave.local --dns-option=ndots:1"
         );
         assert_eq!(
             words(|a| a.hostname = Some("foo.sub.weave.local".to_owned())),
-            "--dns=172.17.0.1 --hostname=foo --domainname=sub.weave.local \
+            "--dns=172.17.0.1 --dns=192.0.2.53 --hostname=foo --domainname=sub.weave.local \
              --dns-search=sub.weave.local --dns-search=weave.local --dns-option=ndots:1"
         );
         assert_eq!(
             words(|a| a.hostname = Some("foo.x.y".to_owned())),
-            "--dns=172.17.0.1 --hostname=foo.x.y --dns-search=weave.local --dns-option=ndots:1"
+            "--dns=172.17.0.1 --dns=192.0.2.53 --hostname=foo.x.y --dns-search=weave.local \
+             --dns-option=ndots:1"
         );
         assert_eq!(
             words(|a| a.dns_search = vec!["x.y".to_owned()]),
-            "--dns=172.17.0.1 --dns-search=x.y --dns-option=ndots:1"
+            "--dns=172.17.0.1 --dns=192.0.2.53 --dns-search=x.y --dns-option=ndots:1"
         );
         let mut report = examples::report();
         report.dns = None;

@@ -28,7 +28,7 @@ pub use self::password::PasswordState;
 pub use self::paths::{HOST_ROOT_VARIABLE, Paths};
 pub use self::peers::{Host, PeerAddress};
 pub use self::ports::Port;
-pub use self::proxy::ProxyAddress;
+pub use self::proxy::{DEDICATED_PROXY_SOCKET, ProxyAddress};
 pub use self::settings::{InForce, ON_AFTER_LAUNCH, Settings, flags_help};
 pub use self::tls::{TlsFiles, TlsSource};
 pub use self::told::Told;

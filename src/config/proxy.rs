@@ -13,6 +13,10 @@ const PORT: u16 = 12375;
 /// The socket of the proxy, which was Weave Net's.
 const SOCKET: &str = "/var/run/weave/weave.sock";
 
+/// A second name of the default socket, in a directory that containers can bind-mount. The
+/// directory holds nothing else and is never removed, not even by `weave reset`.
+pub const DEDICATED_PROXY_SOCKET: &str = "/var/run/weave-proxy/weave.sock";
+
 /// Where the proxy listens, written as in `DOCKER_HOST`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProxyAddress {
@@ -33,6 +37,13 @@ impl ProxyAddress {
     #[must_use]
     pub const fn is_tcp(&self) -> bool {
         matches!(self, Self::Tcp(_))
+    }
+
+    /// Whether both addresses are equal, given that `/var/run` is a symlink to `/run`.
+    #[must_use]
+    pub fn is_same(&self, other: &Self) -> bool {
+        let normalized = |address: &Self| address.to_string().replace("///var/run/", "///run/");
+        normalized(self) == normalized(other)
     }
 
     /// Where the proxy is to be for clients that reach Docker at this address: on its own port, on

@@ -480,6 +480,7 @@ pub(crate) mod examples {
             ttl: 1,
             listening: Ok("172.17.0.1:53".parse().unwrap()),
             upstreams: vec!["192.0.2.53:53".parse().unwrap()],
+            fallbacks: vec![[192, 0, 2, 53].into()],
             counters: DnsCounters {
                 by_type: BTreeMap::from([
                     ("A".to_owned(), outcomes(&[("found", 3), ("unknown", 1)])),

@@ -4,7 +4,8 @@ use std::sync::Arc;
 
 use super::{Daemon, addresses, dns, namesakes, peers_file, tasks};
 use crate::attach;
-use crate::docker::watch::{compatibility, leftovers, names, weave_network};
+use crate::docker::proxy::bind_mounts;
+use crate::docker::watch::{compatibility, leftovers, names, sandboxes, weave_network};
 use crate::task::Tasks;
 
 /// Starts all tasks that follow Docker.
@@ -32,6 +33,20 @@ pub(super) fn start(daemon: &Arc<Daemon>, tasks: &mut Tasks) {
     ));
     tasks.spawn(addresses::reconcile(this()));
     tasks.spawn(daemon.attachments.clone().collect_garbage());
+    tasks.spawn(sandboxes::watch(
+        engine(),
+        docker.containers.clone(),
+        daemon.networks.joined(),
+        front.paths.run(),
+        warnings(),
+    ));
+    tasks.spawn(bind_mounts::refresh(
+        settings.proxy_addresses(),
+        front.paths.clone(),
+        engine(),
+        docker.containers.clone(),
+        warnings(),
+    ));
     let attachments = daemon.attachments.clone();
     tasks.spawn(attachments.keep(docker.containers.clone()));
     if let Some(dns) = &daemon.dns {

@@ -7,6 +7,7 @@
 mod answer;
 mod askers;
 mod counters;
+mod fallback;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod host;
@@ -25,7 +26,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use rand::seq::SliceRandom;
 use thiserror::Error;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Notify, Semaphore, watch};
 
 use self::answer::Zone;
 use self::askers::Asker;
@@ -169,6 +170,8 @@ struct Shared {
     forwarded: Arc<Semaphore>,
     counters: Counters,
     listening: Mutex<Result<SocketAddr, String>>,
+    listening_changed: Notify,
+    fallbacks: Mutex<Vec<IpAddr>>,
     changes: watch::Sender<()>,
 }
 
@@ -200,6 +203,8 @@ impl Dns {
             forwarded: Arc::new(Semaphore::new(MAX_FORWARDED)),
             counters: Counters::default(),
             listening: Mutex::new(Err("not started".to_owned())),
+            listening_changed: Notify::new(),
+            fallbacks: Mutex::default(),
             changes: watch::channel(()).0,
         };
         let dns = Self {
@@ -318,6 +323,29 @@ impl Dns {
         self.shared.listening.lock().clone()
     }
 
+    /// Waits until [`listening`](Self::listening) has changed since the previous call. Supports a
+    /// single waiter.
+    pub async fn listening_changed(&self) {
+        self.shared.listening_changed.notified().await;
+    }
+
+    /// The name servers, at most two, that containers should use when weaveDNS does not respond.
+    pub fn fallbacks(&self) -> Vec<IpAddr> {
+        self.shared.fallbacks.lock().clone()
+    }
+
+    /// The source addresses of the local containers that are on one of our networks.
+    pub fn client_addresses(&self) -> BTreeSet<IpAddr> {
+        self.shared.read(|zone| {
+            zone.askers
+                .containers
+                .iter()
+                .filter(|(_, containers)| containers.iter().any(|c| !c.segments.is_empty()))
+                .map(|(address, _)| *address)
+                .collect()
+        })
+    }
+
     /// Returns all names, in the order of the tree.
     pub fn entries(&self) -> Vec<DnsEntry> {
         let mut entries = self.shared.read(|zone| zone.table.entries());
@@ -346,6 +374,7 @@ impl Dns {
             ttl,
             listening,
             upstreams: shared.upstreams.get(),
+            fallbacks: self.fallbacks(),
             counters: DnsCounters {
                 upstream_failures: shared.upstreams.failures(),
                 ..shared.counters.read()
@@ -388,8 +417,14 @@ impl Dns {
     /// Checks the host's interfaces and DNS servers, whose changes nobody reports. This server is at the address `own`.
     fn look(&self, resolver: &Resolver, own: Option<SocketAddr>) {
         self.look_at_interfaces();
-        let servers = upstream::servers(&resolver.resolv_conf(), own);
+        let resolv_conf = resolver.resolv_conf();
+        let servers = upstream::servers(&resolv_conf, own);
         self.shared.upstreams.set(servers);
+        let stub_upstreams = fallback::STUB_UPSTREAMS
+            .iter()
+            .map(|file| resolver.read(file));
+        let files = std::iter::once(resolv_conf).chain(stub_upstreams);
+        *self.shared.fallbacks.lock() = fallback::servers(files, own.map(|own| own.ip()));
     }
 
     fn look_at_interfaces(&self) {
@@ -408,6 +443,7 @@ impl Dns {
                 Err(error) => tracing::warn!(error, "names are not served"),
             }
             *known = state;
+            self.shared.listening_changed.notify_one();
         }
     }
 }

@@ -20,6 +20,9 @@ pub struct DnsStatus {
     pub listening: Result<SocketAddr, String>,
     /// The name servers that are asked for names outside the domain.
     pub upstreams: Vec<SocketAddr>,
+    /// The name servers that containers use when weaveDNS does not respond.
+    #[serde(default)]
+    pub fallbacks: Vec<IpAddr>,
     /// Queries since the start.
     pub counters: DnsCounters,
     /// Records of names that are gone, of which others may still have to be told.

@@ -48,6 +48,20 @@ impl SocketFile {
             Err(source) => Err(SocketError::Io { path, source }),
         }
     }
+
+    /// Gives the socket a second name on the same file system, replacing a stale socket there.
+    pub(crate) fn link(&self, path: PathBuf) -> Result<Self, SocketError> {
+        make_way(&path)?;
+        let linked = temporary_name(&path).and_then(|new| {
+            fs::hard_link(&self.path, &new)?;
+            fs::rename(&new, &path)
+        });
+        let inode = self.inode;
+        match linked {
+            Ok(()) => Ok(Self { path, inode }),
+            Err(source) => Err(SocketError::Io { path, source }),
+        }
+    }
 }
 
 impl Drop for SocketFile {
@@ -59,11 +73,15 @@ impl Drop for SocketFile {
     }
 }
 
-/// Makes sure that no living socket is replaced, nor anything that is not a socket.
+/// Checks that `path` can be replaced: it must be free, a dead socket or an empty directory.
 fn make_way(path: &Path) -> Result<(), SocketError> {
     let Ok(metadata) = fs::symlink_metadata(path) else {
         return Ok(());
     };
+    // Docker creates an empty directory when a container bind-mounts a path that does not exist.
+    if metadata.is_dir() && fs::remove_dir(path).is_ok() {
+        return Ok(());
+    }
     if !metadata.file_type().is_socket() {
         return Err(SocketError::NotASocket(path.to_owned()));
     }
@@ -100,6 +118,17 @@ fn listen(
     path: &Path,
     open_up: impl FnOnce(&Path) -> io::Result<()>,
 ) -> io::Result<(UnixListener, u64)> {
+    let new = temporary_name(path)?;
+    let listener = UnixListener::bind(&new)?;
+    fs::set_permissions(&new, fs::Permissions::from_mode(0o600))?;
+    open_up(&new)?;
+    let inode = fs::symlink_metadata(&new)?.ino();
+    fs::rename(&new, path)?;
+    Ok((listener, inode))
+}
+
+/// Returns an unused name beside `path`, creating the directory if necessary.
+fn temporary_name(path: &Path) -> io::Result<PathBuf> {
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;
     }
@@ -109,10 +138,5 @@ fn listen(
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    let listener = UnixListener::bind(&new)?;
-    fs::set_permissions(&new, fs::Permissions::from_mode(0o600))?;
-    open_up(&new)?;
-    let inode = fs::symlink_metadata(&new)?.ino();
-    fs::rename(&new, path)?;
-    Ok((listener, inode))
+    Ok(new)
 }

@@ -9,9 +9,14 @@ use nix::ifaddrs::getifaddrs;
 use nix::net::if_::if_nameindex;
 use nix::sys::socket::SockaddrStorage;
 
-/// The bridges through which containers reach the host, in order of preference: Docker's default
-/// bridge, then the one for containers whose networks have no gateway.
-pub const DOCKER_BRIDGES: [&str; 2] = ["docker0", "docker_gwbridge"];
+/// The bridge of Docker's default network.
+pub const DEFAULT_BRIDGE: &str = "docker0";
+
+/// The bridge, and the network, that Docker adds to containers whose networks have no gateway.
+pub const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+
+/// The bridges through which containers reach the host, in order of preference.
+pub const DOCKER_BRIDGES: [&str; 2] = [DEFAULT_BRIDGE, GATEWAY_BRIDGE];
 
 /// Docker names the bridge of a user-defined network with this prefix and the first 12 digits of
 /// the network ID.

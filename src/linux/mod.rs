@@ -3,9 +3,12 @@
 //! These are the only modules that may use `unsafe`.
 
 pub mod address;
+pub mod bind_mount;
 pub mod clock;
 pub mod conntrack;
+pub mod dockerd_mounts;
 pub mod fdb;
+pub mod input_probe;
 pub mod interfaces;
 pub mod link;
 pub mod memory;

@@ -15,6 +15,8 @@ use nix::errno::Errno;
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, setns, unshare};
 
+use super::dockerd_mounts;
+
 /// The namespace a thread is in. Unlike `/proc/self`, this is right in every thread.
 const OF_THIS_THREAD: &str = "/proc/thread-self/ns/net";
 
@@ -49,21 +51,22 @@ impl NetNs {
         Ok(namespace)
     }
 
-    /// The namespace of a container, as Docker names it (`SandboxKey`, a path below `/var/run` of
-    /// the host), where the host's `/run` is seen at `run_dir`.
+    /// Opens a container's namespace by Docker's `SandboxKey`. `run_dir` is the host's `/run`.
+    ///
+    /// # Errors
+    /// If no namespace is mounted at the key, neither on the host nor where dockerd runs.
     pub fn open_sandbox(run_dir: &Path, key: &Path) -> io::Result<Self> {
-        Self::open(sandbox_path(run_dir, key))
+        let path = find_sandbox(run_dir, key).ok_or_else(|| {
+            let reason = "it is mounted neither on the host nor in dockerd's mount namespace";
+            io::Error::new(io::ErrorKind::NotFound, reason)
+        })?;
+        Self::open(path)
     }
 
-    /// Whether Docker has mounted a container's namespace, as
-    /// [`open_sandbox`](Self::open_sandbox) finds it, by now.
+    /// Whether [`open_sandbox`](Self::open_sandbox) would find a namespace. Docker mounts it only
+    /// when the container starts.
     pub fn is_sandbox(run_dir: &Path, key: &Path) -> bool {
-        // All namespaces are files of one file system, which holds nothing else.
-        let device = |path: &Path| fs::metadata(path).map(|file| file.dev());
-        match device(&sandbox_path(run_dir, key)) {
-            Ok(found) => device(Path::new(OF_THIS_THREAD)).is_ok_and(|nsfs| nsfs == found),
-            Err(_) => false,
-        }
+        find_sandbox(run_dir, key).is_some()
     }
 
     /// Opens the namespace mounted at `<run_dir>/netns/<name>`, where `ip netns` lists it.
@@ -144,7 +147,8 @@ impl AsRawFd for NetNs {
     }
 }
 
-fn on_own_thread<T: Send>(f: impl FnOnce() -> T + Send) -> io::Result<T> {
+/// Runs `f` on a new thread, whose namespaces it may change, and waits for the result.
+pub(super) fn on_own_thread<T: Send>(f: impl FnOnce() -> T + Send) -> io::Result<T> {
     thread::scope(|scope| {
         thread::Builder::new()
             .name("netns".to_owned())
@@ -156,6 +160,20 @@ fn on_own_thread<T: Send>(f: impl FnOnce() -> T + Send) -> io::Result<T> {
 
 fn persistent_path(run_dir: &Path, name: &str) -> PathBuf {
     run_dir.join("netns").join(name)
+}
+
+/// Returns a path at which the namespace with this key is mounted.
+fn find_sandbox(run_dir: &Path, key: &Path) -> Option<PathBuf> {
+    // Outside dockerd's mount namespace the key is an empty file. All namespaces are on nsfs.
+    let device = |path: &Path| fs::metadata(path).map(|file| file.dev()).ok();
+    let nsfs = device(Path::new(OF_THIS_THREAD))?;
+    let on_host = sandbox_path(run_dir, key);
+    if device(&on_host) == Some(nsfs) {
+        return Some(on_host);
+    }
+    dockerd_mounts::alternatives(&on_host)
+        .into_iter()
+        .find(|path| device(path) == Some(nsfs))
 }
 
 fn sandbox_path(run_dir: &Path, key: &Path) -> PathBuf {

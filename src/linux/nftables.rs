@@ -266,6 +266,46 @@ pub fn keys(family: Family, table: &str, set: &str) -> Result<Vec<Vec<u8>>, NftE
     Ok(keys)
 }
 
+/// A base chain of type `filter`.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct FilterChain {
+    /// The family of the chain's table.
+    pub family: Family,
+    /// The name of the chain's table.
+    pub table: String,
+    /// The name of the chain.
+    pub name: String,
+}
+
+/// Lists the chains that filter IPv4 packets at `hook`, in the namespace of the calling thread.
+///
+/// # Errors
+/// Fails if the kernel cannot be queried.
+pub fn filter_chains(hook: Hook) -> Result<Vec<FilterChain>, NftError> {
+    let parse = |family, body: &[u8]| {
+        // Skip `struct nfgenmsg`.
+        let chain = body.get(4..)?;
+        let text = |kind| str::from_utf8(find_attribute(chain, kind)?.strip_suffix(b"\0")?).ok();
+        let number = find_attribute(find_attribute(chain, NFTA_CHAIN_HOOK)?, NFTA_HOOK_HOOKNUM)?;
+        let is_on_hook = number == (hook as u32).to_be_bytes();
+        (is_on_hook && text(NFTA_CHAIN_TYPE)? == "filter").then_some(FilterChain {
+            family,
+            table: text(NFTA_CHAIN_TABLE)?.to_owned(),
+            name: text(NFTA_CHAIN_NAME)?.to_owned(),
+        })
+    };
+    let everything = Attributes::new();
+    let mut chains = Vec::new();
+    for family in [Family::Ipv4, Family::Inet] {
+        let collect = |body: &[u8]| chains.extend(parse(family, body));
+        query(NFT_MSG_GETCHAIN, FLAG_DUMP, family, &everything, collect).map_err(|source| {
+            let what = "the listing of chains".to_owned();
+            NftError::Refused { what, source }
+        })?;
+    }
+    Ok(chains)
+}
+
 /// Sends a query and calls `handle` with the body of each response message.
 fn query(
     kind: u16,

@@ -15,6 +15,7 @@ use super::resolve;
 use crate::dns::Shared;
 use crate::dns::answer::{Desk, Verdict, error_reply};
 use crate::dns::counters::{Counted, IGNORED};
+use crate::linux::input_probe;
 use crate::linux::udp::{ReceiveBuffers, Transmit, UdpSocket};
 use crate::resolver::client::Transport;
 use crate::task;
@@ -154,6 +155,8 @@ impl Datagrams {
                             tag: 0,
                         });
                     }
+                    // The daemon's own firewall probes are not queries.
+                    Verdict::Ignore if query == input_probe::PAYLOAD => {}
                     Verdict::Ignore => self.counted.push(IGNORED),
                     verdict => self.later.push((at, verdict)),
                 }

@@ -10,6 +10,7 @@ use nix::sys::socket::{getsockopt, sockopt};
 use serde_json::Value;
 
 use crate::config::{Paths, TlsFiles};
+use crate::linux::dockerd_mounts;
 
 /// The configuration file of Docker's daemon, where its command line names no other.
 const CONFIG_FILE: &str = "/etc/docker/daemon.json";
@@ -44,14 +45,18 @@ pub fn detect(paths: &Paths) -> Result<Option<TlsFiles>, String> {
             file.display()
         )
     };
-    daemon.config = match fs::read(file) {
+    daemon.config = match fs::read(dockerd_mounts::resolve(file)) {
         // A file with nothing in it is none.
         Ok(text) if text.trim_ascii().is_empty() => Value::Null,
         Ok(text) => serde_json::from_slice(&text).map_err(|error| cannot(&error))?,
         Err(error) if named.is_none() && error.kind() == io::ErrorKind::NotFound => Value::Null,
         Err(error) => return Err(cannot(&error)),
     };
-    Ok(daemon.files())
+    Ok(daemon.files().map(|files| TlsFiles {
+        authority: files.authority.as_deref().map(dockerd_mounts::resolve),
+        certificate: dockerd_mounts::resolve(&files.certificate),
+        key: dockerd_mounts::resolve(&files.key),
+    }))
 }
 
 /// The Docker daemon's process, as it was started.

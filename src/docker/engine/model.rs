@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::path::PathBuf;
 
 use ipnet::IpNet;
 
@@ -251,6 +252,16 @@ pub struct Container {
     pub labels: BTreeMap<String, String>,
     /// The container's endpoints.
     pub network_settings: NetworkSettings,
+    /// The container's volumes and bind mounts.
+    pub mounts: Vec<Mount>,
+}
+
+/// A volume or bind mount of a container.
+pub struct Mount {
+    /// The path on the host.
+    pub source: PathBuf,
+    /// The path in the container.
+    pub destination: PathBuf,
 }
 
 /// The answer to `GET /containers/ID/json`.
@@ -323,6 +334,8 @@ pub struct ContainerConfig {
 pub struct HostConfig {
     /// `--network`: `host`, `none`, `container:ID`, or a network's name.
     pub network_mode: String,
+    /// The name of the OCI runtime, such as `runc`.
+    pub runtime: String,
 }
 
 /// The endpoints of a container.

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep_until};
 use self::questions::{Outcome, Questions};
 use crate::docker::engine::{self, ContainerDetail, Engine, EngineError, Event, Network, found};
 use crate::gather::Gather;
+use crate::linux::interfaces::GATEWAY_BRIDGE;
 use crate::network::services::{Service, ServiceId};
 use crate::task::Tasks;
 use crate::types::NetworkId;
@@ -25,10 +26,6 @@ use crate::types::NetworkId;
 pub use self::containers::{Container, ContainerChanges, Containers, Detail};
 pub use self::services::Known as KnownServices;
 pub use self::swarm::Swarm;
-
-/// The bridge that Docker adds to containers whose networks have no gateway. It tells of those addresses only when it is
-/// asked for that network.
-const GATEWAY_BRIDGE: &str = "docker_gwbridge";
 
 /// The types of objects whose events are followed.
 const TYPES: [&str; 4] = ["container", "network", "node", "service"];
@@ -50,7 +47,8 @@ pub enum Question {
     Container(String),
 }
 
-/// The containers' addresses on the gateway bridge, by the containers' identifiers.
+/// The containers' addresses on the gateway bridge, by the containers' identifiers. Docker reports
+/// them only when that network is inspected.
 pub type Gateway = BTreeMap<String, Vec<IpAddr>>;
 
 /// What Docker has; cloning gives another handle.

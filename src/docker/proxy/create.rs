@@ -58,15 +58,17 @@ impl Placement {
 ///
 /// What a client says of its endpoint on Docker's own bridge can only be had there, and so can links to containers that
 /// are nowhere else. Such a container stays on the bridge, and has all of these networks beside it.
+///
+/// `nameservers` is weaveDNS followed by its fallbacks, or empty if weaveDNS is off.
 pub(super) fn place(
     body: &mut Map<String, Value>,
     name: Option<&str>,
     mut placements: Vec<Placement>,
     links: &[Link],
-    nameserver: Option<IpAddr>,
+    nameservers: &[IpAddr],
     settings: &Settings,
 ) -> Vec<Placement> {
-    if nameserver.is_some() {
+    if !nameservers.is_empty() {
         set_hostname(body, name, settings);
     }
     let hostname = full_hostname(body);
@@ -78,8 +80,16 @@ pub(super) fn place(
         first.links = elsewhere.into_iter().map(Link::text).collect();
     }
     let host = object(body, "HostConfig");
-    if let Some(nameserver) = nameserver {
-        append(host, "Dns", nameserver.to_string());
+    if let Some((weave_dns, fallbacks)) = nameservers.split_first() {
+        // A container with servers of its own does not depend on weaveDNS for external names.
+        let own = field(host, "Dns").and_then(Value::as_array);
+        let needs_fallbacks = own.is_none_or(Vec::is_empty);
+        append(host, "Dns", weave_dns.to_string());
+        if needs_fallbacks {
+            for fallback in fallbacks {
+                append(host, "Dns", fallback.to_string());
+            }
+        }
         let search = value(host, "DnsSearch");
         if search.as_array().is_none_or(Vec::is_empty) {
             *search = json!(search_domains(hostname.as_deref(), &settings.dns_domain));
@@ -223,7 +233,8 @@ mod tests {
     }
 
     fn placed(body: &Value, name: Option<&str>, address: Option<Ipv4Addr>, dns: bool) -> Value {
-        let nameserver = dns.then_some([172, 17, 0, 1].into());
+        let servers = [[172, 17, 0, 1], [192, 0, 2, 53]].map(IpAddr::from);
+        let servers = if dns { &servers[..] } else { &[] };
         let placement = Placement {
             network: "weave".to_owned(),
             address,
@@ -233,7 +244,7 @@ mod tests {
         let mut body = map(body);
         let rule = Settings::default();
         let links = Link::all(&body);
-        let further = place(&mut body, name, vec![placement], &links, nameserver, &rule);
+        let further = place(&mut body, name, vec![placement], &links, servers, &rule);
         assert_eq!(further, []);
         Value::Object(body)
     }
@@ -258,7 +269,7 @@ mod tests {
                     "NetworkMode": "weave",
                     "Links": null,
                     "Memory": 7,
-                    "Dns": ["172.17.0.1"],
+                    "Dns": ["172.17.0.1", "192.0.2.53"],
                     "DnsSearch": ["weave.local"],
                     "DnsOptions": ["ndots:1"],
                 },
@@ -306,7 +317,7 @@ mod tests {
                 None,
                 vec![placement],
                 links,
-                None,
+                &[],
                 &Settings::default(),
             );
             let further = further

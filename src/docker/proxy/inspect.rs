@@ -5,10 +5,7 @@ use std::net::IpAddr;
 use serde_json::{Deserializer, Map, Value};
 
 use crate::ipam::pools::DEFAULT_NETWORK;
-use crate::linux::interfaces;
-
-/// The bridge by which containers reach the host whose networks have no gateway.
-const GATEWAY_BRIDGE: &str = "docker_gwbridge";
+use crate::linux::interfaces::{self, GATEWAY_BRIDGE};
 
 /// The fields that tell of an endpoint on Docker's own bridge, with what they hold where there is none. Engines from 29
 /// on leave them out then.

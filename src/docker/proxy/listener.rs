@@ -20,7 +20,7 @@ use super::forward::forward;
 use super::rewrite::Rewriter;
 use super::tls::Tls;
 use super::{ListenerStatus, ProxyStatus, Refusal};
-use crate::config::{Paths, ProxyAddress, Settings, TlsFiles, TlsSource};
+use crate::config::{DEDICATED_PROXY_SOCKET, Paths, ProxyAddress, Settings, TlsFiles, TlsSource};
 use crate::dns::Dns;
 use crate::docker::engine::{Engine, daemon_tls};
 use crate::docker::socket_file::SocketFile;
@@ -208,6 +208,7 @@ impl Proxy {
                 let (listener, file) = bound.map_err(|error| error.to_string())?;
                 Ok(Door::Unix {
                     listener,
+                    _link: self.link_dedicated(address, &file),
                     _file: file,
                 })
             }
@@ -226,6 +227,21 @@ impl Proxy {
                 Ok(Door::Tcp(listener, tls))
             }
         }
+    }
+
+    /// Links the default socket into its dedicated directory, unless `-H` names that path too.
+    fn link_dedicated(&self, address: &ProxyAddress, file: &SocketFile) -> Option<SocketFile> {
+        let dedicated = ProxyAddress::Unix(DEDICATED_PROXY_SOCKET.into());
+        let addresses = self.rewriter.settings.proxy_addresses();
+        if !address.is_same(&ProxyAddress::default())
+            || addresses.iter().any(|other| other.is_same(&dedicated))
+        {
+            return None;
+        }
+        let path = Path::new(DEDICATED_PROXY_SOCKET);
+        file.link(self.rewriter.paths.of_operator(path))
+            .inspect_err(|error| tracing::warn!(%error, "failed to link the proxy's socket"))
+            .ok()
     }
 
     /// Docker tells such plugins the name in a client's certificate, and they limit what it may do. Calls
@@ -276,6 +292,7 @@ enum Door {
     Unix {
         listener: UnixListener,
         _file: SocketFile,
+        _link: Option<SocketFile>,
     },
     Tcp(TcpListener, Option<Tls>),
 }

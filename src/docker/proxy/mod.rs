@@ -17,6 +17,7 @@
 //! finds the networks of addresses. `listener` lets
 //! clients in, `tls` those who come over TCP, `client_certificate` says which of them.
 
+pub mod bind_mounts;
 mod client_certificate;
 mod create;
 mod forward;

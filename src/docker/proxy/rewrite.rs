@@ -190,7 +190,14 @@ impl Rewriter {
         for link in &mut links {
             link.container = found(self.engine.container(&link.target).await)?;
         }
-        let further = create::place(body, name, placements, &links, self.nameserver(), settings);
+        let further = create::place(
+            body,
+            name,
+            placements,
+            &links,
+            &self.nameservers(),
+            settings,
+        );
         if self.has_userns().await {
             create::join_hostname(body);
         }
@@ -202,6 +209,14 @@ impl Rewriter {
         let address = self.dns.as_ref()?.listening().ok()?;
         // Docker asks at the usual port alone.
         (address.port() == DNS_PORT).then_some(address.ip())
+    }
+
+    /// The name servers for a new container: weaveDNS followed by its fallbacks.
+    fn nameservers(&self) -> Vec<IpAddr> {
+        match (self.nameserver(), &self.dns) {
+            (Some(weave_dns), Some(dns)) => [vec![weave_dns], dns.fallbacks()].concat(),
+            _ => Vec::new(),
+        }
     }
 
     async fn has_userns(&self) -> bool {

@@ -23,6 +23,7 @@ use crate::config::{Paths, read_small};
 use crate::docker::engine::Engine;
 use crate::docker::mirror;
 use crate::docker::plugin::scope::Membership;
+use crate::linux::dockerd_mounts;
 use crate::mesh::{Mesh, Swarm, SwarmNode};
 use crate::store::Store;
 
@@ -221,8 +222,8 @@ impl Certificates {
 
     fn path(&self, name: &str) -> PathBuf {
         let place = self.place.as_ref().map(|place| place.data_root.as_path());
-        let path = place.unwrap_or(Path::new(USUAL_DATA_ROOT)).join(name);
-        self.paths.of_operator(&path)
+        let data_root = place.unwrap_or(Path::new(USUAL_DATA_ROOT));
+        dockerd_mounts::resolve(&self.paths.of_operator(data_root)).join(name)
     }
 
     /// Reads a file of the Engine's, which the system has in memory.

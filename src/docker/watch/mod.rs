@@ -4,6 +4,7 @@
 //! [mirror](super::mirror) tells. [`certificate`] reads what the Engine keeps of its swarm. [`leftovers`] asks the Engine before an endpoint is removed whose end nobody told, and
 //! [`weave_network`] keeps the network that users need not make themselves. [`allocation`] lets a swarm
 //! allocate the networks that it could not. [`compatibility`] warns of an Engine that does not fit this program.
+//! [`sandboxes`] warns about containers whose network namespace cannot be opened.
 
 pub mod allocation;
 pub mod certificate;
@@ -11,5 +12,6 @@ pub mod compatibility;
 pub mod in_use;
 pub mod leftovers;
 pub mod names;
+pub mod sandboxes;
 pub mod tasks;
 pub mod weave_network;

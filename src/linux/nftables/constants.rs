@@ -20,6 +20,7 @@ from_libc! {
     NFT_MSG_GETTABLE,
     NFT_MSG_DELTABLE,
     NFT_MSG_NEWCHAIN,
+    NFT_MSG_GETCHAIN,
     NFT_MSG_DELCHAIN,
     NFT_MSG_NEWRULE,
     NFT_MSG_DELRULE,
@@ -58,6 +59,7 @@ pub(super) const NFTA_BITWISE_LEN: u16 = 3;
 pub(super) const NFTA_BITWISE_MASK: u16 = 4;
 pub(super) const NFTA_BITWISE_XOR: u16 = 5;
 
+pub(super) const NFTA_CHAIN_TABLE: u16 = 1;
 pub(super) const NFTA_CHAIN_NAME: u16 = 3;
 pub(super) const NFTA_CHAIN_HOOK: u16 = 4;
 pub(super) const NFTA_CHAIN_POLICY: u16 = 5;

@@ -6,10 +6,10 @@
 
 dns_up 3
 local_network 3 web 10.40
-assert_eq "$(weave 1 dns-args)" "--dns=172.17.0.1 --dns-search=weave.local --dns-option=ndots:1"
+assert_eq "$(weave 1 dns-args)" "--dns=172.17.0.1 --dns=$UNDERLAY.254 --dns-search=weave.local --dns-option=ndots:1"
 assert_eq "$(weave 1 dns-args --without-dns)" ''
 assert_eq "$(weave 1 dns-args --name foo)" \
-  "--dns=172.17.0.1 --hostname=foo --domainname=weave.local --dns-search=weave.local --dns-option=ndots:1"
+  "--dns=172.17.0.1 --dns=$UNDERLAY.254 --hostname=foo --domainname=weave.local --dns-search=weave.local --dns-option=ndots:1"
 
 dns_run 2 asker web --add-host added:203.0.113.9
 dns_run 1 c1 web --hostname foo.weave.local --network-alias shop

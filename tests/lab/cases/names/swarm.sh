@@ -19,7 +19,7 @@ for number in 1 2; do
 done
 mesh_ready 2
 for number in 1 2; do wait_for 10 dns_serves $number; done
-assert_eq "$(weave 1 dns-args)" '--dns=172.17.0.1 --dns-search=weave.local --dns-option=ndots:1'
+assert_eq "$(weave 1 dns-args)" "--dns=172.17.0.1 --dns=$UNDERLAY.254 --dns-search=weave.local --dns-option=ndots:1"
 
 # A container that was there before, and one that uses weaveDNS.
 dns_run 2 asker web

@@ -71,7 +71,7 @@ started() { # BODY: the answer, then where the container is and what it knows
 if [[ $(old /run/docker.sock /_ping -o /dev/null) == ' 200' ]]; then
   dns=$(on 1 ip -o -4 addr show docker0 | awk '{sub("/.*", "", $4); print $4}')
   for body in '{}' 'null' '{"HostConfig": null}' '{"HostConfig": {}}' '{"NetworkMode": "bridge"}' '{"Nested": {"HostConfig": {"NetworkMode": "container:x"}}}'; do
-    assert_eq "$(started "$body")" " 204 weave 10.32.0.9 [\"$dns\"] [\"weave.local\"] null" "start with $body"
+    assert_eq "$(started "$body")" " 204 weave 10.32.0.9 [\"$dns\",\"$UNDERLAY.254\"] [\"weave.local\"] null" "start with $body"
   done
   assert_eq "$(started '{"Binds": ["/tmp:/there"], "Dns": ["192.0.2.1"]}')" \
     " 204 weave 10.32.0.9 [\"192.0.2.1\",\"$dns\"] [\"weave.local\"] [\"/tmp:/there\"]" 'start with settings of its own'

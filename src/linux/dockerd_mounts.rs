@@ -1,0 +1,206 @@
+//! Resolves paths that dockerd reports when it runs in a mount namespace of its own.
+//!
+//! Ubuntu's snap and systemd units with `PrivateTmp=` or `MountFlags=slave` start dockerd that way.
+//! Its mounts, including the sandboxes, are then invisible to the host, but remain accessible
+//! through `/proc/PID/root` (proc(5)). That requires `CAP_SYS_PTRACE`.
+
+use std::fs;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use crate::lock::Mutex;
+
+/// Maximum age of a scan of `/proc`. A scan takes about 10 µs per process, which is too slow for
+/// every lookup. It is repeated early when one of the processes that it found exits.
+const MAX_AGE: Duration = Duration::from_secs(30);
+
+/// Maximum age of a scan that found no dockerd.
+const MAX_AGE_WITHOUT_DOCKERD: Duration = Duration::from_secs(1);
+
+static LAST_SCAN: Mutex<Option<Scan>> = Mutex::new(None);
+
+/// Returns the path through which this process sees the file that dockerd calls `path`.
+///
+/// That is `path` itself unless dockerd has a different file there. It is also `path` when no
+/// dockerd is running, or when there are several and it is unknown which one reported the path.
+pub fn resolve(path: &Path) -> PathBuf {
+    let mut dockerds = processes().into_iter().filter(|process| process.is_dockerd);
+    match (dockerds.next(), dockerds.next()) {
+        (Some(dockerd), None) => resolve_in(dockerd.pid, path),
+        _ => path.to_owned(),
+    }
+}
+
+/// Returns `path` as seen in each of Docker's mount namespaces other than this process's own.
+pub(super) fn alternatives(path: &Path) -> Vec<PathBuf> {
+    let own = namespace("self", "mnt");
+    processes()
+        .into_iter()
+        .filter(|process| Some(process.mount_namespace) != own)
+        .map(|process| path_in(process.pid, path))
+        .collect()
+}
+
+/// Device and inode number, which identify a file or a namespace (namespaces(7)).
+type FileId = (u64, u64);
+
+/// A dockerd, or a containerd shim. With `--live-restore`, shims keep the mount namespace of a
+/// previous dockerd alive, and with it the sandboxes of the containers that it started.
+#[derive(Debug, Clone, Copy)]
+struct Process {
+    pid: u32,
+    mount_namespace: FileId,
+    is_dockerd: bool,
+}
+
+impl Process {
+    /// Inspects a process. Returns `None` unless it belongs to this host's Docker Engine.
+    fn inspect(pid: u32) -> Option<Self> {
+        let is_dockerd = match fs::read(format!("/proc/{pid}/comm")).ok()?.trim_ascii() {
+            name if name.starts_with(b"dockerd") => true,
+            b"containerd-shim" => false,
+            _ => return None,
+        };
+        // Any process can choose its name, and the swarm's CA certificate is read through the one
+        // found here. Accept only root on the host: no containers and no rootless Docker.
+        let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+        let is_root = status.lines().any(|line| line.starts_with("Uid:\t0\t"));
+        let is_on_host = ["user", "pid", "net"]
+            .into_iter()
+            .all(|kind| namespace(pid, kind) == namespace("self", kind));
+        (is_root && is_on_host).then_some(Self {
+            pid,
+            mount_namespace: namespace(pid, "mnt")?,
+            is_dockerd,
+        })
+    }
+
+    fn is_running(&self) -> bool {
+        namespace(self.pid, "mnt") == Some(self.mount_namespace)
+    }
+}
+
+/// One process for each mount namespace that Docker uses; dockerd where there is a choice.
+#[derive(Debug)]
+struct Scan {
+    processes: Vec<Process>,
+    at: Instant,
+}
+
+impl Scan {
+    fn run() -> Self {
+        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
+        let mut processes: Vec<_> = entries
+            .filter_map(|entry| Process::inspect(entry.file_name().to_str()?.parse().ok()?))
+            .collect();
+        processes.sort_by_key(|process| (process.mount_namespace, !process.is_dockerd));
+        processes.dedup_by_key(|process| process.mount_namespace);
+        Self {
+            processes,
+            at: Instant::now(),
+        }
+    }
+
+    fn is_current(&self) -> bool {
+        let max_age = if self.processes.iter().any(|process| process.is_dockerd) {
+            MAX_AGE
+        } else {
+            MAX_AGE_WITHOUT_DOCKERD
+        };
+        self.at.elapsed() < max_age && self.processes.iter().all(Process::is_running)
+    }
+}
+
+fn processes() -> Vec<Process> {
+    let mut last = LAST_SCAN.lock();
+    last.take_if(|scan| !scan.is_current());
+    last.get_or_insert_with(Scan::run).processes.clone()
+}
+
+/// Like [`resolve`], for the process `pid`.
+///
+/// The result is `path` wherever possible, because a path below `/proc/PID` stops working when
+/// the process exits.
+fn resolve_in(pid: u32, path: &Path) -> PathBuf {
+    let inside = path_in(pid, path);
+    match file_id(&inside) {
+        Some(id) if Some(id) != file_id(path) => inside,
+        _ => path.to_owned(),
+    }
+}
+
+fn path_in(pid: u32, path: &Path) -> PathBuf {
+    // The kernel resolves an absolute symlink, such as `/var/run`, against our own root, which
+    // would lead out of the other namespace again.
+    let canonical = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    let relative = canonical.strip_prefix("/").unwrap_or(&canonical);
+    Path::new(&format!("/proc/{pid}/root")).join(relative)
+}
+
+fn namespace(process: impl std::fmt::Display, kind: &str) -> Option<FileId> {
+    file_id(Path::new(&format!("/proc/{process}/ns/{kind}")))
+}
+
+fn file_id(path: &Path) -> Option<FileId> {
+    let metadata = fs::metadata(path).ok()?;
+    Some((metadata.dev(), metadata.ino()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{BufRead, BufReader};
+    use std::os::unix::fs::symlink;
+    use std::process::{Child, Command, Stdio};
+
+    use super::*;
+
+    /// Runs `script` in new namespaces. The process stays until its stdin is closed.
+    fn unshared(flags: &str, script: &str) -> Child {
+        let mut child = Command::new("unshare")
+            .args([flags, "sh", "-c", &format!("{script}; echo; read line")])
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()
+            .unwrap();
+        let mut stdout = BufReader::new(child.stdout.take().unwrap());
+        stdout.read_line(&mut String::new()).unwrap();
+        child
+    }
+
+    #[test]
+    fn only_files_that_differ_are_resolved_through_the_process() {
+        if !nix::unistd::geteuid().is_root() {
+            return;
+        }
+        let dir = tempfile::tempdir().unwrap();
+        let [private, link] = ["private", "link"].map(|name| dir.path().join(name));
+        fs::create_dir(&private).unwrap();
+        symlink(&private, &link).unwrap();
+        let script = format!(
+            "mount -t tmpfs tmpfs {0}; echo inside >{0}/file",
+            private.display()
+        );
+        let mut child = unshared("-m", &script);
+
+        for path in [&private, &link] {
+            let file = resolve_in(child.id(), path).join("file");
+            assert_eq!(fs::read_to_string(file).unwrap(), "inside\n");
+        }
+        assert_eq!(resolve_in(child.id(), dir.path()), dir.path());
+        child.wait().unwrap();
+        assert_eq!(resolve_in(child.id(), &private), private);
+    }
+
+    #[test]
+    fn a_process_in_a_container_cannot_pose_as_dockerd() {
+        if !nix::unistd::geteuid().is_root() {
+            return;
+        }
+        for (flags, is_accepted) in [("-m", true), ("-mn", false)] {
+            let mut child = unshared(flags, "printf dockerd >/proc/self/comm");
+            assert_eq!(Process::inspect(child.id()).is_some(), is_accepted);
+            child.wait().unwrap();
+        }
+    }
+}

@@ -1,0 +1,51 @@
+#!/usr/bin/env bash
+# Behind a firewall that drops input, `weave status` prints a command that makes names resolve.
+# Containers keep resolving external names while the daemon is stopped.
+. "$(dirname "$0")/../../lib/names.sh"
+. "$(dirname "$0")/../../lib/proxy.sh"
+
+remedy() { weave 1 status | sed -n '/firewall blocks/ {n; s/^ *run: //p}'; }
+warns() { [[ $(remedy) == *"$1"* ]]; }
+is_quiet() { [[ $(weave 1 status) != *'firewall blocks'* ]]; }
+apply_remedy() {
+  on 1 sh -ec "$(remedy)"
+  wait_for 5 is_quiet
+}
+
+lab_up 1
+ip netns exec "weave-lab-$LAB" python3 "$CLIENTS/dns.py" serve $UNDERLAY.254 2>"$WORK/dns-upstream" &
+upstream=$!
+trap 'kill $upstream 2>/dev/null || true' EXIT
+
+echo "-- iptables, before any container runs; a rule for docker0 is not enough"
+on 1 sh -ec 'iptables -A INPUT -i lo -j ACCEPT
+  iptables -A INPUT -i docker0 -j ACCEPT
+  iptables -A INPUT -m conntrack --ctstate ESTABLISHED,RELATED -j ACCEPT
+  iptables -P INPUT DROP'
+launch 1 >/dev/null
+wait_for 5 warns 'iptables -I INPUT -d 172.17.0.1 -p udp --dport 53 -j ACCEPT'
+assert_contains "$(weave 1 status)" 'queries from docker_gwbridge'
+apply_remedy
+p 1 run -d --name proxied lab >/dev/null
+dns_run 1 plain weave
+wait_for 5 names 1 proxied plain.weave.local "$(address 1 plain weave)"
+
+echo "-- nftables, enabled while the daemon runs"
+on 1 nft 'add table inet site
+  add chain inet site incoming { type filter hook input priority 10; }
+  add rule inet site incoming iifname lo accept
+  add rule inet site incoming ct state established accept
+  add rule inet site incoming reject'
+wait_for 5 warns 'nft insert rule inet site incoming'
+apply_remedy
+wait_for 5 names 1 plain proxied.weave.local "$(address 1 proxied weave)"
+
+echo "-- the daemon is stopped"
+weave 1 stop
+for container in proxied plain; do wait_for 5 names 1 $container example.org 203.0.113.7; done
+
+echo "-- the warning exists when weave launch returns"
+on 1 nft 'flush chain inet site incoming; add rule inet site incoming iifname docker_gwbridge drop'
+launch 1 >/dev/null
+warns 'nft insert rule' || fail 'no warning'
+launch_down
