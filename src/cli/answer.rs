@@ -5,7 +5,7 @@ use std::io;
 use super::client::Client;
 use super::error::CommandError;
 use super::terminal;
-use crate::control::{Command, Part};
+use crate::control::Command;
 
 /// Has the daemon carry out a command, and prints what it answers: in JSON for programs.
 pub(super) async fn print(
@@ -43,12 +43,6 @@ fn text(command: &Command, answer: &[String]) -> String {
             let addresses = answer.iter().filter_map(|net| net.split('/').next());
             addresses.collect::<Vec<_>>().join(" ") + "\n"
         }
-        Command::Switch { on, part } => match (on, part) {
-            (Some(true), Part::Plugin) => "the drivers `weave` and `weavemesh` are served\n",
-            (Some(true), Part::Proxy) => "Docker's API is served; next: eval $(weave env)\n",
-            _ => "",
-        }
-        .to_owned(),
         _ => answer.iter().map(|text| format!("{text}\n")).collect(),
     }
 }

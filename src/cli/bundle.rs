@@ -3,6 +3,9 @@
 use std::fs;
 use std::path::Path;
 
+use serde_json::Value;
+
+use super::saved_settings::Variables;
 use crate::config::Paths;
 use crate::docker::engine::{Engine, EngineError, Plugin};
 use crate::linux::dockerd_mounts;
@@ -21,6 +24,17 @@ pub(super) fn archive(program: &[u8]) -> Vec<u8> {
     // Two empty blocks end it.
     archive.resize(archive.len() + 2 * BLOCK, 0);
     archive
+}
+
+/// Returns the variables of a newly created plugin, as declared in the manifest.
+pub(super) fn default_variables() -> Variables {
+    let manifest: Value = serde_json::from_str(MANIFEST).unwrap_or_default();
+    let variable = |entry: &Value| {
+        let (name, value) = (entry["name"].as_str()?, entry["value"].as_str()?);
+        Some((name.to_owned(), value.to_owned()))
+    };
+    let entries = manifest["env"].as_array().into_iter().flatten();
+    entries.filter_map(variable).collect()
 }
 
 /// Adds a file, owned by root (POSIX.1-1988, ustar).

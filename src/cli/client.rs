@@ -37,7 +37,19 @@ impl Client {
 
     /// Returns the report with what this section shows, and without the lists of others.
     pub(super) async fn report(&self, section: Section) -> Result<Report, CommandError> {
-        let report = self.get(&format!("/report?only={section}")).await?;
+        self.sections(&[section]).await
+    }
+
+    /// Returns the report without the sections that grow with the number of containers.
+    pub(super) async fn overview(&self) -> Result<Report, CommandError> {
+        self.sections(&Section::short()).await
+    }
+
+    async fn sections(&self, sections: &[Section]) -> Result<Report, CommandError> {
+        let names: Vec<_> = sections.iter().map(Section::to_string).collect();
+        let report = self
+            .get(&format!("/report?only={}", names.join(",")))
+            .await?;
         Ok(serde_json::from_str(&report).map_err(io::Error::from)?)
     }
 

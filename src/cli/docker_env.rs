@@ -5,7 +5,7 @@ use clap::Args;
 use super::client::Client;
 use super::error::CommandError;
 use super::terminal;
-use crate::config::{DockerSocket, Paths, ProxyAddress, Settings};
+use crate::config::{DockerSocket, Paths, ProxyAddress};
 use crate::control::render::Section;
 
 /// The variables that Docker's clients go by: where Docker is, and whether it has TLS.
@@ -58,32 +58,11 @@ pub(super) fn tcp_as_docker() -> Option<ProxyAddress> {
     ProxyAddress::beside(Shell::of_this_process().docker())
 }
 
-/// Where Docker's own API is for the client in this shell, where the settings name no socket and that
-/// is another than the usual one.
-pub(super) async fn docker_socket(settings: &Settings, client: &Client) -> Option<DockerSocket> {
-    if settings.docker_socket.is_some() {
-        return None;
-    }
+/// Returns the socket that `DOCKER_HOST` named before `weave env`, unless it is the default one.
+pub(super) fn docker_socket() -> Option<DockerSocket> {
     let shell = Shell::of_this_process();
-    let path = shell.docker().strip_prefix("unix://")?;
-    let socket: DockerSocket = path.parse().ok()?;
-    if socket == DockerSocket::default() {
-        return None;
-    }
-    // A shell that was led to the proxy, and named nothing before, means the usual one.
-    let report = client.report(Section::Proxy).await.ok();
-    let proxy = report.and_then(|report| report.proxy).unwrap_or_default();
-    let listeners = proxy.listeners.into_iter().map(|listener| listener.address);
-    let mut own = listeners.chain([ProxyAddress::default()]);
-    let is_own = own.any(|address| address.to_string().parse().as_ref() == Ok(&socket));
-    (!is_own).then_some(socket)
-}
-
-/// Whether the proxy is served, or cannot be.
-pub(super) async fn is_served(client: &Client) -> bool {
-    let report = client.report(Section::Proxy).await.ok();
-    let proxy = report.and_then(|report| report.proxy);
-    proxy.is_some_and(|proxy| !proxy.listeners.is_empty())
+    let socket = shell.docker().strip_prefix("unix://")?.parse().ok()?;
+    (socket != DockerSocket::default()).then_some(socket)
 }
 
 /// Where a client finds the Docker API proxy.

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use thiserror::Error;
 
 use super::{FAILED, NOT_RUNNING, USAGE};
+use crate::config::InvalidSetting;
 use crate::docker::engine::EngineError;
 use crate::store::StoreError;
 
@@ -41,6 +42,9 @@ pub(super) enum CommandError {
     /// The words of the command line cannot be used.
     #[error("{0}")]
     Usage(String),
+    /// A setting is invalid. Nothing was changed.
+    #[error(transparent)]
+    Setting(#[from] InvalidSetting),
     /// Docker's API did not do it.
     #[error("{0}{hint}", hint = hint(.0))]
     Engine(#[from] EngineError),
@@ -53,11 +57,21 @@ pub(super) enum CommandError {
 }
 
 impl CommandError {
+    /// Prints the error, and returns the exit code for it.
+    pub(super) fn report(&self) -> u8 {
+        match self {
+            // The same format as clap's errors for invalid flags.
+            Self::Setting(_) => eprintln!("error: {self}\n\nFor more information, try '--help'."),
+            _ => eprintln!("weave: {self}"),
+        }
+        self.code()
+    }
+
     /// The command's exit code.
     pub(super) const fn code(&self) -> u8 {
         match self {
             Self::NotRunning { .. } => NOT_RUNNING,
-            Self::Usage(_) => USAGE,
+            Self::Usage(_) | Self::Setting(_) => USAGE,
             _ => FAILED,
         }
     }
@@ -66,8 +80,8 @@ impl CommandError {
 fn hint(error: &EngineError) -> &'static str {
     match error {
         EngineError::Unreachable { .. } => {
-            "\nis Docker running, and are you root? if it is elsewhere, DOCKER_HOST=unix:///... tells \
-             where"
+            "\ncheck that Docker is running and that you are root; if it uses another socket, set \
+             DOCKER_HOST=unix:///PATH\n(rootless Docker and Podman are not supported)"
         }
         _ => "",
     }

@@ -1,9 +1,7 @@
-//! Brings the managed plugin into Docker, and waits until containers can use it.
+//! Installs the managed plugin in Docker, and waits until its daemon responds.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File, TryLockError};
 use std::io;
-use std::net::{Ipv6Addr, SocketAddr, TcpListener};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -11,13 +9,13 @@ use tokio::time::{Instant, sleep};
 use super::client::Client;
 use super::error::CommandError;
 use super::launch::{NAME, VERSION};
-use super::{bundle, docker_env, plugin, terminal};
-use crate::config::{Paths, Settings, Told};
+use super::saved_settings::Variables;
+use super::{bundle, plugin, terminal};
+use crate::config::{Paths, Told};
 use crate::docker::engine::{Engine, EngineError, Plugin};
-use crate::ipam::pools::DEFAULT_NETWORK;
 use crate::store::{Store, StoreError};
 
-/// How long the daemon has until it answers, and until the network `weave` is there.
+/// Timeout for the first response of a daemon that is starting.
 const READY: Duration = Duration::from_secs(60);
 
 /// How often it is looked whether that is so.
@@ -33,8 +31,8 @@ const RETRY: Duration = Duration::from_millis(500);
 /// How long Docker may take to enable a plugin.
 const STARTING: Duration = Duration::from_secs(30);
 
-/// The document with the settings of a plugin that is being replaced: from its removal until the new one has them.
-const REPLACED: &str = "replaced-plugin";
+/// Callback for the moment at which the plugin is disabled and has its new settings.
+type Configured<'a> = &'a dyn Fn(&Plugin) -> Result<(), StoreError>;
 
 /// Waits until no other `weave launch` runs, and keeps others waiting until the result is dropped: each begins with the
 /// settings that the one before has left.
@@ -76,21 +74,11 @@ pub(super) async fn find(engine: &Engine, paths: &Paths) -> Result<Option<Plugin
     }
 }
 
-/// Keeps what the plugin was told while it is replaced: Docker forgets the settings together with the old one.
-fn note(told: &Told, paths: &Paths) -> Result<(), StoreError> {
-    Store::at(paths.state()).save(REPLACED, &told.variables())
-}
-
-/// The settings of a plugin whose replacement was interrupted.
-pub(super) fn interrupted(paths: &Paths) -> Result<Option<BTreeMap<String, String>>, StoreError> {
-    Store::at(paths.state()).load(REPLACED)
-}
-
-/// The settings as Docker has them: `NAME=VALUE`.
-pub(super) fn environment(told: &Told) -> Vec<String> {
-    let variables = told.variables().into_iter();
-    let variables = variables.map(|(name, value)| format!("{name}={value}"));
-    variables.collect()
+/// Returns all of the plugin's variables, with the manifest's default for those that are not set.
+pub(super) fn variables(settings: &Told) -> Variables {
+    let mut variables = bundle::default_variables();
+    variables.extend(settings.variables());
+    variables
 }
 
 /// Repeats a change of the plugin while Docker is busy with another one: Docker goes on with a call whose command was
@@ -127,19 +115,23 @@ pub(super) async fn install(
     program: &[u8],
     told: &Told,
     paths: &Paths,
+    configured: Configured<'_>,
 ) -> Result<(), CommandError> {
     let first = find(engine, paths).await?;
     // One from a registry keeps its name, by which networks know their driver.
     let name = first.as_ref().map_or(NAME, |plugin| &plugin.name);
     let installed = retry(async || {
         prepare(engine, name, program, told, paths).await?;
+        if let Some(plugin) = find(engine, paths).await? {
+            configured(&plugin)?;
+        }
         enable(engine, name, first.is_none(), paths).await
     });
-    installed.await.map_err(|error| match interrupted(paths) {
-        Ok(Some(_)) => CommandError::Refused(format!(
-            "{error}\nno plugin runs now; `weave launch` makes it with its former settings"
+    installed.await.map_err(|error| match error {
+        CommandError::Engine(_) | CommandError::Store(_) => CommandError::Refused(format!(
+            "{error}\nthe settings are saved; run `weave launch` again to apply them"
         )),
-        _ => error,
+        error => error,
     })
 }
 
@@ -160,8 +152,6 @@ async fn prepare(
             engine.disable_plugin(name).await?;
         }
         if !is_same {
-            // Only now: the next launch sets up a plugin that is disabled or gone, and then forgets the note.
-            note(told, paths)?;
             engine.remove_plugin(name).await?;
         }
     }
@@ -170,8 +160,11 @@ async fn prepare(
         let archive = bundle::archive(program);
         engine.create_plugin(name, archive.into()).await?;
     }
-    engine.set_plugin(name, &environment(told)).await?;
-    Ok(Store::at(paths.state()).remove(REPLACED)?)
+    let environment: Vec<String> = variables(told)
+        .iter()
+        .map(|(name, value)| format!("{name}={value}"))
+        .collect();
+    Ok(engine.set_plugin(name, &environment).await?)
 }
 
 /// Enables the plugin. The first one on a host is removed again if it does not start.
@@ -228,8 +221,8 @@ fn numbers(version: &str) -> Vec<u64> {
     parts.map_while(|part| part.parse().ok()).collect()
 }
 
-/// Refuses where another daemon runs, or something else has the mesh's port.
-pub(super) async fn must_be_free(client: &Client, settings: &Settings) -> Result<(), CommandError> {
+/// Fails if a daemon other than the plugin is running.
+pub(super) async fn must_be_alone(client: &Client) -> Result<(), CommandError> {
     if client.get("/healthz").await.is_ok() {
         return Err(CommandError::Refused(
             "a daemon is running on this host that is not the plugin; there can be only one\n\
@@ -239,18 +232,7 @@ pub(super) async fn must_be_free(client: &Client, settings: &Settings) -> Result
                 .to_owned(),
         ));
     }
-    let port = settings.port.control();
-    let address = settings.host.unwrap_or(Ipv6Addr::UNSPECIFIED.into());
-    match TcpListener::bind(SocketAddr::new(address, port)) {
-        Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-            Err(CommandError::Refused(format!(
-                "another program has TCP port {port}, which the mesh needs: see `ss -ltnp`, or \
-                 choose another with --port"
-            )))
-        }
-        // A host without IPv6, for one: the daemon will tell what is really wrong.
-        _ => Ok(()),
-    }
+    Ok(())
 }
 
 pub(super) async fn wait_for_daemon(client: &Client, paths: &Paths) -> Result<(), CommandError> {
@@ -268,27 +250,6 @@ pub(super) async fn wait_for_daemon(client: &Client, paths: &Paths) -> Result<()
     Ok(())
 }
 
-/// Waits until containers find the network `weave`, and clients the proxy, where these are wanted.
-pub(super) async fn wait_for_containers(
-    engine: &Engine,
-    client: &Client,
-    network: bool,
-    proxy: bool,
-) {
-    let is_ready = async || {
-        (!network || engine.network(DEFAULT_NETWORK).await.is_ok())
-            && (!proxy || docker_env::is_served(client).await)
-    };
-    let deadline = Instant::now() + READY;
-    while !is_ready().await {
-        if Instant::now() > deadline {
-            eprintln!("weave: not everything is served yet: `weave status` says why");
-            return;
-        }
-        sleep(LOOK).await;
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -298,17 +259,5 @@ mod tests {
         assert!(numbers("3.10.0") > numbers("3.9.1"));
         assert!(numbers("3.0.0-rc1") <= numbers("3.0.0"));
         assert!(numbers("") < numbers("1"));
-    }
-
-    #[test]
-    fn settings_outlive_an_interrupted_replacement() {
-        let dir = tempfile::tempdir().unwrap();
-        let paths = Paths::below(dir.path());
-        assert_eq!(interrupted(&paths).unwrap(), None);
-        Store::open(paths.state()).unwrap();
-        let told = Told::new([], &["--port=7000".to_owned(), "h1".to_owned()]);
-        note(&told, &paths).unwrap();
-        let kept = interrupted(&paths).unwrap().unwrap();
-        assert_eq!(Told::new(kept, &[]), told);
     }
 }

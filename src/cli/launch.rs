@@ -1,202 +1,147 @@
-//! `weave launch` and `weave stop`: the managed plugin, made of this very program.
+//! `weave launch`, `weave setup` and `weave stop`: manage the plugin, which runs this executable.
+//!
+//! Launch validates its input, applies it, and then verifies the result against the daemon's report.
+//! It succeeds only if the daemon runs with the requested settings and all components are serving.
 
 use std::fs;
 use std::io;
-use std::path::Path;
+use std::os::unix::net::UnixStream;
+use std::path::{Path, PathBuf};
+use std::time::SystemTime;
 
 use clap::Args;
+use clap::builder::BoolishValueParser;
 
 use super::client::Client;
+use super::components::Components;
+use super::docker_host::DockerHost;
 use super::error::CommandError;
-use super::{bundle, docker_env, install, terminal};
+use super::peer_report::{self, PeerLine};
+use super::saved_settings::{self, SavedSettings};
+use super::{bundle, docker_env, install, preflight, terminal};
 use crate::config::{
-    ON_AFTER_LAUNCH, PasswordState, Paths, ProxyAddress, Rejected, Settings, TlsSource, Told,
+    DockerSocket, ON_AFTER_LAUNCH, PasswordState, Paths, PeerAddress, ProxyAddress, SettingArgs,
+    Settings, Source, TlsSource, Told,
 };
 use crate::control::report::no_password;
-use crate::control::{Command, Part, Targets};
-use crate::docker::engine::{Engine, daemon_tls};
+use crate::control::{Command, Part, Report, Targets};
+use crate::docker::engine::{Engine, Plugin, daemon_tls};
 use crate::store::{self, Store};
 use crate::types::Secret;
 
-/// The plugin's name, which is also that of its drivers. One from a registry has the registry's name in front.
+/// Name of the plugin and its drivers. A plugin from a registry has the registry's name as a prefix.
 pub(super) const NAME: &str = "weaveworks/net-plugin:latest";
-
-/// Where the daemon finds the password that the command was given, in the directory of its state.
-const PASSWORD_FILE: &str = "password";
 
 pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
+/// File in which launch stores the password, because `docker plugin inspect` shows all settings.
+const PASSWORD_FILE: &str = "/var/lib/weave/password";
+
 #[derive(Debug, Args)]
 pub(super) struct Launch {
-    /// Settings as flags, and peers: see below. Also --plugin=false and --proxy=false: do not serve the drivers `weave`
-    /// and `weavemesh`, or the Docker API proxy; --resume: keep the peers of earlier `weave connect` and `weave forget`,
-    /// although others are named
-    #[arg(
-        trailing_var_arg = true,
-        allow_hyphen_values = true,
-        value_name = "SETTINGS"
-    )]
-    words: Vec<String>,
-}
-
-/// The words of the command line, sorted out.
-#[derive(Debug, PartialEq, Eq)]
-struct Words {
-    /// Settings and peers for the daemon.
-    of_daemon: Vec<String>,
-    resume: bool,
-    /// Whether the legacy drivers and the proxy are to be served; `None` where the command line does not say.
+    /// Serve the legacy drivers `weave` and `weavemesh`, and the network `weave` [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[arg(hide_possible_values = true)]
     plugin: Option<bool>,
+    /// Serve the Docker API proxy [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[arg(hide_possible_values = true)]
     proxy: Option<bool>,
-}
-
-impl Words {
-    fn new(words: Vec<String>) -> Self {
-        let (mut resume, mut plugin, mut proxy) = (None, None, None);
-        let mut ours = |word: &String| {
-            let Some((flag, on)) = flag_switch(word) else {
-                return false;
-            };
-            let meant = match flag {
-                "resume" => &mut resume,
-                "plugin" => &mut plugin,
-                "proxy" => &mut proxy,
-                _ => return false,
-            };
-            *meant = Some(on);
-            true
-        };
-        Self {
-            of_daemon: words.into_iter().filter(|word| !ours(word)).collect(),
-            resume: resume == Some(true),
-            plugin,
-            proxy,
-        }
-    }
-}
-
-/// A flag that is a switch, and whether it is on.
-fn flag_switch(word: &str) -> Option<(&str, bool)> {
-    let flag = word.strip_prefix("--").or_else(|| word.strip_prefix('-'))?;
-    match flag.split_once('=') {
-        None => Some((flag, true)),
-        Some((flag, "true" | "1")) => Some((flag, true)),
-        Some((flag, "false" | "0")) => Some((flag, false)),
-        Some(_) => None,
-    }
+    /// Keep the changes made by `weave connect` and `weave forget`, even if peers are specified
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true)]
+    #[arg(default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    #[arg(hide_possible_values = true)]
+    resume: Option<bool>,
+    #[command(flatten)]
+    settings: SettingArgs,
 }
 
 impl Launch {
-    /// Launches the plugin. `parts` says whether the legacy drivers and the proxy are to be served, where the words do not;
-    /// `None` means yes, unless an operator switched them off before.
+    /// Launches the plugin. `parts` is the default for `--plugin` and `--proxy`; with `None`, they
+    /// keep their previous state, which is initially enabled.
     pub(super) async fn run(
         self,
         paths: &Paths,
         client: &Client,
         parts: Option<bool>,
     ) -> Result<(), CommandError> {
+        terminal::notices(self.settings.validate(std::env::vars_os())?);
         if !nix::unistd::geteuid().is_root() {
-            let text = "only root may launch the plugin\ntry: sudo weave launch";
+            let text = "launching the plugin requires root (rootless Docker and Podman are not \
+                        supported)\ntry: sudo weave launch";
             return Err(CommandError::Refused(text.to_owned()));
         }
-        let words = Words::new(self.words);
-        let (settings, of_words) = Settings::load(std::env::vars_os(), &words.of_daemon, paths);
-        let docker_host = std::env::var("DOCKER_HOST").unwrap_or_default();
-        let local = ["unix://", "tcp://"];
-        if docker_host.contains("://") && !local.iter().any(|s| docker_host.starts_with(s)) {
-            eprintln!(
-                "weave: launching on this host: DOCKER_HOST={docker_host} is for Docker's client"
-            );
-        }
-        let of_client = docker_env::docker_socket(&settings, client).await;
-        let docker_socket = settings.docker_socket.as_ref().or(of_client.as_ref());
-        let paths = &paths.clone().with_docker_socket(docker_socket);
-        let engine = Engine::new(paths.docker_socket());
-        let store = Store::open(paths.state())?;
-        let _turn = install::take_turn(&store)?;
-        let there = install::find(&engine, paths).await?;
-        if there.is_some() && settings.password_old.is_some() && settings.password.is_none() {
-            let text = "expected the new password beside the old one: set WEAVE_PASSWORD as well";
-            return Err(CommandError::Refused(text.to_owned()));
-        }
-        // What is not said now stays as it was, also where a launch was interrupted while there was no plugin.
-        let replaced = install::interrupted(paths)?;
-        let variables = there.iter().flat_map(|plugin| &plugin.settings.env);
-        let variables = variables.filter_map(|variable| variable.split_once('='));
-        let former = variables.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        let mut found = listeners_as_docker(&settings, paths);
-        found.extend(of_client.map(|socket| format!("--docker-socket={socket}")));
         let environment = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
-        let told = Told::new(environment, &words.of_daemon)
-            .or(Told::new(replaced.unwrap_or_default(), &[]))
-            .or(Told::new(former, &[]))
-            .or(Told::new([], &found))
-            .with_on(&ON_AFTER_LAUNCH);
-        let (in_force, rejected) = load(&told, paths);
-        for rejected in with_unheard(rejected, of_words) {
-            eprintln!("weave: setting {rejected}");
-        }
-        must_know_password(&settings)?;
-        must_know_password(&in_force)?;
-        let program = fs::read("/proc/self/exe")?;
-        let is_enabled = there.as_ref().is_some_and(|plugin| plugin.enabled);
-        let is_same = match &there {
-            Some(plugin) => bundle::is_in(plugin, &program, &engine, paths).await?,
-            None => false,
+        let requested = Told::new(environment, &self.settings.arguments());
+        let (given, _) = requested.load(paths);
+        warn_ignored(&requested);
+        let docker = DockerHost::connect(given.docker_socket.clone(), paths, client).await?;
+        let paths = &paths.clone().with_docker_socket(Some(&docker.socket));
+        let store = Store::open(paths.state())?;
+        let _lock = install::take_turn(&store)?;
+
+        let plugin = install::find(&docker.engine, paths).await?;
+        let launcher = Launcher {
+            engine: &docker.engine,
+            client,
+            paths,
+            saved: SavedSettings::load(&store)?,
+            store,
+            plugin,
         };
-        match is_enabled {
-            true if is_same => {}
-            true => install::must_not_be_later(client).await?,
-            false => install::must_be_free(client, &in_force).await?,
-        }
-        let (told, is_new_password) = hide_password(told, &in_force, paths)?;
-        // Whoever names peers does without those that earlier commands named.
-        let is_new_choice =
-            !settings.peers.is_empty() && !words.resume && !Targets::load(&store)?.is_empty();
-        let has = |setting| {
-            there
-                .iter()
-                .any(|plugin| plugin.settings.env.contains(&setting))
-        };
-        let is_set = install::environment(&told).into_iter().all(has);
-        if is_new_choice {
-            Targets::forget_all(&store)?;
-        }
-        if !is_enabled || !is_same || !is_set || is_new_password || is_new_choice {
-            install::install(&engine, &program, &told, paths).await?;
-        }
+        let previous = launcher.previous_settings(&requested, &given, &docker.socket);
+        // Naming peers replaces those that `weave connect` added.
+        let reset_targets = !given.peers.is_empty() && self.resume != Some(true);
+        let settings = launcher.apply(&requested, &previous, reset_targets).await?;
         install::wait_for_daemon(client, paths).await?;
-        if in_force.password.is_none() && engine.info().await?.swarm.is_member() != Some(true) {
-            let warning = no_password(in_force.port.control());
-            eprintln!("weave: {}; {}", warning.what, warning.remedy);
-        }
-        let switch = async |part, on: Option<bool>| {
-            let on = on.or(parts);
-            let answer = client.command(&Command::Switch { part, on }).await?;
-            Ok::<_, CommandError>(answer == ["true"])
+
+        // Configuring a component implies a request for it, even after `weave stop-proxy`.
+        let configures_drivers = ["WEAVE_LEGACY_SOCKETS", "WEAVE_DEFAULT_NETWORK"]
+            .iter()
+            .any(|name| requested.contains(name));
+        let needs_drivers = settings.default_network || !settings.legacy_sockets.is_empty();
+        let implied_drivers = configures_drivers.then_some(needs_drivers);
+        let implied_proxy = (!given.proxy_listen.is_empty()).then_some(true);
+        let drivers = switch(
+            client,
+            Part::Plugin,
+            self.plugin.or(parts).or(implied_drivers),
+        )
+        .await?;
+        let proxy = switch(client, Part::Proxy, self.proxy.or(parts).or(implied_proxy)).await?;
+
+        let components = Components {
+            core: true,
+            drivers: true,
+            proxy,
+            network: (drivers && settings.default_network)
+                .then(|| (&docker.engine, settings.default_subnet())),
         };
-        let plugin = switch(Part::Plugin, words.plugin).await?;
-        let proxy = switch(Part::Proxy, words.proxy).await?;
-        let wants_network = in_force.default_network && plugin;
-        install::wait_for_containers(&engine, client, wants_network, proxy).await;
-        Ok(terminal::print(&next_steps(&in_force, plugin, proxy))?)
+        let serving = components.wait(client).await;
+        let targets = Targets::load(&launcher.store)?;
+        let peers: Vec<PeerAddress> = targets
+            .wanted(&settings.peers)
+            .chain(targets.added())
+            .cloned()
+            .collect();
+        let (report, lines) = peer_report::wait(client, &peers).await?;
+        for line in &lines {
+            terminal::print(&format!("peer {}\n", line.text))?;
+        }
+        print_warnings(&report, &lines, &settings, &docker.engine).await?;
+        serving?;
+        verify_settings(&settings, &report)?;
+        Ok(terminal::print(&next_steps(&peers, drivers, proxy))?)
     }
 }
 
-/// The Engine of this host, for commands that have no settings of their own.
-pub(super) async fn engine(paths: &Paths, client: &Client) -> Engine {
-    let (settings, _) = Settings::load(std::env::vars_os(), &[], paths);
-    let of_client = docker_env::docker_socket(&settings, client).await;
-    let socket = settings.docker_socket.as_ref().or(of_client.as_ref());
-    let paths = paths.clone().with_docker_socket(socket);
-    Engine::new(paths.docker_socket())
-}
-
-/// Makes the plugin unless it is there, and launches nothing.
+/// Creates the plugin if it does not exist, without starting it.
 pub(super) async fn setup(paths: &Paths, client: &Client) -> Result<(), CommandError> {
-    let engine = engine(paths, client).await;
+    let engine = DockerHost::from_env(paths, client).await?.engine;
     install::retry(async || {
         if install::find(&engine, paths).await?.is_none() {
             let archive = bundle::archive(&fs::read("/proc/self/exe")?);
@@ -210,41 +155,264 @@ pub(super) async fn setup(paths: &Paths, client: &Client) -> Result<(), CommandE
     ))?)
 }
 
-/// Stops the plugin; running containers keep talking.
+/// Stops the plugin. Running containers stay connected.
 pub(super) async fn stop(paths: &Paths, client: &Client) -> Result<(), CommandError> {
-    let engine = engine(paths, client).await;
-    if let Some(plugin) = install::find(&engine, paths)
-        .await?
-        .filter(|plugin| plugin.enabled)
-    {
-        return Ok(engine.disable_plugin(&plugin.name).await?);
+    let docker = DockerHost::from_env(paths, client).await?;
+    let plugin = install::find(&docker.engine, paths).await?;
+    if let Some(plugin) = plugin.filter(|plugin| plugin.enabled) {
+        docker.engine.disable_plugin(&plugin.name).await?;
+        docker.warn_proxy_stopped();
+        return Ok(());
     }
     match client.get("/healthz").await {
         Ok(_) => Err(CommandError::Refused(
-            "the daemon that runs is not the plugin\n\
-             a service is stopped with: systemctl stop weave"
+            "the running daemon is not the plugin\n\
+             to stop the service, run: systemctl stop weave"
                 .to_owned(),
         )),
         Err(_) => Ok(terminal::print("weave is not running\n")?),
     }
 }
 
-fn next_steps(settings: &Settings, plugin: bool, proxy: bool) -> String {
-    let mut text = format!("weave {VERSION} is running.\n");
-    if settings.peers.is_empty() {
-        text += "  weave connect HOST              connect to another host that runs weave\n";
-    }
-    text += match plugin {
-        true => "  docker run --net=weave ...      run containers on the network `weave`\n",
-        false => "  weave launch-plugin             serve the network `weave` as well\n",
-    };
-    if proxy {
-        text += "  eval $(weave env)               and those that name no network\n";
-    }
-    text + "  weave status                    see what goes on\n"
+/// The state of the host at the start of a launch, read while holding the launch lock.
+struct Launcher<'a> {
+    engine: &'a Engine,
+    client: &'a Client,
+    paths: &'a Paths,
+    store: Store,
+    saved: SavedSettings,
+    plugin: Option<Plugin>,
 }
 
-/// Flags that let the proxy listen over TCP as well, where this client reaches Docker so and certificates are verified.
+impl Launcher<'_> {
+    /// Returns the settings that apply wherever this launch does not specify any.
+    fn previous_settings(&self, requested: &Told, given: &Settings, docker: &DockerSocket) -> Told {
+        let mut previous = self.saved.merge(self.plugin.as_ref());
+        if !self.saved.is_applied_to(self.plugin.as_ref()) {
+            if !self.saved.is_empty() {
+                eprintln!("weave: restoring the settings of the previous launch");
+            }
+            // A password that is still on disk must not be dropped just because the plugin that
+            // referred to it is gone.
+            let (merged, _) = requested.clone().or(previous.clone()).load(self.paths);
+            if merged.password_state == PasswordState::NotSet
+                && self.paths.of_operator(Path::new(PASSWORD_FILE)).exists()
+            {
+                eprintln!("weave: using the password stored in {PASSWORD_FILE}");
+                previous = previous.with_password_in(PASSWORD_FILE);
+            }
+        }
+        // The daemon must use the socket that this command found, unless it has one that works.
+        let needs_socket = match previous.load(self.paths).0.docker_socket {
+            Some(socket) => UnixStream::connect(self.paths.of_operator(socket.path())).is_err(),
+            None => *docker != DockerSocket::default(),
+        };
+        if needs_socket {
+            previous = Told::new([], &[format!("--docker-socket={docker}")]).or(previous);
+        }
+        previous.or(Told::new([], &listeners_as_docker(given, self.paths)))
+    }
+
+    /// Validates the settings, and restarts the plugin with them unless it already runs with them.
+    /// Returns the settings that the daemon is expected to report.
+    async fn apply(
+        &self,
+        requested: &Told,
+        previous: &Told,
+        reset_targets: bool,
+    ) -> Result<Settings, CommandError> {
+        let (paths, plugin) = (self.paths, self.plugin.as_ref());
+        let settings = preflight::check_settings(requested, previous, paths)?;
+        let program = fs::read("/proc/self/exe")?;
+        let running = plugin.filter(|plugin| plugin.enabled);
+        let is_same_program = match running {
+            Some(plugin) => bundle::is_in(plugin, &program, self.engine, paths).await?,
+            None => false,
+        };
+        match running {
+            Some(_) if is_same_program => {}
+            Some(_) => install::must_not_be_later(self.client).await?,
+            None => install::must_be_alone(self.client).await?,
+        }
+        let current = running.map(saved_settings::variables);
+        let current_settings = current.clone().map(|env| Told::new(env, &[]).load(paths).0);
+        let has_status_addr = requested.contains("WEAVE_STATUS_ADDR");
+        preflight::check_ports(&settings, has_status_addr, current_settings.as_ref())?;
+
+        let merged = requested.clone().or(previous.clone());
+        let password = PasswordFile::new(&settings, paths);
+        let mut wanted = merged.with_on(&ON_AFTER_LAUNCH);
+        if let Some(password) = &password {
+            wanted = wanted.with_password_in(&password.name);
+        }
+        let modified = || password.as_ref().and_then(PasswordFile::modified);
+        let reset_targets = reset_targets && !Targets::load(&self.store)?.is_empty();
+        let is_up_to_date = is_same_program
+            && current == Some(install::variables(&wanted))
+            && self.saved.is_applied_to(plugin)
+            && self.saved.has_password_version(modified())
+            && password.as_ref().is_none_or(PasswordFile::is_written)
+            && !reset_targets;
+        if is_up_to_date {
+            // The plugin's settings may have been changed with `docker plugin set`.
+            if let Some(plugin) = running {
+                SavedSettings::applied(&wanted, plugin, modified()).save(&self.store)?;
+            }
+            return Ok(wanted.load(paths).0);
+        }
+
+        // From here on, the next launch completes this one if it is interrupted.
+        SavedSettings::pending(&wanted, plugin).save(&self.store)?;
+        if let Some(password) = &password {
+            password.write()?;
+        }
+        if reset_targets {
+            Targets::forget_all(&self.store)?;
+        }
+        let configured =
+            |plugin: &Plugin| SavedSettings::applied(&wanted, plugin, modified()).save(&self.store);
+        install::install(self.engine, &program, &wanted, paths, &configured).await?;
+        Ok(wanted.load(paths).0)
+    }
+}
+
+/// The file from which the daemon reads the password.
+struct PasswordFile {
+    /// Value for `WEAVE_PASSWORD_FILE`.
+    name: String,
+    path: PathBuf,
+    /// Contents that launch must store; `None` if the password was read from this file.
+    contents: Option<Secret>,
+}
+
+impl PasswordFile {
+    /// Returns `None` if no password is set.
+    fn new(settings: &Settings, paths: &Paths) -> Option<Self> {
+        let password = settings.password.as_ref()?;
+        let (name, contents) = match &settings.password_file {
+            Some(file) => (file.as_path(), None),
+            None => {
+                let old = settings.password_old.as_ref().map_or("", Secret::reveal);
+                let lines = format!("{}\n{old}\n", password.reveal());
+                (Path::new(PASSWORD_FILE), Some(Secret::new(lines)))
+            }
+        };
+        Some(Self {
+            name: name.display().to_string(),
+            path: paths.of_operator(name),
+            contents,
+        })
+    }
+
+    fn is_written(&self) -> bool {
+        self.contents.as_ref().is_none_or(|contents| {
+            fs::read(&self.path).is_ok_and(|stored| stored == contents.reveal().as_bytes())
+        })
+    }
+
+    /// Stores the password so that only root can read it.
+    fn write(&self) -> io::Result<()> {
+        let Some(contents) = &self.contents else {
+            return Ok(());
+        };
+        match store::replace(&self.path, contents.reveal().as_bytes()) {
+            Ok(_) => Ok(()),
+            Err(error) => Err(io::Error::other(format!(
+                "cannot write {}: {error}",
+                self.name
+            ))),
+        }
+    }
+
+    fn modified(&self) -> Option<SystemTime> {
+        self.path.metadata().ok()?.modified().ok()
+    }
+}
+
+/// Warns about valid input that has no effect.
+fn warn_ignored(requested: &Told) {
+    let docker_host = std::env::var("DOCKER_HOST").unwrap_or_default();
+    let is_local = ["unix://", "tcp://"]
+        .iter()
+        .any(|s| docker_host.starts_with(s));
+    if docker_host.contains("://") && !is_local {
+        eprintln!("weave: ignoring DOCKER_HOST={docker_host}: launching on this host");
+    }
+    for name in ["WEAVE_PASSWORD", "WEAVE_PASSWORD_OLD"] {
+        if requested.contains(name) && requested.contains("WEAVE_PASSWORD_FILE") {
+            eprintln!("weave: ignoring {name}: the password file takes precedence");
+        }
+    }
+}
+
+/// Enables or disables a part, or keeps its state if `on` is `None`. Returns the new state.
+async fn switch(client: &Client, part: Part, on: Option<bool>) -> Result<bool, CommandError> {
+    Ok(client.command(&Command::Switch { part, on }).await? == ["true"])
+}
+
+/// Prints the daemon's current warnings, except those that only repeat a line about a peer.
+async fn print_warnings(
+    report: &Report,
+    lines: &[PeerLine],
+    settings: &Settings,
+    engine: &Engine,
+) -> Result<(), CommandError> {
+    let mut warnings = report.problems();
+    // The daemon adds this warning only once it has determined that its scope is local.
+    let open_mesh = no_password(settings.port.control());
+    if settings.password.is_none()
+        && !warnings.contains(&open_mesh)
+        && engine.info().await?.swarm.is_member() != Some(true)
+    {
+        warnings.push(open_mesh);
+    }
+    for warning in warnings {
+        if !lines.iter().any(|line| line.covers(&warning)) {
+            eprintln!("weave: warning: {warning}");
+        }
+    }
+    Ok(())
+}
+
+/// Checks that the daemon reports the expected value for every setting that is not a default.
+fn verify_settings(expected: &Settings, report: &Report) -> Result<(), CommandError> {
+    for setting in expected.in_force() {
+        let actual = report.setting(&setting.setting).unwrap_or("unknown");
+        if setting.source != Source::Default && actual != setting.value {
+            return Err(CommandError::Refused(format!(
+                "the daemon did not apply {}: expected '{}', but it uses '{actual}'\n\
+                 see `weave status settings`",
+                setting.setting, setting.value
+            )));
+        }
+    }
+    // A password file that the daemon cannot read shows up only here.
+    if report.setting("WEAVE_PASSWORD") != Some(&expected.password_state.to_string()) {
+        let text = "the daemon did not apply the password setting\nsee `weave status settings`";
+        return Err(CommandError::Refused(text.to_owned()));
+    }
+    Ok(())
+}
+
+fn next_steps(peers: &[PeerAddress], drivers: bool, proxy: bool) -> String {
+    let mut text = format!("weave {VERSION} is running.\n");
+    if peers.is_empty() {
+        text += "  weave connect HOST              connect to another host\n";
+    }
+    text += if drivers {
+        "  docker run --net=weave ...      run a container on the network `weave`\n"
+    } else {
+        "  weave launch-plugin             enable the network `weave`\n"
+    };
+    if proxy {
+        text +=
+            "  eval $(weave env)               make `weave` the default network in this shell\n";
+    }
+    text + "  weave status                    show status and warnings\n"
+}
+
+/// Returns flags that add a TCP listener to the proxy, if this shell reaches Docker over TCP and
+/// client certificates are verified.
 fn listeners_as_docker(settings: &Settings, paths: &Paths) -> Vec<String> {
     let Some(implied) = docker_env::tcp_as_docker() else {
         return Vec::new();
@@ -260,7 +428,7 @@ fn listeners_as_docker(settings: &Settings, paths: &Paths) -> Vec<String> {
         },
         TlsSource::Off => false,
     };
-    // On loopback, too: every user of the host can connect there.
+    // Verification is required on loopback too, where every local user can connect.
     if verifies || settings.proxy_insecure {
         return [ProxyAddress::default(), implied]
             .map(|address| format!("-H={address}"))
@@ -268,67 +436,11 @@ fn listeners_as_docker(settings: &Settings, paths: &Paths) -> Vec<String> {
     }
     if settings.proxy_listen.is_empty() {
         eprintln!(
-            "weave: the proxy does not listen at {implied}, as DOCKER_HOST has it for Docker: \
-             without verified TLS whoever reaches it would be root; --proxy-insecure does all the \
-             same"
+            "weave: the proxy does not listen at {implied}: without TLS verification, any client \
+             would have root access; pass --proxy-insecure to allow this"
         );
     }
     Vec::new()
-}
-
-/// The settings that the daemon will make of what it is told, and what it will not obey.
-fn load(told: &Told, paths: &Paths) -> (Settings, Vec<Rejected>) {
-    let variables = told.variables().into_iter();
-    let variables = variables.map(|(name, value)| (name.into(), value.into()));
-    Settings::load(variables, &[], paths)
-}
-
-/// Adds what is wrong with this command's words and does not reach the daemon: names that are none of a setting, and flags
-/// without a value. Whether a value can be obeyed depends on the settings of before as well.
-fn with_unheard(mut rejected: Vec<Rejected>, of_words: Vec<Rejected>) -> Vec<Rejected> {
-    for word in of_words {
-        if word.value.is_none() && rejected.iter().all(|known| known.setting != word.setting) {
-            rejected.push(word);
-        }
-    }
-    rejected
-}
-
-/// Refuses settings that want a password which the daemon would not find: it would let no peer in.
-fn must_know_password(settings: &Settings) -> Result<(), CommandError> {
-    if settings.password_state != PasswordState::Lost {
-        return Ok(());
-    }
-    let file = settings.password_file.as_ref();
-    let place = file.map(|file| format!(" from the file {}", file.display()));
-    let place = place.unwrap_or_default();
-    Err(CommandError::Refused(format!(
-        "nothing was changed: the password is not known{place}, and without it no peer would connect\n\
-         name a file that has it: weave launch --password-file FILE"
-    )))
-}
-
-/// Puts a password into a file that only root can read, and names the file instead: `docker plugin inspect` shows all
-/// settings. `settings` are those that the daemon makes of what it is told. Also returns whether the file has another
-/// password now, which the daemon reads when it starts.
-fn hide_password(told: Told, settings: &Settings, paths: &Paths) -> io::Result<(Told, bool)> {
-    let mut is_new = false;
-    let on_host = match (settings.password_state, &settings.password) {
-        (PasswordState::Set, Some(password)) => {
-            let file = paths.state().join(PASSWORD_FILE);
-            let old = settings.password_old.as_ref().map_or("", Secret::reveal);
-            let lines = format!("{}\n{old}\n", password.reveal());
-            is_new = fs::read(&file).ok().as_deref() != Some(lines.as_bytes());
-            store::replace(&file, lines.as_bytes())?;
-            Path::new("/var/lib/weave").join(PASSWORD_FILE)
-        }
-        // The file has it already.
-        (PasswordState::FromFile, _) => settings.password_file.clone().unwrap_or_default(),
-        (PasswordState::NotSet | PasswordState::Set | PasswordState::Lost, _) => {
-            return Ok((told, false));
-        }
-    };
-    Ok((told.with_password_in(&on_host.to_string_lossy()), is_new))
 }
 
 #[cfg(test)]
@@ -336,100 +448,41 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
+    use crate::control::report::examples;
 
-    #[test]
-    fn the_commands_own_flags_are_kept_from_the_daemon() {
-        let words = |line: &str| Words::new(line.split(' ').map(str::to_owned).collect());
-        let expected = Words {
-            of_daemon: vec!["--mtu".to_owned(), "1400".to_owned(), "h1".to_owned()],
-            resume: true,
-            plugin: None,
-            proxy: Some(false),
-        };
-        assert_eq!(words("--mtu 1400 --resume h1 --proxy=false"), expected);
-        assert_eq!(words("--plugin --mtu=1").plugin, Some(true));
+    fn load(line: &str, paths: &Paths) -> Settings {
+        let arguments: Vec<String> = line.split(' ').map(str::to_owned).collect();
+        Settings::load([], &arguments, paths).0
     }
 
     #[test]
-    fn the_password_is_handed_on_in_a_file_for_root_alone() {
+    fn the_password_is_stored_in_a_file_that_only_root_can_read() {
         let dir = tempfile::tempdir().unwrap();
         let paths = Paths::below(dir.path());
         fs::create_dir_all(paths.state()).unwrap();
-        let told = |line: &str| {
-            let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            Told::new([("WEAVE_PASSWORD".to_owned(), "older".to_owned())], &words)
-        };
-        let hide = |told: Told| {
-            let (settings, _) = load(&told, &paths);
-            hide_password(told, &settings, &paths).unwrap()
-        };
-        let (hidden, is_new) = hide(told("--password=hunter2 h1"));
-        assert!(is_new);
-        assert_eq!(
-            hidden,
-            told("h1").with_password_in("/var/lib/weave/password")
-        );
-        let file = paths.state().join("password");
-        assert_eq!(
-            fs::metadata(&file).unwrap().permissions().mode() & 0o777,
-            0o600
-        );
-        assert_eq!(
-            load(&hidden, &paths).0.password.unwrap().reveal(),
-            "hunter2"
-        );
-        assert_eq!(hide(hidden.clone()), (hidden.clone(), false));
-        // The variables are the same as before, and the daemon must start anew all the same.
-        let next = |line| hide(told(line));
-        assert_eq!(
-            next("--password=hunter3 --password-old=hunter2 h1"),
-            (hidden.clone(), true)
-        );
-        assert_eq!(next("--password=hunter3 h1"), (hidden.clone(), true));
-        assert_eq!(next("--password=hunter3 h1"), (hidden, false));
-        let none = Told::new([], &["h1".to_owned()]);
-        assert_eq!(hide(none.clone()), (none, false));
+        let file = |line| PasswordFile::new(&load(line, &paths), &paths);
+        assert!(file("h1").is_none());
+
+        let first = file("--password=hunter2 --password-old=older").unwrap();
+        assert!(!first.is_written());
+        first.write().unwrap();
+        assert!(first.is_written());
+        let mode = fs::metadata(&first.path).unwrap().permissions().mode();
+        assert_eq!(mode & 0o777, 0o600);
+        let stored = load(&format!("--password-file={}", first.name), &paths);
+        assert_eq!(stored.password.unwrap().reveal(), "hunter2");
+        assert_eq!(stored.password_old.unwrap().reveal(), "older");
+        assert!(!file("--password=hunter2").unwrap().is_written());
     }
 
     #[test]
-    fn a_password_that_cannot_be_read_any_more_is_not_launched_with() {
-        let dir = tempfile::tempdir().unwrap();
-        let paths = Paths::below(dir.path());
-        let password = dir.path().join("pw");
-        fs::write(&password, "hunter2\n").unwrap();
-        let former = || Told::new([], &["--password-file=/pw".to_owned()]);
-        let next = |word: &str| {
-            let told = Told::new([], &[word.to_owned()]).or(former());
-            must_know_password(&load(&told, &paths).0)
-        };
-        next("--mtu=1400").unwrap();
-        fs::remove_file(&password).unwrap();
-        let refused = next("--mtu=1400").unwrap_err().to_string();
-        assert!(refused.contains("/pw"), "{refused}");
-        next("--password=hunter2").unwrap();
-    }
-
-    #[test]
-    fn settings_are_judged_together_with_those_of_before() {
-        let paths = Paths::of_host();
-        let told_of = |former: &str, line: &str| {
-            let [former, words] = [former, line].map(|line| {
-                let words = line.split_whitespace().map(str::to_owned);
-                words.collect::<Vec<_>>()
-            });
-            let (_, of_words) = Settings::load([], &words, &paths);
-            let told = Told::new([], &words).or(Told::new([], &former));
-            let rejected = with_unheard(load(&told, &paths).1, of_words);
-            let names = rejected.into_iter().map(|rejected| rejected.setting);
-            names.collect::<Vec<_>>().join(" ")
-        };
-        let (range, subnet) = (
-            "--ipalloc-range=10.50.0.0/16",
-            "--ipalloc-default-subnet=10.50.1.0/24",
-        );
-        assert_eq!(told_of(range, subnet), "");
-        let former = "--ipalloc-default-subnet=10.32.1.0/24";
-        assert_eq!(told_of(former, range), "--ipalloc-default-subnet");
-        assert_eq!(told_of("", "--xyzzy=1 --mtu"), "--xyzzy --mtu");
+    fn a_setting_that_the_daemon_does_not_use_is_an_error() {
+        let report = examples::report();
+        let verify = |line| verify_settings(&load(line, &Paths::of_host()), &report);
+        verify("--password=hunter2 node2").unwrap();
+        let error = verify("--password=hunter2 --port=7000").unwrap_err();
+        assert!(error.to_string().contains("WEAVE_PORT"), "{error}");
+        let error = verify("node2").unwrap_err();
+        assert!(error.to_string().contains("password"), "{error}");
     }
 }

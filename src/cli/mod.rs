@@ -3,21 +3,27 @@
 mod answer;
 mod bundle;
 mod client;
+mod components;
 mod docker_env;
+mod docker_host;
 mod error;
 mod install;
 mod launch;
 mod logging;
 mod manual;
+mod peer_report;
 mod plugin;
+mod preflight;
 mod ps;
 mod reset;
 mod retired;
 mod run_arguments;
+mod saved_settings;
 mod start;
 mod status;
 mod template;
 mod terminal;
+mod toggle;
 
 use std::ffi::OsString;
 use std::pin::{Pin, pin};
@@ -27,7 +33,7 @@ use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 
 use self::client::Client;
 use self::error::CommandError;
-use crate::config::{self, HOST_ROOT_VARIABLE, Paths};
+use crate::config::{HOST_ROOT_VARIABLE, Paths, SettingArgs};
 use crate::control::{self, Part};
 
 /// The command did what was asked.
@@ -41,10 +47,26 @@ const NOT_RUNNING: u8 = 3;
 
 const EXIT_CODES: &str = "\
 Exit codes:
-  0  done
-  1  failed, with the reason on standard error
-  2  the command line is not understood
+  0  success
+  1  failure, with the reason on standard error
+  2  invalid arguments or settings; nothing was changed
   3  the daemon is not running";
+
+const LAUNCH_HELP: &str = "\
+Settings that are not specified keep their current values. Flags override environment variables.
+
+Launch waits a few seconds for the peers and reports on each. It fails if a component (the mesh \
+listener, weaveDNS, the API proxy or the network `weave`) is not serving. A peer that does not \
+connect is not a failure, because hosts can be launched in any order.";
+
+/// The commands that take [`SettingArgs`], and whether their help lists them.
+const WITH_SETTINGS: [(&str, bool); 5] = [
+    ("launch", true),
+    ("launch-router", true),
+    ("daemon", true),
+    ("launch-plugin", false),
+    ("launch-proxy", false),
+];
 
 /// The commands as help lists them. Those that are hidden are in no group.
 const GROUPS: [(&str, &[&str]); 7] = [
@@ -86,6 +108,7 @@ const WITH_NAME: [&str; 4] = ["expose", "dns-add", "dns-remove", "dns-args"];
 /// Multi-host container networking for Docker
 #[derive(Debug, Parser)]
 #[command(name = "weave", version, after_help = EXIT_CODES, disable_help_subcommand = false)]
+#[command(max_term_width = 100)]
 struct Cli {
     #[command(subcommand)]
     command: Command,
@@ -96,13 +119,13 @@ struct Cli {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Make Docker run this program as its plugin, with these settings, or change those that it has
-    #[command(after_help = daemon_help())]
+    /// Install or reconfigure the plugin and start it
+    #[command(after_help = format!("{LAUNCH_HELP}\n\n{EXIT_CODES}"))]
     Launch(launch::Launch),
-    /// Stop the plugin; containers keep talking
+    /// Stop the plugin; running containers stay connected
     #[command(alias = "stop-router")]
     Stop,
-    /// Make the plugin that `launch` starts, and launch nothing
+    /// Install the plugin without starting it
     Setup,
     /// Show warnings and an overview, or one section in full
     Status(status::Status),
@@ -111,7 +134,7 @@ enum Command {
     /// What the daemon carries out.
     #[command(flatten)]
     Ask(control::Command),
-    /// Leave for good: hand this host's addresses over, stop, and remove all state
+    /// Leave the mesh permanently, and remove the plugin and all state
     Reset(reset::Reset),
     /// Show the addresses of this host's containers
     Ps(ps::Ps),
@@ -119,22 +142,22 @@ enum Command {
     DnsArgs(run_arguments::RunArguments),
     /// Show the versions of this command and of the daemon
     Version(status::Version),
-    /// Run the daemon in the foreground, as root, where Docker cannot run it as its plugin
-    #[command(after_help = daemon_help())]
+    /// Run the daemon in the foreground instead of as a Docker plugin
+    #[command(after_help = EXIT_CODES)]
     Daemon(start::Daemon),
     /// Run the daemon as Docker's managed plugin
     #[command(hide = true)]
     Plugin(plugin::Plugin),
-    /// Launch the daemon without the legacy drivers
-    #[command(hide = true, after_help = daemon_help())]
+    /// Start the plugin without the legacy drivers and the API proxy
+    #[command(hide = true, after_help = EXIT_CODES)]
     LaunchRouter(launch::Launch),
-    /// Serve the legacy drivers `weave` and `weavemesh`, now and after restarts
-    LaunchPlugin(Ignored),
-    /// Stop serving the legacy drivers, now and after restarts
+    /// Enable the legacy drivers `weave` and `weavemesh`
+    LaunchPlugin(toggle::Enable),
+    /// Disable the legacy drivers
     StopPlugin,
-    /// Serve the Docker API proxy, which puts containers on the network `weave`, now and after restarts
-    LaunchProxy(Ignored),
-    /// Stop serving the Docker API proxy, now and after restarts
+    /// Enable the Docker API proxy, which attaches containers to the network `weave`
+    LaunchProxy(toggle::Enable),
+    /// Disable the Docker API proxy
     StopProxy,
     /// Print shell commands that make Docker's clients use the proxy: eval $(weave env)
     Env(docker_env::Env),
@@ -142,24 +165,6 @@ enum Command {
     Config,
     /// Write this command's man pages and shell completions below a directory
     Manual(manual::Manual),
-}
-
-/// Words that older scripts give and that have no meaning any more.
-#[derive(Debug, clap::Args)]
-struct Ignored {
-    #[arg(trailing_var_arg = true, allow_hyphen_values = true, hide = true)]
-    words: Vec<String>,
-}
-
-impl Ignored {
-    fn tell(&self) {
-        if !self.words.is_empty() {
-            eprintln!(
-                "weave: ignoring {}: this switches a part of the daemon that runs; `weave launch` changes its settings",
-                self.words.join(" ")
-            );
-        }
-    }
 }
 
 /// Does what the words of the command line say.
@@ -189,6 +194,12 @@ fn parse(mut words: Vec<OsString>) -> Result<Cli, clap::Error> {
         // In front of a flag, clap would take the last address for the container.
         words[2..].sort_by_key(|word| !word.as_encoded_bytes().starts_with(b"-"));
     }
+    if WITH_SETTINGS
+        .iter()
+        .any(|(command, _)| words.get(1).is_some_and(|name| name == command))
+    {
+        words = words.into_iter().map(SettingArgs::normalize).collect();
+    }
     let matches = command().try_get_matches_from(words)?;
     let mut cli = Cli::from_arg_matches(&matches)?;
     cli.json = matches
@@ -210,6 +221,13 @@ fn command() -> clap::Command {
     let command = command.mut_subcommands(|command| match command.get_name() {
         name if WITH_NAME.contains(&name) => command.disable_help_flag(true).arg(&help),
         _ => command,
+    });
+    let command = command.mut_subcommands(|command| {
+        if WITH_SETTINGS.contains(&(command.get_name(), false)) {
+            command.mut_args(|arg| arg.hide(true))
+        } else {
+            command
+        }
     });
     let width = command.get_subcommands().map(|c| c.get_name().len()).max();
     let width = width.unwrap_or_default();
@@ -234,10 +252,8 @@ fn command() -> clap::Command {
 
 fn run(cli: Cli, paths: Paths) -> u8 {
     let client = Client::new(paths.control_socket());
-    let carry_out = |command| ask(answer::print(&command, cli.json, &client));
-    let switch = |part, on| carry_out(control::Command::Switch { part, on: Some(on) });
     match cli.command {
-        Command::Ask(command) => carry_out(command),
+        Command::Ask(command) => ask(answer::print(&command, cli.json, &client)),
         Command::Status(command) => ask(command.run(&client)),
         Command::Report(command) => ask(command.run(&client)),
         Command::Launch(command) => ask(command.run(&paths, &client, None)),
@@ -246,16 +262,10 @@ fn run(cli: Cli, paths: Paths) -> u8 {
         Command::Setup => ask(launch::setup(&paths, &client)),
         Command::Reset(command) => ask(command.run(&paths, &client)),
         Command::Ps(command) => ask(command.run(&client)),
-        Command::LaunchPlugin(ignored) => {
-            ignored.tell();
-            switch(Part::Plugin, true)
-        }
-        Command::StopPlugin => switch(Part::Plugin, false),
-        Command::LaunchProxy(ignored) => {
-            ignored.tell();
-            switch(Part::Proxy, true)
-        }
-        Command::StopProxy => switch(Part::Proxy, false),
+        Command::LaunchPlugin(command) => ask(command.run(Part::Plugin, &paths, &client)),
+        Command::StopPlugin => ask(toggle::disable(Part::Plugin, &paths, &client)),
+        Command::LaunchProxy(command) => ask(command.run(Part::Proxy, &paths, &client)),
+        Command::StopProxy => ask(toggle::disable(Part::Proxy, &paths, &client)),
         Command::Env(command) => ask(command.run(&client, &paths)),
         Command::Config => ask(docker_env::flag(&client, &paths)),
         Command::Manual(command) => command.run(),
@@ -279,20 +289,8 @@ fn ask(command: impl Future<Output = Result<(), CommandError>>) -> u8 {
     };
     match result {
         Ok(()) => OK,
-        Err(error) => {
-            eprintln!("weave: {error}");
-            error.code()
-        }
+        Err(error) => error.report(),
     }
-}
-
-fn daemon_help() -> String {
-    format!(
-        "Settings, as flags or [variables]; words without a flag are peers:\n{}\n\
-         A setting that is not understood is shown in `weave status` and stops nothing.\n\n\
-         {EXIT_CODES}",
-        config::flags_help()
-    )
 }
 
 #[cfg(test)]
@@ -328,14 +326,25 @@ mod tests {
     }
 
     #[test]
-    fn flags_of_the_daemon_are_left_to_the_settings() {
-        let cli = parse("weave daemon --mtu 1400 --nonsense h1 -x").unwrap();
-        let Command::Daemon(daemon) = cli.command else {
-            panic!("not a daemon");
-        };
-        assert_eq!(daemon.words, ["--mtu", "1400", "--nonsense", "h1", "-x"]);
-        let help = parse("weave daemon --help").unwrap_err().to_string();
-        assert!(help.contains("--ipalloc-init"), "{help}");
+    fn commands_with_settings_reject_mistakes_and_print_help() {
+        for (command, lists_settings) in WITH_SETTINGS {
+            let parse = |arguments: &str| parse(&format!("weave {command} {arguments}"));
+            parse("--mtu 1400 -host 192.0.2.1 --proxy=false --no-restart h1").unwrap();
+            for arguments in ["--port 70000", "--verbose h1", "h1 --mtu", "--proxy false"] {
+                let code = parse(arguments).unwrap_err().exit_code();
+                assert_eq!(code, 2, "{command} {arguments}");
+            }
+            assert_eq!(parse("h1 --version").unwrap_err().exit_code(), 0);
+            let help = parse("h1 --help").unwrap_err();
+            assert_eq!(help.exit_code(), 0);
+            let help = help.to_string();
+            assert_eq!(
+                help.contains("--ipalloc-init <MODE>"),
+                lists_settings,
+                "{help}"
+            );
+            assert!(help.lines().all(|line| line.len() <= 100), "{help}");
+        }
     }
 
     #[test]

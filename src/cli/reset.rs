@@ -7,8 +7,9 @@ use std::time::Duration;
 use clap::Args;
 
 use super::client::Client;
+use super::docker_host::DockerHost;
 use super::error::CommandError;
-use super::{install, launch, terminal};
+use super::{install, terminal};
 use crate::config::Paths;
 use crate::control::{AttachCommand, Command};
 use crate::datapath::{NAMESPACE, firewall};
@@ -29,6 +30,9 @@ pub(super) struct Reset {
 
 impl Reset {
     pub(super) async fn run(self, paths: &Paths, client: &Client) -> Result<(), CommandError> {
+        // Handing over the addresses cannot be undone, so fail first if Docker is unreachable.
+        let docker = DockerHost::from_env(paths, client).await?;
+        let engine = &docker.engine;
         terminal::progress("handing this host's addresses over");
         let handed_over = client.command(&Command::Reset).await;
         match handed_over {
@@ -45,8 +49,7 @@ impl Reset {
             }
             Err(error) => return Err(error),
         }
-        let engine = launch::engine(paths, client).await;
-        let plugin = install::find(&engine, paths).await?;
+        let plugin = install::find(engine, paths).await?;
         let is_enabled = plugin.as_ref().is_some_and(|plugin| plugin.enabled);
         if !is_enabled && client.get("/healthz").await.is_ok() {
             return Ok(terminal::print(
@@ -60,8 +63,9 @@ impl Reset {
         if let Some(plugin) = plugin {
             terminal::progress("removing the plugin");
             // Docker asks the daemon about its networks, so it goes last.
-            remove_networks(&engine, &plugin.name, is_enabled).await;
+            remove_networks(engine, &plugin.name, is_enabled).await;
             engine.remove_plugin(&plugin.name).await?;
+            docker.warn_proxy_stopped();
         }
         Ok(remove_state(paths)?)
     }

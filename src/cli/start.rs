@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use clap::Args;
 
-use super::{FAILED, OK, logging};
-use crate::config::{ON_AFTER_LAUNCH, Paths, Settings};
+use super::error::CommandError;
+use super::{FAILED, OK, logging, terminal};
+use crate::config::{ON_AFTER_LAUNCH, Paths, SettingArgs, Settings};
 use crate::daemon;
 use crate::linux::memory;
 
@@ -18,24 +19,23 @@ const LAST_CALLS: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(super) struct Daemon {
-    /// Settings as flags, and peers; see below
-    #[arg(
-        trailing_var_arg = true,
-        allow_hyphen_values = true,
-        value_name = "SETTINGS"
-    )]
-    pub(super) words: Vec<String>,
+    #[command(flatten)]
+    settings: SettingArgs,
 }
 
 impl Daemon {
     pub(super) fn run(self, paths: Paths) -> u8 {
+        match self.settings.validate(std::env::vars_os()) {
+            Ok(notices) => terminal::notices(notices),
+            Err(error) => return CommandError::from(error).report(),
+        }
         if !nix::unistd::geteuid().is_root() {
             eprintln!(
                 "weave: only root may make the devices and sockets that the daemon needs\ntry: sudo weave daemon"
             );
             return FAILED;
         }
-        start(&self.words, paths, None)
+        start(&self.settings.arguments(), paths, None)
     }
 }
 

@@ -23,6 +23,13 @@ pub(super) fn print(text: &str) -> io::Result<()> {
     }
 }
 
+/// Prints notices to standard error.
+pub(super) fn notices(notices: Vec<String>) {
+    for notice in notices {
+        eprintln!("weave: {notice}");
+    }
+}
+
 /// Tells a user at a terminal which step is under way.
 pub(super) fn progress(text: &str) {
     if io::stderr().is_terminal() {

@@ -133,8 +133,7 @@ impl Loading {
             let Some(name) = name.to_str() else { continue };
             let setting = settings::by_name(name);
             if setting.is_none() && name != EXTRA_ARGS {
-                let is_ours = name.starts_with("WEAVE_") || name.starts_with("IPALLOC_");
-                if is_ours && !NOT_SETTINGS.contains(&name) {
+                if has_setting_prefix(name) {
                     self.reject_unknown(name);
                 }
                 continue;
@@ -182,16 +181,9 @@ impl Loading {
 
     /// Takes over a text that a source has for a setting, if that can be its value.
     fn read(&mut self, to: &mut Layer, setting: &'static Setting, name: &str, text: &str) {
-        let is_blank = |c: char| c == ',' || c.is_whitespace();
-        let entries: Vec<&str> = match setting.shape {
-            Shape::List => text.split(is_blank).filter(|e| !e.is_empty()).collect(),
-            // Blanks around a value are never meant, except in a password.
-            _ if setting.protects() || setting.is_secret() => vec![text],
-            _ => vec![text.trim()],
-        };
         // Of a list, the other entries are kept.
         let kept = (setting.shape != Shape::List).then_some(setting);
-        for entry in entries {
+        for entry in setting.entries(text) {
             let known = to.get(setting.key);
             if known.is_some_and(|known| known.len() == MAX_LIST) {
                 let reason = format!(
@@ -299,6 +291,11 @@ impl Loading {
         };
         self.rejected.into_iter().map(kept).collect()
     }
+}
+
+/// Returns whether the name of an environment variable looks like the name of a setting.
+pub(super) fn has_setting_prefix(name: &str) -> bool {
+    (name.starts_with("WEAVE_") || name.starts_with("IPALLOC_")) && !NOT_SETTINGS.contains(&name)
 }
 
 fn shown(text: &str) -> String {

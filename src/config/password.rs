@@ -10,7 +10,7 @@ use super::{Paths, Settings};
 use crate::types::Secret;
 
 /// Largest password file, in bytes.
-const MAX_PASSWORD: u64 = 4096;
+pub(super) const MAX_PASSWORD: u64 = 4096;
 
 /// The source of the password.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]

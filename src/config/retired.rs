@@ -85,7 +85,7 @@ const RETIRED: &[(&str, &str)] = &[
         "it is --ipalloc-init consensus=NUMBER",
         "--init-peer-count=",
     ),
-    ("`weave version` tells it", "--version"),
+    ("use `weave version`", "--version"),
     ("LOG_LEVEL=debug shows the same and more", "WEAVE_DEBUG"),
     (
         "this version has nothing for Kubernetes",
@@ -112,4 +112,13 @@ pub(super) fn by_name(name: &str) -> Option<(&'static str, bool)> {
         let found = names.find(|retired| retired.trim_end_matches('=') == name)?;
         Some((*instead, found.ends_with('=')))
     })
+}
+
+/// Returns every retired flag, and whether it takes a value.
+pub(super) fn flags() -> impl Iterator<Item = (&'static str, bool)> {
+    RETIRED
+        .iter()
+        .flat_map(|(_, names)| names.split(' '))
+        .filter(|name| name.starts_with("--"))
+        .map(|name| (name.trim_end_matches('='), name.ends_with('=')))
 }

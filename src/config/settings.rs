@@ -39,6 +39,8 @@ pub(super) struct Setting {
     pub(super) names: &'static [&'static str],
     /// How the setting's text is read.
     pub(super) shape: Shape,
+    /// Placeholder for the value in help output, such as `PORT`. Empty for a switch.
+    pub(super) value_name: &'static str,
     /// The purpose of the setting, as help texts show it.
     pub(super) help: &'static str,
     /// Gives the setting the value of a text, or a list one more entry. The error says what is expected.
@@ -59,12 +61,13 @@ macro_rules! put {
     };
 }
 
-/// Makes `Settings` and `SETTINGS` of rows. In a row there are the help text; then
-/// `names => shape field: type = default, what is shown where there is no value;` and how the text is read.
+/// Generates `Settings` and `SETTINGS` from a table. Each row holds the help text, then
+/// `names => shape("VALUE_NAME") field: type = default, text shown when unset;`, then the parser.
 macro_rules! settings {
     ($(
         #[doc = $help:literal]
-        $($name:literal),+ => $shape:ident $field:ident: $type:ty = $default:expr $(, $none:expr)?;
+        $($name:literal),+ => $shape:ident $(($value_name:literal))?
+            $field:ident: $type:ty = $default:expr $(, $none:expr)?;
             $read:expr,
     )*) => {
         /// Everything an operator can decide, validated.
@@ -93,6 +96,7 @@ macro_rules! settings {
             key: stringify!($field),
             names: &[$($name),+],
             shape: Shape::$shape,
+            value_name: concat!("" $(, $value_name)?),
             help: $help.trim_ascii(),
             set: |settings, text| {
                 put!($shape, settings.$field, ($read)(text)?);
@@ -108,174 +112,174 @@ macro_rules! settings {
 }
 
 settings! {
-    /// other hosts, as host[:port], separated by blanks or commas
-    "WEAVE_PEERS", "--peers" => List peers: Vec<PeerAddress> = Vec::new(), "none";
+    /// Peers to connect to, as HOST[:PORT], separated by spaces or commas
+    "WEAVE_PEERS", "--peers" => List("HOSTS") peers: Vec<PeerAddress> = Vec::new(), "none";
         parsed,
 
-    /// the mesh's password: only peers with the same one connect, and everything is encrypted
-    "WEAVE_PASSWORD", "--password" => One password: Option<Secret> = None, "not set";
+    /// Authenticate peers and encrypt all traffic with this password
+    "WEAVE_PASSWORD", "--password" => One("PASSWORD") password: Option<Secret> = None, "not set";
         any,
 
-    /// the former password, accepted as well while the password is changed on all hosts
-    "WEAVE_PASSWORD_OLD", "--password-old" => One password_old: Option<Secret> = None, "not set";
+    /// Also accept this previous password while the password is being rotated
+    "WEAVE_PASSWORD_OLD", "--password-old" => One("PASSWORD") password_old: Option<Secret> = None, "not set";
         any,
 
-    /// a file with the password, and in a second line the old one; wins over both settings
-    "WEAVE_PASSWORD_FILE", "--password-file" => One password_file: Option<PathBuf> = None, "none";
+    /// Read the password (line 1) and the previous password (line 2) from this file
+    "WEAVE_PASSWORD_FILE", "--password-file" => One("FILE") password_file: Option<PathBuf> = None, "none";
         any,
 
-    /// subnets between whose hosts nothing is encrypted although there is a password
-    "WEAVE_TRUSTED_SUBNETS", "--trusted-subnets" => List trusted_subnets: Vec<IpNet> = Vec::new(), "none";
+    /// Do not encrypt traffic between hosts in these subnets
+    "WEAVE_TRUSTED_SUBNETS", "--trusted-subnets" => List("CIDRS") trusted_subnets: Vec<IpNet> = Vec::new(), "none";
         values::subnet,
 
-    /// auto (global on a swarm node, else local), global or local
-    "WEAVE_SCOPE", "--scope" => One scope: Scope = Scope::Auto;
+    /// Network scope: global, local, or auto (global on a swarm node)
+    "WEAVE_SCOPE", "--scope" => One("SCOPE") scope: Scope = Scope::Auto;
         named("`auto`, `global` or `local`"),
 
-    /// the largest IP packet of containers in bytes; by default found from the path to the peers
-    "WEAVE_MTU", "--mtu" => One mtu: Option<u16> = None, "found from the path to the peers";
+    /// MTU of container interfaces
+    "WEAVE_MTU", "--mtu" => One("BYTES") mtu: Option<u16> = None, "found from the path to the peers";
         // From what every host must accept (RFC 791) to the largest packet there is.
         some(number(576..=u16::MAX, "a number of bytes from 576 to 65535")),
 
-    /// routes multicast of all containers into our networks
+    /// Route multicast traffic from all containers to their Weave networks
     "WEAVE_MULTICAST", "--multicast", "--plugin-v2-multicast" => Switch multicast: bool = false;
         values::loose_switch,
 
-    /// the mesh's TCP and UDP port; VXLAN uses the next one
-    "WEAVE_PORT", "--port" => One port: Port = Port(6783);
+    /// TCP and UDP port of the mesh; VXLAN uses the next port
+    "WEAVE_PORT", "--port" => One("PORT") port: Port = Port(6783);
         Port::read,
 
-    /// the address of this host to bind to and to tell others; by default all of them
-    "WEAVE_HOST", "--host" => One host: Option<IpAddr> = None, "all addresses";
+    /// Local address to bind to and advertise to peers
+    "WEAVE_HOST", "--host" => One("IP") host: Option<IpAddr> = None, "all addresses";
         some(values::address_of_host),
 
-    /// what this peer is called in status; by default the host's name
-    "WEAVE_NICKNAME", "--nickname" => One nickname: String = values::name_of_host();
+    /// Name of this peer in status output; defaults to the hostname
+    "WEAVE_NICKNAME", "--nickname" => One("NAME") nickname: String = values::name_of_host();
         values::nickname,
 
-    /// where status is served over HTTP, as address:port; empty for nowhere
+    /// Serve status and metrics over HTTP on this address; empty to disable
     "WEAVE_STATUS_ADDR", "--status-addr" =>
-        One status_addr: Option<SocketAddr> = Some((Ipv4Addr::LOCALHOST, 6782).into()), "off";
+        One("IP:PORT") status_addr: Option<SocketAddr> = Some((Ipv4Addr::LOCALHOST, 6782).into()), "off";
         values::status_address,
 
-    /// connects to the peers that were given and to no others
+    /// Connect only to the specified peers
     "WEAVE_NO_DISCOVERY", "--no-discovery" => Switch no_discovery: bool = false;
         switch,
 
-    /// the number of connections to peers at most; 0 for no limit
+    /// Maximum number of peer connections; 0 for no limit
     "WEAVE_CONN_LIMIT", "--conn-limit", "--connlimit" =>
-        One conn_limit: Option<usize> = Some(200), "no limit";
+        One("COUNT") conn_limit: Option<usize> = Some(200), "no limit";
         values::connection_limit,
 
-    /// the addresses that peers share out among themselves
+    /// IP range to allocate container addresses from
     "IPALLOC_RANGE", "--ipalloc-range", "--iprange" =>
-        One ipalloc_range: Ipv4Net = values::USUAL_RANGE;
+        One("CIDR") ipalloc_range: Ipv4Net = values::USUAL_RANGE;
         values::range,
 
-    /// how addresses are first divided: consensus[=NUMBER], seed=PEER,... or observer
-    "--ipalloc-init" => One ipalloc_init: AllocationInit = AllocationInit::Consensus(None);
+    /// IPAM bootstrap mode: consensus[=COUNT], seed=PEER,... or observer
+    "--ipalloc-init" => One("MODE") ipalloc_init: AllocationInit = AllocationInit::Consensus(None);
         parsed,
 
-    /// the subnet of networks that name none; by default the whole range
+    /// Subnet for networks that do not specify one
     "--ipalloc-default-subnet", "--ipsubnet" =>
-        One ipalloc_default_subnet: Option<Ipv4Net> = None, "the whole range";
+        One("CIDR") ipalloc_default_subnet: Option<Ipv4Net> = None, "the whole range";
         some(values::range),
 
-    /// after how long without contact the others take a peer's addresses over, as 24h; or never
+    /// Reclaim a peer's IP ranges after it has been unreachable this long, or `never`
     "IPALLOC_TAKEOVER_AFTER", "--ipalloc-takeover-after" =>
-        One ipalloc_takeover_after: Option<Duration> = Some(values::TAKEOVER_AFTER), "never";
+        One("DURATION") ipalloc_takeover_after: Option<Duration> = Some(values::TAKEOVER_AFTER), "never";
         values::takeover_after,
 
-    /// makes the network `weave`, with the default subnet
+    /// Create the network `weave` on the default subnet
     "WEAVE_DEFAULT_NETWORK", "--default-network" => Switch default_network: bool = false;
         switch,
 
-    /// serves names of containers on all hosts (weaveDNS), with or without swarm
+    /// Resolve container names across hosts (weaveDNS)
     "WEAVE_DNS", "--dns" => Switch dns: bool = false;
         switch,
 
-    /// switches weaveDNS off where it is on by default
+    /// Disable weaveDNS
     "--no-dns", "--without-dns" => Switch no_dns: bool = false;
         switch,
 
-    /// the domain of the names in weaveDNS; weave.local by default
-    "WEAVE_DNS_DOMAIN", "--dns-domain" => One dns_domain: DnsName = values::weave_local();
+    /// Domain that weaveDNS serves
+    "WEAVE_DNS_DOMAIN", "--dns-domain" => One("DOMAIN") dns_domain: DnsName = values::weave_local();
         values::domain,
 
-    /// where names are served, as address[:port]; by default at docker0's address
+    /// Address that weaveDNS listens on
     "WEAVE_DNS_LISTEN_ADDRESS", "--dns-listen-address" =>
-        One dns_listen_address: Option<SocketAddr> = None, "the one of docker0";
+        One("IP[:PORT]") dns_listen_address: Option<SocketAddr> = None, "the one of docker0";
         some(values::dns_address),
 
-    /// how long clients may keep an answer of weaveDNS, in seconds; 1 by default
-    "WEAVE_DNS_TTL", "--dns-ttl" => One dns_ttl: u32 = 1;
+    /// TTL of weaveDNS records, in seconds
+    "WEAVE_DNS_TTL", "--dns-ttl" => One("SECONDS") dns_ttl: u32 = 1;
         // A week at most (RFC 8767).
         number(0..=604_800, "a number of seconds from 0 to 604800"),
 
-    /// legacy drivers to serve as well: weave, weavemesh, or true for both
+    /// Legacy drivers to serve: weave, weavemesh, true (both) or false
     "WEAVE_LEGACY_SOCKETS", "--legacy-sockets" =>
-        One legacy_sockets: Vec<LegacySocket> = Vec::new(), "off";
+        One("DRIVERS") legacy_sockets: Vec<LegacySocket> = Vec::new(), "off";
         values::legacy_sockets,
 
-    /// where Docker's own API is, as unix:///PATH; by default unix:///run/docker.sock
+    /// Docker Engine API socket, as unix:///PATH
     "WEAVE_DOCKER_SOCKET", "--docker-socket", "--docker-api" =>
-        One docker_socket: Option<DockerSocket> = None, DockerSocket::default();
+        One("SOCKET") docker_socket: Option<DockerSocket> = None, DockerSocket::default();
         some(parsed),
 
-    /// where the Docker API proxy listens, as unix:///PATH or tcp://ADDRESS[:PORT]
-    "-H" => List proxy_listen: Vec<ProxyAddress> = Vec::new(), ProxyAddress::default();
+    /// Address that the API proxy listens on: unix:///PATH or tcp://IP[:PORT]; repeatable
+    "-H" => List("ADDRESS") proxy_listen: Vec<ProxyAddress> = Vec::new(), ProxyAddress::default();
         parsed,
 
-    /// the proxy may listen for other hosts without verified TLS: they can be root here
+    /// Allow remote proxy clients without TLS verification, which gives them root access
     "--proxy-insecure" => Switch proxy_insecure: bool = false;
         switch,
 
-    /// the proxy speaks TLS on TCP; by default as the Docker daemon does
+    /// Use TLS on the proxy's TCP listeners; by default inherited from dockerd
     "--tls" => Switch tls: bool = false;
         switch,
 
-    /// the proxy speaks TLS on TCP, and lets only clients with a certificate in
+    /// Use TLS on the proxy's TCP listeners and verify client certificates
     "--tlsverify" => Switch tlsverify: bool = false;
         switch,
 
-    /// the file of the authority that has signed the clients' certificates
-    "--tlscacert" => One tlscacert: Option<PathBuf> = None, "none";
+    /// Trust only client certificates signed by this CA
+    "--tlscacert" => One("FILE") tlscacert: Option<PathBuf> = None, "none";
         any,
 
-    /// the file of the proxy's certificate
-    "--tlscert" => One tlscert: Option<PathBuf> = None, "none";
+    /// Path to the proxy's TLS certificate
+    "--tlscert" => One("FILE") tlscert: Option<PathBuf> = None, "none";
         any,
 
-    /// the file of the private key of the proxy's certificate
-    "--tlskey" => One tlskey: Option<PathBuf> = None, "none";
+    /// Path to the proxy's TLS key
+    "--tlskey" => One("FILE") tlskey: Option<PathBuf> = None, "none";
         any,
 
-    /// the proxy does not take over how the Docker daemon speaks TLS
+    /// Do not inherit TLS settings from dockerd
     "--no-detect-tls" => Switch no_detect_tls: bool = false;
         switch,
 
-    /// the proxy leaves containers alone that do not say WEAVE_CIDR
+    /// Attach containers created through the proxy only if they set WEAVE_CIDR
     "--no-default-ipalloc" => Switch no_default_ipalloc: bool = false;
         switch,
 
-    /// the proxy's containers get no multicast route into our networks
+    /// Do not add a multicast route to containers created through the proxy
     "--no-multicast-route" => Switch no_multicast_route: bool = false;
         switch,
 
-    /// the label that the proxy makes host names from, in place of the container's name
-    "--hostname-from-label" => One hostname_from_label: Option<String> = None, "none";
+    /// Derive a container's hostname from this label instead of its name
+    "--hostname-from-label" => One("LABEL") hostname_from_label: Option<String> = None, "none";
         any,
 
-    /// the part of host names that the proxy replaces, as a regular expression
-    "--hostname-match" => One hostname_match: Option<Regex> = None, "none";
+    /// Rewrite the part of a container hostname that matches this regular expression
+    "--hostname-match" => One("REGEX") hostname_match: Option<Regex> = None, "none";
         some(values::pattern),
 
-    /// the replacement for matches of --hostname-match; $1 is what its first parentheses match
-    "--hostname-replacement" => One hostname_replacement: Option<String> = None, "none";
+    /// Replacement for --hostname-match; $1 is the first capture group
+    "--hostname-replacement" => One("TEXT") hostname_replacement: Option<String> = None, "none";
         any,
 
-    /// the lowest level of messages in the log: error, warning, info, debug or trace
-    "LOG_LEVEL", "--log-level" => One log_level: LogLevel = LogLevel::Info;
+    /// Log level: error, warning, info, debug or trace
+    "LOG_LEVEL", "--log-level" => One("LEVEL") log_level: LogLevel = LogLevel::Info;
         named("`error`, `warning`, `info`, `debug` or `trace`"),
 }
 
@@ -307,6 +311,17 @@ impl Setting {
     pub(super) fn flag(&self) -> Option<&'static str> {
         let mut names = self.names.iter().copied();
         names.find(|name| name.starts_with('-'))
+    }
+
+    /// Splits `text` into the entries of a list, or trims a single value.
+    pub(super) fn entries<'a>(&self, text: &'a str) -> Vec<&'a str> {
+        let is_separator = |c: char| c == ',' || c.is_whitespace();
+        match self.shape {
+            Shape::List => text.split(is_separator).filter(|e| !e.is_empty()).collect(),
+            // Surrounding whitespace is significant in a password.
+            _ if self.protects() || self.is_secret() => vec![text],
+            _ => vec![text.trim()],
+        }
     }
 
     /// Whether nobody may see the value.
@@ -352,17 +367,6 @@ pub(super) fn near(name: &str) -> Option<&'static Setting> {
     let likely = settings.filter(|(_, likeness)| *likeness > ALIKE);
     let nearest = likely.max_by(|(_, a), (_, b)| a.total_cmp(b));
     nearest.map(|(setting, _)| setting)
-}
-
-/// All flags with what they are for, as help text.
-pub fn flags_help() -> String {
-    let line = |setting: &Setting| {
-        let flag = setting.flag()?;
-        let variable = setting.variable();
-        let variable = variable.map_or_else(String::new, |variable| format!(" [{variable}]"));
-        Some(format!("  {flag:<26} {}{variable}\n", setting.help))
-    };
-    SETTINGS.iter().filter_map(line).collect()
 }
 
 /// A setting with its value, as status shows it.

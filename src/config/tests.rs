@@ -339,7 +339,6 @@ fn every_setting_is_shown_once_and_described() {
             .iter()
             .all(|s| !s.help.is_empty() && !s.value.is_empty())
     );
-    assert_eq!(flags_help().lines().count(), shown.len());
 }
 
 /// The list of variables in the plugin's manifest.
@@ -353,7 +352,7 @@ fn manifest() -> String {
         };
         Some((name, setting.help, value))
     });
-    let extra = "the same settings as flags, as Weave Net's plugin took them";
+    let extra = "Settings as command-line flags, as accepted by the Weave Net 2.x plugin";
     let entries = of_settings.chain([(EXTRA_ARGS, extra, String::new())]);
     let entries = entries.map(|(name, description, value)| {
         format!(

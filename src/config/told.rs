@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::settings::{self, EXTRA_ARGS, MAY_BE_EMPTY, Setting, Shape};
-use super::{values, words};
+use super::{Paths, Rejected, Settings, retired, values, words};
 
 /// The password, the file that it is in, and the password before it.
 const PASSWORD: [&str; 3] = [
@@ -54,6 +54,11 @@ impl Told {
         self
     }
 
+    /// Returns whether the setting with this name (its variable, or else its flag) was given.
+    pub fn contains(&self, name: &str) -> bool {
+        self.0.contains_key(name)
+    }
+
     /// Names the file with the password in place of the password itself.
     #[must_use]
     pub fn with_password_in(mut self, file: &str) -> Self {
@@ -90,6 +95,13 @@ impl Told {
         variables
     }
 
+    /// Parses these settings as the daemon will, and returns them with those that it will reject.
+    pub fn load(&self, paths: &Paths) -> (Settings, Vec<Rejected>) {
+        let variables = self.variables().into_iter();
+        let environment = variables.map(|(name, value)| (name.into(), value.into()));
+        Settings::load(environment, &[], paths)
+    }
+
     fn add_words(&mut self, words: &[String]) {
         // `--` alone names no peer.
         let flags = words::flags(words).into_iter();
@@ -97,6 +109,7 @@ impl Told {
             let value = flag.value.unwrap_or_default();
             match flag.setting {
                 Some(setting) => self.set(setting, value),
+                None if retired::by_name(&flag.name).is_some() => {}
                 // The daemon says what is wrong with it.
                 None => drop(self.0.insert(flag.name, value.to_owned())),
             }
@@ -150,7 +163,7 @@ mod tests {
         let line = "--mtu 1400 c -H unix:///x --no-dns --no-discovery -H=unix:///y --no-rewrite-hosts d \
                     --name x --ipalloc-init=observer -- e";
         let expected = "\
-EXTRA_ARGS='--ipalloc-init=observer' '--name=x' '--no-rewrite-hosts=' '-H=unix:///x unix:///y'
+EXTRA_ARGS='--ipalloc-init=observer' '-H=unix:///x unix:///y'
 WEAVE_DNS=false
 WEAVE_MTU=1400
 WEAVE_NO_DISCOVERY=true

@@ -178,7 +178,7 @@ fn is_of_host(address: IpAddr) -> bool {
 
 pub(super) fn address_of_host(text: &str) -> Read<IpAddr> {
     let address = text.parse().ok().filter(|address| is_of_host(*address));
-    address.ok_or("one address of this host, like 192.0.2.1; leave it empty for all addresses")
+    address.ok_or("an IP address of this host, like 192.0.2.1")
 }
 
 /// Reads where weaveDNS listens. That is one address, as an answer must come from the address that was asked.

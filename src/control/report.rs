@@ -156,6 +156,12 @@ pub fn no_password(port: u16) -> Warning {
 }
 
 impl Report {
+    /// Returns the effective value of the setting with this name, as status displays it.
+    pub fn setting(&self, name: &str) -> Option<&str> {
+        let setting = self.settings.iter().find(|entry| entry.setting == name)?;
+        Some(&setting.value)
+    }
+
     /// How many endpoints other hosts have on the segments of this one.
     pub fn endpoints_elsewhere(&self) -> usize {
         self.segments.iter().map(|s| s.endpoints_elsewhere).sum()
@@ -560,6 +566,7 @@ pub(crate) mod examples {
             changes: 12,
         };
         MeshStatus {
+            dial_outcomes: BTreeMap::new(),
             id: one,
             nickname: "node1".into(),
             listening: Ok("0.0.0.0:6783".parse().unwrap()),

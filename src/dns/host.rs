@@ -27,7 +27,7 @@ pub(super) fn interfaces() -> Interfaces {
 }
 
 /// The address by which containers reach the host, or why there is none.
-pub(super) fn bridge_address() -> Result<IpAddr, String> {
+pub fn bridge_address() -> Result<IpAddr, String> {
     let addresses = addresses();
     let of = |bridge: &&str| {
         let mut its = addresses.iter().filter(|a| a.interface == *bridge);

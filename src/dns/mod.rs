@@ -31,6 +31,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use self::answer::Zone;
 use self::askers::Asker;
 use self::counters::Counters;
+pub use self::host::bridge_address;
 use self::local::{AddedName, Local};
 pub use self::local::{LocalChanges, LocalContainer};
 pub use self::record::Binding;
@@ -202,7 +203,7 @@ impl Dns {
             waiting: Arc::new(Semaphore::new(MAX_WAITING)),
             forwarded: Arc::new(Semaphore::new(MAX_FORWARDED)),
             counters: Counters::default(),
-            listening: Mutex::new(Err("not started".to_owned())),
+            listening: Mutex::new(Err(DnsStatus::STARTING.to_owned())),
             listening_changed: Notify::new(),
             fallbacks: Mutex::default(),
             changes: watch::channel(()).0,

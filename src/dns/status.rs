@@ -41,6 +41,11 @@ pub struct DnsStatus {
     pub entries: Vec<DnsEntry>,
 }
 
+impl DnsStatus {
+    /// Error in `listening` until the server has first tried to bind its address.
+    pub const STARTING: &str = "not started";
+}
+
 /// The results of queries, as reports call them; in the order of [`Outcome`].
 pub(super) const OUTCOMES: [&str; Outcome::Failed as usize + 1] = [
     "found",

@@ -258,6 +258,9 @@ pub struct MeshStatus {
     pub swarm: bool,
     /// The configured targets.
     pub targets: Vec<TargetStatus>,
+    /// Outcome of the latest attempt at each target address. Addresses without one yet are absent.
+    #[serde(default)]
+    pub dial_outcomes: BTreeMap<SocketAddr, DialOutcome>,
     /// Sessions and connection attempts.
     pub connections: Vec<ConnectionStatus>,
     /// All known peers, including this one.
@@ -273,6 +276,22 @@ pub struct MeshStatus {
     pub warnings: Vec<String>,
 }
 
+/// Outcome of dialling a target address, ordered from the most to the least conclusive.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum DialOutcome {
+    /// The peer at this address is reachable, directly or through other peers.
+    Reachable(PeerId),
+    /// The address belongs to this host.
+    Local,
+    /// The hosts have different passwords, or only one of them has a password.
+    PasswordRejected(String),
+    /// The TCP connection succeeded, but the session failed for another reason.
+    Rejected(String),
+    /// The TCP connection failed.
+    Unreachable(String),
+}
+
 /// A host name or address that the mesh is configured to connect to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TargetStatus {
@@ -284,4 +303,9 @@ pub struct TargetStatus {
     pub addresses: Vec<SocketAddr>,
     /// The resolution error, if any.
     pub error: Option<String>,
+}
+
+impl TargetStatus {
+    /// Value of `error` until the first lookup of the name completes.
+    pub const RESOLVING: &str = "DNS lookup in progress";
 }

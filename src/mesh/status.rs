@@ -39,6 +39,7 @@ impl MeshState {
             listening: Err("the listener has not started".to_owned()),
             password: false,
             swarm: self.members.is_restricted(),
+            dial_outcomes: self.dialer.outcomes(|peer| self.topology.reaches(peer)),
             connections,
             peers: peers.map(|peer| self.peer(peer)).collect(),
             counters: MeshCounters::default(),

@@ -109,7 +109,7 @@ impl Proxy {
     fn begin(&self, addresses: Option<&Vec<ProxyAddress>>) {
         let state = |address: &ProxyAddress| ListenerStatus {
             address: address.clone(),
-            error: Some("not yet".to_owned()),
+            error: Some(ListenerStatus::STARTING.to_owned()),
             tls: false,
             stale: None,
         };
@@ -249,7 +249,7 @@ impl Proxy {
     async fn refuse_authorization_plugins(&self) -> Result<(), String> {
         let engine = Engine::new(self.rewriter.paths.docker_socket());
         let info = engine.info().await;
-        let info = info.map_err(|error| format!("Docker has to answer first: {error}"))?;
+        let info = info.map_err(|error| format!("{}: {error}", ListenerStatus::STARTING))?;
         let plugins = info.plugins.authorization;
         match plugins.is_empty() {
             true => Ok(()),

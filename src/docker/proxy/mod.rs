@@ -71,6 +71,11 @@ pub struct ListenerStatus {
     pub stale: Option<String>,
 }
 
+impl ListenerStatus {
+    /// Prefix of `error` until the listener is bound, which may have to wait for Docker.
+    pub const STARTING: &str = "starting";
+}
+
 /// Why a client does not get what it asked for, as Docker tells such things.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{message}")]

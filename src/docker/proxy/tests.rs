@@ -449,7 +449,7 @@ async fn refused(lab: &Lab, mut settings: Settings) -> String {
             .status()
             .and_then(|mut status| status.listeners.remove(0).error);
         match error {
-            Some(error) if error != "not yet" => {
+            Some(error) if error != ListenerStatus::STARTING => {
                 serving.abort();
                 return error;
             }

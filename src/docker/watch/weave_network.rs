@@ -20,6 +20,9 @@ pub const LEGACY_DRIVER: &str = "weavemesh";
 const FIRST_PAUSE: Duration = Duration::from_millis(250);
 const LONGEST_PAUSE: Duration = Duration::from_secs(10);
 
+/// Prefix of the warning that the network is missing or misconfigured. The cause follows it.
+pub const WARNING_PREFIX: &str = "docker's network `weave` is not as it should be: ";
+
 /// The topic of the warning about the network.
 const TOPIC: &str = "network weave";
 
@@ -37,7 +40,7 @@ pub async fn keep(
         let remedy = format!(
             "it is tried again; `docker network create -d {LEGACY_DRIVER}` makes others, under other names"
         );
-        let what = format!("docker's network `{DEFAULT_NETWORK}` is not as it should be: {reason}");
+        let what = format!("{WARNING_PREFIX}{reason}");
         warnings.set(TOPIC, Warning::new(what, remedy));
     };
     let mut pause = FIRST_PAUSE;
@@ -99,7 +102,7 @@ async fn create(engine: &Engine, subnet: IpNet) -> Result<Result<(), String>, En
 
 /// Whether the network of this name is ours, and has the subnet that the settings want: Docker keeps that of the settings
 /// with which it was made.
-fn check(there: &Network, wanted: IpNet) -> Result<(), String> {
+pub fn check(there: &Network, wanted: IpNet) -> Result<(), String> {
     if there.driver != LEGACY_DRIVER {
         return Err(format!(
             "there is a network {DEFAULT_NETWORK} of driver {} already",

@@ -21,7 +21,7 @@ use rand_chacha::ChaCha8Rng;
 use super::view::ActiveView;
 use crate::gather::Gather;
 use crate::mesh::state::{ConnId, KnownPeer};
-use crate::mesh::{ConnectionState, ConnectionStatus, Refusal, TargetStatus};
+use crate::mesh::{ConnectionState, ConnectionStatus, DialOutcome, Refusal, TargetStatus};
 use crate::types::PeerId;
 
 /// Retry delay before the exponential backoff starts.
@@ -100,6 +100,8 @@ struct Candidate {
     own: bool,
     refused: bool,
     failure: Option<String>,
+    /// Why the latest attempt failed, if it failed before a session was established.
+    refusal: Option<Refusal>,
 }
 
 impl Candidate {
@@ -115,6 +117,7 @@ impl Candidate {
             own: false,
             refused: false,
             failure: None,
+            refusal: None,
         }
     }
 }
@@ -489,6 +492,7 @@ impl Dialer {
         let candidate = self.candidates.get_mut(&address)?;
         candidate.found = Some(peer);
         candidate.refused = false;
+        candidate.refusal = None;
         candidate.failure = None;
         let others: Vec<_> = candidate
             .peers
@@ -513,6 +517,7 @@ impl Dialer {
         };
         if let Some(candidate) = self.candidates.get_mut(&address) {
             candidate.refused = refusal.is_auth_failure();
+            candidate.refusal = Some(refusal.clone());
             candidate.own = *refusal == Refusal::SelfConnection;
             candidate.found = candidate.found.filter(|_| !candidate.own);
             for peer in &candidate.peers {
@@ -650,6 +655,41 @@ impl Dialer {
     /// Returns the targets of all sources.
     pub(crate) fn targets(&self) -> &[TargetStatus] {
         &self.targets
+    }
+
+    /// Returns the outcome of the latest attempt at each target address that has one.
+    pub(crate) fn outcomes(
+        &self,
+        is_reachable: impl Fn(PeerId) -> bool,
+    ) -> BTreeMap<SocketAddr, DialOutcome> {
+        let outcome = |candidate: &Candidate| {
+            // A peer that connected to this host first is not dialled; it advertises the address.
+            let mut peers = candidate.found.iter().chain(&candidate.peers).copied();
+            let reachable = peers.find(|peer| is_reachable(*peer));
+            Some(match (&candidate.refusal, reachable) {
+                (Some(Refusal::SelfConnection), _) => DialOutcome::Local,
+                (_, Some(peer)) => DialOutcome::Reachable(peer),
+                (Some(Refusal::Unreachable(cause)), _) => DialOutcome::Unreachable(cause.clone()),
+                (
+                    Some(
+                        refusal @ (Refusal::PasswordMismatch
+                        | Refusal::PasswordMissingHere
+                        | Refusal::PasswordMissingThere),
+                    ),
+                    _,
+                ) => DialOutcome::PasswordRejected(refusal.to_string()),
+                (Some(refusal), _) => DialOutcome::Rejected(refusal.to_string()),
+                (None, None) if candidate.refused => {
+                    DialOutcome::Rejected(candidate.failure.clone()?)
+                }
+                (None, None) => return None,
+            })
+        };
+        self.candidates
+            .iter()
+            .filter(|(_, candidate)| candidate.targeted)
+            .filter_map(|(address, candidate)| Some((*address, outcome(candidate)?)))
+            .collect()
     }
 
     /// Returns the status of all pending and scheduled attempts.

@@ -113,7 +113,7 @@ fn targets(sources: &TargetsBySource, found: &Lookups, default_port: u16) -> Vec
             Host::Ip(ip) => Ok(vec![*ip]),
             Host::Name(name) => match found.get(name) {
                 Some(found) => found.clone(),
-                None => Err("DNS lookup in progress".to_owned()),
+                None => Err(TargetStatus::RESOLVING.to_owned()),
             },
         };
         let (ips, error) = ips.map_or_else(|error| (Vec::new(), Some(error)), |ips| (ips, None));

@@ -161,6 +161,7 @@ impl Host {
             changes: 0,
         };
         MeshStatus {
+            dial_outcomes: Default::default(),
             id: ME,
             nickname: String::new(),
             listening: Err(String::new()),

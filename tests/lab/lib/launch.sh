@@ -25,8 +25,18 @@ restart_plugin() {
   d "$1" plugin enable "$PLUGIN" >/dev/null
 }
 
-# Settings are gone, the state in /var/lib/weave stays.
-forget_settings() { d "$1" plugin rm -f "$PLUGIN" >/dev/null; } # N
+# Removes the plugin and its settings. The state in /var/lib/weave stays.
+remove_plugin() { d "$1" plugin rm -f "$PLUGIN" >/dev/null; } # N
+
+plugin_settings() { d "$1" plugin inspect -f '{{.Settings.Env}}' "$PLUGIN"; } # N
+
+# Asserts a command's exit code, and that its output contains TEXT.
+assert_exit() { # CODE TEXT CMD...
+  local output code=0
+  output=$("${@:3}" 2>&1) || code=$?
+  [[ $code == "$1" ]] || fail "expected exit code $1, got $code: ${*:3}: $output"
+  assert_contains "$output" "$2"
+}
 
 log_says() { on "$1" grep -qF -- "$2" /run/weave/log; } # N WORDS
 

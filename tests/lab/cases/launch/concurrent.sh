@@ -4,7 +4,6 @@
 . "$(dirname "$0")/../../lib/launch.sh"
 
 lab_up 1
-settings() { d 1 plugin inspect -f '{{.Settings.Env}}' "$PLUGIN"; }
 
 # The archive takes about eight seconds to arrive.
 archive=$WORK/plugin.tar
@@ -17,7 +16,7 @@ launch 1 --nickname=first >/dev/null
 # On a busy machine the launch may have come first.
 wait $earlier || true
 plugin_enabled 1
-assert_contains "$(settings)" WEAVE_NICKNAME=first
+assert_contains "$(plugin_settings 1)" WEAVE_NICKNAME=first
 
 # The daemon runs before Docker says that the plugin is enabled.
 weave 1 stop
@@ -32,7 +31,7 @@ launch 1 --nickname=second >/dev/null &
 other=$!
 launch 1 --mtu=1300 >/dev/null
 wait $other
-assert_contains "$(settings)" WEAVE_NICKNAME=second
-assert_contains "$(settings)" WEAVE_MTU=1300
+assert_contains "$(plugin_settings 1)" WEAVE_NICKNAME=second
+assert_contains "$(plugin_settings 1)" WEAVE_MTU=1300
 weave 1 status >/dev/null
 launch_down

@@ -114,7 +114,7 @@ assert_eq "$(report 1 | jq .mesh.password)" true 'whether a password is still se
 daemon=$(daemon_pid 1)
 WEAVE_PASSWORD=hunter3 WEAVE_PASSWORD_OLD=hunter2 launch 1 >/dev/null
 [[ $(daemon_pid 1) != "$daemon" ]] || fail 'the new password is not in force'
-assert_refused 'nothing was changed' launch 1 --password=
+assert_refused 'must not be empty' launch 1 --password=
 d 1 plugin disable -f "$PLUGIN" >/dev/null
 d 1 plugin set "$PLUGIN" WEAVE_PASSWORD_FILE=
 launch 1 >/dev/null

@@ -63,7 +63,7 @@ assert_contains "$settings" $UNDERLAY.2
 weave 1 stop
 assert_refused 'not running' weave 1 status
 d 1 plugin set "$PLUGIN" WEAVE_PASSWORD_FILE= WEAVE_NICKNAME=one
-assert_contains "$(PROGRAM=$other launch 1 --no-restart 2>&1)" 'it has no meaning here'
+assert_contains "$(PROGRAM=$other launch 1 --no-restart 2>&1)" 'ignoring obsolete --no-restart'
 mesh_ready 2
 assert_contains "$(weave 2 status peers)" one
 assert_eq "$(report 1 | jq -r .mesh.id)" "$name" 'the peer'

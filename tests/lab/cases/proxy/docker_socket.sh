@@ -55,5 +55,18 @@ on 1 ln -s $elsewhere /run/link.sock
 launch 1 --docker-socket=/run/link.sock >/dev/null
 wait_for 10 p 1 version
 joins linked
-e timeout 120 "$WEAVE" reset --force 2>/dev/null
+
+# The proxy takes over Docker's default socket. Commands that stop it must not go through it.
+launch 1 -H unix:///var/run/docker.sock >/dev/null
+launch 1 --dns-ttl 5 >/dev/null
+d 1 version >/dev/null
+assert_exit 0 DOCKER_HOST=unix:///run/link.sock weave 1 stop
+on 1 rm /run/link.sock
+e timeout 300 "$WEAVE" launch >/dev/null
+assert_contains "$(in_force)" "unix://$elsewhere"
+on 1 ln -s /run/docker.sock /run/alias.sock
+on 1 env DOCKER_HOST=unix:///run/alias.sock timeout 60 "$WEAVE" stop 2>/dev/null
+launch 1 >/dev/null
+d 1 version >/dev/null
+on 1 timeout 120 "$WEAVE" reset --force 2>/dev/null
 assert_eq "$(e docker network ls -q -f name=weave)" ''

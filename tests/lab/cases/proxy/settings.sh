@@ -5,8 +5,10 @@
 . "$(dirname "$0")/../../lib/proxy.sh"
 
 lab_up 1
-launch 1 -H unix:///run/weave/other.sock -H tcp://127.0.0.1:12375 -H tcp://0.0.0.0:12376 --no-default-ipalloc \
-  --hostname-from-label host --hostname-match '^aws-[0-9]+-(.*)$' --hostname-replacement 'my-app-$1' >/dev/null
+# The listener without TLS verification fails the launch; the others work.
+assert_refused 'API proxy on tcp://0.0.0.0:12376' \
+  launch 1 -H unix:///run/weave/other.sock -H tcp://127.0.0.1:12375 -H tcp://0.0.0.0:12376 --no-default-ipalloc \
+  --hostname-from-label host --hostname-match '^aws-[0-9]+-(.*)$' --hostname-replacement 'my-app-$1'
 wait_for 15 has_weave_network 1
 tcp() { on 1 docker -H tcp://127.0.0.1:12375 "$@"; }
 wait_for 5 tcp version

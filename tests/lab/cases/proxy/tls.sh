@@ -180,7 +180,7 @@ on 1 sh -c 'cat >/etc/docker/daemon.json' <<'JSON'
 {"tlsverify": false, "tlscert": "/etc/docker/tls/cert.pem", "tlskey": "/etc/docker/tls/key.pem"}
 JSON
 lab dockerd 1 start --host unix:///run/docker.sock --host tcp://0.0.0.0:2376
-launch 1 -H $socket -H tcp://127.0.0.1:12375 -H tcp://$UNDERLAY.1:12376 >/dev/null
+assert_refused "API proxy on tcp://$UNDERLAY.1:12376" launch 1 -H $socket -H tcp://127.0.0.1:12375 -H tcp://$UNDERLAY.1:12376
 wait_for 10 on 1 curl -sf --cacert /etc/docker/tls/ca.pem https://127.0.0.1:12375/_ping
 assert_contains "$(weave 1 status proxy)" "not serving tcp://$UNDERLAY.1:12376: whoever reaches it would be root"
 weave 1 stop >/dev/null
@@ -198,7 +198,8 @@ launch 1 -H $socket -H tcp://127.0.0.1:12375 --tlsverify --tlscacert=/etc/docker
 local_client() { on 1 env DOCKER_CERT_PATH=/etc/docker/tls/client docker --tlsverify -H tcp://127.0.0.1:12375 "$@"; }
 wait_for 10 local_client version
 weave 1 stop >/dev/null
-launch 1 -H $socket -H tcp://127.0.0.1:12375 --tls --tlscert=/etc/docker/tls/nothing.pem --tlskey=/etc/docker/tls/key.pem >/dev/null
+assert_refused nothing.pem \
+  launch 1 -H $socket -H tcp://127.0.0.1:12375 --tls --tlscert=/etc/docker/tls/nothing.pem --tlskey=/etc/docker/tls/key.pem
 wait_for 10 p 1 version
 assert_contains "$(weave 1 status proxy)" 'not serving tcp://127.0.0.1:12375: --tlscert=/etc/docker/tls/nothing.pem: it cannot be read'
 on 1 rm -rf /root/live
@@ -210,7 +211,7 @@ given() { # DIR
 }
 lab plugin all install WEAVE_PEERS= "EXTRA_ARGS=$(given /srv/tls)"
 wait_for 15 weave 1 status
-weave 1 launch-proxy >/dev/null
+assert_refused /srv/tls/ca.pem weave 1 launch-proxy
 wait_for 5 p 1 version
 assert_contains "$(weave 1 status proxy)" '--tlscacert=/srv/tls/ca.pem: it cannot be read'
 lab plugin 1 disable -f

@@ -1,0 +1,178 @@
+//! Waits until the daemon's components are serving, and explains why they are not.
+
+use std::time::Duration;
+
+use ipnet::IpNet;
+use tokio::time::{Instant, sleep};
+
+use super::client::Client;
+use super::error::CommandError;
+use crate::control::Report;
+use crate::dns::{self, DnsStatus};
+use crate::docker::engine::Engine;
+use crate::docker::proxy::ListenerStatus;
+use crate::docker::watch::weave_network;
+use crate::ipam::pools::DEFAULT_NETWORK;
+
+/// Timeout for a component that has not reported an error yet.
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Timeout for a listener that has failed. The daemon retries every second, so this covers an
+/// error whose cause has just been removed.
+const LISTENER_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Timeout for the default network after an error. The daemon's backoff is at most 10 s.
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(12);
+
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The components to wait for.
+#[derive(Debug, Default)]
+pub(super) struct Components<'a> {
+    /// The mesh listener, and weaveDNS if it is enabled.
+    pub(super) core: bool,
+    /// The network and IPAM driver sockets.
+    pub(super) drivers: bool,
+    pub(super) proxy: bool,
+    /// The default network: the Engine that must have it, and its subnet.
+    pub(super) network: Option<(&'a Engine, IpNet)>,
+}
+
+/// A component that is not serving.
+#[derive(Debug)]
+struct Failure {
+    message: String,
+    /// How long after the start of the wait the failure counts as permanent.
+    timeout: Duration,
+}
+
+impl Failure {
+    fn new(component: &str, cause: &str, remedy: &str, timeout: Duration) -> Self {
+        let message = format!("{component}: {cause}\n    {remedy}");
+        Self { message, timeout }
+    }
+
+    fn listener(component: &str, cause: &str, remedy: &str, is_starting: bool) -> Self {
+        let timeout = if is_starting {
+            STARTUP_TIMEOUT
+        } else {
+            LISTENER_TIMEOUT
+        };
+        Self::new(component, cause, remedy, timeout)
+    }
+}
+
+impl Components<'_> {
+    /// Waits until all components are serving.
+    ///
+    /// # Errors
+    /// Lists each component that is not serving, with the cause and the remedy.
+    pub(super) async fn wait(&self, client: &Client) -> Result<(), CommandError> {
+        let start = Instant::now();
+        loop {
+            let failures = match client.overview().await {
+                Ok(report) => {
+                    let mut failures = self.listener_failures(&report);
+                    failures.extend(self.network_failure(&report).await);
+                    failures
+                }
+                Err(error) if start.elapsed() > STARTUP_TIMEOUT => return Err(error),
+                // The daemon restarts when the Engine joins or leaves a swarm.
+                Err(_) => {
+                    sleep(POLL_INTERVAL).await;
+                    continue;
+                }
+            };
+            if failures.is_empty() {
+                return Ok(());
+            }
+            if failures
+                .iter()
+                .all(|failure| start.elapsed() > failure.timeout)
+            {
+                let lines: Vec<_> = failures.into_iter().map(|f| f.message).collect();
+                return Err(CommandError::Refused(format!(
+                    "the daemon is running, but these components are not serving:\n  {}",
+                    lines.join("\n  ")
+                )));
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn listener_failures(&self, report: &Report) -> Vec<Failure> {
+        let mut failures = Vec::new();
+        if self.core {
+            if let Some(Err(cause)) = report.mesh.as_ref().map(|mesh| &mesh.listening) {
+                let remedy = "free the port, or change --port or --host";
+                failures.push(Failure::listener("mesh", cause, remedy, false));
+            }
+            failures.extend(dns_failure(report));
+        }
+        if self.drivers {
+            failures.extend(report.plugin_sockets.iter().filter_map(|socket| {
+                let component = format!("driver socket {}", socket.path);
+                let remedy = "stop the program that uses the socket, or run `weave stop-plugin`";
+                Some(Failure::listener(
+                    &component,
+                    socket.error.as_ref()?,
+                    remedy,
+                    false,
+                ))
+            }));
+        }
+        if self.proxy {
+            failures.extend(proxy_failures(report));
+        }
+        failures
+    }
+
+    async fn network_failure(&self, report: &Report) -> Option<Failure> {
+        let (engine, subnet) = self.network?;
+        let reported = report
+            .warnings
+            .iter()
+            .find_map(|warning| warning.what.strip_prefix(weave_network::WARNING_PREFIX));
+        let (cause, timeout) = match (engine.network(DEFAULT_NETWORK).await, reported) {
+            (Ok(network), _) => (
+                weave_network::check(&network, subnet).err()?,
+                Duration::ZERO,
+            ),
+            (Err(_), Some(cause)) => (cause.to_owned(), NETWORK_TIMEOUT),
+            (Err(error), None) => (error.to_string(), STARTUP_TIMEOUT),
+        };
+        let component = format!("network `{DEFAULT_NETWORK}`");
+        let remedy = "remove the conflicting network, change --ipalloc-range, \
+                      or launch with --default-network=false";
+        Some(Failure::new(&component, &cause, remedy, timeout))
+    }
+}
+
+fn dns_failure(report: &Report) -> Option<Failure> {
+    let cause = report.dns.as_ref()?.listening.as_ref().err()?;
+    // With `dockerd --bridge=none`, there is no bridge to listen on until a container starts.
+    if dns::bridge_address().is_err_and(|no_bridge| no_bridge == *cause) {
+        return None;
+    }
+    let remedy = "free the address, change --dns-listen-address, or launch with --no-dns";
+    Some(Failure::listener(
+        "weaveDNS",
+        cause,
+        remedy,
+        cause == DnsStatus::STARTING,
+    ))
+}
+
+fn proxy_failures(report: &Report) -> Vec<Failure> {
+    let remedy = "correct -H and the TLS flags of `weave launch`, or run `weave stop-proxy`";
+    let Some(proxy) = &report.proxy else {
+        return vec![Failure::listener("API proxy", "not started", remedy, true)];
+    };
+    let failure = |listener: &ListenerStatus| {
+        let cause = listener.error.as_ref()?;
+        let component = format!("API proxy on {}", listener.address);
+        let is_starting = cause.starts_with(ListenerStatus::STARTING);
+        Some(Failure::listener(&component, cause, remedy, is_starting))
+    };
+    proxy.listeners.iter().filter_map(failure).collect()
+}

@@ -1,0 +1,180 @@
+//! Locates the Docker Engine that runs the plugin.
+//!
+//! Commands that stop the daemon must bypass its API proxy, which would stop with it. The proxy may
+//! listen anywhere, including on Docker's default socket, so it is identified by its process ID.
+
+use std::path::Path;
+use std::time::Duration;
+
+use tokio::net::UnixStream;
+use tokio::time::timeout;
+
+use super::client::Client;
+use super::docker_env;
+use super::error::CommandError;
+use super::saved_settings::SavedSettings;
+use crate::config::{DEDICATED_PROXY_SOCKET, DockerSocket, Paths, ProxyAddress, Settings};
+use crate::control::render::Section;
+use crate::docker::engine::{Engine, found};
+use crate::store::Store;
+
+/// Timeout for Engine requests. A user is waiting, and a slow response is better than a failure.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Timeout for reading the daemon's settings. A hung daemon must not block `weave stop`.
+const DAEMON_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A Docker Engine that supports managed plugins.
+#[derive(Debug)]
+pub(super) struct DockerHost {
+    pub(super) engine: Engine,
+    /// The Engine's own socket, never the proxy's.
+    pub(super) socket: DockerSocket,
+    /// Whether the proxy listens on Docker's default socket.
+    default_is_proxy: bool,
+}
+
+impl DockerHost {
+    /// Connects to the Engine at `requested`, at `DOCKER_HOST`, at the socket that the daemon is
+    /// configured with, or at the default socket, in that order.
+    ///
+    /// # Errors
+    /// Fails if the Engine does not respond or cannot run the plugin.
+    pub(super) async fn connect(
+        requested: Option<DockerSocket>,
+        paths: &Paths,
+        client: &Client,
+    ) -> Result<Self, CommandError> {
+        let socket = locate(requested.or_else(docker_env::docker_socket), paths, client).await;
+        let path = paths
+            .clone()
+            .with_docker_socket(Some(&socket))
+            .docker_socket();
+        let engine = Engine::new(path).with_deadline(ENGINE_TIMEOUT);
+        check_supported(&engine, &socket).await?;
+        Ok(Self {
+            engine,
+            socket,
+            default_is_proxy: probe(&DockerSocket::default(), paths).await == Listener::Proxy,
+        })
+    }
+
+    /// Like [`Self::connect`], for commands that take the socket from the environment only.
+    pub(super) async fn from_env(paths: &Paths, client: &Client) -> Result<Self, CommandError> {
+        let (settings, _) = Settings::load(std::env::vars_os(), &[], paths);
+        Self::connect(settings.docker_socket, paths, client).await
+    }
+
+    /// Explains how to reach Docker if stopping the proxy has closed Docker's default socket.
+    pub(super) fn warn_proxy_stopped(&self) {
+        if self.default_is_proxy {
+            eprintln!(
+                "weave: warning: the API proxy no longer listens on {}; \
+                 to reach Docker, set DOCKER_HOST={}",
+                DockerSocket::default(),
+                self.socket
+            );
+        }
+    }
+}
+
+/// Returns whether the proxy, configured with `settings`, would listen on `socket`.
+pub(super) fn is_proxy_address(socket: &DockerSocket, settings: &Settings) -> bool {
+    let is_same = |address: &ProxyAddress| {
+        let Ok(other) = address.to_string().parse::<DockerSocket>() else {
+            return false;
+        };
+        let canonical = |socket: &DockerSocket| socket.path().canonicalize().ok();
+        other == *socket || canonical(&other).is_some_and(|path| Some(path) == canonical(socket))
+    };
+    settings.proxy_addresses().iter().any(is_same)
+}
+
+/// What accepts connections on a socket.
+#[derive(Debug, PartialEq, Eq)]
+enum Listener {
+    None,
+    Proxy,
+    Other,
+}
+
+async fn locate(requested: Option<DockerSocket>, paths: &Paths, client: &Client) -> DockerSocket {
+    // An unreadable record must not block `weave reset`; launch reports it.
+    let saved = SavedSettings::load(&Store::at(paths.state())).unwrap_or_default();
+    let (saved, _) = saved.merge(None).load(paths);
+    if let Some(socket) = requested {
+        let is_proxy = match probe(&socket, paths).await {
+            Listener::Proxy => true,
+            Listener::Other => false,
+            // After `weave stop`, DOCKER_HOST may still point to the proxy.
+            Listener::None if DEDICATED_PROXY_SOCKET.parse().as_ref() == Ok(&socket) => true,
+            Listener::None => [&saved, &Settings::default()]
+                .into_iter()
+                .any(|settings| is_proxy_address(&socket, settings)),
+        };
+        if !is_proxy {
+            return socket;
+        }
+    }
+    let configured = daemon_socket(client).await.or(saved.docker_socket);
+    let Some(configured) = configured else {
+        return DockerSocket::default();
+    };
+    // Docker may have moved back to its default socket since the last launch.
+    let has_moved = probe(&configured, paths).await != Listener::Other
+        && probe(&DockerSocket::default(), paths).await == Listener::Other;
+    if has_moved {
+        DockerSocket::default()
+    } else {
+        configured
+    }
+}
+
+/// Returns the socket through which the running daemon reaches Docker.
+async fn daemon_socket(client: &Client) -> Option<DockerSocket> {
+    let report = timeout(DAEMON_TIMEOUT, client.report(Section::Settings)).await;
+    report
+        .ok()?
+        .ok()?
+        .setting("WEAVE_DOCKER_SOCKET")?
+        .parse()
+        .ok()
+}
+
+async fn probe(socket: &DockerSocket, paths: &Paths) -> Listener {
+    match listener_pid(&paths.of_operator(socket.path())).await {
+        None => Listener::None,
+        // The kernel reports 0 for a process outside this PID namespace.
+        Some(pid) if pid != 0 && listener_pid(&paths.control_socket()).await == Some(pid) => {
+            Listener::Proxy
+        }
+        Some(_) => Listener::Other,
+    }
+}
+
+/// Returns the ID of the process that listens on a Unix socket (`SO_PEERCRED`).
+async fn listener_pid(path: &Path) -> Option<i32> {
+    let stream = UnixStream::connect(path).await.ok()?;
+    stream.peer_cred().ok()?.pid()
+}
+
+async fn check_supported(engine: &Engine, socket: &DockerSocket) -> Result<(), CommandError> {
+    let reason = if found(engine.plugins().await)?.is_none() {
+        "has no plugin API; Podman and other Docker-compatible engines are not supported"
+    } else if engine
+        .info()
+        .await?
+        .security_options
+        .iter()
+        .any(|o| o == "name=rootless")
+    {
+        "runs in rootless mode; rootless Docker is not supported, because the plugin must \
+         configure the host's network"
+    } else {
+        return Ok(());
+    };
+    Err(CommandError::Refused(format!(
+        "the container engine at {socket} {reason}\n\
+         use a Docker Engine that runs as root, and select it with DOCKER_HOST=unix:///PATH"
+    )))
+}

@@ -1,0 +1,198 @@
+//! The settings of the last `weave launch`, kept in the state directory.
+//!
+//! Docker discards a plugin's settings along with the plugin, and a launch can be killed between
+//! any two of its steps. Launch therefore saves its settings before it changes anything (a
+//! write-ahead record), and again once the plugin has them. The next launch merges the record with
+//! any changes that were made to the plugin in the meantime.
+
+use std::collections::BTreeMap;
+use std::time::SystemTime;
+
+use serde::{Deserialize, Serialize};
+
+use super::bundle;
+use crate::config::Told;
+use crate::docker::engine::Plugin;
+use crate::store::{Store, StoreError};
+
+/// Name of the record in the store.
+const DOCUMENT: &str = "launch";
+
+/// Name of the record that earlier versions wrote while they replaced the plugin.
+const LEGACY_DOCUMENT: &str = "replaced-plugin";
+
+/// Environment variables by name.
+pub(super) type Variables = BTreeMap<String, String>;
+
+/// The record of the last launch.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub(super) struct SavedSettings {
+    /// The settings that the launch wanted. Passwords are referenced by file.
+    variables: Variables,
+    /// ID of the plugin when the record was written.
+    plugin: Option<String>,
+    /// The settings that the plugin had before the launch; `None` once it has `variables`.
+    replacing: Option<Variables>,
+    /// Modification time of the password file. The daemon reads the file only at startup.
+    password_modified: Option<SystemTime>,
+}
+
+impl SavedSettings {
+    /// Creates the record of a launch that is about to change `plugin`, or to create one.
+    pub(super) fn pending(settings: &Told, plugin: Option<&Plugin>) -> Self {
+        Self {
+            variables: settings.variables(),
+            plugin: plugin.map(|plugin| plugin.id.clone()),
+            replacing: Some(plugin.map(variables).unwrap_or_default()),
+            password_modified: None,
+        }
+    }
+
+    /// Creates the record of a launch whose settings take effect when `plugin` next starts.
+    pub(super) fn applied(
+        settings: &Told,
+        plugin: &Plugin,
+        password_modified: Option<SystemTime>,
+    ) -> Self {
+        Self {
+            variables: settings.variables(),
+            plugin: Some(plugin.id.clone()),
+            replacing: None,
+            password_modified,
+        }
+    }
+
+    /// Loads the record, which is empty if this host has never been launched.
+    pub(super) fn load(store: &Store) -> Result<Self, StoreError> {
+        if let Some(saved) = store.load(DOCUMENT)? {
+            return Ok(saved);
+        }
+        Ok(Self {
+            variables: store.load(LEGACY_DOCUMENT)?.unwrap_or_default(),
+            ..Self::default()
+        })
+    }
+
+    pub(super) fn save(&self, store: &Store) -> Result<(), StoreError> {
+        store.save(DOCUMENT, self)?;
+        store.remove(LEGACY_DOCUMENT)
+    }
+
+    /// Returns whether the record holds no launch.
+    pub(super) fn is_empty(&self) -> bool {
+        self.variables.is_empty()
+    }
+
+    /// Returns whether the last launch finished configuring this plugin.
+    pub(super) fn is_applied_to(&self, plugin: Option<&Plugin>) -> bool {
+        self.replacing.is_none() && plugin.is_some_and(|plugin| self.describes(plugin))
+    }
+
+    /// Returns whether the last launch saw the password file with this modification time.
+    pub(super) fn has_password_version(&self, modified: Option<SystemTime>) -> bool {
+        self.password_modified == modified
+    }
+
+    /// Returns the settings that the next launch starts from.
+    ///
+    /// This is a three-way merge: changes made with `docker plugin set` since the record was
+    /// written override it.
+    pub(super) fn merge(&self, plugin: Option<&Plugin>) -> Told {
+        let current = plugin.map(variables).unwrap_or_default();
+        if self.is_applied_to(plugin) {
+            return Told::new(current, &[]);
+        }
+        let base = match (&self.replacing, plugin) {
+            (Some(replacing), Some(plugin)) if self.describes(plugin) => replacing.clone(),
+            _ => bundle::default_variables(),
+        };
+        let changed: Variables = current
+            .into_iter()
+            .filter(|(name, value)| base.get(name) != Some(value))
+            .collect();
+        let mut unchanged = self.variables.clone();
+        unchanged.retain(|name, _| !changed.contains_key(name));
+        Told::new(changed, &[]).or(Told::new(unchanged, &[]))
+    }
+
+    fn describes(&self, plugin: &Plugin) -> bool {
+        self.plugin.as_ref() == Some(&plugin.id)
+    }
+}
+
+/// Returns the settings that Docker holds for the plugin.
+pub(super) fn variables(plugin: &Plugin) -> Variables {
+    plugin
+        .settings
+        .env
+        .iter()
+        .filter_map(|variable| variable.split_once('='))
+        .map(|(name, value)| (name.to_owned(), value.to_owned()))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn settings(line: &str) -> Told {
+        let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        Told::new([], &arguments)
+    }
+
+    fn plugin(id: &str, line: &str) -> Plugin {
+        let mut variables = bundle::default_variables();
+        variables.extend(settings(line).variables());
+        let mut plugin = Plugin {
+            id: id.to_owned(),
+            ..Plugin::default()
+        };
+        plugin.settings.env = variables.iter().map(|(k, v)| format!("{k}={v}")).collect();
+        plugin
+    }
+
+    #[test]
+    fn settings_outlive_the_plugin() {
+        let line = "--port=7000 --password-file=/pw --status-addr= h1";
+        let saved = SavedSettings::applied(&settings(line), &plugin("a", line), None);
+        assert_eq!(saved.merge(None), settings(line));
+        assert_eq!(saved.merge(Some(&plugin("b", ""))), settings(line));
+        assert_eq!(
+            saved.merge(Some(&plugin("b", "--password=new h2"))),
+            settings("--port=7000 --password=new --status-addr= h2")
+        );
+    }
+
+    #[test]
+    fn a_setting_cleared_on_the_same_plugin_stays_cleared() {
+        let line = "--password-file=/pw --status-addr=";
+        let saved = SavedSettings::applied(&settings(line), &plugin("a", line), None);
+        let merged = saved.merge(Some(&plugin("a", "--status-addr=")));
+        assert_eq!(merged, settings("--status-addr="));
+    }
+
+    #[test]
+    fn an_interrupted_launch_is_merged_with_later_changes() {
+        let before = plugin("a", "--port=7000 --mtu=1400 h1");
+        let wanted = settings("--port=7001 --mtu=1400 --password-file=/pw h1");
+        let saved = SavedSettings::pending(&wanted, Some(&before));
+        assert!(!saved.is_applied_to(Some(&before)));
+        assert_eq!(saved.merge(Some(&before)), wanted);
+        assert_eq!(saved.merge(None), wanted);
+        assert_eq!(
+            saved.merge(Some(&plugin("a", "--port=7000 h2"))),
+            settings("--port=7001 --password-file=/pw h2")
+        );
+    }
+
+    #[test]
+    fn the_record_of_earlier_versions_is_read() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = Store::at(dir.path());
+        assert!(SavedSettings::load(&store).unwrap().is_empty());
+        let old = settings("--port=7000 h1");
+        store.save(LEGACY_DOCUMENT, &old.variables()).unwrap();
+        assert_eq!(SavedSettings::load(&store).unwrap().merge(None), old);
+    }
+}

@@ -1,0 +1,429 @@
+//! Command-line arguments for the settings, generated from the settings table.
+//!
+//! The plugin falls back to a default when a value is invalid, because it has no user to report
+//! to. A command has one, so it validates its flags and environment before it changes anything.
+
+use std::ffi::OsString;
+use std::path;
+
+use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
+use thiserror::Error;
+
+use super::load::has_setting_prefix;
+use super::password::MAX_PASSWORD;
+use super::settings::{
+    self, EXTRA_ARGS, MAY_BE_EMPTY, ON_AFTER_LAUNCH, PEERS, SETTINGS, Setting, Settings, Shape,
+};
+use super::{retired, values, words};
+
+/// ID of the positional argument. The other arguments use their flag as their ID.
+const POSITIONAL: &str = "PEER";
+
+/// Maximum length of a password, in bytes: two of them must fit into a password file.
+const MAX_PASSWORD_LEN: usize = MAX_PASSWORD as usize / 2 - 1;
+
+/// A setting that a command rejects. The message never contains a password.
+#[derive(Debug, Error)]
+#[error("{0}")]
+pub struct InvalidSetting(String);
+
+impl InvalidSetting {
+    /// Creates an error in clap's format. `value` is `None` if it must not be shown.
+    pub fn new(name: &str, value: Option<&str>, reason: &str) -> Self {
+        let value = value.map(|value| format!(" '{value}'")).unwrap_or_default();
+        Self(format!("invalid value{value} for '{name}': {reason}"))
+    }
+}
+
+/// The settings and peers given on a command line.
+#[derive(Debug, Clone, Default)]
+pub struct SettingArgs {
+    /// Settings with their values, in command-line order.
+    values: Vec<(&'static Setting, String)>,
+    /// Weave Net 2.x flags that have no effect.
+    retired: Vec<&'static str>,
+}
+
+impl SettingArgs {
+    /// Returns the settings as `--flag=value` arguments for [`Settings::load`].
+    pub fn arguments(&self) -> Vec<String> {
+        self.values
+            .iter()
+            .filter_map(|(setting, value)| Some(format!("{}={value}", setting.flag()?)))
+            .collect()
+    }
+
+    /// Validates what clap does not: passwords, which its errors would echo, and the settings in
+    /// `environment`. Returns a notice for each flag or variable that is ignored.
+    ///
+    /// # Errors
+    /// Fails on the first invalid value, and on a variable that looks like a misspelled setting.
+    pub fn validate(
+        &self,
+        environment: impl IntoIterator<Item = (OsString, OsString)>,
+    ) -> Result<Vec<String>, InvalidSetting> {
+        for (setting, value) in self
+            .values
+            .iter()
+            .filter(|(setting, _)| setting.is_secret())
+        {
+            let flag = setting.flag().unwrap_or_default();
+            check(setting, value).map_err(|reason| InvalidSetting::new(flag, None, &reason))?;
+        }
+        let flags = self.retired.iter().copied();
+        let mut notices: Vec<String> = flags.filter_map(retired_notice).collect();
+        for (name, value) in environment {
+            notices.extend(check_variable(&name.to_string_lossy(), value)?);
+        }
+        Ok(notices)
+    }
+
+    /// Rewrites Go-style long flags (`-port`), which Weave Net 2.x accepted, to use two dashes.
+    /// Otherwise clap would parse `-host` as `-h`.
+    pub fn normalize(argument: OsString) -> OsString {
+        let Some(text) = argument.to_str() else {
+            return argument;
+        };
+        let long = format!("-{text}");
+        let name = long.split('=').next().unwrap_or_default();
+        let is_known = settings::by_name(name).is_some() || retired::by_name(name).is_some();
+        if is_known && text.starts_with('-') {
+            long.into()
+        } else {
+            argument
+        }
+    }
+}
+
+impl Args for SettingArgs {
+    fn augment_args(command: Command) -> Command {
+        let command = command
+            .version(env!("CARGO_PKG_VERSION"))
+            .args_override_self(true)
+            .arg(positional())
+            .args(SETTINGS.iter().filter_map(setting_arg));
+        // A command may define a retired flag itself, and clap defines `--version`.
+        let is_defined = |flag: &str| {
+            let long = flag.strip_prefix("--");
+            flag == "--version" || command.get_arguments().any(|arg| arg.get_long() == long)
+        };
+        let retired: Vec<Arg> = retired::flags()
+            .filter(|(flag, _)| !is_defined(flag))
+            .map(|(flag, takes_value)| flag_arg(flag, takes_value).hide(true))
+            .collect();
+        command.args(retired)
+    }
+
+    fn augment_args_for_update(command: Command) -> Command {
+        Self::augment_args(command)
+    }
+}
+
+impl FromArgMatches for SettingArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let mut values = Vec::new();
+        for id in matches.ids().map(clap::Id::as_str) {
+            let setting = match id {
+                POSITIONAL => settings::by_key(PEERS),
+                flag => settings::by_name(flag),
+            };
+            let Some(setting) = setting else { continue };
+            let indices = matches.indices_of(id).into_iter().flatten();
+            let texts = matches.get_many::<String>(id).into_iter().flatten();
+            values.extend(indices.zip(texts.map(|text| (setting, text.clone()))));
+        }
+        // Order matters: the last of `--dns` and `--no-dns` wins.
+        values.sort_by_key(|(index, _)| *index);
+        Ok(Self {
+            values: values.into_iter().map(|(_, value)| value).collect(),
+            retired: retired::flags()
+                .map(|(flag, _)| flag)
+                .filter(|flag| matches.ids().any(|id| id == flag))
+                .collect(),
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = Self::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+fn positional() -> Arg {
+    let parse = |text: &str| {
+        // `--proxy false` would otherwise enable the proxy and add a peer named `false`.
+        if values::switch(text).is_ok() {
+            return Err(format!("to set a boolean flag, write --FLAG={text}"));
+        }
+        settings::by_key(PEERS).map_or(Ok(()), |peers| check(peers, text))?;
+        Ok(text.to_owned())
+    };
+    Arg::new(POSITIONAL)
+        .action(ArgAction::Append)
+        .value_parser(parse)
+        .help("Peers to connect to, as HOST[:PORT]; the other peers are discovered through them")
+}
+
+/// Builds a repeatable flag. Without `takes_value`, a value is optional and must follow `=`.
+fn flag_arg(flag: &'static str, takes_value: bool) -> Arg {
+    let arg = Arg::new(flag).action(ArgAction::Append);
+    let arg = match flag.strip_prefix("--") {
+        Some(long) => arg.long(long),
+        None => arg.short(flag.chars().last()),
+    };
+    if takes_value {
+        arg.allow_negative_numbers(true)
+    } else {
+        arg.num_args(0..=1)
+            .require_equals(true)
+            .default_missing_value("true")
+            .value_name("BOOL")
+    }
+}
+
+fn setting_arg(setting: &'static Setting) -> Option<Arg> {
+    let flag = setting.flag()?;
+    let aliases = setting.names.iter().filter(|name| **name != flag);
+    let takes_value = setting.shape != Shape::Switch;
+    let arg = flag_arg(flag, takes_value)
+        .aliases(aliases.filter_map(|name| name.strip_prefix("--")))
+        .value_parser(move |text: &str| parse_value(setting, text))
+        .help(help(setting));
+    Some(if takes_value {
+        arg.value_name(setting.value_name)
+    } else {
+        arg
+    })
+}
+
+/// Appends the variable and the default to the help text. clap's `env` and `default_value` are
+/// not used because they would make an omitted flag override the plugin's current setting.
+fn help(setting: &Setting) -> String {
+    let mut help = setting.help.to_owned();
+    if let Some(variable) = setting.variable() {
+        help += &format!(" [env: {variable}]");
+    }
+    let default = if ON_AFTER_LAUNCH.contains(&setting.name()) {
+        "true".to_owned()
+    } else {
+        Settings::default().shown(setting)
+    };
+    // The default nickname is the hostname, which does not belong in a man page.
+    if setting.key != "nickname" && !["none", "not set", "off"].contains(&default.as_str()) {
+        help += &format!(" [default: {default}]");
+    }
+    help
+}
+
+fn parse_value(setting: &Setting, text: &str) -> Result<String, String> {
+    if setting.is_secret() {
+        return Ok(text.to_owned());
+    }
+    if setting.shape == Shape::Switch {
+        // Stricter than WEAVE_MULTICAST, which any text enables, as in Weave Net 2.x.
+        values::switch(text).map_err(|expected| format!("expected {expected}"))?;
+    }
+    check(setting, text)?;
+    if setting.value_name == "FILE" {
+        // The daemon has a different working directory.
+        let path = path::absolute(text).map_err(|error| error.to_string())?;
+        return Ok(path.display().to_string());
+    }
+    Ok(text.to_owned())
+}
+
+/// Checks that `text` is a valid value for `setting`, and otherwise returns the reason.
+fn check(setting: &Setting, text: &str) -> Result<(), String> {
+    // An empty value is usually an unset shell variable.
+    let may_be_empty = setting.name() == MAY_BE_EMPTY || setting.key == "hostname_replacement";
+    for entry in setting.entries(text) {
+        (setting.set)(&mut Settings::default(), entry)
+            .map_err(|expected| format!("expected {expected}"))?;
+        if entry.is_empty() && !may_be_empty {
+            return Err("must not be empty".to_owned());
+        }
+    }
+    if setting.is_secret() && (text.contains(['\n', '\r']) || text.len() > MAX_PASSWORD_LEN) {
+        return Err(format!(
+            "must be one line of at most {MAX_PASSWORD_LEN} bytes"
+        ));
+    }
+    Ok(())
+}
+
+/// Validates one environment variable, and returns notices about what is ignored.
+fn check_variable(name: &str, value: OsString) -> Result<Vec<String>, InvalidSetting> {
+    let setting = settings::by_name(name);
+    if setting.is_none() && name != EXTRA_ARGS {
+        return check_unknown_variable(name).map(Vec::from_iter);
+    }
+    let invalid = |value, reason: &str| InvalidSetting::new(name, value, reason);
+    let value = value.into_string();
+    let value = value.map_err(|_| invalid(None, "must be valid UTF-8"))?;
+    match setting {
+        // An empty variable counts as unset.
+        _ if value.is_empty() => Ok(Vec::new()),
+        Some(setting) => {
+            let shown = (!setting.is_secret()).then_some(value.as_str());
+            check(setting, &value).map_err(|reason| invalid(shown, &reason))?;
+            Ok(Vec::new())
+        }
+        None => parse_extra_args(&value)
+            .map_err(|reason| invalid(None, &reason))?
+            .validate([]),
+    }
+}
+
+fn check_unknown_variable(name: &str) -> Result<Option<String>, InvalidSetting> {
+    if let Some(notice) = retired_notice(name) {
+        return Ok(Some(notice));
+    }
+    if !has_setting_prefix(name) {
+        return Ok(None);
+    }
+    match settings::near(name).and_then(Setting::variable) {
+        Some(similar) => Err(InvalidSetting(format!(
+            "unexpected environment variable '{name}' found\n\n  \
+             tip: a similar variable exists: '{similar}'"
+        ))),
+        // It may belong to another program.
+        None => Ok(Some(format!("ignoring unknown variable {name}"))),
+    }
+}
+
+fn parse_extra_args(text: &str) -> Result<SettingArgs, String> {
+    let (arguments, has_open_quote) = words::split(text);
+    if has_open_quote {
+        return Err("unterminated quote".to_owned());
+    }
+    parse(arguments).map_err(|error| {
+        // The message and its tip are relevant here; the usage line that follows is not.
+        let message = error.to_string();
+        let message = message.trim_start_matches("error: ");
+        let end = message.find("\n\nUsage:").or(message.find("\n\nFor more"));
+        message[..end.unwrap_or(message.len())].to_owned()
+    })
+}
+
+fn parse(arguments: Vec<String>) -> Result<SettingArgs, clap::Error> {
+    let arguments = arguments.into_iter().map(OsString::from);
+    let matches = SettingArgs::augment_args(Command::new("weave"))
+        .no_binary_name(true)
+        .disable_help_flag(true)
+        .disable_version_flag(true)
+        .try_get_matches_from(arguments.map(SettingArgs::normalize))?;
+    SettingArgs::from_arg_matches(&matches)
+}
+
+fn retired_notice(name: &str) -> Option<String> {
+    let (replacement, _) = retired::by_name(name)?;
+    Some(format!("ignoring obsolete {name}: {replacement}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn args(line: &str) -> Result<SettingArgs, String> {
+        parse(words::split(line).0).map_err(|error| error.to_string())
+    }
+
+    fn validate(line: &str, environment: &[(&str, &str)]) -> Result<Vec<String>, String> {
+        let environment = environment
+            .iter()
+            .map(|(name, value)| (name.into(), value.into()));
+        args(line)?
+            .validate(environment)
+            .map_err(|error| error.to_string())
+    }
+
+    #[test]
+    fn arguments_are_canonical_and_ordered() {
+        let line = "h1 --dns -port 7000 --connlimit=3 --without-dns -H unix:///x --name n h2 \
+                    --status-addr= --password ' a b' -- h3";
+        let expected = [
+            "--peers=h1",
+            "--dns=true",
+            "--port=7000",
+            "--conn-limit=3",
+            "--no-dns=true",
+            "-H=unix:///x",
+            "--peers=h2",
+            "--status-addr=",
+            "--password= a b",
+            "--peers=h3",
+        ];
+        assert_eq!(args(line).unwrap().arguments(), expected);
+        let absolute = path::absolute("pw").unwrap();
+        assert_eq!(
+            args("--password-file pw").unwrap().arguments(),
+            [format!("--password-file={}", absolute.display())]
+        );
+    }
+
+    #[test]
+    fn invalid_arguments_are_rejected() {
+        for (line, expected) in [
+            ("--port 70000", "invalid value '70000' for '--port <PORT>'"),
+            ("--mtu -1", "invalid value '-1'"),
+            ("--host ''", "invalid value ''"),
+            ("--password-file=", "must not be empty"),
+            ("--password=", "must not be empty"),
+            ("--password --port 7000", "a value is required"),
+            ("--pasword x", "a similar argument exists: '--password'"),
+            ("--verbose h1", "unexpected argument '--verbose'"),
+            ("--multicast=flase", "expected `true` or `false`"),
+            ("--dns false", "write --FLAG=false"),
+            ("h1,h2:x", "invalid value 'h1,h2:x'"),
+        ] {
+            let error = validate(line, &[]).unwrap_err();
+            assert!(error.contains(expected), "{line}: {error}");
+        }
+    }
+
+    #[test]
+    fn invalid_variables_are_rejected() {
+        for (name, value, expected) in [
+            (
+                "WEAVE_PORT",
+                "70000",
+                "invalid value '70000' for 'WEAVE_PORT'",
+            ),
+            (
+                "WEAVE_PEER",
+                "h1",
+                "a similar variable exists: 'WEAVE_PEERS'",
+            ),
+            ("WEAVE_PASWORD", "hunter2", "'WEAVE_PASSWORD'"),
+            ("WEAVE_PASSWORD", "hunter2\nx", "must be one line"),
+            (
+                "EXTRA_ARGS",
+                "--password hunter2 --mtu 1",
+                "'--mtu <BYTES>'",
+            ),
+            ("EXTRA_ARGS", "--help", "unexpected argument"),
+            ("EXTRA_ARGS", "--password 'hunter2", "unterminated quote"),
+        ] {
+            let error = validate("", &[(name, value)]).unwrap_err();
+            assert!(error.contains(expected), "{name}: {error}");
+            assert!(!error.contains("hunter2"), "{name}: {error}");
+        }
+    }
+
+    #[test]
+    fn retired_and_unrelated_names_produce_notices() {
+        let environment = [
+            ("WEAVE_DEBUG", "1"),
+            ("WEAVE_XYZZY", "1"),
+            ("WEAVE_PORT", ""),
+            ("HOME", "/"),
+            ("EXTRA_ARGS", "--iface eth0"),
+        ];
+        let notices = validate("--no-restart h1", &environment).unwrap();
+        let names = ["--no-restart", "WEAVE_DEBUG", "WEAVE_XYZZY", "--iface"];
+        assert_eq!(notices.len(), names.len(), "{notices:?}");
+        for (notice, name) in notices.iter().zip(names) {
+            assert!(notice.contains(name), "{notice}");
+        }
+    }
+}

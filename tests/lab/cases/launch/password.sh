@@ -1,0 +1,40 @@
+#!/usr/bin/env bash
+# `weave launch` reports on each peer, and keeps the password and the other settings when it is
+# interrupted or the plugin is removed.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$(dirname "$0")/../../lib/launch.sh"
+
+lab_up 2
+# On a busy machine, an outcome may take longer than launch waits. Repeating it changes nothing.
+reports() { launch "$1" "${@:3}" 2>&1 | grep -q -- "$2"; } # N PATTERN ARGS...
+is_connected() { wait_for 15 reports 2 "peer $UNDERLAY.1: connected to host1 (tunnel, encrypted)"; }
+
+launch 1 --port 7000 --password=first $UNDERLAY.1 $UNDERLAY.2 >/dev/null
+wait_for 15 reports 1 "peer $UNDERLAY.2: connection refused"
+wait_for 15 reports 1 "peer $UNDERLAY.1: this host"
+launch 2 --port 7000 --password=second $UNDERLAY.1 >/dev/null
+wait_for 15 reports 2 "peer $UNDERLAY.1: password rejected"
+
+# The state of a launch that was killed after storing the password, before restarting the daemon.
+on 2 sh -c 'printf "first\n\n" >/var/lib/weave/password'
+launch 2 --password=first >/dev/null
+is_connected
+
+# The plugin is removed, and then removed and created again.
+before=$(plugin_settings 2)
+remove_plugin 2
+assert_exit 0 'restoring the settings' launch 2
+assert_eq "$(plugin_settings 2)" "$before" 'settings after the plugin was removed'
+remove_plugin 2
+on 2 timeout 300 "$WEAVE" setup >/dev/null
+launch 2 >/dev/null
+assert_eq "$(plugin_settings 2)" "$before" 'settings after the plugin was created again'
+
+# The password file is enough.
+remove_plugin 2
+on 2 rm /var/lib/weave/launch.json
+assert_exit 0 'using the password stored in' launch 2 --port 7000 $UNDERLAY.1
+is_connected
+
+assert_exit 0 'does not resolve' launch 2 nowhere.invalid
+launch_down
