@@ -1,6 +1,6 @@
 //! `weave launch`, `weave setup` and `weave stop`: manage the plugin, which runs this executable.
 //!
-//! Launch validates its input, applies it, and then verifies the result against the daemon's report.
+//! Launch validates its input, applies it, and verifies the result against the daemon's report.
 //! It succeeds only if the daemon runs with the requested settings and all components are serving.
 
 use std::fs;
@@ -29,7 +29,7 @@ use crate::docker::engine::{Engine, Plugin, daemon_tls};
 use crate::store::{self, Store};
 use crate::types::Secret;
 
-/// Name of the plugin and its drivers. A plugin from a registry has the registry's name as a prefix.
+/// Name of the plugin and its drivers. A plugin from a registry is prefixed with the registry.
 pub(super) const NAME: &str = "weaveworks/net-plugin:latest";
 
 pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");

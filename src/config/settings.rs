@@ -121,15 +121,18 @@ settings! {
         any,
 
     /// Also accept this previous password while the password is being rotated
-    "WEAVE_PASSWORD_OLD", "--password-old" => One("PASSWORD") password_old: Option<Secret> = None, "not set";
+    "WEAVE_PASSWORD_OLD", "--password-old" =>
+        One("PASSWORD") password_old: Option<Secret> = None, "not set";
         any,
 
     /// Read the password (line 1) and the previous password (line 2) from this file
-    "WEAVE_PASSWORD_FILE", "--password-file" => One("FILE") password_file: Option<PathBuf> = None, "none";
+    "WEAVE_PASSWORD_FILE", "--password-file" =>
+        One("FILE") password_file: Option<PathBuf> = None, "none";
         any,
 
     /// Do not encrypt traffic between hosts in these subnets
-    "WEAVE_TRUSTED_SUBNETS", "--trusted-subnets" => List("CIDRS") trusted_subnets: Vec<IpNet> = Vec::new(), "none";
+    "WEAVE_TRUSTED_SUBNETS", "--trusted-subnets" =>
+        List("CIDRS") trusted_subnets: Vec<IpNet> = Vec::new(), "none";
         values::subnet,
 
     /// Network scope: global, local, or auto (global on a swarm node)
@@ -137,7 +140,8 @@ settings! {
         named("`auto`, `global` or `local`"),
 
     /// MTU of container interfaces
-    "WEAVE_MTU", "--mtu" => One("BYTES") mtu: Option<u16> = None, "found from the path to the peers";
+    "WEAVE_MTU", "--mtu" =>
+        One("BYTES") mtu: Option<u16> = None, "found from the path to the peers";
         // From what every host must accept (RFC 791) to the largest packet there is.
         some(number(576..=u16::MAX, "a number of bytes from 576 to 65535")),
 
@@ -159,7 +163,8 @@ settings! {
 
     /// Serve status and metrics over HTTP on this address; empty to disable
     "WEAVE_STATUS_ADDR", "--status-addr" =>
-        One("IP:PORT") status_addr: Option<SocketAddr> = Some((Ipv4Addr::LOCALHOST, 6782).into()), "off";
+        One("IP:PORT") status_addr: Option<SocketAddr> =
+            Some((Ipv4Addr::LOCALHOST, 6782).into()), "off";
         values::status_address,
 
     /// Connect only to the specified peers
@@ -187,7 +192,8 @@ settings! {
 
     /// Reclaim a peer's IP ranges after it has been unreachable this long, or `never`
     "IPALLOC_TAKEOVER_AFTER", "--ipalloc-takeover-after" =>
-        One("DURATION") ipalloc_takeover_after: Option<Duration> = Some(values::TAKEOVER_AFTER), "never";
+        One("DURATION") ipalloc_takeover_after: Option<Duration> =
+            Some(values::TAKEOVER_AFTER), "never";
         values::takeover_after,
 
     /// Create the network `weave` on the default subnet
@@ -208,7 +214,7 @@ settings! {
 
     /// Address that weaveDNS listens on
     "WEAVE_DNS_LISTEN_ADDRESS", "--dns-listen-address" =>
-        One("IP[:PORT]") dns_listen_address: Option<SocketAddr> = None, "the one of docker0";
+        One("IP[:PORT]") dns_listen_address: Option<SocketAddr> = None, "the address of docker0";
         some(values::dns_address),
 
     /// TTL of weaveDNS records, in seconds
