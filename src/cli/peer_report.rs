@@ -82,12 +82,13 @@ fn line(peer: &PeerAddress, report: &Report) -> PeerLine {
     };
     if let Some(cause) = &target.error {
         let is_settled = cause != TargetStatus::RESOLVING;
-        let state = if is_settled {
-            cause
-        } else {
-            "name does not resolve: the lookup timed out"
+        // The resolver's message starts with the name, which this line already has.
+        let reason = match cause.split_once(": ") {
+            _ if !is_settled => "the lookup timed out",
+            Some((_, reason)) => reason,
+            None => cause,
         };
-        let state = format!("{state}; check the name, or use an IP address");
+        let state = format!("name does not resolve: {reason}; check it, or use an IP address");
         return line(&state, Some(cause), is_settled);
     }
     // A name may have several addresses; one that works is enough.
