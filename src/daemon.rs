@@ -1,6 +1,7 @@
 //! The one place where the parts are built, wired, supervised and shut down.
 
 mod addresses;
+mod connectivity;
 mod control;
 mod dns;
 mod dns_reachability;

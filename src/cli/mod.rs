@@ -4,6 +4,7 @@ mod answer;
 mod bundle;
 mod client;
 mod components;
+mod containers;
 mod docker_env;
 mod docker_host;
 mod error;
@@ -254,7 +255,7 @@ fn run(cli: Cli, paths: Paths) -> u8 {
     let client = Client::new(paths.control_socket());
     match cli.command {
         Command::Ask(command) => ask(answer::print(&command, cli.json, &client)),
-        Command::Status(command) => ask(command.run(&client)),
+        Command::Status(command) => ask(command.run(&paths, &client)),
         Command::Report(command) => ask(command.run(&client)),
         Command::Launch(command) => ask(command.run(&paths, &client, None)),
         Command::LaunchRouter(command) => ask(command.run(&paths, &client, Some(false))),

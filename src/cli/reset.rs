@@ -9,7 +9,7 @@ use clap::Args;
 use super::client::Client;
 use super::docker_host::DockerHost;
 use super::error::CommandError;
-use super::{install, terminal};
+use super::{containers, install, terminal};
 use crate::config::Paths;
 use crate::control::{AttachCommand, Command};
 use crate::datapath::{NAMESPACE, firewall};
@@ -67,7 +67,9 @@ impl Reset {
             engine.remove_plugin(&plugin.name).await?;
             docker.warn_proxy_stopped();
         }
-        Ok(remove_state(paths)?)
+        remove_state(paths)?;
+        containers::warn_of_affected(&engine, paths).await;
+        Ok(())
     }
 }
 

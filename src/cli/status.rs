@@ -8,7 +8,8 @@ use serde_json::{Value, json};
 
 use super::client::Client;
 use super::error::CommandError;
-use super::{template, terminal};
+use super::{containers, launch, template, terminal};
+use crate::config::Paths;
 use crate::control::render::{Section, Style};
 
 /// How often `--watch` reads the status.
@@ -38,7 +39,15 @@ pub(super) struct Report {
 }
 
 impl Status {
-    pub(super) async fn run(self, client: &Client) -> Result<(), CommandError> {
+    pub(super) async fn run(self, paths: &Paths, client: &Client) -> Result<(), CommandError> {
+        let result = self.show(client).await;
+        if let Err(CommandError::NotRunning { .. }) = result {
+            containers::warn_of_affected(&launch::engine(paths, client).await, paths).await;
+        }
+        result
+    }
+
+    async fn show(self, client: &Client) -> Result<(), CommandError> {
         if self.json {
             let url = match self.section {
                 Some(section) => format!("/report?only={section}"),

@@ -204,7 +204,7 @@ async fn snapshot(daemon: &Daemon, drivers: &BTreeSet<String>) -> Result<InUse, 
 }
 
 /// The name of the plugin with this identifier, which is also that of its drivers; asked for until the Engine tells.
-async fn name_of_plugin(engine: &Engine, id: &str) -> String {
+pub(super) async fn name_of_plugin(engine: &Engine, id: &str) -> String {
     loop {
         match engine.plugins().await {
             Ok(plugins) => match plugins.into_iter().find(|plugin| plugin.id == id) {

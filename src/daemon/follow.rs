@@ -2,7 +2,9 @@
 
 use std::sync::Arc;
 
-use super::{Daemon, addresses, dns, namesakes, peers_file, tasks};
+use tokio::sync::watch;
+
+use super::{Daemon, addresses, connectivity, dns, namesakes, peers_file, tasks};
 use crate::attach;
 use crate::docker::proxy::bind_mounts;
 use crate::docker::watch::{compatibility, leftovers, names, sandboxes, weave_network};
@@ -62,12 +64,14 @@ pub(super) fn start(daemon: &Arc<Daemon>, tasks: &mut Tasks) {
 
     // The network `weave` is there while it is wanted, and who made networks that do not fit together is warned.
     tasks.spawn(addresses::allocate_networks(this()));
+    let (repaired, networks) = watch::channel(None);
+    tasks.spawn(connectivity::run(this(), repaired));
     if settings.default_network {
         tasks.spawn(weave_network::keep(
             engine(),
             settings.default_subnet(),
             front.parts.network(),
-            docker.networks.clone(),
+            networks,
             warnings(),
         ));
     }

@@ -60,8 +60,7 @@ impl Front {
         let sockets = Arc::new(Sockets::default());
         let parts = load_parts(&settings, &store, &warnings);
         let (always, is_wanted) = watch::channel(true);
-        let mut listen = |path: PathBuf, scope, wanted| {
-            let calls = Calls::new(scope, drivers_ready.clone());
+        let mut listen = |path: PathBuf, calls, wanted| {
             let sockets = Arc::clone(&sockets);
             tasks.spawn(switched_parts::serve(
                 path,
@@ -72,11 +71,13 @@ impl Front {
             ));
         };
         if let Some(plugin) = &plugin {
-            listen(paths.managed_socket(plugin), scope.subscribe(), is_wanted);
+            let calls = Calls::managed(scope.clone(), drivers_ready.clone());
+            listen(paths.managed_socket(plugin), calls, is_wanted);
         }
         for legacy in parts.sockets() {
             let local = watch::channel(Some(Scope::Local)).1;
-            listen(legacy_socket(&paths, *legacy), local, parts.plugin());
+            let calls = Calls::new(local, drivers_ready.clone());
+            listen(legacy_socket(&paths, *legacy), calls, parts.plugin());
         }
         let deciding = scope.clone();
         tasks.spawn(async move { deciding.decide(membership).await });

@@ -12,7 +12,7 @@ pub mod probe_frame;
 mod remote_ports;
 mod underlay;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, MutexGuard, OnceLock};
@@ -26,6 +26,7 @@ use super::{
     Datapath, DatapathError, DesiredState, Forwarding, Inventory, Learned, SegmentSpec,
     announcement,
 };
+use crate::gather::Gather;
 use crate::linux::fdb::{self, FdbWriter, Learning};
 use crate::linux::link::LinkTraffic;
 use crate::linux::netlink::{self, Netlink, NetlinkError};
@@ -242,6 +243,21 @@ impl HostDatapath {
                 }
             }
             Ok(by_segment)
+        })
+        .await
+    }
+
+    /// Returns the names of the container ports that have a carrier and are on a bridge that is up.
+    pub async fn connected_ports(&self) -> Result<BTreeSet<String>, DatapathError> {
+        self.ask("list container ports", |devices| {
+            let links = devices.in_weave.links(None)?;
+            let up: BTreeSet<_> = links.iter().filter(|l| l.up).map(|l| l.index).gather();
+            Ok(links
+                .into_iter()
+                .filter(|link| devices::is_port(&link.name) && link.carrier)
+                .filter(|link| link.master.is_some_and(|bridge| up.contains(&bridge)))
+                .map(|link| link.name)
+                .gather())
         })
         .await
     }

@@ -237,6 +237,13 @@ impl Engine {
         engine.get("/containers/json").await
     }
 
+    /// Lists the containers that are not running, including those that wait for a restart.
+    pub async fn stopped_containers(&self) -> Result<Vec<Container>, EngineError> {
+        let filter = filters("status", &["created", "restarting", "exited"]);
+        let path = format!("/containers/json?all=true&filters={filter}");
+        self.clone().with_deadline(LIST_DEADLINE).get(&path).await
+    }
+
     /// A container, by name or identifier.
     pub async fn container(&self, name: &str) -> Result<ContainerDetail, EngineError> {
         self.get(&format!("/containers/{}/json", escape(name)))

@@ -46,6 +46,8 @@ pub struct Link {
     pub mtu: u32,
     /// Whether the device is up.
     pub up: bool,
+    /// Whether the device has a carrier (`IFF_LOWER_UP`). A veth has one while both ends are up.
+    pub carrier: bool,
     /// The alias. The daemon uses it to label devices for operators and to recognise them after a
     /// restart.
     pub alias: String,
@@ -416,6 +418,7 @@ fn parse(message: &Message) -> Option<Link> {
     let mut link = Link {
         index: message.header.index,
         up: message.header.flags.contains(LinkFlags::Up),
+        carrier: message.header.flags.contains(LinkFlags::LowerUp),
         ..Link::default()
     };
     for attribute in &message.attributes {

@@ -64,12 +64,7 @@ pub(super) struct Definitions {
 #[serde(default)]
 pub(super) struct Attachments {
     endpoints: Vec<Endpoint>,
-    lost: Lost,
 }
-
-/// Endpoints whose ports were gone when the daemon started. Where the engine says that its container still runs, the
-/// container's name.
-type Lost = BTreeMap<EndpointId, Option<String>>;
 
 /// How frames reached the other peers last: after a restart they go that way until the peers are heard.
 pub(super) type LastWays = BTreeMap<PeerId, LastWay>;
@@ -156,7 +151,6 @@ pub(super) struct Core {
     allocated: BTreeMap<NetworkId, Vni>,
     segments: BTreeMap<SegmentId, Segment>,
     endpoints: BTreeMap<EndpointId, Endpoint>,
-    lost: Lost,
     peers: BTreeMap<PeerId, Peer>,
     /// What other hosts have on the segments, on those too that are not here.
     elsewhere: BTreeMap<SegmentId, Elsewhere>,
@@ -189,7 +183,6 @@ impl Core {
             allocated: definitions.allocated,
             segments: BTreeMap::new(),
             endpoints: BTreeMap::new(),
-            lost: attachments.lost,
             peers: BTreeMap::new(),
             elsewhere: BTreeMap::new(),
             changes: BTreeMap::new(),
@@ -254,7 +247,6 @@ impl Core {
         }
         for gone in used.into_values() {
             self.remove_endpoint(&gone);
-            self.lost.insert(gone, None);
         }
         self.drop_unused_global_networks(|_| true);
         let tags: BTreeSet<_> = self.segments.keys().map(SegmentId::tag).gather();
@@ -550,10 +542,6 @@ impl Core {
         for id in renamed {
             self.publish_endpoint(&id);
         }
-        self.lost.retain(|id, name| {
-            *name = containers.get(id).cloned();
-            name.is_some()
-        });
     }
 
     /// Removes endpoints that the engine has said it does not know: their end was never told here.
@@ -626,7 +614,6 @@ impl Core {
     pub(super) fn attachments(&self) -> Attachments {
         Attachments {
             endpoints: self.endpoints.values().cloned().collect(),
-            lost: self.lost.clone(),
         }
     }
 
@@ -690,7 +677,6 @@ impl Core {
 
     fn add_endpoint(&mut self, endpoint: Endpoint) {
         let id = endpoint.spec.endpoint.clone();
-        self.lost.remove(&id);
         self.endpoints.insert(id.clone(), endpoint);
         self.publish_endpoint(&id);
     }

@@ -24,6 +24,15 @@ impl Engine {
         self.change(Method::DELETE, &path, &Value::Null).await
     }
 
+    /// Starts a container, unless it is already running.
+    pub async fn start_container(&self, name: &str) -> Result<(), EngineError> {
+        let path = format!("/containers/{}/start", escape(name));
+        match self.change(Method::POST, &path, &Value::Null).await {
+            Err(EngineError::Refused { status: 304, .. }) => Ok(()),
+            result => result,
+        }
+    }
+
     /// Creates a network out of the body of `POST /networks/create`.
     pub async fn create_network(&self, definition: &Value) -> Result<(), EngineError> {
         self.change(Method::POST, "/networks/create", definition)

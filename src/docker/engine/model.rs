@@ -175,6 +175,8 @@ pub struct Network {
     pub driver: String,
     /// Whether the network was made with `--internal`.
     pub internal: bool,
+    /// Whether the network was created with `--attachable`.
+    pub attachable: bool,
     /// The network's subnets.
     #[serde(rename = "IPAM")]
     pub ipam: NetworkIpam,

@@ -10,7 +10,8 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::error::CallError;
-use super::wire;
+use super::scope::ScopeKeeper;
+use super::{network_spec, wire};
 use crate::config::Scope;
 use crate::docker::engine::Engine;
 use crate::ipam::Ipam;
@@ -47,6 +48,8 @@ pub struct Drivers {
 pub struct Calls {
     scope: watch::Receiver<Option<Scope>>,
     drivers: watch::Receiver<Option<Drivers>>,
+    /// Set for the managed plugin's socket, whose scope can change.
+    keeper: Option<ScopeKeeper>,
 }
 
 impl Calls {
@@ -56,7 +59,20 @@ impl Calls {
         scope: watch::Receiver<Option<Scope>>,
         drivers: watch::Receiver<Option<Drivers>>,
     ) -> Self {
-        Self { scope, drivers }
+        Self {
+            scope,
+            drivers,
+            keeper: None,
+        }
+    }
+
+    /// Creates the handler for the managed plugin's socket, whose scope `keeper` decides.
+    pub fn managed(keeper: ScopeKeeper, drivers: watch::Receiver<Option<Drivers>>) -> Self {
+        Self {
+            scope: keeper.subscribe(),
+            drivers,
+            keeper: Some(keeper),
+        }
     }
 
     /// Answers a call: `path` is `/Interface.Method`. A call once begun is carried on when the
@@ -92,6 +108,9 @@ impl Calls {
         match method {
             "GetCapabilities" => {
                 let scope = given(&mut self.scope, SCOPE_DEADLINE).await?;
+                if let Some(keeper) = &self.keeper {
+                    keeper.set_announced();
+                }
                 Ok(json!({
                     "Scope": scope,
                     "ConnectivityScope": Scope::Global,
@@ -104,7 +123,7 @@ impl Calls {
             "DiscoverNew" | "DiscoverDelete" => Ok(json!({})),
             "AllocateNetwork" => self.ask(body, Drivers::allocate_network).await,
             "FreeNetwork" => self.ask(body, Drivers::free_network).await,
-            "CreateNetwork" => self.ask(body, Drivers::create_network).await,
+            "CreateNetwork" => self.create_network(body).await,
             "DeleteNetwork" => self.ask(body, Drivers::delete_network).await,
             "CreateEndpoint" => self.ask(body, Drivers::create_endpoint).await,
             "EndpointOperInfo" => self.ask(body, Drivers::endpoint_info).await,
@@ -129,6 +148,19 @@ impl Calls {
             "ReleaseAddress" => self.ask(body, Drivers::release_address).await,
             _ => Err(CallError::Unknown),
         }
+    }
+
+    async fn create_network(&mut self, body: &[u8]) -> Result<Value, CallError> {
+        let drivers = given(&mut self.drivers, READY_DEADLINE).await?;
+        let request = parse(body)?;
+        // A network with a VNI was allocated by a swarm manager, so its scope is already fixed.
+        if let Some(keeper) = &self.keeper
+            && network_spec::of_request(&request)?.options.vni.is_none()
+            && keeper.is_changing(&drivers.engine).await
+        {
+            return Err(CallError::ScopeChanging);
+        }
+        drivers.create_network(request).await
     }
 
     async fn ask<Q: DeserializeOwned + Default>(

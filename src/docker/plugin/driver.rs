@@ -23,7 +23,7 @@ use crate::types::{EndpointId, Mac, NetworkId};
 /// out last.
 const INTERFACE_PREFIX: &str = "eth";
 /// A MAC address the user chose, in base64 (libnetwork `netlabel.MacAddress`).
-const MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";
+pub(in crate::docker) const MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";
 /// A route without next hop (libnetwork `types.CONNECTED`).
 const CONNECTED: u8 = 1;
 /// How long the Engine may take to tell a lost definition: it answers in milliseconds or, busy

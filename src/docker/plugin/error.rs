@@ -31,6 +31,12 @@ pub(super) enum CallError {
     /// The daemon is about to end.
     #[error("the daemon is shutting down")]
     Stopped,
+    /// The network would get the scope from before the Engine joined or left a swarm.
+    #[error(
+        "this engine has just joined or left a swarm, and the plugin is restarting to change the \
+         scope of new networks; try again in a few seconds, or see `weave status` if this persists"
+    )]
+    ScopeChanging,
     /// The answer took too long.
     #[error("no answer within {CALL_DEADLINE:?}")]
     Timeout,

@@ -4,7 +4,7 @@
 //! `ipam_driver` translate them for the domain, [`scope`] says whether networks are the swarm's.
 
 pub mod calls;
-mod driver;
+pub(super) mod driver;
 mod error;
 mod ipam_driver;
 pub(crate) mod network_spec;

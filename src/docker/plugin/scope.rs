@@ -2,12 +2,15 @@
 //!
 //! A managed plugin has one scope, which the Engine reads when it starts the plugin.
 
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, SystemTime};
 
 use tokio::sync::watch;
 use tokio::time::timeout;
 
 use crate::config::Scope;
+use crate::docker::engine::Engine;
 use crate::docker::mirror::Swarm;
 use crate::store::Store;
 
@@ -49,6 +52,8 @@ pub struct ScopeKeeper {
     decided: watch::Sender<Option<Scope>>,
     /// The Engine's swarm, as the Engine told last.
     swarm: watch::Receiver<Option<Swarm>>,
+    /// Whether the Engine has requested the scope from this process.
+    is_announced: Arc<AtomicBool>,
 }
 
 impl ScopeKeeper {
@@ -59,6 +64,7 @@ impl ScopeKeeper {
             store,
             decided: watch::Sender::new((setting != Scope::Auto).then_some(setting)),
             swarm,
+            is_announced: Arc::default(),
         }
     }
 
@@ -74,9 +80,7 @@ impl ScopeKeeper {
             return;
         }
         let on_disk = of_membership(membership.is_member);
-        let last_end = self.ends().pop();
-        let has_just_ended = last_end.is_some_and(|at| at.abs_diff(now()) < RESTART.as_secs());
-        let scope = match membership.is_certain && !has_just_ended {
+        let scope = match membership.is_certain && !self.has_just_ended() {
             true => on_disk,
             false => {
                 let mut swarm = self.swarm.clone();
@@ -88,6 +92,32 @@ impl ScopeKeeper {
         };
         self.decided.send_replace(Some(scope));
         tracing::info!(%scope, "scope decided");
+    }
+
+    /// Records that the Engine has requested the scope.
+    pub(super) fn set_announced(&self) {
+        self.is_announced.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether the Engine would give a new network a scope that no longer matches its swarm
+    /// membership. The network would keep that scope permanently.
+    pub(super) async fn is_changing(&self, engine: &Engine) -> bool {
+        if self.setting != Scope::Auto {
+            return false;
+        }
+        // After restarting the plugin, the Engine uses the old scope until it requests the new one.
+        if !self.is_announced.load(Ordering::Relaxed) && self.has_just_ended() {
+            return true;
+        }
+        // Installers create a network before the event of their `docker swarm init` has reached us.
+        let swarm = match engine.info().await {
+            Ok(info) => Some(Swarm {
+                info: info.swarm,
+                ..Swarm::default()
+            }),
+            Err(_) => self.swarm.borrow().clone(),
+        };
+        self.other(&swarm).is_some()
     }
 
     /// What an operator should do, where the decision no longer fits.
@@ -132,6 +162,11 @@ impl ScopeKeeper {
         ends.is_some_and(|ends| self.store.save(ENDS, &ends).is_ok())
     }
 
+    fn has_just_ended(&self) -> bool {
+        let last_end = self.ends().pop();
+        last_end.is_some_and(|at| at.abs_diff(now()) < RESTART.as_secs())
+    }
+
     fn ends(&self) -> Vec<u64> {
         self.store.load(ENDS).ok().flatten().unwrap_or_default()
     }
@@ -169,6 +204,7 @@ mod tests {
     use tokio::time::{Instant, sleep};
 
     use super::*;
+    use crate::docker::engine::tests::FakeEngine;
 
     /// A keeper, and the Engine that tells it of its swarm.
     fn keeper(
@@ -271,6 +307,31 @@ mod tests {
         tokio::select! {
             () = keeper.outdated() => panic!("it has the right scope"),
             () = failure => {}
+        }
+    }
+
+    #[tokio::test]
+    async fn the_scope_is_changing_until_the_engine_has_requested_the_new_one() {
+        for (state, was_member) in [("active", false), ("inactive", true)] {
+            let info = format!(r#"{{"Swarm":{{"LocalNodeState":"{state}"}}}}"#);
+            let fake = FakeEngine::start(None, [("/info", info)]);
+            let engine = fake.engine().with_deadline(Duration::from_secs(600));
+            let dir = tempfile::tempdir().unwrap();
+            let (old, _events) = keeper(&dir, Scope::Auto);
+            old.decide(certainly(was_member)).await;
+            old.set_announced();
+            assert!(old.is_changing(&engine).await, "{state}");
+
+            assert!(old.may_end());
+            let (new, events) = keeper(&dir, Scope::Auto);
+            events.send_replace(swarm(state));
+            new.decide(certainly(!was_member)).await;
+            assert!(new.is_changing(&engine).await, "{state}");
+            new.set_announced();
+            assert!(!new.is_changing(&engine).await, "{state}");
+
+            let (fixed, _events) = keeper(&dir, Scope::Local);
+            assert!(!fixed.is_changing(&engine).await, "{state}");
         }
     }
 

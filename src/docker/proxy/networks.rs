@@ -7,12 +7,9 @@ use ipnet::IpNet;
 use super::Refusal;
 use super::create::Placement;
 use crate::docker::engine::{Engine, Network, found};
-use crate::docker::watch::weave_network::{LEGACY_DRIVER, definition, name_of_subnet};
+use crate::docker::watch::weave_network::{self, LEGACY_DRIVERS, name_of_subnet};
 use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
 use crate::network::AddressSpec;
-
-/// What the drivers are called that are ours in every case.
-const LEGACY_DRIVERS: [&str; 2] = [LEGACY_DRIVER, "weave"];
 
 /// Where these addresses are to be had, on networks that are there afterwards: the first one as
 /// the container's own network, the others beside it.
@@ -103,12 +100,8 @@ async fn ensure(
         return Ok(network.name.clone());
     }
     let name = name_of_subnet(subnet);
-    let network = definition(&name, &weave.driver, subnet);
-    match engine.create_network(&network).await {
-        // Another client's container was first.
-        Err(error) if !error.is_conflict() => Err(error.into()),
-        _ => Ok(name),
-    }
+    weave_network::ensure(engine, &name, &weave.driver, subnet).await?;
+    Ok(name)
 }
 
 #[cfg(test)]

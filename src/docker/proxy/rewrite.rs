@@ -18,6 +18,7 @@ use super::{ProxyStatus, Refusal, create, inspect, networks, selection, start};
 use crate::config::{Paths, Settings};
 use crate::dns::Dns;
 use crate::docker::engine::{Engine, EngineError, found, numbers};
+use crate::docker::watch::weave_network;
 use crate::lock::Mutex;
 use crate::resolver::DNS_PORT;
 
@@ -41,6 +42,8 @@ pub(super) enum Call {
     Create(Option<String>),
     /// Start the container of this name, perhaps as another than it was made.
     Start(String),
+    /// Start or restart the container of this name, once its networks exist.
+    Resume(String),
     /// Tell of a container.
     Inspect,
     /// Tell of many containers.
@@ -64,6 +67,9 @@ impl Call {
             ("POST", ["containers", "create"]) => Some(Self::Create(name_of(query))),
             ("POST", ["containers", name, "start"]) if is_old => {
                 Some(Self::Start((*name).to_owned()))
+            }
+            ("POST", ["containers", name, "start" | "restart"]) => {
+                Some(Self::Resume((*name).to_owned()))
             }
             ("GET", ["containers", _, "json"]) => Some(Self::Inspect),
             ("GET", ["containers", "json"]) => Some(Self::List),
@@ -134,7 +140,14 @@ impl Rewriter {
                 }
                 Ok(answer)
             }
-            Call::Start(name) => pass(self.start(name, body).await?).await,
+            Call::Start(name) => {
+                weave_network::wait_until_startable(&self.engine, name).await;
+                pass(self.start(name, body).await?).await
+            }
+            Call::Resume(name) => {
+                weave_network::wait_until_startable(&self.engine, name).await;
+                pass(body).await
+            }
             Call::Unlink(name, alias) if self.unlink(name, alias).await? => {
                 let mut answer = Response::default();
                 *answer.status_mut() = StatusCode::NO_CONTENT;
@@ -181,6 +194,7 @@ impl Rewriter {
         let Some(specs) = wanted else {
             return Ok(None);
         };
+        weave_network::wait_until_present(&self.engine).await;
         let mut placements =
             networks::place(&self.engine, settings.default_subnet(), &specs).await?;
         for placement in &mut placements {

@@ -8,7 +8,7 @@ use crate::network::services::{Backend, ServiceId, TaskState};
 use crate::types::EndpointId;
 
 /// The labels by which swarm marks a task's container with its service, its node and its own name.
-const SERVICE: &str = "com.docker.swarm.service.id";
+pub(super) const SERVICE: &str = "com.docker.swarm.service.id";
 const NODE: &str = "com.docker.swarm.node.id";
 const TASK: &str = "com.docker.swarm.task.name";
 

@@ -5,15 +5,25 @@ use std::time::Duration;
 use ipnet::IpNet;
 use serde_json::{Value, json};
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
-use crate::docker::engine::{Engine, EngineError, Network};
+use crate::docker::engine::{Engine, EngineError, Network, found};
 use crate::docker::plugin::network_spec::MULTICAST_OPTION;
 use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
 use crate::warnings::{Warning, Warnings};
 
 /// The driver of the network: a legacy one, as only these have networks of this engine alone beside a swarm's.
 pub const LEGACY_DRIVER: &str = "weavemesh";
+
+/// The names of our legacy drivers, which always have local scope.
+pub(crate) const LEGACY_DRIVERS: [&str; 2] = [LEGACY_DRIVER, "weave"];
+
+/// How long a request waits for a removed network to be recreated, which normally takes a fraction
+/// of a second.
+const RECREATE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The interval at which a waiting request checks for the network.
+const RECREATE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The first pause after the network could not be made; it doubles up to [`LONGEST_PAUSE`]. The
 /// Engine's API comes up within seconds of the plugin.
@@ -82,8 +92,7 @@ pub async fn keep(
 
 /// Makes the network. The outer error is one that passes by itself, the inner one what the Engine refuses.
 async fn create(engine: &Engine, subnet: IpNet) -> Result<Result<(), String>, EngineError> {
-    let mut network = definition(DEFAULT_NETWORK, LEGACY_DRIVER, subnet);
-    network["IPAM"]["Options"] = json!({ NAME_OPTION: DEFAULT_NETWORK });
+    let network = definition(DEFAULT_NETWORK, LEGACY_DRIVER, subnet);
     match engine.create_network(&network).await {
         Ok(()) => {
             tracing::info!(%subnet, "made the network {DEFAULT_NETWORK}");
@@ -128,6 +137,82 @@ pub(crate) fn name_of_subnet(subnet: IpNet) -> String {
     )
 }
 
+/// Returns the subnet that [`name_of_subnet`] derived this name from, if any.
+pub(crate) fn subnet_of_name(name: &str) -> Option<IpNet> {
+    let (address, prefix_len) = name
+        .strip_prefix(DEFAULT_NETWORK)?
+        .strip_prefix('-')?
+        .split_once('-')?;
+    IpNet::new(address.parse().ok()?, prefix_len.parse().ok()?).ok()
+}
+
+/// Returns whether [`ensure`] would recreate this network without losing any setting.
+pub(crate) fn has_our_definition(network: &Network) -> bool {
+    // Some versions of Engine 28 add `enable_ipv4` and `enable_ipv6` to the options.
+    let mut options = network
+        .options
+        .iter()
+        .filter(|(name, _)| !name.starts_with("com.docker.network.enable_ip"));
+    made_by_us(network)
+        && network.driver == LEGACY_DRIVER
+        && network.ipam.driver == LEGACY_DRIVER
+        && !network.internal
+        && matches!(&network.ipam.config[..], [config] if config.ip_range.is_empty())
+        && options.all(|(name, value)| name == MULTICAST_OPTION && value == "true")
+}
+
+/// Creates the network for a subnet, unless one of this name exists.
+pub(crate) async fn ensure(
+    engine: &Engine,
+    name: &str,
+    driver: &str,
+    subnet: IpNet,
+) -> Result<(), EngineError> {
+    match engine
+        .create_network(&definition(name, driver, subnet))
+        .await
+    {
+        Err(error) if error.is_conflict() => Ok(()),
+        result => result,
+    }
+}
+
+/// Waits briefly for the network `weave`, which may have just been pruned.
+pub(crate) async fn wait_until_present(engine: &Engine) {
+    wait_until(|| async { Ok(found(engine.network(DEFAULT_NETWORK).await)?.is_some()) }).await;
+}
+
+/// Waits briefly until the automatically created networks of a container exist, and the container
+/// no longer refers to removed ones.
+pub(crate) async fn wait_until_startable(engine: &Engine, container: &str) {
+    wait_until(|| async {
+        let networks = engine.container(container).await?.network_settings.networks;
+        for (name, settings) in networks {
+            if name != DEFAULT_NETWORK && subnet_of_name(&name).is_none() {
+                continue;
+            }
+            let id = settings.network_id;
+            let reference = if id.is_empty() { name } else { id };
+            if found(engine.network(&reference).await)?.is_none() {
+                return Ok(false);
+            }
+        }
+        Ok(true)
+    })
+    .await;
+}
+
+/// Polls until `is_ready` returns true or fails, or [`RECREATE_TIMEOUT`] expires. The request that
+/// follows reports any remaining problem.
+async fn wait_until<F: Future<Output = Result<bool, EngineError>>>(is_ready: impl Fn() -> F) {
+    let poll = async {
+        while matches!(is_ready().await, Ok(false)) {
+            sleep(RECREATE_POLL_INTERVAL).await;
+        }
+    };
+    let _ = timeout(RECREATE_TIMEOUT, poll).await;
+}
+
 /// Whether a network of our driver was made without a user's asking for it.
 pub fn made_by_us(network: &Network) -> bool {
     let mut subnets = network.subnets();
@@ -135,26 +220,33 @@ pub fn made_by_us(network: &Network) -> bool {
 }
 
 /// The definition of a network on the segment of its subnet, where operators attach containers too.
-pub(crate) fn definition(name: &str, driver: &str, subnet: IpNet) -> Value {
+fn definition(name: &str, driver: &str, subnet: IpNet) -> Value {
     let options = match driver {
         // Weave Net's network `weave` had multicast.
         LEGACY_DRIVER => json!({ MULTICAST_OPTION: "true" }),
         _ => json!({}),
     };
-    json!({
+    let mut network = json!({
         "Name": name,
         // Newer Engines always refuse a second network of this name.
         "CheckDuplicate": true,
         "Driver": driver,
-        // Where it is a swarm's.
-        "Attachable": true,
+        // `docker run` needs the flag on swarm networks only. On a local network it would make
+        // `docker swarm leave` disconnect every container (moby#42877).
+        "Attachable": !LEGACY_DRIVERS.contains(&driver),
         "Options": options,
         "IPAM": { "Driver": driver, "Config": [{ "Subnet": subnet }] },
-    })
+    });
+    if name == DEFAULT_NETWORK {
+        network["IPAM"]["Options"] = json!({ NAME_OPTION: DEFAULT_NETWORK });
+    }
+    network
 }
 
 #[cfg(test)]
 mod tests {
+    use serde::Deserialize;
+
     use super::*;
     use crate::docker::engine::tests::FakeEngine;
 
@@ -187,6 +279,24 @@ mod tests {
         let told = with(&["10.50.0.0/16"]).unwrap_err();
         assert!(told.contains("another subnet than 10.32.0.0/12"), "{told}");
         assert_eq!(with(&["fd00::/64", "10.32.0.0/12"]), Ok(()));
+    }
+
+    #[test]
+    fn a_subnet_is_recovered_from_its_network_name() {
+        let subnet = "10.9.0.0/16".parse().unwrap();
+        assert_eq!(subnet_of_name(&name_of_subnet(subnet)), Some(subnet));
+        for other in ["weave", "weave-allocation", "weave-a-b", "web-10.9.0.0-16"] {
+            assert_eq!(subnet_of_name(other), None, "{other}");
+        }
+    }
+
+    #[test]
+    fn a_customised_network_is_not_ours_to_recreate() {
+        let mut network = definition("weave", LEGACY_DRIVER, "10.32.0.0/12".parse().unwrap());
+        let is_ours = |json: &Value| has_our_definition(&Network::deserialize(json).unwrap());
+        assert!(is_ours(&network));
+        network["Options"]["encrypted"] = json!("");
+        assert!(!is_ours(&network));
     }
 
     #[test]

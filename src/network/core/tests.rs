@@ -203,30 +203,6 @@ fn a_mac_address_that_two_containers_have_is_warned_of() {
 }
 
 #[test]
-fn containers_whose_ports_were_removed_are_named_until_they_are_restarted() {
-    let mut host = Host::new(1);
-    host.network("n1", "10.5.0.0/16");
-    for (id, address) in [("e1", "10.5.0.2/16"), ("e2", "10.5.0.3/16")] {
-        host.endpoint("n1", id, address).unwrap();
-        host.join("n1", id, "/ns/a");
-    }
-    let mut host = host.restarted();
-    host.core.handle_inventory(&Inventory::default());
-    assert_eq!(host.core.status().warnings, Vec::<String>::new());
-    // The other container has ended while the daemon was down.
-    let running = |id: &str| BTreeMap::from([(id.parse().unwrap(), "shop".to_owned())]);
-    let mut host = host.restarted();
-    host.core.handle_containers(&running("e1"));
-    let warnings = host.core.status().warnings;
-    assert!(
-        warnings[0].contains("`docker restart shop`"),
-        "{warnings:?}"
-    );
-    host.core.handle_containers(&running("e3"));
-    assert_eq!(host.core.status().warnings, Vec::<String>::new());
-}
-
-#[test]
 fn an_address_that_the_engine_gives_away_again_was_free() {
     let mut host = Host::new(1);
     host.network("n1", "10.5.0.0/16");

@@ -46,7 +46,7 @@ impl Core {
                     route: self.route_status(*id, peer, &sent),
                 })
                 .collect(),
-            warnings: self.conflicts().into_iter().chain(self.cut_off()).collect(),
+            warnings: self.conflicts(),
         }
     }
 
@@ -186,19 +186,6 @@ impl Core {
             }
         }
         conflicts
-    }
-
-    /// The containers that run and have lost their ports.
-    fn cut_off(&self) -> Option<String> {
-        let names: BTreeSet<_> = self.lost.values().flatten().map(String::as_str).gather();
-        let names: Vec<_> = names.iter().copied().collect();
-        (!names.is_empty()).then(|| {
-            format!(
-                "containers are cut off, because another program removed this host's network devices (the network \
-                 namespace `weave`): restart them with `docker restart {}`",
-                names.join(" ")
-            )
-        })
     }
 }
 

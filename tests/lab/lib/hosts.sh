@@ -97,6 +97,11 @@ status() { on "$1" curl -sf --max-time 60 http://127.0.0.1:6782/status; }
 # to start.
 value() { weave "$1" report -f "$2"; } # N TEMPLATE
 
+# Whether a warning of host N contains the text. Both fail while the daemon does not respond.
+warning_lines() { value "$1" '{{range .warnings}}{{.what}}; {{.remedy}}{{"\n"}}{{end}}'; }
+has_warning() { warning_lines "$1" | grep -qF -- "$2"; } # N TEXT
+has_no_warning() { local all; all=$(warning_lines "$1") && [[ $all != *"$2"* ]]; } # N TEXT
+
 # How many peers host N has an established connection to; nothing while its daemon does not answer.
 connections() {
   value "$1" '{{range .mesh.connections}}{{if eq .state "established"}}{{.peer}}{{"\n"}}{{end}}{{end}}' |

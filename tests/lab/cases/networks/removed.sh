@@ -1,0 +1,53 @@
+#!/usr/bin/env bash
+# Stopped containers start again after their networks were pruned, and status names containers that
+# have lost a network or an interface.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/proxy.sh"
+
+launch_up 1
+network 1 own --subnet 10.7.0.0/16
+p 1 run -d --name fixed -e WEAVE_CIDR=10.32.0.77/12 --mac-address 02:aa:bb:cc:dd:ee lab >/dev/null
+p 1 run -d --name cidr -e WEAVE_CIDR="net:10.33.1.0/24 net:default" lab >/dev/null
+run 1 user own --network-alias sql
+d 1 stop -t 0 fixed cidr user >/dev/null
+d 1 network prune -f >/dev/null
+p 1 start fixed cidr >/dev/null
+assert_eq "$(address 1 fixed weave)" 10.32.0.77 "fixed address"
+assert_contains "$(d 1 exec fixed ip link)" 02:aa:bb:cc:dd:ee
+assert_contains "$(address 1 cidr weave-10.33.1.0-24)" 10.33.1.
+reaches 1 cidr 10.32.0.77
+
+echo "-- a user's own network is not recreated"
+wait_for 20 has_warning 1 "network was removed: user; recreate it with \`docker network create -d $PLUGIN own\`"
+network 1 own --subnet 10.7.0.0/16
+wait_for 20 has_no_warning 1 "network was removed"
+d 1 start user >/dev/null
+assert_eq "$(lookup 1 user sql)" "$(address 1 user own)" "address of the alias"
+
+echo "-- the network is pruned while a container waits for its restart policy"
+p 1 run -d --name crashing --restart always -e WEAVE_CIDR=net:10.33.2.0/24 lab false >/dev/null
+is_pruned() { d 1 network prune -f | grep -q weave-10.33.2.0-24; }
+wait_for 20 is_pruned
+network_id() { d 1 inspect -f '{{range .NetworkSettings.Networks}}{{.NetworkID}}{{end}}' crashing; }
+runs_again() { [[ $(network_id) == "$(d 1 network inspect -f '{{.Id}}' weave-10.33.2.0-24)" ]]; }
+wait_for 30 runs_again
+d 1 rm -f crashing >/dev/null
+
+echo "-- interfaces are deleted"
+plain 1 isolated
+run 1 unplugged own
+d 1 network disconnect own unplugged
+on 1 nsenter -t "$(container_pid 1 user)" -n ip link delete "$(interface 1 user "$(address 1 user own)")"
+wait_for 20 has_warning 1 '`docker restart user`'
+remedy='`docker restart cidr fixed user`'
+assert_contains "$(weave 1 reset 2>&1)" "$remedy"
+assert_refused "$remedy" weave 1 status
+launch 1 >/dev/null
+wait_for 20 has_warning 1 "$remedy"
+d 1 restart -t 0 cidr fixed user >/dev/null
+wait_for 20 has_no_warning 1 "cut off"
+reaches 1 cidr 10.32.0.77
+
+d 1 rm -f user unplugged >/dev/null
+d 1 network rm own >/dev/null
+launch_down
