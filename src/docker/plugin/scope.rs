@@ -2,12 +2,11 @@
 //!
 //! A managed plugin has one scope, which the Engine reads when it starts the plugin.
 
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use tokio::sync::watch;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use crate::config::Scope;
 use crate::docker::engine::Engine;
@@ -28,6 +27,10 @@ const ENDS: &str = "scope-ends";
 /// How long the Engine may take to start the plugin again. An Engine that leaves a swarm says so first, and removes its files
 /// last.
 const RESTART: Duration = Duration::from_secs(60);
+
+/// How long requests from before a restart may still arrive after the Engine has read the new
+/// scope. It retries them after one second and then after two (moby, `pkg/plugins/client.go`).
+const STALE_REQUESTS: Duration = Duration::from_secs(2);
 
 /// How often the plugin may end itself within [`ENDS_WITHIN`]: an Engine that says one thing when the
 /// plugin starts and another later must not keep it from running.
@@ -52,8 +55,8 @@ pub struct ScopeKeeper {
     decided: watch::Sender<Option<Scope>>,
     /// The Engine's swarm, as the Engine told last.
     swarm: watch::Receiver<Option<Swarm>>,
-    /// Whether the Engine has requested the scope from this process.
-    is_announced: Arc<AtomicBool>,
+    /// When the Engine first requested the scope from this process.
+    announced: Arc<OnceLock<Instant>>,
 }
 
 impl ScopeKeeper {
@@ -64,7 +67,7 @@ impl ScopeKeeper {
             store,
             decided: watch::Sender::new((setting != Scope::Auto).then_some(setting)),
             swarm,
-            is_announced: Arc::default(),
+            announced: Arc::default(),
         }
     }
 
@@ -96,17 +99,21 @@ impl ScopeKeeper {
 
     /// Records that the Engine has requested the scope.
     pub(super) fn set_announced(&self) {
-        self.is_announced.store(true, Ordering::Relaxed);
+        self.announced.get_or_init(Instant::now);
     }
 
-    /// Returns whether the Engine would give a new network a scope that no longer matches its swarm
-    /// membership. The network would keep that scope permanently.
+    /// Returns whether a new network that no swarm manager has allocated would get a scope that no
+    /// longer matches the Engine's swarm membership. It would keep that scope permanently.
     pub(super) async fn is_changing(&self, engine: &Engine) -> bool {
         if self.setting != Scope::Auto {
             return false;
         }
-        // After restarting the plugin, the Engine uses the old scope until it requests the new one.
-        if !self.is_announced.load(Ordering::Relaxed) && self.has_just_ended() {
+        // Requests that began before the Engine read the new scope still use the old one. With
+        // global scope, a request for an unallocated network can only be one of those.
+        let is_global = *self.decided.borrow() == Some(Scope::Global);
+        let announced = self.announced.get();
+        let may_be_stale = is_global || announced.is_none_or(|at| at.elapsed() < STALE_REQUESTS);
+        if may_be_stale && self.has_just_ended() {
             return true;
         }
         // Installers create a network before the event of their `docker swarm init` has reached us.
@@ -201,7 +208,7 @@ fn now() -> u64 {
 
 #[cfg(test)]
 mod tests {
-    use tokio::time::{Instant, sleep};
+    use tokio::time::sleep;
 
     use super::*;
     use crate::docker::engine::tests::FakeEngine;
@@ -311,7 +318,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_scope_is_changing_until_the_engine_has_requested_the_new_one() {
+    async fn networks_are_refused_while_the_engine_may_use_the_old_scope() {
         for (state, was_member) in [("active", false), ("inactive", true)] {
             let info = format!(r#"{{"Swarm":{{"LocalNodeState":"{state}"}}}}"#);
             let fake = FakeEngine::start(None, [("/info", info)]);
@@ -328,7 +335,8 @@ mod tests {
             new.decide(certainly(!was_member)).await;
             assert!(new.is_changing(&engine).await, "{state}");
             new.set_announced();
-            assert!(!new.is_changing(&engine).await, "{state}");
+            sleep(STALE_REQUESTS).await;
+            assert_eq!(new.is_changing(&engine).await, !was_member, "{state}");
 
             let (fixed, _events) = keeper(&dir, Scope::Local);
             assert!(!fixed.is_changing(&engine).await, "{state}");

@@ -6,15 +6,19 @@
 
 launch_up 1
 network 1 own --subnet 10.7.0.0/16
-p 1 run -d --name fixed -e WEAVE_CIDR=10.32.0.77/12 --mac-address 02:aa:bb:cc:dd:ee lab >/dev/null
-p 1 run -d --name cidr -e WEAVE_CIDR="net:10.33.1.0/24 net:default" lab >/dev/null
+# Recent versions of the docker command refuse --mac-address with Engine 20.10.
+on 1 curl -sf --unix-socket /run/weave/weave.sock -H 'Content-Type: application/json' \
+  -d '{"Image": "lab", "Env": ["WEAVE_CIDR=10.32.0.77/12"], "MacAddress": "02:aa:bb:cc:dd:ee"}' \
+  'http://docker/v1.41/containers/create?name=fixed' >/dev/null
+p 1 start fixed >/dev/null
+p 1 run -d --name cidr -e WEAVE_CIDR="net:10.2.1.0/24 net:default" lab >/dev/null
 run 1 user own --network-alias sql
 d 1 stop -t 0 fixed cidr user >/dev/null
 d 1 network prune -f >/dev/null
 p 1 start fixed cidr >/dev/null
 assert_eq "$(address 1 fixed weave)" 10.32.0.77 "fixed address"
 assert_contains "$(d 1 exec fixed ip link)" 02:aa:bb:cc:dd:ee
-assert_contains "$(address 1 cidr weave-10.33.1.0-24)" 10.33.1.
+assert_contains "$(address 1 cidr weave-10.2.1.0-24)" 10.2.1.
 reaches 1 cidr 10.32.0.77
 
 echo "-- a user's own network is not recreated"
@@ -25,11 +29,11 @@ d 1 start user >/dev/null
 assert_eq "$(lookup 1 user sql)" "$(address 1 user own)" "address of the alias"
 
 echo "-- the network is pruned while a container waits for its restart policy"
-p 1 run -d --name crashing --restart always -e WEAVE_CIDR=net:10.33.2.0/24 lab false >/dev/null
-is_pruned() { d 1 network prune -f | grep -q weave-10.33.2.0-24; }
+p 1 run -d --name crashing --restart always -e WEAVE_CIDR=net:10.2.2.0/24 lab false >/dev/null
+is_pruned() { d 1 network prune -f | grep -q weave-10.2.2.0-24; }
 wait_for 20 is_pruned
 network_id() { d 1 inspect -f '{{range .NetworkSettings.Networks}}{{.NetworkID}}{{end}}' crashing; }
-runs_again() { [[ $(network_id) == "$(d 1 network inspect -f '{{.Id}}' weave-10.33.2.0-24)" ]]; }
+runs_again() { [[ $(network_id) == "$(d 1 network inspect -f '{{.Id}}' weave-10.2.2.0-24)" ]]; }
 wait_for 30 runs_again
 d 1 rm -f crashing >/dev/null
 
