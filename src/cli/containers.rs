@@ -1,19 +1,26 @@
-//! Names the containers that depend on the daemon, for commands that run without it.
+//! Names the containers that depend on the daemon, for commands that stop it or run without it.
 
 use std::collections::BTreeSet;
 
-use super::{install, launch};
+use super::client::Client;
+use super::launch;
 use crate::config::Paths;
+use crate::control::render::Section;
 use crate::datapath::NAMESPACE;
 use crate::docker::engine::{Engine, EngineError};
 use crate::docker::watch::connectivity::is_own;
 use crate::gather::Gather;
+use crate::network::HOST;
 
 /// Prints which running containers are on our networks while the daemon is down, and the remedy.
 ///
 /// This only adds to the command's output, so it prints nothing if Docker does not respond.
 pub(super) async fn warn_of_affected(engine: &Engine, paths: &Paths) {
-    let names = on_our_networks(engine, paths).await.unwrap_or_default();
+    // Connecting to the socket of a stopped Engine would make systemd start it.
+    if engine.started().is_none() {
+        return;
+    }
+    let names = on_our_networks(engine).await.unwrap_or_default();
     if names.is_empty() {
         return;
     }
@@ -31,13 +38,24 @@ pub(super) async fn warn_of_affected(engine: &Engine, paths: &Paths) {
     }
 }
 
-async fn on_our_networks(engine: &Engine, paths: &Paths) -> Result<BTreeSet<String>, EngineError> {
-    let plugin = install::find(engine, paths).await?;
-    let plugin = plugin.as_ref().map_or(launch::NAME, |plugin| &plugin.name);
+/// Returns the names of the containers that have an interface from `weave attach`; none if the
+/// daemon does not respond.
+pub(super) async fn attached(client: &Client) -> BTreeSet<String> {
+    let report = client.report(Section::Networks).await;
+    report
+        .into_iter()
+        .flat_map(|report| report.attachments)
+        .filter(|attachment| attachment.container != HOST)
+        .map(|attachment| attachment.name)
+        .gather()
+}
+
+async fn on_our_networks(engine: &Engine) -> Result<BTreeSet<String>, EngineError> {
     let networks = engine.all_networks().await?;
     let ours: BTreeSet<_> = networks
         .iter()
-        .filter(|network| is_own(network, Some(plugin)))
+        // The plugin may be gone, and its name may begin with a registry.
+        .filter(|network| is_own(network, None) || network.driver.ends_with(launch::NAME))
         .map(|network| &network.id)
         .gather();
     let containers = engine.containers().await?;

@@ -57,6 +57,7 @@ impl Reset {
                  to remove a service: systemctl disable --now weave, then weave reset --force\n",
             )?);
         }
+        let attached = containers::attached(client).await;
         let addresses = Vec::new();
         let hide = Command::Attachments(AttachCommand::Hide { addresses });
         let _ = client.command(&hide).await;
@@ -69,6 +70,13 @@ impl Reset {
         }
         remove_state(paths)?;
         containers::warn_of_affected(&engine, paths).await;
+        if !attached.is_empty() {
+            eprintln!(
+                "weave: these containers have lost the interfaces from `weave attach`; attach them \
+                 again after `weave launch`: {}",
+                Vec::from_iter(attached).join(" ")
+            );
+        }
         Ok(())
     }
 }

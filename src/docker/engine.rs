@@ -145,7 +145,7 @@ impl Engine {
 
     /// When the Engine has started, by the file that it writes beside its socket unless it is told otherwise, and removes when
     /// it stops.
-    fn started(&self) -> Option<SystemTime> {
+    pub fn started(&self) -> Option<SystemTime> {
         let file = std::fs::metadata(self.socket.with_extension("pid"));
         file.and_then(|file| file.modified()).ok()
     }
