@@ -245,8 +245,9 @@ fn stranded_warning(stranded: &[(&String, String)]) -> Option<Warning> {
                 arguments(stranded.iter().map(|(_, network)| network)),
                 arguments(stranded.iter().map(|(name, _)| *name)),
             ),
-            "connect each to another network with `docker network connect NETWORK CONTAINER`, or \
-             remove it",
+            // Engine 28 connects a container to no other network while its primary one is missing.
+            "create a network of the same name and run `docker network connect NETWORK CONTAINER` \
+             for each, or recreate the containers",
         )
     })
 }

@@ -36,17 +36,17 @@ is_tracking() { # the containers on attachable networks that are still connected
 wait_for 20 is_tracking
 
 d 1 swarm leave --force >/dev/null
-wait_for 40 network 1 later --subnet 10.8.0.0/16
-assert_eq "$(scope_of later)" local "scope of a network created right after swarm leave"
+wait_for 40 network 1 shared --subnet 10.8.0.0/16
+assert_eq "$(scope_of shared)" local "scope of a network created right after swarm leave"
 assert_eq "$(endpoint plain weave)$(endpoint cidr weave-10.33.1.0-24)" "$before" endpoints
 for container in db client; do wait_for 40 is_connected $container compose; done
 assert_eq "$(lookup 1 client sql)" 10.7.0.50 "address of the alias"
 reaches 1 client 10.7.0.50
 wait_for 20 has_warning 1 "from swarm networks (shared): visitor;"
 assert_eq "$(endpoint unplugged compose)" "" "endpoint of a deliberately disconnected container"
-d 1 network connect later visitor
+d 1 network connect shared visitor
 wait_for 20 has_no_warning 1 "swarm leave"
 
 d 1 rm -f plain cidr db client unplugged visitor >/dev/null
-d 1 network rm compose later >/dev/null
+d 1 network rm compose shared >/dev/null
 launch_down
