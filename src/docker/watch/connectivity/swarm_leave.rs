@@ -144,7 +144,7 @@ async fn restore(context: &Context, records: &mut Records) -> bool {
         .flat_map(|container| &container.attachments)
         .map(|attachment| &attachment.endpoint_id)
         .gather();
-    // Allocators tend to assign the lowest free address, so this order preserves most addresses.
+    // Docker's allocator assigns the lowest free address, so this order preserves most addresses.
     let mut missing = BTreeMap::new();
     for (endpoint, record) in records.iter_mut() {
         if !present.contains(endpoint) {
