@@ -18,7 +18,7 @@ pub(super) async fn place(
     default_subnet: IpNet,
     specs: &[AddressSpec],
 ) -> Result<Vec<Placement>, Refusal> {
-    let networks = engine.all_networks().await?;
+    let networks = weave_network::list_once_present(engine).await?;
     let weave = networks
         .iter()
         .find(|network| network.name == DEFAULT_NETWORK);

@@ -194,7 +194,6 @@ impl Rewriter {
         let Some(specs) = wanted else {
             return Ok(None);
         };
-        weave_network::wait_until_present(&self.engine).await;
         let mut placements =
             networks::place(&self.engine, settings.default_subnet(), &specs).await?;
         for placement in &mut placements {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use ipnet::IpNet;
 use serde_json::{Value, json};
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::docker::engine::{Engine, EngineError, Network, found};
 use crate::docker::plugin::network_spec::MULTICAST_OPTION;
@@ -177,40 +177,42 @@ pub(crate) async fn ensure(
     }
 }
 
-/// Waits briefly for the network `weave`, which may have just been pruned.
-pub(crate) async fn wait_until_present(engine: &Engine) {
-    wait_until(|| async { Ok(found(engine.network(DEFAULT_NETWORK).await)?.is_some()) }).await;
+/// Lists all networks, waiting briefly for the network `weave` in case it has just been pruned.
+pub(crate) async fn list_once_present(engine: &Engine) -> Result<Vec<Network>, EngineError> {
+    let deadline = Instant::now() + RECREATE_TIMEOUT;
+    loop {
+        let networks = engine.all_networks().await?;
+        if networks.iter().any(|n| n.name == DEFAULT_NETWORK) || Instant::now() >= deadline {
+            return Ok(networks);
+        }
+        sleep(RECREATE_POLL_INTERVAL).await;
+    }
 }
 
 /// Waits briefly until the automatically created networks of a container exist, and the container
-/// no longer refers to removed ones.
+/// no longer refers to removed ones. The start request that follows reports any remaining problem.
 pub(crate) async fn wait_until_startable(engine: &Engine, container: &str) {
-    wait_until(|| async {
-        let networks = engine.container(container).await?.network_settings.networks;
-        for (name, settings) in networks {
-            if name != DEFAULT_NETWORK && subnet_of_name(&name).is_none() {
-                continue;
-            }
-            let id = settings.network_id;
-            let reference = if id.is_empty() { name } else { id };
-            if found(engine.network(&reference).await)?.is_none() {
-                return Ok(false);
-            }
-        }
-        Ok(true)
-    })
-    .await;
-}
-
-/// Polls until `is_ready` returns true or fails, or [`RECREATE_TIMEOUT`] expires. The request that
-/// follows reports any remaining problem.
-async fn wait_until<F: Future<Output = Result<bool, EngineError>>>(is_ready: impl Fn() -> F) {
     let poll = async {
-        while matches!(is_ready().await, Ok(false)) {
+        while matches!(is_startable(engine, container).await, Ok(false)) {
             sleep(RECREATE_POLL_INTERVAL).await;
         }
     };
     let _ = timeout(RECREATE_TIMEOUT, poll).await;
+}
+
+async fn is_startable(engine: &Engine, container: &str) -> Result<bool, EngineError> {
+    let networks = engine.container(container).await?.network_settings.networks;
+    for (name, settings) in networks {
+        if name != DEFAULT_NETWORK && subnet_of_name(&name).is_none() {
+            continue;
+        }
+        let id = settings.network_id;
+        let reference = if id.is_empty() { name } else { id };
+        if found(engine.network(&reference).await)?.is_none() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Whether a network of our driver was made without a user's asking for it.

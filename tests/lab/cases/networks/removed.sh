@@ -15,7 +15,7 @@ p 1 run -d --name cidr -e WEAVE_CIDR="net:10.2.1.0/24 net:default" lab >/dev/nul
 run 1 user own --network-alias sql
 d 1 stop -t 0 fixed cidr user >/dev/null
 d 1 network prune -f >/dev/null
-p 1 start fixed cidr >/dev/null
+wait_for 10 p 1 start fixed cidr >/dev/null
 assert_eq "$(address 1 fixed weave)" 10.32.0.77 "fixed address"
 assert_contains "$(d 1 exec fixed ip link)" 02:aa:bb:cc:dd:ee
 assert_contains "$(address 1 cidr weave-10.2.1.0-24)" 10.2.1.
