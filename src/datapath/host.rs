@@ -249,7 +249,7 @@ impl HostDatapath {
 
     /// Returns the names of the container ports that have a carrier and are on a bridge that is up.
     pub async fn connected_ports(&self) -> Result<BTreeSet<String>, DatapathError> {
-        self.ask("list container ports", |devices| {
+        self.query("list container ports", |devices| {
             let links = devices.in_weave.links(None)?;
             let up: BTreeSet<_> = links.iter().filter(|l| l.up).map(|l| l.index).gather();
             Ok(links
