@@ -69,7 +69,7 @@ impl Reset {
             docker.warn_proxy_stopped();
         }
         remove_state(paths)?;
-        containers::warn_of_affected(&engine, paths).await;
+        containers::warn_of_affected(engine, paths).await;
         if !attached.is_empty() {
             eprintln!(
                 "weave: these containers have lost the interfaces from `weave attach`; attach them \

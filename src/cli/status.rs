@@ -8,9 +8,10 @@ use serde_json::{Value, json};
 
 use super::client::Client;
 use super::error::CommandError;
-use super::{containers, launch, template, terminal};
+use super::{containers, template, terminal};
 use crate::config::Paths;
 use crate::control::render::{Section, Style};
+use crate::docker::engine::Engine;
 
 /// How often `--watch` reads the status.
 const WATCH: Duration = Duration::from_secs(1);
@@ -42,7 +43,7 @@ impl Status {
     pub(super) async fn run(self, paths: &Paths, client: &Client) -> Result<(), CommandError> {
         let result = self.show(client).await;
         if let Err(CommandError::NotRunning { .. }) = result {
-            containers::warn_of_affected(&launch::engine(paths, client).await, paths).await;
+            containers::warn_of_affected(&Engine::new(paths.docker_socket()), paths).await;
         }
         result
     }
