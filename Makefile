@@ -1,39 +1,39 @@
-# Every target can be repeated. `make` alone lists them.
+# All targets are idempotent. Run `make` to list them.
 SHELL := /bin/bash
 export PATH := $(PATH):$(HOME)/.cargo/bin
 PLUGIN := weaveworks/net-plugin:latest
 HOSTS ?= 3
 # Not called LAB: that variable names the lab, and must reach the scripts unchanged.
 LAB_SH := tests/lab/lab.sh
-# A client of Docker's API in Rust.
+# A Docker API client for the proxy cases.
 BOLLARD := tests/lab/clients/bollard
-# Says how long what follows took.
+# Runs a stage and reports its duration.
 PART := tests/part.sh
-# What is built to be looked at or tested gives way to the plugin, which takes longest, where both are built at the same time.
+# Lint and test builds yield the CPU to the plugin build, which takes longest.
 BUILD := nice cargo
 UNIT := test --locked --lib --config profile.test.package.weave-net.opt-level=0
 OTHERS := test --locked --bins --test '*'
-# Benchmarks are run apart, but must not break unnoticed.
+# Benchmarks run separately, but must keep compiling.
 BENCHES := --bench '*'
-# Benchmarks measure what rootfs-build/build.sh makes.
+# Benchmarks use the same target and flags as rootfs-build/build.sh.
 TARGET = $(shell rustc -vV | sed -n 's/^host: //p')
 AS_SHIPPED := RUSTFLAGS="-C target-feature=+crt-static"
 
 .PHONY: help deps test-deps plugin install uninstall release push check unit unit-tests other-tests clients lab-test test page-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-crowd fuzz
 
-help: ## what can be made
+help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | column -t -s $$'\t'
 
-deps: ## install what building and running need (Debian)
+deps: ## install build and runtime dependencies (Debian)
 	rootfs-build/deps.sh
 
-test-deps: ## install what tests need as well
+test-deps: ## also install test dependencies
 	rootfs-build/deps.sh tests
 
 plugin: ## build the static binary and the bundle in plugin/
 	@$(PART) 'build of the plugin' rootfs-build/build.sh
 
-# A ready binary (BINARY=) is installed without building anything.
+# With BINARY=, installs a prebuilt binary without compiling.
 install: plugin ## install the weave command with its manual, and launch the plugin (SETTINGS="WEAVE_PEERS=...")
 	install -D -m 755 plugin/rootfs/weave /usr/local/bin/weave
 	/usr/local/bin/weave manual /usr/local/share
@@ -42,25 +42,25 @@ install: plugin ## install the weave command with its manual, and launch the plu
 uninstall: ## undo install
 	rootfs-build/uninstall.sh $(PLUGIN)
 
-release: ## make what people download in release/, for amd64 and arm64 (after make deps ARCH=... for both)
+release: ## build the release artifacts in release/, for amd64 and arm64 (after make deps ARCH=... for both)
 	rootfs-build/release.sh
 
 push: plugin ## push the plugin to REGISTRY=host[:port]
 	rootfs-build/push.sh "$(REGISTRY)" $(PLUGIN)
 
-# Clippy's compiler produces programs as well. Tests are built with it: then lints take a tenth of the time that
-# `cargo clippy` takes, which checks all dependencies anew.
+# Build the tests with clippy-driver. Linting then takes a tenth of the time of `cargo clippy`,
+# which would check all dependencies again.
 check unit-tests other-tests: export RUSTC_WORKSPACE_WRAPPER := clippy-driver
 check unit-tests other-tests: export CLIPPY_ARGS := -Dwarnings
 
-check: ## formatting, lints, documentation
+check: ## check formatting, lints and documentation
 	@$(PART) formatting cargo fmt --check
 	@$(PART) 'lints of the library and its tests' $(BUILD) $(UNIT) --no-run
-	@$(PART) 'lints of all else' $(BUILD) $(OTHERS) $(BENCHES) --no-run
+	@$(PART) 'lints of the other targets' $(BUILD) $(OTHERS) $(BENCHES) --no-run
 	@$(PART) 'documentation of the code' env RUSTDOC=tests/rustdoc.sh RUSTDOCFLAGS="-D warnings" $(BUILD) test --locked --doc
 
-# The library's own tests are thousands of small functions: unoptimised they are compiled in a quarter of the
-# time. Simulations are few, and long.
+# The thousands of small unit tests compile four times faster unoptimised. The few long simulations
+# stay optimised.
 unit: unit-tests other-tests ## unit tests, simulations and tests in network namespaces (as root)
 
 unit-tests:
@@ -73,17 +73,17 @@ other-tests:
 clients:
 	@! command -v cargo >/dev/null || $(PART) 'build of the client with bollard' cargo build --quiet --locked --manifest-path $(BOLLARD)/Cargo.toml --target-dir $(BOLLARD)/target
 
-# A client is built first only where all cases run: one alone has the time to build it.
+# Prebuild the client only for a full run. A single case has time to build it.
 lab-test: plugin $(if $(TEST),,clients) ## tests on real engines (ENGINE=20.10|26|28, TEST=part of a name)
 	@$(PART) 'cases on real engines' tests/lab/run.sh $(TEST)
 
 test: unit lab-test ## all tests
 
-page-test: ## look at the status page in Chromium, if there is one; pictures go to target/page
+page-test: ## render the status page in Chromium, if installed; screenshots go to target/page
 	cargo test --locked --lib control::tests -- --nocapture
 
-# Not part of `make test`: it takes an hour where processors are emulated.
-vm-test: ## try the plugin on stock Debian machines in qemu, amd64 and arm64 together (as root)
+# Not part of `make test`: it takes an hour under emulation.
+vm-test: ## test the plugin on stock Debian machines in qemu, amd64 and arm64 together (as root)
 	tests/vm/run.sh
 
 # Not part of `make test`: it runs for as long as it is given, and the timing of its faults varies.
@@ -93,23 +93,23 @@ chaos-test: $(if $(BUNDLE),,plugin) ## random operations and faults on four engi
 chaos-self-check: $(if $(BUNDLE),,plugin) ## prove that every invariant of chaos-test can fail (as root)
 	python3 -m tests.chaos --self-check
 
-figures: plugin ## measure against Docker's overlay, side by side
+figures: plugin ## compare performance with Docker's overlay driver
 	tests/lab/measure/figures.sh
 	tests/lab/measure/services_figures.sh
 
-bench-ipam: ## measure how fast addresses are handed out, and what a large ring costs (as root)
+bench-ipam: ## benchmark address allocation and large IPAM rings (as root)
 	$(AS_SHIPPED) cargo bench --locked --target $(TARGET) --bench ipam
 
-bench-dns: ## measure how fast names are answered, and how soon other hosts know them (with dnsperf)
+bench-dns: ## benchmark DNS queries and record propagation (with dnsperf)
 	$(AS_SHIPPED) cargo bench --locked --target $(TARGET) --bench dns
 
-bench-mesh: plugin ## measure what a mesh of many daemons costs (as root; OTHER=another binary to compare with, DAEMONS="10 50 100")
+bench-mesh: plugin ## measure the CPU and memory use of a large mesh (as root; OTHER=another binary to compare with, DAEMONS="10 50 100")
 	tests/lab/measure/mesh.sh $(OTHER) plugin/rootfs/weave
 
-bench-crowd: plugin ## measure what many containers elsewhere cost one host (as root; OTHER=another binary to compare with, CONTAINERS="0 1000 10000 100000")
+bench-crowd: plugin ## measure the cost of many remote containers to one host (as root; OTHER=another binary to compare with, CONTAINERS="0 1000 10000 100000")
 	tests/lab/measure/crowd.sh $(OTHER) plugin/rootfs/weave
 
-# WireGuard in Rust, from the registry, is measured too if it can be built.
+# Also measures GotaTun, a Rust implementation of WireGuard, if it can be built.
 bench: plugin ## measure the datapath and attaching containers against other networks (as root); writes benches/RESULTS.md
 	-cargo install --quiet --locked --root target/tools gotatun-cli@0.10.2
 	PATH="$(CURDIR)/target/tools/bin:$$PATH" $(AS_SHIPPED) cargo bench --locked --target $(TARGET) --bench bench
@@ -118,15 +118,15 @@ fuzz: ## run every fuzz target for FUZZ_SECONDS (60) each (needs nightly Rust an
 	cd fuzz && for target in $$(cargo +nightly fuzz list); do \
 	  cargo +nightly fuzz run "$$target" -- -max_total_time=$(or $(FUZZ_SECONDS),60) || exit 1; done
 
-lab: plugin ## HOSTS engines on this machine, the plugin on each, to play with
+lab: plugin ## start a local lab of HOSTS engines with the plugin
 	$(LAB_SH) up $(HOSTS)
 	$(LAB_SH) image
 	$(LAB_SH) plugin all install WEAVE_PEERS="$(foreach n,$(shell seq $(HOSTS)),192.168.77.$(n))"
 	@$(LAB_SH) ps
 	@echo "a shell on host 1: $(LAB_SH) shell 1     everything else: $(LAB_SH) help     stop: make lab-down"
 
-lab-down: ## stop the lab, leave nothing
+lab-down: ## stop the lab and delete its state
 	$(LAB_SH) down
 
-demo: plugin ## two engines, one network: containers on both ping each other
+demo: plugin ## run a demo in which containers on two engines ping each other
 	tests/lab/demo.sh

@@ -18,7 +18,7 @@ use weave_net::dns::{Binding, LocalContainer};
 #[path = "../tests/dns_peer/mod.rs"]
 mod dns_peer;
 
-use dns_peer::{Peer, answers, asker, query, request};
+use dns_peer::{Peer, answers, client_socket, query, request};
 
 /// Number of containers on the queried host. Each has two names.
 const CONTAINERS: u32 = 50_000;
@@ -67,7 +67,7 @@ fn main() -> ExitCode {
     println!("one update among {CONTAINERS} local containers: p50 {change:?}");
     let before = resident_kilobytes();
     let begin = Instant::now();
-    let two = runtime.block_on(async { Peer::start(Some(one.listens_at().await)).await });
+    let two = runtime.block_on(async { Peer::start(Some(one.mesh_address().await)).await });
     wait_for("all names", || known(&two, "alias-49999"));
     let known_after = begin.elapsed();
     let there = resident_kilobytes() - before;
@@ -134,7 +134,7 @@ fn echo_latency() -> Duration {
             socket.send_to(&buffer[..length], from).expect("an echo");
         }
     });
-    let (client, message) = (asker(address), query("container-4711"));
+    let (client, message) = (client_socket(address), query("container-4711"));
     let median = exchanges("UDP echo", || {
         client.send(&message).expect("a datagram");
         client.recv(&mut [0; 512]).expect("an echo");
@@ -144,7 +144,7 @@ fn echo_latency() -> Duration {
 }
 
 fn one_client(server: SocketAddr) -> Duration {
-    let (socket, message) = (asker(server), query("container-4711"));
+    let (socket, message) = (client_socket(server), query("container-4711"));
     exchanges("one synchronous client", || {
         assert_eq!(answers(&socket, &message), Some(1));
     })
@@ -206,7 +206,7 @@ fn eight_clients(server: SocketAddr, prefix: &str) -> f64 {
 
 /// Returns the median time from registering a name until the other peer resolves it.
 fn propagation_delay(here: &Peer, there: &Peer) -> Duration {
-    let socket: UdpSocket = asker(there.server);
+    let socket: UdpSocket = client_socket(there.server);
     let mut times = Vec::new();
     for number in 0..REGISTRATIONS {
         let name = format!("new-{number}");

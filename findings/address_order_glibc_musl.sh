@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# glibc 2.36 and musl 1.2.3: to which containers do clients connect when a DNS server answers with the addresses of all of
-# them, in random order, so that the load is spread?
+# glibc 2.36 and musl 1.2.3: does round-robin DNS spread clients evenly across containers?
 #
-# Guess: to each as often as to the others, with both C libraries.
+# Expected: yes, with both C libraries.
 #
-# Seen: with musl, yes. With glibc it depends on whether the client has an IPv6 address, although all questions and answers
-# are about IPv4. Without one, yes. With one, and a link-local one is enough, `getaddrinfo` sorts the IPv4 addresses again:
-# within the subnet of the client's own interface the ones that share the longest prefix with the client's address come
-# first (RFC 6724, section 6, rule 9). Containers of one network are in one subnet, and some of them never get a connection.
-# So a network with IPv6 that a container joins changes how it spreads its load on another network.
+# Observed: yes with musl, and with glibc if the client has no IPv6 address. If it has one, even a
+# link-local one, `getaddrinfo` re-sorts the IPv4 addresses: within the client's subnet, those
+# sharing the longest prefix with the client's address come first (RFC 6724, section 6, rule 9).
+# Containers on one network share a subnet, so some never get a connection. Joining an IPv6 network
+# therefore changes how a container balances load on another network.
 #
-# Needs root, Debian 12 with gcc and Python 3, and its package registry. Everything is in namespaces that end with the script.
+# Requires root, Debian 12 with gcc and Python 3, and its package registry. Runs in temporary
+# namespaces.
 set -euo pipefail
 
 work=$(mktemp -d)

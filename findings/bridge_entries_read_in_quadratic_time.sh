@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Linux 6.18 and iproute2 6.1: how long does it take to read the forwarding database of a bridge with many addresses?
+# Linux 6.18 and iproute2 6.1: how long does it take to dump a large bridge forwarding database?
 #
-# Guess: four times as many entries take four times as long, as for routes and neighbours.
+# Expected: four times the entries take four times as long, as for routes and neighbours.
 #
-# Seen: twelve times as long and more. A database is handed out in parts, and for each part the kernel walks through all
-# entries again from the first one. With 120,000 entries that takes half a second of a processor, which notifications of
-# changes (RTNLGRP_NEIGH) spare.
+# Observed: at least twelve times as long. The dump is returned in chunks, and the kernel walks the
+# entries from the start for each chunk. 120,000 entries take half a second of CPU time, which
+# change notifications (RTNLGRP_NEIGH) avoid.
 #
-# Needs root and iproute2. Everything is in a namespace that ends with the script.
+# Requires root and iproute2. Runs in a temporary namespace.
 set -euo pipefail
 
 uname -r | grep '^6\.18'

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Linux 6.18 and iproute2 6.1: can root put an address into a bridge's forwarding database while the port is down?
+# Linux 6.18 and iproute2 6.1: can root add a bridge FDB entry while the port is down?
 #
-# Guess: yes, whatever kind of entry it is. The entry waits until the port is up, as a static one does.
+# Expected: yes, for every kind of entry. It takes effect when the port comes up.
 #
-# Seen: a static entry is taken. One that is to age (`dynamic`) is refused with "Operation not permitted", although root
-# asks and nothing is forbidden: a port that does not learn takes none of what could have been learned. Up, and without
-# spanning tree, the port takes it at once.
+# Observed: a static entry is accepted, but a `dynamic` one fails with "Operation not permitted",
+# even for root: a port that is not learning accepts no dynamic entries. Once the port is up,
+# without spanning tree, the entry is accepted immediately.
 #
-# Needs root and iproute2. Everything is in a namespace that ends with the script.
+# Requires root and iproute2. Runs in a temporary namespace.
 set -euo pipefail
 
 uname -r | grep '^6\.18'

@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# Linux 6.18 (veth, bridge): two containers with an MTU of 1500 talk through a bridge whose port on one side has an MTU of
-# 1400. Which messages get through?
+# Linux 6.18 (veth, bridge): two containers with MTU 1500 are connected by a bridge, one of whose
+# ports has MTU 1400. Which packets get through?
 #
-# Guess: those that fit into packets of 1400 bytes. Pings show the limit exactly, and a TCP connection stops with its first
-# full packet, however much is sent.
+# Expected: those of up to 1400 bytes. Ping shows the exact limit, and TCP stalls at its first
+# full-sized packet.
 #
-# Seen: pings show a limit of 1404, as a veth device lets a VLAN tag's four bytes pass on top. And TCP carries 3,000,000
-# bytes, but not 1,448, exactly one full packet: the sender's kernel hands over several full packets as one large packet,
-# for which the port's MTU does not count. A full packet that travels alone is lost, also each time when it is sent again;
-# `ping` is told ("No buffer space available"), a TCP client is not. So a download that works proves nothing about an MTU,
-# and requests of a certain length alone time out.
+# Observed: ping shows a limit of 1404, because veth allows four extra bytes for a VLAN tag. TCP
+# transfers 3,000,000 bytes but not 1,448 (exactly one full segment), because the port's MTU does
+# not apply to GSO packets. A single full-sized packet is dropped, as is every retransmission.
+# `ping` gets an error ("No buffer space available"), but a TCP client does not. A successful
+# download therefore proves nothing about the MTU, and only requests of certain lengths time out.
 #
-# Needs root, iproute2, ping and Python 3. Everything is in namespaces that end with the script.
+# Requires root, iproute2, ping and Python 3. Runs in temporary namespaces.
 set -euo pipefail
 
 uname -r | grep '^6\.18'

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# Linux 6.18, `UDP_SEGMENT`: does sending many datagrams with one call change more than the number of calls?
+# Linux 6.18, `UDP_SEGMENT`: does UDP GSO change anything but the number of system calls?
 #
-# Tunnels and QUIC set this option of a UDP socket to the length of a datagram (udp(7)). Here each has 1,472 bytes, as for
-# an MTU of 1500, and the interface has an MTU of 1400, as PPPoE, a VPN or another tunnel may leave.
+# Tunnels and QUIC set this socket option to the datagram length (udp(7)). Here datagrams have 1,472
+# bytes, as for MTU 1500, and the interface has MTU 1400, as it might with PPPoE or a VPN.
 #
-# Guess: no. The kernel cuts what it is given into datagrams, and sends each as it would without the option: in fragments.
+# Expected: no. The kernel splits the buffer into datagrams and fragments each as usual.
 #
-# Seen: with the option nothing is ever fragmented. The call fails with "Message too long", also when there is only one
-# datagram, which leaves in two fragments without the option. So a program that works everywhere fails on such hosts once it
-# uses the option, although it asked for no path MTU discovery (IP_MTU_DISCOVER).
+# Observed: with the option, nothing is fragmented. The call fails with "Message too long", even for
+# a single datagram that would otherwise be sent in two fragments. Enabling the option thus breaks a
+# program on such hosts, although it did not request path MTU discovery (IP_MTU_DISCOVER).
 #
-# Needs root and iproute2. Everything is in a namespace that ends with the script.
+# Requires root and iproute2. Runs in a temporary namespace.
 set -euo pipefail
 
 uname -r | grep '^6\.18'

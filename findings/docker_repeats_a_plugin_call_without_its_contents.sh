@@ -1,13 +1,16 @@
 #!/usr/bin/env bash
-# Docker Engine 20.10.24 and a network driver: what does the engine do when the driver ends while it answers a call?
+# Docker Engine 20.10.24: what happens when a network driver exits while handling a call?
 #
-# Guess: it reports the failure, because the driver may have done its work. If it repeats the call, then the same call.
+# Expected: the engine reports the failure, since the driver may have done the work, or retries the
+# same call.
 #
-# Seen: it repeats the call, `NetworkDriver.CreateNetwork` here, after a second, but with an empty body: the first try has
-# read the contents to their end. A driver that takes an empty body for an empty request says that all is well, and the
-# engine has a network of which the driver knows neither name nor subnet. Engine 28.5.2 does the same.
+# Observed: it retries the call (here `NetworkDriver.CreateNetwork`) after a second with an empty
+# body, because the first attempt consumed it. A driver that treats this as an empty request reports
+# success, leaving the engine with a network whose name and subnet the driver does not know. Engine
+# 28.5.2 does the same.
 #
-# Needs root, Debian 12 and its package registry. The engine has namespaces of its own and a temporary folder.
+# Requires root, Debian 12 and its package registry. The engine runs in its own namespaces and a
+# temporary directory.
 set -euo pipefail
 
 work=$(mktemp -d)
@@ -43,7 +46,7 @@ class Driver(BaseHTTPRequestHandler):
         if self.path == "/NetworkDriver.CreateNetwork":
             bodies.append(body)
             if len(bodies) == 1:
-                # As a process that is killed does it.
+                # Simulate the process being killed.
                 self.connection.shutdown(socket.SHUT_RDWR)
                 self.close_connection = True
                 return

@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
-# Docker Engine 20.10.24, its API's socket: how long does a connection stay open on which nothing more is asked?
+# Docker Engine 20.10.24: how long does an idle API connection stay open?
 #
-# Guess: until the engine stops. It sets no time limit for idle connections, only one for reading a request's head.
+# Expected: until the engine stops. It sets a timeout for reading request headers, but no idle
+# timeout.
 #
-# Seen: the running engine closes it 300 s after the last answer: the limit for the head of the next request runs
-# before that request has begun. A stream of events that is just as quiet stays open, and so does a connection on which
-# something was asked in between. So a closed connection does not show that the engine stops.
+# Observed: the engine closes it 300 s after the last response, because the header timeout starts
+# before the next request does. An equally quiet event stream stays open, as does a connection used
+# in the meantime. A closed connection therefore does not mean that the engine is stopping.
 #
-# Needs root, Debian 12 and its package registry, and takes five minutes. The engine has namespaces of its own and a
-# temporary folder.
+# Requires root, Debian 12 and its package registry, and takes five minutes. The engine runs in its
+# own namespaces and a temporary directory.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
-# Linux 6.18: how long does a setting of an interface, such as `net.ipv6.conf.eth0.hop_limit`, last?
+# Linux 6.18: how long does a per-interface sysctl such as `net.ipv6.conf.eth0.hop_limit` last?
 #
-# Guess: as long as the interface, as its MTU, its group and its offloads do. At most another name needs the setting again.
+# Expected: as long as the interface, like its MTU, group and offloads, except perhaps after a
+# rename.
 #
-# Seen: another name changes nothing, nor does switching the interface off and on. But when the MTU is below 1280 for a
-# moment, as a VPN's client or a test may set it, all settings of IPv6 are the defaults again afterwards, and nothing says
-# so; those of IPv4 stay. In another network namespace both are the defaults, although MTU and group have come along. So
-# whoever prepares an interface for a container has to set these after it has moved, and after its last MTU.
+# Observed: it survives renaming and a down/up cycle. But if the MTU briefly drops below 1280, all
+# IPv6 settings are silently reset; IPv4 settings are kept. Moving to another network namespace
+# resets both, although the MTU and group are kept. A container's interface must therefore be
+# configured after the move and after its last MTU change.
 #
-# Needs root and iproute2. Everything is in namespaces that end with the script.
+# Requires root and iproute2. Runs in temporary namespaces.
 set -euo pipefail
 
 uname -r | grep '^6\.18'

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
 # nftables 1.0.6 (`masquerade`, Linux 6.18): which source port does a home router give a UDP flow?
 #
-# Guess: as long as nobody else uses it, the port that the host inside chose, so that two hosts behind such
-# routers can reach each other: each sends to the port that a third host saw.
+# Expected: the original port if it is free, so that two hosts behind such routers can reach each
+# other at the ports that a third host observed.
 #
-# Seen: that holds only for who sends first. A packet from outside that nobody asked for, and that the router's
-# input chain does not drop, is remembered as a flow to the router itself. The flow from inside to that same
-# sender then gets another port, and the other router does not let it in. With a rule that drops such packets
-# the port is kept: the entry is only confirmed for packets that are let through.
+# Observed: only for the host that sends first. An unsolicited packet that the router's input chain
+# does not drop creates a conntrack entry for the router itself. The outbound flow to that sender
+# then gets a different port, which the other router rejects. If such packets are dropped, the port
+# is preserved, because entries are only confirmed for accepted packets.
 #
-# Needs root, Debian 12 and its package registry. Everything is in namespaces that end with the script.
+# Requires root, Debian 12 and its package registry. Runs in temporary namespaces.
 set -euo pipefail
 
 work=$(mktemp -d)
@@ -24,7 +24,7 @@ nft=$work/tools/usr/sbin/nft
 
 at() { ip netns exec "$name-$1" "${@:2}"; }
 
-# The port that the host outside sees, where it has sent to the router's port first.
+# Prints the source port that the outside host sees after it has sent the first packet.
 port_seen() { # RULE-OF-THE-ROUTER...
   local part
   for part in inside router outside; do ip netns add "$name-$part"; done

@@ -1,15 +1,19 @@
 #!/usr/bin/env bash
-# Docker Engine 20.10.24: what does it say of a managed plugin whose `enable` was given up by the client?
+# Docker Engine 20.10.24: what is the state of a managed plugin after the client cancels `enable`?
 #
-# Guess: a plugin that is listed as disabled does not run, and stays disabled until somebody asks again.
+# Expected: a plugin listed as disabled is not running, and stays disabled until it is enabled
+# again.
 #
-# Seen: the plugin's program runs and listens while `GET /plugins` says `"Enabled": false`, for about half a second, however
-# fast the program is. The engine goes on without its client, and then lists the plugin as enabled. The list has no state
-# between the two; only the directory /run/docker/plugins/ID shows that a start is under way. Output:
+# Observed: for about half a second, however fast the plugin starts, it runs and listens while `GET
+# /plugins` reports `"Enabled": false`. The engine continues without the client and then lists the
+# plugin as enabled. There is no intermediate state; only the directory /run/docker/plugins/ID shows
+# that it is starting. Output:
+#
 #   listening, client gone: enabled=false
 #   two seconds later: enabled=true
 #
-# Needs root, gcc, Debian 12 and its package registry. The engine has namespaces of its own and a temporary folder.
+# Requires root, gcc, Debian 12 and its package registry. The engine runs in its own namespaces and
+# a temporary directory.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# nftables 1.0.6 and iptables 1.8.9 (`nf_tables`): do the rules that Docker makes with iptables survive `nft list ruleset`
-# into a file and `nft -f` of it, as the service `nftables` loads its rules?
+# nftables 1.0.6 and iptables 1.8.9 (`nf_tables`): do Docker's iptables rules survive `nft list
+# ruleset` followed by `nft -f`, which is how the `nftables` service loads rules?
 #
-# Guess: yes, as both tools use the same tables of the kernel. If not, loading the file fails.
+# Expected: yes, since both tools use the same kernel tables. Otherwise loading the file fails.
 #
-# Seen: loading succeeds and the rules take effect, but they are others for iptables. It does not list the table
-# ("incompatible, use 'nft' tool") and does not find its own rule with `-C` or `-D`, so who checks first, as Docker does,
-# adds the rule a second time, and cannot remove the first. Saved as JSON (`nft -j`), the same rules cannot be loaded: the
-# output says "xt" where the text has `masquerade`.
+# Observed: the rules load and take effect, but iptables no longer recognises them. It does not list
+# the table ("incompatible, use 'nft' tool") or find its own rule with `-C` or `-D`. A program that
+# checks first, like Docker, adds a duplicate and cannot remove the original. Saved as JSON (`nft
+# -j`), the rules cannot be loaded at all: the output has "xt" in place of `masquerade`.
 #
-# Needs root, Debian 12 and its package registry. The rules are in a namespace that ends with the script.
+# Requires root, Debian 12 and its package registry. Runs in a temporary namespace.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Linux 6.18, iproute2 6.1, nftables 1.0.6 and iptables 1.8.9: where can an interface's second name be used?
+# Linux 6.18, iproute2 6.1, nftables 1.0.6 and iptables 1.8.9: where can an interface's `altname` be
+# used? On many virtual machines `ens3` is also `enp0s3`, and documentation uses either.
 #
-# `ip link` shows such names as `altname`: on many virtual machines `ens3` is `enp0s3` as well, and documents call it by
-# either. Guess: whoever knows interfaces by name knows both; where one is not known, the command fails.
+# Expected: both names work everywhere, or else the command fails.
 #
-# Seen: `ip` and programs that bind a socket to an interface (SO_BINDTODEVICE) take both. Firewall rules take both, too, and
-# compare only the first one with packets: a rule for the second name is listed like any other and never matches. No
-# command fails or warns. Only `oif`, which nftables translates into a number at once, refuses the second name.
+# Observed: `ip` and SO_BINDTODEVICE accept both. Firewall rules also accept both, but only match
+# the primary name: a rule with the altname is listed normally and never matches, without any error
+# or warning. Only `oif`, which nftables resolves to an index immediately, rejects it.
 #
-# Needs root. Everything is in a namespace that ends with the script.
+# Requires root. Runs in a temporary namespace.
 set -euo pipefail
 
 uname -r | grep '^6\.18'

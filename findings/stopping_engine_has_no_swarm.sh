@@ -1,14 +1,15 @@
 #!/usr/bin/env bash
-# Docker Engine 20.10.24, `GET /info`: what does an engine say of its swarm while it stops?
+# Docker Engine 20.10.24, `GET /info`: what swarm state does an engine report while shutting down?
 #
-# Guess: that it is a member, until it answers no more. Stopping is not leaving, and after its next start it is one.
+# Expected: that it is a member. Stopping is not leaving, and it is still a member after a restart.
 #
-# Seen: it takes no new connection at once, and serves open ones for a second or more. There it says
-# `LocalNodeState: inactive`, as an engine does that was never in a swarm or has left it. So who asks on an open
-# connection, or asked a moment before, learns that the engine has left its swarm, which is wrong. Whether it has shows
-# only a new connection: one that stops does not accept it.
+# Observed: it immediately stops accepting connections, but serves open ones for a second or more.
+# On those it reports `LocalNodeState: inactive`, like an engine that has left or never joined a
+# swarm. A client can only tell the difference by opening a new connection, which a stopping engine
+# does not accept.
 #
-# Needs root, Debian 12 and its package registry. The engine has namespaces of its own and a temporary folder.
+# Requires root, Debian 12 and its package registry. The engine runs in its own namespaces and a
+# temporary directory.
 set -euo pipefail
 
 work=$(mktemp -d)

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Docker Engine 20.10.24 in a swarm: when do the managers know that a node has got a network plugin?
+# Docker Engine 20.10.24 in a swarm: when do managers learn that a node has a new network plugin?
 #
-# Guess: within a second, as they know at once when a node is drained or gets a label.
+# Expected: within a second, as when a node is drained or labelled.
 #
-# Seen: the engine itself names the plugin at once (`GET /info`), its entry among the nodes (`GET /nodes`) up to 20 s
-# later: the node looks at itself only every 20 s. Until then the scheduler takes no node for a task on a network of
-# this plugin, and a service that is created right after the plugin waits for no visible reason.
+# Observed: `GET /info` lists the plugin immediately, but `GET /nodes` up to 20 s later, because
+# nodes refresh their description every 20 s. Until then, no task on the plugin's networks is
+# scheduled there, so a service created right after the plugin waits for no visible reason.
 #
-# Needs root, Debian 12 and its package registry. The engine has namespaces of its own and a temporary folder. The
-# plugin is a stub that agrees to everything.
+# Requires root, Debian 12 and its package registry. The engine runs in its own namespaces and a
+# temporary directory. The plugin is a stub that accepts every call.
 set -euo pipefail
 
 work=$(mktemp -d)

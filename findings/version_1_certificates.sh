@@ -1,14 +1,17 @@
 #!/usr/bin/env bash
-# rustls-webpki 0.103.17, which rustls verifies certificates with, and OpenSSL: what are certificates of version 1 good for?
+# rustls-webpki 0.103.17 (the verifier in rustls) and OpenSSL: where are X.509 v1 certificates
+# accepted?
 #
-# `openssl x509 -req` of OpenSSL 3.0 makes them where no extension is asked for, as many guides to Docker's TLS do for
-# clients. Guess: a library that refuses them refuses them everywhere.
+# `openssl x509 -req` in OpenSSL 3.0 creates them when no extensions are requested, as many Docker
+# TLS guides do for clients.
 #
-# Seen: webpki takes one as a trust anchor, which signs others, and refuses to read the same one as that of a client or
-# server (`UnsupportedCertVersion`). OpenSSL's own `verify` takes it for a client's, and not for an authority's: there it
-# refuses the certificate that webpki accepts. So of two programs on one connection each can trust what the other does not.
+# Expected: a library that rejects them does so everywhere.
 #
-# Needs Rust, OpenSSL and the package registry of Rust.
+# Observed: webpki accepts one as a trust anchor, but rejects it as a client or server certificate
+# (`UnsupportedCertVersion`). `openssl verify` does the opposite: it accepts it for a client, but
+# not as a CA. Each end of a connection can therefore trust what the other rejects.
+#
+# Requires Rust, OpenSSL and Rust's package registry.
 set -euo pipefail
 
 work=$(mktemp -d)

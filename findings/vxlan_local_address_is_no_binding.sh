@@ -1,14 +1,16 @@
 #!/usr/bin/env bash
-# Linux 6.18 and iproute2 6.1: what does `local ADDRESS` of a VXLAN device mean on a host with two addresses?
+# Linux 6.18 and iproute2 6.1: what does a VXLAN device's `local ADDRESS` mean on a host with two
+# addresses?
 #
-# Guess: what binding a UDP socket means. The device takes frames that were sent to this address, and a second device for
-# the same VNI can serve the other address, so that each uplink of a host has one.
+# Expected: the same as binding a UDP socket. The device receives only frames sent to that address,
+# and a second device with the same VNI can serve the other address.
 #
-# Seen: it is the source address of what the device sends, and no more. The socket behind it listens on all addresses, so
-# frames to the host's other address arrive as well, and are answered from `local`. A second device for the same VNI and
-# port is refused for this reason ("A VXLAN device with the specified VNI already exists"); one with another port is not.
+# Observed: it only sets the source address. The socket listens on all addresses, so frames sent to
+# the other address also arrive, and replies come from `local`. A second device with the same VNI
+# and port is therefore rejected ("A VXLAN device with the specified VNI already exists"); one with
+# a different port is accepted.
 #
-# Needs root, iproute2 and ping. Everything is in namespaces that end with the script.
+# Requires root, iproute2 and ping. Runs in temporary namespaces.
 set -euo pipefail
 
 uname -r | grep '^6\.18'

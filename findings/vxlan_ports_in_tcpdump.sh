@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# tcpdump 4.99.3: what does it show of VXLAN frames on the ports that are really used for them?
+# tcpdump 4.99.3: how does it decode VXLAN on the ports in common use? These are 4789 (RFC 7348,
+# Docker's overlay), 8472 (the Linux default, flannel) and 6784 (Weave Net).
 #
-# Those are 4789 (RFC 7348, Docker's overlay), 8472 (Linux where none is given, flannel) and 6784 (Weave Net).
-# Guess: the frame inside, on each of them; at worst "UDP, length" on Weave Net's port.
+# Expected: it shows the inner frame on each, or at worst "UDP, length" on Weave Net's port.
 #
-# Seen: only 4789 is VXLAN. Port 8472 is shown as another protocol, OTV, whose header happens to have the same form, so
-# the frame inside appears under a wrong name. Port 6784 belongs to BFD (RFC 7130), and the frame is shown as a malformed
-# message of it, without what is inside. `-T vxlan` shows all three.
+# Observed: only 4789 is decoded as VXLAN. Port 8472 is decoded as OTV, whose header has the same
+# layout, so the inner frame appears under the wrong name. Port 6784 is assigned to BFD (RFC 7130),
+# so the packet appears as malformed BFD without its contents. `-T vxlan` decodes all three.
 #
-# Needs Debian 12, its package registry and Python 3.
+# Requires Debian 12, its package registry and Python 3.
 set -euo pipefail
 
 work=$(mktemp -d)

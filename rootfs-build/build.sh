@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Builds the static binary and assembles plugin/, the bundle that `docker plugin create` takes.
-# BINARY=path takes a ready static binary instead of building one. ARCH=amd64 or arm64 builds for machines of
-# that kind; otherwise it is this machine's.
+# Builds the static binary and assembles the bundle for `docker plugin create` in plugin/.
+# BINARY=path uses a prebuilt static binary. ARCH=amd64 or arm64 selects the target (default:
+# native).
 set -euo pipefail
 shopt -s inherit_errexit
 
@@ -29,18 +29,18 @@ build() {
       fail "compiler or Rust's library for $ARCH is missing: run 'make deps ARCH=$ARCH'"
     export "CARGO_TARGET_${variable//-/_}_LINKER=$gcc"
   fi
-  # Functions that came out alike are kept once, and relocations packed: a tenth of the size. On x86_64 Rust
-  # brings the linker that can.
+  # Identical code folding and packed relocations save a tenth of the size. They need lld, which
+  # Rust bundles on x86_64.
   if [[ $target != x86_64-* ]]; then
     local lld
     lld=$(command -v ld.lld) || fail "the linker lld is missing: run 'make deps ARCH=arm64'"
-    # A compiler for another kind of machine finds it only where it is told to look.
+    # A cross compiler only finds lld with an explicit search path.
     link+=(-C link-arg=-fuse-ld=lld -C "link-arg=-B${lld%/*}")
   fi
   link+=(-C link-arg=-Wl,--icf=all -C link-arg=-Wl,-z,pack-relative-relocs)
-  # A panic ends the daemon without unwinding its stack: the tables for that, 0.8 MB, are left out.
+  # Panics abort, so the unwind tables (0.8 MB) can be discarded.
   link+=(-C "link-arg=-Wl,-T,$PWD/rootfs-build/without-unwinding.ld")
-  # Naming the target keeps the flag away from build scripts and procedural macros.
+  # An explicit target keeps the flag from applying to build scripts and procedural macros.
   RUSTFLAGS="-C target-feature=+crt-static" \
     cargo rustc --release --locked --bin weave --target "$target" -- "${link[@]}" >&2
   echo "${CARGO_TARGET_DIR:-target}/$target/release/weave"
@@ -48,7 +48,7 @@ build() {
 
 binary=${BINARY:-}
 [[ -n $binary ]] || binary=$(build)
-# A program that wants a loader would fail in a rootfs that has none.
+# The rootfs has no dynamic loader.
 if command -v readelf >/dev/null && [[ $(readelf --program-headers "$binary") == *INTERP* ]]; then
   fail "$binary is not static"
 fi

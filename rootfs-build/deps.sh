@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Installs what building and running need on Debian; with the argument `tests` also what tests and benches need.
-# Asks the network only for what is missing. Nothing of it listens on a port.
-# ARCH=amd64 or arm64 adds what building for machines of that kind needs.
+# Installs the build and runtime dependencies on Debian. With the argument `tests`, also installs
+# those of the tests and benchmarks. Downloads only what is missing, and nothing listens on a port.
+# ARCH=amd64 or arm64 adds the toolchain for that architecture.
 set -euo pipefail
 
 packages=(
@@ -18,7 +18,7 @@ case ${1:-} in
   tests) packages+=("${for_tests[@]}") ;;
   *) echo "deps: expected 'tests' or nothing, got '$1'" >&2; exit 1 ;;
 esac
-# The linker for arm64, and the compiler for a kind that is not this machine's.
+# The linker for arm64, and a cross compiler if needed.
 machine=$(dpkg --print-architecture)
 ARCH=${ARCH:-$machine}
 [[ $ARCH != arm64 ]] || packages+=(lld)
@@ -34,7 +34,7 @@ missing=()
 for package in "${packages[@]}"; do
   dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q 'ok installed' || missing+=("$package")
 done
-# An engine from elsewhere serves as well.
+# An engine installed from another source is sufficient.
 if command -v dockerd >/dev/null; then
   kept=()
   for package in "${missing[@]}"; do [[ $package == docker.io ]] || kept+=("$package"); done
@@ -43,15 +43,15 @@ fi
 if [[ ${#missing[@]} -gt 0 ]] || ! command -v docker >/dev/null; then
   export DEBIAN_FRONTEND=noninteractive
   apt-get -qq update
-  # From Debian 13 on the client is a package of its own; one from elsewhere (docker-ce-cli) serves as well. Only
-  # an updated list tells.
+  # Since Debian 13 the client is a separate package, which only updated package lists reveal. A
+  # client from another source (docker-ce-cli) is sufficient.
   command -v docker >/dev/null || ! apt-cache show docker-cli >/dev/null 2>&1 || missing+=(docker-cli)
   apt-get -qq install -y --no-install-recommends --no-upgrade "${missing[@]}" </dev/null
 fi
 
-# It may be there without a toolchain, if an earlier attempt ended early.
+# After an interrupted attempt, cargo may exist without a toolchain.
 if ! cargo --version >/dev/null 2>&1; then
-  # Debian's own cargo is older than 1.95, which this needs; from Debian 13 on it has rustup.
+  # Debian's cargo is older than the required 1.95. Debian 13 and later package rustup.
   apt-cache show rustup >/dev/null 2>&1 ||
     { echo "deps: Rust 1.95 or newer is missing, and this Debian has no rustup: install it from rust-lang.org, then repeat" >&2; exit 1; }
   echo "installing Rust with rustup"
@@ -63,7 +63,7 @@ if [[ ${1:-} == tests ]]; then
   if command -v rustup >/dev/null && ! { cargo clippy --version && cargo fmt --version; } >/dev/null 2>&1; then
     rustup component add clippy rustfmt
   fi
-  # The program alone: the package starts a registry on port 5000 of all interfaces, also after each boot.
+  # Install only the binary: the package would start a registry on port 5000 at every boot.
   if ! command -v docker-registry >/dev/null; then
     unpacked=$(mktemp -d)
     trap 'rm -rf "$unpacked"' EXIT
@@ -74,7 +74,7 @@ if [[ ${1:-} == tests ]]; then
   fi
 fi
 
-# Rust's own library for the other kind comes from where Rust came from.
+# Install the target's standard library from the same source as the toolchain.
 if [[ $ARCH != "$machine" ]] && ! compgen -G "$(rustc --print target-libdir --target "$target")/libstd-*" >/dev/null; then
   if command -v rustup >/dev/null; then
     rustup target add "$target"

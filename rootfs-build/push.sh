@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Pushes the bundle to a registry, under the same name there. For another kind of machine (ARCH=arm64) the
-# tag ends in it, since a plugin's tag holds one kind.
+# Pushes the bundle to a registry. With ARCH set, the tag gets an architecture suffix, because a
+# plugin tag holds only one architecture.
 set -euo pipefail
 
 cd "$(dirname "$0")/.."

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
-# Makes in release/ what people download: for each kind of machine the program, which is one static file, and the same
-# as a bundle for `docker plugin create`; the manual with completions for shells; checksums of all.
-# ARCH=amd64 or arm64 makes the files of that kind alone. This machine must be of one of the kinds.
+# Builds the release artifacts in release/: a static binary and a plugin bundle per architecture,
+# man pages, shell completions and checksums. Must run on amd64 or arm64.
+# ARCH=amd64 or ARCH=arm64 builds only that architecture.
 set -euo pipefail
 shopt -s inherit_errexit
 
 cd "$(dirname "$0")/.."
 own=$(dpkg --print-architecture)
 version=$(sed -n 's/^version = "\(.*\)"$/\1/p' Cargo.toml | head -n 1)
-# The same files give the same archive.
+# Creates a reproducible archive.
 pack() { tar --sort=name --owner=0 --group=0 --numeric-owner --mtime=@0 -czf "$@"; } # ARCHIVE ARGS...
 
 rm -rf release

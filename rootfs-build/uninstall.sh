@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Removes the plugin from this machine's engine, and the weave command with its manual. The state in /var/lib/weave stays;
-# so do the devices while containers hang on them.
+# Removes the plugin, the weave command and its man pages. Keeps the state in /var/lib/weave, and
+# keeps the network devices while containers are attached.
 set -euo pipefail
 
 plugin=${1:?usage: uninstall.sh NAME}
@@ -12,14 +12,13 @@ rm -f /usr/local/bin/weave
 share=/usr/local/share
 rm -f "$share"/man/man1/weave{,-*}.1 "$share"/bash-completion/completions/weave \
   "$share"/zsh/site-functions/_weave "$share"/fish/vendor_completions.d/weave.fish
-# Without containers nothing in the devices' namespace is of use, and filters of a program that is gone would
-# go on dropping what others send to its ports.
+# Without containers the namespace is unused, and leftover filters would keep dropping traffic.
 if [[ ! -e /run/netns/weave || -z $(ip -n weave -br link show type veth) ]]; then
   [[ ! -e /run/netns/weave ]] || ip netns delete weave
   rm -rf /run/weave
-  # Without the program, or a kernel that knows it, there are no tables.
+  # If nft or kernel support is missing, there are no tables to remove.
   if tables=$(nft list tables 2>/dev/null); then
     awk '$3 ~ /^weave-(vxlan|expose|ports)$/ {print "delete", $0}' <<<"$tables" | nft -f -
   fi
 fi
-echo "$plugin is gone"
+echo "$plugin removed"

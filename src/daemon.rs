@@ -1,24 +1,28 @@
-//! The one place where the parts are built, wired, supervised and shut down.
+//! The daemon's composition root: constructs the subsystems, connects them, and shuts them down.
+//!
+//! The plugin sockets are opened first, so that Docker can always connect. Its requests wait until
+//! the drivers exist. The firewall rules and the VXLAN filter are installed before the ports that
+//! they protect are opened.
 
 mod addresses;
 mod connectivity;
+mod context;
 mod control;
 mod dns;
 mod dns_reachability;
 mod firewall;
 mod firewall_commands;
-mod follow;
-mod front;
-mod last_answer;
-mod namesakes;
 mod path_mtus;
 mod peers_file;
 mod readiness;
 mod report;
+mod status_cache;
+mod subnet_mismatch;
 mod swarm_nodes;
-mod switched_parts;
 mod tasks;
+mod toggles;
 mod tunnel_status;
+mod watchers;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -31,9 +35,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use self::context::DaemonContext;
 use self::dns_reachability::DnsReachability;
 use self::firewall::Firewall;
-use self::front::Front;
 use crate::attach::{self, Attachments};
 use crate::config::{Paths, Rejected, Settings};
 use crate::control::{Targets, Warning, Warnings, http, socket};
@@ -53,36 +57,40 @@ use crate::resolver::Resolver;
 use crate::store::Store;
 use crate::task::{Tasks, blocking};
 
-/// The packet size of Ethernet (RFC 894), where the kernel does not tell that of the underlay.
-const USUAL_MTU: u16 = 1500;
+/// Underlay MTU to assume if the kernel does not report one: that of Ethernet (RFC 894).
+const DEFAULT_MTU: u16 = 1500;
 
-/// How long the parts may take to end; Docker kills a plugin after ten seconds.
-const END: Duration = Duration::from_secs(6);
+/// Time allowed for a graceful shutdown. Docker kills a plugin after ten seconds.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
 
-/// The daemon's parts, as its tasks and its reports need them.
+/// Handles to all subsystems, shared by the background tasks and the control interfaces.
 #[derive(Debug)]
 struct Daemon {
-    front: Front,
+    context: DaemonContext,
     mesh: Mesh,
     networks: Networks,
     ipam: Ipam,
     services: Services,
-    /// The server of weaveDNS, if it is on.
+    /// The weaveDNS server, if enabled.
     dns: Option<Dns>,
     proxy: Proxy,
     datapath: Arc<HostDatapath>,
     path_mtus: tokio::sync::Mutex<path_mtus::PathMtus>,
-    answers: report::Answers,
+    status_caches: report::StatusCaches,
     attachments: Attachments,
-    /// Held while the targets on disk are changed.
+    /// Serialises updates to the stored targets.
     targets: Mutex<()>,
 }
 
-/// Runs the daemon until it is told to stop (SIGTERM, SIGINT).
+/// Runs the daemon until it receives SIGTERM or SIGINT.
 ///
-/// What fails on the way is shown in status and tried again. There are two errors: signals cannot be waited for; or
-/// another machine has the same identity, and the daemon has to be started again with a new one. `plugin` is the
-/// identifier of the managed plugin that Docker has started the daemon as.
+/// `plugin` is the ID of the managed plugin, if Docker started the daemon as one. Failures of
+/// individual subsystems are reported as warnings and retried.
+///
+/// # Errors
+///
+/// Fails if the signal handlers cannot be installed, or if another machine has the same peer
+/// identity. In the latter case the daemon must be restarted to use a new identity.
 pub async fn run(
     settings: Settings,
     rejected: Vec<Rejected>,
@@ -97,36 +105,37 @@ pub async fn run(
     let certificates = Certificates::start(paths.clone(), Store::at(paths.state())).await;
     let membership = certificates.membership();
     let settings = (settings, rejected);
-    let front = Front::open(settings, paths, plugin, membership, &stopped, &mut tasks);
-    let (daemon, transport) = build(front, certificates, &mut tasks).await;
+    let context = DaemonContext::open(settings, paths, plugin, membership, &stopped, &mut tasks);
+    let (daemon, transport) = build(context, certificates, &mut tasks).await;
     serve_status(&daemon, &mut tasks);
-    follow::start(&daemon, &mut tasks);
+    watchers::start(&daemon, &mut tasks);
     tasks.spawn(transport::run(
         transport,
         daemon.mesh.clone(),
         daemon.networks.clone(),
         Arc::clone(&daemon.datapath),
-        daemon.front.warnings.clone(),
+        daemon.context.warnings.clone(),
     ));
     tasks.spawn(path_mtus::watch(Arc::clone(&daemon)));
 
     let outdated = async {
-        match daemon.front.plugin {
-            Some(_) => daemon.front.scope.outdated().await,
+        match daemon.context.plugin {
+            Some(_) => daemon.context.scope.outdated().await,
             None => std::future::pending().await,
         }
     };
-    let mut ended = Ok(());
+    let mut result = Ok(());
     tokio::select! {
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
         () = outdated => tracing::warn!(
-            "the engine has joined or left a swarm: the plugin ends, so that docker starts it again \
-             and asks for its scope"
+            "the engine joined or left a swarm; exiting so that Docker restarts the plugin and \
+             queries its scope again"
         ),
         () = daemon.mesh.replaced() => {
-            let reason = "another machine has the same identity, as clones do: this one begins anew with another";
-            ended = Err(io::Error::other(reason));
+            let reason = "another machine has the same peer identity, probably a clone; \
+                          restarting with a new identity";
+            result = Err(io::Error::other(reason));
         }
     }
     tracing::info!("the daemon is shutting down");
@@ -134,37 +143,38 @@ pub async fn run(
     daemon.services.stop();
     let end = async {
         if daemon.datapath.is_available() {
-            // It may have been deleted a moment ago.
+            // The namespace may have been deleted since the last periodic check.
             let _ = daemon.datapath.pin_namespace().await;
         }
         daemon.mesh.stop().await;
         tasks.shutdown().await;
     };
-    if timeout(END, end).await.is_err() {
-        tracing::warn!("the kernel or the disk does not answer: the daemon ends without them");
+    if timeout(SHUTDOWN_TIMEOUT, end).await.is_err() {
+        tracing::warn!("shutdown timed out waiting for the kernel or the disk; exiting anyway");
     }
-    ended
+    result
 }
 
-/// Builds the parts, from the kernel's devices upwards. Docker's calls are answered as soon as the drivers are there.
+/// Constructs the subsystems, starting from the datapath. Docker's requests are served as soon as
+/// the drivers exist.
 async fn build(
-    front: Front,
+    context: DaemonContext,
     certificates: Certificates,
     tasks: &mut Tasks,
 ) -> (Arc<Daemon>, transport::Config) {
-    let (settings, warnings) = (&front.settings, &front.warnings);
-    let datapath = Arc::new(open_datapath(&front).await);
-    // Containers are kept away from the mesh's port before it is open.
+    let (settings, warnings) = (&context.settings, &context.warnings);
+    let datapath = Arc::new(open_datapath(&context).await);
+    // Block containers from the mesh's ports before opening them.
     let firewall = Firewall::start(settings, warnings.clone()).await;
-    tasks.spawn(firewall.keep());
-    let mesh = start_mesh(&front, &certificates);
+    tasks.spawn(firewall.run());
+    let mesh = start_mesh(&context, &certificates);
     tasks.spawn(certificates.watch(
-        front.docker.swarm.clone(),
-        front.engine.clone(),
+        context.docker.swarm.clone(),
+        context.engine.clone(),
         mesh.clone(),
         settings.host.is_none(),
     ));
-    // With whom VXLAN is exchanged is decided before there is a device that would take it.
+    // Restrict VXLAN senders before any VXLAN device exists.
     let mut policy = Policy {
         encrypt: settings.password.is_some(),
         trusted: match settings.password {
@@ -173,12 +183,12 @@ async fn build(
         },
     };
     let stores = Stores {
-        durable: front.store.clone(),
-        runtime: Store::at(front.paths.run().join("weave")),
+        durable: context.store.clone(),
+        runtime: Store::at(context.paths.run().join("weave")),
     };
     let port = settings.port.vxlan();
     let former_senders = filter_vxlan(&mut policy, port, stores.last_addresses(), warnings).await;
-    tasks.spawn(tasks::keep_namespace(
+    tasks.spawn(tasks::keep_namespace_pinned(
         Arc::clone(&datapath),
         warnings.clone(),
     ));
@@ -189,43 +199,43 @@ async fn build(
         policy: policy.clone(),
         former_senders,
     };
-    let networks = start_networks(&front, policy, stores, &mesh, &datapath).await;
+    let networks = start_networks(&context, policy, stores, &mesh, &datapath).await;
     let services = Services::start(
         mesh.id(),
         mesh.instance(),
-        front.paths.run(),
+        context.paths.run(),
         networks.joined(),
         mesh.subscribe_to(&[Kind::PEER, Kind::SERVICE, Kind::BACKEND]),
         publisher(&mesh),
     );
-    let ipam = addresses::start(&front, &mesh)
-        .beside(networks.clone())
+    let ipam = addresses::start(&context, &mesh)
+        .with_networks(networks.clone())
         .with_mesh(mesh.clone());
-    front.drivers.send_replace(Some(Drivers {
+    context.drivers.send_replace(Some(Drivers {
         networks: networks.clone(),
         ipam: ipam.clone(),
-        engine: front.engine.clone(),
+        engine: context.engine.clone(),
     }));
-    tasks.spawn(front.tell_ready());
+    tasks.spawn(context.notify_when_ready());
 
     let attachments = Attachments::load(
-        attach::Parts {
-            engine: front.engine.clone(),
+        attach::Dependencies {
+            engine: context.engine.clone(),
             ipam: ipam.clone(),
             networks: networks.clone(),
             datapath: Arc::clone(&datapath),
-            store: front.store.clone(),
+            store: context.store.clone(),
             default_subnet: settings.default_subnet(),
             warnings: warnings.clone(),
         },
-        &front.paths,
+        &context.paths,
     );
     let has_dns = settings.dns && !settings.no_dns;
-    let dns = has_dns.then(|| dns::start(&front, &mesh, tasks));
-    let proxy = Proxy::new(settings.clone(), front.paths.clone(), dns.clone());
-    tasks.spawn(proxy.clone().serve(front.parts.proxy()));
+    let dns = has_dns.then(|| dns::start(&context, &mesh, tasks));
+    let proxy = Proxy::new(settings.clone(), context.paths.clone(), dns.clone());
+    tasks.spawn(proxy.clone().serve(context.toggles.proxy()));
     let daemon = Daemon {
-        front,
+        context,
         mesh,
         networks,
         ipam,
@@ -234,22 +244,22 @@ async fn build(
         proxy,
         datapath,
         path_mtus: tokio::sync::Mutex::default(),
-        answers: report::Answers::default(),
+        status_caches: report::StatusCaches::default(),
         attachments,
         targets: Mutex::new(()),
     };
     (Arc::new(daemon), transport)
 }
 
-/// Answers the `weave` command, monitors and browsers.
+/// Starts the control socket and the HTTP status server.
 fn serve_status(daemon: &Arc<Daemon>, tasks: &mut Tasks) {
-    let warnings = || daemon.front.warnings.clone();
-    let path = daemon.front.paths.control_socket();
+    let warnings = || daemon.context.warnings.clone();
+    let path = daemon.context.paths.control_socket();
     let control = socket::serve(path, Arc::clone(daemon), warnings());
     let reachability = daemon.dns.clone().map(|dns| DnsReachability {
         dns,
-        engine: daemon.front.engine.clone(),
-        paths: daemon.front.paths.clone(),
+        engine: daemon.context.engine.clone(),
+        paths: daemon.context.paths.clone(),
         warnings: warnings(),
     });
     tasks.spawn(async move {
@@ -260,29 +270,29 @@ fn serve_status(daemon: &Arc<Daemon>, tasks: &mut Tasks) {
         reachability.first_check().await;
         tokio::join!(control, reachability.run());
     });
-    if let Some(address) = daemon.front.settings.status_addr {
+    if let Some(address) = daemon.context.settings.status_addr {
         tasks.spawn(http::serve(address, Arc::clone(daemon), warnings()));
     }
 }
 
-async fn open_datapath(front: &Front) -> HostDatapath {
+async fn open_datapath(context: &DaemonContext) -> HostDatapath {
     let config = DatapathConfig {
-        run_dir: front.paths.run(),
-        vxlan_port: front.settings.port.vxlan(),
+        run_dir: context.paths.run(),
+        vxlan_port: context.settings.port.vxlan(),
     };
     let opened = blocking(move || HostDatapath::open(&config)).await;
     opened.unwrap_or_else(|error| {
-        tracing::error!(%error, "containers cannot be attached");
+        tracing::error!(%error, "failed to open the datapath; containers cannot be attached");
         HostDatapath::unavailable(error.to_string())
     })
 }
 
-fn start_mesh(front: &Front, certificates: &Certificates) -> Mesh {
-    let (settings, paths) = (&front.settings, &front.paths);
-    let of_commands = Targets::load(&front.store).unwrap_or_else(|error| {
+fn start_mesh(context: &DaemonContext, certificates: &Certificates) -> Mesh {
+    let (settings, paths) = (&context.settings, &context.paths);
+    let overrides = Targets::load(&context.store).unwrap_or_else(|error| {
         let remedy = "repair or remove the file, then repeat `weave connect` and `weave forget`";
         let warning = Warning::new(error.to_string(), remedy);
-        front.warnings.set("targets", warning);
+        context.warnings.set("targets", warning);
         Targets::default()
     });
     let config = MeshConfig {
@@ -296,16 +306,18 @@ fn start_mesh(front: &Front, certificates: &Certificates) -> Mesh {
         swarm: certificates.swarm(),
         discovery: !settings.no_discovery,
         conn_limit: settings.conn_limit.unwrap_or(usize::MAX),
-        targets: control::targets(&of_commands, &settings.peers),
+        targets: control::targets(&overrides, &settings.peers),
         resolver: Resolver::new(paths.clone()),
         cache: Some(paths.run().join("weave/peers")),
         ..MeshConfig::default()
     };
-    Mesh::start(config, Some(front.store.clone()))
+    Mesh::start(config, Some(context.store.clone()))
 }
 
-/// Allows VXLAN with those hosts alone with which it was allowed when the daemon ended, until it is known
-/// who the peers are now; returns which hosts these are. Where nobody can be kept out, no subnet is trusted.
+/// Restores the VXLAN sender filter of the previous run, which applies until the current peers are
+/// known. Returns the allowed senders.
+///
+/// If the filter cannot be installed, removes all trusted subnets from `policy`.
 async fn filter_vxlan(
     policy: &mut Policy,
     port: u16,
@@ -313,37 +325,38 @@ async fn filter_vxlan(
     warnings: &Warnings,
 ) -> BTreeSet<IpAddr> {
     let allowed = policy.clone();
-    let may_be = move |sender| allowed.allows_vxlan_to(sender);
-    let filter = move || vxlan_filter::resume(port, known, may_be);
+    let is_allowed = move |sender| allowed.allows_vxlan_to(sender);
+    let filter = move || vxlan_filter::resume(port, known, is_allowed);
     let error = match blocking(filter).await {
         Ok(senders) => return senders,
         Err(error) => error,
     };
-    let (what, remedy) = match policy.encrypt {
-        true => (
-            format!("WEAVE_TRUSTED_SUBNETS cannot be obeyed: {error}"),
-            "enable NF_TABLES in the kernel; everything is encrypted until then",
-        ),
-        false => (
-            format!("VXLAN is taken from every host, not from peers alone: {error}"),
+    let (message, remedy) = if policy.encrypt {
+        (
+            format!("ignoring WEAVE_TRUSTED_SUBNETS: failed to filter VXLAN senders: {error}"),
+            "enable NF_TABLES in the kernel; until then all traffic is encrypted",
+        )
+    } else {
+        (
+            format!("failed to filter VXLAN senders, so any host can inject frames: {error}"),
             "enable NF_TABLES in the kernel, or set a password",
-        ),
+        )
     };
     if policy.allows_vxlan() {
-        warnings.set("vxlan filter", Warning::new(what, remedy));
+        warnings.set("vxlan filter", Warning::new(message, remedy));
     }
     policy.trusted.clear();
     BTreeSet::new()
 }
 
 async fn start_networks(
-    front: &Front,
+    context: &DaemonContext,
     policy: Policy,
     stores: Stores,
     mesh: &Mesh,
     datapath: &Arc<HostDatapath>,
 ) -> Networks {
-    let settings = &front.settings;
+    let settings = &context.settings;
     let config = network::Config {
         id: mesh.id(),
         nickname: settings.nickname.clone(),
@@ -351,10 +364,10 @@ async fn start_networks(
         mtu: settings.mtu,
         multicast: settings.multicast,
     };
-    let mtu = path_mtus::largest_packet(datapath, Vec::new()).await;
+    let mtu = path_mtus::underlay_mtu(datapath, Vec::new()).await;
     Networks::start(
         config,
-        mtu.unwrap_or(USUAL_MTU),
+        mtu.unwrap_or(DEFAULT_MTU),
         Arc::clone(datapath),
         stores,
         mesh.subscribe_to(&[Kind::SEGMENT, Kind::ENDPOINT, Kind::LEARNED]),
@@ -368,7 +381,7 @@ fn publisher(mesh: &Mesh) -> impl Fn(Key, Option<Bytes>) + Send + Sync + 'static
     let mesh = mesh.clone();
     move |key, value| {
         if let Err(error) = mesh.publish(key, value) {
-            tracing::error!(%error, "the other peers are not told of a change");
+            tracing::error!(%error, "failed to publish a record to the mesh");
         }
     }
 }

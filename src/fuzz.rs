@@ -28,8 +28,8 @@ use crate::datapath::tunnel::packet::wire::{
 };
 use crate::datapath::vxlan_probe;
 use crate::dns::fuzz as dns;
-use crate::ipam::allocator::bootstrap::Ballots;
-use crate::ipam::ring::Part;
+use crate::ipam::allocator::bootstrap::PaxosRecord;
+use crate::ipam::ring::PeerRingState;
 use crate::ipam::wire as ipam;
 use crate::linux::tap::VnetHeader;
 use crate::mesh::fuzz as mesh;
@@ -184,12 +184,12 @@ pub fn vxlan_probe(bytes: &[u8]) {
 
 /// Decodes IPAM messages and records.
 pub fn ipam_message(bytes: &[u8]) {
-    if let Some(message) = ipam::decode::<ipam::Letter>(bytes) {
-        let again = ipam::decode::<ipam::Letter>(&ipam::encode(&message));
+    if let Some(message) = ipam::decode::<ipam::Envelope>(bytes) {
+        let again = ipam::decode::<ipam::Envelope>(&ipam::encode(&message));
         assert_eq!(again, Some(message));
     }
-    let _ = ipam::decode::<Ballots>(bytes);
-    let _ = ipam::decode::<Part>(bytes).map(|part| part.is_sound());
+    let _ = ipam::decode::<PaxosRecord>(bytes);
+    let _ = ipam::decode::<PeerRingState>(bytes).map(|state| state.is_valid());
 }
 
 #[derive(Default)]

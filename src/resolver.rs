@@ -107,7 +107,7 @@ impl Resolver {
 
     /// Reads a file on the host. Returns an empty string if it cannot be read.
     pub fn read(&self, file: &str) -> String {
-        let bytes = fs::read(self.paths.of_operator(Path::new(file)));
+        let bytes = fs::read(self.paths.resolve(Path::new(file)));
         String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
     }
 }

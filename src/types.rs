@@ -219,10 +219,10 @@ impl Mac {
         self.0[0] & 1 == 0 && self.0 != [0; 6]
     }
 
-    /// Derives a container's MAC address from its IP address.
+    /// Derives the MAC address for `weave attach` and `weave expose` from an IP address.
     ///
-    /// The mapping is deterministic, so ARP caches stay valid when a container is recreated with
-    /// the same IP address, even on another host.
+    /// The mapping is deterministic, so ARP caches stay valid when the IP address is reused, even
+    /// on another host. Docker's endpoints get a MAC address derived from the endpoint ID instead.
     pub fn of_ip(ip: IpAddr) -> Self {
         match ip {
             IpAddr::V4(ip) => Self::of_ipv4(ip),

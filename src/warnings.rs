@@ -12,16 +12,16 @@ use crate::lock::Mutex;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Warning {
     /// A description of the problem.
-    pub what: String,
+    pub message: String,
     /// How to resolve the problem. May be empty.
     pub remedy: String,
 }
 
 impl Warning {
     /// Creates a warning.
-    pub fn new(what: impl Into<String>, remedy: impl Into<String>) -> Self {
+    pub fn new(message: impl Into<String>, remedy: impl Into<String>) -> Self {
         Self {
-            what: what.into(),
+            message: message.into(),
             remedy: remedy.into(),
         }
     }
@@ -30,9 +30,9 @@ impl Warning {
 impl fmt::Display for Warning {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.remedy.is_empty() {
-            f.write_str(&self.what)
+            f.write_str(&self.message)
         } else {
-            write!(f, "{}; {}", self.what, self.remedy)
+            write!(f, "{}; {}", self.message, self.remedy)
         }
     }
 }
@@ -56,7 +56,7 @@ impl Warnings {
     /// Clears the warning for `topic`, if any, and logs that it is resolved.
     pub fn clear(&self, topic: &'static str) {
         if let Some(warning) = self.by_topic.lock().remove(topic) {
-            tracing::info!("no longer a problem: {}", warning.what);
+            tracing::info!("no longer a problem: {}", warning.message);
         }
     }
 

@@ -1,5 +1,5 @@
-//! The allocator behind its handle: Docker's sequences as they were recorded, restarts, a full
-//! disk, and how fast it is.
+//! Tests of the allocator through its public handle: call sequences recorded from Docker, restarts,
+//! a full disk, and throughput.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -76,12 +76,12 @@ async fn a_local_network_with_subnet_gateway_and_aux_address() {
     let granted = ipam.request_address(gateway.clone()).await.unwrap();
     assert_eq!(granted, net("10.6.0.1/16"));
     assert_eq!(ipam.request_address(gateway).await.unwrap(), granted);
-    // Another network of the same subnet and auxiliary address may be made on another host.
+    // Another host may create a network with the same subnet and auxiliary address.
     for _ in 0..2 {
         let aux = ipam.request_address(address(pool, Some("10.6.0.9"))).await;
         assert_eq!(aux.unwrap(), net("10.6.0.9/16"));
     }
-    ipam.network_made(&[pool.subnet]);
+    ipam.network_created(&[pool.subnet]);
     let first = ipam.request_address(address(pool, None)).await.unwrap();
     let second = ipam.request_address(address(pool, None)).await.unwrap();
     assert_eq!((first, second), (net("10.6.4.0/16"), net("10.6.4.1/16")));
@@ -110,7 +110,7 @@ async fn ipv6_subnets_are_allocated_from() {
 }
 
 #[tokio::test]
-async fn a_swarm_manager_and_its_node_ask_for_the_same_addresses_and_release_them_twice() {
+async fn swarm_manager_and_node_share_addresses_and_release_twice() {
     let dir = tempfile::tempdir().unwrap();
     let host = start(dir.path(), config());
     let ipam = &host.ipam;
@@ -125,7 +125,7 @@ async fn a_swarm_manager_and_its_node_ask_for_the_same_addresses_and_release_the
     let mut gateway = address(local, Some("0.0.0.0"));
     gateway.gateway = true;
     ipam.request_address(gateway).await.unwrap();
-    ipam.network_made(&[local.subnet]);
+    ipam.network_created(&[local.subnet]);
     for pool in [local, local, global] {
         let again = ipam.request_address(address(pool, Some(&chosen))).await;
         assert_eq!(again.unwrap(), task, "{pool:?}");
@@ -137,7 +137,7 @@ async fn a_swarm_manager_and_its_node_ask_for_the_same_addresses_and_release_the
     let next = ipam.request_address(address(global, None)).await.unwrap();
     assert_ne!(next, task, "the manager's own request still holds it");
     ipam.release_address(global, task.addr()).await.unwrap();
-    // A manager that was restarted asks for everything again.
+    // A restarted manager repeats all of its requests.
     drop(host);
     let host = start(dir.path(), config());
     let again = pool(AddressSpace::Global, Some(&subnet), None);
@@ -151,7 +151,7 @@ async fn a_swarm_manager_and_its_node_ask_for_the_same_addresses_and_release_the
 }
 
 #[tokio::test]
-async fn docker_never_gets_the_same_pool_twice_while_it_keeps_asking() {
+async fn repeated_pool_requests_never_return_the_same_pool() {
     let dir = tempfile::tempdir().unwrap();
     let host = start(dir.path(), config());
     let mut seen = BTreeSet::new();
@@ -172,7 +172,7 @@ async fn docker_never_gets_the_same_pool_twice_while_it_keeps_asking() {
     }
     let request = pool(AddressSpace::Local, None, Some("web"));
     let named = host.ipam.request_pool(request.clone()).await.unwrap();
-    // A busy machine may stop the allocator for so long that it is no repetition.
+    // On a busy machine, two requests may be too far apart to count as a repetition.
     let mut again = Ok(named);
     for _ in 0..10 {
         again = again.and(host.ipam.request_pool(request.clone()).await);
@@ -198,7 +198,7 @@ async fn the_name_of_a_network_decides_its_pool_on_every_host() {
 }
 
 #[tokio::test]
-async fn containers_keep_their_addresses_over_a_restart_and_the_dead_lose_theirs() {
+async fn only_live_containers_keep_addresses_across_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let host = start(dir.path(), config());
     let alive = host.ipam.allocate("alive".to_owned(), None).await.unwrap();
@@ -226,7 +226,7 @@ async fn containers_keep_their_addresses_over_a_restart_and_the_dead_lose_theirs
     assert_eq!(lookup("alive"), [alive]);
     assert_eq!(lookup("dead"), []);
     assert_eq!(lookup("weave:expose"), [expose]);
-    assert_eq!(lookup("new"), [new], "it came after the start");
+    assert_eq!(lookup("new"), [new], "allocated after the restart");
     host.ipam
         .claim("other".to_owned(), dead, false)
         .await
@@ -243,13 +243,13 @@ async fn containers_keep_their_addresses_over_a_restart_and_the_dead_lose_theirs
 }
 
 #[tokio::test]
-async fn what_runs_has_its_addresses_although_the_state_was_lost() {
+async fn running_containers_keep_addresses_after_state_loss() {
     let dir = tempfile::tempdir().unwrap();
     let host = start(dir.path(), config());
     let subnet = net("10.6.0.0/16");
     let request = pool(AddressSpace::Local, Some("10.6.0.0/16"), None);
     let pool = host.ipam.request_pool(request).await.unwrap();
-    host.ipam.network_made(&[subnet]);
+    host.ipam.network_created(&[subnet]);
     let stopped = ip("10.6.0.2");
     host.ipam.release_address(pool, stopped).await.unwrap();
     let in_use = InUse {
@@ -258,36 +258,36 @@ async fn what_runs_has_its_addresses_although_the_state_was_lost() {
     };
     host.ipam.reconcile(&in_use).unwrap();
     let next = host.ipam.request_address(address(pool, None)).await;
-    assert_eq!(next.unwrap(), net("10.6.0.2/16"), "not what runs");
+    assert_eq!(next.unwrap(), net("10.6.0.2/16"), "10.6.0.1 is in use");
     let taken = address(pool, Some("10.6.0.1"));
     let error = host.ipam.request_address(taken).await.unwrap_err();
     assert!(matches!(error, IpamError::InUse { .. }), "{error}");
 }
 
-/// A slow disk or a slow peer can take longer than a call of Docker may.
+/// A slow disk or peer can delay a response beyond Docker's timeout.
 #[tokio::test]
-async fn an_address_that_docker_stopped_waiting_for_is_free_again() {
+async fn cancelled_request_frees_its_address() {
     let dir = tempfile::tempdir().unwrap();
     let host = start(dir.path(), config());
     let ipam = &host.ipam;
     let request = pool(AddressSpace::Local, Some("10.6.0.0/30"), None);
     let pool = ipam.request_pool(request).await.unwrap();
-    ipam.network_made(&[pool.subnet]);
+    ipam.network_created(&[pool.subnet]);
     for is_answered in [false, true] {
         let requests = [Some("10.6.0.2"), None];
         let mut requests =
             requests.map(|wanted| Box::pin(ipam.request_address(address(pool, wanted))));
         for request in &mut requests {
-            let answer = request
+            let response = request
                 .as_mut()
                 .poll(&mut Context::from_waker(Waker::noop()));
-            if let Poll::Ready(heard) = answer {
-                // The disk was faster.
-                let heard = heard.unwrap().addr();
-                ipam.release_address(pool, heard).await.unwrap();
+            if let Poll::Ready(granted) = response {
+                // The write completed before the first poll returned.
+                let granted = granted.unwrap().addr();
+                ipam.release_address(pool, granted).await.unwrap();
             }
         }
-        // Answers come in the order of the questions, so both addresses have been granted after this one.
+        // Requests complete in order, so both addresses are allocated once this one returns.
         if is_answered {
             ipam.prime().await.unwrap();
         }
@@ -321,10 +321,10 @@ async fn a_changed_range_is_refused_while_addresses_are_in_use() {
     assert!(net("10.64.0.0/16").contains(&address.addr()));
 }
 
-/// Needs a file system of its own that can be filled: `IPAM_SMALL_DISK=DIR`, a tmpfs of 8 MB.
+/// Requires a dedicated file system to fill: set `IPAM_SMALL_DISK` to an 8 MB tmpfs.
 #[tokio::test]
 #[ignore = "needs a small file system"]
-async fn a_full_disk_refuses_changes_and_serves_what_is_known() {
+async fn full_disk_rejects_changes_but_serves_lookups() {
     let dir = std::path::PathBuf::from(std::env::var("IPAM_SMALL_DISK").unwrap());
     let host = start(&dir, config());
     let first = host.ipam.allocate("first".to_owned(), None).await.unwrap();
@@ -352,7 +352,7 @@ async fn a_full_disk_refuses_changes_and_serves_what_is_known() {
     assert!(!granted.contains(&after) && after != first);
 }
 
-/// A host in a mesh of its own, which it enters at this address.
+/// Starts an allocator with a real mesh, which connects to `target` if given.
 async fn start_in_mesh(
     dir: &Path,
     name: &str,
@@ -374,19 +374,19 @@ async fn start_in_mesh(
         ..Config::new(mesh.id(), name, net("10.32.0.0/12"))
     };
     let carrier = mesh.clone();
-    let tell = move |command| match command {
+    let send_command = move |command| match command {
         MeshCommand::Publish { key, value } => {
             carrier.publish(Key::new(Kind::RING, key), value).unwrap();
         }
         MeshCommand::Send { to, payload } => carrier.send(to, Kind::RING, payload).unwrap(),
     };
-    let ipam = Ipam::start(config, dir, tell, mesh.subscribe()).unwrap();
+    let ipam = Ipam::start(config, dir, send_command, mesh.subscribe()).unwrap();
     (ipam, mesh)
 }
 
-/// What a host says of its part of the ring takes several records of the mesh.
+/// A ring state this large spans several mesh records.
 #[tokio::test]
-async fn the_others_hear_of_a_host_with_many_networks() {
+async fn large_ring_state_reaches_other_peers() {
     let dirs = [tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap()];
     let alone = Init::Consensus { expected: 1 };
     let (one, mesh) = start_in_mesh(dirs[0].path(), "host1", alone, None).await;
@@ -409,14 +409,14 @@ async fn the_others_hear_of_a_host_with_many_networks() {
             return;
         }
         assert!(begin.elapsed() < Duration::from_secs(60), "{status:#?}");
-        // The status has no event: it is asked for.
+        // Status changes have no notification, so poll.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 /// `cargo test --release --test ipam_shell -- --ignored --nocapture speed`
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-#[ignore = "takes a while and says nothing on a busy machine"]
+#[ignore = "slow, and meaningless on a busy machine"]
 async fn speed() {
     let dir = tempfile::tempdir_in(".").unwrap();
     let host = start(dir.path(), config());

@@ -1,9 +1,11 @@
-//! Model-based simulation of address allocation: many peers, a network that loses, repeats and
-//! reorders, partitions, crashes between any two steps, clocks that differ. Whatever happens, no
-//! address has two holders; and once all is well again, everybody can allocate.
+//! Deterministic simulation of address allocation.
 //!
-//! `IPAM_SIM_SEED=N` runs one schedule again and prints what the hosts write to their disks,
-//! `IPAM_SIM_SCHEDULES=N` sets how many there are.
+//! Peers are subjected to message loss, duplication and reordering, partitions, crashes between any
+//! two steps, and clock skew. Two properties are checked: no address ever has two holders (safety),
+//! and every peer can allocate once the faults stop (liveness).
+//!
+//! `IPAM_SIM_SEED=N` replays one schedule and prints each host's journal entries.
+//! `IPAM_SIM_SCHEDULES=N` sets the number of schedules.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -14,21 +16,21 @@ use bytes::Bytes;
 use ipnet::IpNet;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use weave_net::ipam::allocator::{Action, Core};
+use weave_net::ipam::allocator::{Action, Allocator};
 use weave_net::ipam::clock::Reading;
-use weave_net::ipam::ring::Life;
+use weave_net::ipam::ring::Incarnation;
 use weave_net::ipam::state::{Entry, State};
-use weave_net::ipam::{Answer, Config, Init, MeshCommand};
+use weave_net::ipam::{Config, Init, MeshCommand, Response};
 use weave_net::types::PeerId;
 
-#[path = "ipam_sim/apart.rs"]
-mod apart;
 mod ipam_ring;
+#[path = "ipam_sim/partition.rs"]
+mod partition;
 
 const MILLISECOND: Duration = Duration::from_millis(1);
 const TAKEOVER_AFTER: Duration = Duration::from_secs(60);
 
-type Holders = BTreeMap<IpAddr, Vec<(usize, Life, String)>>;
+type Holders = BTreeMap<IpAddr, Vec<(usize, Incarnation, String)>>;
 type Records = BTreeMap<(usize, Bytes), (u64, Option<Bytes>)>;
 
 enum Delivery {
@@ -38,7 +40,7 @@ enum Delivery {
 
 struct Peer {
     id: PeerId,
-    core: Option<Core>,
+    allocator: Option<Allocator>,
     durable: State,
     unsynced: Vec<Entry>,
     known: Records,
@@ -46,27 +48,27 @@ struct Peer {
     group: u8,
     offset: Duration,
     percent: u32,
-    /// Its number of this start of the host, and when that was.
+    /// The host's boot ID, and the time of that boot.
     boot: (u128, Duration),
-    /// Whether its clock goes on without power.
+    /// Whether the host has a battery-backed clock.
     has_battery: bool,
-    /// By how much its time of day is behind since the power was cut.
+    /// How far the wall clock lags after power failures.
     behind: Duration,
-    /// When its daemon stopped.
+    /// When the daemon last stopped.
     stopped: Duration,
     waiting: BTreeMap<u64, String>,
     containers: BTreeMap<String, IpAddr>,
 }
 
 impl Peer {
-    const FIRST_LIFE: u64 = 1000;
+    const FIRST_GENERATION: u64 = 1000;
 
     fn new(n: u8, rng: &mut ChaCha8Rng) -> Self {
         let id = PeerId::from_bytes([n + 1; 16]);
         Self {
             id,
-            core: None,
-            durable: State::new(id, range(), Self::FIRST_LIFE),
+            allocator: None,
+            durable: State::new(id, range(), Self::FIRST_GENERATION),
             unsynced: Vec::new(),
             known: Records::new(),
             dead: false,
@@ -93,18 +95,18 @@ struct World {
     queue: BTreeMap<(Duration, u64), (usize, Delivery)>,
     sequence: u64,
     holders: Holders,
-    hostile: bool,
+    faults_enabled: bool,
     takeover_after: Option<Duration>,
-    /// Whether operators remove hosts that are alive.
-    operators_err: bool,
-    /// Whether an operator removed a host that was alive: until all have met again, nobody can keep two from handing out
-    /// the same addresses.
-    has_wrong_orders: bool,
-    /// Whether to print what the hosts write to their disks.
+    /// Whether operators may remove live hosts.
+    removes_live_hosts: bool,
+    /// Whether an operator has removed a live host. Duplicate allocations are then unavoidable
+    /// until all hosts reconnect.
+    removed_live_host: bool,
+    /// Whether to print the hosts' journal entries.
     is_traced: bool,
     granted: u32,
     refused: u32,
-    /// How many addresses nobody has in the end.
+    /// Number of addresses without an owner at the end.
     lost: u128,
     refusals: Vec<String>,
 }
@@ -137,10 +139,10 @@ impl World {
             queue: BTreeMap::new(),
             sequence: 0,
             holders: Holders::new(),
-            hostile: true,
+            faults_enabled: true,
             takeover_after: Some(TAKEOVER_AFTER),
-            operators_err: false,
-            has_wrong_orders: false,
+            removes_live_hosts: false,
+            removed_live_host: false,
             is_traced: false,
             granted: 0,
             refused: 0,
@@ -168,14 +170,14 @@ impl World {
         let (boot, since) = peer.boot;
         Reading {
             time: clock.saturating_sub(peer.behind),
-            is_right: peer.has_battery || peer.behind.is_zero(),
+            is_trusted: peer.has_battery || peer.behind.is_zero(),
             boot,
             uptime: clock.saturating_sub(since),
         }
     }
 
-    /// The host has just been started again after a power cut. Without a battery its time of day goes on where
-    /// it was written down last, or in 1970.
+    /// Boots a host after a power failure. Without a battery, its wall clock resumes at the last
+    /// saved time or restarts in 1970.
     fn reboot(&mut self, at: usize) {
         let clock = self.clock(at);
         let forgets = self.chance(300);
@@ -187,12 +189,12 @@ impl World {
         }
     }
 
-    /// The host hears from others what time it is.
+    /// Synchronises a host's wall clock.
     fn set_clock(&mut self, at: usize) {
         self.peers[at].behind = Duration::ZERO;
         let (reading, now) = (self.reading(at), self.now(at));
-        if let Some(core) = &mut self.peers[at].core {
-            core.handle_clock(reading, now);
+        if let Some(allocator) = &mut self.peers[at].allocator {
+            allocator.handle_clock(reading, now);
         }
     }
 
@@ -201,13 +203,13 @@ impl World {
     }
 
     fn live(&self) -> Vec<usize> {
-        let up = |peer: &usize| self.peers[*peer].core.is_some();
+        let up = |peer: &usize| self.peers[*peer].allocator.is_some();
         (0..self.peers.len()).filter(up).collect()
     }
 
     fn connected(&self, one: usize, two: usize) -> bool {
         let (one, two) = (&self.peers[one], &self.peers[two]);
-        one.core.is_some() && two.core.is_some() && one.group == two.group
+        one.allocator.is_some() && two.allocator.is_some() && one.group == two.group
     }
 
     fn start(&mut self, at: usize) {
@@ -221,11 +223,11 @@ impl World {
         let rng = ChaCha8Rng::from_rng(&mut self.rng);
         let (clock, now) = (self.reading(at), self.now(at));
         let state = self.peers[at].durable.clone();
-        self.peers[at].core = Some(Core::new(config, state, clock, rng, now));
+        self.peers[at].allocator = Some(Allocator::new(config, state, clock, rng, now));
         let known = self.peers[at].known.clone();
         for ((owner, key), (_, value)) in known {
             let owner = self.peers[owner].id;
-            self.core(at)
+            self.allocator(at)
                 .handle_record(owner, &key, value.as_deref(), now);
         }
         self.reconnect();
@@ -235,7 +237,7 @@ impl World {
         self.pump(at);
     }
 
-    /// Starts a host that was never there before.
+    /// Starts a new host.
     fn add(&mut self) -> usize {
         let at = self.peers.len();
         self.peers.push(Peer::new(at as u8, &mut self.rng));
@@ -243,11 +245,11 @@ impl World {
         at
     }
 
-    fn core(&mut self, at: usize) -> &mut Core {
-        self.peers[at].core.as_mut().unwrap()
+    fn allocator(&mut self, at: usize) -> &mut Allocator {
+        self.peers[at].allocator.as_mut().unwrap()
     }
 
-    /// The daemon dies; of what was not synced, some beginning may be on the disk.
+    /// Crashes the daemon. A random prefix of the unsynced entries survives.
     fn crash(&mut self, at: usize) {
         let stopped = self.clock(at);
         let peer = &mut self.peers[at];
@@ -255,15 +257,15 @@ impl World {
         for entry in peer.unsynced.drain(..).take(survives) {
             peer.durable.apply(&entry);
         }
-        peer.core = None;
+        peer.allocator = None;
         peer.stopped = stopped;
         peer.waiting.clear();
-        // The mesh remembers nothing; what it knew is heard from the others again.
+        // The mesh loses its records and must receive them from other peers again.
         peer.known.clear();
         self.reconnect();
     }
 
-    /// The host is gone for good, and its containers with it.
+    /// Destroys a host and its containers permanently.
     fn kill(&mut self, at: usize) {
         self.crash(at);
         self.peers[at].dead = true;
@@ -272,7 +274,7 @@ impl World {
         }
     }
 
-    /// Tells everybody who can be reached, and lets those who can exchange what they know.
+    /// Updates reachability on every host and synchronises records between connected hosts.
     fn reconnect(&mut self) {
         for one in self.live() {
             for two in 0..self.peers.len() {
@@ -281,10 +283,10 @@ impl World {
                     continue;
                 }
                 if self.connected(one, two) {
-                    self.core(one).handle_reachable(id, now);
+                    self.allocator(one).handle_reachable(id, now);
                     self.exchange(one, two);
                 } else {
-                    self.core(one).handle_unreachable(id, now);
+                    self.allocator(one).handle_unreachable(id, now);
                 }
             }
         }
@@ -301,7 +303,7 @@ impl World {
     }
 
     fn post(&mut self, to: usize, delivery: Delivery) {
-        let most = if self.hostile { 400 } else { 20 };
+        let most = if self.faults_enabled { 400 } else { 20 };
         let delay = MILLISECOND * self.rng.random_range(1..most);
         self.sequence += 1;
         self.queue
@@ -309,7 +311,7 @@ impl World {
     }
 
     fn deliver(&mut self, to: usize, delivery: Delivery) {
-        if self.peers[to].core.is_none() {
+        if self.peers[to].allocator.is_none() {
             return;
         }
         let now = self.now(to);
@@ -320,21 +322,27 @@ impl World {
                     return;
                 }
                 let id = self.peers[owner].id;
-                self.core(to).handle_record(id, &key, value.as_deref(), now);
+                self.allocator(to)
+                    .handle_record(id, &key, value.as_deref(), now);
                 self.peers[to].known.insert((owner, key), (version, value));
             }
             Delivery::Message(from, payload) => {
                 let id = self.peers[from].id;
-                self.core(to).handle_message(id, &payload, now);
+                self.allocator(to).handle_message(id, &payload, now);
             }
         }
         self.pump(to);
     }
 
-    /// Does what the allocator wants done; anything may be cut short.
+    /// Performs the allocator's actions. With faults enabled, the host may crash before any of
+    /// them.
     fn pump(&mut self, at: usize) {
-        while let Some(action) = self.peers[at].core.as_mut().and_then(Core::poll_action) {
-            if self.hostile && self.chance(2) {
+        while let Some(action) = self.peers[at]
+            .allocator
+            .as_mut()
+            .and_then(Allocator::poll_action)
+        {
+            if self.faults_enabled && self.chance(2) {
                 return self.crash(at);
             }
             if let Action::Persist(entry) = action {
@@ -354,8 +362,8 @@ impl World {
         for entry in peer.unsynced.drain(..) {
             peer.durable.apply(&entry);
         }
-        let core = peer.core.as_ref().unwrap();
-        assert_eq!(core.state(), &peer.durable, "seed {}", self.seed);
+        let allocator = peer.allocator.as_ref().unwrap();
+        assert_eq!(allocator.state(), &peer.durable, "seed {}", self.seed);
     }
 
     fn perform(&mut self, at: usize, action: Action) {
@@ -367,7 +375,10 @@ impl World {
                 let own = (version, value.clone());
                 self.peers[at].known.insert((at, key.clone()), own);
                 for to in 0..self.peers.len() {
-                    if to != at && self.connected(at, to) && !(self.hostile && self.chance(100)) {
+                    if to != at
+                        && self.connected(at, to)
+                        && !(self.faults_enabled && self.chance(100))
+                    {
                         let (key, value) = (key.clone(), value.clone());
                         self.post(to, Delivery::Record(at, key, version, value));
                     }
@@ -375,9 +386,10 @@ impl World {
             }
             Action::Mesh(MeshCommand::Send { to, payload }) => {
                 let to = self.peers.iter().position(|peer| peer.id == to).unwrap();
-                let copies = match self.hostile {
-                    true => [0, 1, 1, 1, 1, 2][self.rng.random_range(0..6)],
-                    false => 1,
+                let copies = if self.faults_enabled {
+                    [0, 1, 1, 1, 1, 2][self.rng.random_range(0..6)]
+                } else {
+                    1
                 };
                 for _ in 0..copies {
                     if self.connected(at, to) {
@@ -385,66 +397,68 @@ impl World {
                     }
                 }
             }
-            Action::Reply { request, result } => self.answered(at, request, result),
+            Action::Reply { request, result } => self.handle_response(at, request, result),
         }
     }
 
-    fn answered(&mut self, at: usize, request: u64, result: Answer) {
+    fn handle_response(&mut self, at: usize, request: u64, result: Response) {
         let container = self.peers[at].waiting.remove(&request);
         let Some(container) = container.filter(|name| !name.is_empty()) else {
             return;
         };
         let Ok(Some(granted)) = result else {
-            if !self.hostile {
+            if !self.faults_enabled {
                 self.refusals.push(format!("host{at}: {result:?}"));
             }
             self.refused += 1;
             return;
         };
         self.granted += 1;
-        let life = self.core(at).life();
+        let incarnation = self.allocator(at).incarnation();
         let address = granted.net.addr();
         if self.peers[at].containers.get(&container) == Some(&address) {
             return;
         }
-        let lost: BTreeSet<Life> = self
+        let lost: BTreeSet<Incarnation> = self
             .peers
             .iter()
             .flat_map(|peer| peer.durable.removed.iter().copied())
             .collect();
-        if self.has_wrong_orders {
+        if self.removed_live_host {
             let holders = self.holders.entry(address).or_default();
-            holders.push((at, life, container.clone()));
+            holders.push((at, incarnation, container.clone()));
             self.peers[at].containers.insert(container, address);
             return;
         }
         assert!(
-            !lost.contains(&life),
-            "seed {}: host{at} handed out {address} after its space was taken over",
+            !lost.contains(&incarnation),
+            "seed {}: host{at} allocated {address} after it was evicted",
             self.seed
         );
         let holders = self.holders.entry(address).or_default();
-        // A peer that was taken for dead while it lived is told of the conflict.
-        holders.retain(|(_, life, _)| !lost.contains(life));
+        // A live peer that was evicted reports the conflict instead.
+        holders.retain(|(_, incarnation, _)| !lost.contains(incarnation));
         assert!(
             holders.is_empty(),
             "seed {}: {address} went to {container} on host{at} and is held by {holders:?}",
             self.seed
         );
-        holders.push((at, life, container.clone()));
+        holders.push((at, incarnation, container.clone()));
         self.peers[at].containers.insert(container, address);
     }
 
-    fn ask(&mut self, at: usize, container: String, request: impl FnOnce(&mut Core, u64)) {
+    fn request(&mut self, at: usize, container: String, request: impl FnOnce(&mut Allocator, u64)) {
         self.sequence += 1;
         let (id, now) = (self.sequence, self.now(at));
         self.peers[at].waiting.insert(id, container);
-        request(self.core(at).at(now), id);
+        request(self.allocator(at).at(now), id);
     }
 
     fn remove(&mut self, at: usize, other: usize) {
         let peer = self.peers[other].id;
-        self.ask(at, String::new(), |core, id| core.remove_peer(id, peer));
+        self.request(at, String::new(), |allocator, id| {
+            allocator.remove_peer(id, peer)
+        });
     }
 
     fn claim(&mut self, at: usize, container: String, address: IpAddr, running: bool) {
@@ -454,8 +468,8 @@ impl World {
             .find(|subnet| subnet.contains(&address));
         let prefix = subnet.unwrap_or(range()).prefix_len();
         let address = IpNet::new(address, prefix).unwrap();
-        self.ask(at, container.clone(), |core, id| {
-            core.claim(id, container, address, running);
+        self.request(at, container.clone(), |allocator, id| {
+            allocator.claim(id, container, address, running);
         });
     }
 
@@ -467,8 +481,8 @@ impl World {
     }
 
     fn allocate_for(&mut self, at: usize, container: String, subnet: Option<IpNet>) {
-        self.ask(at, container.clone(), |core, id| {
-            core.allocate(id, container, subnet);
+        self.request(at, container.clone(), |allocator, id| {
+            allocator.allocate(id, container, subnet);
         });
     }
 
@@ -484,12 +498,12 @@ impl World {
             holders.retain(|(peer, _, other)| (*peer, other) != (at, &container));
         }
         let now = self.now(at);
-        self.core(at).at(now).release(&container, None);
+        self.allocator(at).at(now).release(&container, None);
     }
 
-    fn disturb(&mut self) {
+    fn random_step(&mut self) {
         let peer = self.rng.random_range(0..self.peers.len());
-        let up = self.peers[peer].core.is_some();
+        let up = self.peers[peer].allocator.is_some();
         match self.rng.random_range(0..100) {
             0..55 if up => self.allocate(peer),
             55..70 if up => self.release(peer),
@@ -525,25 +539,25 @@ impl World {
         if self.chance(10) {
             self.forget_absent();
         }
-        if self.operators_err && self.peers[peer].core.is_some() && self.chance(30) {
+        if self.removes_live_hosts && self.peers[peer].allocator.is_some() && self.chance(30) {
             self.remove_absent(peer);
         }
-        if self.peers[peer].core.is_some() {
+        if self.peers[peer].allocator.is_some() {
             self.pump(peer);
         }
     }
 
-    /// An operator takes all hosts for gone that this one cannot reach.
+    /// Simulates an operator removing every host that this one cannot reach.
     fn remove_absent(&mut self, at: usize) {
         for other in 0..self.peers.len() {
             if other != at && !self.connected(at, other) {
-                self.has_wrong_orders |= !self.peers[other].dead;
+                self.removed_live_host |= !self.peers[other].dead;
                 self.remove(at, other);
             }
         }
     }
 
-    /// On each host the mesh drops what it knows of those that it cannot reach: they were away for too long.
+    /// Makes each host's mesh expire the records of unreachable peers.
     fn forget_absent(&mut self) {
         for at in self.live() {
             for other in 0..self.peers.len() {
@@ -552,40 +566,39 @@ impl World {
                 }
                 let (id, now) = (self.peers[other].id, self.now(at));
                 let known = std::mem::take(&mut self.peers[at].known);
-                let (gone, known) = known
+                let (gone, known): (Records, Records) = known
                     .into_iter()
                     .partition(|((owner, _), _)| *owner == other);
                 self.peers[at].known = known;
-                let gone: Records = gone;
                 for (_, key) in gone.into_keys() {
-                    self.core(at).handle_record(id, &key, None, now);
+                    self.allocator(at).handle_record(id, &key, None, now);
                 }
             }
             self.pump(at);
         }
     }
 
-    /// No address belongs to two hosts.
+    /// Asserts that no address is owned by two hosts.
     fn assert_one_owner(&self) {
         let live = self.live();
-        for universe in subnets().into_iter().flatten().chain([range()]) {
+        for ring_subnet in subnets().into_iter().flatten().chain([range()]) {
             for (nth, one) in live.iter().enumerate() {
-                let owned = self.peers[*one].durable.owned(&universe).into_owned();
+                let owned = self.peers[*one].durable.owned(&ring_subnet).into_owned();
                 for two in &live[nth + 1..] {
-                    let other = self.peers[*two].durable.owned(&universe);
+                    let other = self.peers[*two].durable.owned(&ring_subnet);
                     let both = other.iter().find_map(|range| owned.within(range).next());
                     let seed = self.seed;
                     assert_eq!(
                         both, None,
-                        "seed {seed}: host{one} and host{two} own this of {universe}"
+                        "seed {seed}: host{one} and host{two} own the same range of {ring_subnet}"
                     );
                 }
             }
         }
     }
 
-    /// The addresses that several containers use, with their hosts.
-    fn doubles(&self) -> BTreeMap<IpAddr, Vec<usize>> {
+    /// Returns the addresses that several containers use, with their hosts.
+    fn duplicates(&self) -> BTreeMap<IpAddr, Vec<usize>> {
         let mut users: BTreeMap<IpAddr, Vec<usize>> = BTreeMap::new();
         for at in self.live() {
             for address in self.peers[at].containers.values() {
@@ -596,29 +609,34 @@ impl World {
         users
     }
 
-    /// The status of each host with such an address names it.
-    fn assert_doubles_are_told(&self) {
-        for (address, users) in self.doubles() {
+    /// Asserts that every host with a duplicate address reports it in its status.
+    fn assert_duplicates_are_reported(&self) {
+        for (address, users) in self.duplicates() {
             for at in users {
-                let conflicts = self.peers[at].core.as_ref().unwrap().status().conflicts;
+                let conflicts = self.peers[at]
+                    .allocator
+                    .as_ref()
+                    .unwrap()
+                    .status()
+                    .conflicts;
                 let seed = self.seed;
                 assert!(
                     conflicts
                         .iter()
                         .any(|text| text.contains(&format!("{address} "))),
-                    "seed {seed}: host{at} does not tell that {address} is in use twice: {conflicts:?}"
+                    "seed {seed}: host{at} does not report duplicate {address}: {conflicts:?}"
                 );
             }
         }
     }
 
-    /// What is handed out from now on is in use nowhere.
+    /// Asserts that new allocations do not return addresses that are in use.
     fn assert_new_addresses_are_free(&mut self) {
         for _ in 0..10 {
             let used: BTreeSet<IpAddr> = self
                 .peers
                 .iter()
-                .filter(|peer| peer.core.is_some())
+                .filter(|peer| peer.allocator.is_some())
                 .flat_map(|peer| peer.containers.values().copied())
                 .collect();
             let live = self.live();
@@ -631,7 +649,7 @@ impl World {
             for (name, address) in &self.peers[at].containers {
                 assert!(
                     before.contains_key(name) || !used.contains(address),
-                    "seed {seed}: host{at} hands out {address}, which is in use"
+                    "seed {seed}: host{at} allocated {address}, which is in use"
                 );
             }
         }
@@ -645,15 +663,15 @@ impl World {
         }
     }
 
-    /// Lets time pass until nothing is due before its end.
+    /// Advances time by `span`, processing all deliveries and timers that fall due.
     fn run(&mut self, span: Duration) {
         let end = self.time + span;
         loop {
             let delivery = self.queue.keys().next().copied();
             let mut due: Option<(Duration, usize)> = None;
             for at in self.live() {
-                let core = self.peers[at].core.as_ref().unwrap();
-                let (wake, _) = core.poll_timeout();
+                let allocator = self.peers[at].allocator.as_ref().unwrap();
+                let (wake, _) = allocator.poll_timeout();
                 let peer = &self.peers[at];
                 let clock = wake.duration_since(self.base).saturating_sub(peer.offset);
                 let time = clock * 100 / peer.percent + MILLISECOND;
@@ -666,7 +684,7 @@ impl World {
                 Some((time, at)) if time < first && time <= end => {
                     self.time = self.time.max(time);
                     let now = self.now(at);
-                    self.core(at).handle_timeout(now);
+                    self.allocator(at).handle_timeout(now);
                     self.pump(at);
                 }
                 _ if first <= end => {
@@ -680,12 +698,13 @@ impl World {
         self.time = end;
     }
 
-    /// After all is well again, whoever lives can allocate wherever there is something left.
+    /// Stops all faults and checks that every live host can allocate, provided that addresses
+    /// remain.
     fn heal_and_check(&mut self) {
-        self.hostile = false;
+        self.faults_enabled = false;
         for at in 0..self.peers.len() {
             self.peers[at].group = 0;
-            if !self.peers[at].dead && self.peers[at].core.is_none() {
+            if !self.peers[at].dead && self.peers[at].allocator.is_none() {
                 self.start(at);
             }
         }
@@ -697,11 +716,11 @@ impl World {
             self.pump(at);
         }
         self.run(Duration::from_secs(60));
-        let born = |at: &usize| self.peers[*at].durable.born.is_some();
-        if !live.iter().all(born) {
+        let ring_info = |at: &usize| self.peers[*at].durable.ring_info.is_some();
+        if !live.iter().all(ring_info) {
             assert!(
-                live.len() * 2 <= self.peers.len() || !live.iter().any(born),
-                "seed {}: some know the ring, some do not",
+                live.len() * 2 <= self.peers.len() || !live.iter().any(ring_info),
+                "seed {}: only some hosts have joined the ring",
                 self.seed
             );
             assert!(
@@ -711,43 +730,50 @@ impl World {
             );
             return;
         }
-        if self.has_wrong_orders {
-            // One side after the other joins those that count.
+        if self.removed_live_host {
+            // Allow time for each losing side to join the winning epoch.
             self.run(Duration::from_secs(120));
             self.assert_one_owner();
-            self.assert_doubles_are_told();
+            self.assert_duplicates_are_reported();
             self.assert_new_addresses_are_free();
         }
         for &at in &live {
             let state = &self.peers[at].durable;
             assert_eq!(state.agreed, None, "seed {}: host{at} is stuck", self.seed);
-            assert_eq!(state.gifts, [], "seed {}: host{at} still gives", self.seed);
+            assert_eq!(state.transfers, [], "seed {}: host{at}", self.seed);
         }
         self.assert_one_owner();
-        // A dead host may have died before anybody wrote down that it was one of them.
+        // A host may have died before any other peer persisted its membership.
         let known = |dead: &Peer| {
-            let (peer, incarnation) = (dead.id, dead.durable.incarnation);
-            let life = Life { peer, incarnation };
+            let (peer, generation) = (dead.id, dead.durable.generation);
+            let incarnation = Incarnation { peer, generation };
             live.iter()
-                .any(|at| self.peers[*at].durable.removed.contains(&life))
+                .any(|at| self.peers[*at].durable.removed.contains(&incarnation))
         };
         if self.peers.iter().filter(|peer| peer.dead).all(known) {
-            let owned = live.iter().map(|at| &self.peers[*at].durable);
-            let owned = owned.map(|state| state.owned(&range()).len());
-            self.lost = 32 - owned.sum::<u128>();
+            let owned: u128 = live
+                .iter()
+                .map(|at| self.peers[*at].durable.owned(&range()).len())
+                .sum();
+            self.lost = 32 - owned;
         }
-        // Founders who died before they told anybody that they were: without most of the slots
-        // the others must take themselves for cut off.
-        let born = live
+        // If founders died before publishing their slots, the survivors may lack a majority and
+        // must fence themselves.
+        let ring_info = live
             .iter()
-            .filter_map(|at| self.peers[*at].durable.born.as_ref());
-        let heard: BTreeSet<u16> = born.clone().flat_map(|born| born.slots.clone()).collect();
+            .filter_map(|at| self.peers[*at].durable.ring_info.as_ref());
+        let heard: BTreeSet<u16> = ring_info
+            .clone()
+            .flat_map(|ring_info| ring_info.slots.clone())
+            .collect();
         let dead = self.peers.iter().any(|peer| peer.dead);
-        let total = born.map(|born| usize::from(born.total)).max();
+        let total = ring_info
+            .map(|ring_info| usize::from(ring_info.total))
+            .max();
         if dead && heard.len() * 2 <= total.unwrap_or_default() {
             return;
         }
-        // Every host empties one of its containers' places, so that something is left.
+        // Release some addresses on every host, so that the range is not exhausted.
         for &at in &live {
             self.release(at);
             self.release(at);
@@ -768,7 +794,7 @@ impl World {
         assert_eq!(
             self.granted - before,
             live.len() as u32,
-            "seed {}: somebody gets no address of a ring that has some: {:?}",
+            "seed {}: allocation failed although the ring has free addresses: {:?}",
             self.seed,
             self.refusals
         );
@@ -778,15 +804,15 @@ impl World {
 fn schedule(seed: u64, is_traced: bool) -> World {
     let mut world = World::new(seed);
     world.is_traced = is_traced;
-    world.operators_err = seed.is_multiple_of(4);
+    world.removes_live_hosts = seed.is_multiple_of(4);
     let calm = world.rng.random_range(0..3) > 0;
     if calm {
-        world.hostile = false;
+        world.faults_enabled = false;
         world.run(Duration::from_secs(4));
-        world.hostile = true;
+        world.faults_enabled = true;
     }
     for _ in 0..world.rng.random_range(20..120) {
-        world.disturb();
+        world.random_step();
         let most = if world.chance(20) { 40_000 } else { 300 };
         let pause = MILLISECOND * world.rng.random_range(1..most);
         world.run(pause);
@@ -796,7 +822,7 @@ fn schedule(seed: u64, is_traced: bool) -> World {
 }
 
 #[test]
-fn no_schedule_gives_an_address_to_two() {
+fn no_schedule_allocates_an_address_twice() {
     let number = |name| std::env::var(name).ok().and_then(|n| n.parse::<u64>().ok());
     if let Some(seed) = number("IPAM_SIM_SEED") {
         schedule(seed, true);
@@ -813,7 +839,7 @@ fn no_schedule_gives_an_address_to_two() {
             }
             let result = std::panic::catch_unwind(|| schedule(seed, false));
             let Ok(world) = result else {
-                panic!("run it again with IPAM_SIM_SEED={seed}");
+                panic!("replay with IPAM_SIM_SEED={seed}");
             };
             sums[0] += u64::from(world.granted);
             sums[1] += u64::from(world.refused);
@@ -826,21 +852,22 @@ fn no_schedule_gives_an_address_to_two() {
         let sums = threads.into_iter().map(|thread| thread.join().unwrap());
         sums.fold([0; 3], |all, one| [0, 1, 2].map(|n| all[n] + one[n]))
     });
-    println!("{granted} addresses granted, {refused} refused; something lost in {losses}");
+    println!("{granted} addresses allocated, {refused} refused; ranges lost in {losses} schedules");
     assert!(granted > refused);
-    // What a dead peer had got last is lost when all who heard of it crash before they write it down.
+    // A dead peer's most recently acquired ranges are lost if every peer that knew of them crashes
+    // before persisting that.
     assert!(
         losses * 500 <= schedules,
-        "space is lost in {losses} schedules"
+        "ranges were lost in {losses} schedules"
     );
 }
 
-/// Hosts that work, with addresses in use.
+/// Returns a healthy cluster with some addresses in use.
 fn settled(seed: u64) -> World {
     let mut world = World::new(seed);
-    world.hostile = false;
+    world.faults_enabled = false;
     for at in 0..world.peers.len() {
-        if world.peers[at].core.is_none() {
+        if world.peers[at].allocator.is_none() {
             world.start(at);
         }
     }
@@ -854,22 +881,21 @@ fn settled(seed: u64) -> World {
     world
 }
 
-/// The disk of a host that is down is lost, not its containers: it will ask for the addresses
-/// they use.
-fn lose_disk(world: &mut World, lost: usize, incarnation: u64) {
-    world.peers[lost].durable = State::new(world.peers[lost].id, range(), incarnation);
-    let none = Life {
+/// Wipes the state of a stopped host. Its containers survive, so it will claim their addresses.
+fn lose_disk(world: &mut World, lost: usize, generation: u64) {
+    world.peers[lost].durable = State::new(world.peers[lost].id, range(), generation);
+    let none = Incarnation {
         peer: world.peers[lost].id,
-        incarnation: 0,
+        generation: 0,
     };
-    for (peer, life, _) in world.holders.values_mut().flatten() {
+    for (peer, incarnation, _) in world.holders.values_mut().flatten() {
         if *peer == lost {
-            *life = none;
+            *incarnation = none;
         }
     }
 }
 
-/// Restarts all hosts but one at the same time, so that nobody remembers any records.
+/// Stops all hosts at once, so that all mesh records are lost, and restarts all except `lost`.
 fn restart_all_but(world: &mut World, lost: usize) {
     for at in world.live() {
         world.crash(at);
@@ -879,7 +905,7 @@ fn restart_all_but(world: &mut World, lost: usize) {
     }
 }
 
-fn live_on(world: &mut World, seconds: usize) {
+fn run_workload(world: &mut World, seconds: usize) {
     for _ in 0..seconds {
         let at = world.rng.random_range(0..world.peers.len());
         world.allocate(at);
@@ -888,7 +914,7 @@ fn live_on(world: &mut World, seconds: usize) {
     }
 }
 
-fn live_on_without(world: &mut World, off: usize, seconds: u64) {
+fn run_workload_without(world: &mut World, off: usize, seconds: u64) {
     for second in 0..seconds {
         let at = world.rng.random_range(0..world.peers.len());
         if second % 10 == 0 && at != off {
@@ -912,14 +938,14 @@ fn assert_nothing_is_lost(world: &World, lost: usize) {
         .peers
         .iter()
         .map(|peer| peer.durable.owned(&range()).len());
-    assert_eq!(owned.sum::<u128>(), 32, "seed {seed}: space was lost");
+    assert_eq!(owned.sum::<u128>(), 32, "seed {seed}: ranges were lost");
     for address in world.peers[lost].containers.values() {
         let holders = &world.holders[address];
         assert_eq!(holders.len(), 1, "seed {seed}: {address} {holders:?}");
     }
 }
 
-/// The host begins anew, and what it had owned is not lost to the others.
+/// The host starts a new incarnation, and the ranges of the old one are recovered.
 #[test]
 fn a_host_that_lost_its_disk_keeps_its_containers_addresses() {
     for seed in 0..200 {
@@ -931,7 +957,7 @@ fn a_host_that_lost_its_disk_keeps_its_containers_addresses() {
             world.run(Duration::from_millis(100));
         }
         world.crash(lost);
-        // The others have a while to write down what it had, or none.
+        // In some runs, the other hosts have no time to persist its ring state.
         if seed % 3 < 2 {
             world.run(Duration::from_secs(2));
         }
@@ -940,25 +966,25 @@ fn a_host_that_lost_its_disk_keeps_its_containers_addresses() {
             restart_all_but(&mut world, lost);
         }
         world.start(lost);
-        live_on(&mut world, 60);
+        run_workload(&mut world, 60);
         assert_nothing_is_lost(&world, lost);
     }
 }
 
-/// The host's clock goes on as if it had been off for a moment, while the others took its space over.
+/// The host's clock suggests a short downtime, but its ranges were taken over in the meantime.
 #[test]
-fn a_host_without_a_battery_gives_nothing_twice_after_a_power_cut() {
+fn host_without_rtc_allocates_no_duplicates_after_an_outage() {
     for seed in 0..30 {
         let mut world = settled(seed);
         let off = world.rng.random_range(0..world.peers.len());
         world.crash(off);
-        live_on_without(&mut world, off, 2 * TAKEOVER_AFTER.as_secs());
-        // Its network is not there yet.
+        run_workload_without(&mut world, off, 2 * TAKEOVER_AFTER.as_secs());
+        // The host boots before its network is up.
         world.peers[off].group = 1;
         world.peers[off].has_battery = false;
         world.reboot(off);
         world.start(off);
-        live_on(&mut world, 20);
+        run_workload(&mut world, 20);
         world.peers[off].group = 0;
         world.reconnect();
         world.run(Duration::from_secs(20));
@@ -971,9 +997,9 @@ fn a_host_without_a_battery_gives_nothing_twice_after_a_power_cut() {
     }
 }
 
-/// As soon as all others know what it has, they may be restarted.
+/// The other hosts must be able to restart as soon as they have learned of the takeover.
 #[test]
-fn what_was_taken_over_is_not_lost_with_the_takers_disk() {
+fn takeover_survives_loss_of_the_takers_disk() {
     for seed in 0..100 {
         let mut world = settled(seed);
         let dead = world.rng.random_range(0..world.peers.len());
@@ -983,8 +1009,8 @@ fn what_was_taken_over_is_not_lost_with_the_takers_disk() {
         let taker = |world: &World| {
             let takes = |at: &usize| !world.peers[*at].durable.announced.is_empty();
             let taker = world.live().into_iter().find(takes)?;
-            let life = world.peers[taker].durable.announced.first()?;
-            let known = |peer: &Peer| peer.durable.removed.contains(life);
+            let incarnation = world.peers[taker].durable.announced.first()?;
+            let known = |peer: &Peer| peer.durable.removed.contains(incarnation);
             world.peers.iter().all(known).then_some(taker)
         };
         let mut waits = 0..10_000;
@@ -992,14 +1018,14 @@ fn what_was_taken_over_is_not_lost_with_the_takers_disk() {
             if let Some(taker) = taker(&world) {
                 break taker;
             }
-            assert!(waits.next().is_some(), "seed {seed}: nobody took over");
+            assert!(waits.next().is_some(), "seed {seed}: no takeover");
             world.run(MILLISECOND);
         };
         world.crash(lost);
         lose_disk(&mut world, lost, 2_000_000);
         restart_all_but(&mut world, lost);
         world.start(lost);
-        live_on(&mut world, 60);
+        run_workload(&mut world, 60);
         assert_nothing_is_lost(&world, lost);
     }
 }

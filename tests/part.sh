@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Runs one part of the tests and says how long it took; PARTS names a file that gets the same line.
+# Runs one test stage and prints its result and duration, also appending them to the file $PARTS.
 set -uo pipefail
 
 name=${1:?usage: part.sh NAME CMD...}

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Takes the place of rustdoc in `cargo test --doc`, and writes the documentation of the code to target/doc. `cargo doc`
-# would check all dependencies anew; here they are those that the tests were built with.
+# Replaces rustdoc in `cargo test --doc` and writes the API documentation to target/doc. Unlike
+# `cargo doc`, this reuses the dependencies that were built for the tests.
 set -euo pipefail
 
 arguments=()

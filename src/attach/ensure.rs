@@ -1,4 +1,4 @@
-//! The endpoint and the interface of one attachment.
+//! Creates, repairs and removes the endpoint and interface of a single attachment.
 
 use std::collections::BTreeSet;
 
@@ -14,8 +14,9 @@ use crate::task::blocking;
 use crate::types::{EndpointId, Mac};
 
 impl Shared {
-    /// Makes the interface of an attachment what it should be. Returns whether anything was missing. An interface that
-    /// cannot be put in order is replaced if `may_replace`.
+    /// Creates or repairs an attachment's interface. Returns whether anything was missing.
+    ///
+    /// An interface that cannot be repaired is recreated only if `may_replace` is set.
     pub(super) async fn ensure(
         &self,
         attachment: &mut Attachment,
@@ -24,14 +25,14 @@ impl Shared {
     ) -> Result<bool, ControlError> {
         let namespace = self.namespace(attachment)?;
         if attachment.attached {
-            // Without an answer of the kernel everything may be in order.
+            // The ports could not be listed, so there is no evidence of a problem.
             let Some(has_port) = has_port else {
                 return Ok(false);
             };
             if has_port {
                 let (inside, known) = (namespace.clone(), attachment.clone());
                 match blocking(move || interface::bring_up(&inside, &known)).await {
-                    // Somebody inside may use it by another name, or elsewhere: it is not taken away.
+                    // The container may have renamed or moved the interface and still be using it.
                     Err(error) if !may_replace => {
                         return Err(refused(format!(
                             "interface {}: {error}; if it was renamed or moved, repeat `weave attach`",
@@ -55,30 +56,30 @@ impl Shared {
 
     /// Removes an endpoint and waits until its interface is gone.
     pub(super) async fn remove_endpoint(&self, endpoint: EndpointId) {
-        let (networks, port) = (&self.parts.networks, port_name(&endpoint));
+        let (networks, port) = (&self.deps.networks, port_name(&endpoint));
         networks.leave(endpoint.clone()).await;
         networks.delete_endpoint(endpoint).await;
-        // The networks remove the port a little later. Whoever detaches a container expects its interface to be gone
-        // when the command ends. If this fails, the networks try again.
-        let _ = self.parts.datapath.apply(DesiredState::NoPort(port)).await;
+        // The network subsystem removes the port asynchronously, but the interface must be gone
+        // when `weave detach` returns. If this fails, the network subsystem retries.
+        let _ = self.deps.datapath.apply(DesiredState::NoPort(port)).await;
     }
 
-    /// Removes the networks of attachments that are gone, where no other is left.
+    /// Deletes the networks of the attachments in `gone` that no attachment in `left` uses.
     pub(super) async fn drop_networks(&self, gone: &[Attachment], left: &[Attachment]) {
         for network in gone.iter().map(Attachment::network) {
             if !left.iter().any(|a| a.attached && a.network() == network) {
-                self.parts.networks.delete(network).await;
+                self.deps.networks.delete(network).await;
             }
         }
     }
 
-    /// The bridge ports that exist; `None` where the kernel cannot be asked.
+    /// Returns the existing bridge ports, or `None` if they cannot be listed.
     pub(super) async fn ports(&self) -> Option<BTreeSet<String>> {
-        let inventory = self.parts.datapath.inventory().await.ok()?;
+        let inventory = self.deps.datapath.inventory().await.ok()?;
         Some(inventory.ports)
     }
 
-    /// The network namespace of an attachment's interface.
+    /// Opens the network namespace of an attachment's interface.
     fn namespace(&self, attachment: &Attachment) -> Result<NetNs, ControlError> {
         let Some(sandbox) = &attachment.sandbox else {
             return NetNs::current().map_err(refused);
@@ -91,13 +92,13 @@ impl Shared {
         })
     }
 
-    /// Makes the endpoint of an attachment, and its interface in this namespace.
+    /// Creates an attachment's endpoint and moves its interface into `namespace`.
     async fn plug(
         &self,
         attachment: &mut Attachment,
         namespace: NetNs,
     ) -> Result<(), ControlError> {
-        let networks = &self.parts.networks;
+        let networks = &self.deps.networks;
         let (network, endpoint) = (attachment.network(), attachment.endpoint());
         let definition = NetworkSpec {
             id: network.clone(),
@@ -133,9 +134,9 @@ impl Shared {
                 routes: joined.connected_routes,
                 ..attachment.clone()
             };
-            let settled =
-                blocking(move || interface::settle(&joined.interface, &namespace, plugged)).await;
-            settled.map_err(|error| refused(format!("cannot set the interface up: {error}")))
+            let installed =
+                blocking(move || interface::install(&joined.interface, &namespace, plugged)).await;
+            installed.map_err(|error| refused(format!("cannot configure the interface: {error}")))
         };
         match plugged.await {
             Ok(plugged) => {

@@ -1,5 +1,4 @@
-//! The translation of addresses where this host stands between a segment and the world, in a table
-//! of our own.
+//! Source NAT between exposed subnets and other networks, in a dedicated nftables table.
 
 use std::collections::BTreeSet;
 use std::net::Ipv4Addr;
@@ -13,7 +12,7 @@ use crate::linux::nftables::{
 
 const CHAIN: &str = "postrouting";
 
-/// Where addresses are in the header of IPv4 (RFC 791, section 3.1).
+/// Location of the addresses in the IPv4 header (RFC 791, section 3.1).
 const SOURCE: Expr = Expr::NetworkHeader {
     offset: 12,
     length: 4,
@@ -23,8 +22,8 @@ const DESTINATION: Expr = Expr::NetworkHeader {
     length: 4,
 };
 
-/// Gives packets between these subnets and other networks this host's address as their source. Packets within one
-/// subnet, and multicast, are left alone.
+/// Masquerades traffic between `subnets` and other networks, in both directions. Multicast and
+/// traffic within a subnet are exempt.
 pub(super) fn masquerade(subnets: &BTreeSet<IpNet>) -> Result<(), NftError> {
     let ipv4: Vec<Ipv4Net> = subnets
         .iter()
@@ -41,9 +40,9 @@ pub(super) fn masquerade(subnets: &BTreeSet<IpNet>) -> Result<(), NftError> {
         rules.begin(Family::Ipv4);
         fill(&mut rules.batch, &ipv4);
     }
-    // Who repeats `weave expose` may do so because the rules are gone from the table.
+    // Always replace the table: the user may be repeating `weave expose` to restore deleted rules.
     match firewall::replace(rules) {
-        // Without subnets there is nothing to miss.
+        // Without subnets, nftables support is not needed.
         Err(error) if ipv4.is_empty() && error.is_unsupported() => Ok(()),
         result => result,
     }
@@ -93,7 +92,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn subnets_are_masqueraded_towards_the_world_and_back() {
+    fn subnets_are_masqueraded_in_both_directions() {
         if !nix::unistd::geteuid().is_root() {
             return;
         }

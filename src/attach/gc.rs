@@ -13,7 +13,7 @@ use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::record::{Attachment, is_of_attachments};
+use super::record::{Attachment, is_attachment_network};
 use super::{Attachments, Shared};
 use crate::datapath::host_name;
 use crate::ipam::IpamError;
@@ -72,7 +72,7 @@ impl Attachments {
             drop(exclusive);
             if is_periodic {
                 // Docker may have been unavailable when a container's removal was noticed.
-                shared.drop_removed().await;
+                shared.release_removed_containers().await;
                 next_periodic = Instant::now() + INTERVAL;
             }
         }
@@ -83,8 +83,8 @@ impl Shared {
     /// Removes the endpoints and networks that belong to no attachment.
     async fn remove_orphaned_endpoints(&self) {
         let all = self.all.lock().await;
-        let mut networks = self.parts.networks.endpoints_by_network();
-        networks.retain(|network, _| is_of_attachments(network));
+        let mut networks = self.deps.networks.endpoints_by_network();
+        networks.retain(|network, _| is_attachment_network(network));
         if networks.is_empty() {
             return;
         }
@@ -101,14 +101,14 @@ impl Shared {
                 }
             }
             if !attached().any(|attachment| attachment.network() == network) {
-                self.parts.networks.delete(network).await;
+                self.deps.networks.delete(network).await;
             }
         }
     }
 
     /// Releases the addresses that commands have allocated and no attachment has.
     async fn release_orphaned_addresses(&self) -> Result<(), IpamError> {
-        let ipam = &self.parts.ipam;
+        let ipam = &self.deps.ipam;
         let all = self.saved.borrow().clone();
         let intents = self.intents.entries.borrow().clone();
         for (holder, scope) in &intents {
@@ -120,7 +120,7 @@ impl Shared {
             }
         }
         // The intents are needed until both the attachments and the allocator are on disk.
-        if !intents.is_empty() && !self.unfinished.load(Ordering::Relaxed) {
+        if !intents.is_empty() && !self.needs_commit.load(Ordering::Relaxed) {
             ipam.flush().await?;
             self.intents.clear();
         }
@@ -129,7 +129,7 @@ impl Shared {
 
     /// Claims the addresses of attachments that the allocator has lost or released.
     async fn claim_missing_addresses(&self) {
-        let ipam = &self.parts.ipam;
+        let ipam = &self.deps.ipam;
         let all = self.saved.borrow().clone();
         let missing = all.iter().filter(|attachment| {
             let held = ipam.lookup(&attachment.holder);
@@ -146,10 +146,10 @@ impl Shared {
         let scope = match spec {
             AddressSpec::Exact(address) => address.addr().into(),
             AddressSpec::Subnet(subnet) => *subnet,
-            AddressSpec::Default => self.parts.default_subnet,
+            AddressSpec::Default => self.deps.default_subnet,
         };
         // If the holder has a matching address, the allocator returns it and nothing can leak.
-        let held = self.parts.ipam.lookup(holder).unwrap_or_default();
+        let held = self.deps.ipam.lookup(holder).unwrap_or_default();
         if !held.iter().any(|address| scope.contains(&address.addr())) {
             self.intents.add(holder, scope);
         }

@@ -1,4 +1,4 @@
-//! The interfaces of attachments: in containers' network namespaces, and on this host.
+//! Configures the interfaces of attachments, in containers and on the host.
 
 use std::collections::BTreeSet;
 
@@ -11,16 +11,16 @@ use crate::linux::netlink::{Netlink, NetlinkError};
 use crate::linux::netns::NetNs;
 use crate::linux::sysctl;
 
-/// What the first interface of a container is called, as with Weave Net; Docker numbers its own
-/// from `ethwe0` on.
-const IN_CONTAINER: &str = "ethwe";
+/// Name of a container's first attached interface, as in Weave Net. It cannot collide with Docker's
+/// names, which are numbered from `ethwe0`.
+const CONTAINER_INTERFACE: &str = "ethwe";
 
-/// What would let any container on the network give this place routes and addresses, of IPv6 (Linux,
-/// Documentation/networking/ip-sysctl.rst).
-const ROUTERS_SETTINGS: [&str; 3] = ["accept_ra", "autoconf", "accept_redirects"];
+/// IPv6 sysctls that would let any container on the network inject routes and addresses (Linux,
+/// `Documentation/networking/ip-sysctl.rst`).
+const ROUTER_SYSCTLS: [&str; 3] = ["accept_ra", "autoconf", "accept_redirects"];
 
-/// Moves a device from this host's namespace to that of an attachment, and makes it the attachment's interface.
-pub(super) fn settle(
+/// Moves `device` from the host into `namespace`, then renames and configures it.
+pub(super) fn install(
     device: &str,
     namespace: &NetNs,
     mut attachment: Attachment,
@@ -28,9 +28,10 @@ pub(super) fn settle(
     let mut here = Netlink::open(&NetNs::current()?)?;
     let mut there = Netlink::open(namespace)?;
     let taken: BTreeSet<String> = there.links(None)?.into_iter().map(|l| l.name).gather();
-    let wanted = match attachment.is_of_host() {
-        true => EXPOSED_INTERFACE,
-        false => IN_CONTAINER,
+    let wanted = if attachment.is_host() {
+        EXPOSED_INTERFACE
+    } else {
+        CONTAINER_INTERFACE
     };
     attachment.interface = free_name(wanted, &taken);
     here.move_link(device, namespace, &attachment.interface)?;
@@ -38,14 +39,15 @@ pub(super) fn settle(
     Ok(attachment)
 }
 
-/// Gives an attachment's interface what it needs, as far as it is missing; returns whether anything was. No router on the
-/// network is believed, from before the interface is up.
+/// Brings an interface up with its address and routes. Returns whether anything was missing.
+///
+/// Router advertisements and redirects are disabled before the interface comes up.
 pub(super) fn bring_up(namespace: &NetNs, attachment: &Attachment) -> Result<bool, NetlinkError> {
     let (interface, address) = (&attachment.interface, attachment.address);
-    let settings = ROUTERS_SETTINGS.map(|name| format!("net/ipv6/conf/{interface}/{name}"));
+    let settings = ROUTER_SYSCTLS.map(|name| format!("net/ipv6/conf/{interface}/{name}"));
     sysctl::set(namespace, &settings, "0")?;
     let mut routes = attachment.routes.clone();
-    // The kernel makes this route with the address, but not again when it alone is removed.
+    // The kernel adds the subnet route along with the address, but does not restore it if deleted.
     routes.extend(Some(address.trunc()).filter(|net| matches!(net, IpNet::V4(_))));
     Netlink::open(namespace)?.bring_up(interface, address, &routes)
 }
@@ -70,35 +72,35 @@ mod tests {
     use crate::linux::netns::tests::in_namespace;
 
     #[test]
-    fn nothing_on_the_network_changes_the_routes_of_a_place() {
+    fn router_advertisements_and_redirects_are_disabled() {
         in_namespace(|| {
-            let place = NetNs::anonymous().unwrap();
-            let words = "link add made type veth peer name port".split(' ');
-            assert!(Command::new("ip").args(words).status().unwrap().success());
+            let namespace = NetNs::anonymous().unwrap();
+            let args = "link add made type veth peer name port".split(' ');
+            assert!(Command::new("ip").args(args).status().unwrap().success());
             let attachment = Attachment {
                 address: "10.9.1.2/16".parse().unwrap(),
                 ..Attachment::default()
             };
-            let attachment = settle("made", &place, attachment).unwrap();
+            let attachment = install("made", &namespace, attachment).unwrap();
             let name = &attachment.interface;
             let read = |setting: &str| {
                 let path = format!("/proc/sys/net/ipv6/conf/{name}/{setting}");
-                place.run(|| fs::read_to_string(path)).unwrap().unwrap()
+                namespace.run(|| fs::read_to_string(path)).unwrap().unwrap()
             };
-            assert_eq!(ROUTERS_SETTINGS.map(read), ["0\n"; 3]);
-            // Interfaces of before an upgrade, and those that somebody has changed, as well.
-            let all = ROUTERS_SETTINGS.map(|setting| format!("net/ipv6/conf/{name}/{setting}"));
-            sysctl::set(&place, &all, "1").unwrap();
-            assert!(!bring_up(&place, &attachment).unwrap());
-            assert_eq!(ROUTERS_SETTINGS.map(read), ["0\n"; 3]);
+            assert_eq!(ROUTER_SYSCTLS.map(read), ["0\n"; 3]);
+            // They are also reset on existing interfaces, after an upgrade or a manual change.
+            let all = ROUTER_SYSCTLS.map(|setting| format!("net/ipv6/conf/{name}/{setting}"));
+            sysctl::set(&namespace, &all, "1").unwrap();
+            assert!(!bring_up(&namespace, &attachment).unwrap());
+            assert_eq!(ROUTER_SYSCTLS.map(read), ["0\n"; 3]);
         });
     }
 
     #[test]
-    fn interfaces_have_names_that_neither_docker_nor_another_has() {
+    fn interface_names_are_unique() {
         let mut taken = BTreeSet::new();
         for expected in ["ethwe", "ethwe-2", "ethwe-3"] {
-            let name = free_name(IN_CONTAINER, &taken);
+            let name = free_name(CONTAINER_INTERFACE, &taken);
             assert_eq!(name, expected);
             taken.insert(name);
         }

@@ -1,16 +1,17 @@
-//! What operators attach beside Docker: containers, and this host.
+//! Attaches containers and the host to networks outside Docker: `weave attach` and `weave expose`.
 //!
-//! Each address is an endpoint like Docker's own, on the segment of its subnet, and so on that of
-//! any network with this subnet. The container's end of its veth pair is moved by us in place of
-//! Docker. It goes with the container's namespace; then so does the endpoint. The container keeps
-//! its address until it is removed, so that it can be attached again as it was.
+//! Each attached address is an ordinary endpoint on the segment of its subnet, which it shares with
+//! any Docker network that has the same subnet. The daemon, rather than Docker, moves the veth into
+//! the container. When the container's namespace is destroyed, the veth disappears and the endpoint
+//! is removed. The address stays allocated until the container is removed, so that the container
+//! gets the same address when it is attached again.
 
 mod ensure;
 pub(crate) mod expose;
 mod gc;
-mod given_away;
 mod interface;
-mod keeper;
+mod pool_conflict;
+mod reconciler;
 mod record;
 mod runtime;
 mod wrong_subnet;
@@ -24,7 +25,7 @@ use ipnet::IpNet;
 use tokio::sync::{Mutex, RwLock, watch};
 
 use self::gc::Intents;
-pub(super) use self::record::is_of_attachments;
+pub(super) use self::record::is_attachment_network;
 use self::record::{Attachment, HOST, Naming, attached_endpoints, holder};
 use crate::config::Paths;
 use crate::control::report::AttachmentReport;
@@ -39,14 +40,14 @@ use crate::store::Store;
 use crate::task::{self, blocking};
 use crate::types::NetworkId;
 
-/// The name of the document.
+/// Name of the stored document that lists the attachments.
 const DOCUMENT: &str = "attachments";
 
-/// What warnings are about: what an earlier start of the daemon left, and what is tried again.
-const UNREAD: &str = "stored attachments";
-const UNFINISHED: &str = "unfinished attachments";
+/// Warning topics for failures to load the attachments and to commit them.
+const LOAD_TOPIC: &str = "stored attachments";
+const COMMIT_TOPIC: &str = "unfinished attachments";
 
-/// The attachments; cloning gives another handle.
+/// Manages all attachments on this host. Clones share the same state.
 #[derive(Debug, Clone)]
 pub(super) struct Attachments {
     shared: Arc<Shared>,
@@ -54,15 +55,15 @@ pub(super) struct Attachments {
 
 #[derive(Debug)]
 struct Shared {
-    parts: Parts,
+    deps: Dependencies,
     run_dir: PathBuf,
-    /// Held while devices or addresses change hands.
+    /// Locked while interfaces or addresses are being changed.
     all: Mutex<Vec<Attachment>>,
-    /// The attachments as they were stored last, for readers that must not wait for the lock.
+    /// The last saved attachments, for readers that must not wait for the lock.
     saved: watch::Sender<Vec<Attachment>>,
     endpoints: watch::Sender<AttachedEndpoints>,
-    /// Whether [`Shared::take_note`] has to be tried again.
-    unfinished: AtomicBool,
+    /// Whether [`Shared::commit`] failed and must be retried.
+    needs_commit: AtomicBool,
     /// Held for reading by each command and for writing by the garbage collector, which must not
     /// mistake a command in progress for an interrupted one.
     commands: RwLock<()>,
@@ -71,9 +72,9 @@ struct Shared {
     is_incomplete: bool,
 }
 
-/// The other parts of the daemon that attachments work with.
+/// The subsystems and settings that attachments depend on.
 #[derive(Debug)]
-pub(super) struct Parts {
+pub(super) struct Dependencies {
     pub(super) engine: Engine,
     pub(super) ipam: Ipam,
     pub(super) networks: Networks,
@@ -84,48 +85,47 @@ pub(super) struct Parts {
 }
 
 impl Attachments {
-    /// Loads the attachments that an earlier start of the daemon stored.
-    pub(super) fn load(parts: Parts, paths: &Paths) -> Self {
-        let stored = parts.store.load(DOCUMENT);
+    /// Loads the attachments stored by a previous run of the daemon.
+    pub(super) fn load(deps: Dependencies, paths: &Paths) -> Self {
+        let stored = deps.store.load(DOCUMENT);
         let is_incomplete = stored.is_err();
         let all: Vec<Attachment> = match stored {
             Ok(all) => all.unwrap_or_default(),
             Err(error) => {
                 let remedy = "remove the file and repeat `weave attach` and `weave expose`";
-                parts
-                    .warnings
-                    .set(UNREAD, Warning::new(error.to_string(), remedy));
+                deps.warnings
+                    .set(LOAD_TOPIC, Warning::new(error.to_string(), remedy));
                 Vec::new()
             }
         };
         let shared = Shared {
             commands: RwLock::new(()),
-            intents: Intents::load(parts.store.clone()),
+            intents: Intents::load(deps.store.clone()),
             is_incomplete,
-            parts,
+            deps,
             run_dir: paths.run(),
             endpoints: watch::channel(attached_endpoints(&all)).0,
             saved: watch::channel(all.clone()).0,
             all: Mutex::new(all),
-            unfinished: AtomicBool::new(false),
+            needs_commit: AtomicBool::new(false),
         };
         Self {
             shared: Arc::new(shared),
         }
     }
 
-    /// What is attached, by endpoint, now and whenever that changes.
+    /// Returns a receiver for the attached endpoints.
     pub(super) fn endpoints(&self) -> watch::Receiver<AttachedEndpoints> {
         self.shared.endpoints.subscribe()
     }
 
-    /// The containers that keep addresses.
+    /// Returns the IPAM holder names of all attachments.
     pub(super) fn holders(&self) -> BTreeSet<String> {
         let saved = self.shared.saved.borrow();
         saved.iter().map(|a| a.holder.clone()).gather()
     }
 
-    /// The current attachments, for status.
+    /// Returns the active attachments for the status report.
     pub(super) async fn report(&self) -> Vec<AttachmentReport> {
         let ports = self.shared.ports().await;
         let saved = self.shared.saved.borrow();
@@ -136,16 +136,16 @@ impl Attachments {
             .collect()
     }
 
-    /// The interfaces by which this host is on networks of ours.
-    pub(super) fn interfaces_of_host(&self) -> BTreeSet<String> {
+    /// Returns the names of the host interfaces created by `weave expose`.
+    pub(super) fn host_interfaces(&self) -> BTreeSet<String> {
         let saved = self.shared.saved.borrow();
-        let of_host = saved.iter().filter(|a| a.is_of_host());
-        of_host.map(|a| a.interface.clone()).gather()
+        let on_host = saved.iter().filter(|a| a.is_host());
+        on_host.map(|a| a.interface.clone()).gather()
     }
 
-    /// Does what an operator asks.
+    /// Runs a command and returns the addresses that it added or removed.
     pub(super) async fn command(&self, command: AttachCommand) -> Result<Vec<IpNet>, ControlError> {
-        // What was begun is finished, also when the caller gives up.
+        // Spawn a task, so that the command completes even if the caller disconnects.
         let shared = Arc::clone(&self.shared);
         let task = task::spawn(async move {
             let _in_progress = shared.commands.read().await;
@@ -156,7 +156,7 @@ impl Attachments {
                     multicast_route,
                     without_dns,
                 } => {
-                    let asked = Attachment {
+                    let request = Attachment {
                         multicast: multicast_route,
                         naming: Naming {
                             without_dns,
@@ -164,7 +164,7 @@ impl Attachments {
                         },
                         ..Attachment::default()
                     };
-                    shared.attach(&container, asked, addresses).await
+                    shared.attach(&container, request, addresses).await
                 }
                 AttachCommand::Detach {
                     container,
@@ -175,7 +175,7 @@ impl Attachments {
                     masquerade,
                     name,
                 } => {
-                    let asked = Attachment {
+                    let request = Attachment {
                         container: HOST.to_owned(),
                         name: HOST.to_owned(),
                         masquerade,
@@ -185,9 +185,11 @@ impl Attachments {
                         },
                         ..Attachment::default()
                     };
-                    shared.add(&asked, addresses).await
+                    shared.add(&request, addresses).await
                 }
-                AttachCommand::Hide { addresses } => shared.remove_of(HOST, &addresses).await,
+                AttachCommand::Hide { addresses } => {
+                    shared.remove_addresses(HOST, &addresses).await
+                }
             }
         });
         task.await.map_err(|_| ControlError::Stopped)?
@@ -195,11 +197,11 @@ impl Attachments {
 }
 
 impl Shared {
-    /// Gives a container addresses. `asked` says how.
+    /// Attaches a container, with the options in `request`.
     async fn attach(
         &self,
         name: &str,
-        asked: Attachment,
+        request: Attachment,
         specs: Vec<AddressSpec>,
     ) -> Result<Vec<IpNet>, ControlError> {
         let container = self.container(name).await?;
@@ -215,48 +217,48 @@ impl Shared {
         let sandbox = container.network_settings.sandbox_key;
         if !container.state.running || sandbox.is_empty() {
             return Err(refused(format!(
-                "container {name} does not run: only a running one can be attached"
+                "cannot attach container {name}: it is not running"
             )));
         }
-        let asked = Attachment {
+        let request = Attachment {
             name: container.name.trim_start_matches('/').to_owned(),
             container: container.id,
             sandbox: Some(sandbox.into()),
-            ..asked
+            ..request
         };
-        self.add(&asked, specs).await
+        self.add(&request, specs).await
     }
 
     async fn detach(&self, name: &str, specs: &[AddressSpec]) -> Result<Vec<IpNet>, ControlError> {
-        let id = match self.parts.engine.container(name).await {
+        let id = match self.deps.engine.container(name).await {
             Ok(container) => container.id,
-            // One that is gone may still keep addresses.
+            // A removed container may still hold addresses.
             Err(error) if error.is_not_found() => {
                 let all = self.all.lock().await;
                 let known = |a: &&Attachment| a.name == name || a.container.starts_with(name);
                 match all.iter().find(known) {
                     Some(attachment) => attachment.container.clone(),
-                    None => return Err(refused(format!("docker knows no container {name}"))),
+                    None => return Err(refused(format!("Docker has no container named {name}"))),
                 }
             }
             Err(error) => return Err(refused(error)),
         };
-        self.remove_of(&id, specs).await
+        self.remove_addresses(&id, specs).await
     }
 
-    /// Gives a container, or this host, addresses; those that it has already are left as they are. `asked` says the rest.
+    /// Adds addresses to a container or the host, with the options in `request`. Addresses that it
+    /// already has are kept.
     async fn add(
         &self,
-        asked: &Attachment,
+        request: &Attachment,
         mut specs: Vec<AddressSpec>,
     ) -> Result<Vec<IpNet>, ControlError> {
         if specs.is_empty() {
             specs.push(AddressSpec::Default);
         }
-        // Getting an address may take until other peers answer. So it comes before the lock, and only this caller
-        // waits.
+        // Allocation may wait for other peers, so it happens before taking the lock.
         let mut wanted = Vec::new();
-        let granted = match self.claim(asked, specs, &mut wanted).await {
+        let granted = match self.claim(request, specs, &mut wanted).await {
             Ok(()) => self.plug_all(&wanted).await,
             Err(error) => Err(error),
         };
@@ -271,29 +273,30 @@ impl Shared {
         granted
     }
 
-    /// Has the allocator hold addresses. Those that it holds are in `wanted` also when another one fails.
+    /// Allocates an address for each spec and appends it to `wanted`. On error, `wanted` still
+    /// lists those allocated so far, for the caller to release.
     async fn claim(
         &self,
-        asked: &Attachment,
+        request: &Attachment,
         specs: Vec<AddressSpec>,
         wanted: &mut Vec<Attachment>,
     ) -> Result<(), ControlError> {
-        let of_docker = self.networks_of_docker().await;
+        let docker = self.docker_networks().await;
         for spec in specs {
-            self.check(&spec, of_docker.as_ref())?;
-            let holder = self.holder(&asked.container, &spec);
+            self.check(&spec, docker.as_ref())?;
+            let holder = self.holder(&request.container, &spec);
             self.prepare_allocation(&holder, &spec);
             let address = self.address(&holder, &spec).await?;
             let new = Attachment {
                 holder,
                 address,
-                ..asked.clone()
+                ..request.clone()
             };
             let is_known = self.saved.borrow().iter().any(|known| known.is_same(&new));
             wanted.push(new);
             if !is_known
-                && let Some((status, networks)) = &of_docker
-                && let Some(reason) = given_away::find(address, status, networks)
+                && let Some((status, networks)) = &docker
+                && let Some(reason) = pool_conflict::find(address, status, networks)
             {
                 return Err(refused(reason));
             }
@@ -301,7 +304,7 @@ impl Shared {
         Ok(())
     }
 
-    /// Makes the interfaces of these attachments what they should be.
+    /// Creates or repairs the interfaces of `wanted` and commits the result.
     async fn plug_all(&self, wanted: &[Attachment]) -> Result<Vec<IpNet>, ControlError> {
         let mut all = self.all.lock().await;
         let ports = self.ports().await;
@@ -330,24 +333,25 @@ impl Shared {
                 None => all.push(new),
             }
         }
-        // What was done before something failed is remembered as well.
-        self.take_note(&all).await?;
+        // Commit partial progress even after a failure.
+        self.commit(&all).await?;
         done?;
-        self.parts.warnings.clear(UNREAD);
+        self.deps.warnings.clear(LOAD_TOPIC);
         Ok(wanted.iter().map(|attachment| attachment.address).collect())
     }
 
-    /// This host's segments and Docker's networks. Without an answer, any address is accepted.
-    async fn networks_of_docker(&self) -> Option<(NetworkStatus, Vec<Network>)> {
-        let networks = self.parts.engine.all_networks().await.ok()?;
-        Some((self.parts.networks.status(), networks))
+    /// Returns this host's segments and Docker's networks. Returns `None` if Docker does not
+    /// respond, in which case addresses are not checked for conflicts.
+    async fn docker_networks(&self) -> Option<(NetworkStatus, Vec<Network>)> {
+        let networks = self.deps.engine.all_networks().await.ok()?;
+        Some((self.deps.networks.status(), networks))
     }
 
-    /// Refuses a given address that reaches nobody and looks like a mistake.
+    /// Rejects an explicit address that would be isolated and is probably a mistake.
     fn check(
         &self,
         spec: &AddressSpec,
-        of_docker: Option<&(NetworkStatus, Vec<Network>)>,
+        docker: Option<&(NetworkStatus, Vec<Network>)>,
     ) -> Result<(), ControlError> {
         let (AddressSpec::Exact(given) | AddressSpec::Subnet(given)) = spec else {
             return Ok(());
@@ -356,20 +360,20 @@ impl Shared {
         if self.saved.borrow().iter().any(is_known) {
             return Ok(());
         }
-        let Some((status, networks)) = of_docker else {
+        let Some((status, networks)) = docker else {
             return Ok(());
         };
         let name = |id: &NetworkId| {
             let network = networks.iter().find(|network| network.id == id.as_str());
             network.map(|network| network.name.clone())
         };
-        match wrong_subnet::find(spec, self.parts.default_subnet, status, name) {
+        match wrong_subnet::find(spec, self.deps.default_subnet, status, name) {
             None => Ok(()),
             Some(mistake) => Err(refused(mistake)),
         }
     }
 
-    /// The name under which the allocator has the holder of such an address.
+    /// Returns the IPAM holder name for a container's address.
     fn holder(&self, container: &str, spec: &AddressSpec) -> String {
         let saved = self.saved.borrow();
         let same =
@@ -380,16 +384,14 @@ impl Shared {
         }
     }
 
-    /// Has an allocator that has begun anew know again what somebody has, who would get another address otherwise.
-    async fn claim_again(&self, holder: &str) {
+    /// Claims the addresses that `holder` already uses. If IPAM has lost its state, it would
+    /// otherwise allocate a different one.
+    async fn reclaim(&self, holder: &str) {
         let saved = self.saved.borrow().clone();
         for known in saved.iter().filter(|a| a.attached && a.holder == holder) {
-            let claimed = self
-                .parts
-                .ipam
-                .claim(holder.to_owned(), known.address, true);
+            let claimed = self.deps.ipam.claim(holder.to_owned(), known.address, true);
             if let Err(error) = claimed.await {
-                tracing::debug!(%error, address = %known.address, "not claimed again");
+                tracing::debug!(%error, address = %known.address, "failed to reclaim an address");
             }
         }
     }
@@ -397,32 +399,32 @@ impl Shared {
     async fn address(&self, holder: &str, spec: &AddressSpec) -> Result<IpNet, ControlError> {
         let holder = holder.to_owned();
         if !matches!(spec, AddressSpec::Exact(_)) {
-            self.claim_again(&holder).await;
+            self.reclaim(&holder).await;
         }
         let granted = match spec {
             AddressSpec::Exact(address) => {
-                let claimed = self.parts.ipam.claim(holder, *address, false).await;
+                let claimed = self.deps.ipam.claim(holder, *address, false).await;
                 claimed.map(|()| *address)
             }
-            AddressSpec::Subnet(subnet) => self.parts.ipam.allocate(holder, Some(*subnet)).await,
-            AddressSpec::Default => self.parts.ipam.allocate(holder, None).await,
+            AddressSpec::Subnet(subnet) => self.deps.ipam.allocate(holder, Some(*subnet)).await,
+            AddressSpec::Default => self.deps.ipam.allocate(holder, None).await,
         };
         granted.map_err(refused)
     }
 
-    /// Takes the addresses that are meant from a container, or from this host.
-    async fn remove_of(
+    /// Removes a container's or the host's addresses that match `specs`, or all if it is empty.
+    async fn remove_addresses(
         &self,
         container: &str,
         specs: &[AddressSpec],
     ) -> Result<Vec<IpNet>, ControlError> {
         let mut all = self.all.lock().await;
-        let default = self.parts.default_subnet;
-        let meant = |a: &Attachment| {
+        let default = self.deps.default_subnet;
+        let is_selected = |a: &Attachment| {
             a.container == container
                 && (specs.is_empty() || specs.iter().any(|spec| spec.matches(a.address, default)))
         };
-        let (gone, mut left): (Vec<_>, Vec<_>) = all.drain(..).partition(meant);
+        let (gone, mut left): (Vec<_>, Vec<_>) = all.drain(..).partition(is_selected);
         for attachment in &gone {
             let scope = attachment.address.addr().into();
             self.intents.add(&attachment.holder, scope);
@@ -431,41 +433,44 @@ impl Shared {
         }
         self.drop_networks(&gone, &left).await;
         all.append(&mut left);
-        self.take_note(&all).await?;
+        self.commit(&all).await?;
         Ok(gone.into_iter().map(|a| a.address).collect())
     }
 
     async fn release(&self, attachment: &Attachment) {
         let address = attachment.address.addr();
         let released = self
-            .parts
+            .deps
             .ipam
             .release(&attachment.holder, Some(address))
             .await;
         if let Err(error) = released {
-            tracing::warn!(%error, %address, "an address was not given back");
+            tracing::warn!(%error, %address, "failed to release an address");
         }
     }
 
     async fn container(&self, name: &str) -> Result<ContainerDetail, ControlError> {
-        let found = self.parts.engine.container(name).await;
-        found.map_err(|error| match error.is_not_found() {
-            true => refused(format!("docker knows no container {name}")),
-            false => refused(error),
+        let found = self.deps.engine.container(name).await;
+        found.map_err(|error| {
+            if error.is_not_found() {
+                refused(format!("Docker has no container named {name}"))
+            } else {
+                refused(error)
+            }
         })
     }
 
-    /// Remembers what is attached, and brings the translation of addresses in line with it. What
-    /// fails is told, and tried again until it succeeds.
-    async fn take_note(&self, all: &[Attachment]) -> Result<(), ControlError> {
+    /// Saves the attachments and updates the NAT rules. A failure raises a warning, and the
+    /// reconciler retries until it succeeds.
+    async fn commit(&self, all: &[Attachment]) -> Result<(), ControlError> {
         let saved = self.save(all);
-        let done = saved.and(self.translate(all).await);
-        self.unfinished.store(done.is_err(), Ordering::Relaxed);
+        let done = saved.and(self.sync_nat(all).await);
+        self.needs_commit.store(done.is_err(), Ordering::Relaxed);
         match &done {
-            Ok(()) => self.parts.warnings.clear(UNFINISHED),
+            Ok(()) => self.deps.warnings.clear(COMMIT_TOPIC),
             Err(error) => {
-                let warning = Warning::new(error.to_string(), "it is tried again every second");
-                self.parts.warnings.set(UNFINISHED, warning);
+                let warning = Warning::new(error.to_string(), "the daemon retries every second");
+                self.deps.warnings.set(COMMIT_TOPIC, warning);
             }
         }
         done
@@ -474,37 +479,38 @@ impl Shared {
     fn save(&self, all: &[Attachment]) -> Result<(), ControlError> {
         self.endpoints.send_replace(attached_endpoints(all));
         self.saved.send_replace(all.to_vec());
-        let saved = self.parts.store.save(DOCUMENT, all);
+        let saved = self.deps.store.save(DOCUMENT, all);
         saved.map_err(|error| ControlError::Store(error.to_string()))
     }
 
-    /// Brings the translation of addresses in line with what this host has.
-    async fn translate(&self, all: &[Attachment]) -> Result<(), ControlError> {
+    /// Updates the masquerading rules to match the host's exposed addresses.
+    async fn sync_nat(&self, all: &[Attachment]) -> Result<(), ControlError> {
         let subnets = masqueraded(all);
         let translated = blocking(move || expose::masquerade(&subnets)).await;
         translated.map_err(refused)
     }
 }
 
-/// Says whose network a container of this mode has, if it has none of its own.
+/// Returns an error message if the network mode shares another network namespace.
 fn shares_network(name: &str, mode: &str) -> Option<String> {
     if mode == "host" {
-        let reason = format!("container {name} has this host's own network: use `weave expose`");
+        let reason =
+            format!("container {name} uses the host's network: use `weave expose` instead");
         return Some(reason);
     }
     let other = mode.strip_prefix("container:")?;
-    // Of an identifier the part that `docker ps` shows is enough.
+    // Shorten a full ID as `docker ps` does.
     let short = other.get(..12).filter(|_| other.len() == 64);
     let other = short.unwrap_or(other);
     Some(format!(
-        "container {name} has the network of container {other}: attach that one"
+        "container {name} shares the network of container {other}: attach that container instead"
     ))
 }
 
-/// The subnets whose addresses are translated where this host stands between them and the world.
+/// Returns the exposed subnets for which this host does source NAT.
 fn masqueraded(all: &[Attachment]) -> BTreeSet<IpNet> {
-    let of_host = all.iter().filter(|a| a.is_of_host() && a.masquerade);
-    of_host.map(|a| a.address.trunc()).gather()
+    let on_host = all.iter().filter(|a| a.is_host() && a.masquerade);
+    on_host.map(|a| a.address.trunc()).gather()
 }
 
 fn refused(reason: impl ToString) -> ControlError {
@@ -516,14 +522,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_container_without_a_network_of_its_own_is_not_attached() {
+    fn container_with_a_shared_network_namespace_is_rejected() {
         let reason = |mode: &str| shares_network("web", mode).unwrap_or_default();
         assert!(reason("host").contains("`weave expose`"));
         let id = "3f70e96fa3bd".to_owned() + &"0".repeat(52);
         for (other, called) in [("front", "front"), (&id, "3f70e96fa3bd")] {
-            let told = reason(&format!("container:{other}"));
-            let expected = format!("of container {called}: attach that one");
-            assert!(told.contains(&expected), "{told}");
+            let message = reason(&format!("container:{other}"));
+            let expected = format!("of container {called}: attach that container");
+            assert!(message.contains(&expected), "{message}");
         }
         assert_eq!([reason("none"), reason("shop")], ["", ""]);
     }

@@ -1,4 +1,4 @@
-//! What is remembered of an address that an operator gave.
+//! The persistent record of an attachment.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -16,99 +16,100 @@ use crate::gather::Gather;
 use crate::network::AddressSpec;
 use crate::types::{DnsName, EndpointId, Mac, NetworkId, SegmentId};
 
-/// The name under which the allocator has this host's own addresses.
+/// The IPAM holder name for the host's own addresses.
 pub(super) use crate::network::HOST;
 
-/// What the identifiers of attachments' networks begin with; Docker's have no hyphen.
+/// Prefix of the IDs of attachment networks. Docker's IDs never contain a hyphen.
 const PREFIX: &str = "attach-";
 
-/// An address of a container, or of this host, with its interface.
+/// An address and interface attached to a container or the host.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Attachment {
-    /// The container's identifier, or [`HOST`].
+    /// The container's ID, or [`HOST`].
     pub(super) container: String,
     pub(super) name: String,
-    /// The container's network namespace, as Docker names it.
+    /// The path of the container's network namespace, as reported by Docker.
     #[serde(default)]
     pub(super) sandbox: Option<PathBuf>,
-    /// The name under which the allocator has the holder of the address.
+    /// The IPAM holder name of the address.
     pub(super) holder: String,
     pub(super) address: IpNet,
     pub(super) masquerade: bool,
-    /// Whether multicast goes by the interface, unless another one of the container has it.
+    /// Whether to add the multicast route, unless another interface of the container has it.
     #[serde(default)]
     pub(super) multicast: bool,
     #[serde(default)]
     pub(super) naming: Naming,
-    /// Whether the interface is meant to be there. If not, only the address is kept: the container was stopped.
+    /// Whether the interface should exist. It is `false` once the container has stopped and only
+    /// the address remains allocated.
     pub(super) attached: bool,
     pub(super) interface: String,
-    /// What else is to be reached by the interface.
+    /// Additional destinations routed through the interface.
     #[serde(default)]
     pub(super) routes: Vec<IpNet>,
-    /// When the interface is looked at again.
+    /// When the reconciler next checks the interface.
     #[serde(skip)]
-    pub(super) next_look: Option<Instant>,
-    /// Why the interface is not what it should be.
+    pub(super) next_check: Option<Instant>,
+    /// The warning from the last repair, if it failed.
     #[serde(skip)]
     pub(super) failure: Option<Warning>,
 }
 
-/// The names of an address in weaveDNS.
+/// The weaveDNS settings of an address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Naming {
-    /// Whether it is left out of what the container is called.
+    /// Whether to omit the address from the container's own DNS names.
     pub(super) without_dns: bool,
-    /// Further names of the address.
+    /// Additional DNS names for the address.
     pub(super) names: BTreeSet<DnsName>,
 }
 
 impl Attachment {
-    /// Whether the address is this host's.
-    pub(super) fn is_of_host(&self) -> bool {
+    /// Returns whether the address belongs to the host.
+    pub(super) fn is_host(&self) -> bool {
         self.container == HOST
     }
 
-    /// Whether it is the same address of the same container.
+    /// Returns whether `other` has the same container and address.
     pub(super) fn is_same(&self, other: &Self) -> bool {
         (&self.container, self.address) == (&other.container, other.address)
     }
 
-    /// What was there before, as it is to be now that the same address is asked for again.
-    pub(super) fn updated(&self, asked: &Self) -> Self {
-        let mut naming = asked.naming.clone();
+    /// Returns this attachment merged with a repeated request for the same address.
+    pub(super) fn updated(&self, request: &Self) -> Self {
+        let mut naming = request.naming.clone();
         naming.names.extend(self.naming.names.iter().cloned());
         Self {
             naming,
             attached: self.attached,
             interface: self.interface.clone(),
             routes: self.routes.clone(),
-            ..asked.clone()
+            ..request.clone()
         }
     }
 
-    /// All attachments of one subnet are on one network, which Docker knows nothing of.
+    /// Returns the ID of the network shared by all attachments in this subnet. Docker does not know
+    /// this network.
     pub(super) fn network(&self) -> NetworkId {
         let subnet = self.address.trunc().to_string();
         let id = format!("{PREFIX}{}", subnet.replace(['/', ':'], "-"));
-        // A subnet has only digits and dots beside what is replaced.
-        id.parse().expect("an identifier of a network")
+        // After the replacement, only hex digits, dots and hyphens remain.
+        id.parse().expect("valid network ID")
     }
 
-    /// The endpoint's identifier, which is always the same for the same address of the same container.
+    /// Returns the endpoint's ID, which is derived from the container and the address.
     pub(super) fn endpoint(&self) -> EndpointId {
         let digest = Sha256::digest(format!("{} {}", self.container, self.address).as_bytes());
         let digits: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
-        // It has digits alone.
-        digits.parse().expect("an identifier of an endpoint")
+        digits.parse().expect("hex digits are a valid endpoint ID")
     }
 
-    /// The name of the endpoint's port at the bridge.
+    /// Returns the name of the endpoint's bridge port.
     pub(super) fn port(&self) -> String {
         port_name(&self.endpoint())
     }
 
-    /// Whether its port is among those that exist; `None` where the kernel did not tell them.
+    /// Returns whether `ports` contains this attachment's port, or `None` if the ports are unknown.
     pub(super) fn has_port(&self, ports: Option<&BTreeSet<String>>) -> Option<bool> {
         ports.map(|ports| ports.contains(&self.port()))
     }
@@ -127,7 +128,7 @@ impl Attachment {
 
     fn naming(&self) -> Attached {
         Attached {
-            container: (!self.is_of_host()).then(|| self.container.clone()),
+            container: (!self.is_host()).then(|| self.container.clone()),
             name: self.name.clone(),
             segment: SegmentId::of_subnets([self.address]),
             address: self.address.addr(),
@@ -137,15 +138,17 @@ impl Attachment {
     }
 }
 
-/// What is attached now, as far as names depend on it.
+/// Returns the DNS-related details of the active attachments, by endpoint.
 pub(super) fn attached_endpoints(all: &[Attachment]) -> AttachedEndpoints {
     let attached = all.iter().filter(|a| a.attached);
     let named = attached.map(|a| (a.endpoint(), a.naming()));
     named.gather::<BTreeMap<_, _>>()
 }
 
-/// A subnet that is asked for may be a part of the default one, and the allocator gives each name
-/// one address there: so each subnet has a name of its own.
+/// Returns the IPAM holder name for a new address.
+///
+/// IPAM allocates one address per holder in the default subnet, and a requested subnet may lie
+/// inside it. Each requested subnet therefore gets its own holder name.
 pub(super) fn holder(container: &str, spec: &AddressSpec) -> String {
     match spec {
         AddressSpec::Subnet(subnet) => format!("{container}@{subnet}"),
@@ -153,8 +156,8 @@ pub(super) fn holder(container: &str, spec: &AddressSpec) -> String {
     }
 }
 
-/// Whether a network is one of attachments, and not one of Docker's.
-pub(crate) fn is_of_attachments(network: &NetworkId) -> bool {
+/// Returns whether a network was created for attachments rather than by Docker.
+pub(crate) fn is_attachment_network(network: &NetworkId) -> bool {
     network.as_str().starts_with(PREFIX)
 }
 
@@ -163,7 +166,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn endpoints_and_networks_follow_from_the_address() {
+    fn endpoint_and_network_ids_are_deterministic() {
         let attachment = |container: &str, address: &str| Attachment {
             container: container.to_owned(),
             address: address.parse().unwrap(),
@@ -173,7 +176,7 @@ mod tests {
         let two = attachment("c1", "10.2.1.6/24");
         assert_eq!(one.network().as_str(), "attach-10.2.1.0-24");
         assert_eq!(one.network(), two.network());
-        assert!(is_of_attachments(&one.network()));
+        assert!(is_attachment_network(&one.network()));
         let v6 = attachment("c1", "fd00:1::5/64");
         assert_eq!(v6.network().as_str(), "attach-fd00-1---64");
         assert_ne!(one.endpoint(), two.endpoint());
@@ -182,7 +185,7 @@ mod tests {
     }
 
     #[test]
-    fn what_an_earlier_version_remembered_is_understood() {
+    fn record_from_an_earlier_version_is_readable() {
         let text = r#"{"container":"weave:expose","name":"weave:expose","holder":"weave:expose",
             "endpoint":"e1","network":"n1","interface":"weave","address":"10.32.0.1/12",
             "mac":"02:77:0a:20:00:01","masquerade":true,"attached":true}"#;

@@ -1,12 +1,14 @@
-//! Addresses that reach nobody, as their subnet is not quite that of the network that is meant.
+//! Detects addresses that would be isolated because their subnet does not match the intended
+//! network's.
 
 use ipnet::IpNet;
 
 use crate::network::{AddressSpec, NetworkStatus, SegmentStatus};
 use crate::types::{NetworkId, SegmentId};
 
-/// Says so where an address reaches nobody although one of Docker's networks has it. Parts of the
-/// default subnet are subnets of their own by custom, as with Weave Net.
+/// Returns an error message if `spec` lies inside a Docker network but would not be on its segment.
+///
+/// As in Weave Net, subnets of the default subnet are valid as separate subnets.
 pub(super) fn find(
     spec: &AddressSpec,
     default_subnet: IpNet,
@@ -27,20 +29,21 @@ pub(super) fn find(
         let subnet = segment.subnets.iter().find(|s| s.contains(&given.addr()))?;
         Some((*subnet, named(segment)?))
     });
-    let (meant, network) = with_address.find(|(subnet, _)| *subnet != default_subnet.trunc())?;
+    let (target, network) = with_address.find(|(subnet, _)| *subnet != default_subnet.trunc())?;
     let subnet = given.trunc();
-    if meant == subnet {
+    if target == subnet {
         return Some(format!(
-            "{subnet} is the subnet of the network {network}, which is reached only from its containers: put a container \
-             there with `docker network connect {network} CONTAINER`"
+            "subnet {subnet} belongs to network {network}, which only its own containers can \
+             reach: use `docker network connect {network} CONTAINER` instead"
         ));
     }
     let proposal = match spec {
-        AddressSpec::Subnet(_) => AddressSpec::Subnet(meant).to_string(),
-        _ => format!("{}/{}", given.addr(), meant.prefix_len()),
+        AddressSpec::Subnet(_) => AddressSpec::Subnet(target).to_string(),
+        _ => format!("{}/{}", given.addr(), target.prefix_len()),
     };
     Some(format!(
-        "no network has the subnet {subnet}, which lies within that of the network {network}: did you mean {proposal}?"
+        "no network has the subnet {subnet}, but it overlaps network {network}: did you mean \
+         {proposal}?"
     ))
 }
 
@@ -61,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn a_prefix_length_that_is_not_the_network_s_is_noticed() {
+    fn mismatched_prefix_length_is_detected() {
         let net = |text: &str| text.parse::<IpNet>().unwrap();
         let plain = |network: &str, subnet: &str| {
             segment(SegmentId::of_subnets([net(subnet)]), network, subnet)
@@ -84,10 +87,10 @@ mod tests {
             let spec = given.parse().unwrap();
             find(&spec, net("10.32.0.0/12"), &status, name)
         };
-        let said = find("10.40.9.1/24").unwrap();
+        let message = find("10.40.9.1/24").unwrap();
         assert!(
-            said.contains("of the network web: did you mean 10.40.9.1/16?"),
-            "{said}"
+            message.contains("overlaps network web: did you mean 10.40.9.1/16?"),
+            "{message}"
         );
         assert!(
             find("10.60.0.1/16")

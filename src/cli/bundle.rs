@@ -1,4 +1,5 @@
-//! What `docker plugin create` takes, made of this program: a tar archive with the manifest and the root directory.
+//! Builds the tar archive for `docker plugin create`: the manifest, and a root filesystem that
+//! contains this executable.
 
 use std::fs;
 use std::path::Path;
@@ -13,15 +14,15 @@ use crate::linux::dockerd_mounts;
 /// The plugin's manifest.
 const MANIFEST: &str = include_str!("../../config.json");
 
-/// The size of a block of a tar archive, in bytes.
+/// Tar block size, in bytes.
 const BLOCK: usize = 512;
 
-/// The archive for `POST /plugins/create`. Docker makes the directories that are mounted.
+/// Returns the request body for `POST /plugins/create`. Docker creates the mount points itself.
 pub(super) fn archive(program: &[u8]) -> Vec<u8> {
     let mut archive = Vec::with_capacity(program.len() + MANIFEST.len() + 6 * BLOCK);
     add(&mut archive, "config.json", 0o644, MANIFEST.as_bytes());
     add(&mut archive, "rootfs/weave", 0o755, program);
-    // Two empty blocks end it.
+    // Two zero blocks mark the end of the archive.
     archive.resize(archive.len() + 2 * BLOCK, 0);
     archive
 }
@@ -37,7 +38,7 @@ pub(super) fn default_variables() -> Variables {
     entries.filter_map(variable).collect()
 }
 
-/// Adds a file, owned by root (POSIX.1-1988, ustar).
+/// Appends a file owned by root, in ustar format (POSIX.1-1988).
 fn add(archive: &mut Vec<u8>, name: &str, mode: u32, content: &[u8]) {
     let mut header = [0; BLOCK];
     let fields = [
@@ -47,7 +48,7 @@ fn add(archive: &mut Vec<u8>, name: &str, mode: u32, content: &[u8]) {
         (116, b"0000000\0".to_vec()),
         (124, format!("{:011o}\0", content.len()).into_bytes()),
         (136, format!("{:011o}\0", 0).into_bytes()),
-        // The sum of the header is made with blanks in its place.
+        // The checksum is computed with its own field filled with spaces.
         (148, b"        ".to_vec()),
         (156, b"0".to_vec()),
         (257, b"ustar\x0000".to_vec()),
@@ -62,18 +63,17 @@ fn add(archive: &mut Vec<u8>, name: &str, mode: u32, content: &[u8]) {
     archive.resize(archive.len().next_multiple_of(BLOCK), 0);
 }
 
-/// Whether the plugin has this program.
-pub(super) async fn is_in(
+/// Returns whether the plugin's executable is identical to `program`.
+pub(super) async fn has_program(
     plugin: &Plugin,
     program: &[u8],
     engine: &Engine,
     paths: &Paths,
 ) -> Result<bool, EngineError> {
     let data_root = engine.info().await?.docker_root_dir;
-    let plugins =
-        dockerd_mounts::resolve(&paths.of_operator(Path::new(&data_root))).join("plugins");
-    let there = fs::read(plugins.join(&plugin.id).join("rootfs/weave"));
-    Ok(there.is_ok_and(|there| there == program))
+    let plugins = dockerd_mounts::resolve(&paths.resolve(Path::new(&data_root))).join("plugins");
+    let installed = fs::read(plugins.join(&plugin.id).join("rootfs/weave"));
+    Ok(installed.is_ok_and(|installed| installed == program))
 }
 
 #[cfg(test)]
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_archive_is_one_that_tar_understands() {
+    fn tar_can_extract_the_archive() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("plugin.tar");
         fs::write(&file, archive(b"#!/bin/sh\n")).unwrap();

@@ -1,4 +1,4 @@
-//! The way to the daemon: HTTP over its control socket.
+//! HTTP client for the daemon's control socket.
 
 use std::io;
 use std::path::PathBuf;
@@ -12,30 +12,30 @@ use tokio::time::timeout;
 
 use super::error::CommandError;
 use crate::control::render::Section;
-use crate::control::{COMMAND_DEADLINE, Command, Report};
+use crate::control::{COMMAND_TIMEOUT, Command, Report};
 use crate::http_client::{self, RequestError};
 
-/// How long to wait for an answer: longer than the daemon itself lets a request take.
-const TIMEOUT: Duration = COMMAND_DEADLINE.saturating_add(Duration::from_secs(3));
+/// Request timeout. It exceeds the daemon's own deadline, so that the daemon's error arrives first.
+const TIMEOUT: Duration = COMMAND_TIMEOUT.saturating_add(Duration::from_secs(3));
 
-/// Asks the daemon at one socket.
+/// A client of the daemon. Each request opens a new connection.
 #[derive(Debug)]
 pub(super) struct Client {
     path: PathBuf,
 }
 
 impl Client {
-    /// A client of the daemon that listens, or does not, at this path.
+    /// Creates a client for the socket at `path`, without connecting.
     pub(super) fn new(path: PathBuf) -> Self {
         Self { path }
     }
 
     /// Sends a GET request and returns the body of the response.
     pub(super) async fn get(&self, url: &str) -> Result<String, CommandError> {
-        self.ask(url, Request::get(url).body(Bytes::new())).await
+        self.send(url, Request::get(url).body(Bytes::new())).await
     }
 
-    /// Returns the report with what this section shows, and without the lists of others.
+    /// Returns the report, omitting the lists that `section` does not need.
     pub(super) async fn report(&self, section: Section) -> Result<Report, CommandError> {
         self.sections(&[section]).await
     }
@@ -53,27 +53,29 @@ impl Client {
         Ok(serde_json::from_str(&report).map_err(io::Error::from)?)
     }
 
-    /// The daemon's version. One of another version may have another report.
+    /// Returns the daemon's version. The report is parsed as untyped JSON, because its schema may
+    /// differ between versions.
     pub(super) async fn version(&self) -> Result<String, CommandError> {
         let report = self.get("/report?only=settings").await?;
         let report: Value = serde_json::from_str(&report).map_err(io::Error::from)?;
         Ok(report["version"].as_str().unwrap_or("unknown").to_owned())
     }
 
-    /// Has a command carried out, and returns what it answers.
+    /// Executes a command on the daemon and returns the response.
     pub(super) async fn command(&self, command: &Command) -> Result<Vec<String>, CommandError> {
         let url = "/command";
         let body = serde_json::to_vec(command).map_err(io::Error::from)?;
-        let answer = self.ask(url, Request::post(url).body(body.into())).await?;
-        Ok(serde_json::from_str(&answer).map_err(io::Error::from)?)
+        let result = self.send(url, Request::post(url).body(body.into())).await?;
+        Ok(serde_json::from_str(&result).map_err(io::Error::from)?)
     }
 
-    async fn ask(
+    async fn send(
         &self,
         url: &str,
         request: hyper::http::Result<Request<Bytes>>,
     ) -> Result<String, CommandError> {
-        let failed = |reason: String| CommandError::Refused(format!("{url} failed: {reason}"));
+        let failed =
+            |reason: String| CommandError::Failed(format!("request to {url} failed: {reason}"));
         let request = request.map_err(|error| failed(error.to_string()))?;
         let exchange = async {
             let response = http_client::request(&self.path, request).await;
@@ -82,26 +84,27 @@ impl Client {
                 RequestError::Broken(error) => failed(error.to_string()),
             })?;
             let status = response.status();
-            // There is no limit: the report of a large mesh is long, and the daemon is trusted.
+            // The body size is not limited: a large mesh has a large report, and the daemon is
+            // trusted.
             let body = response.into_body().collect().await;
             let body = body.map_err(|error| failed(error.to_string()))?.to_bytes();
             let text = String::from_utf8_lossy(&body).into_owned();
             Ok::<_, CommandError>((status, text))
         };
-        let Ok(answer) = timeout(TIMEOUT, exchange).await else {
-            return Err(CommandError::Refused(format!(
-                "the daemon does not answer: waited {} s at {}\n\
-                 its log may say why; with the plugin it is dockerd's: journalctl -u docker",
+        let Ok(result) = timeout(TIMEOUT, exchange).await else {
+            return Err(CommandError::Failed(format!(
+                "the daemon did not respond within {} s on {}\n\
+                 check its log; for the plugin, run: journalctl -u docker",
                 TIMEOUT.as_secs(),
                 self.path.display()
             )));
         };
-        let (status, text) = answer?;
+        let (status, text) = result?;
         let reason = text.trim_end();
         match status {
             _ if status.is_success() => Ok(text),
-            // The user can do something about the reason, so only that is shown.
-            StatusCode::CONFLICT => Err(CommandError::Refused(reason.to_owned())),
+            // The daemon's message is meant for the user, so omit the HTTP details.
+            StatusCode::CONFLICT => Err(CommandError::Failed(reason.to_owned())),
             _ => Err(failed(format!("{status}: {reason}"))),
         }
     }

@@ -91,7 +91,7 @@ impl Components<'_> {
                 .all(|failure| start.elapsed() > failure.timeout)
             {
                 let lines: Vec<_> = failures.into_iter().map(|f| f.message).collect();
-                return Err(CommandError::Refused(format!(
+                return Err(CommandError::Failed(format!(
                     "the daemon is running, but these components are not serving:\n  {}",
                     lines.join("\n  ")
                 )));
@@ -132,7 +132,7 @@ impl Components<'_> {
         let reported = report
             .warnings
             .iter()
-            .find_map(|warning| warning.what.strip_prefix(weave_network::WARNING_PREFIX));
+            .find_map(|warning| warning.message.strip_prefix(weave_network::WARNING_PREFIX));
         let (cause, timeout) = match (engine.network(DEFAULT_NETWORK).await, reported) {
             (Ok(network), _) => (
                 weave_network::check(&network, subnet).err()?,

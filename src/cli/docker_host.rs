@@ -50,7 +50,7 @@ impl DockerHost {
             .clone()
             .with_docker_socket(Some(&socket))
             .docker_socket();
-        let engine = Engine::new(path).with_deadline(ENGINE_TIMEOUT);
+        let engine = Engine::new(path).with_timeout(ENGINE_TIMEOUT);
         check_supported(&engine, &socket).await?;
         Ok(Self {
             engine,
@@ -142,7 +142,7 @@ async fn daemon_socket(client: &Client) -> Option<DockerSocket> {
 }
 
 async fn probe(socket: &DockerSocket, paths: &Paths) -> Listener {
-    match listener_pid(&paths.of_operator(socket.path())).await {
+    match listener_pid(&paths.resolve(socket.path())).await {
         None => Listener::None,
         // The kernel reports 0 for a process outside this PID namespace.
         Some(pid) if pid != 0 && listener_pid(&paths.control_socket()).await == Some(pid) => {
@@ -173,7 +173,7 @@ async fn check_supported(engine: &Engine, socket: &DockerSocket) -> Result<(), C
     } else {
         return Ok(());
     };
-    Err(CommandError::Refused(format!(
+    Err(CommandError::Failed(format!(
         "the container engine at {socket} {reason}\n\
          use a Docker Engine that runs as root, and select it with DOCKER_HOST=unix:///PATH"
     )))

@@ -1,4 +1,4 @@
-//! Why a command failed, and the exit code for it.
+//! Command errors and their exit codes.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,48 +10,49 @@ use crate::config::InvalidSetting;
 use crate::docker::engine::EngineError;
 use crate::store::StoreError;
 
-/// Why a command failed.
+/// An error that ends a command.
 #[derive(Debug, Error)]
 pub(super) enum CommandError {
     /// No daemon listens on the control socket.
     #[error(
         "the daemon is not running: {}: {reason}\n\
-         to start it: weave launch",
+         to start it, run: weave launch",
         path.display()
     )]
     NotRunning {
         /// The path of the control socket.
         path: PathBuf,
-        /// The system's error.
+        /// The error from connecting to the socket.
         reason: io::Error,
     },
-    /// The socket is for root alone.
+    /// The user may not open the control socket, which only root can access.
     #[error(
-        "the daemon cannot be asked: {}: {reason}\nonly root may ask it; try: sudo weave ...",
+        "cannot connect to the daemon: {}: {reason}\n\
+         this command requires root; try: sudo weave ...",
         path.display()
     )]
     NotRoot {
         /// The path of the control socket.
         path: PathBuf,
-        /// The system's error.
+        /// The error from connecting to the socket.
         reason: io::Error,
     },
-    /// What was asked was not done, by the daemon or by this command. The text says why.
+    /// The operation failed, in the daemon or in the CLI. Holds the message for the user.
     #[error("{0}")]
-    Refused(String),
-    /// The words of the command line cannot be used.
+    Failed(String),
+    /// The arguments are invalid.
     #[error("{0}")]
     Usage(String),
     /// A setting is invalid. Nothing was changed.
     #[error(transparent)]
     Setting(#[from] InvalidSetting),
-    /// Docker's API did not do it.
+    /// A Docker Engine API request failed.
     #[error("{0}{hint}", hint = hint(.0))]
     Engine(#[from] EngineError),
-    /// The daemon's stored state could not be changed.
+    /// The daemon's persistent state could not be read or written.
     #[error(transparent)]
     Store(#[from] StoreError),
-    /// The command itself failed, for example when it wrote its output.
+    /// A local I/O operation failed, such as writing to standard output.
     #[error("{0}")]
     Local(#[from] io::Error),
 }
@@ -67,7 +68,7 @@ impl CommandError {
         self.code()
     }
 
-    /// The command's exit code.
+    /// Returns the exit code for this error.
     pub(super) const fn code(&self) -> u8 {
         match self {
             Self::NotRunning { .. } => NOT_RUNNING,

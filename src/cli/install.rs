@@ -11,49 +11,54 @@ use super::error::CommandError;
 use super::launch::{NAME, VERSION};
 use super::saved_settings::Variables;
 use super::{bundle, plugin, terminal};
-use crate::config::{Paths, Told};
+use crate::config::{Paths, RawSettings};
 use crate::docker::engine::{Engine, EngineError, Plugin};
 use crate::store::{Store, StoreError};
 
 /// Timeout for the first response of a daemon that is starting.
-const READY: Duration = Duration::from_secs(60);
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How often it is looked whether that is so.
-const LOOK: Duration = Duration::from_millis(50);
+/// Polling interval while waiting for the plugin or the daemon.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
-/// How many lines of the log are shown where the plugin does not start.
+/// Number of log lines to show when the plugin fails to start.
 const LOG_LINES: usize = 20;
 
-/// How long Docker may be busy with what somebody else asked it to do to the plugin, and the pause between two tries.
-const BUSY: Duration = Duration::from_secs(120);
-const RETRY: Duration = Duration::from_millis(500);
+/// How long to retry while Docker is busy with another operation on the plugin.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// How long Docker may take to enable a plugin.
-const STARTING: Duration = Duration::from_secs(30);
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Callback for the moment at which the plugin is disabled and has its new settings.
+/// Maximum time that Docker is expected to take to enable a plugin.
+const ENABLE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Callback that runs once the plugin has its new settings, before it is enabled.
 type Configured<'a> = &'a dyn Fn(&Plugin) -> Result<(), StoreError>;
 
-/// Waits until no other `weave launch` runs, and keeps others waiting until the result is dropped: each begins with the
-/// settings that the one before has left.
-pub(super) fn take_turn(store: &Store) -> io::Result<File> {
+/// Acquires the launch lock, which is held until the returned file is dropped.
+///
+/// Launches are serialized because each one starts from the settings of the previous one.
+pub(super) fn lock_launch(store: &Store) -> io::Result<File> {
     let directory = File::open(store.dir())?;
-    // A file system without locks keeps nobody from launching.
+    // Proceed without the lock if the filesystem does not support locking.
     if let Err(TryLockError::WouldBlock) = directory.try_lock() {
-        eprintln!("weave: waiting for another `weave launch` on this host to end");
+        eprintln!("weave: waiting for another `weave launch` on this host to finish");
         directory.lock()?;
     }
     Ok(directory)
 }
 
-/// The managed plugin, wherever it came from. One that Docker is enabling is waited for: it is listed as disabled for half a
-/// second or more while its daemon runs. The directory of its socket is there from the beginning.
+/// Finds the managed plugin, whether it was created locally or pulled from a registry.
+///
+/// Waits if Docker is currently enabling the plugin, because it is then listed as disabled for at
+/// least 0.5 s although its daemon is running. This state is detected by the socket directory,
+/// which Docker creates first.
 pub(super) async fn find(engine: &Engine, paths: &Paths) -> Result<Option<Plugin>, EngineError> {
     let from_registry = format!("/{NAME}");
     let is_ours = |plugin: &Plugin| plugin.name == NAME || plugin.name.ends_with(&from_registry);
     let is_starting = |plugin: &Plugin| {
         let socket = paths.managed_socket(&plugin.id);
-        // A start that has failed may have left the directory.
+        // Check the age, because a failed start may have left the directory behind.
         let age = || {
             socket
                 .parent()?
@@ -64,91 +69,98 @@ pub(super) async fn find(engine: &Engine, paths: &Paths) -> Result<Option<Plugin
                 .elapsed()
                 .ok()
         };
-        !plugin.enabled && age().is_some_and(|age| age < STARTING)
+        !plugin.enabled && age().is_some_and(|age| age < ENABLE_TIMEOUT)
     };
     loop {
         match engine.plugins().await?.into_iter().find(is_ours) {
-            Some(plugin) if is_starting(&plugin) => sleep(LOOK).await,
+            Some(plugin) if is_starting(&plugin) => sleep(POLL_INTERVAL).await,
             found => return Ok(found),
         }
     }
 }
 
 /// Returns all of the plugin's variables, with the manifest's default for those that are not set.
-pub(super) fn variables(settings: &Told) -> Variables {
+pub(super) fn variables(settings: &RawSettings) -> Variables {
     let mut variables = bundle::default_variables();
     variables.extend(settings.variables());
     variables
 }
 
-/// Repeats a change of the plugin while Docker is busy with another one: Docker goes on with a call whose command was
-/// interrupted. Each try has to find out anew in which state the plugin is.
+/// Retries `change` while it conflicts with another operation on the plugin.
+///
+/// Docker completes a request even if the command that sent it was interrupted. Each attempt must
+/// therefore read the plugin's state again.
 pub(super) async fn retry<T>(
     change: impl AsyncFn() -> Result<T, CommandError>,
 ) -> Result<T, CommandError> {
-    let deadline = Instant::now() + BUSY;
+    let deadline = Instant::now() + BUSY_TIMEOUT;
     loop {
         match change().await {
             Err(CommandError::Engine(error))
-                if is_overtaken(&error) && Instant::now() < deadline =>
+                if is_concurrent_change(&error) && Instant::now() < deadline =>
             {
-                terminal::progress(&format!("trying again: {error}"));
-                sleep(RETRY).await;
+                terminal::progress(&format!("retrying: {error}"));
+                sleep(RETRY_INTERVAL).await;
             }
             result => return result,
         }
     }
 }
 
-/// Whether Docker refused because of another call: the plugin has been removed (404); made, enabled or disabled (409); or is
-/// being made (503). Two such refusals have no status of their own: of settings for an enabled plugin, and of a plugin whose
-/// name was taken while its archive arrived (moby, `plugin/v2/plugin.go` and `plugin/manager_linux.go`).
-fn is_overtaken(error: &EngineError) -> bool {
+/// Returns whether `error` was caused by a concurrent operation on the plugin.
+///
+/// Docker returns 404 if the plugin was removed, 409 if it was created, enabled or disabled, and
+/// 503 while it is being created. Two conflicts can be recognized only by their message: changing
+/// the settings of an enabled plugin, and creating a plugin whose name was taken during the upload
+/// (moby, `plugin/v2/plugin.go` and `plugin/manager_linux.go`).
+fn is_concurrent_change(error: &EngineError) -> bool {
     let texts = ["on an active plugin", "already exists"];
     matches!(error, EngineError::Refused { status, message, .. }
         if matches!(status, 404 | 409 | 503) || texts.iter().any(|text| message.contains(text)))
 }
 
-/// Starts the plugin anew, with this program and these settings.
+/// Installs `program` as the plugin, applies `settings`, and starts or restarts it.
 pub(super) async fn install(
     engine: &Engine,
     program: &[u8],
-    told: &Told,
+    settings: &RawSettings,
     paths: &Paths,
     configured: Configured<'_>,
 ) -> Result<(), CommandError> {
     let first = find(engine, paths).await?;
-    // One from a registry keeps its name, by which networks know their driver.
+    // Keep the name of a plugin from a registry, because networks refer to their driver by name.
     let name = first.as_ref().map_or(NAME, |plugin| &plugin.name);
     let installed = retry(async || {
-        prepare(engine, name, program, told, paths).await?;
+        prepare(engine, name, program, settings, paths).await?;
         if let Some(plugin) = find(engine, paths).await? {
             configured(&plugin)?;
         }
         enable(engine, name, first.is_none(), paths).await
     });
     installed.await.map_err(|error| match error {
-        CommandError::Engine(_) | CommandError::Store(_) => CommandError::Refused(format!(
+        CommandError::Engine(_) | CommandError::Store(_) => CommandError::Failed(format!(
             "{error}\nthe settings are saved; run `weave launch` again to apply them"
         )),
         error => error,
     })
 }
 
-/// Sees to it that there is a disabled plugin with this program and these settings. Another program means a new plugin:
-/// Docker replaces nothing in one that was not pulled from a registry.
+/// Ensures that a disabled plugin with this executable and these settings exists.
+///
+/// A different executable requires recreating the plugin, because Docker can upgrade only plugins
+/// that were pulled from a registry.
 async fn prepare(
     engine: &Engine,
     name: &str,
     program: &[u8],
-    told: &Told,
+    settings: &RawSettings,
     paths: &Paths,
 ) -> Result<(), CommandError> {
     let mut is_same = false;
     if let Some(plugin) = find(engine, paths).await? {
-        is_same = bundle::is_in(&plugin, program, engine, paths).await?;
+        is_same = bundle::has_program(&plugin, program, engine, paths).await?;
         if plugin.enabled {
-            terminal::progress("stopping the daemon that runs");
+            terminal::progress("stopping the running daemon");
             engine.disable_plugin(name).await?;
         }
         if !is_same {
@@ -156,18 +168,18 @@ async fn prepare(
         }
     }
     if !is_same {
-        terminal::progress("making the plugin");
+        terminal::progress("creating the plugin");
         let archive = bundle::archive(program);
         engine.create_plugin(name, archive.into()).await?;
     }
-    let environment: Vec<String> = variables(told)
+    let environment: Vec<String> = variables(settings)
         .iter()
         .map(|(name, value)| format!("{name}={value}"))
         .collect();
     Ok(engine.set_plugin(name, &environment).await?)
 }
 
-/// Enables the plugin. The first one on a host is removed again if it does not start.
+/// Enables the plugin. If a first installation fails to start, it is removed again.
 async fn enable(
     engine: &Engine,
     name: &str,
@@ -175,60 +187,61 @@ async fn enable(
     paths: &Paths,
 ) -> Result<(), CommandError> {
     terminal::progress("starting the daemon");
-    // If the plugin does not start, the end of its log is shown: it must not be that of the daemon before.
+    // Remove the previous daemon's log, so that a failure shows only output from this start.
     let _ = fs::remove_file(plugin::log_file(paths));
     let error = match engine.enable_plugin(name).await {
         Err(error) if !error.is_conflict() => error,
         enabled => return Ok(enabled?),
     };
-    let mut text = format!("the plugin does not start: {error}\n{}", end_of_log(paths));
-    match is_first {
-        // The reason is told, whether or not Docker removes the plugin again.
-        true => drop(engine.remove_plugin(name).await),
-        false => {
-            text += "\nthe plugin is disabled: containers cannot start on its networks until `weave launch` succeeds";
-        }
+    let mut text = format!("the plugin failed to start: {error}\n{}", log_tail(paths));
+    if is_first {
+        // Report the original error even if the cleanup fails.
+        let _ = engine.remove_plugin(name).await;
+    } else {
+        text += "\nthe plugin is disabled: containers cannot start on its networks until \
+                 `weave launch` succeeds";
     }
-    Err(CommandError::Refused(text))
+    Err(CommandError::Failed(text))
 }
 
-/// The last lines that the plugin wrote.
-fn end_of_log(paths: &Paths) -> String {
+/// Returns the last lines of the plugin's log, formatted for an error message.
+fn log_tail(paths: &Paths) -> String {
     let path = plugin::log_file(paths);
     let Ok(log) = fs::read(&path) else {
-        return "Docker's own log may say why: journalctl -u docker".to_owned();
+        return "for details, see Docker's log: journalctl -u docker".to_owned();
     };
     let log = String::from_utf8_lossy(&log);
     let lines: Vec<&str> = log.lines().collect();
     let end = &lines[lines.len().saturating_sub(LOG_LINES)..];
-    format!("its log {} ends with:\n{}", path.display(), end.join("\n"))
+    format!("last lines of {}:\n{}", path.display(), end.join("\n"))
 }
 
-/// Refuses to replace a later version that runs.
-pub(super) async fn must_not_be_later(client: &Client) -> Result<(), CommandError> {
+/// Fails if the running daemon is newer than this executable.
+pub(super) async fn check_not_downgrade(client: &Client) -> Result<(), CommandError> {
     let running = client.version().await.unwrap_or_default();
-    match numbers(&running) > numbers(VERSION) {
-        false => Ok(()),
-        true => Err(CommandError::Refused(format!(
-            "version {running} is running, and this is {VERSION}: to go back, run `weave stop` first"
-        ))),
+    if parse_version(&running) > parse_version(VERSION) {
+        return Err(CommandError::Failed(format!(
+            "cannot replace the running version {running} with the older version {VERSION}; \
+             to downgrade, run `weave stop` first"
+        )));
     }
+    Ok(())
 }
 
-/// `3.10.1` as numbers, so that it is later than `3.9.0`.
-fn numbers(version: &str) -> Vec<u64> {
+/// Splits a version into its numeric components, so that `3.10.1` sorts after `3.9.0`.
+fn parse_version(version: &str) -> Vec<u64> {
     let parts = version.split(['.', '-', '+']);
     parts.map_while(|part| part.parse().ok()).collect()
 }
 
 /// Fails if a daemon other than the plugin is running.
-pub(super) async fn must_be_alone(client: &Client) -> Result<(), CommandError> {
+pub(super) async fn check_no_other_daemon(client: &Client) -> Result<(), CommandError> {
     if client.get("/healthz").await.is_ok() {
-        return Err(CommandError::Refused(
-            "a daemon is running on this host that is not the plugin; there can be only one\n\
-             all commands work with it, see: weave status\n\
-             a service is ended with: systemctl disable --now weave\n\
-             a container of an earlier version with: docker rm -f weave"
+        return Err(CommandError::Failed(
+            "cannot launch the plugin: another Weave daemon is already running on this host\n\
+             to inspect it, run: weave status\n\
+             if it is a service, stop it with: systemctl disable --now weave\n\
+             if it is a container from an earlier version, remove it with: docker rm -f weave"
                 .to_owned(),
         ));
     }
@@ -236,16 +249,16 @@ pub(super) async fn must_be_alone(client: &Client) -> Result<(), CommandError> {
 }
 
 pub(super) async fn wait_for_daemon(client: &Client, paths: &Paths) -> Result<(), CommandError> {
-    let deadline = Instant::now() + READY;
+    let deadline = Instant::now() + READY_TIMEOUT;
     while let Err(error) = client.get("/healthz").await {
         if Instant::now() > deadline {
             let text = format!(
-                "the daemon does not get ready: {error}\n{}",
-                end_of_log(paths)
+                "timed out waiting for the daemon to start: {error}\n{}",
+                log_tail(paths)
             );
-            return Err(CommandError::Refused(text));
+            return Err(CommandError::Failed(text));
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
@@ -255,9 +268,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_versions_are_told_from_earlier_ones() {
-        assert!(numbers("3.10.0") > numbers("3.9.1"));
-        assert!(numbers("3.0.0-rc1") <= numbers("3.0.0"));
-        assert!(numbers("") < numbers("1"));
+    fn versions_are_compared_numerically() {
+        assert!(parse_version("3.10.0") > parse_version("3.9.1"));
+        assert!(parse_version("3.0.0-rc1") <= parse_version("3.0.0"));
+        assert!(parse_version("") < parse_version("1"));
     }
 }

@@ -20,11 +20,11 @@ use super::peer_report::{self, PeerLine};
 use super::saved_settings::{self, SavedSettings};
 use super::{bundle, docker_env, install, preflight, terminal};
 use crate::config::{
-    DockerSocket, ON_AFTER_LAUNCH, PasswordState, Paths, PeerAddress, ProxyAddress, SettingArgs,
-    Settings, Source, TlsSource, Told,
+    DockerSocket, ENABLED_BY_LAUNCH, PasswordState, Paths, PeerAddress, ProxyAddress, RawSettings,
+    SettingArgs, Settings, Source, TlsSource,
 };
 use crate::control::report::no_password;
-use crate::control::{Command, Part, Report, Targets};
+use crate::control::{Command, Component, Report, Targets};
 use crate::docker::engine::{Engine, Plugin, daemon_tls};
 use crate::store::{self, Store};
 use crate::types::Secret;
@@ -71,18 +71,18 @@ impl Launch {
         if !nix::unistd::geteuid().is_root() {
             let text = "launching the plugin requires root (rootless Docker and Podman are not \
                         supported)\ntry: sudo weave launch";
-            return Err(CommandError::Refused(text.to_owned()));
+            return Err(CommandError::Failed(text.to_owned()));
         }
         let environment = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
-        let requested = Told::new(environment, &self.settings.arguments());
+        let requested = RawSettings::new(environment, &self.settings.arguments());
         let (given, _) = requested.load(paths);
         warn_ignored(&requested);
         let docker = DockerHost::connect(given.docker_socket.clone(), paths, client).await?;
         let paths = &paths.clone().with_docker_socket(Some(&docker.socket));
         let store = Store::open(paths.state())?;
-        let _lock = install::take_turn(&store)?;
+        let _lock = install::lock_launch(&store)?;
 
         let plugin = install::find(&docker.engine, paths).await?;
         let launcher = Launcher {
@@ -108,11 +108,16 @@ impl Launch {
         let implied_proxy = (!given.proxy_listen.is_empty()).then_some(true);
         let drivers = switch(
             client,
-            Part::Plugin,
+            Component::Plugin,
             self.plugin.or(parts).or(implied_drivers),
         )
         .await?;
-        let proxy = switch(client, Part::Proxy, self.proxy.or(parts).or(implied_proxy)).await?;
+        let proxy = switch(
+            client,
+            Component::Proxy,
+            self.proxy.or(parts).or(implied_proxy),
+        )
+        .await?;
 
         let components = Components {
             core: true,
@@ -155,7 +160,7 @@ pub(super) async fn setup(paths: &Paths, client: &Client) -> Result<(), CommandE
     ))?)
 }
 
-/// Stops the plugin. Running containers stay connected.
+/// Stops the plugin. Kernel forwarding continues, but traffic through the tunnel is interrupted.
 pub(super) async fn stop(paths: &Paths, client: &Client) -> Result<(), CommandError> {
     let docker = DockerHost::from_env(paths, client).await?;
     let plugin = install::find(&docker.engine, paths).await?;
@@ -165,7 +170,7 @@ pub(super) async fn stop(paths: &Paths, client: &Client) -> Result<(), CommandEr
         return Ok(());
     }
     match client.get("/healthz").await {
-        Ok(_) => Err(CommandError::Refused(
+        Ok(_) => Err(CommandError::Failed(
             "the running daemon is not the plugin\n\
              to stop the service, run: systemctl stop weave"
                 .to_owned(),
@@ -186,7 +191,12 @@ struct Launcher<'a> {
 
 impl Launcher<'_> {
     /// Returns the settings that apply wherever this launch does not specify any.
-    fn previous_settings(&self, requested: &Told, given: &Settings, docker: &DockerSocket) -> Told {
+    fn previous_settings(
+        &self,
+        requested: &RawSettings,
+        given: &Settings,
+        docker: &DockerSocket,
+    ) -> RawSettings {
         let mut previous = self.saved.merge(self.plugin.as_ref());
         if !self.saved.is_applied_to(self.plugin.as_ref()) {
             if !self.saved.is_empty() {
@@ -196,29 +206,29 @@ impl Launcher<'_> {
             // referred to it is gone.
             let (merged, _) = requested.clone().or(previous.clone()).load(self.paths);
             if merged.password_state == PasswordState::NotSet
-                && self.paths.of_operator(Path::new(PASSWORD_FILE)).exists()
+                && self.paths.resolve(Path::new(PASSWORD_FILE)).exists()
             {
                 eprintln!("weave: using the password stored in {PASSWORD_FILE}");
-                previous = previous.with_password_in(PASSWORD_FILE);
+                previous = previous.with_password_file(PASSWORD_FILE);
             }
         }
         // The daemon must use the socket that this command found, unless it has one that works.
         let needs_socket = match previous.load(self.paths).0.docker_socket {
-            Some(socket) => UnixStream::connect(self.paths.of_operator(socket.path())).is_err(),
+            Some(socket) => UnixStream::connect(self.paths.resolve(socket.path())).is_err(),
             None => *docker != DockerSocket::default(),
         };
         if needs_socket {
-            previous = Told::new([], &[format!("--docker-socket={docker}")]).or(previous);
+            previous = RawSettings::new([], &[format!("--docker-socket={docker}")]).or(previous);
         }
-        previous.or(Told::new([], &listeners_as_docker(given, self.paths)))
+        previous.or(RawSettings::new([], &implied_listeners(given, self.paths)))
     }
 
     /// Validates the settings, and restarts the plugin with them unless it already runs with them.
     /// Returns the settings that the daemon is expected to report.
     async fn apply(
         &self,
-        requested: &Told,
-        previous: &Told,
+        requested: &RawSettings,
+        previous: &RawSettings,
         reset_targets: bool,
     ) -> Result<Settings, CommandError> {
         let (paths, plugin) = (self.paths, self.plugin.as_ref());
@@ -226,24 +236,26 @@ impl Launcher<'_> {
         let program = fs::read("/proc/self/exe")?;
         let running = plugin.filter(|plugin| plugin.enabled);
         let is_same_program = match running {
-            Some(plugin) => bundle::is_in(plugin, &program, self.engine, paths).await?,
+            Some(plugin) => bundle::has_program(plugin, &program, self.engine, paths).await?,
             None => false,
         };
         match running {
             Some(_) if is_same_program => {}
-            Some(_) => install::must_not_be_later(self.client).await?,
-            None => install::must_be_alone(self.client).await?,
+            Some(_) => install::check_not_downgrade(self.client).await?,
+            None => install::check_no_other_daemon(self.client).await?,
         }
         let current = running.map(saved_settings::variables);
-        let current_settings = current.clone().map(|env| Told::new(env, &[]).load(paths).0);
+        let current_settings = current
+            .clone()
+            .map(|env| RawSettings::new(env, &[]).load(paths).0);
         let has_status_addr = requested.contains("WEAVE_STATUS_ADDR");
         preflight::check_ports(&settings, has_status_addr, current_settings.as_ref())?;
 
         let merged = requested.clone().or(previous.clone());
         let password = PasswordFile::new(&settings, paths);
-        let mut wanted = merged.with_on(&ON_AFTER_LAUNCH);
+        let mut wanted = merged.with_enabled(&ENABLED_BY_LAUNCH);
         if let Some(password) = &password {
-            wanted = wanted.with_password_in(&password.name);
+            wanted = wanted.with_password_file(&password.name);
         }
         let modified = || password.as_ref().and_then(PasswordFile::modified);
         let reset_targets = reset_targets && !Targets::load(&self.store)?.is_empty();
@@ -299,7 +311,7 @@ impl PasswordFile {
         };
         Some(Self {
             name: name.display().to_string(),
-            path: paths.of_operator(name),
+            path: paths.resolve(name),
             contents,
         })
     }
@@ -330,7 +342,7 @@ impl PasswordFile {
 }
 
 /// Warns about valid input that has no effect.
-fn warn_ignored(requested: &Told) {
+fn warn_ignored(requested: &RawSettings) {
     let docker_host = std::env::var("DOCKER_HOST").unwrap_or_default();
     let is_local = ["unix://", "tcp://"]
         .iter()
@@ -346,7 +358,7 @@ fn warn_ignored(requested: &Told) {
 }
 
 /// Enables or disables a part, or keeps its state if `on` is `None`. Returns the new state.
-async fn switch(client: &Client, part: Part, on: Option<bool>) -> Result<bool, CommandError> {
+async fn switch(client: &Client, part: Component, on: Option<bool>) -> Result<bool, CommandError> {
     Ok(client.command(&Command::Switch { part, on }).await? == ["true"])
 }
 
@@ -376,10 +388,10 @@ async fn print_warnings(
 
 /// Checks that the daemon reports the expected value for every setting that is not a default.
 fn verify_settings(expected: &Settings, report: &Report) -> Result<(), CommandError> {
-    for setting in expected.in_force() {
+    for setting in expected.effective() {
         let actual = report.setting(&setting.setting).unwrap_or("unknown");
         if setting.source != Source::Default && actual != setting.value {
-            return Err(CommandError::Refused(format!(
+            return Err(CommandError::Failed(format!(
                 "the daemon did not apply {}: expected '{}', but it uses '{actual}'\n\
                  see `weave status settings`",
                 setting.setting, setting.value
@@ -389,7 +401,7 @@ fn verify_settings(expected: &Settings, report: &Report) -> Result<(), CommandEr
     // A password file that the daemon cannot read shows up only here.
     if report.setting("WEAVE_PASSWORD") != Some(&expected.password_state.to_string()) {
         let text = "the daemon did not apply the password setting\nsee `weave status settings`";
-        return Err(CommandError::Refused(text.to_owned()));
+        return Err(CommandError::Failed(text.to_owned()));
     }
     Ok(())
 }
@@ -413,8 +425,8 @@ fn next_steps(peers: &[PeerAddress], drivers: bool, proxy: bool) -> String {
 
 /// Returns flags that add a TCP listener to the proxy, if this shell reaches Docker over TCP and
 /// client certificates are verified.
-fn listeners_as_docker(settings: &Settings, paths: &Paths) -> Vec<String> {
-    let Some(implied) = docker_env::tcp_as_docker() else {
+fn implied_listeners(settings: &Settings, paths: &Paths) -> Vec<String> {
+    let Some(implied) = docker_env::implied_tcp_address() else {
         return Vec::new();
     };
     let verifies = match settings.proxy_tls() {

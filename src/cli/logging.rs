@@ -1,4 +1,4 @@
-//! The daemon's log: on standard error, and split between both outputs in the plugin.
+//! Log output of the daemon.
 
 use std::io::{self, IsTerminal};
 
@@ -11,26 +11,29 @@ use tracing_subscriber::{Layer, fmt, registry};
 
 use crate::config::LogLevel;
 
-/// Starts logging. In the plugin dockerd puts its own time before each line, and its own level:
-/// `info` for what comes on standard output, `error` for what comes on standard error.
+/// Installs the global log subscriber, which writes to stderr.
+///
+/// In the plugin, dockerd adds its own timestamp to each line, and logs stdout as `info` and stderr
+/// as `error`. The plugin therefore omits timestamps and writes only errors to stderr.
 pub(super) fn start(level: LogLevel, in_plugin: bool) {
     let terminal = io::stderr().is_terminal();
-    let lines = fmt::layer().with_target(false).with_ansi(terminal);
-    let lines = match in_plugin && !terminal {
-        true => lines
+    let layer = fmt::layer().with_target(false).with_ansi(terminal);
+    let output = if in_plugin && !terminal {
+        layer
             .with_writer(io::stderr.with_max_level(Level::ERROR).or_else(io::stdout))
             .without_time()
             .with_filter(filter(level))
-            .boxed(),
-        false => lines
+            .boxed()
+    } else {
+        layer
             .with_writer(io::stderr)
             .with_filter(filter(level))
-            .boxed(),
+            .boxed()
     };
-    registry().with(lines).init();
+    registry().with(output).init();
 }
 
-/// Returns the filter for a log level. Libraries log no more than warnings, except at the level `trace`.
+/// Returns the filter for `level`. Dependencies log only warnings and errors, except at `trace`.
 fn filter(level: LogLevel) -> Targets {
     let (others, ours) = match level {
         LogLevel::Error => (LevelFilter::ERROR, LevelFilter::ERROR),

@@ -1,4 +1,4 @@
-//! `weave manual`: the command's own man pages and shell completions.
+//! `weave manual`: generates man pages and shell completion scripts.
 
 use std::path::{Path, PathBuf};
 use std::{fs, io};
@@ -9,7 +9,7 @@ use super::{FAILED, OK, command};
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Manual {
-    /// The directory to write to, such as /usr/local/share
+    /// Output directory, such as /usr/local/share
     directory: PathBuf,
 }
 
@@ -19,14 +19,14 @@ impl Manual {
             Ok(()) => OK,
             Err(error) => {
                 let directory = self.directory.display();
-                eprintln!("weave: cannot write the manual below {directory}: {error}");
+                eprintln!("weave: cannot write man pages and completions to {directory}: {error}");
                 FAILED
             }
         }
     }
 }
 
-/// Writes man pages and completions to where a `share` directory has them.
+/// Writes man pages and completions to their conventional locations under `share`.
 fn write(share: &Path) -> io::Result<()> {
     let man = share.join("man/man1");
     fs::create_dir_all(&man)?;
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pages_and_completions_are_where_programs_look_for_them() {
+    fn pages_and_completions_use_the_standard_paths() {
         let share = tempfile::tempdir().unwrap();
         write(share.path()).unwrap();
         for file in [

@@ -1,10 +1,13 @@
-//! The `weave` command: what a person types, and the two ways to start the daemon.
+//! The `weave` command line: argument parsing, subcommand dispatch and exit codes.
+//!
+//! Most subcommands are clients of the daemon's control socket. `weave daemon` and `weave plugin`
+//! run the daemon itself.
 
-mod answer;
 mod bundle;
 mod client;
 mod components;
 mod containers;
+mod dns_args;
 mod docker_env;
 mod docker_host;
 mod error;
@@ -16,9 +19,9 @@ mod peer_report;
 mod plugin;
 mod preflight;
 mod ps;
+mod remote;
 mod reset;
 mod retired;
-mod run_arguments;
 mod saved_settings;
 mod start;
 mod status;
@@ -35,15 +38,15 @@ use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
 use self::client::Client;
 use self::error::CommandError;
 use crate::config::{HOST_ROOT_VARIABLE, Paths, SettingArgs};
-use crate::control::{self, Part};
+use crate::control::{self, Component};
 
-/// The command did what was asked.
+/// Exit code for success.
 const OK: u8 = 0;
-/// The command failed and has printed the reason.
+/// Exit code for a failure. The reason has been printed to standard error.
 const FAILED: u8 = 1;
-/// The command line is not understood; clap's own number for that.
+/// Exit code for invalid arguments, the same as clap's.
 const USAGE: u8 = 2;
-/// There is no daemon to ask.
+/// Exit code for a command that needs the daemon while it is not running.
 const NOT_RUNNING: u8 = 3;
 
 const EXIT_CODES: &str = "\
@@ -60,6 +63,15 @@ Launch waits a few seconds for the peers and reports on each. It fails if a comp
 listener, weaveDNS, the API proxy or the network `weave`) is not serving. A peer that does not \
 connect is not a failure, because hosts can be launched in any order.";
 
+const STOP_HELP: &str = "\
+Containers keep running. Traffic within this host and traffic that uses VXLAN are not affected.
+
+Traffic that uses the tunnel is interrupted until the next `weave launch`, because the daemon \
+forwards it. If a password is set, this includes all traffic between hosts, except within \
+--trusted-subnets. To see which transport each peer uses, run `weave status peers`.
+
+weaveDNS and the API proxy stop as well.";
+
 /// The commands that take [`SettingArgs`], and whether their help lists them.
 const WITH_SETTINGS: [(&str, bool); 5] = [
     ("launch", true),
@@ -69,8 +81,8 @@ const WITH_SETTINGS: [(&str, bool); 5] = [
     ("launch-proxy", false),
 ];
 
-/// The commands as help lists them. Those that are hidden are in no group.
-const GROUPS: [(&str, &[&str]); 7] = [
+/// Groups of commands in the top-level help. Hidden commands belong to no group.
+const GROUPS: [(&str, &[&str]); 8] = [
     (
         "Daemon",
         &[
@@ -86,24 +98,19 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Status", &["status", "report", "ps", "version"]),
     ("Peers", &["connect", "forget"]),
     ("Containers", &["attach", "detach", "expose", "hide"]),
-    (
-        "Names",
-        &["dns-add", "dns-remove", "dns-lookup", "dns-args"],
-    ),
+    ("DNS", &["dns-add", "dns-remove", "dns-lookup", "dns-args"]),
     (
         "Docker API proxy",
         &["launch-proxy", "stop-proxy", "env", "config"],
     ),
-    (
-        "Address management",
-        &["ipam", "prime", "rmpeer", "manual", "help"],
-    ),
+    ("IP address management", &["ipam", "prime", "rmpeer"]),
+    ("Help", &["manual", "help"]),
 ];
 
-/// The commands that print addresses, in JSON where that is asked for.
+/// Commands that print addresses and accept `--json`.
 const WITH_JSON: [&str; 6] = ["attach", "detach", "expose", "hide", "ipam", "dns-lookup"];
 
-/// The commands for which `-h` has always been a name.
+/// Commands in which `-h` takes a hostname, as in Weave Net 2.x, instead of printing help.
 const WITH_NAME: [&str; 4] = ["expose", "dns-add", "dns-remove", "dns-args"];
 
 /// Multi-host container networking for Docker
@@ -113,7 +120,7 @@ const WITH_NAME: [&str; 4] = ["expose", "dns-add", "dns-remove", "dns-args"];
 struct Cli {
     #[command(subcommand)]
     command: Command,
-    /// Whether one of [`WITH_JSON`] is to print JSON.
+    /// Whether `--json` was passed to one of the [`WITH_JSON`] commands.
     #[arg(skip)]
     json: bool,
 }
@@ -123,25 +130,25 @@ enum Command {
     /// Install or reconfigure the plugin and start it
     #[command(after_help = format!("{LAUNCH_HELP}\n\n{EXIT_CODES}"))]
     Launch(launch::Launch),
-    /// Stop the plugin; running containers stay connected
-    #[command(alias = "stop-router")]
+    /// Stop the plugin; this interrupts encrypted and other tunnelled traffic
+    #[command(alias = "stop-router", after_help = STOP_HELP)]
     Stop,
     /// Install the plugin without starting it
     Setup,
-    /// Show warnings and an overview, or one section in full
+    /// Show warnings and a summary, or the details of one section
     Status(status::Status),
-    /// Show the daemon's whole state, for example for a bug report
+    /// Show the full state of the daemon, for example for a bug report
     Report(status::Report),
-    /// What the daemon carries out.
+    /// Commands that the daemon executes.
     #[command(flatten)]
-    Ask(control::Command),
+    Remote(control::Command),
     /// Leave the mesh permanently, and remove the plugin and all state
     Reset(reset::Reset),
-    /// Show the addresses of this host's containers
+    /// List the containers on this host and their IP addresses
     Ps(ps::Ps),
-    /// Print what `docker run` needs for a container to use weaveDNS
-    DnsArgs(run_arguments::RunArguments),
-    /// Show the versions of this command and of the daemon
+    /// Print the `docker run` flags that configure a container to use weaveDNS
+    DnsArgs(dns_args::DnsArgs),
+    /// Show the CLI and daemon versions
     Version(status::Version),
     /// Run the daemon in the foreground instead of as a Docker plugin
     #[command(after_help = EXIT_CODES)]
@@ -160,26 +167,26 @@ enum Command {
     LaunchProxy(toggle::Enable),
     /// Disable the Docker API proxy
     StopProxy,
-    /// Print shell commands that make Docker's clients use the proxy: eval $(weave env)
+    /// Print the environment variables for using the proxy: eval $(weave env)
     Env(docker_env::Env),
-    /// Print the flags that make `docker` use the proxy: docker $(weave config) run ...
+    /// Print the `docker` flags for using the proxy: docker $(weave config) run ...
     Config,
-    /// Write this command's man pages and shell completions below a directory
+    /// Generate man pages and shell completion scripts
     Manual(manual::Manual),
 }
 
-/// Does what the words of the command line say.
-pub fn main(words: impl IntoIterator<Item = OsString>) -> ExitCode {
-    let words: Vec<_> = words.into_iter().collect();
-    if let Some(instead) = retired::instead(&words) {
-        eprintln!("weave: {instead}");
+/// Runs the command in `args`, which starts with the program name, and returns its exit code.
+pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
+    let args: Vec<_> = args.into_iter().collect();
+    if let Some(message) = retired::explain(&args) {
+        eprintln!("weave: {message}");
         return ExitCode::from(USAGE);
     }
-    let cli = match parse(words) {
+    let cli = match parse(args) {
         Ok(cli) => cli,
         Err(error) => {
-            // Help and version go to standard output with code 0, usage errors to standard error
-            // with code 2; nothing is left to do when that cannot be written.
+            // Help and version go to stdout with code 0, usage errors to stderr with code 2. A
+            // failed write is ignored, since there is nowhere left to report it.
             let _ = error.print();
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(FAILED));
         }
@@ -189,19 +196,20 @@ pub fn main(words: impl IntoIterator<Item = OsString>) -> ExitCode {
     ExitCode::from(run(cli, paths))
 }
 
-fn parse(mut words: Vec<OsString>) -> Result<Cli, clap::Error> {
-    let name = words.get(1).and_then(|name| name.to_str());
+fn parse(mut args: Vec<OsString>) -> Result<Cli, clap::Error> {
+    let name = args.get(1).and_then(|name| name.to_str());
     if let Some("attach" | "detach") = name {
-        // In front of a flag, clap would take the last address for the container.
-        words[2..].sort_by_key(|word| !word.as_encoded_bytes().starts_with(b"-"));
+        // Move flags to the front. Otherwise clap would parse an address that precedes a flag as
+        // the container.
+        args[2..].sort_by_key(|arg| !arg.as_encoded_bytes().starts_with(b"-"));
     }
     if WITH_SETTINGS
         .iter()
-        .any(|(command, _)| words.get(1).is_some_and(|name| name == command))
+        .any(|(command, _)| args.get(1).is_some_and(|name| name == command))
     {
-        words = words.into_iter().map(SettingArgs::normalize).collect();
+        args = args.into_iter().map(SettingArgs::normalize).collect();
     }
-    let matches = command().try_get_matches_from(words)?;
+    let matches = command().try_get_matches_from(args)?;
     let mut cli = Cli::from_arg_matches(&matches)?;
     cli.json = matches
         .subcommand()
@@ -209,29 +217,31 @@ fn parse(mut words: Vec<OsString>) -> Result<Cli, clap::Error> {
     Ok(cli)
 }
 
-/// The command line, with help that lists the commands in groups.
+/// Builds the clap command, with subcommands grouped in its help.
 fn command() -> clap::Command {
     let flag = |name| Arg::new(name).long(name);
-    let json = flag("json").help("Print JSON for programs");
-    let json = json.global(true).action(ArgAction::SetTrue);
+    let json = flag("json")
+        .help("Format output as JSON")
+        .global(true)
+        .action(ArgAction::SetTrue);
     let help = flag("help").help("Print help").action(ArgAction::Help);
-    let command = Cli::command().mut_subcommands(|command| match command.get_name() {
-        name if WITH_JSON.contains(&name) => command.arg(&json),
-        _ => command,
-    });
-    let command = command.mut_subcommands(|command| match command.get_name() {
-        name if WITH_NAME.contains(&name) => command.disable_help_flag(true).arg(&help),
-        _ => command,
-    });
-    let command = command.mut_subcommands(|command| {
-        if WITH_SETTINGS.contains(&(command.get_name(), false)) {
-            command.mut_args(|arg| arg.hide(true))
-        } else {
-            command
+    let command = Cli::command().mut_subcommands(|mut command| {
+        if WITH_JSON.contains(&command.get_name()) {
+            command = command.arg(&json);
         }
+        if WITH_NAME.contains(&command.get_name()) {
+            command = command.disable_help_flag(true).arg(&help);
+        }
+        if WITH_SETTINGS.contains(&(command.get_name(), false)) {
+            command = command.mut_args(|arg| arg.hide(true));
+        }
+        command
     });
-    let width = command.get_subcommands().map(|c| c.get_name().len()).max();
-    let width = width.unwrap_or_default();
+    let width = command
+        .get_subcommands()
+        .map(|c| c.get_name().len())
+        .max()
+        .unwrap_or_default();
     let about = |name: &str| {
         let about = command.find_subcommand(name).and_then(|c| c.get_about());
         about.map_or_else(
@@ -240,9 +250,11 @@ fn command() -> clap::Command {
         )
     };
     let groups = GROUPS.map(|(heading, names)| {
-        let lines = names.iter();
-        let lines = lines.map(|name| format!("  {name:width$}  {}\n", about(name)));
-        format!("{heading}:\n{}\n", lines.collect::<String>())
+        let lines: String = names
+            .iter()
+            .map(|name| format!("  {name:width$}  {}\n", about(name)))
+            .collect();
+        format!("{heading}:\n{lines}\n")
     });
     let template = format!(
         "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}Options:\n{{options}}{{after-help}}",
@@ -254,35 +266,35 @@ fn command() -> clap::Command {
 fn run(cli: Cli, paths: Paths) -> u8 {
     let client = Client::new(paths.control_socket());
     match cli.command {
-        Command::Ask(command) => ask(answer::print(&command, cli.json, &client)),
-        Command::Status(command) => ask(command.run(&paths, &client)),
-        Command::Report(command) => ask(command.run(&client)),
-        Command::Launch(command) => ask(command.run(&paths, &client, None)),
-        Command::LaunchRouter(command) => ask(command.run(&paths, &client, Some(false))),
-        Command::Stop => ask(launch::stop(&paths, &client)),
-        Command::Setup => ask(launch::setup(&paths, &client)),
-        Command::Reset(command) => ask(command.run(&paths, &client)),
-        Command::Ps(command) => ask(command.run(&client)),
-        Command::LaunchPlugin(command) => ask(command.run(Part::Plugin, &paths, &client)),
-        Command::StopPlugin => ask(toggle::disable(Part::Plugin, &paths, &client)),
-        Command::LaunchProxy(command) => ask(command.run(Part::Proxy, &paths, &client)),
-        Command::StopProxy => ask(toggle::disable(Part::Proxy, &paths, &client)),
-        Command::Env(command) => ask(command.run(&client, &paths)),
-        Command::Config => ask(docker_env::flag(&client, &paths)),
+        Command::Remote(command) => execute(remote::run(&command, cli.json, &client)),
+        Command::Status(command) => execute(command.run(&paths, &client)),
+        Command::Report(command) => execute(command.run(&client)),
+        Command::Launch(command) => execute(command.run(&paths, &client, None)),
+        Command::LaunchRouter(command) => execute(command.run(&paths, &client, Some(false))),
+        Command::Stop => execute(launch::stop(&paths, &client)),
+        Command::Setup => execute(launch::setup(&paths, &client)),
+        Command::Reset(command) => execute(command.run(&paths, &client)),
+        Command::Ps(command) => execute(command.run(&client)),
+        Command::LaunchPlugin(command) => execute(command.run(Component::Plugin, &paths, &client)),
+        Command::StopPlugin => execute(toggle::disable(Component::Plugin, &paths, &client)),
+        Command::LaunchProxy(command) => execute(command.run(Component::Proxy, &paths, &client)),
+        Command::StopProxy => execute(toggle::disable(Component::Proxy, &paths, &client)),
+        Command::Env(command) => execute(command.run(&client, &paths)),
+        Command::Config => execute(docker_env::flag(&client, &paths)),
         Command::Manual(command) => command.run(),
-        Command::DnsArgs(command) => ask(command.run(&client)),
-        Command::Version(command) => ask(command.run(&client)),
+        Command::DnsArgs(command) => execute(command.run(&client)),
+        Command::Version(command) => execute(command.run(&client)),
         Command::Daemon(command) => command.run(paths),
         Command::Plugin(command) => command.run(paths),
     }
 }
 
-/// Runs a command that asks the daemon, and says why when it fails.
-fn ask(command: impl Future<Output = Result<(), CommandError>>) -> u8 {
+/// Runs an async command to completion, prints its error if any, and returns the exit code.
+fn execute(command: impl Future<Output = Result<(), CommandError>>) -> u8 {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    // The runtime's code, and the command's within it, would be compiled for each command anew.
+    // Erase the future's type, so that `block_on` is not monomorphized for every command.
     let command: Pin<&mut dyn Future<Output = _>> = pin!(command);
     let result = match runtime {
         Ok(runtime) => runtime.block_on(command),
@@ -305,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn the_commands_are_consistent() {
+    fn command_definitions_are_valid() {
         command().debug_assert();
     }
 
@@ -349,7 +361,7 @@ mod tests {
     }
 
     #[test]
-    fn help_tells_the_exit_codes() {
+    fn help_lists_the_exit_codes() {
         for line in ["weave help", "weave --help"] {
             let help = parse(line).unwrap_err();
             assert_eq!(help.exit_code(), 0);
@@ -361,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn words_that_make_no_sense_are_usage_errors() {
+    fn invalid_arguments_are_usage_errors() {
         for line in [
             "weave",
             "weave dance",
@@ -380,7 +392,7 @@ mod tests {
     fn the_container_comes_last_and_flags_anywhere() {
         let command = |line: &str| {
             let cli = parse(line).unwrap();
-            let Command::Ask(control::Command::Attachments(command)) = cli.command else {
+            let Command::Remote(control::Command::Attachments(command)) = cli.command else {
                 panic!("{line}");
             };
             (serde_json::to_value(command).unwrap(), cli.json)
@@ -402,7 +414,7 @@ mod tests {
     }
 
     #[test]
-    fn a_daemon_that_is_not_running_has_an_exit_code_of_its_own() {
+    fn a_stopped_daemon_has_a_distinct_exit_code() {
         let dir = tempfile::tempdir().unwrap();
         let paths = || Paths::below(dir.path());
         assert_eq!(run(parse("weave status").unwrap(), paths()), NOT_RUNNING);

@@ -33,7 +33,7 @@ impl PeerLine {
     pub(super) fn covers(&self, warning: &Warning) -> bool {
         self.cause
             .as_ref()
-            .is_some_and(|cause| warning.what.ends_with(cause))
+            .is_some_and(|cause| warning.message.ends_with(cause))
     }
 }
 

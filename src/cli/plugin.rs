@@ -1,6 +1,7 @@
-//! What Docker starts as the managed plugin: a process that starts the daemon, and starts it again after a crash.
+//! Entry point of the managed plugin: a supervisor that runs the daemon and restarts it after a
+//! crash.
 //!
-//! Docker would start it again as well, but disables a plugin for good that ends within half a second of a restart.
+//! Docker restarts plugins too, but permanently disables one that exits within 0.5 s of a restart.
 
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
@@ -20,49 +21,50 @@ use crate::config::Paths;
 use crate::linux::mount_namespace;
 use crate::lock::Mutex;
 
-/// Where Docker mounts the directory of the plugin's socket. On the host, the directory is called by the plugin's
-/// identifier (moby, `daemon/pkg/plugin/manager_linux.go`).
-const SOCKETS: &str = "/run/docker/plugins";
+/// Mount point of the plugin's socket directory. On the host, the directory is named after the
+/// plugin ID (moby, `daemon/pkg/plugin/manager_linux.go`).
+const SOCKET_DIR: &str = "/run/docker/plugins";
 
-/// How long it takes at least from one start of the daemon to the next.
-const PAUSE: Duration = Duration::from_secs(1);
+/// Minimum interval between two starts of the daemon.
+const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The largest size of the log that is kept, in bytes. The whole log is that of Docker's daemon.
-const MAX_LOG: u64 = 256 << 10;
+/// Size in bytes at which the log file is truncated. dockerd's log has the complete output.
+const MAX_LOG_SIZE: u64 = 256 << 10;
 
 #[derive(Debug, Args)]
 pub(super) struct Plugin {
-    /// The plugin's identifier, for the process that is the daemon
+    /// Plugin ID; the supervisor passes it to the daemon process
     id: Option<String>,
 }
 
 impl Plugin {
     pub(super) fn run(self, paths: Paths) -> u8 {
         if let Some(id) = self.id {
-            // They are blocked in the process that started this one, which waits for them.
+            // The signal mask is inherited from the supervisor, which blocks signals to wait for
+            // them.
             let _ = SigSet::all().thread_unblock();
             return start::plugin(id, paths);
         }
-        match keep_daemon(&log_file(&paths)) {
+        match supervise(&log_file(&paths)) {
             Ok(()) => OK,
             Err(error) => {
-                eprintln!("the plugin cannot run: {error}");
+                eprintln!("cannot run the plugin: {error}");
                 FAILED
             }
         }
     }
 }
 
-/// Where the last lines are that the plugin wrote.
+/// Returns the path of the file that holds the plugin's recent log output.
 pub(super) fn log_file(paths: &Paths) -> PathBuf {
     paths.run().join("weave/log")
 }
 
-/// Runs the daemon until it ends by itself, or is told to.
-fn keep_daemon(log: &Path) -> io::Result<()> {
+/// Runs the daemon, restarting it until it exits successfully or a signal requests shutdown.
+fn supervise(log: &Path) -> io::Result<()> {
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
-    let id = identifier(&mounts).ok_or_else(|| {
-        io::Error::other("expected to be started by Docker; by hand it is `weave daemon`")
+    let id = plugin_id(&mounts).ok_or_else(|| {
+        io::Error::other("not started by Docker; to run the daemon manually, use `weave daemon`")
     })?;
     mount_namespace::enter_host()?;
     let signals: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD]
@@ -78,50 +80,52 @@ fn keep_daemon(log: &Path) -> io::Result<()> {
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
             .spawn()?;
-        // Docker's daemon tells the level of a line by the stream.
+        // Keep the streams separate, because dockerd derives the log level from the stream.
         let streams = [
             copy(daemon.stdout.take(), io::stdout(), &log),
             copy(daemon.stderr.take(), io::stderr(), &log),
         ];
-        let (status, was_told) = wait(&mut daemon, &signals)?;
+        let (status, shutdown_requested) = wait(&mut daemon, &signals)?;
         for stream in streams.into_iter().flatten() {
             let _ = stream.join();
         }
-        // It ends by itself when Docker has to ask for the plugin's scope again.
-        if was_told || status.success() {
+        // The daemon exits successfully when it needs Docker to query the plugin's scope again.
+        if shutdown_requested || status.success() {
             return Ok(());
         }
         let line = format!("the daemon exited unexpectedly ({status}); restarting it\n");
         // Neither a closed pipe nor a full disk may prevent the restart.
         let _ = io::stderr().write_all(line.as_bytes());
         let _ = log.lock().add(line.as_bytes());
-        thread::sleep(PAUSE.saturating_sub(started.elapsed()));
+        thread::sleep(RESTART_INTERVAL.saturating_sub(started.elapsed()));
     }
 }
 
-/// The plugin's identifier, by where its sockets are on the host (proc(5), `/proc/pid/mountinfo`, fields 4 and 5).
-fn identifier(mountinfo: &str) -> Option<&str> {
+/// Extracts the plugin ID from the source of the socket directory's mount (proc(5),
+/// `/proc/pid/mountinfo`, fields 4 and 5).
+fn plugin_id(mountinfo: &str) -> Option<&str> {
     mountinfo.lines().find_map(|line| {
         let mut fields = line.split(' ').skip(3);
         let on_host = fields.next()?;
-        (fields.next() == Some(SOCKETS)).then(|| on_host.rsplit('/').next())?
+        (fields.next() == Some(SOCKET_DIR)).then(|| on_host.rsplit('/').next())?
     })
 }
 
-/// Waits for the end of the daemon, and tells it to end when this process is told to. Also returns whether that was so.
+/// Waits for the daemon to exit, forwarding SIGTERM and SIGINT to it as SIGTERM. Returns its exit
+/// status and whether shutdown was requested.
 fn wait(daemon: &mut Child, signals: &SigSet) -> io::Result<(ExitStatus, bool)> {
-    let mut was_told = false;
+    let mut shutdown_requested = false;
     loop {
         if signals.wait()? != Signal::SIGCHLD {
-            was_told = true;
+            shutdown_requested = true;
             kill(Pid::from_raw(daemon.id().cast_signed()), Signal::SIGTERM)?;
         } else if let Some(status) = daemon.try_wait()? {
-            return Ok((status, was_told));
+            return Ok((status, shutdown_requested));
         }
     }
 }
 
-/// Passes on what the daemon writes, on a thread of its own that ends with it.
+/// Spawns a thread that copies one of the daemon's output streams to `to` and the log, until EOF.
 fn copy(
     from: Option<impl Read + Send + 'static>,
     mut to: impl Write + Send + 'static,
@@ -131,7 +135,7 @@ fn copy(
     Some(thread::spawn(move || {
         let mut line = Vec::new();
         while from.read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
-            // Nobody reads it while Docker's daemon is away.
+            // Ignore write errors: the pipe has no reader while dockerd is down.
             let _ = to.write_all(&line);
             let _ = log.lock().add(&line);
             line.clear();
@@ -139,7 +143,7 @@ fn copy(
     }))
 }
 
-/// The file with the last lines.
+/// A size-limited log file that retains the most recent lines.
 struct Log {
     file: File,
     size: u64,
@@ -160,7 +164,7 @@ impl Log {
     }
 
     fn add(&mut self, line: &[u8]) -> io::Result<()> {
-        if self.size > MAX_LOG {
+        if self.size > MAX_LOG_SIZE {
             self.drop_older_half()?;
         }
         self.size += line.len() as u64;
@@ -171,7 +175,7 @@ impl Log {
     fn drop_older_half(&mut self) -> io::Result<()> {
         let length = self.file.metadata()?.len();
         self.file
-            .seek(SeekFrom::Start(length.saturating_sub(MAX_LOG / 2)))?;
+            .seek(SeekFrom::Start(length.saturating_sub(MAX_LOG_SIZE / 2)))?;
         let mut reader = BufReader::new(&self.file);
         reader.skip_until(b'\n')?;
         let mut recent = Vec::new();
@@ -187,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_identifier_is_found_where_the_sockets_are_mounted() {
+    fn the_plugin_id_is_read_from_mountinfo() {
         let line = |root: &str| {
             format!(
                 "1 0 8:1 / / rw - ext4 /dev/vda rw\n\
@@ -195,9 +199,9 @@ mod tests {
             )
         };
         for root in ["/docker/plugins/3f2a", "/run/docker/plugins/3f2a"] {
-            assert_eq!(identifier(&line(root)), Some("3f2a"));
+            assert_eq!(plugin_id(&line(root)), Some("3f2a"));
         }
-        assert_eq!(identifier("1 0 8:1 / / rw - ext4 /dev/vda rw\n"), None);
+        assert_eq!(plugin_id("1 0 8:1 / / rw - ext4 /dev/vda rw\n"), None);
     }
 
     #[test]
@@ -212,7 +216,7 @@ mod tests {
             let recent: String = (number.saturating_sub(30)..=number).map(line).collect();
             assert!(text.ends_with(&recent), "after line {number}");
             assert!(text.lines().all(|line| line.len() == 4000));
-            assert!(text.len() as u64 <= MAX_LOG + 4001);
+            assert!(text.len() as u64 <= MAX_LOG_SIZE + 4001);
         }
     }
 }

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 
 use super::docker_host::is_proxy_address;
 use super::error::CommandError;
-use crate::config::{InvalidSetting, PasswordState, Paths, ProxyAddress, Settings, Told};
+use crate::config::{InvalidSetting, PasswordState, Paths, ProxyAddress, RawSettings, Settings};
 
 /// Checks the `requested` settings in combination with the `previous` ones, and returns the result
 /// of merging them.
@@ -13,8 +13,8 @@ use crate::config::{InvalidSetting, PasswordState, Paths, ProxyAddress, Settings
 /// Invalid values among the previous settings are not errors, because `docker plugin set` accepts
 /// them. The daemon reports them as warnings.
 pub(super) fn check_settings(
-    requested: &Told,
-    previous: &Told,
+    requested: &RawSettings,
+    previous: &RawSettings,
     paths: &Paths,
 ) -> Result<Settings, CommandError> {
     let (merged, rejected) = requested.clone().or(previous.clone()).load(paths);
@@ -34,7 +34,7 @@ pub(super) fn check_settings(
             let value = first.value.as_deref().unwrap_or_default();
             format!(": {} {value}: {}", first.setting, first.reason)
         });
-        return Err(CommandError::Refused(format!(
+        return Err(CommandError::Failed(format!(
             "nothing was changed, because the configured password is unavailable{}\n\
              set WEAVE_PASSWORD, or run: weave launch --password-file FILE",
             cause.unwrap_or_default()
@@ -77,7 +77,7 @@ pub(super) fn check_ports(
             && !is_held(address.port())
             && TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
         {
-            return Err(CommandError::Refused(format!(
+            return Err(CommandError::Failed(format!(
                 "nothing was changed, because another program uses TCP port {}\n\
                  find it with `ss -ltnp`, or choose another port with {flag}",
                 address.port()
@@ -122,7 +122,7 @@ mod tests {
     fn check(previous: &str, requested: &str) -> Result<Settings, CommandError> {
         let [previous, requested] = [previous, requested].map(|line| {
             let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-            Told::new([], &arguments)
+            RawSettings::new([], &arguments)
         });
         let root = tempfile::tempdir().unwrap();
         check_settings(&requested, &previous, &Paths::below(root.path()))

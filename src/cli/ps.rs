@@ -1,4 +1,4 @@
-//! Who has which addresses on this host.
+//! `weave ps`: lists the containers on this host and their addresses.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -17,10 +17,10 @@ use crate::network::EndpointStatus;
 
 #[derive(Debug, Args)]
 pub(super) struct Ps {
-    /// Print JSON for programs
+    /// Format output as JSON
     #[arg(long)]
     json: bool,
-    /// Only these containers, by name or the beginning of their identifiers, or `weave:expose`
+    /// Show only these containers, by name or ID prefix; `weave:expose` selects this host
     containers: Vec<String>,
 }
 
@@ -37,7 +37,7 @@ impl Ps {
     pub(super) async fn run(self, client: &Client) -> Result<(), CommandError> {
         let mut rows = rows(&client.report(Section::Networks).await?);
         if !self.containers.is_empty() {
-            rows.retain(|row| self.containers.iter().any(|name| row.is_called(name)));
+            rows.retain(|row| self.containers.iter().any(|name| row.matches(name)));
         }
         if self.json {
             let text = serde_json::to_string_pretty(&rows).map_err(io::Error::from)?;
@@ -50,11 +50,11 @@ impl Ps {
 }
 
 impl Row {
-    fn is_called(&self, name: &str) -> bool {
+    fn matches(&self, name: &str) -> bool {
         self.name == name || self.container.starts_with(name)
     }
 
-    /// A line as Weave Net 2.x printed it, with the container's name where its identifier is not known.
+    /// Formats the row as Weave Net 2.x did, using the container's name if its ID is unknown.
     fn line(&self) -> String {
         let container = match self.container.as_str() {
             "" => &self.name,
@@ -102,17 +102,17 @@ fn rows(report: &Report) -> Vec<Row> {
     rows
 }
 
-/// The addresses with the prefix lengths of their network's subnets.
+/// Returns the endpoint's addresses, each with the prefix length of its subnet.
 fn with_prefix(report: &Report, endpoint: &EndpointStatus) -> Vec<IpNet> {
     let segments = report.segments.iter().filter(|s| s.id == endpoint.segment);
     let networks = segments.flat_map(|segment| &segment.networks);
     let subnets: Vec<IpNet> = networks.flat_map(|n| n.subnets.clone()).collect();
-    let of_address = |address: &std::net::IpAddr| {
+    let to_cidr = |address: &std::net::IpAddr| {
         let subnet = subnets.iter().find(|subnet| subnet.contains(address));
         let prefix = subnet.map_or(if address.is_ipv4() { 32 } else { 128 }, IpNet::prefix_len);
         IpNet::new(*address, prefix).ok()
     };
-    endpoint.addresses.iter().filter_map(of_address).collect()
+    endpoint.addresses.iter().filter_map(to_cidr).collect()
 }
 
 #[cfg(test)]
@@ -121,13 +121,13 @@ mod tests {
     use crate::control::report::examples;
 
     #[test]
-    fn attachments_come_once_and_docker_s_endpoints_with_their_prefix() {
+    fn attachments_are_listed_once_and_endpoints_have_a_prefix() {
         let mut report = examples::report();
         let lines: String = rows(&report).iter().map(Row::line).collect();
         assert_eq!(lines, "weave:expose 02:77:0a:20:00:01 10.32.0.1/12\n");
         report.attachments.clear();
         let rows = rows(&report);
         assert_eq!(rows[0].line(), "shop 02:77:0a:01:00:02 10.1.0.2/16\n");
-        assert!(rows[0].is_called("shop") && !rows[0].is_called("shopping"));
+        assert!(rows[0].matches("shop") && !rows[0].matches("shopping"));
     }
 }

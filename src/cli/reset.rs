@@ -1,4 +1,5 @@
-//! Leaving for good: addresses go to the others, and nothing of ours stays on the host.
+//! `weave reset`: transfers this host's IP ranges to another peer, and removes the plugin and all
+//! of its state.
 
 use std::fs;
 use std::io;
@@ -18,32 +19,31 @@ use crate::docker::watch::weave_network;
 use crate::docker::watch::weave_network::LEGACY_DRIVER;
 use crate::linux::netns::NetNs;
 
-/// How many times the removal of a network is tried.
-const NETWORK_TRIES: u32 = 3;
+/// Maximum number of attempts to remove a network.
+const REMOVE_ATTEMPTS: u32 = 3;
 
 #[derive(Debug, Args)]
 pub(super) struct Reset {
-    /// Reset also where the daemon does not run, or cannot hand its addresses over
+    /// Reset even if the daemon is not running or cannot transfer its IP ranges
     #[arg(long)]
     force: bool,
 }
 
 impl Reset {
     pub(super) async fn run(self, paths: &Paths, client: &Client) -> Result<(), CommandError> {
-        // Handing over the addresses cannot be undone, so fail first if Docker is unreachable.
+        // The transfer cannot be undone, so fail first if Docker is unreachable.
         let docker = DockerHost::from_env(paths, client).await?;
         let engine = &docker.engine;
-        terminal::progress("handing this host's addresses over");
-        let handed_over = client.command(&Command::Reset).await;
-        match handed_over {
+        terminal::progress("transferring this host's IP ranges");
+        let transferred = client.command(&Command::Reset).await;
+        match transferred {
             Ok(_) => {}
-            Err(error) if self.force => eprintln!("weave: no addresses handed over: {error}"),
+            Err(error) if self.force => eprintln!("weave: cannot transfer IP ranges: {error}"),
             Err(CommandError::NotRunning { .. }) => {
-                return Err(CommandError::Refused(
-                    "the daemon is not running, so its addresses cannot be handed over to the \
-                     other peers\n\
-                     launch it first, or give them up with `weave reset --force` and free them \
-                     with `weave rmpeer` on another host"
+                return Err(CommandError::Failed(
+                    "cannot transfer this host's IP ranges: the daemon is not running\n\
+                     run `weave launch` first, or run `weave reset --force` and then reclaim the \
+                     ranges with `weave rmpeer` on another host"
                         .to_owned(),
                 ));
             }
@@ -53,8 +53,9 @@ impl Reset {
         let is_enabled = plugin.as_ref().is_some_and(|plugin| plugin.enabled);
         if !is_enabled && client.get("/healthz").await.is_ok() {
             return Ok(terminal::print(
-                "the addresses were handed over; the daemon goes on, with its state\n\
-                 to remove a service: systemctl disable --now weave, then weave reset --force\n",
+                "IP ranges transferred; the daemon is still running and keeps its state\n\
+                 to remove the service, run `systemctl disable --now weave` and then \
+                 `weave reset --force`\n",
             )?);
         }
         let attached = containers::attached(client).await;
@@ -63,7 +64,7 @@ impl Reset {
         let _ = client.command(&hide).await;
         if let Some(plugin) = plugin {
             terminal::progress("removing the plugin");
-            // Docker asks the daemon about its networks, so it goes last.
+            // Docker needs the driver to remove its networks, so remove the plugin last.
             remove_networks(engine, &plugin.name, is_enabled).await;
             engine.remove_plugin(&plugin.name).await?;
             docker.warn_proxy_stopped();
@@ -81,33 +82,38 @@ impl Reset {
     }
 }
 
-/// Removes the networks that the daemon made. Those with containers stay, and those that operators made: they are told,
-/// as are all networks where the daemon does not run, without which Docker removes none.
+/// Removes the networks that the daemon created, and warns about the local networks that remain.
+///
+/// A network remains if it has containers or if a user created it. All networks remain if the
+/// daemon is not running, because Docker cannot remove a network without its driver.
 async fn remove_networks(engine: &Engine, driver: &str, is_running: bool) {
-    let mut left = Vec::new();
+    let mut remaining = Vec::new();
     for driver in [LEGACY_DRIVER, "weave", driver] {
         for network in engine.networks(driver).await.unwrap_or_default() {
-            match is_running && weave_network::made_by_us(&network) {
-                true => remove_network(engine, &network.name).await,
-                false if network.scope == "local" => left.push(network.name),
-                false => {}
+            if is_running && weave_network::made_by_us(&network) {
+                remove_network(engine, &network.name).await;
+            } else if network.scope == "local" {
+                remaining.push(network.name);
             }
         }
     }
-    if !left.is_empty() {
+    if !remaining.is_empty() {
         eprintln!(
-            "weave: these networks stay, without a driver: {}; to remove them: weave launch, then docker network rm",
-            left.join(" ")
+            "weave: these networks were not removed and no longer have a driver: {}; to remove \
+             them, run `weave launch` and then `docker network rm`",
+            remaining.join(" ")
         );
     }
 }
 
 async fn remove_network(engine: &Engine, name: &str) {
-    for left in (0..NETWORK_TRIES).rev() {
+    for remaining in (0..REMOVE_ATTEMPTS).rev() {
         match engine.remove_network(name).await {
             Ok(()) => return,
             Err(error) if error.is_not_found() => return,
-            Err(error) if left == 0 => eprintln!("weave: the network `{name}` stays: {error}"),
+            Err(error) if remaining == 0 => {
+                eprintln!("weave: cannot remove network `{name}`: {error}")
+            }
             Err(_) => tokio::time::sleep(Duration::from_millis(300)).await,
         }
     }

@@ -1,41 +1,41 @@
-//! Commands of Weave Net that are no more, and what is done instead.
+//! Migration hints for Weave Net 2.x commands that have been removed.
 
 use std::ffi::{OsStr, OsString};
 
-/// What to say to a command line that begins with one of them.
-pub(super) fn instead(words: &[OsString]) -> Option<String> {
-    let word = words.get(1).and_then(|word| word.to_str())?;
-    let instead = match word {
-        "run" => "run the container on the network `weave`: docker run --net=weave ...",
+/// Returns an error message with the replacement, if `args` uses a removed command or flag.
+pub(super) fn explain(args: &[OsString]) -> Option<String> {
+    let command = args.get(1)?.to_str()?;
+    let hint = match command {
+        "run" => "use: docker run --net=weave ...",
         "start" | "restart" => {
-            "Docker attaches containers again by itself: docker start ..., docker restart ..."
+            "use `docker start` or `docker restart`, which reattach containers automatically"
         }
         "setup-cni" | "attach-bridge" | "bridge-type" => {
-            "it belongs to Kubernetes or to Open vSwitch, which this version has nothing for"
+            "this version does not support Kubernetes or Open vSwitch"
         }
-        "docker-bridge-ip" => "docker network inspect bridge",
+        "docker-bridge-ip" => "use: docker network inspect bridge",
         "--local" => {
-            let rest = words[2..].join(OsStr::new(" "));
-            let rest = rest.to_string_lossy();
+            let rest = args[2..].join(OsStr::new(" "));
             return Some(format!(
-                "every command runs on this host itself: leave `--local` out, as in: weave {rest}"
+                "`--local` has been removed, because all commands run locally; use: weave {}",
+                rest.to_string_lossy()
             ));
         }
-        "attach" if words[2..].iter().any(|word| is_about_hosts(word)) => {
+        "attach" if args[2..].iter().any(|arg| is_hosts_flag(arg)) => {
             return Some(
-                "a running container's /etc/hosts is left alone: give `docker run --add-host`, or \
-                 name addresses with `weave dns-add`"
+                "`weave attach` no longer modifies /etc/hosts; use `docker run --add-host` or \
+                 `weave dns-add`"
                     .to_owned(),
             );
         }
         _ => return None,
     };
-    Some(format!("there is no `weave {word}` any more; {instead}"))
+    Some(format!("`weave {command}` has been removed; {hint}"))
 }
 
-fn is_about_hosts(word: &OsStr) -> bool {
-    let word = word.as_encoded_bytes();
-    word == b"--rewrite-hosts" || word.starts_with(b"--add-host")
+fn is_hosts_flag(arg: &OsStr) -> bool {
+    let bytes = arg.as_encoded_bytes();
+    bytes == b"--rewrite-hosts" || bytes.starts_with(b"--add-host")
 }
 
 #[cfg(test)]
@@ -43,28 +43,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn who_types_what_is_no_more_is_told_what_to_do() {
-        let told = |line: &str| {
-            let words: Vec<_> = line.split(' ').map(OsString::from).collect();
-            instead(&words)
+    fn removed_commands_print_their_replacement() {
+        let hint = |line: &str| {
+            let args: Vec<_> = line.split(' ').map(OsString::from).collect();
+            explain(&args)
         };
         assert!(
-            told("weave run 10.2.1.1/24 -ti ubuntu")
+            hint("weave run 10.2.1.1/24 -ti ubuntu")
                 .unwrap()
                 .contains("--net=weave")
         );
         assert!(
-            told("weave --local status dns")
+            hint("weave --local status dns")
                 .unwrap()
                 .ends_with("weave status dns")
         );
         assert!(
-            told("weave attach --rewrite-hosts c3")
+            hint("weave attach --rewrite-hosts c3")
                 .unwrap()
                 .contains("docker run --add-host")
         );
-        assert_eq!(told("weave attach c3"), None);
-        assert_eq!(told("weave status"), None);
-        assert_eq!(told("weave"), None);
+        assert_eq!(hint("weave attach c3"), None);
+        assert_eq!(hint("weave status"), None);
+        assert_eq!(hint("weave"), None);
     }
 }

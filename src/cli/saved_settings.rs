@@ -11,7 +11,7 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use super::bundle;
-use crate::config::Told;
+use crate::config::RawSettings;
 use crate::docker::engine::Plugin;
 use crate::store::{Store, StoreError};
 
@@ -40,7 +40,7 @@ pub(super) struct SavedSettings {
 
 impl SavedSettings {
     /// Creates the record of a launch that is about to change `plugin`, or to create one.
-    pub(super) fn pending(settings: &Told, plugin: Option<&Plugin>) -> Self {
+    pub(super) fn pending(settings: &RawSettings, plugin: Option<&Plugin>) -> Self {
         Self {
             variables: settings.variables(),
             plugin: plugin.map(|plugin| plugin.id.clone()),
@@ -51,7 +51,7 @@ impl SavedSettings {
 
     /// Creates the record of a launch whose settings take effect when `plugin` next starts.
     pub(super) fn applied(
-        settings: &Told,
+        settings: &RawSettings,
         plugin: &Plugin,
         password_modified: Option<SystemTime>,
     ) -> Self {
@@ -98,10 +98,10 @@ impl SavedSettings {
     ///
     /// This is a three-way merge: changes made with `docker plugin set` since the record was
     /// written override it.
-    pub(super) fn merge(&self, plugin: Option<&Plugin>) -> Told {
+    pub(super) fn merge(&self, plugin: Option<&Plugin>) -> RawSettings {
         let current = plugin.map(variables).unwrap_or_default();
         if self.is_applied_to(plugin) {
-            return Told::new(current, &[]);
+            return RawSettings::new(current, &[]);
         }
         let base = match (&self.replacing, plugin) {
             (Some(replacing), Some(plugin)) if self.describes(plugin) => replacing.clone(),
@@ -113,7 +113,7 @@ impl SavedSettings {
             .collect();
         let mut unchanged = self.variables.clone();
         unchanged.retain(|name, _| !changed.contains_key(name));
-        Told::new(changed, &[]).or(Told::new(unchanged, &[]))
+        RawSettings::new(changed, &[]).or(RawSettings::new(unchanged, &[]))
     }
 
     fn describes(&self, plugin: &Plugin) -> bool {
@@ -136,9 +136,9 @@ pub(super) fn variables(plugin: &Plugin) -> Variables {
 mod tests {
     use super::*;
 
-    fn settings(line: &str) -> Told {
+    fn settings(line: &str) -> RawSettings {
         let arguments: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        Told::new([], &arguments)
+        RawSettings::new([], &arguments)
     }
 
     fn plugin(id: &str, line: &str) -> Plugin {

@@ -1,4 +1,4 @@
-//! The two ways to start the daemon.
+//! Starts the daemon, either in the foreground (`weave daemon`) or inside the plugin.
 
 use std::ffi::OsString;
 use std::io;
@@ -9,13 +9,14 @@ use clap::Args;
 
 use super::error::CommandError;
 use super::{FAILED, OK, logging, terminal};
-use crate::config::{ON_AFTER_LAUNCH, Paths, SettingArgs, Settings};
+use crate::config::{ENABLED_BY_LAUNCH, Paths, SettingArgs, Settings};
 use crate::daemon;
 use crate::linux::memory;
 
-/// How long calls to the kernel and to the disk may delay the daemon's end. Docker kills a plugin after ten seconds, and does
-/// not start one again that is still there.
-const LAST_CALLS: Duration = Duration::from_secs(2);
+/// Maximum time that shutdown waits for blocking system calls and disk I/O.
+///
+/// Docker kills a plugin after 10 s, and does not restart one whose process still exists.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(2);
 
 #[derive(Debug, Args)]
 pub(super) struct Daemon {
@@ -31,7 +32,8 @@ impl Daemon {
         }
         if !nix::unistd::geteuid().is_root() {
             eprintln!(
-                "weave: only root may make the devices and sockets that the daemon needs\ntry: sudo weave daemon"
+                "weave: the daemon requires root to create network devices and sockets\n\
+                 try: sudo weave daemon"
             );
             return FAILED;
         }
@@ -39,23 +41,24 @@ impl Daemon {
     }
 }
 
-/// Runs the daemon with the settings of `docker plugin set`, as the plugin with this identifier.
+/// Runs the daemon as the plugin with this ID, using the settings from `docker plugin set`.
 pub(super) fn plugin(id: String, paths: Paths) -> u8 {
     start(&[], paths, Some(id))
 }
 
-/// The environment, with what is on by default in a daemon that an operator starts.
+/// Returns the process environment. Outside the plugin, unset [`ENABLED_BY_LAUNCH`] variables
+/// default to `true`.
 fn environment(is_plugin: bool) -> impl Iterator<Item = (OsString, OsString)> {
     let is_given = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    let on = ON_AFTER_LAUNCH
+    let on = ENABLED_BY_LAUNCH
         .into_iter()
         .filter(move |name| !is_plugin && !is_given(name));
     std::env::vars_os().chain(on.map(|name| (name.into(), "true".into())))
 }
 
-fn start(words: &[String], paths: Paths, plugin: Option<String>) -> u8 {
+fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
     memory::share_heap();
-    let (settings, rejected) = Settings::load(environment(plugin.is_some()), words, &paths);
+    let (settings, rejected) = Settings::load(environment(plugin.is_some()), args, &paths);
     logging::start(settings.log_level, plugin.is_some());
     for rejected in &rejected {
         tracing::warn!("setting {rejected}");
@@ -64,19 +67,22 @@ fn start(words: &[String], paths: Paths, plugin: Option<String>) -> u8 {
     match run(pin!(daemon::run(settings, rejected, paths, plugin))) {
         Ok(()) => OK,
         Err(error) => {
-            tracing::error!("the daemon has ended: {error}");
+            tracing::error!("the daemon failed: {error}");
             FAILED
         }
     }
 }
 
-/// Runs the daemon, which is behind a pointer, as the runtime has three ways to run it, each with a copy of its code.
+/// Runs the daemon on a multi-threaded runtime.
+///
+/// The future is type-erased because `block_on` has three code paths, each of which would get its
+/// own copy of the daemon's code.
 fn run(daemon: Pin<&mut dyn Future<Output = io::Result<()>>>) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
     let result = runtime.block_on(daemon);
-    runtime.shutdown_timeout(LAST_CALLS);
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     result
 }
 
@@ -89,7 +95,7 @@ mod tests {
     use crate::task;
 
     #[test]
-    fn a_call_that_hangs_does_not_keep_the_daemon_from_ending() {
+    fn a_hung_blocking_call_does_not_prevent_shutdown() {
         let (_never, hangs) = mpsc::channel::<()>();
         let (ended, end) = mpsc::channel();
         thread::spawn(move || {

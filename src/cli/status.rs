@@ -13,28 +13,27 @@ use crate::config::Paths;
 use crate::control::render::{Section, Style};
 use crate::docker::engine::Engine;
 
-/// How often `--watch` reads the status.
-const WATCH: Duration = Duration::from_secs(1);
+/// Refresh interval of `--watch`.
+const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(super) struct Status {
-    /// The part to show in full
+    /// Section to show in detail
     section: Option<Section>,
-    /// Print JSON for programs
+    /// Format output as JSON
     #[arg(long)]
     json: bool,
-    /// Show the status again every second until interrupted
+    /// Refresh the status every second until interrupted
     #[arg(long, conflicts_with = "json")]
     watch: bool,
 }
 
 #[derive(Debug, Args)]
 pub(super) struct Report {
-    /// Print JSON for programs
+    /// Format output as JSON
     #[arg(long)]
     json: bool,
-    /// Print what a template in the language of Go makes of the JSON, as `{{.dns.domain}}` or
-    /// `{{json .mesh.peers}}`
+    /// Format output using a Go template, such as `{{.dns.domain}}` or `{{json .mesh.peers}}`
     #[arg(short, long, value_name = "TEMPLATE", conflicts_with = "json")]
     format: Option<String>,
 }
@@ -55,18 +54,20 @@ impl Status {
                 None => "/report".to_owned(),
             };
             let report = client.get(&url).await?;
-            return Ok(terminal::print(&part(&report, self.section)?)?);
+            return Ok(terminal::print(&extract(&report, self.section)?)?);
         }
         let url = url(self.section, terminal::style());
         if !self.watch {
             return Ok(terminal::print(&client.get(&url).await?)?);
         }
         loop {
-            // A daemon that is being restarted comes back.
-            let text = client.get(&url).await;
-            let text = text.unwrap_or_else(|error| format!("weave: {error}\n"));
+            // Keep watching after an error, since the daemon may be restarting.
+            let text = client
+                .get(&url)
+                .await
+                .unwrap_or_else(|error| format!("weave: {error}\n"));
             terminal::redraw(&text)?;
-            tokio::time::sleep(WATCH).await;
+            tokio::time::sleep(WATCH_INTERVAL).await;
         }
     }
 }
@@ -79,8 +80,8 @@ impl Report {
         if let Some(format) = &self.format {
             let report = client.get("/report").await?;
             let report = serde_json::from_str(&report).map_err(io::Error::from)?;
-            let text = template::render(format, &report);
-            let text = text.map_err(|error| CommandError::Usage(format!("template: {error}")))?;
+            let text = template::render(format, &report)
+                .map_err(|error| CommandError::Usage(format!("invalid template: {error}")))?;
             return Ok(terminal::print(&(text + "\n"))?);
         }
         let style = terminal::style();
@@ -95,24 +96,25 @@ impl Report {
 
 #[derive(Debug, Args)]
 pub(super) struct Version {
-    /// Print JSON for programs
+    /// Format output as JSON
     #[arg(long)]
     json: bool,
 }
 
 impl Version {
-    /// Shows the versions; a daemon that is not there is no failure.
+    /// Prints the versions. Succeeds even if the daemon is not running.
     pub(super) async fn run(self, client: &Client) -> Result<(), CommandError> {
         let daemon = match client.version().await {
             Ok(version) => version,
             Err(CommandError::NotRunning { .. }) => "not running".to_owned(),
-            Err(CommandError::NotRoot { .. }) => "not known, only root may ask it".to_owned(),
+            Err(CommandError::NotRoot { .. }) => "unknown (requires root)".to_owned(),
             Err(error) => return Err(error),
         };
         let command = env!("CARGO_PKG_VERSION");
-        let text = match self.json {
-            true => json!({"command": command, "daemon": daemon}).to_string() + "\n",
-            false => format!("command {command}\ndaemon  {daemon}\n"),
+        let text = if self.json {
+            json!({"command": command, "daemon": daemon}).to_string() + "\n"
+        } else {
+            format!("command {command}\ndaemon  {daemon}\n")
         };
         Ok(terminal::print(&text)?)
     }
@@ -126,10 +128,10 @@ fn url(section: Option<Section>, style: Style) -> String {
     }
 }
 
-/// The part of a report that belongs to a section, as JSON.
-fn part(report: &str, section: Option<Section>) -> Result<String, io::Error> {
+/// Extracts `section` from a JSON report and pretty-prints it. `None` selects the whole report.
+fn extract(report: &str, section: Option<Section>) -> Result<String, io::Error> {
     let mut report: Value = serde_json::from_str(report)?;
-    let part = match section {
+    let json = match section {
         None => report,
         Some(section @ (Section::Connections | Section::Peers | Section::Targets)) => {
             report["mesh"][section.to_string()].take()
@@ -146,7 +148,7 @@ fn part(report: &str, section: Option<Section>) -> Result<String, io::Error> {
         }),
         Some(section) => report[section.to_string()].take(),
     };
-    Ok(serde_json::to_string_pretty(&part)? + "\n")
+    Ok(serde_json::to_string_pretty(&json)? + "\n")
 }
 
 #[cfg(test)]
@@ -155,11 +157,12 @@ mod tests {
     use crate::control::report::examples;
 
     #[test]
-    fn each_section_has_its_part_of_the_report() {
+    fn every_section_can_be_extracted() {
         let report = serde_json::to_string(&examples::report()).unwrap();
         for &section in Section::value_variants() {
-            let part: Value = serde_json::from_str(&part(&report, Some(section)).unwrap()).unwrap();
-            match part {
+            let json: Value =
+                serde_json::from_str(&extract(&report, Some(section)).unwrap()).unwrap();
+            match json {
                 Value::Array(entries) => assert!(!entries.is_empty(), "{section}"),
                 Value::Object(parts) => assert!(parts.len() >= 2, "{section}"),
                 other => panic!("{section}: {other}"),

@@ -1,27 +1,27 @@
-//! Templates over a report, written as in Go's `text/template`: fields, `range`, `if` and `else`, and the functions
-//! `eq`, `ne`, `len` and `json`.
+//! Interpreter for the subset of Go's `text/template` that `weave report --format` supports:
+//! fields, `range`, `if`, `else`, and the functions `eq`, `ne`, `len` and `json`.
 //!
-//! Fields are found in any case and without underscores: `.DNS.Entries` is `dns.entries`.
+//! Field lookup ignores case and underscores, so `.DNS.Entries` matches `dns.entries`.
 
 use serde_json::{Deserializer, Value};
 
 use crate::types::ParseError;
 
-/// Deepest nesting of blocks.
+/// Maximum nesting depth of blocks.
 const MAX_DEPTH: usize = 64;
 
-/// What an action can be.
+/// Description of a valid action, for error messages.
 const ACTION: &str =
-    "a field like .version, a text in quotes, `eq`, `ne`, `len`, `json`, `if` or `range`";
+    "a field such as .version, a quoted string, `eq`, `ne`, `len`, `json`, `if` or `range`";
 
-/// Returns the text that a template makes of a value.
+/// Renders `template` with `value` as its data.
 pub(super) fn render(template: &str, value: &Value) -> Result<String, ParseError> {
-    let mut writer = Writer {
+    let mut renderer = Renderer {
         rest: template,
         out: String::new(),
     };
-    match writer.block(Some(value), 0)? {
-        None => Ok(writer.out),
+    match renderer.block(Some(value), 0)? {
+        None => Ok(renderer.out),
         Some(_) => Err(ParseError::new(
             ACTION,
             "an {{else}} or {{end}} without a block",
@@ -29,24 +29,25 @@ pub(super) fn render(template: &str, value: &Value) -> Result<String, ParseError
     }
 }
 
-/// A part of an action.
+/// A token inside an action (`{{ ... }}`).
 #[derive(Debug, Clone)]
 enum Token<'a> {
     Word(&'a str),
-    /// A text, a number, `true` or `false`.
+    /// A string, number or boolean.
     Literal(Value),
-    /// The names of fields, each after a dot.
+    /// A field path, such as `.dns.domain`.
     Field(&'a str),
 }
 
-/// Writes while it reads. A block without a value to write about is only passed.
-struct Writer<'a> {
+/// A single-pass parser and renderer. A block whose `dot` is `None` is parsed but not rendered.
+struct Renderer<'a> {
     rest: &'a str,
     out: String,
 }
 
-impl<'a> Writer<'a> {
-    /// Goes on up to an `end` or `else`, whose tokens are returned, or up to the template's end.
+impl<'a> Renderer<'a> {
+    /// Processes input up to the next `end` or `else` and returns that action's tokens, or `None`
+    /// at the end of the template.
     fn block(
         &mut self,
         dot: Option<&Value>,
@@ -54,8 +55,8 @@ impl<'a> Writer<'a> {
     ) -> Result<Option<Vec<Token<'a>>>, ParseError> {
         if depth > MAX_DEPTH {
             return Err(ParseError::new(
-                "at most 64 blocks within each other",
-                "more",
+                "at most 64 nested blocks",
+                "deeper nesting",
             ));
         }
         while let Some((text, action)) = self.rest.split_once("{{") {
@@ -85,11 +86,11 @@ impl<'a> Writer<'a> {
     ) -> Result<(), ParseError> {
         match tokens {
             [Token::Word("if"), condition @ ..] => {
-                let (yes, no) = match is_true(&value(condition, dot)?) {
-                    true => (dot, None),
-                    false => (None, dot),
-                };
-                self.branches(yes, no, depth)
+                if is_true(&value(condition, dot)?) {
+                    self.branches(dot, None, depth)
+                } else {
+                    self.branches(None, dot, depth)
+                }
             }
             [Token::Word("range"), over] => {
                 let elements: Vec<Value> = match operand(over, dot)? {
@@ -121,7 +122,7 @@ impl<'a> Writer<'a> {
         }
     }
 
-    /// What comes up to `end`, and after an `else`.
+    /// Processes a block and its optional `else` branch, including the closing `end`.
     fn branches(
         &mut self,
         then: Option<&Value>,
@@ -131,7 +132,7 @@ impl<'a> Writer<'a> {
         let mut end = self.block(then, depth + 1)?;
         match end.as_deref() {
             Some([Token::Word("else")]) => end = self.block(otherwise, depth + 1)?,
-            // It has the same end.
+            // `else if` shares its `end` with the enclosing block.
             Some([Token::Word("else"), nested @ ..]) => {
                 return self.action(nested, otherwise, depth + 1);
             }
@@ -139,11 +140,11 @@ impl<'a> Writer<'a> {
         }
         match end.as_deref() {
             Some([Token::Word("end")]) => Ok(()),
-            _ => Err(ParseError::new("{{end}}", "the template's end")),
+            _ => Err(ParseError::new("{{end}}", "end of template")),
         }
     }
 
-    /// The tokens up to the end of an action, which is passed.
+    /// Tokenizes the current action and consumes its closing `}}`.
     fn tokens(&mut self) -> Result<Vec<Token<'a>>, ParseError> {
         let mut tokens = Vec::new();
         loop {
@@ -152,13 +153,13 @@ impl<'a> Writer<'a> {
                 self.rest = after;
                 return Ok(tokens);
             }
-            // Texts in quotes, numbers, `true` and `false` are written as in JSON.
+            // Literals use JSON syntax.
             let mut literals = Deserializer::from_str(self.rest).into_iter();
             let literal = literals.next().and_then(Result::ok);
-            let is_of_word = |c: char| c.is_alphanumeric() || "._".contains(c);
+            let is_word_char = |c: char| c.is_alphanumeric() || "._".contains(c);
             let end = self
                 .rest
-                .find(|c| !is_of_word(c))
+                .find(|c| !is_word_char(c))
                 .unwrap_or(self.rest.len());
             let (token, length) = match literal {
                 Some(literal) => (Token::Literal(literal), literals.byte_offset()),
@@ -172,7 +173,7 @@ impl<'a> Writer<'a> {
     }
 }
 
-/// What an action stands for; as if there were no fields where there is no `dot`.
+/// Evaluates an expression. If `dot` is `None`, all fields are null.
 fn value(tokens: &[Token<'_>], dot: Option<&Value>) -> Result<Value, ParseError> {
     use Token::Word;
     Ok(match tokens {
@@ -186,7 +187,7 @@ fn value(tokens: &[Token<'_>], dot: Option<&Value>) -> Result<Value, ParseError>
             Value::Object(all) => all.len().into(),
             other => {
                 let got = other.to_string();
-                return Err(ParseError::new("a list or a text after `len`", got));
+                return Err(ParseError::new("a list or a string after `len`", got));
             }
         },
         [of] => operand(of, dot)?,
@@ -194,18 +195,18 @@ fn value(tokens: &[Token<'_>], dot: Option<&Value>) -> Result<Value, ParseError>
     })
 }
 
-/// The value of a literal or a field; nothing where there is no such field.
+/// Evaluates a literal or a field. A missing field is null.
 fn operand(token: &Token<'_>, dot: Option<&Value>) -> Result<Value, ParseError> {
     let path = match token {
         Token::Word(word) => return Err(ParseError::new(ACTION, *word)),
         Token::Literal(value) => return Ok(value.clone()),
         Token::Field(path) => path.split('.').filter(|name| !name.is_empty()),
     };
-    let plain = |name: &str| name.replace('_', "").to_lowercase();
+    let normalize = |name: &str| name.replace('_', "").to_lowercase();
     let mut value = dot.unwrap_or(&Value::Null);
     for name in path {
         let mut fields = value.as_object().into_iter().flatten();
-        match fields.find(|(known, _)| plain(known) == plain(name)) {
+        match fields.find(|(known, _)| normalize(known) == normalize(name)) {
             Some((_, field)) => value = field,
             None => return Ok(Value::Null),
         }
@@ -213,7 +214,7 @@ fn operand(token: &Token<'_>, dot: Option<&Value>) -> Result<Value, ParseError> 
     Ok(value.clone())
 }
 
-/// Whether a value counts as true: nothing, zero and what is empty do not.
+/// Returns whether `value` is truthy. As in Go, null, `false`, zero and empty values are not.
 fn is_true(value: &Value) -> bool {
     match value {
         Value::Null => false,
@@ -248,7 +249,7 @@ mod tests {
     }
 
     #[test]
-    fn a_template_shows_what_go_s_would() {
+    fn templates_render_as_in_go() {
         for (template, expected) in [
             ("plain", "plain"),
             ("{{.version}}!", "3.0.0!"),
@@ -283,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_told() {
+    fn invalid_templates_are_rejected() {
         for (template, expected) in [
             ("{{", "expected a field"),
             ("{{.a", "expected a field"),

@@ -10,7 +10,7 @@ use super::error::CommandError;
 use super::terminal;
 use crate::config::{Paths, SettingArgs};
 use crate::control::render::Section;
-use crate::control::{Command, Part};
+use crate::control::{Command, Component};
 
 /// Flags that Weave Net 2.x scripts pass. They are parsed only to explain what replaces them.
 #[derive(Debug, Args)]
@@ -23,7 +23,7 @@ impl Enable {
     /// Enables the component, and waits until it is serving.
     pub(super) async fn run(
         self,
-        part: Part,
+        part: Component,
         paths: &Paths,
         client: &Client,
     ) -> Result<(), CommandError> {
@@ -35,11 +35,11 @@ impl Enable {
         let on = Some(true);
         client.command(&Command::Switch { part, on }).await?;
         let text = match part {
-            Part::Plugin => {
+            Component::Plugin => {
                 wait_for_drivers(paths, client).await?;
                 "the drivers `weave` and `weavemesh` are enabled\n"
             }
-            Part::Proxy => {
+            Component::Proxy => {
                 let components = Components {
                     proxy: true,
                     ..Components::default()
@@ -54,14 +54,14 @@ impl Enable {
 
 /// Disables a component.
 pub(super) async fn disable(
-    part: Part,
+    part: Component,
     paths: &Paths,
     client: &Client,
 ) -> Result<(), CommandError> {
     // Docker is needed only for the warning, so it does not have to be running.
     let docker = match part {
-        Part::Proxy => DockerHost::from_env(paths, client).await.ok(),
-        Part::Plugin => None,
+        Component::Proxy => DockerHost::from_env(paths, client).await.ok(),
+        Component::Plugin => None,
     };
     let on = Some(false);
     client.command(&Command::Switch { part, on }).await?;

@@ -10,17 +10,17 @@ use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use thiserror::Error;
 
 use super::load::has_setting_prefix;
-use super::password::MAX_PASSWORD;
+use super::password::MAX_PASSWORD_FILE_SIZE;
 use super::settings::{
-    self, EXTRA_ARGS, MAY_BE_EMPTY, ON_AFTER_LAUNCH, PEERS, SETTINGS, Setting, Settings, Shape,
+    self, ENABLED_BY_LAUNCH, EXTRA_ARGS, MAY_BE_EMPTY, PEERS, SETTINGS, Setting, Settings, Shape,
 };
-use super::{retired, values, words};
+use super::{argv, retired, values};
 
 /// ID of the positional argument. The other arguments use their flag as their ID.
 const POSITIONAL: &str = "PEER";
 
 /// Maximum length of a password, in bytes: two of them must fit into a password file.
-const MAX_PASSWORD_LEN: usize = MAX_PASSWORD as usize / 2 - 1;
+const MAX_PASSWORD_LEN: usize = MAX_PASSWORD_FILE_SIZE as usize / 2 - 1;
 
 /// A setting that a command rejects. The message never contains a password.
 #[derive(Debug, Error)]
@@ -203,10 +203,10 @@ fn help(setting: &Setting) -> String {
     if let Some(variable) = setting.variable() {
         help += &format!(" [env: {variable}]");
     }
-    let default = if ON_AFTER_LAUNCH.contains(&setting.name()) {
+    let default = if ENABLED_BY_LAUNCH.contains(&setting.name()) {
         "true".to_owned()
     } else {
-        Settings::default().shown(setting)
+        Settings::default().display(setting)
     };
     // The default nickname is the hostname, which does not belong in a man page.
     if setting.key != "nickname" && !["none", "not set", "off"].contains(&default.as_str()) {
@@ -264,8 +264,8 @@ fn check_variable(name: &str, value: OsString) -> Result<Vec<String>, InvalidSet
         // An empty variable counts as unset.
         _ if value.is_empty() => Ok(Vec::new()),
         Some(setting) => {
-            let shown = (!setting.is_secret()).then_some(value.as_str());
-            check(setting, &value).map_err(|reason| invalid(shown, &reason))?;
+            let display = (!setting.is_secret()).then_some(value.as_str());
+            check(setting, &value).map_err(|reason| invalid(display, &reason))?;
             Ok(Vec::new())
         }
         None => parse_extra_args(&value)
@@ -281,7 +281,7 @@ fn check_unknown_variable(name: &str) -> Result<Option<String>, InvalidSetting> 
     if !has_setting_prefix(name) {
         return Ok(None);
     }
-    match settings::near(name).and_then(Setting::variable) {
+    match settings::closest(name).and_then(Setting::variable) {
         Some(similar) => Err(InvalidSetting(format!(
             "unexpected environment variable '{name}' found\n\n  \
              tip: a similar variable exists: '{similar}'"
@@ -292,7 +292,7 @@ fn check_unknown_variable(name: &str) -> Result<Option<String>, InvalidSetting> 
 }
 
 fn parse_extra_args(text: &str) -> Result<SettingArgs, String> {
-    let (arguments, has_open_quote) = words::split(text);
+    let (arguments, has_open_quote) = argv::split(text);
     if has_open_quote {
         return Err("unterminated quote".to_owned());
     }
@@ -325,7 +325,7 @@ mod tests {
     use super::*;
 
     fn args(line: &str) -> Result<SettingArgs, String> {
-        parse(words::split(line).0).map_err(|error| error.to_string())
+        parse(argv::split(line).0).map_err(|error| error.to_string())
     }
 
     fn validate(line: &str, environment: &[(&str, &str)]) -> Result<Vec<String>, String> {

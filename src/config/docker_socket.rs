@@ -1,4 +1,4 @@
-//! Where the Docker Engine's API is.
+//! The location of the Docker Engine API socket.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -6,15 +6,15 @@ use std::str::FromStr;
 
 use crate::types::ParseError;
 
-/// The path of Docker's socket where the setting names no other.
-const USUAL: &str = "/run/docker.sock";
+/// Default path of the Docker socket.
+const DEFAULT_PATH: &str = "/run/docker.sock";
 
-/// The path of Docker's socket on the host, written as in `DOCKER_HOST` or as a plain path.
+/// The host path of the Docker socket. Parsed from `unix:///PATH` or `/PATH`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DockerSocket(PathBuf);
 
 impl DockerSocket {
-    /// The path on the host.
+    /// Returns the path on the host.
     pub fn path(&self) -> &Path {
         &self.0
     }
@@ -22,7 +22,7 @@ impl DockerSocket {
 
 impl Default for DockerSocket {
     fn default() -> Self {
-        Self(USUAL.into())
+        Self(DEFAULT_PATH.into())
     }
 }
 
@@ -40,7 +40,7 @@ impl FromStr for DockerSocket {
         if !path.starts_with('/') || path.ends_with('/') {
             return Err(ParseError::new("a socket, as unix:///PATH or /PATH", text));
         }
-        // `/var/run` is a link to `/run` wherever Docker runs today.
+        // `/var/run` is a symlink to `/run` on all current Docker hosts.
         let path = Path::new(path);
         let below_run = path.strip_prefix("/var/run");
         Ok(Self(below_run.map_or_else(
@@ -55,17 +55,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sockets_are_written_as_for_docker() {
-        let shown = |text: &str| {
+    fn sockets_use_docker_host_syntax() {
+        let display = |text: &str| {
             text.parse::<DockerSocket>()
                 .map(|socket| socket.to_string())
         };
         for text in ["unix:///var/run/docker.sock", "/run/docker.sock"] {
             assert_eq!(text.parse(), Ok(DockerSocket::default()), "{text}");
         }
-        assert_eq!(shown("/srv/d.sock").unwrap(), "unix:///srv/d.sock");
+        assert_eq!(display("/srv/d.sock").unwrap(), "unix:///srv/d.sock");
         for text in ["", "d.sock", "unix://d.sock", "/run/", "tcp://h:1"] {
-            assert!(shown(text).is_err(), "{text}");
+            assert!(display(text).is_err(), "{text}");
         }
     }
 }

@@ -1,18 +1,20 @@
-//! The setting that says how the allocation range is first divided.
+//! The `--ipalloc-init` setting.
 
 use std::fmt;
 use std::str::FromStr;
 
 use crate::types::ParseError;
 
-/// How the first division of the allocation range comes about.
+/// How the IPAM ring is bootstrapped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum AllocationInit {
-    /// A majority of this many peers agrees; without a number, of the peers that the settings name.
+    /// By consensus among a majority of this many peers. `None` derives the number from the
+    /// configured peers.
     Consensus(Option<u16>),
-    /// The range is divided among these peers, by nickname or identity; all must be given the same list.
+    /// By dividing the range among these peers, given by nickname or ID. All peers must use the
+    /// same list.
     Seed(Vec<String>),
-    /// Other peers decide; this peer asks them for addresses later.
+    /// By other peers. This peer requests address space from them later.
     Observer,
 }
 
@@ -55,9 +57,10 @@ impl FromStr for AllocationInit {
                     .filter(|peer| !peer.is_empty())
                     .map(str::to_owned)
                     .collect();
-                match peers.is_empty() {
-                    true => Err(error()),
-                    false => Ok(Self::Seed(peers)),
+                if peers.is_empty() {
+                    Err(error())
+                } else {
+                    Ok(Self::Seed(peers))
                 }
             }
             _ => Err(error()),

@@ -1,4 +1,4 @@
-//! Reads the settings from variables, `EXTRA_ARGS` and a command line.
+//! Loads settings from environment variables, `EXTRA_ARGS` and the command line.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -11,31 +11,31 @@ use serde::{Deserialize, Serialize};
 use super::settings::{
     self, EXTRA_ARGS, MAY_BE_EMPTY, PASSWORD, SETTINGS, Setting, Settings, Shape,
 };
-use super::{Paths, retired, words};
+use super::{Paths, argv, retired};
 
-/// How many entries of a list one source can have.
+/// Maximum number of list entries per setting and source.
 const MAX_LIST: usize = 256;
 
-/// The largest number of rejected settings that status lists.
+/// Maximum number of rejected settings that are reported.
 const MAX_REJECTED: usize = 100;
 
-/// Longest name or value shown of a rejected setting, in characters.
-const MAX_SHOWN: usize = 128;
+/// Maximum displayed length of a rejected name or value, in characters.
+const MAX_DISPLAY_LEN: usize = 128;
 
-/// Variables with our prefix that are for the process itself, or for clients beside it.
+/// `WEAVE_` variables that are not settings. They configure the process itself or its clients.
 const NOT_SETTINGS: [&str; 2] = [super::paths::HOST_ROOT_VARIABLE, "WEAVE_CIDR"];
 
 /// The source of a setting's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Source {
-    /// The value is the default.
+    /// The built-in default.
     Default,
-    /// A variable: what `docker plugin set` sets.
+    /// An environment variable, for example from `docker plugin set`.
     Environment,
     /// The flags in `EXTRA_ARGS`.
     ExtraArgs,
-    /// The value is from the command line.
+    /// A command-line flag.
     CommandLine,
 }
 
@@ -50,17 +50,17 @@ impl fmt::Display for Source {
     }
 }
 
-/// A setting that is not obeyed.
+/// A setting that was ignored because it is invalid, unknown or obsolete.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rejected {
     /// The name of the setting, as the user wrote it.
     pub setting: String,
-    /// What it was set to; `None` where that could be a password.
+    /// The rejected value. `None` if there is none or it might be a password.
     pub value: Option<String>,
-    /// What is wrong with it, or what would be right.
+    /// Why the setting was rejected.
     pub reason: String,
-    /// The value that is used in place of the rejected one.
-    pub kept: Option<String>,
+    /// The effective value that is used instead.
+    pub effective: Option<String>,
 }
 
 impl fmt::Display for Rejected {
@@ -69,60 +69,62 @@ impl fmt::Display for Rejected {
         if let Some(value) = &self.value {
             write!(f, "={value:?}")?;
         }
-        write!(f, " is not obeyed: {}", self.reason)?;
-        match &self.kept {
-            Some(kept) => write!(f, "; in force is: {kept}"),
+        write!(f, " is ignored: {}", self.reason)?;
+        match &self.effective {
+            Some(effective) => write!(f, "; effective value: {effective}"),
             None => Ok(()),
         }
     }
 }
 
 impl Settings {
-    /// Understands the environment and the words of a command line. Flags in `EXTRA_ARGS` win
-    /// over variables, those of the command line over both; lists are joined.
+    /// Loads the settings, and returns them together with any input that was rejected.
+    ///
+    /// The command line takes precedence over `EXTRA_ARGS`, which takes precedence over environment
+    /// variables. Lists from all sources are concatenated.
     pub fn load(
         environment: impl IntoIterator<Item = (OsString, OsString)>,
         arguments: &[String],
         paths: &Paths,
     ) -> (Self, Vec<Rejected>) {
-        let mut loading = Loading::default();
-        let extra = loading.variables(environment);
-        loading.flags(Source::ExtraArgs, &extra);
-        loading.flags(Source::CommandLine, arguments);
-        let mut settings = loading.settings();
-        settings.check_default_subnet(&mut loading);
-        settings.resolve_password(paths, &mut loading);
-        let rejected = loading.rejected(&settings);
+        let mut loader = Loader::default();
+        let extra = loader.variables(environment);
+        loader.flags(Source::ExtraArgs, &extra);
+        loader.flags(Source::CommandLine, arguments);
+        let mut settings = loader.settings();
+        settings.check_default_subnet(&mut loader);
+        settings.resolve_password(paths, &mut loader);
+        let rejected = loader.rejected(&settings);
         (settings, rejected)
     }
 
-    fn check_default_subnet(&mut self, loading: &mut Loading) {
+    fn check_default_subnet(&mut self, loader: &mut Loader) {
         let range = self.ipalloc_range;
         let is_inside = |subnet| range.contains(subnet);
         if !self.ipalloc_default_subnet.as_ref().is_none_or(is_inside) {
-            let reason = format!("expected a part of the range {range}");
-            loading.refuse(self, "ipalloc_default_subnet", reason);
+            let reason = format!("expected a subnet that is part of the range {range}");
+            loader.reject_value(self, "ipalloc_default_subnet", reason);
             self.ipalloc_default_subnet = None;
             self.sources.remove("ipalloc_default_subnet");
         }
     }
 }
 
-/// The texts of one source that are values of settings, by the settings' keys.
+/// The valid, unparsed values from one source, by setting key.
 type Layer = BTreeMap<&'static str, Vec<String>>;
 
-/// What was read until now.
+/// Accumulates values and rejections while the sources are read.
 #[derive(Default)]
-pub(super) struct Loading {
-    /// The texts of all sources in the order of their rank.
+pub(super) struct Loader {
+    /// The values from all sources, in increasing order of precedence.
     merged: Figment,
     sources: BTreeMap<&'static str, Source>,
-    /// What is not obeyed, with the setting whose value is kept in its place.
+    /// Each rejection, with the setting whose effective value is reported alongside it.
     rejected: Vec<(Option<&'static Setting>, Rejected)>,
 }
 
-impl Loading {
-    /// Reads variables; returns the words of `EXTRA_ARGS`.
+impl Loader {
+    /// Reads environment variables, and returns the arguments in `EXTRA_ARGS`.
     fn variables(
         &mut self,
         variables: impl IntoIterator<Item = (OsString, OsString)>,
@@ -139,20 +141,20 @@ impl Loading {
                 continue;
             }
             let Ok(value) = value.into_string() else {
-                // Flags that cannot be read may have named a password.
+                // An unreadable `EXTRA_ARGS` may have contained a password, so fail closed.
                 let setting = setting.or_else(|| settings::by_key(PASSWORD));
-                self.reject(setting, name, None, "it is not UTF-8 text");
+                self.reject(setting, name, None, "must be valid UTF-8");
                 continue;
             };
             match setting {
                 Some(_) if value.is_empty() && name != MAY_BE_EMPTY => {}
                 Some(setting) => self.read(&mut layer, setting, name, &value),
                 None => {
-                    let (words, open_quote) = words::split(&value);
+                    let (args, open_quote) = argv::split(&value);
                     if open_quote {
-                        self.reject(None, name, None, "a quote in it is never closed");
+                        self.reject(None, name, None, "unterminated quote");
                     }
-                    extra = words;
+                    extra = args;
                 }
             }
         }
@@ -160,17 +162,17 @@ impl Loading {
         extra
     }
 
-    /// Reads the words of a command line.
-    fn flags(&mut self, source: Source, words: &[String]) {
+    /// Reads command-line arguments.
+    fn flags(&mut self, source: Source, args: &[String]) {
         let mut layer = Layer::new();
-        for flag in words::flags(words) {
+        for flag in argv::flags(args) {
             match (flag.setting, flag.value) {
-                (Some(setting), Some("")) if setting.protects() => {
-                    self.reject(Some(setting), &flag.name, None, "it is empty");
+                (Some(setting), Some("")) if setting.guards_mesh() => {
+                    self.reject(Some(setting), &flag.name, None, "must not be empty");
                 }
                 (Some(setting), Some(value)) => self.read(&mut layer, setting, &flag.name, value),
                 (Some(setting), None) => {
-                    let reason = "a value is missing after it";
+                    let reason = "a value is required";
                     self.reject(Some(setting), &flag.name, None, reason);
                 }
                 (None, _) => self.reject_unknown(&flag.name),
@@ -179,34 +181,33 @@ impl Loading {
         self.merge(source, &layer);
     }
 
-    /// Takes over a text that a source has for a setting, if that can be its value.
+    /// Validates `text` as a value of `setting`, and adds it to the layer or rejects it.
     fn read(&mut self, to: &mut Layer, setting: &'static Setting, name: &str, text: &str) {
-        // Of a list, the other entries are kept.
-        let kept = (setting.shape != Shape::List).then_some(setting);
+        // An invalid list entry is skipped, so there is no fallback value to report.
+        let fallback = (setting.shape != Shape::List).then_some(setting);
         for entry in setting.entries(text) {
             let known = to.get(setting.key);
             if known.is_some_and(|known| known.len() == MAX_LIST) {
-                let reason = format!(
-                    "at most {MAX_LIST} entries are taken; this one and those after it are not"
-                );
+                let reason =
+                    format!("the list is limited to {MAX_LIST} entries; the rest are skipped");
                 return self.reject(None, name, Some(entry), reason);
             }
             match (setting.set)(&mut Settings::default(), entry) {
                 Ok(()) => to.entry(setting.key).or_default().push(entry.to_owned()),
                 Err(expected) => {
-                    self.reject(kept, name, Some(entry), format!("expected {expected}"));
+                    self.reject(fallback, name, Some(entry), format!("expected {expected}"));
                 }
             }
         }
     }
 
-    /// Adds what a source says, which wins over what was added before.
+    /// Adds a layer that takes precedence over all earlier layers.
     fn merge(&mut self, source: Source, layer: &Layer) {
         self.sources.extend(layer.keys().map(|key| (*key, source)));
         self.merged = std::mem::take(&mut self.merged).admerge(Serialized::defaults(layer));
     }
 
-    /// The settings that all sources make together.
+    /// Builds the settings from the merged layers.
     fn settings(&mut self) -> Settings {
         let texts = self.merged.extract::<BTreeMap<String, Vec<String>>>();
         let texts = texts.unwrap_or_else(|error| {
@@ -220,14 +221,14 @@ impl Loading {
         };
         for setting in SETTINGS {
             for text in texts.get(setting.key).into_iter().flatten() {
-                // Each was accepted when it was read.
+                // The value was already validated in `read`.
                 let _ = (setting.set)(&mut settings, text);
             }
         }
         settings
     }
 
-    /// Takes note of something that is not obeyed; `setting` is the one whose value is kept instead.
+    /// Records rejected input. `setting` is the setting whose effective value is reported with it.
     pub(super) fn reject(
         &mut self,
         setting: Option<&'static Setting>,
@@ -237,59 +238,73 @@ impl Loading {
     ) {
         let is_secret = setting.is_some_and(Setting::is_secret);
         let rejected = Rejected {
-            setting: shown(name),
-            value: value.filter(|_| !is_secret).map(shown),
+            setting: display(name),
+            value: value.filter(|_| !is_secret).map(display),
             reason: reason.into(),
-            kept: None,
+            effective: None,
         };
         self.rejected.push((setting, rejected));
     }
 
-    /// Takes note of a value that does not fit the other settings, or this host.
-    pub(super) fn refuse(&mut self, settings: &Settings, key: &str, reason: impl Into<String>) {
+    /// Rejects a well-formed value that conflicts with other settings or is unusable on this host.
+    pub(super) fn reject_value(
+        &mut self,
+        settings: &Settings,
+        key: &str,
+        reason: impl Into<String>,
+    ) {
         if let Some(setting) = settings::by_key(key) {
-            let value = settings.shown(setting);
+            let value = settings.display(setting);
             self.reject(Some(setting), setting.name(), Some(&value), reason);
         }
     }
 
     fn reject_unknown(&mut self, name: &str) {
-        if let Some((instead, _)) = retired::by_name(name) {
-            let reason = format!("it has no meaning here: {instead}");
+        if let Some((hint, _)) = retired::by_name(name) {
+            let reason = format!("obsolete setting; {hint}");
             return self.reject(None, name, None, reason);
         }
-        let near = settings::near(name);
-        let meant = near.and_then(|setting| match name.starts_with('-') {
-            true => setting.flag(),
-            false => setting.variable(),
+        let closest = settings::closest(name);
+        let suggestion = closest.and_then(|setting| {
+            if name.starts_with('-') {
+                setting.flag()
+            } else {
+                setting.variable()
+            }
         });
-        let hint = match meant {
-            Some(meant) => format!("did you mean {meant}?"),
-            None => "`weave daemon --help` lists all".to_owned(),
+        let hint = match suggestion {
+            Some(suggestion) => format!("did you mean {suggestion}?"),
+            None => "see `weave daemon --help`".to_owned(),
         };
-        let password = near.filter(|setting| setting.protects());
-        let reason = format!("there is no such setting; {hint}");
+        let password = closest.filter(|setting| setting.guards_mesh());
+        let reason = format!("unknown setting; {hint}");
         self.reject(password, name, None, reason);
     }
 
-    /// Whether a password was wanted and is not known.
+    /// Returns whether a password was configured but is unavailable.
     pub(super) fn lost_password(&self) -> bool {
         let mut settings = self.rejected.iter().filter_map(|(setting, _)| *setting);
-        settings.any(Setting::protects)
+        settings.any(Setting::guards_mesh)
     }
 
-    /// All that is not obeyed, with what is kept instead.
+    /// Returns all rejections, each with the effective value of its setting.
     fn rejected(mut self, settings: &Settings) -> Vec<Rejected> {
-        // Without the password nobody connects, so this comes first and is never cut off the list.
-        let protects = |setting: &Option<&Setting>| setting.is_some_and(Setting::protects);
-        self.rejected.sort_by_key(|(setting, _)| !protects(setting));
+        // A missing password blocks all peers, so list it first, where truncation cannot drop it.
+        let guards_mesh = |setting: &Option<&Setting>| setting.is_some_and(Setting::guards_mesh);
+        self.rejected
+            .sort_by_key(|(setting, _)| !guards_mesh(setting));
         self.rejected.truncate(MAX_REJECTED);
-        let kept = |(setting, rejected): (Option<&'static Setting>, Rejected)| {
-            let password = settings::by_key(PASSWORD).filter(|_| protects(&setting));
-            let kept = password.or(setting).map(|setting| settings.shown(setting));
-            Rejected { kept, ..rejected }
+        let with_effective = |(setting, rejected): (Option<&'static Setting>, Rejected)| {
+            let password = settings::by_key(PASSWORD).filter(|_| guards_mesh(&setting));
+            let effective = password
+                .or(setting)
+                .map(|setting| settings.display(setting));
+            Rejected {
+                effective,
+                ..rejected
+            }
         };
-        self.rejected.into_iter().map(kept).collect()
+        self.rejected.into_iter().map(with_effective).collect()
     }
 }
 
@@ -298,9 +313,9 @@ pub(super) fn has_setting_prefix(name: &str) -> bool {
     (name.starts_with("WEAVE_") || name.starts_with("IPALLOC_")) && !NOT_SETTINGS.contains(&name)
 }
 
-fn shown(text: &str) -> String {
+fn display(text: &str) -> String {
     text.chars()
         .map(|c| if c.is_control() { '\u{fffd}' } else { c })
-        .take(MAX_SHOWN)
+        .take(MAX_DISPLAY_LEN)
         .collect()
 }

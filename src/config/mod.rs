@@ -1,13 +1,15 @@
-//! The settings: from the environment, `EXTRA_ARGS` and flags to one validated [`Settings`].
+//! Configuration: merges environment variables, `EXTRA_ARGS` and flags into validated [`Settings`].
 //!
-//! `settings.rs` has the table of all settings. A text is read where it is met. One that cannot be used does not stop
-//! the daemon: it is [`Rejected`] with the reason, and the value that holds without it stays in force. The password is
-//! an exception: if one is set and cannot be read, a random one that nobody knows takes its place, never none.
+//! All settings are defined in one table, in `settings.rs`. An invalid value does not stop the
+//! daemon: it is recorded as [`Rejected`], and the setting falls back to a lower-precedence source
+//! or its default. The password fails closed: if one is configured but unavailable, a random
+//! password is used, so that the mesh never runs unauthenticated by accident.
 //!
 //! Commands are stricter than the plugin: [`SettingArgs`] rejects invalid input before anything
 //! changes.
 
 mod args;
+mod argv;
 mod docker_socket;
 mod file;
 mod ipalloc;
@@ -17,12 +19,11 @@ mod paths;
 mod peers;
 mod ports;
 mod proxy;
+mod raw;
 mod retired;
 mod settings;
 mod tls;
-mod told;
 mod values;
-mod words;
 
 pub use self::args::{InvalidSetting, SettingArgs};
 pub use self::docker_socket::DockerSocket;
@@ -34,10 +35,10 @@ pub use self::paths::{HOST_ROOT_VARIABLE, Paths};
 pub use self::peers::{Host, PeerAddress};
 pub use self::ports::Port;
 pub use self::proxy::{DEDICATED_PROXY_SOCKET, ProxyAddress};
-pub use self::settings::{InForce, ON_AFTER_LAUNCH, Settings};
+pub use self::raw::RawSettings;
+pub use self::settings::{ENABLED_BY_LAUNCH, EffectiveSetting, Settings};
 pub use self::tls::{TlsFiles, TlsSource};
-pub use self::told::Told;
-pub use self::values::{LegacySocket, LogLevel, Scope, TAKEOVER_AFTER, USUAL_RANGE};
+pub use self::values::{DEFAULT_RANGE, LegacySocket, LogLevel, Scope, TAKEOVER_AFTER};
 
 #[cfg(test)]
 mod tests;

@@ -1,16 +1,16 @@
-//! The password: from a setting or a file, never silently absent.
+//! Resolves the password from a setting or a file, and fails closed if it is unavailable.
 
 use std::fmt;
 use std::path::Path;
 
 use super::file::read_small;
-use super::load::Loading;
+use super::load::Loader;
 use super::settings::PASSWORD_FILE;
 use super::{Paths, Settings};
 use crate::types::Secret;
 
-/// Largest password file, in bytes.
-pub(super) const MAX_PASSWORD: u64 = 4096;
+/// Maximum size of a password file, in bytes.
+pub(super) const MAX_PASSWORD_FILE_SIZE: u64 = 4096;
 
 /// The source of the password.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -22,7 +22,7 @@ pub enum PasswordState {
     Set,
     /// The password was read from a file.
     FromFile,
-    /// A password was set and cannot be read. A random one is in its place, so that nobody connects.
+    /// A password is configured but unavailable. A random one is used, so that no peer can connect.
     Lost,
 }
 
@@ -32,14 +32,14 @@ impl fmt::Display for PasswordState {
             Self::NotSet => "not set",
             Self::Set => "set",
             Self::FromFile => "set, from the file",
-            Self::Lost => "one that nobody knows, so that no peer connects",
+            Self::Lost => "a random password, so no peer can connect",
         })
     }
 }
 
 impl Settings {
-    /// Reads the password file, which wins over the setting.
-    pub(super) fn resolve_password(&mut self, paths: &Paths, loading: &mut Loading) {
+    /// Determines the effective password. The password file takes precedence over the setting.
+    pub(super) fn resolve_password(&mut self, paths: &Paths, loader: &mut Loader) {
         if self.password.is_some() {
             self.password_state = PasswordState::Set;
         }
@@ -50,24 +50,25 @@ impl Settings {
                 self.password_old = old;
                 self.password_state = PasswordState::FromFile;
             }
-            Some(Err(reason)) => loading.refuse(self, PASSWORD_FILE, reason),
+            Some(Err(reason)) => loader.reject_value(self, PASSWORD_FILE, reason),
         }
-        if loading.lost_password() {
-            let nobody_knows: [u8; 32] = rand::random();
-            let text = nobody_knows.iter().map(|byte| format!("{byte:02x}"));
+        if loader.lost_password() {
+            let random: [u8; 32] = rand::random();
+            let text = random.iter().map(|byte| format!("{byte:02x}"));
             self.password = Some(Secret::new(text.collect::<String>()));
             self.password_state = PasswordState::Lost;
         }
     }
 }
 
-/// The password, and the one before it if there is a second line.
+/// Reads the password from line 1 of `file`, and the optional previous password from line 2.
 fn read(file: &Path, paths: &Paths) -> Result<(Secret, Option<Secret>), String> {
-    let text = String::from_utf8(read_small(&paths.of_operator(file), MAX_PASSWORD)?);
-    let text = text.map_err(|error| format!("it cannot be read: {error}"))?;
+    let bytes = read_small(&paths.resolve(file), MAX_PASSWORD_FILE_SIZE)?;
+    let text =
+        String::from_utf8(bytes).map_err(|error| format!("cannot read the file: {error}"))?;
     let mut lines = text.lines();
     match lines.next().unwrap_or_default() {
-        "" => Err("its first line is empty".to_owned()),
+        "" => Err("the first line of the file is empty".to_owned()),
         password => {
             let old = lines.next().filter(|old| !old.is_empty());
             Ok((Secret::new(password), old.map(Secret::new)))

@@ -4,25 +4,25 @@ use std::path::{Path, PathBuf};
 
 use super::DockerSocket;
 
-/// The variable that names a directory in place of the host's root, for tests.
+/// Environment variable that overrides the host's root directory, for tests.
 pub const HOST_ROOT_VARIABLE: &str = "WEAVE_HOST_ROOT";
 
-/// Where the host's directories are.
+/// Resolves the host paths that the daemon and the CLI use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Paths {
-    /// The host's root; in tests a directory that stands for it.
+    /// The host's root directory, or a temporary directory in tests.
     root: PathBuf,
-    /// The path of Docker's socket on the host, where it is not the usual one.
+    /// The host path of the Docker socket, if it is not the default.
     docker_socket: Option<PathBuf>,
 }
 
 impl Paths {
-    /// The paths of this host.
+    /// Returns the paths relative to `/`.
     pub fn of_host() -> Self {
         Self::below("/")
     }
 
-    /// Paths below a directory that stands for the host's root.
+    /// Returns the paths relative to an alternative root directory.
     pub fn below(root: impl Into<PathBuf>) -> Self {
         Self {
             root: root.into(),
@@ -30,7 +30,7 @@ impl Paths {
         }
     }
 
-    /// Returns the same paths with another path of Docker's socket.
+    /// Sets the Docker socket. `None` selects the default.
     #[must_use]
     pub fn with_docker_socket(mut self, socket: Option<&DockerSocket>) -> Self {
         let elsewhere = socket.filter(|socket| **socket != DockerSocket::default());
@@ -38,51 +38,53 @@ impl Paths {
         self
     }
 
-    /// Whether the Engine's API is where it always is.
-    pub const fn has_usual_docker_socket(&self) -> bool {
+    /// Returns whether the Docker socket is at its default path.
+    pub const fn has_default_docker_socket(&self) -> bool {
         self.docker_socket.is_none()
     }
 
-    /// The host's directory `/run`.
+    /// Returns the runtime directory, `/run`.
     pub fn run(&self) -> PathBuf {
         self.root.join("run")
     }
 
-    /// The durable state: `/var/lib/weave`.
+    /// Returns the directory for persistent state, `/var/lib/weave`.
     pub fn state(&self) -> PathBuf {
         self.root.join("var/lib/weave")
     }
 
-    /// The socket that the `weave` command talks to.
+    /// Returns the daemon's control socket, which the CLI connects to.
     pub fn control_socket(&self) -> PathBuf {
         self.root.join("run/weave/control.sock")
     }
 
-    /// The Engine's API: `/run/docker.sock`, unless the settings have it elsewhere.
+    /// Returns the Docker Engine API socket, by default `/run/docker.sock`.
     pub fn docker_socket(&self) -> PathBuf {
         match &self.docker_socket {
-            Some(named) => self.of_operator(named),
+            Some(named) => self.resolve(named),
             None => self.root.join("run/docker.sock"),
         }
     }
 
-    /// Where the Engine finds legacy plugins.
+    /// Returns the directory in which Docker discovers legacy plugins.
     pub fn legacy_plugins(&self) -> PathBuf {
         self.root.join("run/docker/plugins")
     }
 
-    /// The socket of the managed plugin with this identifier. The Engine mounts its directory into the plugin
-    /// (moby, `daemon/pkg/plugin/manager_linux.go`), and the plugin's manifest has the name.
+    /// Returns the socket of the managed plugin with this ID.
+    ///
+    /// Docker mounts the socket's directory into the plugin (moby,
+    /// `daemon/pkg/plugin/manager_linux.go`). The file name is set in the plugin manifest.
     pub fn managed_socket(&self, plugin: &str) -> PathBuf {
         self.legacy_plugins().join(plugin).join("weave.sock")
     }
 
-    /// Where a file is that the operator named by its path on the host.
-    pub fn of_operator(&self, path: &Path) -> PathBuf {
+    /// Resolves a host path, such as one from a setting, against the root directory.
+    pub fn resolve(&self, path: &Path) -> PathBuf {
         if path.starts_with(&self.root) {
             return path.to_owned();
         }
-        // `/var/run` is a link to `/run` wherever Docker runs today.
+        // `/var/run` is a symlink to `/run` on all current Docker hosts.
         let path = match path.strip_prefix("/var/run") {
             Ok(rest) => Path::new("run").join(rest),
             Err(_) => path.strip_prefix("/").unwrap_or(path).to_owned(),
@@ -96,8 +98,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_where_the_operator_has_them() {
-        let of = |root: &str, path: &str| Paths::below(root).of_operator(Path::new(path));
+    fn host_paths_are_resolved_against_the_root() {
+        let of = |root: &str, path: &str| Paths::below(root).resolve(Path::new(path));
         for path in ["/etc/weave/password", "/var/run/docker.sock"] {
             assert_eq!(of("/", path), Path::new(path));
         }
@@ -107,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn dockers_socket_is_where_the_settings_have_it() {
+    fn the_docker_socket_is_configurable() {
         let of = |named: &str| {
             let socket = named.parse().unwrap();
             Paths::of_host().with_docker_socket(Some(&socket))

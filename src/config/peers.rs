@@ -1,4 +1,4 @@
-//! The addresses of other peers.
+//! Parsing and formatting of peer addresses.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -7,10 +7,10 @@ use std::str::FromStr;
 use super::values::port_number;
 use crate::types::{ParseError, as_text};
 
-/// Longest host name (RFC 1035, section 2.3.4, as text without the final dot).
+/// Maximum length of a hostname in text form, without the trailing dot (RFC 1035, section 2.3.4).
 const MAX_HOST_NAME: usize = 253;
 
-/// A place where a peer may be found: `host[:port]`, IPv6 addresses with a port in brackets.
+/// The address of a peer, as `HOST[:PORT]`. An IPv6 address with a port must be in brackets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerAddress {
     host: Host,
@@ -20,19 +20,19 @@ pub struct PeerAddress {
 /// The host part of a [`PeerAddress`].
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Host {
-    /// An address that needs no resolving.
+    /// An IP address.
     Ip(IpAddr),
-    /// A name to resolve, in lower case.
+    /// A hostname, in lowercase.
     Name(String),
 }
 
 impl PeerAddress {
-    /// The host's name or address.
+    /// Returns the hostname or IP address.
     pub const fn host(&self) -> &Host {
         &self.host
     }
 
-    /// The port that was given, if any; without one it is the mesh's own.
+    /// Returns the port, if one was specified. The default is this host's mesh port.
     pub const fn port(&self) -> Option<u16> {
         self.port
     }
@@ -56,8 +56,7 @@ impl FromStr for PeerAddress {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         Self::read(text).ok_or_else(|| {
             ParseError::new(
-                "a host name or address as `host`, `host:port`, `address:port` or \
-                 `[IPv6 address]:port`, with a port from 1 to 65535",
+                "HOST, HOST:PORT or [IPV6]:PORT, with a port from 1 to 65535",
                 text,
             )
         })
@@ -66,7 +65,7 @@ impl FromStr for PeerAddress {
 
 impl PeerAddress {
     fn read(text: &str) -> Option<Self> {
-        // With a port, an IPv6 address needs its brackets.
+        // The colons in a bare IPv6 address do not introduce a port.
         let bare = text.parse::<Ipv6Addr>().ok();
         let (host, port) = match text.rsplit_once(':') {
             Some((host, port)) if bare.is_none() && !text.ends_with(']') => {
@@ -90,7 +89,7 @@ fn named(text: &str) -> Option<Host> {
     if let Ok(ip) = text.parse::<Ipv4Addr>() {
         return Some(Host::Ip(ip.into()));
     }
-    // Only digits and dots: a mistyped IPv4 address, which no resolver should be asked for.
+    // A name of only digits and dots is a mistyped IPv4 address; do not send it to a resolver.
     if text.chars().all(|c| c.is_ascii_digit() || c == '.') {
         return None;
     }
@@ -167,7 +166,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_taken_for_a_peer_survives_text(text in "[a-z0-9:.\\[\\]-]{0,24}") {
+        fn peer_addresses_round_trip(text in "[a-z0-9:.\\[\\]-]{0,24}") {
             if let Ok(peer) = text.parse::<PeerAddress>() {
                 prop_assert_eq!(peer.to_string().parse(), Ok(peer));
             }

@@ -1,24 +1,24 @@
-//! The ports by which the hosts talk.
+//! The ports used for traffic between hosts.
 
-use super::values::{Read, port_number};
+use super::values::{ParseResult, port_number};
 
-/// The mesh's port, TCP and UDP; the one after it is VXLAN's, so it is never the last.
+/// The mesh port (TCP and UDP). VXLAN uses the next port, so the valid range is 1 to 65534.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Port(pub(super) u16);
 
 impl Port {
-    /// Reads the number of the mesh's port.
-    pub(super) fn read(text: &str) -> Read<Self> {
+    /// Parses the mesh port.
+    pub(super) fn read(text: &str) -> ParseResult<Self> {
         let port = port_number(text).filter(|port| *port < u16::MAX);
         port.map(Self).ok_or("a port from 1 to 65534")
     }
 
-    /// The port of sessions and of the tunnel.
+    /// Returns the port for mesh sessions (TCP) and the tunnel (UDP).
     pub const fn control(self) -> u16 {
         self.0
     }
 
-    /// The UDP port of VXLAN.
+    /// Returns the UDP port for VXLAN.
     pub const fn vxlan(self) -> u16 {
         self.0 + 1
     }

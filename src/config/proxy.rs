@@ -7,20 +7,20 @@ use std::str::FromStr;
 
 use crate::types::{ParseError, as_text};
 
-/// The port of the proxy, which was Weave Net's.
+/// Default TCP port of the proxy, as in Weave Net 2.x.
 const PORT: u16 = 12375;
 
-/// The socket of the proxy, which was Weave Net's.
+/// Default socket of the proxy, as in Weave Net 2.x.
 const SOCKET: &str = "/var/run/weave/weave.sock";
 
 /// A second name of the default socket, in a directory that containers can bind-mount. The
 /// directory holds nothing else and is never removed, not even by `weave reset`.
 pub const DEDICATED_PROXY_SOCKET: &str = "/var/run/weave-proxy/weave.sock";
 
-/// Where the proxy listens, written as in `DOCKER_HOST`.
+/// A listen address of the proxy, in `DOCKER_HOST` syntax.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProxyAddress {
-    /// A socket in the file system.
+    /// A Unix socket.
     Unix(PathBuf),
     /// A TCP address.
     Tcp(SocketAddr),
@@ -33,23 +33,26 @@ impl Default for ProxyAddress {
 }
 
 impl ProxyAddress {
-    /// Whether the address is a TCP address.
+    /// Returns whether this is a TCP address.
     #[must_use]
     pub const fn is_tcp(&self) -> bool {
         matches!(self, Self::Tcp(_))
     }
 
-    /// Whether both addresses are equal, given that `/var/run` is a symlink to `/run`.
+    /// Returns whether both addresses are equal, given that `/var/run` is a symlink to `/run`.
     #[must_use]
     pub fn is_same(&self, other: &Self) -> bool {
         let normalized = |address: &Self| address.to_string().replace("///var/run/", "///run/");
         normalized(self) == normalized(other)
     }
 
-    /// Where the proxy is to be for clients that reach Docker at this address: on its own port, on
-    /// this host alone where Docker is.
+    /// Returns the listen address for clients whose `DOCKER_HOST` is `docker`, or `None` if that is
+    /// not a TCP address.
+    ///
+    /// The proxy uses its default port, on loopback if `docker` is a loopback address and on all
+    /// interfaces otherwise.
     #[must_use]
-    pub fn beside(docker: &str) -> Option<Self> {
+    pub fn for_docker_host(docker: &str) -> Option<Self> {
         let text = docker.strip_prefix("tcp://")?;
         let any = Ipv4Addr::UNSPECIFIED.into();
         let ip = match text.parse() {
@@ -60,9 +63,9 @@ impl ProxyAddress {
         Some(Self::Tcp(SocketAddr::new(ip, PORT)))
     }
 
-    /// The address at which a client on this host reaches the proxy: a loopback address in place of an unspecified one.
+    /// Returns the address that a local client connects to, replacing a wildcard with loopback.
     #[must_use]
-    pub fn of_client(self) -> Self {
+    pub fn for_local_client(self) -> Self {
         match self {
             Self::Tcp(mut address) if address.ip().is_unspecified() => {
                 address.set_ip(match address.ip() {
@@ -91,14 +94,15 @@ impl FromStr for ProxyAddress {
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let error = || {
             ParseError::new(
-                "unix:///PATH below /run, or tcp://ADDRESS[:PORT] with an address of this host",
+                "unix:///PATH, or tcp://IP[:PORT] with an address of this host",
                 text,
             )
         };
         if let Some(path) = text.strip_prefix("unix://").or(text.strip_prefix("unix:")) {
-            return match path.starts_with('/') && !path.ends_with('/') {
-                true => Ok(Self::Unix(path.into())),
-                false => Err(error()),
+            return if path.starts_with('/') && !path.ends_with('/') {
+                Ok(Self::Unix(path.into()))
+            } else {
+                Err(error())
             };
         }
         let text = text.strip_prefix("tcp://").unwrap_or(text);
@@ -128,8 +132,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_written_as_for_docker() {
-        for (text, shown) in [
+    fn addresses_use_docker_host_syntax() {
+        for (text, display) in [
             (
                 "unix:///run/weave/weave.sock",
                 "unix:///run/weave/weave.sock",
@@ -142,7 +146,7 @@ mod tests {
             ("[::1]", "tcp://[::1]:12375"),
         ] {
             let address: ProxyAddress = text.parse().unwrap();
-            assert_eq!(address.to_string(), shown);
+            assert_eq!(address.to_string(), display);
         }
         for text in [
             "",
@@ -158,10 +162,11 @@ mod tests {
     }
 
     #[test]
-    fn the_proxy_is_where_clients_reach_docker() {
-        let beside = |docker| ProxyAddress::beside(docker).map(|address| address.to_string());
-        assert_eq!(beside(""), None);
-        assert_eq!(beside("unix:///run/docker.sock"), None);
+    fn the_listen_address_is_derived_from_docker_host() {
+        let for_docker_host =
+            |docker| ProxyAddress::for_docker_host(docker).map(|address| address.to_string());
+        assert_eq!(for_docker_host(""), None);
+        assert_eq!(for_docker_host("unix:///run/docker.sock"), None);
         for (docker, proxy) in [
             ("tcp://127.0.0.1:2375", "tcp://127.0.0.1:12375"),
             ("tcp://localhost:2375", "tcp://127.0.0.1:12375"),
@@ -169,16 +174,16 @@ mod tests {
             ("tcp://host1:2376", "tcp://0.0.0.0:12375"),
             ("tcp://192.0.2.1:2376", "tcp://0.0.0.0:12375"),
         ] {
-            assert_eq!(beside(docker).as_deref(), Some(proxy), "{docker}");
+            assert_eq!(for_docker_host(docker).as_deref(), Some(proxy), "{docker}");
         }
     }
 
     #[test]
-    fn a_client_of_this_host_is_told_an_address_that_it_can_reach() {
+    fn local_clients_use_loopback_for_wildcard_addresses() {
         let client = |text: &str| {
             text.parse::<ProxyAddress>()
                 .unwrap()
-                .of_client()
+                .for_local_client()
                 .to_string()
         };
         assert_eq!(client("tcp://0.0.0.0:1"), "tcp://127.0.0.1:1");

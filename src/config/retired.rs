@@ -1,116 +1,115 @@
-//! Flags and variables of Weave Net that have no meaning here.
+//! Obsolete Weave Net 2.x flags and environment variables.
 
-/// What replaced them, with their names. A flag that ends in `=` takes a value, which may be the next word.
+/// Pairs of a migration hint and the space-separated names that it applies to. A flag that ends in
+/// `=` takes a value, which may be passed as the next argument.
 const RETIRED: &[(&str, &str)] = &[
     (
-        "a peer's identity is a key that it makes itself; --nickname labels it",
+        "peers are identified by a generated key; use --nickname to set a display name",
         "--name= --print-peer-name",
     ),
     (
-        "Docker starts the plugin again, also after a reboot, until `weave stop`",
+        "Docker always restarts the plugin, even after a reboot, until you run `weave stop`",
         "--no-restart",
     ),
-    ("peers are always remembered", "--resume"),
+    ("peers always persist across restarts", "--resume"),
     (
-        "--dns-listen-address is where names are served",
+        "use --dns-listen-address",
         "--dns-effective-listen-address=",
     ),
     (
-        "the host's own resolver configuration and fixed deadlines are used",
+        "weaveDNS uses the host's resolver configuration and fixed timeouts",
         "--dns-fallback-timeout= --resolv-conf=",
     ),
     (
-        "the transport to each peer is chosen by itself, see `weave status peers`",
+        "the transport to each peer is selected automatically; see `weave status peers`",
         "--no-fastdp --no-bridged-fastdp --datapath= --bufsz= --iface= \
          WEAVE_NO_FASTDP WEAVE_NO_BRIDGED_FASTDP",
     ),
     (
-        "the daemon knows by itself whether it is the plugin",
+        "the daemon detects whether it runs as a plugin",
         "--plugin --plugin-v2",
     ),
     (
-        "WEAVE_LEGACY_SOCKETS names the sockets to serve",
+        "use WEAVE_LEGACY_SOCKETS to select the driver sockets",
         "--plugin-socket= --plugin-mesh-socket=",
     ),
     (
-        "it comes with `weave launch`; `weave stop-proxy` ends it",
+        "`weave launch` starts the proxy, and `weave stop-proxy` stops it",
         "--proxy",
     ),
     (
-        "Docker itself writes a container's addresses into its /etc/hosts",
+        "Docker itself writes a container's addresses to its /etc/hosts",
         "--no-rewrite-hosts",
     ),
     (
-        "docker inspect through the proxy always tells the address on the network `weave`",
+        "through the proxy, `docker inspect` always shows the address on the network `weave`",
         "--rewrite-inspect",
     ),
     (
-        "--log-level trace shows the same and more",
-        "--pkt-debug --profile=",
+        "packet logging is not supported; use tcpdump to capture traffic",
+        "--pkt-debug",
     ),
+    ("built-in profiling is not supported", "--profile="),
     (
-        "the service it spoke to is gone; name peers with WEAVE_PEERS",
+        "the discovery service has shut down; specify peers with WEAVE_PEERS",
         "--token= --peer-discovery-url=",
     ),
     (
-        "--host is the address to bind to and to tell others",
+        "use --host to set the address to bind to and advertise",
         "--advertise-address=",
     ),
     ("packets are always encapsulated", "--awsvpc"),
     (
-        "the engine's own bridge carries what leaves our networks",
+        "outbound traffic uses Docker's own bridge",
         "--no-masq-local",
     ),
     (
-        "commands go through /run/weave/control.sock, which only root can open",
+        "commands use /run/weave/control.sock, which only root can access",
         "--http-addr= WEAVE_HTTP_ADDR",
     ),
     (
-        "--status-addr is the one address of what can be read",
+        "use --status-addr, which serves both status and metrics",
         "--metrics-addr=",
     ),
     (
-        "WEAVE_STATUS_ADDR is the one address of what can be read",
+        "use WEAVE_STATUS_ADDR, which serves both status and metrics",
         "WEAVE_METRICS_ADDR",
     ),
     (
-        "it wired up parts of Weave Net that are one process here",
+        "the components that it connected now run in a single process",
         "--weave-bridge= --docker-bridge= --db-prefix= --proc-path= --host-root= --expect-npc",
     ),
     (
-        "peers agree on a version by themselves",
+        "peers negotiate the protocol version automatically",
         "--min-protocol-version=",
     ),
-    (
-        "it is --ipalloc-init consensus=NUMBER",
-        "--init-peer-count=",
-    ),
+    ("use --ipalloc-init consensus=COUNT", "--init-peer-count="),
     ("use `weave version`", "--version"),
-    ("LOG_LEVEL=debug shows the same and more", "WEAVE_DEBUG"),
+    ("use LOG_LEVEL=debug", "WEAVE_DEBUG"),
     (
-        "this version has nothing for Kubernetes",
+        "this version does not support Kubernetes",
         "WEAVE_KUBERNETES_VERSION WEAVE_EXPOSE_IP WEAVE_CNI_PLUGIN_DIR",
     ),
     (
-        "`weave launch` starts the version that it is itself",
+        "`weave launch` always starts its own version",
         "WEAVE_VERSION",
     ),
     (
-        "there is no container: Docker runs the plugin",
+        "the daemon runs as a Docker plugin, not in a container",
         "WEAVE_CONTAINER_NAME",
     ),
     (
-        "there is no container: Docker runs the plugin, and settings are flags of `weave launch`",
+        "the daemon runs as a Docker plugin, not in a container; pass settings to `weave launch`",
         "WEAVE_DOCKER_ARGS",
     ),
 ];
 
-/// Returns what replaced a flag or variable, and whether the flag takes a value.
+/// Returns the migration hint for an obsolete flag or variable, and whether it takes a value.
 pub(super) fn by_name(name: &str) -> Option<(&'static str, bool)> {
-    RETIRED.iter().find_map(|(instead, names)| {
+    RETIRED.iter().find_map(|(hint, names)| {
         let mut names = names.split(' ');
         let found = names.find(|retired| retired.trim_end_matches('=') == name)?;
-        Some((*instead, found.ends_with('=')))
+        Some((*hint, found.ends_with('=')))
     })
 }
 

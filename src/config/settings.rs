@@ -1,4 +1,4 @@
-//! The one table of settings: their names, types and defaults, how they are read, and what they are for.
+//! The settings table: the names, type, default, parser and help text of every setting.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -15,37 +15,39 @@ use super::values::{
 use super::{AllocationInit, DockerSocket, PasswordState, PeerAddress, Port, ProxyAddress, Source};
 use crate::types::{DnsName, Secret};
 
-/// The settings that are on where an operator starts the daemon and says nothing else, and off in a plugin that was pulled.
-pub const ON_AFTER_LAUNCH: [&str; 3] =
+/// Settings that `weave launch` and `weave daemon` enable by default. They default to off in a
+/// plugin that was installed with `docker plugin install`.
+pub const ENABLED_BY_LAUNCH: [&str; 3] =
     ["WEAVE_DNS", "WEAVE_LEGACY_SOCKETS", "WEAVE_DEFAULT_NETWORK"];
 
-/// How the text of a setting is read.
+/// The syntax of a setting's value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Shape {
-    /// The text is one value.
+    /// A single value.
     One,
-    /// The text is a list of values, separated by blanks or commas.
+    /// A list of values, separated by whitespace or commas.
     List,
-    /// The setting is switched on by naming its flag; `=false` switches it off.
+    /// A boolean. The bare flag enables it, and `=false` disables it.
     Switch,
 }
 
-/// What is known of a setting apart from its value.
+/// The definition of a setting.
 #[derive(Debug)]
 pub(super) struct Setting {
     /// The name of the setting's field in `Settings`.
     pub(super) key: &'static str,
-    /// The setting's variable, if it has one, and its flags, the usual one first.
+    /// The environment variable, if any, followed by the primary flag and its aliases.
     pub(super) names: &'static [&'static str],
-    /// How the setting's text is read.
+    /// The syntax of the value.
     pub(super) shape: Shape,
     /// Placeholder for the value in help output, such as `PORT`. Empty for a switch.
     pub(super) value_name: &'static str,
-    /// The purpose of the setting, as help texts show it.
+    /// One-line description, used in `--help` and the plugin manifest.
     pub(super) help: &'static str,
-    /// Gives the setting the value of a text, or a list one more entry. The error says what is expected.
+    /// Parses a value and assigns it, or appends it to a list. The error describes the expected
+    /// format.
     pub(super) set: fn(&mut Settings, &str) -> Result<(), &'static str>,
-    /// The setting's value as text.
+    /// Formats the current value for display.
     pub(super) show: fn(&Settings) -> String,
 }
 
@@ -62,7 +64,7 @@ macro_rules! put {
 }
 
 /// Generates `Settings` and `SETTINGS` from a table. Each row holds the help text, then
-/// `names => shape("VALUE_NAME") field: type = default, text shown when unset;`, then the parser.
+/// `names => shape("VALUE_NAME") field: type = default, text display when unset;`, then the parser.
 macro_rules! settings {
     ($(
         #[doc = $help:literal]
@@ -70,14 +72,14 @@ macro_rules! settings {
             $field:ident: $type:ty = $default:expr $(, $none:expr)?;
             $read:expr,
     )*) => {
-        /// Everything an operator can decide, validated.
+        /// The validated configuration of the daemon.
         #[derive(Debug, Clone)]
-        #[allow(rustdoc::broken_intra_doc_links, reason = "brackets are around what may be left out")]
+        #[allow(rustdoc::broken_intra_doc_links, reason = "brackets mark optional syntax")]
         pub struct Settings {
             $(#[doc = $help] pub $field: $type,)*
             /// The source of `password`.
             pub password_state: PasswordState,
-            /// The sources of all settings that are not left as they are by default, by their keys.
+            /// The source of each explicitly configured setting, by key.
             pub(super) sources: BTreeMap<&'static str, Source>,
         }
 
@@ -91,7 +93,7 @@ macro_rules! settings {
             }
         }
 
-        /// All settings, in the order in which they are shown.
+        /// All settings, in display order.
         pub(super) static SETTINGS: &[Setting] = &[$(Setting {
             key: stringify!($field),
             names: &[$($name),+],
@@ -141,8 +143,8 @@ settings! {
 
     /// MTU of container interfaces
     "WEAVE_MTU", "--mtu" =>
-        One("BYTES") mtu: Option<u16> = None, "found from the path to the peers";
-        // From what every host must accept (RFC 791) to the largest packet there is.
+        One("BYTES") mtu: Option<u16> = None, "auto-detected";
+        // From the size that every host must accept (RFC 791) to the maximum IP packet size.
         some(number(576..=u16::MAX, "a number of bytes from 576 to 65535")),
 
     /// Route multicast traffic from all containers to their Weave networks
@@ -155,10 +157,10 @@ settings! {
 
     /// Local address to bind to and advertise to peers
     "WEAVE_HOST", "--host" => One("IP") host: Option<IpAddr> = None, "all addresses";
-        some(values::address_of_host),
+        some(values::host_address),
 
     /// Name of this peer in status output; defaults to the hostname
-    "WEAVE_NICKNAME", "--nickname" => One("NAME") nickname: String = values::name_of_host();
+    "WEAVE_NICKNAME", "--nickname" => One("NAME") nickname: String = values::default_nickname();
         values::nickname,
 
     /// Serve status and metrics over HTTP on this address; empty to disable
@@ -178,7 +180,7 @@ settings! {
 
     /// IP range to allocate container addresses from
     "IPALLOC_RANGE", "--ipalloc-range", "--iprange" =>
-        One("CIDR") ipalloc_range: Ipv4Net = values::USUAL_RANGE;
+        One("CIDR") ipalloc_range: Ipv4Net = values::DEFAULT_RANGE;
         values::range,
 
     /// IPAM bootstrap mode: consensus[=COUNT], seed=PEER,... or observer
@@ -187,7 +189,7 @@ settings! {
 
     /// Subnet for networks that do not specify one
     "--ipalloc-default-subnet", "--ipsubnet" =>
-        One("CIDR") ipalloc_default_subnet: Option<Ipv4Net> = None, "the whole range";
+        One("CIDR") ipalloc_default_subnet: Option<Ipv4Net> = None, "the entire range";
         some(values::range),
 
     /// Reclaim a peer's IP ranges after it has been unreachable this long, or `never`
@@ -209,7 +211,7 @@ settings! {
         switch,
 
     /// Domain that weaveDNS serves
-    "WEAVE_DNS_DOMAIN", "--dns-domain" => One("DOMAIN") dns_domain: DnsName = values::weave_local();
+    "WEAVE_DNS_DOMAIN", "--dns-domain" => One("DOMAIN") dns_domain: DnsName = values::default_domain();
         values::domain,
 
     /// Address that weaveDNS listens on
@@ -219,7 +221,7 @@ settings! {
 
     /// TTL of weaveDNS records, in seconds
     "WEAVE_DNS_TTL", "--dns-ttl" => One("SECONDS") dns_ttl: u32 = 1;
-        // A week at most (RFC 8767).
+        // At most 7 days (RFC 8767).
         number(0..=604_800, "a number of seconds from 0 to 604800"),
 
     /// Legacy drivers to serve: weave, weavemesh, true (both) or false
@@ -289,31 +291,31 @@ settings! {
         named("`error`, `warning`, `info`, `debug` or `trace`"),
 }
 
-/// The keys of settings that are more than a value.
+/// Keys of the settings that need special handling.
 pub(super) const PEERS: &str = "peers";
 pub(super) const PASSWORD: &str = "password";
 pub(super) const PASSWORD_OLD: &str = "password_old";
 pub(super) const PASSWORD_FILE: &str = "password_file";
 
-/// The variable that holds flags.
+/// The environment variable that holds additional command-line flags.
 pub(super) const EXTRA_ARGS: &str = "EXTRA_ARGS";
 
-/// The variable whose empty text is a value. Another variable that is empty makes no setting.
+/// The only variable for which the empty string is a value. Other empty variables count as unset.
 pub(super) const MAY_BE_EMPTY: &str = "WEAVE_STATUS_ADDR";
 
 impl Setting {
-    /// The setting's usual name: the variable, or else the flag.
+    /// Returns the canonical name: the environment variable if there is one, otherwise the flag.
     pub(super) const fn name(&self) -> &'static str {
         self.names[0]
     }
 
-    /// The setting's variable, if it has one.
+    /// Returns the environment variable, if any.
     pub(super) fn variable(&self) -> Option<&'static str> {
         let mut names = self.names.iter().copied();
         names.find(|name| !name.starts_with('-'))
     }
 
-    /// The setting's usual flag.
+    /// Returns the primary flag.
     pub(super) fn flag(&self) -> Option<&'static str> {
         let mut names = self.names.iter().copied();
         names.find(|name| name.starts_with('-'))
@@ -325,77 +327,81 @@ impl Setting {
         match self.shape {
             Shape::List => text.split(is_separator).filter(|e| !e.is_empty()).collect(),
             // Surrounding whitespace is significant in a password.
-            _ if self.protects() || self.is_secret() => vec![text],
+            _ if self.guards_mesh() || self.is_secret() => vec![text],
             _ => vec![text.trim()],
         }
     }
 
-    /// Whether nobody may see the value.
+    /// Returns whether the value must never be displayed or logged.
     pub(super) fn is_secret(&self) -> bool {
         [PASSWORD, PASSWORD_OLD].contains(&self.key)
     }
 
-    /// Whether the mesh would be open if the setting were ignored.
-    pub(super) fn protects(&self) -> bool {
+    /// Returns whether ignoring this setting would leave the mesh unauthenticated.
+    pub(super) fn guards_mesh(&self) -> bool {
         [PASSWORD, PASSWORD_FILE].contains(&self.key)
     }
 }
 
-/// The setting with this key.
+/// Looks up a setting by its key.
 pub(super) fn by_key(key: &str) -> Option<&'static Setting> {
     SETTINGS.iter().find(|setting| setting.key == key)
 }
 
-/// The setting with this variable or flag.
+/// Looks up a setting by its environment variable or one of its flags.
 pub(super) fn by_name(name: &str) -> Option<&'static Setting> {
     SETTINGS
         .iter()
         .find(|setting| setting.names.contains(&name))
 }
 
-/// The setting that was probably meant by a name that none has.
-pub(super) fn near(name: &str) -> Option<&'static Setting> {
-    // As alike as clap asks of its own suggestions.
-    const ALIKE: f64 = 0.8;
-    // Nearly all begin alike; the rest is what tells them apart.
-    fn rest(name: &str) -> &str {
+/// Returns the setting whose name is most similar to a misspelled `name`, by Jaro similarity.
+pub(super) fn closest(name: &str) -> Option<&'static Setting> {
+    // The threshold follows clap's own suggestions.
+    const MIN_SIMILARITY: f64 = 0.8;
+    // Most names share a prefix, which would inflate their similarity.
+    fn stem(name: &str) -> &str {
         name.trim_start_matches("WEAVE_").trim_start_matches('-')
     }
-    let alike = |other: &&str| match other.starts_with('-') == name.starts_with('-') {
-        true => strsim::jaro(rest(name), rest(other)),
-        false => 0.0,
+    let similarity = |other: &&str| {
+        if other.starts_with('-') == name.starts_with('-') {
+            strsim::jaro(stem(name), stem(other))
+        } else {
+            0.0
+        }
     };
-    let likeness = |setting: &'static Setting| {
-        let names = setting.names.iter().map(alike);
-        (setting, names.fold(0.0, f64::max))
-    };
-    let settings = SETTINGS.iter().map(likeness);
-    let likely = settings.filter(|(_, likeness)| *likeness > ALIKE);
-    let nearest = likely.max_by(|(_, a), (_, b)| a.total_cmp(b));
-    nearest.map(|(setting, _)| setting)
+    SETTINGS
+        .iter()
+        .map(|setting| {
+            let score = setting.names.iter().map(similarity).fold(0.0, f64::max);
+            (setting, score)
+        })
+        .filter(|(_, score)| *score > MIN_SIMILARITY)
+        .max_by(|(_, a), (_, b)| a.total_cmp(b))
+        .map(|(setting, _)| setting)
 }
 
-/// A setting with its value, as status shows it.
+/// A setting and its effective value, as shown by `weave status settings`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct InForce {
+pub struct EffectiveSetting {
     /// The name of the setting's variable or flag.
     pub setting: String,
-    /// The setting's value; for the password only whether there is one.
+    /// The formatted value. For a password, this shows only whether one is set.
     pub value: String,
     /// The source of the value.
     pub source: Source,
-    /// The purpose of the setting.
+    /// The setting's help text.
     pub help: String,
 }
 
 impl Settings {
-    /// All settings with their values and who made them; no password.
-    pub fn in_force(&self) -> Vec<InForce> {
+    /// Returns every setting with its effective value and source. Passwords are redacted.
+    pub fn effective(&self) -> Vec<EffectiveSetting> {
         let entry = |setting: &Setting| {
             let source = self.sources.get(setting.key);
-            InForce {
+            EffectiveSetting {
                 setting: setting.name().to_owned(),
-                value: self.shown(setting),
+                value: self.display(setting),
                 source: source.copied().unwrap_or(Source::Default),
                 help: setting.help.to_owned(),
             }
@@ -403,24 +409,25 @@ impl Settings {
         SETTINGS.iter().map(entry).collect()
     }
 
-    /// The value of a setting, as people may see it.
-    pub(super) fn shown(&self, setting: &Setting) -> String {
+    /// Formats the value of `setting` for display. Passwords are redacted.
+    pub(super) fn display(&self, setting: &Setting) -> String {
         match setting.key {
             PASSWORD => self.password_state.to_string(),
             _ => (setting.show)(self),
         }
     }
 
-    /// The subnet of networks that name none.
+    /// Returns the subnet for networks that do not specify one.
     pub fn default_subnet(&self) -> IpNet {
         IpNet::V4(self.ipalloc_default_subnet.unwrap_or(self.ipalloc_range))
     }
 
-    /// The addresses on which the Docker API proxy listens.
+    /// Returns the listen addresses of the Docker API proxy.
     pub fn proxy_addresses(&self) -> Vec<ProxyAddress> {
-        match self.proxy_listen.is_empty() {
-            true => vec![ProxyAddress::default()],
-            false => self.proxy_listen.clone(),
+        if self.proxy_listen.is_empty() {
+            vec![ProxyAddress::default()]
+        } else {
+            self.proxy_listen.clone()
         }
     }
 }

@@ -8,15 +8,16 @@ use proptest::prelude::*;
 use super::settings::{EXTRA_ARGS, MAY_BE_EMPTY, SETTINGS};
 use super::*;
 
-/// Checks what a setting takes, with what it then shows, and what it refuses.
+/// Asserts that a setting accepts each `good` input and displays it as expected, and rejects each
+/// `bad` input.
 pub(super) fn check(name: &str, good: &[(&str, &str)], bad: &[&str]) {
     let setting = settings::by_name(name).unwrap();
     let read = |text: &&str| {
         let mut settings = Settings::default();
-        (setting.set)(&mut settings, text).map(|()| settings.shown(setting))
+        (setting.set)(&mut settings, text).map(|()| settings.display(setting))
     };
-    for (text, shown) in good {
-        assert_eq!(read(text).as_deref(), Ok(*shown), "{name}={text:?}");
+    for (text, display) in good {
+        assert_eq!(read(text).as_deref(), Ok(*display), "{name}={text:?}");
     }
     for text in bad {
         assert!(read(text).is_err(), "{name}={text:?}");
@@ -30,20 +31,20 @@ fn load(environment: &[(&str, &str)], arguments: &[&str]) -> (Settings, Vec<Reje
 }
 
 fn value(settings: &Settings, name: &str) -> String {
-    let mut all = settings.in_force().into_iter();
+    let mut all = settings.effective().into_iter();
     all.find(|s| s.setting == name).unwrap().value
 }
 
 #[test]
-fn nothing_said_means_defaults() {
+fn empty_input_yields_the_defaults() {
     let (settings, rejected) = load(&[], &[]);
-    assert_eq!(settings.in_force(), Settings::default().in_force());
+    assert_eq!(settings.effective(), Settings::default().effective());
     assert_eq!(rejected, vec![]);
 }
 
 #[test]
-fn good_values_are_obeyed_from_every_source() {
-    for (name, flag, text, shown) in [
+fn valid_values_are_applied_from_every_source() {
+    for (name, flag, text, display) in [
         (
             "WEAVE_PEERS",
             "--peers",
@@ -106,14 +107,14 @@ fn good_values_are_obeyed_from_every_source() {
             load(&[("EXTRA_ARGS", &extra)], &[]),
             load(&[], &[&flag]),
         ] {
-            assert_eq!(value(&settings, name), shown, "{name}");
+            assert_eq!(value(&settings, name), display, "{name}");
             assert_eq!(rejected, vec![], "{name}");
         }
     }
 }
 
 #[test]
-fn bad_values_leave_the_default_and_are_told() {
+fn invalid_values_are_reported_and_keep_the_default() {
     for (name, text) in [
         ("WEAVE_SCOPE", "everywhere"),
         ("WEAVE_MTU", "100"),
@@ -132,21 +133,21 @@ fn bad_values_leave_the_default_and_are_told() {
         let (settings, rejected) = load(&[(name, text)], &[]);
         let default = value(&Settings::default(), name);
         assert_eq!(
-            settings.in_force(),
-            Settings::default().in_force(),
+            settings.effective(),
+            Settings::default().effective(),
             "{name}"
         );
         let [rejected] = rejected.as_slice() else {
             panic!("{name}: {rejected:?}");
         };
         assert_eq!(rejected.setting, name);
-        assert_eq!(rejected.kept, Some(default));
+        assert_eq!(rejected.effective, Some(default));
         assert!(rejected.reason.starts_with("expected "), "{rejected}");
     }
 }
 
 #[test]
-fn a_bad_entry_of_a_list_spoils_no_other() {
+fn an_invalid_list_entry_does_not_affect_the_others() {
     let (settings, rejected) = load(
         &[
             ("WEAVE_PEERS", "h1,h:x h2 300.1.1.1"),
@@ -161,7 +162,7 @@ fn a_bad_entry_of_a_list_spoils_no_other() {
 }
 
 #[test]
-fn flags_win_over_extra_args_and_those_over_variables() {
+fn flags_override_extra_args_which_override_variables() {
     let environment = [
         ("WEAVE_MTU", "1000"),
         ("WEAVE_PORT", "1000"),
@@ -175,7 +176,7 @@ fn flags_win_over_extra_args_and_those_over_variables() {
     assert_eq!(value(&settings, "WEAVE_PORT"), "2000");
     assert_eq!(value(&settings, "WEAVE_CONN_LIMIT"), "1000");
     assert_eq!(value(&settings, "WEAVE_PEERS"), "a b c d");
-    let sources = settings.in_force().into_iter();
+    let sources = settings.effective().into_iter();
     let sources: BTreeMap<_, _> = sources.map(|s| (s.setting, s.source)).collect();
     assert_eq!(sources["WEAVE_MTU"], Source::CommandLine);
     assert_eq!(sources["WEAVE_PORT"], Source::ExtraArgs);
@@ -184,14 +185,14 @@ fn flags_win_over_extra_args_and_those_over_variables() {
 }
 
 #[test]
-fn a_bad_value_gives_way_to_a_good_one_of_lesser_rank() {
+fn an_invalid_value_falls_back_to_a_lower_precedence_source() {
     let (settings, rejected) = load(&[("WEAVE_MTU", "1400"), ("EXTRA_ARGS", "--mtu=x")], &[]);
     assert_eq!(value(&settings, "WEAVE_MTU"), "1400");
-    assert_eq!(rejected[0].kept.as_deref(), Some("1400"));
+    assert_eq!(rejected[0].effective.as_deref(), Some("1400"));
 }
 
 #[test]
-fn flags_of_the_old_plugin_work_or_say_what_replaced_them() {
+fn legacy_flags_are_applied_or_reported_as_obsolete() {
     let extra = "--no-fastdp -conn-limit 30 --name 02:00:00:00:00:01 --no-discovery h1 \
                  --resume --ipalloc-init=seed=a,b --ipalloc-default-subnet 10.32.1.0/24 \
                  --plugin=false --http-addr= -H unix:///x -- h2";
@@ -214,12 +215,12 @@ fn flags_of_the_old_plugin_work_or_say_what_replaced_them() {
     assert!(
         rejected
             .iter()
-            .all(|r| r.reason.starts_with("it has no meaning here: "))
+            .all(|r| r.reason.starts_with("obsolete setting; "))
     );
 }
 
 #[test]
-fn unknown_names_are_told_with_what_was_probably_meant() {
+fn unknown_names_are_reported_with_a_suggestion() {
     let (settings, rejected) = load(
         &[
             ("WEAVE_PEER", "h1"),
@@ -229,13 +230,13 @@ fn unknown_names_are_told_with_what_was_probably_meant() {
         &["--conlimit=3", "--xyzzy", "1", "h2"],
     );
     assert_eq!(value(&settings, "WEAVE_PEERS"), "h2");
-    let told: Vec<_> = rejected.iter().map(ToString::to_string).collect();
+    let output: Vec<_> = rejected.iter().map(ToString::to_string).collect();
     assert_eq!(
-        told,
+        output,
         [
-            "WEAVE_PEER is not obeyed: there is no such setting; did you mean WEAVE_PEERS?",
-            "--conlimit is not obeyed: there is no such setting; did you mean --conn-limit?",
-            "--xyzzy is not obeyed: there is no such setting; `weave daemon --help` lists all",
+            "WEAVE_PEER is ignored: unknown setting; did you mean WEAVE_PEERS?",
+            "--conlimit is ignored: unknown setting; did you mean --conn-limit?",
+            "--xyzzy is ignored: unknown setting; see `weave daemon --help`",
         ]
     );
 }
@@ -243,15 +244,15 @@ fn unknown_names_are_told_with_what_was_probably_meant() {
 #[test]
 fn a_default_subnet_outside_the_range_is_refused() {
     let (settings, rejected) = load(&[], &["--ipalloc-default-subnet=10.1.0.0/16"]);
-    assert_eq!(settings.in_force(), Settings::default().in_force());
+    assert_eq!(settings.effective(), Settings::default().effective());
     assert_eq!(
         rejected[0].reason,
-        "expected a part of the range 10.32.0.0/12"
+        "expected a subnet that is part of the range 10.32.0.0/12"
     );
 }
 
 #[test]
-fn the_password_file_wins_and_loses_its_newline() {
+fn the_password_file_takes_precedence_and_its_newline_is_stripped() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("password");
     std::fs::write(&file, " of the file \n").unwrap();
@@ -271,7 +272,7 @@ fn the_password_file_wins_and_loses_its_newline() {
 }
 
 #[test]
-fn a_wanted_password_that_is_not_known_closes_the_mesh() {
+fn an_unavailable_password_fails_closed() {
     let dir = tempfile::tempdir().unwrap();
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();
     std::fs::write(path("empty"), "\n").unwrap();
@@ -280,7 +281,7 @@ fn a_wanted_password_that_is_not_known_closes_the_mesh() {
     nix::unistd::mkfifo(path("pipe").as_str(), nix::sys::stat::Mode::S_IRWXU).unwrap();
     for file in ["absent", "empty", "binary", "large", "pipe", "."] {
         let file = path(file);
-        closed(
+        assert_fails_closed(
             load(
                 &[("WEAVE_PASSWORD", "x"), ("WEAVE_PASSWORD_FILE", &file)],
                 &[],
@@ -288,35 +289,38 @@ fn a_wanted_password_that_is_not_known_closes_the_mesh() {
             &file,
         );
     }
-    closed(load(&[("WEAVE_PASWORD", "x")], &[]), "variable");
-    closed(load(&[], &["--password"]), "no value");
-    closed(load(&[], &["--password="]), "empty value");
-    closed(load(&[], &["--pasword", "hunter2"]), "flag");
-    closed(load(&[], &["--password:hunter2"]), "separator");
+    assert_fails_closed(load(&[("WEAVE_PASWORD", "x")], &[]), "variable");
+    assert_fails_closed(load(&[], &["--password"]), "no value");
+    assert_fails_closed(load(&[], &["--password="]), "empty value");
+    assert_fails_closed(load(&[], &["--pasword", "hunter2"]), "flag");
+    assert_fails_closed(load(&[], &["--password:hunter2"]), "separator");
     let flood: Vec<_> = (0..200).map(|_| "--nonsense=1").collect();
-    closed(load(&[("WEAVE_PASWORD", "x")], &flood), "flood before");
-    closed(
+    assert_fails_closed(load(&[("WEAVE_PASWORD", "x")], &flood), "flood before");
+    assert_fails_closed(
         load(&[], &[&flood[..], &["--password"]].concat()),
         "flood after",
     );
     let elsewhere = [("WEAVE_PASSWORD_FILE".into(), "/etc/weave".into())];
-    closed(
+    assert_fails_closed(
         Settings::load(elsewhere, &[], &Paths::below(dir.path())),
         "no such file",
     );
     for name in ["WEAVE_PASSWORD", "EXTRA_ARGS"] {
         let not_utf8 = [(name.into(), OsString::from_vec(vec![0xff]))];
-        closed(Settings::load(not_utf8, &[], &Paths::of_host()), name);
+        assert_fails_closed(Settings::load(not_utf8, &[], &Paths::of_host()), name);
     }
 }
 
-fn closed((settings, rejected): (Settings, Vec<Rejected>), case: &str) {
+fn assert_fails_closed((settings, rejected): (Settings, Vec<Rejected>), case: &str) {
     assert_eq!(settings.password_state, PasswordState::Lost, "{case}");
     let password = settings.password.unwrap();
     assert_eq!(password.reveal().len(), 64, "{case}");
     assert_ne!(password, load(&[], &["--password"]).0.password.unwrap());
-    let kept = rejected.first().unwrap().kept.clone().unwrap();
-    assert!(kept.contains("nobody knows"), "{case}: {kept}");
+    let effective = rejected.first().unwrap().effective.clone().unwrap();
+    assert!(
+        effective.contains("a random password"),
+        "{case}: {effective}"
+    );
     assert!(!format!("{rejected:?}").contains("hunter2"), "{case}");
 }
 
@@ -332,28 +336,30 @@ fn lists_are_bounded() {
 
 #[test]
 fn every_setting_is_shown_once_and_described() {
-    let shown = Settings::default().in_force();
-    assert_eq!(shown.len(), SETTINGS.len());
+    let display = Settings::default().effective();
+    assert_eq!(display.len(), SETTINGS.len());
     assert!(
-        shown
+        display
             .iter()
             .all(|s| !s.help.is_empty() && !s.value.is_empty())
     );
 }
 
-/// The list of variables in the plugin's manifest.
+/// Generates the `env` entries of the plugin manifest.
 fn manifest() -> String {
-    let of_settings = SETTINGS.iter().filter_map(|setting| {
+    let from_table = SETTINGS.iter().filter_map(|setting| {
         let name = setting.variable()?;
-        // Docker hands on the text that is here, and that one may be empty.
-        let value = match name == MAY_BE_EMPTY {
-            true => Settings::default().shown(setting),
-            false => String::new(),
+        // Docker passes the manifest's value to the plugin. An empty string would disable the
+        // status address, so its default must be explicit.
+        let value = if name == MAY_BE_EMPTY {
+            Settings::default().display(setting)
+        } else {
+            String::new()
         };
         Some((name, setting.help, value))
     });
     let extra = "Settings as command-line flags, as accepted by the Weave Net 2.x plugin";
-    let entries = of_settings.chain([(EXTRA_ARGS, extra, String::new())]);
+    let entries = from_table.chain([(EXTRA_ARGS, extra, String::new())]);
     let entries = entries.map(|(name, description, value)| {
         format!(
             "    {{\n      \"name\": {name:?},\n      \"description\": {description:?},\n      \
@@ -364,7 +370,7 @@ fn manifest() -> String {
 }
 
 #[test]
-fn the_manifest_of_the_plugin_has_these_settings() {
+fn the_plugin_manifest_matches_the_settings_table() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("config.json");
     let Ok(text) = std::fs::read_to_string(&path) else {
         return;
@@ -378,13 +384,13 @@ fn the_manifest_of_the_plugin_has_these_settings() {
     }
     assert!(
         text == expected,
-        "config.json differs from src/config/settings.rs. This writes its list of variables anew: \
+        "config.json differs from src/config/settings.rs. To regenerate its variables, run: \
          WRITE_MANIFEST=1 cargo test --lib manifest"
     );
 }
 
 #[test]
-fn the_documents_explain_these_settings() {
+fn the_documentation_matches_the_settings_table() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/settings.md");
     let Ok(text) = std::fs::read_to_string(&path) else {
         return;
@@ -405,14 +411,14 @@ fn the_documents_explain_these_settings() {
         };
         let row = rows.iter().find(has_all);
         let row = row.unwrap_or_else(|| panic!("docs/settings.md lacks {}", setting.name()));
-        // A default that is printed as a value is the one that holds.
+        // If the documented default is a literal value, it must match the actual default.
         let default = row[row.len() - 2];
         let is_value = default.starts_with('`') || default.parse::<u32>().is_ok();
         if is_value || default == "off" {
             let mut settings = Settings::default();
             (setting.set)(&mut settings, default.trim_matches('`')).unwrap();
-            let usual = Settings::default().shown(setting);
-            assert_eq!(settings.shown(setting), usual, "{}", setting.name());
+            let expected = Settings::default().display(setting);
+            assert_eq!(settings.display(setting), expected, "{}", setting.name());
         }
     }
 }
@@ -424,7 +430,7 @@ proptest! {
         values in prop::collection::vec(
             (0..SETTINGS.len(), ".{0,20}"), 0..6),
         extra in "(--[a-z-]{0,12}(=| )?[ -~]{0,8} ?){0,5}",
-        words in prop::collection::vec("-{0,2}[a-z=.:-]{0,12}", 0..6),
+        args in prop::collection::vec("-{0,2}[a-z=.:-]{0,12}", 0..6),
         by_variable: bool,
     ) {
         let quoted = format!("{extra} --password='{secret}'");
@@ -433,26 +439,27 @@ proptest! {
             .iter()
             .filter_map(|(n, text)| Some((SETTINGS[*n].variable()?.to_owned(), text.clone())))
             .collect();
-        environment.extend(match by_variable {
-            true => [("WEAVE_PASSWORD".into(), secret.clone()), ("EXTRA_ARGS".into(), extra)],
-            false => [("EXTRA_ARGS".into(), flag), ("WEAVE_NOTHING".into(), quoted)],
+        environment.extend(if by_variable {
+            [("WEAVE_PASSWORD".into(), secret.clone()), ("EXTRA_ARGS".into(), extra)]
+        } else {
+            [("EXTRA_ARGS".into(), flag), ("WEAVE_NOTHING".into(), quoted)]
         });
         let environment = environment.into_iter().map(|(n, v)| (n.into(), v.into()));
-        let (settings, rejected) = Settings::load(environment, &words, &Paths::of_host());
+        let (settings, rejected) = Settings::load(environment, &args, &Paths::of_host());
         prop_assert!(settings.password.is_some());
         prop_assert_ne!(settings.password_state, PasswordState::NotSet);
-        let told = format!("{settings:?} {rejected:?} {:?}", settings.in_force());
-        prop_assert!(!told.contains(&secret), "{}", told);
+        let output = format!("{settings:?} {rejected:?} {:?}", settings.effective());
+        prop_assert!(!output.contains(&secret), "{}", output);
     }
 }
 
 #[test]
-fn every_name_means_one_thing() {
-    let of_settings = SETTINGS
+fn setting_names_are_unique() {
+    let from_table = SETTINGS
         .iter()
         .flat_map(|setting| setting.names.iter().copied());
     let mut seen = BTreeSet::new();
-    for name in of_settings.chain([EXTRA_ARGS]) {
+    for name in from_table.chain([EXTRA_ARGS]) {
         assert!(
             seen.insert(name) && retired::by_name(name).is_none(),
             "{name}"
@@ -461,15 +468,15 @@ fn every_name_means_one_thing() {
 }
 
 #[test]
-fn slips_of_the_pen_find_what_was_meant() {
-    let near = |name: &str| settings::near(name).map(settings::Setting::name);
-    assert_eq!(near("--pasword"), Some("WEAVE_PASSWORD"));
-    assert_eq!(near("WEAVE_PEER"), Some("WEAVE_PEERS"));
-    assert_eq!(near("--zzz"), None);
+fn typos_match_the_closest_setting() {
+    let closest = |name: &str| settings::closest(name).map(settings::Setting::name);
+    assert_eq!(closest("--pasword"), Some("WEAVE_PASSWORD"));
+    assert_eq!(closest("WEAVE_PEER"), Some("WEAVE_PEERS"));
+    assert_eq!(closest("--zzz"), None);
 }
 
 #[test]
-fn settings_take_values_that_can_be_used() {
+fn values_are_validated() {
     check(
         "--mtu",
         &[("576", "576"), ("65535", "65535")],

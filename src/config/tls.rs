@@ -1,33 +1,33 @@
-//! How the Docker API proxy speaks TLS, as the settings say.
+//! TLS configuration of the Docker API proxy.
 
 use std::path::PathBuf;
 
 use super::Settings;
 
-/// From where the proxy knows how to speak TLS on TCP.
+/// The source of the TLS configuration for the proxy's TCP listeners.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum TlsSource {
     /// The proxy does not use TLS.
     Off,
-    /// The certificates are those of this host's Docker daemon.
+    /// The configuration is inherited from dockerd.
     Docker,
-    /// The settings name the certificates; the error says why they cannot be used.
+    /// The files are specified in the settings. The error names a required flag that is missing.
     Given(Result<TlsFiles, String>),
 }
 
-/// The files of a TLS server, by their paths on the host, in PEM.
+/// Host paths of a TLS server's PEM files.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The authority that has signed the clients' certificates; `None` where clients need none.
+    /// The CA certificate for verifying clients. `None` disables client authentication.
     pub authority: Option<PathBuf>,
-    /// The server's own certificate, with those that lead to its authority.
+    /// The server's certificate chain.
     pub certificate: PathBuf,
-    /// The private key of the certificate.
+    /// The server's private key.
     pub key: PathBuf,
 }
 
 impl TlsFiles {
-    /// All files, each with the flag that names it.
+    /// Returns each file together with the flag that specifies it.
     pub fn named(&self) -> impl Iterator<Item = (&'static str, &PathBuf)> {
         let authority = self.authority.iter().map(|path| ("--tlscacert", path));
         let own = [("--tlscert", &self.certificate), ("--tlskey", &self.key)];
@@ -36,7 +36,7 @@ impl TlsFiles {
 }
 
 impl Settings {
-    /// How the proxy speaks TLS. Whoever names a certificate wants it.
+    /// Returns the source of the proxy's TLS configuration. Specifying any TLS file enables TLS.
     pub fn proxy_tls(&self) -> TlsSource {
         let is_wanted = self.tls
             || self.tlsverify
@@ -53,12 +53,13 @@ impl Settings {
     fn tls_files(&self) -> Result<TlsFiles, String> {
         let needed = |file: &Option<PathBuf>, flag: &str| {
             let file = file.clone();
-            file.ok_or_else(|| format!("{flag} is missing: TLS needs this file"))
+            file.ok_or_else(|| format!("{flag} is missing; it is required for TLS"))
         };
-        // An authority is there to verify clients.
-        let authority = match self.tlsverify || self.tlscacert.is_some() {
-            true => Some(needed(&self.tlscacert, "--tlscacert")?),
-            false => None,
+        // `--tlscacert` implies `--tlsverify`, since the CA has no other purpose.
+        let authority = if self.tlsverify || self.tlscacert.is_some() {
+            Some(needed(&self.tlscacert, "--tlscacert")?)
+        } else {
+            None
         };
         Ok(TlsFiles {
             authority,
@@ -74,14 +75,14 @@ mod tests {
     use crate::config::Paths;
 
     fn source(line: &str) -> TlsSource {
-        let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        let (settings, rejected) = Settings::load([], &words, &Paths::of_host());
+        let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        let (settings, rejected) = Settings::load([], &args, &Paths::of_host());
         assert_eq!(rejected, []);
         settings.proxy_tls()
     }
 
     #[test]
-    fn tls_is_as_given_else_as_docker_has_it() {
+    fn tls_flags_override_the_dockerd_configuration() {
         assert_eq!(source(""), TlsSource::Docker);
         assert_eq!(source("--no-detect-tls"), TlsSource::Off);
         let given = |line: &str| match source(line) {

@@ -1,4 +1,4 @@
-//! How the values of settings are read from text, and shown.
+//! Parsers and formatters for setting values.
 
 use std::collections::BTreeSet;
 use std::fmt;
@@ -16,35 +16,35 @@ use serde::{Deserialize, Serialize};
 use super::{AllocationInit, DockerSocket, PeerAddress, Port, ProxyAddress};
 use crate::types::{DnsName, ParseError, Secret};
 
-/// The range that peers share out among themselves where the settings name none.
-pub const USUAL_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 32, 0, 0), 12);
+/// Default IP allocation range.
+pub const DEFAULT_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 32, 0, 0), 12);
 
-/// After how long without contact a peer's addresses are taken over where the settings do not say: a day is longer
-/// than a host is usually down for repair.
+/// Default time that a peer must be unreachable before its IP ranges are reclaimed. One day exceeds
+/// the usual downtime for repairing a host.
 pub const TAKEOVER_AFTER: Duration = Duration::from_secs(24 * 3600);
 
-/// The shortest time after which addresses are taken over: a shorter absence could be a restart.
-const SHORTEST_TAKEOVER: Duration = Duration::from_secs(10);
+/// Minimum takeover delay. A peer that is unreachable for less time may just be restarting.
+const MIN_TAKEOVER_AFTER: Duration = Duration::from_secs(10);
 
-/// The port of DNS.
+/// Default port of weaveDNS.
 const DNS_PORT: u16 = 53;
 
-/// Longest nickname: the kernel's limit for host names (`HOST_NAME_MAX`).
+/// Maximum nickname length, in characters. Matches the kernel's `HOST_NAME_MAX`.
 const MAX_NICKNAME: usize = 64;
 
-/// A value, or what is expected in place of a text that is none.
-pub(super) type Read<T> = Result<T, &'static str>;
+/// A parsed value, or a description of the expected format.
+pub(super) type ParseResult<T> = Result<T, &'static str>;
 
-/// What the Engine is told of the networks' scope.
+/// The network scope that the driver reports to Docker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Scope {
-    /// Global on a swarm node, local on a lone engine.
+    /// Global on a swarm node, local on a standalone host.
     Auto,
-    /// Swarm's managers define the networks.
+    /// Networks are defined by the swarm managers.
     #[value(alias = "swarm")]
     Global,
-    /// Each engine defines its own networks.
+    /// Networks are defined on each host.
     Local,
 }
 
@@ -54,7 +54,7 @@ impl fmt::Display for Scope {
     }
 }
 
-/// The lowest level of messages that are logged.
+/// The minimum severity of log messages.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum LogLevel {
     /// Errors.
@@ -62,25 +62,25 @@ pub enum LogLevel {
     /// Errors and warnings.
     #[value(alias = "warn")]
     Warning,
-    /// Errors, warnings and changes.
+    /// Errors, warnings and state changes.
     Info,
-    /// All of these, and details of how changes come about.
+    /// Adds diagnostic details.
     Debug,
-    /// Everything, the libraries' own messages included.
+    /// All messages, including those from dependencies.
     Trace,
 }
 
-/// A plugin socket by whose name swarm nodes, too, can make local-scope networks.
+/// A legacy driver socket. These drivers can create local-scope networks even on a swarm node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum LegacySocket {
     /// The legacy driver `weave`.
     Weave,
-    /// The driver `weavemesh`, the local-scope one of Weave Net.
+    /// The legacy driver `weavemesh`, which is Weave Net 2.x's local-scope driver.
     Weavemesh,
 }
 
 impl LegacySocket {
-    /// The driver's name, that of the socket without `.sock`.
+    /// Returns the driver name, which is the socket's file name without `.sock`.
     pub const fn name(self) -> &'static str {
         match self {
             Self::Weave => "weave",
@@ -89,26 +89,26 @@ impl LegacySocket {
     }
 }
 
-/// Reads a text that is taken as it is.
-pub(super) fn any<T: for<'a> From<&'a str>>(text: &str) -> Read<Option<T>> {
+/// Accepts any string unchanged.
+pub(super) fn any<T: for<'a> From<&'a str>>(text: &str) -> ParseResult<Option<T>> {
     Ok(Some(text.into()))
 }
 
-/// Reads a value that has more uses than the setting.
-pub(super) fn parsed<T: FromStr<Err = ParseError>>(text: &str) -> Read<T> {
+/// Parses a value with its `FromStr` implementation.
+pub(super) fn parsed<T: FromStr<Err = ParseError>>(text: &str) -> ParseResult<T> {
     text.parse().map_err(|error: ParseError| error.expected)
 }
 
-/// Reads one of a few words.
-pub(super) fn named<T: ValueEnum>(expected: &'static str) -> impl Fn(&str) -> Read<T> {
+/// Returns a case-insensitive parser for the variants of an enum.
+pub(super) fn named<T: ValueEnum>(expected: &'static str) -> impl Fn(&str) -> ParseResult<T> {
     move |text| T::from_str(text, true).map_err(|_| expected)
 }
 
-/// Reads a number within a range.
+/// Returns a parser for numbers within `range`.
 pub(super) fn number<T: FromStr + PartialOrd>(
     range: RangeInclusive<T>,
     expected: &'static str,
-) -> impl Fn(&str) -> Read<T> {
+) -> impl Fn(&str) -> ParseResult<T> {
     move |text| {
         let number = text.parse().ok();
         number
@@ -117,12 +117,14 @@ pub(super) fn number<T: FromStr + PartialOrd>(
     }
 }
 
-/// Reads the value of a setting that has none by default.
-pub(super) fn some<T>(read: impl Fn(&str) -> Read<T>) -> impl Fn(&str) -> Read<Option<T>> {
+/// Adapts a parser to an optional setting.
+pub(super) fn some<T>(
+    read: impl Fn(&str) -> ParseResult<T>,
+) -> impl Fn(&str) -> ParseResult<Option<T>> {
     move |text| read(text).map(Some)
 }
 
-pub(super) fn switch(text: &str) -> Read<bool> {
+pub(super) fn switch(text: &str) -> ParseResult<bool> {
     match text.trim().to_ascii_lowercase().as_str() {
         "true" | "yes" | "on" | "1" => Ok(true),
         "false" | "no" | "off" | "0" => Ok(false),
@@ -130,20 +132,20 @@ pub(super) fn switch(text: &str) -> Read<bool> {
     }
 }
 
-/// Reads a switch that is on with any text but those that mean off, as in Weave Net.
-pub(super) fn loose_switch(text: &str) -> Read<bool> {
+/// Parses a boolean as Weave Net 2.x did: any non-empty string other than a false value is true.
+pub(super) fn loose_switch(text: &str) -> ParseResult<bool> {
     Ok(!text.is_empty() && switch(text) != Ok(false))
 }
 
-/// Reads the number of a port: digits alone, and never 0.
+/// Parses a nonzero port number. Only digits are accepted, without a sign.
 pub(super) fn port_number(text: &str) -> Option<u16> {
     let digits = text.chars().all(|c| c.is_ascii_digit());
     let port = text.parse().ok().filter(|_| digits);
     port.filter(|port| *port != 0)
 }
 
-/// Reads a subnet of either family; host bits are dropped, an address stands for itself alone.
-pub(super) fn subnet(text: &str) -> Read<IpNet> {
+/// Parses an IPv4 or IPv6 subnet and clears its host bits. A bare address is a /32 or /128.
+pub(super) fn subnet(text: &str) -> ParseResult<IpNet> {
     let address = || text.parse::<IpAddr>().map(IpNet::from);
     let subnet = text.parse::<IpNet>().or_else(|_| address());
     subnet
@@ -151,8 +153,8 @@ pub(super) fn subnet(text: &str) -> Read<IpNet> {
         .map_err(|_| "a subnet like 192.0.2.0/24 or fd00::/64")
 }
 
-/// Reads a range to allocate from, of at least 4 addresses; host bits are dropped.
-pub(super) fn range(text: &str) -> Read<Ipv4Net> {
+/// Parses an allocation range of at least 4 addresses and clears its host bits.
+pub(super) fn range(text: &str) -> ParseResult<Ipv4Net> {
     let range = text.parse::<Ipv4Net>().ok();
     range
         .filter(|range| (2..=30).contains(&range.prefix_len()))
@@ -160,37 +162,39 @@ pub(super) fn range(text: &str) -> Read<Ipv4Net> {
         .ok_or("an IPv4 range like 10.32.0.0/12, with a prefix length from 2 to 30")
 }
 
-pub(super) fn takeover_after(text: &str) -> Read<Option<Duration>> {
+pub(super) fn takeover_after(text: &str) -> ParseResult<Option<Duration>> {
     if text == "never" {
         return Ok(None);
     }
-    let after = humantime::parse_duration(text).ok();
-    let after = after.filter(|after| *after >= SHORTEST_TAKEOVER);
-    after
+    humantime::parse_duration(text)
+        .ok()
+        .filter(|after| *after >= MIN_TAKEOVER_AFTER)
         .map(Some)
-        .ok_or("`never`, or at least ten seconds as in 90s, 1h or 7d")
+        .ok_or("`never`, or a duration of at least 10s, like 90s, 1h or 7d")
 }
 
-/// Whether a socket can be bound to an address and be found there.
-fn is_of_host(address: IpAddr) -> bool {
+/// Returns whether `address` identifies a single host, so it is neither a wildcard nor multicast.
+fn is_unicast(address: IpAddr) -> bool {
     !address.is_unspecified() && !address.is_multicast()
 }
 
-pub(super) fn address_of_host(text: &str) -> Read<IpAddr> {
-    let address = text.parse().ok().filter(|address| is_of_host(*address));
+pub(super) fn host_address(text: &str) -> ParseResult<IpAddr> {
+    let address = text.parse().ok().filter(|address| is_unicast(*address));
     address.ok_or("an IP address of this host, like 192.0.2.1")
 }
 
-/// Reads where weaveDNS listens. That is one address, as an answer must come from the address that was asked.
-pub(super) fn dns_address(text: &str) -> Read<SocketAddr> {
-    let address = text.parse().map(|ip| SocketAddr::new(ip, DNS_PORT));
-    let address = address.or_else(|_| text.parse::<SocketAddr>()).ok();
-    address
-        .filter(|address| is_of_host(address.ip()) && address.port() != 0)
-        .ok_or("one address of this host as `address` or `address:port`, like 172.17.0.1")
+/// Parses the weaveDNS listen address. Wildcards are rejected, because a response must come from
+/// the address that the query was sent to.
+pub(super) fn dns_address(text: &str) -> ParseResult<SocketAddr> {
+    text.parse()
+        .map(|ip| SocketAddr::new(ip, DNS_PORT))
+        .or_else(|_| text.parse::<SocketAddr>())
+        .ok()
+        .filter(|address| is_unicast(address.ip()) && address.port() != 0)
+        .ok_or("IP[:PORT] with a specific address of this host, like 172.17.0.1")
 }
 
-pub(super) fn status_address(text: &str) -> Read<Option<SocketAddr>> {
+pub(super) fn status_address(text: &str) -> ParseResult<Option<SocketAddr>> {
     if text.is_empty() || text.eq_ignore_ascii_case("off") {
         return Ok(None);
     }
@@ -201,63 +205,65 @@ pub(super) fn status_address(text: &str) -> Read<Option<SocketAddr>> {
     address
         .filter(|address| address.port() != 0)
         .map(Some)
-        .ok_or("`address:port` like 127.0.0.1:6782, or nothing to switch it off")
+        .ok_or("IP:PORT, like 127.0.0.1:6782, or an empty value to disable")
 }
 
-pub(super) fn connection_limit(text: &str) -> Read<Option<usize>> {
+pub(super) fn connection_limit(text: &str) -> ParseResult<Option<usize>> {
     let limit = text.parse::<u32>();
     limit
         .map(|limit| Some(limit as usize).filter(|limit| *limit > 0))
-        .map_err(|_| "a number of connections, 0 for no limit")
+        .map_err(|_| "a number of connections, or 0 for no limit")
 }
 
-pub(super) fn nickname(text: &str) -> Read<String> {
+pub(super) fn nickname(text: &str) -> ParseResult<String> {
     let fits = (1..=MAX_NICKNAME).contains(&text.chars().count());
-    match fits && !text.chars().any(char::is_control) {
-        true => Ok(text.to_owned()),
-        false => Err("1 to 64 printable characters"),
+    if fits && !text.chars().any(char::is_control) {
+        Ok(text.to_owned())
+    } else {
+        Err("1 to 64 printable characters")
     }
 }
 
-/// The name of this host, or `weave` where it has none.
-pub(super) fn name_of_host() -> String {
-    let name = nix::unistd::gethostname().ok();
-    let name = name.and_then(|name| nickname(name.to_str()?).ok());
-    name.unwrap_or_else(|| "weave".to_owned())
+/// Returns the hostname, or `weave` if the hostname is not a valid nickname.
+pub(super) fn default_nickname() -> String {
+    nix::unistd::gethostname()
+        .ok()
+        .and_then(|name| nickname(name.to_str()?).ok())
+        .unwrap_or_else(|| "weave".to_owned())
 }
 
-/// The usual domain of weaveDNS.
-pub(super) fn weave_local() -> DnsName {
-    // The text is a name.
+/// Returns the default weaveDNS domain.
+pub(super) fn default_domain() -> DnsName {
+    // The literal is a valid DNS name.
     "weave.local".parse().expect("a domain")
 }
 
-pub(super) fn domain(text: &str) -> Read<DnsName> {
+pub(super) fn domain(text: &str) -> ParseResult<DnsName> {
     text.parse().map_err(|_| "a domain like `weave.local`")
 }
 
-pub(super) fn legacy_sockets(text: &str) -> Read<Vec<LegacySocket>> {
+pub(super) fn legacy_sockets(text: &str) -> ParseResult<Vec<LegacySocket>> {
     match switch(text) {
         Ok(true) => return Ok(LegacySocket::value_variants().to_vec()),
         Ok(false) => return Ok(Vec::new()),
         Err(_) => {}
     }
-    let socket = named("`true` for both, or the names to serve: `weave`, `weavemesh`");
+    let socket = named("`weave`, `weavemesh`, `true` (both) or `false`");
     let names = text.split([',', ' ']).filter(|name| !name.is_empty());
     let sockets: BTreeSet<LegacySocket> = names.map(socket).collect::<Result<_, _>>()?;
     Ok(sockets.into_iter().collect())
 }
 
-pub(super) fn pattern(text: &str) -> Read<Regex> {
+pub(super) fn pattern(text: &str) -> ParseResult<Regex> {
     Regex::new(text).map_err(|_| "a regular expression like ^aws-(.*)$")
 }
 
-/// A value that status can show.
+/// Formats a setting's value for status output.
 pub(super) trait Show {
-    /// What is between several of them.
-    const BETWEEN: &str = " ";
+    /// Separator between list entries.
+    const SEPARATOR: &str = " ";
 
-    /// The value as people may see it; empty where there is none.
+    /// Returns the formatted value, or an empty string if it is unset.
     fn show(&self) -> String;
 }
 
@@ -270,12 +276,12 @@ impl<T: Show> Show for Option<T> {
 impl<T: Show> Show for Vec<T> {
     fn show(&self) -> String {
         let all: Vec<_> = self.iter().map(T::show).collect();
-        all.join(T::BETWEEN)
+        all.join(T::SEPARATOR)
     }
 }
 
 impl Show for LegacySocket {
-    const BETWEEN: &str = ",";
+    const SEPARATOR: &str = ",";
 
     fn show(&self) -> String {
         self.name().to_owned()
@@ -300,11 +306,12 @@ show! {
     Duration => |time| humantime::format_duration(*time).to_string();
     Port => |port| port.0.to_string();
     Scope, LogLevel => name;
-    u16, u32, usize, String, Regex, IpAddr, SocketAddr, IpNet, Ipv4Net, DnsName => ToString::to_string;
+    u16, u32, usize, String, Regex, DnsName => ToString::to_string;
+    IpAddr, SocketAddr, IpNet, Ipv4Net => ToString::to_string;
     PeerAddress, ProxyAddress, DockerSocket, AllocationInit => ToString::to_string;
 }
 
-/// One of a few words.
+/// Returns the command-line name of an enum variant.
 fn name<T: ValueEnum>(value: &T) -> String {
     let value = value.to_possible_value();
     value.map_or_else(String::new, |value| value.get_name().to_owned())

@@ -1,5 +1,7 @@
-//! What operators ask the daemon to do. It is read from the command line of `weave`, which sends it as JSON to the control
-//! socket.
+//! Operator commands. The `weave` CLI parses them from its arguments and sends them to the control
+//! socket as JSON.
+//!
+//! Most doc comments in this file are also the text of `weave --help`.
 
 use std::net::IpAddr;
 
@@ -12,173 +14,173 @@ use crate::config::PeerAddress;
 use crate::network::AddressSpec;
 use crate::types::DnsName;
 
-/// What the daemon is to do. What it changes is remembered before it is answered.
+/// A command for the daemon. Changes are persisted before the daemon responds.
 ///
-/// The answer is a list of texts: the addresses that the command is about, unless it says otherwise here.
+/// The response is a list of strings. Unless noted otherwise, they are the affected IP addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
 pub enum Command {
-    /// Connect to other hosts, now and after restarts
+    /// Connect to other hosts, and reconnect after restarts
     Connect {
-        /// Connect to these hosts only, in place of all that were given before
+        /// Replace all previously configured peers with these
         #[arg(long)]
         replace: bool,
-        /// Other hosts: `host`, `host:port`, `address:port` or, of IPv6, `[address]:port`
+        /// Hosts to connect to: `host`, `host:port`, `address:port` or `[IPv6 address]:port`
         #[arg(value_name = "PEER", required_unless_present = "replace")]
         peers: Vec<PeerAddress>,
     },
-    // The answer has those that neither settings nor commands had named.
-    /// Stop connecting to hosts, now and after restarts
+    // The response lists the peers that were not targets in the first place.
+    /// Stop connecting to the given hosts
     Forget {
-        /// Hosts to forget, written as they were given before
+        /// Hosts to forget, as listed by `weave status targets`
         #[arg(value_name = "PEER", required = true)]
         peers: Vec<PeerAddress>,
     },
-    /// Allocate, claim, look up or release addresses of a container
+    /// Allocate, claim, look up or release a container's IP addresses
     #[command(subcommand)]
     Ipam(AddressCommand),
-    /// Take over the addresses of a peer that is gone for good
+    /// Reclaim the IP ranges of a peer that has permanently left
     Rmpeer {
-        /// Nickname or identifier of the peer, as `weave status ipam` shows it
+        /// Peer nickname or ID, as shown by `weave status ipam`
         peer: String,
     },
-    /// Wait until addresses can be handed out, or say what is missing
+    /// Wait until IP address allocation is ready
     Prime,
-    /// Hand all of this host's addresses over to another peer.
+    /// Transfers all of this host's IP ranges to another peer.
     #[command(skip)]
     Reset,
-    /// Attach or detach containers, or this host.
+    /// Attaches or detaches a container or this host.
     #[command(flatten)]
     Attachments(AttachCommand),
-    /// Give a container, or addresses, a name in weaveDNS
-    DnsAdd(Naming),
-    /// Remove a name that `dns-add` gave
-    DnsRemove(Naming),
-    /// Show the addresses of a name in weaveDNS
+    /// Add a weaveDNS entry for a container or for IP addresses
+    DnsAdd(DnsEntryArgs),
+    /// Remove a weaveDNS entry that was added with `dns-add`
+    DnsRemove(DnsEntryArgs),
+    /// Look up a name in weaveDNS
     DnsLookup {
-        /// The name, with or without the domain
+        /// Name to look up, with or without the domain
         name: DnsName,
     },
-    /// Switch a part of the daemon on or off. The answer is whether it is on then.
+    /// Enables or disables a component. The response is its new state, `true` or `false`.
     #[command(skip)]
     Switch {
-        /// The part to switch.
-        part: Part,
-        /// Whether it is to be on. `None` leaves it as operators switched it, and switches on what none has.
+        /// The component to enable or disable.
+        part: Component,
+        /// The desired state. `None` keeps the stored state, and enables a component that has none.
         on: Option<bool>,
     },
 }
 
-/// What `weave ipam` asks.
+/// Subcommands of `weave ipam`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 pub enum AddressCommand {
-    /// Allocate an address for a container, or show the one that it has in the subnet already
+    /// Allocate an IP address for a container, or print the one it already has in the subnet
     Allocate {
-        /// The container's identifier
+        /// Container ID
         container: String,
-        /// Subnet of the address, in place of the default one
+        /// Subnet to allocate from, instead of the default subnet
         subnet: Option<IpNet>,
     },
-    /// Note that a container has an address, or is to have it
+    /// Reserve a specific IP address for a container
     Claim {
-        /// The container's identifier
+        /// Container ID
         container: String,
-        /// The address with its subnet's prefix length, like 10.32.0.5/12
+        /// IP address in CIDR notation, such as 10.32.0.5/12
         address: IpNet,
     },
-    /// Show the addresses of a container
+    /// Print a container's IP addresses
     Lookup {
-        /// The container's identifier
+        /// Container ID
         container: String,
     },
-    /// Release one address of a container, or all
+    /// Release one or all of a container's IP addresses
     Release {
-        /// The container's identifier
+        /// Container ID
         container: String,
-        /// The address to release
+        /// IP address to release (default: all)
         address: Option<IpAddr>,
     },
 }
 
-/// What an operator may ask about attachments.
+/// Commands that attach containers or this host to a network without going through Docker.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
 pub enum AttachCommand {
-    /// Give a running container addresses, each with an interface of its own
+    /// Attach a running container, adding one interface per IP address
     #[command(allow_missing_positional = true)]
     Attach {
-        /// Add no multicast route; by default multicast of the container goes by the first interface
+        /// Do not route the container's multicast traffic through the first interface
         #[arg(long = "no-multicast-route", action = ArgAction::SetFalse)]
         multicast_route: bool,
-        /// Do not let the container's names in weaveDNS stand for these addresses
+        /// Do not register these addresses in weaveDNS
         #[arg(long)]
         without_dns: bool,
-        /// `10.2.1.5/24`, `net:10.2.1.0/24` or `net:default`, which is the default
+        /// Addresses to add: `10.2.1.5/24`, `net:10.2.1.0/24` or `net:default` (the default)
         #[arg(value_name = "ADDRESS")]
         addresses: Vec<AddressSpec>,
-        /// The container's name or identifier
+        /// Container name or ID
         container: String,
     },
-    /// Take addresses from a container
+    /// Remove IP addresses from a container
     #[command(allow_missing_positional = true)]
     Detach {
-        /// The addresses, as they were attached; all if none is named
+        /// Addresses to remove, as passed to `weave attach` (default: all)
         #[arg(value_name = "ADDRESS")]
         addresses: Vec<AddressSpec>,
-        /// The container's name or identifier
+        /// Container name or ID
         container: String,
     },
-    /// Give this host addresses on the containers' networks
+    /// Give this host an IP address on a container network
     Expose {
-        /// Name of the addresses in weaveDNS, with or without the domain
+        /// Register the addresses in weaveDNS under this name, with or without the domain
         #[arg(short = 'h', long, value_name = "NAME")]
         name: Option<DnsName>,
-        /// Do not translate addresses between the subnet and other networks
+        /// Do not masquerade (NAT) traffic between the subnet and other networks
         #[arg(long = "without-masquerade", action = ArgAction::SetFalse)]
         masquerade: bool,
-        /// Addresses for this host: `10.2.1.5/24`, `net:10.2.1.0/24` or `net:default`, which is the default
+        /// Addresses to add: `10.2.1.5/24`, `net:10.2.1.0/24` or `net:default` (the default)
         #[arg(value_name = "ADDRESS")]
         addresses: Vec<AddressSpec>,
     },
-    /// Remove this host's addresses from the containers' networks
+    /// Remove this host's IP addresses from container networks
     Hide {
-        /// Addresses as they were given to `weave expose`; all if none is named
+        /// Addresses to remove, as passed to `weave expose` (default: all)
         #[arg(value_name = "ADDRESS")]
         addresses: Vec<AddressSpec>,
     },
 }
 
-/// A name, and what it stands for.
+/// Arguments of `weave dns-add` and `weave dns-remove`.
 #[derive(Debug, Clone, PartialEq, Eq, Args, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Naming {
-    /// Addresses and a container, by name or identifier; without addresses, all that the container has
+pub struct DnsEntryArgs {
+    /// IP addresses and a container name or ID (default: all of the container's addresses)
     #[arg(required = true, value_name = "ADDRESS|CONTAINER")]
     pub what: Vec<String>,
-    /// The name, with or without the domain; by default the container's
+    /// DNS name, with or without the domain (default: the container's name)
     #[arg(short = 'h', long, value_name = "NAME")]
     pub name: Option<DnsName>,
 }
 
-/// A part of the daemon that can be switched.
+/// A component of the daemon that can be enabled and disabled at runtime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Part {
-    /// The legacy drivers `weave` and `weavemesh`, and the network `weave`.
+pub enum Component {
+    /// The legacy drivers `weave` and `weavemesh`, and the `weave` network.
     Plugin,
     /// The Docker API proxy.
     Proxy,
 }
 
-/// Why the daemon did not carry out a command.
+/// An error from executing a [`Command`].
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum ControlError {
-    /// The change could not be made durable; nothing was changed.
-    #[error("the change cannot be stored: {0}")]
+    /// The change could not be persisted and was not applied.
+    #[error("failed to save the change: {0}")]
     Store(String),
-    /// The command cannot be carried out, for this reason.
+    /// The command was rejected for the given reason.
     #[error("{0}")]
     Refused(String),
     /// The daemon is shutting down.

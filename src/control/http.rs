@@ -1,4 +1,4 @@
-//! Status over HTTP: read-only, for people, monitors and browsers.
+//! The read-only HTTP status server, for operators, monitoring systems and browsers.
 
 use std::convert::Infallible;
 use std::net::{IpAddr, SocketAddr};
@@ -15,73 +15,76 @@ use warp::reject::{MethodNotAllowed, Reject, Rejection};
 
 use super::metrics;
 use super::render::{self, Section, Style};
-use super::serve::{self, Answer, Routes};
-use super::{Control, DEADLINE, Report, Warning, Warnings};
+use super::serve::{self, HttpResponse, Routes};
+use super::{Control, Report, STATUS_TIMEOUT, Warning, Warnings};
 use crate::task::run_blocking;
 
 const TOPIC: &str = "status address";
 
-/// The status page: it asks `/report` and `/healthz` again and again.
+/// The status page, which polls `/report` and `/healthz`.
 const PAGE: &str = include_str!("page.html");
 
-/// Serves the status page, `/status`, `/report`, `/metrics` and `/healthz` at this address for as long as it is polled;
-/// where that cannot be, warns and tries again.
+/// Serves the status page, `/status`, `/report`, `/metrics` and `/healthz` until the future is
+/// dropped. If binding fails, sets a warning and retries.
 pub async fn serve(address: SocketAddr, control: Arc<impl Control>, warnings: Warnings) {
     let listener = loop {
         match TcpListener::bind(address).await {
             Ok(listener) => break listener,
             Err(error) => {
-                let what = format!("status cannot be served at {address}: {error}");
-                let remedy = "free the address or set WEAVE_STATUS_ADDR; it is tried again";
-                warnings.set(TOPIC, Warning::new(what, remedy));
-                tokio::time::sleep(serve::RETRY).await;
+                let message = format!("the status server failed to listen on {address}: {error}");
+                let remedy = "free the address or set WEAVE_STATUS_ADDR; the daemon keeps retrying";
+                warnings.set(TOPIC, Warning::new(message, remedy));
+                tokio::time::sleep(serve::BIND_RETRY_DELAY).await;
             }
         }
     };
     warnings.clear(TOPIC);
-    tracing::info!("status is served at http://{address}/status");
+    tracing::info!("status server listening on http://{address}/status");
     serve::serve(listener, routes(control)).await
 }
 
 fn routes(control: Arc<impl Control>) -> Routes {
-    let of_this_host = warp::header::optional("host").and_then(|host: Option<String>| async move {
-        match is_this_host(host.as_deref()) {
-            true => Ok(()),
-            false => Err(warp::reject::custom(OtherHost)),
+    let host_check = warp::header::optional("host").and_then(|host: Option<String>| async move {
+        if is_this_host(host.as_deref()) {
+            Ok(())
+        } else {
+            Err(warp::reject::custom(InvalidHost))
         }
     });
     let reading = warp::get().or(warp::head()).unify();
-    of_this_host
+    host_check
         .untuple_one()
         .and(reading)
-        .and(readable(control, DEADLINE))
-        .recover(explain)
+        .and(read_only_routes(control, STATUS_TIMEOUT))
+        .recover(rejection_response)
         .unify()
         .boxed()
 }
 
-/// The client asked for a host of another name.
+/// Rejection for a request whose `Host` header does not name this host.
 #[derive(Debug)]
-struct OtherHost;
+struct InvalidHost;
 
-impl Reject for OtherHost {}
+impl Reject for InvalidHost {}
 
-async fn explain(rejection: Rejection) -> Result<Answer, Infallible> {
-    let (status, text) = if rejection.find::<OtherHost>().is_some() {
-        let text = "ask for this host by its address, by `localhost` or by its host name\n";
+async fn rejection_response(rejection: Rejection) -> Result<HttpResponse, Infallible> {
+    let (status, text) = if rejection.find::<InvalidHost>().is_some() {
+        let text = "invalid Host header: use an IP address, `localhost` or this host's name\n";
         (StatusCode::FORBIDDEN, text)
     } else if rejection.find::<MethodNotAllowed>().is_some() {
-        let text = "this address is read-only; use the `weave` command as root\n";
+        let text = "the status server is read-only; use the `weave` command as root\n";
         (StatusCode::METHOD_NOT_ALLOWED, text)
     } else {
-        let text = "there are /, /status, /status/SECTION, /report, /metrics and /healthz\n";
+        let text = "not found; try /, /status, /status/SECTION, /report, /metrics or /healthz\n";
         (StatusCode::NOT_FOUND, text)
     };
-    Ok(Answer::text(status, text))
+    Ok(HttpResponse::text(status, text))
 }
 
-/// Whether a client means this host, by what it says in `Host`. A web page may have its own name lead to this
-/// host's address, and the browser would let it read the answers.
+/// Returns whether a `Host` header names this host.
+///
+/// This prevents DNS rebinding, in which a web page points its own domain at this host's address so
+/// that the browser lets it read the responses.
 fn is_this_host(host: Option<&str>) -> bool {
     let Some(host) = host else { return true };
     let name = match host.rsplit_once(':') {
@@ -101,27 +104,32 @@ fn is_this_host(host: Option<&str>) -> bool {
     names.any(|own| !own.is_empty() && own.eq_ignore_ascii_case(name))
 }
 
-/// What can be read, here and at the control socket. A report is waited for as long as `within`.
-pub(super) fn readable(control: Arc<impl Control>, within: Duration) -> Routes {
+/// Returns the read-only routes, which the control socket also serves.
+pub(super) fn read_only_routes(control: Arc<impl Control>, report_timeout: Duration) -> Routes {
     let query = warp::query::raw().or(warp::any().map(String::new)).unify();
     let read = move |path: FullPath, query: String| {
         let control = Arc::clone(&control);
         async move {
-            let answer = read(&*control, within, path.as_str(), &query).await;
-            answer.ok_or_else(warp::reject::not_found)
+            let response = read(&*control, report_timeout, path.as_str(), &query).await;
+            response.ok_or_else(warp::reject::not_found)
         }
     };
     path::full().and(query).and_then(read).boxed()
 }
 
-/// The answer to a path; `None` where there is nothing.
-async fn read(control: &impl Control, within: Duration, path: &str, query: &str) -> Option<Answer> {
+/// Handles a `GET` request. Returns `None` if the path is unknown.
+async fn read(
+    control: &impl Control,
+    report_timeout: Duration,
+    path: &str,
+    query: &str,
+) -> Option<HttpResponse> {
     let option = |name: &str| {
         let mut options = query.split('&').filter_map(|option| option.split_once('='));
-        options.find_map(|(of, value)| (of == name).then_some(value))
+        options.find_map(|(key, value)| (key == name).then_some(value))
     };
     let sections = match (path, option("only")) {
-        ("/", _) => return Some(Answer::html(PAGE)),
+        ("/", _) => return Some(HttpResponse::html(PAGE)),
         ("/healthz" | "/metrics" | "/status", _) => Ok(Section::short()),
         ("/report", None) => Ok(Section::value_variants().to_vec()),
         ("/report", Some(only)) => only.split(',').map(section).collect(),
@@ -129,12 +137,12 @@ async fn read(control: &impl Control, within: Duration, path: &str, query: &str)
     };
     let sections: Vec<Section> = match sections {
         Ok(sections) => sections,
-        Err(unknown) => return Some(Answer::text(StatusCode::NOT_FOUND, unknown)),
+        Err(unknown) => return Some(HttpResponse::text(StatusCode::NOT_FOUND, unknown)),
     };
-    let Ok(report) = timeout(within, control.report(&sections)).await else {
+    let Ok(report) = timeout(report_timeout, control.report(&sections)).await else {
         return Some(match path {
-            "/healthz" => text(format!("degraded\n{}", late(within).body)),
-            _ => late(within),
+            "/healthz" => text(format!("degraded\n{}", timed_out(report_timeout).body)),
+            _ => timed_out(report_timeout),
         });
     };
     let style = match option("colour") {
@@ -143,7 +151,7 @@ async fn read(control: &impl Control, within: Duration, path: &str, query: &str)
     };
     let show = || match path {
         "/healthz" => text(health(&report)),
-        "/metrics" => Answer::metrics(metrics::page(&report)),
+        "/metrics" => HttpResponse::metrics(metrics::page(&report)),
         "/report" => json(&report),
         "/status" => text(render::overview(&report, style)),
         _ => {
@@ -151,51 +159,54 @@ async fn read(control: &impl Control, within: Duration, path: &str, query: &str)
             text(tables.collect())
         }
     };
-    // A list of all containers keeps a thread busy for a while.
-    Some(if sections.iter().any(|section| section.is_long()) {
+    // Rendering every container of a large cluster would stall the worker thread.
+    Some(if sections.iter().any(|section| section.is_large()) {
         run_blocking(show)
     } else {
         show()
     })
 }
 
-/// The section of this name, or which there are.
+/// Parses a section name. The error lists the valid names.
 fn section(name: &str) -> Result<Section, String> {
     Section::from_str(name, false).map_err(|_| {
-        let all = Section::value_variants().iter().map(ToString::to_string);
-        let all: Vec<_> = all.collect();
-        format!("expected one of {}; got {name}\n", all.join(", "))
+        let all: Vec<_> = Section::value_variants()
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        format!(
+            "unknown section {name}: expected one of {}\n",
+            all.join(", ")
+        )
     })
 }
 
-/// An answer for whoever waited that long.
-pub(super) fn late(waited: Duration) -> Answer {
+/// Returns the response to a request that timed out after `waited`.
+pub(super) fn timed_out(waited: Duration) -> HttpResponse {
     let seconds = waited.as_secs();
-    Answer::text(
+    HttpResponse::text(
         StatusCode::SERVICE_UNAVAILABLE,
-        format!("the daemon did not answer within {seconds} s; its log may say why\n"),
+        format!("the daemon did not respond within {seconds} s; check its log\n"),
     )
 }
 
 fn health(report: &Report) -> String {
     let problems = report.problems();
-    match problems.is_empty() {
-        true => "ok\n".to_owned(),
-        false => {
-            let lines: String = problems.iter().map(|p| format!("{p}\n")).collect();
-            format!("degraded\n{lines}")
-        }
+    if problems.is_empty() {
+        return "ok\n".to_owned();
     }
+    let lines: String = problems.iter().map(|p| format!("{p}\n")).collect();
+    format!("degraded\n{lines}")
 }
 
-fn text(body: String) -> Answer {
-    Answer::text(StatusCode::OK, body)
+fn text(body: String) -> HttpResponse {
+    HttpResponse::text(StatusCode::OK, body)
 }
 
-fn json(report: &Report) -> Answer {
+fn json(report: &Report) -> HttpResponse {
     match serde_json::to_string_pretty(report) {
-        Ok(body) => Answer::json(body + "\n"),
-        Err(error) => Answer::text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+        Ok(body) => HttpResponse::json(body + "\n"),
+        Err(error) => HttpResponse::text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
     }
 }
 
@@ -218,7 +229,7 @@ mod tests {
         address
     }
 
-    async fn ask(address: SocketAddr, request: &str) -> String {
+    async fn send(address: SocketAddr, request: &str) -> String {
         let mut stream = loop {
             match TcpStream::connect(address).await {
                 Ok(stream) => break stream,
@@ -226,19 +237,19 @@ mod tests {
             }
         };
         stream.write_all(request.as_bytes()).await.unwrap();
-        let mut answer = String::new();
-        let _ = stream.read_to_string(&mut answer).await;
-        answer
+        let mut response = String::new();
+        let _ = stream.read_to_string(&mut response).await;
+        response
     }
 
     async fn get(address: SocketAddr, path: &str) -> String {
         let request =
             format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
-        ask(address, &request).await
+        send(address, &request).await
     }
 
     #[tokio::test]
-    async fn what_can_be_read_is_served_and_no_password() {
+    async fn all_paths_are_served_without_the_password() {
         let address = start(Fake::default()).await;
         for (path, part) in [
             ("/status", "Warnings"),
@@ -249,19 +260,19 @@ mod tests {
             ("/report", "\"version\""),
             ("/healthz", "degraded\n"),
         ] {
-            let answer = get(address, path).await;
-            assert!(answer.starts_with("HTTP/1.1 200"), "{path}: {answer}");
-            assert!(answer.contains(part), "{path}: {answer}");
-            assert!(!answer.contains("hunter2"), "{path}: {answer}");
+            let response = get(address, path).await;
+            assert!(response.starts_with("HTTP/1.1 200"), "{path}: {response}");
+            assert!(response.contains(part), "{path}: {response}");
+            assert!(!response.contains("hunter2"), "{path}: {response}");
         }
-        let answer = get(address, "/report").await;
-        let (_, body) = answer.split_once("\r\n\r\n").unwrap();
+        let response = get(address, "/report").await;
+        let (_, body) = response.split_once("\r\n\r\n").unwrap();
         let report: Report = serde_json::from_str(body).unwrap();
         assert_eq!(report, super::super::report::examples::report());
     }
 
     #[tokio::test]
-    async fn lists_of_what_other_hosts_have_are_made_only_where_they_are_asked_for() {
+    async fn large_sections_are_built_only_on_request() {
         let fake = Arc::new(Fake::default());
         let routes = routes(fake.clone());
         for (path, sections) in [
@@ -286,7 +297,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_page_of_another_name_reads_nothing_and_none_shows_this_one_in_a_frame() {
+    async fn dns_rebinding_and_framing_are_prevented() {
         let address = start(Fake::default()).await;
         for host in [
             "evil.example",
@@ -296,8 +307,8 @@ mod tests {
         ] {
             let request =
                 format!("GET /report HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-            let answer = ask(address, &request).await;
-            assert!(answer.starts_with("HTTP/1.1 403"), "{host}: {answer}");
+            let response = send(address, &request).await;
+            assert!(response.starts_with("HTTP/1.1 403"), "{host}: {response}");
         }
         let own = nix::unistd::gethostname().unwrap();
         let own = own.to_string_lossy();
@@ -309,7 +320,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn everything_else_is_refused() {
+    async fn invalid_requests_are_rejected() {
         let address = start(Fake::default()).await;
         let head = "HTTP/1.1\r\nHost: [::1]:6782\r\nConnection: close\r\n";
         for (request, status) in [
@@ -334,10 +345,10 @@ mod tests {
             (format!("GET /{} {head}\r\n", "x".repeat(20_000)), "4"),
             ("nonsense\r\n\r\n".to_owned(), "400"),
         ] {
-            let answer = ask(address, &request).await;
+            let response = send(address, &request).await;
             assert!(
-                answer.starts_with(&format!("HTTP/1.1 {status}")),
-                "{request}: {answer}"
+                response.starts_with(&format!("HTTP/1.1 {status}")),
+                "{request}: {response}"
             );
         }
     }
@@ -349,19 +360,19 @@ mod tests {
             ..Fake::default()
         };
         let routes = routes(Arc::new(fake));
-        let ask = async |path: &str| {
+        let send = async |path: &str| {
             let request = Request::get(path).body(String::new());
             http_server::respond(&routes, request.unwrap()).await
         };
-        let (status, body) = ask("/healthz").await;
+        let (status, body) = send("/healthz").await;
         assert_eq!(status, StatusCode::OK);
         assert!(body.starts_with(b"degraded\n"), "{body:?}");
-        let (status, _) = ask("/status").await;
+        let (status, _) = send("/status").await;
         assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
     }
 
     #[tokio::test]
-    async fn a_silent_client_blocks_nobody_and_a_port_in_use_is_tried_again() {
+    async fn bind_is_retried_and_idle_clients_do_not_block_others() {
         let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = taken.local_addr().unwrap();
         let warnings = Warnings::default();
@@ -370,13 +381,13 @@ mod tests {
             tokio::task::yield_now().await;
         }
         assert!(
-            warnings.all()[0].what.contains("in use"),
+            warnings.all()[0].message.contains("in use"),
             "{:?}",
             warnings.all()
         );
         drop(taken);
         tokio::time::pause();
-        tokio::time::advance(serve::RETRY + Duration::from_millis(10)).await;
+        tokio::time::advance(serve::BIND_RETRY_DELAY + Duration::from_millis(10)).await;
         tokio::time::resume();
         while !warnings.all().is_empty() {
             tokio::task::yield_now().await;

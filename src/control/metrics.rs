@@ -1,4 +1,4 @@
-//! The report as Prometheus reads it (prometheus.io, "Exposition formats", text).
+//! Renders the report in the Prometheus text format (prometheus.io, "Exposition formats").
 //!
 //! Metrics that existed in Weave Net 2.8 (`prog/weaver/metrics.go`) keep their labels, label values
 //! and meanings, so that existing dashboards and alerts stay correct.
@@ -7,71 +7,71 @@ mod page;
 
 use std::collections::BTreeMap;
 
-use self::page::{Page, labels, of_peer};
+use self::page::{Page, labels, peer_labels};
 use super::Report;
 use crate::gather::Gather;
 use crate::mesh::{ConnectionState, MeshStatus, PeerStatus};
 use crate::network::EndpointStatus;
 use crate::network::transport::Transport;
 
-/// All metrics: name, type and description.
+/// The name, type and help text of every metric, one per line.
 const METRICS: &str = "
-weave_build_info gauge The daemon's version.
-weave_uptime_seconds gauge How long the daemon has been running.
-weave_problems gauge Things that are not as they should be, as `weave status` shows them.
-weave_rejected_settings gauge Settings that are not obeyed.
+weave_build_info gauge Version of the daemon.
+weave_uptime_seconds gauge Time since the daemon started.
+weave_problems gauge Number of warnings shown by `weave status`.
+weave_rejected_settings gauge Number of settings that were ignored because they are invalid.
 weave_connections gauge Peer connections by state, type (fastdp is VXLAN, sleeve is the tunnel) and encryption.
-weave_peers gauge Known peers, this one among them.
-weave_peer_rtt_seconds gauge The time that a peer takes to answer.
-weave_peer_transport gauge How frames reach each peer.
-weave_mesh_records gauge Records that are known of each peer; alike on all peers once updates have spread.
-weave_mesh_changes gauge Changes that are known of each peer's records; alike on all peers once updates have spread.
-weave_mesh_tombstones gauge Tombstones: removed records of which others may still have to be told.
-weave_mesh_sessions_total counter Sessions with peers that came about.
-weave_connection_terminations_total counter Sessions with peers that ended.
-weave_mesh_sent_bytes_total counter Bytes that the mesh's own connections sent.
-weave_mesh_received_bytes_total counter Bytes that the mesh's own connections received.
-weave_tunnel_sent_bytes_total counter Bytes that the tunnel sent to each peer.
-weave_tunnel_sent_packets_total counter Datagrams that the tunnel sent to each peer.
-weave_tunnel_received_bytes_total counter Bytes that the tunnel received from each peer.
-weave_tunnel_received_packets_total counter Datagrams that the tunnel received from each peer.
-weave_tunnel_relayed_bytes_total counter Bytes that the tunnel passed on to each peer for others.
-weave_tunnel_relayed_packets_total counter Datagrams that the tunnel passed on to each peer for others.
-weave_tunnel_handshakes_total counter How often keys were agreed on with each peer: the first time, and to replace them.
-weave_tunnel_handshakes_retransmitted_total counter Messages of handshakes that were sent again to each peer.
-weave_tunnel_handshakes_refused_total counter Messages of handshakes from each peer that were refused.
-weave_tunnel_drops_total counter Packets that the tunnel dropped, by peer where they belong to one, and by cause.
-weave_segment_endpoints gauge Containers' endpoints on each segment, on this host and elsewhere.
-weave_segment_mtu_bytes gauge The largest IP packet that containers of a segment may send.
-weave_vxlan_sent_bytes_total counter Bytes of a segment's frames that VXLAN sent to other hosts.
-weave_vxlan_sent_packets_total counter A segment's frames that VXLAN sent to other hosts.
-weave_vxlan_received_bytes_total counter Bytes of a segment's frames that came from other hosts through VXLAN.
-weave_vxlan_received_packets_total counter A segment's frames that came from other hosts through VXLAN.
-weave_vxlan_drops_total counter A segment's frames that VXLAN could not send, or not use.
-weave_attachments gauge Addresses that operators attached beside Docker.
-weave_service_tasks gauge Running tasks behind each virtual address of a swarm service.
-weave_service_connections gauge Connections of this host's containers through each virtual address.
-weave_ips gauge Addresses of IPALLOC_RANGE that this peer has allocated.
-weave_ipam_used_addresses gauge Addresses of IPALLOC_RANGE that all peers together have allocated.
-weave_max_ips gauge Addresses in IPALLOC_RANGE.
+weave_peers gauge Known peers, including this one.
+weave_peer_rtt_seconds gauge Round-trip time to each directly connected peer.
+weave_peer_transport gauge Transport that carries frames to each peer.
+weave_mesh_records gauge Records of each peer in the local replica; equal on all peers once gossip has converged.
+weave_mesh_changes gauge Version of each peer's records in the local replica; equal on all peers once gossip has converged.
+weave_mesh_tombstones gauge Tombstones of deleted records in the local replica.
+weave_mesh_sessions_total counter Peer sessions established.
+weave_connection_terminations_total counter Peer sessions terminated.
+weave_mesh_sent_bytes_total counter Bytes sent on mesh control connections.
+weave_mesh_received_bytes_total counter Bytes received on mesh control connections.
+weave_tunnel_sent_bytes_total counter Bytes sent to each peer through the tunnel.
+weave_tunnel_sent_packets_total counter Datagrams sent to each peer through the tunnel.
+weave_tunnel_received_bytes_total counter Bytes received from each peer through the tunnel.
+weave_tunnel_received_packets_total counter Datagrams received from each peer through the tunnel.
+weave_tunnel_relayed_bytes_total counter Bytes relayed to each peer on behalf of other peers.
+weave_tunnel_relayed_packets_total counter Datagrams relayed to each peer on behalf of other peers.
+weave_tunnel_handshakes_total counter Handshakes completed with each peer, including rekeys.
+weave_tunnel_handshakes_retransmitted_total counter Handshake messages retransmitted to each peer.
+weave_tunnel_handshakes_refused_total counter Handshake messages from each peer that were rejected.
+weave_tunnel_drops_total counter Packets dropped by the tunnel, by cause and, if known, by peer.
+weave_segment_endpoints gauge Local and remote container endpoints on each segment.
+weave_segment_mtu_bytes gauge MTU of each segment's containers.
+weave_vxlan_sent_bytes_total counter Bytes sent over VXLAN, by segment.
+weave_vxlan_sent_packets_total counter Frames sent over VXLAN, by segment.
+weave_vxlan_received_bytes_total counter Bytes received over VXLAN, by segment.
+weave_vxlan_received_packets_total counter Frames received over VXLAN, by segment.
+weave_vxlan_drops_total counter VXLAN drops and errors in both directions, by segment.
+weave_attachments gauge Addresses added by `weave attach` and `weave expose`.
+weave_service_tasks gauge Running tasks behind each virtual IP of a swarm service.
+weave_service_connections gauge Connections from local containers to each virtual IP.
+weave_ips gauge Addresses of IPALLOC_RANGE allocated by this peer.
+weave_ipam_used_addresses gauge Addresses of IPALLOC_RANGE allocated by all peers.
+weave_max_ips gauge Size of IPALLOC_RANGE.
 weave_ipam_unreachable_count gauge Unreachable peers that own addresses of IPALLOC_RANGE.
 weave_ipam_unreachable_addresses gauge Addresses of IPALLOC_RANGE owned by unreachable peers.
-weave_ipam_unreachable_percentage gauge Addresses that belong to peers which cannot be reached, in percent of the range.
-weave_ipam_pending_allocates gauge Requests for an address that wait.
-weave_ipam_pending_claims gauge Claims of an address that wait.
-weave_ipam_state gauge The state of address allocation.
-weave_ipam_addresses gauge Addresses that each peer owns.
+weave_ipam_unreachable_percentage gauge Percentage of IPALLOC_RANGE owned by unreachable peers.
+weave_ipam_pending_allocates gauge Pending address allocations.
+weave_ipam_pending_claims gauge Pending address claims.
+weave_ipam_state gauge State of the IP address allocator.
+weave_ipam_addresses gauge Addresses owned by each peer, by subnet.
 weave_dns_entries gauge DNS entries registered on this peer.
 weave_dns_reachable_entries gauge DNS entries of all reachable peers, including this one.
-weave_dns_unreachable_entries gauge Addresses of names that are not answered, as their hosts cannot be reached.
-weave_dns_tombstones gauge Records of names that are gone, of which others may still have to be told.
-weave_dns_serving gauge Whether names are served.
-weave_dns_queries_total counter Queries by what they asked for and what came of them.
-weave_dns_answer_seconds histogram How long answers took that are this server's own.
-weave_dns_upstream_failures_total counter How often each of the host's own servers was asked and did not answer.
+weave_dns_unreachable_entries gauge DNS entries withheld from answers because their peer is unreachable.
+weave_dns_tombstones gauge Tombstones of deleted DNS entries.
+weave_dns_serving gauge Whether weaveDNS is listening.
+weave_dns_queries_total counter DNS queries by type and outcome.
+weave_dns_answer_seconds histogram Latency of DNS queries that were answered without forwarding.
+weave_dns_upstream_failures_total counter Forwarded queries that failed, by upstream server.
 ";
 
-/// All metrics of a report.
+/// Renders all metrics for `report`.
 pub(super) fn page(report: &Report) -> String {
     let mut page = Page::default();
     let version = labels(&[("version", &report.version)]);
@@ -94,27 +94,34 @@ fn mesh(page: &mut Page, report: &Report) {
     };
     connections(page, report, mesh);
     let known = |reachable: bool| {
-        let alike = mesh.peers.iter().filter(|peer| peer.reachable == reachable);
-        (labels(&[("reachable", &reachable)]), alike.count())
+        let count = mesh
+            .peers
+            .iter()
+            .filter(|peer| peer.reachable == reachable)
+            .count();
+        (labels(&[("reachable", &reachable)]), count)
     };
     page.all("weave_peers", [false, true].map(known));
     let rtts = mesh.connections.iter().filter_map(|connection| {
-        let labels = of_peer(connection.nickname.as_deref()?, connection.peer?);
+        let labels = peer_labels(connection.nickname.as_deref()?, connection.peer?);
         Some((labels, connection.rtt?.as_secs_f64()))
     });
     page.all("weave_peer_rtt_seconds", rtts.gather::<BTreeMap<_, _>>());
     let transports = report.transports.iter().map(|transport| {
-        let peer = of_peer(&transport.nickname, transport.peer);
+        let peer = peer_labels(&transport.nickname, transport.peer);
         let kind = labels(&[("transport", &transport.route.transport)]);
         (format!("{peer},{kind}"), 1)
     });
     page.all("weave_peer_transport", transports);
-    let of_peers = |value: fn(&PeerStatus) -> u64| {
-        let sample = move |peer: &PeerStatus| (of_peer(&peer.nickname, peer.id), value(peer));
+    let peer_samples = |value: fn(&PeerStatus) -> u64| {
+        let sample = move |peer: &PeerStatus| (peer_labels(&peer.nickname, peer.id), value(peer));
         mesh.peers.iter().map(sample)
     };
-    page.all("weave_mesh_records", of_peers(|peer| peer.records as u64));
-    page.all("weave_mesh_changes", of_peers(|peer| peer.changes));
+    page.all(
+        "weave_mesh_records",
+        peer_samples(|peer| peer.records as u64),
+    );
+    page.all("weave_mesh_changes", peer_samples(|peer| peer.changes));
     page.one(
         "weave_mesh_tombstones",
         mesh.tombstones.values().sum::<usize>(),
@@ -159,9 +166,11 @@ fn tunnel(page: &mut Page, report: &Report) {
     let Some(tunnel) = &report.tunnel else {
         return;
     };
-    let peers = tunnel.peers.iter();
-    let peers = peers.map(|peer| (of_peer(&peer.nickname, peer.peer), peer));
-    let peers: Vec<_> = peers.collect();
+    let peers: Vec<_> = tunnel
+        .peers
+        .iter()
+        .map(|peer| (peer_labels(&peer.nickname, peer.peer), peer))
+        .collect();
     page.each(
         &peers,
         [
@@ -182,24 +191,24 @@ fn tunnel(page: &mut Page, report: &Report) {
             }),
         ],
     );
-    let drops = peers.iter().flat_map(|(of_peer, peer)| {
+    let drops = peers.iter().flat_map(|(peer_labels, peer)| {
         peer.drops.iter().map(move |(cause, count)| {
             let cause = labels(&[("cause", cause)]);
-            (format!("{of_peer},{cause}"), *count)
+            (format!("{peer_labels},{cause}"), *count)
         })
     });
-    let of_nobody = tunnel.drops.iter().map(|(cause, count)| {
+    let unattributed = tunnel.drops.iter().map(|(cause, count)| {
         let labels = labels(&[("peer", &""), ("id", &""), ("cause", cause)]);
         (labels, *count)
     });
-    page.all("weave_tunnel_drops_total", drops.chain(of_nobody));
+    page.all("weave_tunnel_drops_total", drops.chain(unattributed));
 }
 
 fn segments(page: &mut Page, report: &Report) {
     let endpoints = report.segments.iter().flat_map(|segment| {
-        let is_here = |e: &&EndpointStatus| e.local && e.segment == segment.id;
-        let here = report.endpoints.iter().filter(is_here).count();
-        let counts = [("elsewhere", segment.endpoints_elsewhere), ("here", here)];
+        let is_local = |e: &&EndpointStatus| e.local && e.segment == segment.id;
+        let here = report.endpoints.iter().filter(is_local).count();
+        let counts = [("elsewhere", segment.remote_endpoints), ("here", here)];
         let labels = |place: &str| labels(&[("segment", &segment.id), ("place", &place)]);
         counts.map(|(place, count)| (labels(place), count))
     });
@@ -212,12 +221,12 @@ fn segments(page: &mut Page, report: &Report) {
         Some((labels, segment.mtu?))
     });
     page.all("weave_segment_mtu_bytes", mtus);
-    let of_vxlan = report.segments.iter().filter_map(|segment| {
+    let vxlan = report.segments.iter().filter_map(|segment| {
         let labels = labels(&[("segment", &segment.id)]);
         Some((labels, segment.vxlan.as_ref()?))
     });
     page.each(
-        &of_vxlan.collect::<Vec<_>>(),
+        &vxlan.collect::<Vec<_>>(),
         [
             ("weave_vxlan_sent_bytes_total", |p| p.sent.bytes),
             ("weave_vxlan_sent_packets_total", |p| p.sent.packets),
@@ -234,7 +243,7 @@ fn services(page: &mut Page, report: &Report) {
     let mut connections: BTreeMap<String, usize> = BTreeMap::new();
     for service in &report.services {
         let network = service.network.short();
-        let of_service = labels(&[("service", &service.service), ("network", &network)]);
+        let service_labels = labels(&[("service", &service.service), ("network", &network)]);
         let ready = service
             .backends
             .iter()
@@ -242,10 +251,10 @@ fn services(page: &mut Page, report: &Report) {
             .count();
         for (is_ready, count) in [(true, ready), (false, service.backends.len() - ready)] {
             let ready = labels(&[("ready", &is_ready)]);
-            tasks.insert(format!("{of_service},{ready}"), count);
+            tasks.insert(format!("{service_labels},{ready}"), count);
         }
         let open = service.backends.iter().map(|task| task.connections).sum();
-        connections.insert(of_service, open);
+        connections.insert(service_labels, open);
     }
     page.all("weave_service_tasks", tasks);
     page.all("weave_service_connections", connections);
@@ -284,8 +293,8 @@ fn ipam(page: &mut Page, report: &Report) {
     let owned = ipam.spaces.iter().flat_map(|space| {
         let subnet = labels(&[("subnet", &space.subnet)]);
         space.peers.iter().map(move |peer| {
-            let of_peer = of_peer(&peer.nickname, peer.peer);
-            (format!("{subnet},{of_peer}"), peer.addresses)
+            let peer_labels = peer_labels(&peer.nickname, peer.peer);
+            (format!("{subnet},{peer_labels}"), peer.addresses)
         })
     });
     page.all("weave_ipam_addresses", owned);
@@ -301,9 +310,9 @@ fn dns(page: &mut Page, report: &Report) {
     page.one("weave_dns_tombstones", dns.tombstones);
     page.one("weave_dns_serving", u8::from(dns.listening.is_ok()));
     let counters = &dns.counters;
-    let queries = counters.by_type.iter().flat_map(|(asked, outcomes)| {
+    let queries = counters.by_type.iter().flat_map(|(query_type, outcomes)| {
         outcomes.iter().map(move |(outcome, count)| {
-            let labels = labels(&[("type", asked), ("outcome", outcome)]);
+            let labels = labels(&[("type", query_type), ("outcome", outcome)]);
             (labels, count)
         })
     });
@@ -330,7 +339,7 @@ mod tests {
     const HISTOGRAM: &str = "weave_dns_answer_seconds";
 
     #[test]
-    fn addresses_of_other_subnets_do_not_fill_the_range() {
+    fn used_addresses_exclude_other_subnets() {
         let mut report = examples::report();
         let spaces = &mut report.ipam.as_mut().unwrap().spaces;
         let mut other = spaces[0].clone();
@@ -358,7 +367,7 @@ mod tests {
     }
 
     #[test]
-    fn a_report_has_weave_net_s_metrics_and_ours() {
+    fn page_has_legacy_and_new_metrics() {
         let page = page(&examples::report());
         for line in [
             "weave_build_info{version=\"3.0.0\"} 1",
@@ -407,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn dashboard_and_alerts_ask_for_what_there_is() {
+    fn dashboard_and_alerts_use_existing_metrics() {
         let page = page(&examples::report());
         for document in [
             include_str!("../../docs/grafana.json"),
@@ -418,8 +427,8 @@ mod tests {
             assert!(metrics.len() > 5);
             for metric in metrics {
                 let declared = format!("# TYPE {metric} ");
-                let of_histogram = metric.starts_with(HISTOGRAM);
-                assert!(of_histogram || page.contains(&declared), "{metric}");
+                let is_histogram = metric.starts_with(HISTOGRAM);
+                assert!(is_histogram || page.contains(&declared), "{metric}");
             }
         }
     }

@@ -1,5 +1,5 @@
-//! What goes on, for people and programs: the report, its rendering, the read-only HTTP server
-//! and the root-only control socket.
+//! The daemon's operator interfaces: the status report and its renderings, the read-only HTTP
+//! server, and the root-only control socket.
 
 mod command;
 pub mod http;
@@ -14,29 +14,32 @@ mod tests;
 
 use std::time::Duration;
 
-pub use self::command::{AddressCommand, AttachCommand, Command, ControlError, Naming, Part};
+pub use self::command::{
+    AddressCommand, AttachCommand, Command, Component, ControlError, DnsEntryArgs,
+};
 use self::render::Section;
 pub use self::report::Report;
 pub use self::targets::Targets;
 pub use crate::warnings::{Warning, Warnings};
 
-/// How long whoever asks over HTTP waits at most.
-pub const DEADLINE: Duration = Duration::from_secs(5);
+/// Timeout for building the response to a request on the HTTP status server.
+pub const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a command waits at most: the ring's birth and a takeover need other peers, and the
-/// allocator itself gives up after eight seconds. An operator whose host is too busy for anything
-/// else gets an answer as well.
-pub const COMMAND_DEADLINE: Duration = Duration::from_secs(12);
-
-/// What the daemon does on behalf of the control socket and the status server.
+/// Timeout for a request on the control socket.
 ///
-/// Callers give up after [`DEADLINE`] or [`COMMAND_DEADLINE`]; a call they gave up on is dropped
-/// where it awaits.
+/// Ring bootstrap and takeovers wait for other peers, and the allocator itself gives up after eight
+/// seconds. The longer timeout also lets an operator get a response from an overloaded host.
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// The daemon, as seen by the control socket and the status server.
+///
+/// Callers drop the returned futures after [`STATUS_TIMEOUT`] or [`COMMAND_TIMEOUT`], so an
+/// implementation may be cancelled at any await point.
 pub trait Control: Send + Sync + 'static {
-    /// The state of the daemon. Only what these sections show need be in the report.
+    /// Returns a status report. Data that none of `sections` displays may be omitted.
     fn report(&self, sections: &[Section]) -> impl Future<Output = Report> + Send;
 
-    /// Carries a command out.
+    /// Executes a command and returns its output, as described in [`Command`].
     fn command(
         &self,
         command: Command,

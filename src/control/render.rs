@@ -1,4 +1,4 @@
-//! The report as text for people.
+//! Renders the report as the text of `weave status`.
 
 mod connections;
 mod dns;
@@ -20,7 +20,7 @@ use clap::builder::PossibleValue;
 use self::text::{State, Text, state_cell};
 use super::report::Report;
 
-/// Whether text is for a terminal that shows colours.
+/// Whether the output is coloured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Style {
     /// Plain text.
@@ -29,46 +29,46 @@ pub enum Style {
     Coloured,
 }
 
-/// A part of the status that has a table of its own.
+/// A section of the status that can be shown on its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub enum Section {
-    /// Connections to peers, and attempts.
+    /// Peer connections and connection attempts.
     Connections,
-    /// All peers that this host knows.
+    /// All known peers.
     Peers,
-    /// Where the daemon was told to connect to.
+    /// Hosts that the daemon is configured to connect to.
     Targets,
     /// Networks and their segments.
     Networks,
-    /// Endpoints of containers.
+    /// Container endpoints on all hosts.
     Endpoints,
-    /// Virtual addresses of swarm's services.
+    /// Virtual IPs of swarm services.
     Services,
-    /// Addresses: who owns how many, and how many are in use.
+    /// IP address ownership and usage per peer.
     Ipam,
-    /// Names: where they are served, what they stand for, who asked.
+    /// weaveDNS listener, statistics and entries.
     Dns,
     /// The Docker API proxy.
     Proxy,
-    /// The tunnel: to whom, which way, how much.
+    /// Tunnel path and traffic per peer.
     Tunnel,
-    /// Where the Engine finds us, and what it is told.
+    /// Plugin sockets and network scope.
     Plugin,
-    /// Settings in force and rejected ones.
+    /// Effective and rejected settings.
     Settings,
 }
 
 impl Section {
-    /// Whether it is as long as other hosts have containers. Where an overview is wanted, it is left out: there are counts
-    /// instead.
-    pub const fn is_long(self) -> bool {
+    /// Returns whether the section grows with the number of containers in the cluster. The overview
+    /// shows only counts for such sections.
+    pub const fn is_large(self) -> bool {
         matches!(self, Self::Endpoints | Self::Dns)
     }
 
-    /// The sections that an overview needs.
+    /// Returns the sections that the overview needs.
     pub fn short() -> Vec<Self> {
         let all = Self::value_variants().iter().copied();
-        all.filter(|section| !section.is_long()).collect()
+        all.filter(|section| !section.is_large()).collect()
     }
 }
 
@@ -79,7 +79,7 @@ impl fmt::Display for Section {
     }
 }
 
-/// The overview: what is wrong first, then everything in a line each.
+/// Renders the overview: warnings first, then one line per subsystem.
 pub fn overview(report: &Report, style: Style) -> String {
     let mut text = Text::new(style);
     problems(report, &mut text);
@@ -101,22 +101,22 @@ pub fn overview(report: &Report, style: Style) -> String {
         None => line("Mesh", "not started".to_owned(), State::Bad),
     }
     let scope = match &report.scope {
-        Some(scope) => format!("{} ({})", scope.in_force, scope.reason),
-        None => "not decided yet".to_owned(),
+        Some(scope) => format!("{} ({})", scope.effective, scope.reason),
+        None => "not determined yet".to_owned(),
     };
     line("Scope", scope, State::Plain);
     let networks: usize = report.segments.iter().map(|s| s.networks.len()).sum();
     let segments = counted(report.segments.len(), "segment");
     line(
         "Networks",
-        format!("{networks} here, {segments} known"),
+        format!("{networks} local, {segments} known"),
         State::Plain,
     );
     let local = report.endpoints.iter().filter(|e| e.local).count();
-    let remote = report.endpoints_elsewhere();
+    let remote = report.remote_endpoints();
     line(
         "Endpoints",
-        format!("{local} here, {remote} elsewhere"),
+        format!("{local} local, {remote} remote"),
         State::Plain,
     );
     if let Some(ipam) = &report.ipam {
@@ -124,21 +124,17 @@ pub fn overview(report: &Report, style: Style) -> String {
             "ready" | "idle" => State::Plain,
             _ => State::Bad,
         };
-        line(
-            "Addresses",
-            format!("{} ({})", ipam.state, ipam.reason),
-            state,
-        );
+        line("IPAM", format!("{} ({})", ipam.state, ipam.reason), state);
     }
     if let Some(dns) = &report.dns {
         let known = dns.known;
         match &dns.listening {
             Ok(address) => line(
-                "Names",
-                format!("{known} in {}, served at {address}", dns.domain),
+                "DNS",
+                format!("listening on {address}, {known} in {}", dns.domain),
                 State::Plain,
             ),
-            Err(reason) => line("Names", format!("not served: {reason}"), State::Bad),
+            Err(reason) => line("DNS", format!("not listening: {reason}"), State::Bad),
         }
     }
     for listener in report.proxy.iter().flat_map(|proxy| &proxy.listeners) {
@@ -157,7 +153,7 @@ pub fn overview(report: &Report, style: Style) -> String {
     text.finish()
 }
 
-/// One section of the status in full.
+/// Renders one section in full.
 pub fn section(report: &Report, section: Section, style: Style) -> String {
     let show = match section {
         Section::Connections => connections::connections,
@@ -176,13 +172,14 @@ pub fn section(report: &Report, section: Section, style: Style) -> String {
     let mut text = Text::new(style);
     show(report, &mut text);
     let text = text.finish();
-    match text.is_empty() {
-        true => format!("no {section}\n"),
-        false => text,
+    if text.is_empty() {
+        format!("no {section}\n")
+    } else {
+        text
     }
 }
 
-/// A duration in its two largest units, as people say it.
+/// Formats a duration using at most its two largest units, such as `1h 5m`.
 pub fn duration(duration: Duration) -> String {
     let (seconds, micros) = (duration.as_secs(), duration.subsec_micros());
     match seconds {
@@ -195,7 +192,7 @@ pub fn duration(duration: Duration) -> String {
     }
 }
 
-/// A number of bytes with three digits or less, as people say it.
+/// Formats a byte count with a decimal (SI) prefix, such as `1.5 MB`.
 pub fn bytes(bytes: u64) -> String {
     const UNITS: [&str; 5] = ["kB", "MB", "GB", "TB", "PB"];
     if bytes < 1000 {
@@ -220,7 +217,7 @@ fn problems(report: &Report, text: &mut Text) {
         text.add_row([state_cell("Warnings", State::Bad)]);
     }
     for problem in problems {
-        text.add_row([state_cell(format!("  ! {}", problem.what), State::Plain)]);
+        text.add_row([state_cell(format!("  ! {}", problem.message), State::Plain)]);
         if !problem.remedy.is_empty() {
             text.add_row([state_cell(format!("    {}", problem.remedy), State::Faint)]);
         }

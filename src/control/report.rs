@@ -1,12 +1,13 @@
-//! What the daemon says of itself: the one model behind `status`, `/status` and `/report`.
+//! The status report: the data model behind `weave status`, `/status`, `/report` and `/metrics`.
 //!
-//! Parts of the daemon hand in plain values; no password or key has a place here.
+//! The serialised field names are a public interface. A report must never contain a password or a
+//! key.
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::Warning;
-use crate::config::{InForce, Rejected, Scope};
+use crate::config::{EffectiveSetting, Rejected, Scope};
 use crate::datapath::tunnel::TunnelStatus;
 use crate::dns::DnsStatus;
 use crate::docker::proxy::ProxyStatus;
@@ -17,57 +18,57 @@ use crate::network::services::ServiceStatus;
 use crate::network::{EndpointStatus, RouteStatus};
 use crate::types::{EndpointId, Mac, NetworkId, SegmentId, Vni};
 
-/// The state of the daemon at one moment.
+/// A snapshot of the daemon's state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
     /// The version of the daemon.
     pub version: String,
-    /// How long it has been running, in seconds.
+    /// Time since the daemon started, in seconds.
     pub uptime_seconds: u64,
-    /// What the Engine is told of the networks' scope; unknown until it was decided.
+    /// The network scope reported to Docker, or `None` until it has been determined.
     pub scope: Option<ScopeReport>,
-    /// All settings as they are in force.
-    pub settings: Vec<InForce>,
-    /// Settings that are not obeyed.
+    /// The effective value of every setting.
+    pub settings: Vec<EffectiveSetting>,
+    /// Settings that were ignored because they are invalid.
     pub rejected: Vec<Rejected>,
-    /// Problems that an operator should know, with remedies.
+    /// Problems that need an operator's attention. [`Report::problems`] has the complete list.
     pub warnings: Vec<Warning>,
     /// Peers and connections; `None` until the mesh has started.
     pub mesh: Option<MeshStatus>,
-    /// Address allocation; `None` where it does not run.
+    /// IP address allocation, or `None` if the allocator is not running.
     pub ipam: Option<IpamStatus>,
-    /// Names of containers; `None` where they are not served.
+    /// weaveDNS, or `None` if it is disabled.
     pub dns: Option<DnsStatus>,
-    /// The Docker API proxy; `None` where it is off.
+    /// The Docker API proxy, or `None` if it is disabled.
     #[serde(default)]
     pub proxy: Option<ProxyStatus>,
-    /// How frames reach each peer.
+    /// The transport that carries frames to each peer.
     pub transports: Vec<RouteStatus>,
-    /// The encrypted tunnel; `None` where there is none.
+    /// The encrypted tunnel, or `None` if it is unavailable.
     pub tunnel: Option<TunnelStatus>,
-    /// The segments with endpoints here, or that are known from peers.
+    /// Segments that have local endpoints or that peers advertise.
     pub segments: Vec<SegmentReport>,
-    /// Containers' endpoints; those of other hosts only where they are asked for.
+    /// Container endpoints. Remote endpoints are included only on request.
     pub endpoints: Vec<EndpointStatus>,
-    /// What operators attached to networks of ours: containers, and this host.
+    /// Addresses added by `weave attach` and `weave expose`.
     #[serde(default)]
     pub attachments: Vec<AttachmentReport>,
-    /// The virtual addresses of swarm's services.
+    /// Virtual IPs of swarm services.
     pub services: Vec<ServiceStatus>,
-    /// What this host's kernel lacks.
+    /// Kernel features that this host lacks.
     pub capabilities: Vec<Capability>,
-    /// The sockets where the Engine finds us.
+    /// The plugin sockets that Docker connects to.
     pub plugin_sockets: Vec<PluginSocket>,
 }
 
-/// The scope of networks and how it came about.
+/// The network scope and the reason for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ScopeReport {
-    /// The scope that the settings ask for.
-    pub asked: Scope,
-    /// The scope that Docker is told.
-    pub in_force: Scope,
-    /// Why Docker is told this scope.
+    /// The value of `WEAVE_SCOPE`.
+    pub configured: Scope,
+    /// The scope reported to Docker.
+    pub effective: Scope,
+    /// Why this scope was chosen.
     pub reason: String,
 }
 
@@ -82,32 +83,32 @@ pub struct SegmentReport {
     pub mtu: Option<u16>,
     /// Docker networks of this host that belong to the segment.
     pub networks: Vec<NetworkReport>,
-    /// Nicknames of the peers that take part.
+    /// Nicknames of the participating peers.
     pub peers: Vec<String>,
-    /// How many endpoints other hosts have on it.
+    /// Number of endpoints on other hosts.
     #[serde(default)]
-    pub endpoints_elsewhere: usize,
-    /// What VXLAN carried of it; `None` where it has no such device.
+    pub remote_endpoints: usize,
+    /// Traffic counters of the segment's VXLAN device, if it has one.
     #[serde(default)]
     pub vxlan: Option<LinkTraffic>,
 }
 
-/// A Docker network of this host.
+/// A Docker network on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkReport {
     /// The network's identifier.
     pub id: NetworkId,
-    /// What the user called it, where Docker could be asked.
+    /// The network's name, if Docker has reported it.
     pub name: Option<String>,
     /// The network's subnets.
     pub subnets: Vec<IpNet>,
-    /// Whether swarm's managers or this host's engine defined it.
+    /// Global for a swarm network, local for one that this host's engine created.
     pub scope: Scope,
-    /// Whether all traffic of the network between hosts is encrypted.
+    /// Whether all of the network's traffic between hosts is encrypted.
     pub encrypted: bool,
 }
 
-/// An address that an operator gave a container or this host.
+/// An address added by `weave attach` or `weave expose`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AttachmentReport {
     /// The container's identifier; `weave:expose` for this host.
@@ -118,41 +119,43 @@ pub struct AttachmentReport {
     pub endpoint: EndpointId,
     /// The name of the interface that has the address.
     pub interface: String,
-    /// The address with its subnet's prefix length.
+    /// The address in CIDR notation.
     pub address: IpNet,
     /// The endpoint's MAC address.
     pub mac: Mac,
-    /// For this host: whether traffic between the subnet and the world gets the host's address.
+    /// Whether traffic between the subnet and other networks is masqueraded. Applies only to
+    /// `weave expose`.
     pub masquerade: bool,
 }
 
-/// Something that this host's kernel lacks.
+/// A kernel feature that this host lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capability {
-    /// The name of the kernel's feature.
+    /// The name of the feature.
     pub name: String,
-    /// Always false: what the kernel has is not listed.
+    /// Always false, because available features are not listed.
     pub available: bool,
-    /// What is done without it, or what the kernel said.
+    /// The fallback in use, or the kernel's error.
     pub detail: String,
 }
 
-/// A socket where the Engine finds us.
+/// A plugin socket that Docker connects to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PluginSocket {
     /// The path of the socket on the host.
     pub path: String,
-    /// The reason why the socket is not served, if it is not.
+    /// The error that prevents the daemon from listening, if any.
     pub error: Option<String>,
 }
 
-/// What follows from having no password; to be said where nothing else keeps strangers out.
+/// Returns the warning for a mesh that has neither a password nor swarm membership to authenticate
+/// peers.
 pub fn no_password(port: u16) -> Warning {
-    let what = format!(
-        "no password is set: every host that reaches TCP port {port} of this one can join the mesh, and \
-         containers' traffic between hosts is not encrypted"
+    let message = format!(
+        "no password is set: any host that can reach TCP port {port} can join the mesh, and \
+         container traffic between hosts is not encrypted"
     );
-    Warning::new(what, "set the same WEAVE_PASSWORD on all hosts")
+    Warning::new(message, "set the same WEAVE_PASSWORD on all hosts")
 }
 
 impl Report {
@@ -162,47 +165,48 @@ impl Report {
         Some(&setting.value)
     }
 
-    /// How many endpoints other hosts have on the segments of this one.
-    pub fn endpoints_elsewhere(&self) -> usize {
-        self.segments.iter().map(|s| s.endpoints_elsewhere).sum()
+    /// Returns the number of endpoints on other hosts, summed over all segments.
+    pub fn remote_endpoints(&self) -> usize {
+        self.segments.iter().map(|s| s.remote_endpoints).sum()
     }
 
-    /// Everything that is not as it should be, wherever it was noticed: the most pressing first.
+    /// Collects the problems from all sections of the report, most urgent first.
     pub fn problems(&self) -> Vec<Warning> {
         let mut all = self.warnings.clone();
-        let remedy = |text: &str| text.to_owned();
         if let Some(mesh) = &self.mesh {
             if let Err(reason) = &mesh.listening {
                 all.push(Warning::new(
                     format!("peers cannot connect to this host: {reason}"),
-                    remedy("free the port or set WEAVE_PORT; it is tried again until it works"),
+                    "free the port or set WEAVE_PORT; the daemon keeps retrying",
                 ));
             }
-            all.extend(alone(&mesh.connections));
+            all.extend(isolation_warning(&mesh.connections));
             all.extend(mesh.warnings.iter().map(|text| Warning::new(text, "")));
         }
-        all.extend(self.ipam.iter().flat_map(address_problems));
+        all.extend(self.ipam.iter().flat_map(ipam_problems));
         if let Some(dns) = &self.dns
             && let Err(reason) = &dns.listening
         {
             all.push(Warning::new(
-                format!("names are not served: {reason}"),
-                remedy("free the address or set WEAVE_DNS_LISTEN_ADDRESS; it is tried again"),
+                format!("weaveDNS is not listening: {reason}"),
+                "free the address or set WEAVE_DNS_LISTEN_ADDRESS; the daemon keeps retrying",
             ));
         }
         for listener in self.proxy.iter().flat_map(|proxy| &proxy.listeners) {
             let address = &listener.address;
             all.extend(listener.error.as_ref().map(|error| {
                 Warning::new(
-                    format!("the proxy is not served at {address}: {error}"),
-                    "free the address, make the files right, or launch with others; it is tried \
-                     again",
+                    format!("the proxy is not listening on {address}: {error}"),
+                    "free the address, fix the TLS files or change the proxy's options; the \
+                     daemon keeps retrying",
                 )
             }));
             all.extend(listener.stale.as_ref().map(|error| {
                 Warning::new(
-                    format!("the proxy at {address} goes on with former certificates: {error}"),
-                    "make the files right; they are read again when they change",
+                    format!(
+                        "the proxy on {address} is still using its previous certificates: {error}"
+                    ),
+                    "fix the TLS files; they are reloaded when they change",
                 )
             }));
         }
@@ -210,7 +214,7 @@ impl Report {
             let error = socket.error.as_ref()?;
             Some(Warning::new(
                 format!("Docker cannot reach {}: {error}", socket.path),
-                "stop what else serves this socket",
+                "stop the process that is using this socket",
             ))
         }));
         all.extend(
@@ -228,39 +232,42 @@ impl Report {
     }
 }
 
-/// What to say when this host is connected to none of those that it knows. One that has only just begun to dial does not
-/// know yet.
-fn alone(connections: &[ConnectionStatus]) -> Option<Warning> {
+/// Returns a warning if no connection is established and at least one attempt has failed.
+///
+/// A host whose first attempts are still in progress gets no warning.
+fn isolation_warning(connections: &[ConnectionStatus]) -> Option<Warning> {
     let is_up = |c: &ConnectionStatus| c.state == ConnectionState::Established;
     if connections.iter().any(is_up) {
         return None;
     }
-    // It is told during the next attempts as well.
+    // A connection keeps its failure reason while it is being retried.
     let failed = connections.iter().find(|c| !c.reason.is_empty())?;
-    let what = format!(
-        "all known peers are out of reach, so containers here reach no container on another host; {}: {}",
+    let message = format!(
+        "no peer is reachable, so local containers cannot reach containers on other hosts; {}: {}",
         failed.address, failed.reason
     );
-    let remedy = "`weave status connections` tells the reason for each; it is tried again";
-    Some(Warning::new(what, remedy))
+    let remedy = "run `weave status connections` for each peer's error; the daemon keeps retrying";
+    Some(Warning::new(message, remedy))
 }
 
-fn address_problems(ipam: &IpamStatus) -> Vec<Warning> {
+fn ipam_problems(ipam: &IpamStatus) -> Vec<Warning> {
     let mut problems = Vec::new();
     let remedy = match ipam.state.as_str() {
         "awaiting consensus" => Some(
-            "start the missing peers, or set --ipalloc-init=consensus=N with the number of peers \
-             that there are (in the plugin's settings: EXTRA_ARGS=--ipalloc-init=consensus=N)",
+            "start the missing peers, or set --ipalloc-init=consensus=N to the actual number of \
+             peers (as a plugin setting: EXTRA_ARGS=--ipalloc-init=consensus=N)",
         ),
-        "cut off" => Some("see `weave status connections` for why the other peers are not reached"),
-        "no space on the disk" => Some("free space below /var/lib/weave; it is tried again"),
+        "cut off" => Some("run `weave status connections` to see why the peers are unreachable"),
+        "no space on the disk" => {
+            Some("free up space in /var/lib/weave; the daemon keeps retrying")
+        }
         _ => None,
     };
     if let Some(remedy) = remedy {
-        let what = format!("no new addresses: {}", ipam.reason);
-        problems.push(Warning::new(what, remedy));
+        let message = format!("no new addresses: {}", ipam.reason);
+        problems.push(Warning::new(message, remedy));
     }
-    // What to do about it is part of each.
+    // Each conflict message includes its remedy.
     let conflicts = ipam.conflicts.iter();
     problems.extend(conflicts.map(|conflict| Warning::new(conflict, "")));
     problems
@@ -271,20 +278,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_host_that_reaches_none_of_its_peers_says_so() {
+    fn isolated_host_gets_a_warning() {
         use ConnectionState::{Connecting, Established, Refused, Retrying};
         let warns = |states: &[(ConnectionState, &str)]| {
             let mut report = examples::report();
             let mesh = report.mesh.as_mut().unwrap();
-            let like = mesh.connections[0].clone();
+            let template = mesh.connections[0].clone();
             let connection = |(state, reason): &(ConnectionState, &str)| ConnectionStatus {
                 state: *state,
                 reason: (*reason).to_owned(),
-                ..like.clone()
+                ..template.clone()
             };
             mesh.connections = states.iter().map(connection).collect();
             let problems = report.problems();
-            problems.iter().any(|p| p.what.contains("out of reach"))
+            problems
+                .iter()
+                .any(|p| p.message.contains("no peer is reachable"))
         };
         assert!(warns(&[(Connecting, ""), (Retrying, "timed out")]));
         assert!(warns(&[(Refused, "wrong password")]));
@@ -296,7 +305,7 @@ mod tests {
 
 #[cfg(test)]
 pub(crate) mod examples {
-    //! A report with something of everything, for tests.
+    //! A test report in which every section is populated.
 
     use std::collections::BTreeMap;
     use std::time::Duration;
@@ -313,7 +322,7 @@ pub(crate) mod examples {
     use crate::network::transport::{Route, Transport};
     use crate::types::PeerId;
 
-    /// The settings say the password `hunter2`, an MTU that is none, and a peer.
+    /// Returns a report whose settings have the password `hunter2`, an invalid MTU and one peer.
     pub(crate) fn report() -> Report {
         let environment = [
             ("WEAVE_PASSWORD", "hunter2"),
@@ -326,11 +335,11 @@ pub(crate) mod examples {
         Report {
             version: env!("CARGO_PKG_VERSION").into(),
             uptime_seconds: 93_784,
-            settings: settings.in_force(),
+            settings: settings.effective(),
             rejected,
             scope: Some(ScopeReport {
-                asked: Scope::Auto,
-                in_force: Scope::Local,
+                configured: Scope::Auto,
+                effective: Scope::Local,
                 reason: "this engine is not part of a swarm".into(),
             }),
             warnings: vec![Warning::new(
@@ -364,7 +373,7 @@ pub(crate) mod examples {
                     encrypted: false,
                 }],
                 peers: vec!["node1".into(), "node2".into()],
-                endpoints_elsewhere: 0,
+                remote_endpoints: 0,
                 vxlan: Some(LinkTraffic {
                     sent: Traffic {
                         packets: 20,
@@ -493,7 +502,7 @@ pub(crate) mod examples {
                     ("other".to_owned(), outcomes(&[("forwarded", 2)])),
                 ]),
                 answer_times: AnswerTimes {
-                    within: vec![
+                    buckets: vec![
                         (Duration::from_micros(5), 1),
                         (Duration::from_micros(10), 4),
                     ],
@@ -520,8 +529,8 @@ pub(crate) mod examples {
                 stale: None,
             }],
             connections: 2,
-            placed: 5,
-            left_alone: 1,
+            attached: 5,
+            skipped: 1,
             refused: 0,
         }
     }
@@ -537,7 +546,7 @@ pub(crate) mod examples {
         };
         IpamStatus {
             state: "ready".into(),
-            reason: "524288 addresses of 10.32.0.0/12 are this host's".into(),
+            reason: "this host owns 524288 addresses of 10.32.0.0/12".into(),
             range: "10.32.0.0/12".parse().unwrap(),
             default_subnet: "10.32.0.0/12".parse().unwrap(),
             ring: Some("r1".into()),

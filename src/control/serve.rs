@@ -1,4 +1,4 @@
-//! What the control socket and the status server have in common: limits, and the form of answers.
+//! Limits and the response type that the control socket and the status server share.
 
 use std::time::Duration;
 
@@ -16,30 +16,31 @@ const LIMITS: Limits = Limits {
     max_header_size: 8192,
 };
 
-/// Largest request body in bytes.
-pub(super) const MAX_BODY: u64 = 64 * 1024;
+/// Maximum size of a request body, in bytes.
+pub(super) const MAX_BODY_SIZE: u64 = 64 * 1024;
 
-/// How long to wait before a port or path that is in use is tried again.
-pub(super) const RETRY: Duration = Duration::from_secs(5);
+/// Delay before retrying a failed bind.
+pub(super) const BIND_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// What browsers let a page do: run what is in it, and ask this server. Nobody else may show it in a frame.
-const PAGE_POLICY: &str = "default-src 'none'; script-src 'unsafe-inline'; \
+/// Content Security Policy of all responses. It allows inline scripts and styles and same-origin
+/// requests, and forbids framing.
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'unsafe-inline'; \
     style-src 'unsafe-inline'; img-src data:; connect-src 'self'; base-uri 'none'; \
     form-action 'none'; frame-ancestors 'none'";
 
-/// What answers requests.
-pub(super) type Routes = BoxedFilter<(Answer,)>;
+/// A request handler.
+pub(super) type Routes = BoxedFilter<(HttpResponse,)>;
 
-/// An answer and how it is to be read.
+/// An HTTP response with a text body.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Answer {
+pub(super) struct HttpResponse {
     pub(super) status: StatusCode,
     pub(super) content_type: &'static str,
     pub(super) body: String,
 }
 
-impl Answer {
-    /// An answer that is plain text.
+impl HttpResponse {
+    /// Creates a plain-text response.
     pub(super) fn text(status: StatusCode, body: impl Into<String>) -> Self {
         Self {
             status,
@@ -48,7 +49,7 @@ impl Answer {
         }
     }
 
-    /// A page for browsers.
+    /// Creates an HTML response.
     pub(super) fn html(body: &str) -> Self {
         Self {
             status: StatusCode::OK,
@@ -57,7 +58,7 @@ impl Answer {
         }
     }
 
-    /// Metrics for Prometheus, in the version of its text format.
+    /// Creates a response in the Prometheus text exposition format.
     pub(super) fn metrics(body: String) -> Self {
         Self {
             status: StatusCode::OK,
@@ -66,7 +67,7 @@ impl Answer {
         }
     }
 
-    /// An answer that is JSON.
+    /// Creates a JSON response.
     pub(super) fn json(body: String) -> Self {
         Self {
             status: StatusCode::OK,
@@ -76,13 +77,13 @@ impl Answer {
     }
 }
 
-impl Reply for Answer {
+impl Reply for HttpResponse {
     fn into_response(self) -> Response {
         let mut response = Response::new(self.body.into());
         *response.status_mut() = self.status;
         for (name, value) in [
             (header::CONTENT_TYPE, self.content_type),
-            (header::CONTENT_SECURITY_POLICY, PAGE_POLICY),
+            (header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY),
             (header::X_FRAME_OPTIONS, "DENY"),
         ] {
             let value = HeaderValue::from_static(value);
@@ -92,7 +93,7 @@ impl Reply for Answer {
     }
 }
 
-/// Serves connections for as long as it is polled.
+/// Serves connections until the future is dropped.
 pub(super) async fn serve(listener: impl Listener, routes: Routes) -> ! {
     http_server::serve(listener, routes, Some(LIMITS), &GracefulShutdown::new()).await
 }

@@ -1,4 +1,4 @@
-//! The control socket: HTTP/JSON over a unix socket that only root can open.
+//! The control socket: JSON over HTTP on a Unix socket that only root can open.
 
 use std::convert::Infallible;
 use std::error::Error;
@@ -15,25 +15,26 @@ use warp::body::BodyDeserializeError;
 use warp::http::StatusCode;
 use warp::reject::{LengthRequired, PayloadTooLarge, Rejection};
 
-use super::serve::{self, Answer, Routes};
-use super::{COMMAND_DEADLINE, Command, Control, ControlError, Warning, Warnings, http};
+use super::serve::{self, HttpResponse, Routes};
+use super::{COMMAND_TIMEOUT, Command, Control, ControlError, Warning, Warnings, http};
 use crate::docker::socket_file::SocketFile;
 
 const TOPIC: &str = "control socket";
 
-/// Serves the socket for as long as it is polled; where that cannot be, warns and tries again.
+/// Serves the control socket until the future is dropped. If binding fails, sets a warning and
+/// retries.
 pub async fn serve(path: PathBuf, control: Arc<impl Control>, warnings: Warnings) {
-    // The file goes with the daemon.
+    // Dropping `_file` removes the socket file.
     let (listener, _file) = loop {
         match bind(&path) {
             Ok(bound) => break bound,
             Err(error) => {
                 let path = path.display();
-                let what =
-                    format!("the `weave` command cannot reach this daemon at {path}: {error}");
-                let remedy = "stop the other daemon, if there is one; it is tried again";
-                warnings.set(TOPIC, Warning::new(what, remedy));
-                tokio::time::sleep(serve::RETRY).await;
+                let message = format!("failed to listen on the control socket {path}: {error}");
+                let remedy = "stop any other Weave Net daemon; the `weave` command cannot reach \
+                              this one until then";
+                warnings.set(TOPIC, Warning::new(message, remedy));
+                tokio::time::sleep(serve::BIND_RETRY_DELAY).await;
             }
         }
     };
@@ -42,62 +43,64 @@ pub async fn serve(path: PathBuf, control: Arc<impl Control>, warnings: Warnings
 }
 
 fn routes<C: Control>(control: Arc<C>) -> Routes {
-    let readable = http::readable(Arc::clone(&control), COMMAND_DEADLINE);
+    let read_only_routes = http::read_only_routes(Arc::clone(&control), COMMAND_TIMEOUT);
     let reading = warp::get().or(warp::head()).unify();
-    let carry_out = move |command: Command| {
+    let execute = move |command: Command| {
         let control = Arc::clone(&control);
-        async move { answer(control.command(command)).await }
+        async move { respond(control.command(command)).await }
     };
     warp::path("command")
         .and(warp::path::end())
         .and(warp::post())
-        .and(warp::body::content_length_limit(serve::MAX_BODY))
+        .and(warp::body::content_length_limit(serve::MAX_BODY_SIZE))
         .and(warp::body::json())
-        .then(carry_out)
-        .or(reading.and(readable))
+        .then(execute)
+        .or(reading.and(read_only_routes))
         .unify()
-        .recover(explain)
+        .recover(rejection_response)
         .unify()
         .boxed()
 }
 
-async fn explain(rejection: Rejection) -> Result<Answer, Infallible> {
+async fn rejection_response(rejection: Rejection) -> Result<HttpResponse, Infallible> {
     let (status, text) = if let Some(error) = rejection.find::<BodyDeserializeError>() {
-        let reason = error.source().map(ToString::to_string);
-        let reason = reason.unwrap_or_default();
+        let reason = error.source().map(ToString::to_string).unwrap_or_default();
         let text = format!(
-            "the request cannot be read: {reason}; is this daemon's version that of `weave`?\n"
+            "invalid request: {reason}; check that the CLI and the daemon have the same version\n"
         );
         (StatusCode::BAD_REQUEST, text)
     } else if rejection.find::<PayloadTooLarge>().is_some() {
-        let text = format!("expected a request of at most {} bytes\n", serve::MAX_BODY);
+        let text = format!("request body exceeds {} bytes\n", serve::MAX_BODY_SIZE);
         (StatusCode::PAYLOAD_TOO_LARGE, text)
     } else if rejection.find::<LengthRequired>().is_some() {
-        let text = "expected a request with a Content-Length\n".to_owned();
+        let text = "missing Content-Length header\n".to_owned();
         (StatusCode::LENGTH_REQUIRED, text)
     } else {
-        let text = "this daemon does not know this command: is its version that of `weave`?\n";
+        let text = "this daemon does not support the request; check that the CLI and the daemon \
+                    have the same version\n";
         (StatusCode::NOT_FOUND, text.to_owned())
     };
-    Ok(Answer::text(status, text))
+    Ok(HttpResponse::text(status, text))
 }
 
-async fn answer(done: impl Future<Output = Result<Vec<String>, ControlError>>) -> Answer {
-    match timeout(COMMAND_DEADLINE, done).await {
-        Ok(Ok(texts)) => Answer::json(serde_json::json!(texts).to_string() + "\n"),
+async fn respond(command: impl Future<Output = Result<Vec<String>, ControlError>>) -> HttpResponse {
+    match timeout(COMMAND_TIMEOUT, command).await {
+        Ok(Ok(output)) => HttpResponse::json(serde_json::json!(output).to_string() + "\n"),
         Ok(Err(error)) => {
             let status = match error {
                 ControlError::Refused(_) => StatusCode::CONFLICT,
                 _ => StatusCode::INTERNAL_SERVER_ERROR,
             };
-            Answer::text(status, format!("{error}\n"))
+            HttpResponse::text(status, format!("{error}\n"))
         }
-        Err(_) => http::late(COMMAND_DEADLINE),
+        Err(_) => http::timed_out(COMMAND_TIMEOUT),
     }
 }
 
-/// Binds the path, for root alone. The directory is one that others pass through but cannot look into: the Docker API
-/// proxy's socket is in it too.
+/// Binds a socket that only root can open.
+///
+/// The directory has mode 0711: other users must be able to traverse it, because it also holds the
+/// Docker API proxy's socket.
 fn bind(path: &Path) -> io::Result<(UnixListener, SocketFile)> {
     if let Some(dir) = path.parent() {
         DirBuilder::new().recursive(true).mode(0o711).create(dir)?;
@@ -123,14 +126,14 @@ pub(crate) mod tests {
     use super::super::report::examples;
     use super::*;
 
-    /// A daemon that takes note of what it was asked.
+    /// A [`Control`] that records the requests it receives.
     #[derive(Debug, Default)]
     pub(crate) struct Fake {
         pub(crate) hangs: bool,
-        /// The one of the examples where this is `None`.
+        /// The report to return. Defaults to [`examples::report`].
         pub(crate) report: Mutex<Option<Report>>,
-        pub(crate) asked: Mutex<Vec<String>>,
-        /// What the last report was to show.
+        pub(crate) commands: Mutex<Vec<String>>,
+        /// The sections of the most recent report request.
         pub(crate) sections: Mutex<Vec<Section>>,
     }
 
@@ -148,11 +151,11 @@ pub(crate) mod tests {
             if self.hangs {
                 pending::<()>().await;
             }
-            let asked = serde_json::to_string(&command).unwrap();
-            if asked.contains("nobody") {
-                return Err(ControlError::Refused("no peer is called nobody".to_owned()));
+            let json = serde_json::to_string(&command).unwrap();
+            if json.contains("nobody") {
+                return Err(ControlError::Refused("no such peer: nobody".to_owned()));
             }
-            self.asked.lock().unwrap().push(asked);
+            self.commands.lock().unwrap().push(json);
             Ok(vec!["10.32.0.5/12".to_owned()])
         }
     }
@@ -173,18 +176,18 @@ pub(crate) mod tests {
         );
         let mut stream = connect(path).await;
         let _ = stream.write_all(request.as_bytes()).await;
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer).await;
-        String::from_utf8(answer).unwrap()
+        let mut response = Vec::new();
+        let _ = stream.read_to_end(&mut response).await;
+        String::from_utf8(response).unwrap()
     }
 
     #[tokio::test]
-    async fn commands_arrive_and_nonsense_is_refused() {
+    async fn valid_commands_are_executed_and_invalid_ones_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("weave/control.sock");
         let fake = Arc::new(Fake::default());
         tokio::spawn(serve(path.clone(), fake.clone(), Warnings::default()));
-        let understood = [
+        let valid = [
             r#"{"connect":{"replace":true,"peers":["h1","[fd00::1]:1"]}}"#,
             r#"{"forget":{"peers":["h1"]}}"#,
             r#"{"rmpeer":{"peer":"h1"}}"#,
@@ -193,17 +196,20 @@ pub(crate) mod tests {
             r#"{"switch":{"part":"plugin","on":false}}"#,
             r#"{"dns-lookup":{"name":"foo"}}"#,
         ];
-        for command in understood {
-            let answer = post(&path, "/command", command).await;
-            assert!(answer.starts_with("HTTP/1.1 200"), "{command}: {answer}");
-            assert!(answer.ends_with("[\"10.32.0.5/12\"]\n"), "{answer}");
+        for command in valid {
+            let response = post(&path, "/command", command).await;
+            assert!(
+                response.starts_with("HTTP/1.1 200"),
+                "{command}: {response}"
+            );
+            assert!(response.ends_with("[\"10.32.0.5/12\"]\n"), "{response}");
         }
-        assert_eq!(*fake.asked.lock().unwrap(), understood);
+        assert_eq!(*fake.commands.lock().unwrap(), valid);
         let large = format!(
             r#"{{"rmpeer":{{"peer":"{}"}}}}"#,
-            "x".repeat(serve::MAX_BODY as usize)
+            "x".repeat(serve::MAX_BODY_SIZE as usize)
         );
-        let deep = "[".repeat(serve::MAX_BODY as usize / 2);
+        let deep = "[".repeat(serve::MAX_BODY_SIZE as usize / 2);
         for (command, status) in [
             (&*deep, "400"),
             ("", "400"),
@@ -219,25 +225,25 @@ pub(crate) mod tests {
             (r#"{"switch":{"part":"engine","on":false}}"#, "400"),
             (r#"{"dns-add":{"what":["c"],"name":"a b"}}"#, "400"),
         ] {
-            let answer = post(&path, "/command", command).await;
+            let response = post(&path, "/command", command).await;
             assert!(
-                answer.starts_with(&format!("HTTP/1.1 {status}")),
-                "{command}: {answer}"
+                response.starts_with(&format!("HTTP/1.1 {status}")),
+                "{command}: {response}"
             );
         }
-        let answer = post(&path, "/explode", "{}").await;
-        assert!(answer.starts_with("HTTP/1.1 404"), "{answer}");
-        assert_eq!(fake.asked.lock().unwrap().len(), understood.len());
+        let response = post(&path, "/explode", "{}").await;
+        assert!(response.starts_with("HTTP/1.1 404"), "{response}");
+        assert_eq!(fake.commands.lock().unwrap().len(), valid.len());
     }
 
     #[tokio::test]
-    async fn only_root_can_open_it_and_a_dead_daemons_socket_is_replaced() {
+    async fn socket_is_root_only_and_replaces_a_stale_one() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("weave/control.sock");
         let (dead, file) = bind(&path).unwrap();
         std::mem::forget(file);
         drop(dead);
-        // A program that another test is just starting may have the socket for another moment.
+        // A child process of another test may briefly hold the socket between fork and exec.
         let listener = loop {
             if let Ok(bound) = bind(&path) {
                 break bound;
@@ -248,14 +254,14 @@ pub(crate) mod tests {
         assert_eq!(mode(path.parent().unwrap()), 0o711);
         let error = bind(&path).unwrap_err().to_string();
         assert!(
-            error.starts_with("another process already answers"),
+            error.starts_with("another process is already listening"),
             "{error}"
         );
         drop(listener);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_change_that_hangs_is_answered_at_the_deadline() {
+    async fn hanging_command_times_out() {
         let fake = Fake {
             hangs: true,
             ..Fake::default()

@@ -1,4 +1,4 @@
-//! Where an operator said to connect to, and where not to, by command.
+//! Persistent changes to the connection targets, made by `weave connect` and `weave forget`.
 
 use std::collections::BTreeMap;
 
@@ -7,78 +7,86 @@ use serde::{Deserialize, Serialize};
 use crate::config::PeerAddress;
 use crate::store::{Store, StoreError};
 
-/// The name of the document.
+/// Name of the document in the store.
 const DOCUMENT: &str = "targets";
 
-/// What commands changed about the targets of the settings: whether to connect to a peer.
+/// Overrides of the peers that the settings configure.
+///
+/// `true` adds a peer that is not in the settings, and `false` suppresses one that is.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Targets(BTreeMap<PeerAddress, bool>);
 
 impl Targets {
-    /// Reads the peers that commands named, from the daemon's stored state.
+    /// Loads the overrides from the store. A missing document counts as empty.
     pub fn load(store: &Store) -> Result<Self, StoreError> {
         Ok(store.load(DOCUMENT)?.unwrap_or_default())
     }
 
-    /// Whether commands named no peers.
+    /// Returns whether there are no overrides.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Forgets what was remembered.
+    /// Deletes the stored overrides.
     pub fn forget_all(store: &Store) -> Result<(), StoreError> {
         store.remove(DOCUMENT)
     }
 
-    /// Writes the peers that commands named to the daemon's stored state.
+    /// Saves the overrides to the store.
     pub fn save(&self, store: &Store) -> Result<(), StoreError> {
         store.save(DOCUMENT, self)
     }
 
-    /// Adds targets; with `replace` in place of all others, those of the settings included.
-    pub fn connect(&mut self, peers: Vec<PeerAddress>, replace: bool, of_settings: &[PeerAddress]) {
+    /// Adds targets. With `replace`, first removes all others, including the configured ones.
+    pub fn connect(&mut self, peers: Vec<PeerAddress>, replace: bool, configured: &[PeerAddress]) {
         if replace {
             self.0.retain(|_, wanted| !*wanted);
-            self.forget(of_settings.to_vec(), of_settings);
+            self.forget(configured.to_vec(), configured);
         }
         for peer in peers {
-            match of_settings.contains(&peer) {
-                true => self.0.remove(&peer),
-                false => self.0.insert(peer, true),
-            };
+            if configured.contains(&peer) {
+                self.0.remove(&peer);
+            } else {
+                self.0.insert(peer, true);
+            }
         }
     }
 
-    /// Removes targets, whoever named them.
-    pub fn forget(&mut self, peers: Vec<PeerAddress>, of_settings: &[PeerAddress]) {
+    /// Removes targets, whether they come from the settings or from a command.
+    pub fn forget(&mut self, peers: Vec<PeerAddress>, configured: &[PeerAddress]) {
         for peer in peers {
-            match of_settings.contains(&peer) {
-                true => self.0.insert(peer, false),
-                // A peer that no setting names needs no memory of being forgotten.
-                false => self.0.remove(&peer),
-            };
+            if configured.contains(&peer) {
+                self.0.insert(peer, false);
+            } else {
+                // Only configured peers need to be suppressed.
+                self.0.remove(&peer);
+            }
         }
     }
 
-    /// Whether it is a target, whoever named it.
-    pub fn contains(&self, peer: &PeerAddress, of_settings: &[PeerAddress]) -> bool {
-        let of_commands = self.0.get(peer).copied();
-        of_commands.unwrap_or_else(|| of_settings.contains(peer))
+    /// Returns whether `peer` is a target, through either the settings or a command.
+    pub fn contains(&self, peer: &PeerAddress, configured: &[PeerAddress]) -> bool {
+        self.0
+            .get(peer)
+            .copied()
+            .unwrap_or_else(|| configured.contains(peer))
     }
 
-    /// The targets that commands added.
+    /// Returns the targets that were added by commands.
     pub fn added(&self) -> impl Iterator<Item = &PeerAddress> {
-        let added = self.0.iter().filter(|(_, wanted)| **wanted);
-        added.map(|(peer, _)| peer)
+        self.0
+            .iter()
+            .filter(|(_, wanted)| **wanted)
+            .map(|(peer, _)| peer)
     }
 
-    /// The peers of the settings that no command has removed.
+    /// Returns the configured peers that have not been forgotten.
     pub fn wanted<'a>(
         &'a self,
-        of_settings: &'a [PeerAddress],
+        configured: &'a [PeerAddress],
     ) -> impl Iterator<Item = &'a PeerAddress> {
         let is_wanted = |peer: &&PeerAddress| self.0.get(peer) != Some(&false);
-        of_settings.iter().filter(is_wanted)
+        configured.iter().filter(is_wanted)
     }
 }
 
@@ -92,13 +100,13 @@ mod tests {
             .collect()
     }
 
-    fn all(targets: &Targets, of_settings: &[PeerAddress]) -> String {
-        let all = targets.wanted(of_settings).chain(targets.added());
+    fn all(targets: &Targets, configured: &[PeerAddress]) -> String {
+        let all = targets.wanted(configured).chain(targets.added());
         all.map(ToString::to_string).collect::<Vec<_>>().join(" ")
     }
 
     #[test]
-    fn commands_add_to_and_take_from_the_settings() {
+    fn commands_override_configured_peers() {
         let settings = peers("a b");
         let mut targets = Targets::default();
         targets.connect(peers("c b"), false, &settings);
@@ -113,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn replacing_leaves_nothing_else() {
+    fn replace_removes_all_other_targets() {
         let settings = peers("a b");
         let mut targets = Targets::default();
         targets.connect(peers("c"), false, &settings);
@@ -122,7 +130,7 @@ mod tests {
     }
 
     #[test]
-    fn they_are_remembered() {
+    fn overrides_are_persisted() {
         let dir = tempfile::tempdir().unwrap();
         let store = Store::open(dir.path()).unwrap();
         assert_eq!(Targets::load(&store).unwrap(), Targets::default());

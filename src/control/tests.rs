@@ -1,6 +1,7 @@
-//! The status page as Chromium shows it, driven through its DevTools protocol
-//! (chromedevtools.github.io/devtools-protocol). Where there is no Chromium, nothing is tested.
-//! Pictures go to `target/page`.
+//! Tests the status page in headless Chromium, through the DevTools protocol
+//! (chromedevtools.github.io/devtools-protocol).
+//!
+//! The test is skipped if Chromium is not installed. Screenshots are written to `target/page`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -24,11 +25,11 @@ use crate::network::transport::{Route, Transport};
 use crate::network::{EndpointStatus, RouteStatus};
 use crate::types::{Mac, PeerId, SegmentId, Vni};
 
-/// A name that would do harm if it were taken for HTML.
+/// A name that injects a script unless the page escapes it.
 const HOSTILE: &str = "<img src=x onerror=alert(1)>";
 
-/// What the page has to show once it has drawn so many peers.
-const LOOK: &str = r#"new Promise(done => {
+/// A script that waits until the page lists `PEERS` peers, then summarises its contents.
+const INSPECT_SCRIPT: &str = r#"new Promise(done => {
   const count = what => document.querySelectorAll(what).length;
   const look = () => {
     if (count('#peers tr') !== PEERS + 1) { setTimeout(look, 50); return; }
@@ -51,16 +52,16 @@ const LOOK: &str = r#"new Promise(done => {
 
 struct Browser {
     process: Child,
-    to: ChildStdin,
-    from: BufReader<ChildStdout>,
+    stdin: ChildStdin,
+    stdout: BufReader<ChildStdout>,
     sent: u64,
     session: String,
     /// The errors that the page wrote to the browser's console.
-    complaints: Vec<String>,
+    errors: Vec<String>,
 }
 
 impl Browser {
-    /// Starts one without a window; `None` where there is none.
+    /// Starts a headless browser. Returns `None` if none is installed.
     fn start(profile: &Path) -> Option<Self> {
         let chromium = ["chromium", "chromium-browser", "google-chrome"];
         let found = chromium.into_iter().find(|name| {
@@ -68,7 +69,7 @@ impl Browser {
             version.arg("--version").stdout(Stdio::null());
             version.stderr(Stdio::null()).status().is_ok()
         })?;
-        // It speaks at descriptors 3 and 4; however it goes wrong, it ends.
+        // The protocol runs over file descriptors 3 and 4. `timeout` ends a browser that hangs.
         let mut process = Command::new("sh")
             .args([
                 "-c",
@@ -82,15 +83,15 @@ impl Browser {
             .stdout(Stdio::piped())
             .spawn()
             .ok()?;
-        let to = process.stdin.take()?;
-        let from = BufReader::new(process.stdout.take()?);
+        let stdin = process.stdin.take()?;
+        let stdout = BufReader::new(process.stdout.take()?);
         let mut browser = Self {
             process,
-            to,
-            from,
+            stdin,
+            stdout,
             sent: 0,
             session: String::new(),
-            complaints: Vec::new(),
+            errors: Vec::new(),
         };
         let target = browser.call("Target.createTarget", &json!({"url": "about:blank"}));
         let attach = json!({"targetId": target["targetId"], "flatten": true});
@@ -108,36 +109,36 @@ impl Browser {
         if !self.session.is_empty() {
             message["sessionId"] = self.session.clone().into();
         }
-        self.to
+        self.stdin
             .write_all(format!("{message}\0").as_bytes())
             .unwrap();
         loop {
-            let mut answer = Vec::new();
-            self.from.read_until(0, &mut answer).unwrap();
-            assert_eq!(answer.pop(), Some(0), "Chromium has ended");
-            let mut answer: Value = serde_json::from_slice(&answer).unwrap();
-            if answer["id"] == self.sent {
-                assert_eq!(answer["error"], Value::Null, "{method}");
-                return answer["result"].take();
+            let mut response = Vec::new();
+            self.stdout.read_until(0, &mut response).unwrap();
+            assert_eq!(response.pop(), Some(0), "Chromium exited");
+            let mut response: Value = serde_json::from_slice(&response).unwrap();
+            if response["id"] == self.sent {
+                assert_eq!(response["error"], Value::Null, "{method}");
+                return response["result"].take();
             }
-            self.note(&answer);
+            self.note(&response);
         }
     }
 
     fn note(&mut self, event: &Value) {
-        let what = &event["params"];
+        let params = &event["params"];
         let bad = match event["method"].as_str() {
             Some("Runtime.exceptionThrown" | "Page.javascriptDialogOpening") => true,
-            Some("Runtime.consoleAPICalled") => what["type"] == "error",
-            Some("Log.entryAdded") => what["entry"]["level"] == "error",
+            Some("Runtime.consoleAPICalled") => params["type"] == "error",
+            Some("Log.entryAdded") => params["entry"]["level"] == "error",
             _ => false,
         };
         if bad {
-            self.complaints.push(what.to_string());
+            self.errors.push(params.to_string());
         }
     }
 
-    /// Opens the page as it is for people who like it dark, or light.
+    /// Opens the page with the given colour scheme, `light` or `dark`.
     fn open(&mut self, address: SocketAddr, scheme: &str) {
         let feature = json!([{"name": "prefers-color-scheme", "value": scheme}]);
         self.call("Emulation.setEmulatedMedia", &json!({"features": feature}));
@@ -149,15 +150,15 @@ impl Browser {
         );
     }
 
-    /// What the page shows once it shows so many peers.
-    fn look(&mut self, peers: usize) -> Value {
-        let expression = LOOK.replace("PEERS", &peers.to_string());
+    /// Waits until the page lists `peers` peers and returns a summary of its contents.
+    fn inspect(&mut self, peers: usize) -> Value {
+        let expression = INSPECT_SCRIPT.replace("PEERS", &peers.to_string());
         let evaluate =
             json!({"expression": expression, "awaitPromise": true, "returnByValue": true});
         self.call("Runtime.evaluate", &evaluate)["result"]["value"].take()
     }
 
-    fn picture(&mut self, file: &Path) {
+    fn screenshot(&mut self, file: &Path) {
         let shot = self.call("Page.captureScreenshot", &json!({"format": "png"}));
         let png = base64::prelude::BASE64_STANDARD.decode(shot["data"].as_str().unwrap());
         fs::create_dir_all(file.parent().unwrap()).unwrap();
@@ -168,18 +169,18 @@ impl Browser {
 impl Drop for Browser {
     fn drop(&mut self) {
         let _ = self
-            .to
+            .stdin
             .write_all(b"{\"id\":0,\"method\":\"Browser.close\"}\0");
         let _ = self.process.wait();
     }
 }
 
-/// One segment to which all peers are connected; the last one cannot be reached, every fourth needs
-/// the tunnel.
+/// Returns a report in which all peers share one segment. The last peer is unreachable, and every
+/// fourth uses the tunnel.
 fn report(peers: usize) -> Report {
     let mut report = examples::report();
     let id = |n: usize| PeerId::from_bytes([n as u8; 16]);
-    // In a large mesh one has a name that there is no room for.
+    // A large mesh includes a name that is too long to display.
     let name = |n: usize| match n {
         30 => "node30.rack-17.datacentre.example".to_owned(),
         n => format!("node{n}"),
@@ -213,9 +214,10 @@ fn report(peers: usize) -> Report {
         .map(|n| ConnectionStatus {
             address: address(n),
             outbound: n % 2 == 0,
-            state: match reachable(n) {
-                true => ConnectionState::Established,
-                false => ConnectionState::Retrying,
+            state: if reachable(n) {
+                ConnectionState::Established
+            } else {
+                ConnectionState::Retrying
             },
             reason: if reachable(n) {
                 ""
@@ -272,7 +274,7 @@ fn report(peers: usize) -> Report {
             encrypted: false,
         }],
         peers: others().map(name).collect(),
-        endpoints_elsewhere: peers - 1,
+        remote_endpoints: peers - 1,
         vxlan: None,
     });
     report.endpoints.extend((1..=peers).map(|n| {
@@ -292,11 +294,11 @@ fn report(peers: usize) -> Report {
 }
 
 #[test]
-fn the_page_shows_everything_light_and_dark_few_peers_and_many() {
+fn page_renders_small_and_large_meshes_in_both_themes() {
     let profile = tempfile::tempdir().unwrap();
     let Some(mut browser) = Browser::start(profile.path()) else {
         eprintln!(
-            "there is no Chromium here (Debian: apt install chromium): the page is not looked at"
+            "skipping the status page test: Chromium is not installed (apt install chromium)"
         );
         return;
     };
@@ -309,13 +311,13 @@ fn the_page_shows_everything_light_and_dark_few_peers_and_many() {
     let mut backgrounds = BTreeSet::new();
     for scheme in ["light", "dark"] {
         for peers in [8, 100] {
-            let told = report(peers);
-            let problems = told.problems().len();
-            *fake.report.lock().unwrap() = Some(told);
+            let expected_report = report(peers);
+            let problems = expected_report.problems().len();
+            *fake.report.lock().unwrap() = Some(expected_report);
             browser.open(address, scheme);
-            let seen = browser.look(peers);
+            let seen = browser.inspect(peers);
             let tunnels = (2..peers).filter(|n| n % 4 == 0).count();
-            for (what, expected) in [
+            for (key, expected) in [
                 ("circles", peers),
                 ("names", peers),
                 ("times", if peers == 8 { peers - 2 } else { 0 }),
@@ -329,29 +331,29 @@ fn the_page_shows_everything_light_and_dark_few_peers_and_many() {
                 ("shares", peers),
                 ("problems", problems),
             ] {
-                assert_eq!(seen[what], expected, "{what}, {peers} peers, {scheme}");
+                assert_eq!(seen[key], expected, "{key}, {peers} peers, {scheme}");
             }
             assert!(problems > 1);
-            for (what, expected) in [("hidden", false), ("inside", true), ("fits", true)] {
-                assert_eq!(seen[what], expected, "{what}, {peers} peers, {scheme}");
+            for (key, expected) in [("hidden", false), ("inside", true), ("fits", true)] {
+                assert_eq!(seen[key], expected, "{key}, {peers} peers, {scheme}");
             }
             backgrounds.insert(seen["background"].to_string());
             let file = format!(
                 "{}/target/page/{scheme}-{peers}.png",
                 env!("CARGO_MANIFEST_DIR")
             );
-            browser.picture(Path::new(&file));
+            browser.screenshot(Path::new(&file));
         }
     }
-    assert_eq!(backgrounds.len(), 2, "light and dark are alike");
+    assert_eq!(backgrounds.len(), 2, "light and dark themes must differ");
 
-    // What changes is shown by itself, and names are text whatever they are.
-    let mut told = report(9);
-    told.mesh.as_mut().unwrap().peers[3].nickname = HOSTILE.into();
-    told.endpoints[2].container = Some(HOSTILE.into());
-    *fake.report.lock().unwrap() = Some(told);
-    let seen = browser.look(9);
+    // The page refreshes by itself and escapes names.
+    let mut expected_report = report(9);
+    expected_report.mesh.as_mut().unwrap().peers[3].nickname = HOSTILE.into();
+    expected_report.endpoints[2].container = Some(HOSTILE.into());
+    *fake.report.lock().unwrap() = Some(expected_report);
+    let seen = browser.inspect(9);
     assert_eq!(seen["images"], 0);
     assert!(seen["text"].as_str().unwrap().matches(HOSTILE).count() >= 3);
-    assert_eq!(browser.complaints, Vec::<String>::new());
+    assert_eq!(browser.errors, Vec::<String>::new());
 }

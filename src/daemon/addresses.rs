@@ -1,5 +1,5 @@
-//! The address allocator, started as the settings say, and what it is told of this host and of the
-//! swarm.
+//! Starts the IP address allocator and keeps it in sync with Docker, the swarm and the host's
+//! routes.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -10,7 +10,7 @@ use ipnet::{IpNet, Ipv4Net};
 use tokio::time::{Instant, sleep};
 
 use super::Daemon;
-use super::front::Front;
+use super::context::DaemonContext;
 use super::swarm_nodes::SwarmNodes;
 use crate::config::{AllocationInit, Host, PeerAddress, Scope, Settings};
 use crate::control::Warning;
@@ -25,11 +25,11 @@ use crate::linux::link::Link;
 use crate::linux::route::Route;
 use crate::mesh::{Key, Kind, Mesh};
 
-/// Where the allocator keeps its journal, within the directory of the state.
+/// Directory of the allocator's journal, relative to the state directory.
 const DIRECTORY: &str = "ipam";
 
-/// How long to wait until Docker is asked again after an error.
-const RETRY: Duration = Duration::from_secs(1);
+/// Delay before retrying a failed Docker request or takeover.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Time between snapshots of Docker's addresses while nothing is waiting to be freed. Together with
 /// the allocator's grace period, a leaked address is reclaimed within 70 s.
@@ -42,46 +42,47 @@ const RECONNECT_GRACE: Duration = Duration::from_secs(10);
 /// plugin. Gossip delivers the list of peers within seconds of connecting.
 const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// The bridge of Weave Net 2.x on the host.
+/// Name of the bridge that Weave Net 2.x created on the host.
 const OLD_BRIDGE: &str = "weave";
 
-/// How often the host's routes are looked at: nobody tells when they change.
+/// Interval at which the host's routes are polled for overlaps with the allocation range.
 const ROUTES_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Starts the allocator; where it cannot be, everything else goes on without.
-pub(super) fn start(front: &Front, mesh: &Mesh) -> Ipam {
-    let settings = &front.settings;
+/// Starts the allocator. On failure, sets a warning and returns one that rejects all requests.
+pub(super) fn start(context: &DaemonContext, mesh: &Mesh) -> Ipam {
+    let settings = &context.settings;
     let config = Config {
         me: mesh.id(),
         nickname: settings.nickname.clone(),
         range: IpNet::V4(settings.ipalloc_range),
         default_subnet: settings.default_subnet(),
-        // Without a word from the operator it depends on the swarm, which is not known yet.
+        // The default depends on the swarm, which is not known yet. See `sync_quorum`.
         init: init(settings).unwrap_or(Init::Observer),
         takeover_after: settings.ipalloc_takeover_after,
     };
-    let directory = front.paths.state().join(DIRECTORY);
-    let told = mesh.clone();
-    let tell = move |command| tell_mesh(&told, command);
+    let directory = context.paths.state().join(DIRECTORY);
+    let handle = mesh.clone();
+    let execute = move |command| execute_mesh_command(&handle, command);
     let events = mesh.subscribe_to(&[Kind::RING]);
-    Ipam::start(config, &directory, tell, events).unwrap_or_else(|error| {
+    Ipam::start(config, &directory, execute, events).unwrap_or_else(|error| {
         let remedy = "repair or remove the directory, then restart the daemon; until then \
                       `--ipam-driver` with this plugin does not work";
         let warning = Warning::new(error.to_string(), remedy);
-        front.warnings.set("ipam", warning);
+        context.warnings.set("ipam", warning);
         Ipam::unavailable(error.to_string())
     })
 }
 
-/// Tells the allocator who votes for the ring, where the operator has not said: in a swarm its
-/// managers, as all nodes know how many there are, and they allocate for the others; else this
-/// host alone.
-pub(super) async fn follow_electors(daemon: Arc<Daemon>) {
-    let front = &daemon.front;
-    if init(&front.settings).is_some() {
+/// Configures the quorum for ring bootstrap, unless the operator has done so.
+///
+/// In a swarm the managers vote, because every node knows how many there are and because they
+/// allocate addresses for the other nodes. A standalone host forms a quorum by itself.
+pub(super) async fn sync_quorum(daemon: Arc<Daemon>) {
+    let context = &daemon.context;
+    if init(&context.settings).is_some() {
         return;
     }
-    let (mut scope, mut swarm) = (front.scope.subscribe(), front.docker.swarm.clone());
+    let (mut scope, mut swarm) = (context.scope.subscribe(), context.docker.swarm.clone());
     let Ok(Some(scope)) = scope.wait_for(Option::is_some).await.map(|scope| *scope) else {
         return;
     };
@@ -102,13 +103,14 @@ pub(super) async fn follow_electors(daemon: Arc<Daemon>) {
     }
 }
 
-/// Takes over, for ever, the addresses of nodes that were removed from the swarm, as soon as they
-/// cannot be reached. Only managers know.
+/// Takes over the IP ranges of nodes that were removed from the swarm, once they are unreachable.
+///
+/// Only managers can list nodes, so this has no effect on a worker.
 pub(super) async fn retire_nodes(daemon: Arc<Daemon>) {
-    let (store, mesh) = (&daemon.front.store, &daemon.mesh);
-    let mut swarm = daemon.front.docker.swarm.clone();
+    let (store, mesh) = (&daemon.context.store, &daemon.mesh);
+    let mut swarm = daemon.context.docker.swarm.clone();
     let mut nodes = SwarmNodes::load(store.clone());
-    // A node that was removed meanwhile is missing in the next list.
+    // A node that was removed while the daemon was down will be missing from the next list.
     mesh.set_swarm_nodes(nodes.ids());
     if !nodes.removed().is_empty() {
         sleep(RECONNECT_GRACE).await;
@@ -117,9 +119,12 @@ pub(super) async fn retire_nodes(daemon: Arc<Daemon>) {
     loop {
         tokio::select! {
             changed = swarm.changed() => if changed.is_err() { return },
-            () = sleep(RETRY), if !nodes.removed().is_empty() => {}
+            () = sleep(RETRY_DELAY), if !nodes.removed().is_empty() => {}
         }
-        let current = swarm.borrow_and_update().as_ref().and_then(Swarm::places);
+        let current = swarm
+            .borrow_and_update()
+            .as_ref()
+            .and_then(Swarm::node_addresses);
         if current.is_some_and(|current| nodes.update(current)) {
             last_removal = Instant::now();
         }
@@ -147,14 +152,14 @@ pub(super) async fn retire_nodes(daemon: Arc<Daemon>) {
 
 /// Periodically reconciles the allocator with the addresses that Docker uses.
 pub(super) async fn reconcile(daemon: Arc<Daemon>) {
-    let (front, ipam) = (&daemon.front, &daemon.ipam);
+    let (context, ipam) = (&daemon.context, &daemon.ipam);
     if !ipam.is_available() {
         return;
     }
-    let legacy = front.parts.sockets().iter();
+    let legacy = context.toggles.sockets().iter();
     let mut drivers: BTreeSet<_> = legacy.map(|legacy| legacy.name().to_owned()).gather();
-    if let Some(plugin) = &front.plugin {
-        let managed = name_of_plugin(&front.engine, plugin).await;
+    if let Some(plugin) = &context.plugin {
+        let managed = plugin_name(&context.engine, plugin).await;
         drivers.extend(managed.strip_suffix(":latest").map(str::to_owned));
         drivers.insert(managed);
     }
@@ -163,7 +168,7 @@ pub(super) async fn reconcile(daemon: Arc<Daemon>) {
             Ok(in_use) => in_use,
             Err(error) => {
                 tracing::debug!(%error, "failed to list the addresses that Docker uses");
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
                 continue;
             }
         };
@@ -188,7 +193,7 @@ pub(super) async fn reconcile(daemon: Arc<Daemon>) {
 
 /// Takes a snapshot of the addresses that Docker, attachments and endpoints use.
 async fn snapshot(daemon: &Daemon, drivers: &BTreeSet<String>) -> Result<InUse, EngineError> {
-    let mut docker = daemon.front.docker.clone();
+    let mut docker = daemon.context.docker.clone();
     let swarm = docker.swarm.wait_for(Option::is_some).await.ok();
     let swarm = swarm.and_then(|swarm| swarm.clone()).unwrap_or_default();
     let known = docker.containers.wait_for(Containers::is_known).await;
@@ -196,82 +201,89 @@ async fn snapshot(daemon: &Daemon, drivers: &BTreeSet<String>) -> Result<InUse, 
         // The daemon is shutting down.
         return std::future::pending().await;
     };
-    let mut in_use = in_use::snapshot(&daemon.front.engine, &containers, &swarm, drivers).await?;
+    let mut in_use = in_use::snapshot(&daemon.context.engine, &containers, &swarm, drivers).await?;
     in_use.containers.extend(daemon.attachments.holders());
     let endpoints = daemon.networks.status().endpoints.into_iter();
     in_use.plugged = endpoints.flat_map(|endpoint| endpoint.addresses).collect();
     Ok(in_use)
 }
 
-/// The name of the plugin with this identifier, which is also that of its drivers; asked for until the Engine tells.
-pub(super) async fn name_of_plugin(engine: &Engine, id: &str) -> String {
+/// Returns the name of the plugin with this ID, which is also the name of its drivers. Retries
+/// until Docker lists the plugin.
+pub(super) async fn plugin_name(engine: &Engine, id: &str) -> String {
     loop {
         match engine.plugins().await {
             Ok(plugins) => match plugins.into_iter().find(|plugin| plugin.id == id) {
                 Some(plugin) => return plugin.name,
-                None => tracing::debug!("docker does not list this plugin"),
+                None => tracing::debug!("Docker does not list this plugin"),
             },
-            Err(error) => tracing::debug!(%error, "this plugin's name is not known"),
+            Err(error) => tracing::debug!(%error, "failed to list Docker's plugins"),
         }
-        sleep(RETRY).await;
+        sleep(RETRY_DELAY).await;
     }
 }
 
-/// Lets the swarm allocate the networks of this plugin that it could not while the plugin was disabled.
+/// Makes the swarm retry the network allocations that failed while the plugin was disabled.
 pub(super) async fn allocate_networks(daemon: Arc<Daemon>) {
-    let (engine, swarm) = (&daemon.front.engine, &daemon.front.docker.swarm);
-    if let Some(plugin) = &daemon.front.plugin {
-        let driver = name_of_plugin(engine, plugin).await;
-        allocation::repeat(engine.clone(), driver, swarm.clone()).await;
+    let (engine, swarm) = (&daemon.context.engine, &daemon.context.docker.swarm);
+    if let Some(plugin) = &daemon.context.plugin {
+        let driver = plugin_name(engine, plugin).await;
+        allocation::trigger_retry(engine.clone(), driver, swarm.clone()).await;
     }
 }
 
-/// Warns, for ever, of routes of this host that lead where containers are thought to be.
+/// Maintains a warning about host routes that overlap the allocation range.
 pub(super) async fn watch_routes(daemon: Arc<Daemon>) {
-    let (range, warnings) = (daemon.front.settings.ipalloc_range, &daemon.front.warnings);
+    let (range, warnings) = (
+        daemon.context.settings.ipalloc_range,
+        &daemon.context.warnings,
+    );
     if !daemon.datapath.is_available() {
         return;
     }
     loop {
-        let exposed = daemon.attachments.interfaces_of_host();
+        let exposed = daemon.attachments.host_interfaces();
         match daemon.datapath.routes_within(range).await {
-            Ok(routes) => warnings.note("routes", overlap(range, &routes, &exposed)),
-            Err(error) => tracing::debug!(%error, "the host's routes are not known"),
+            Ok(routes) => warnings.note("routes", overlap_warning(range, &routes, &exposed)),
+            Err(error) => tracing::debug!(%error, "failed to list the host's routes"),
         }
         sleep(ROUTES_INTERVAL).await;
     }
 }
 
-/// What is wrong with these routes of this host, whose interfaces `exposed` are on networks of ours.
-fn overlap(
+/// Returns a warning that lists `routes`, except those through the interfaces of `weave expose`.
+fn overlap_warning(
     range: Ipv4Net,
     routes: &[(Route, Option<Link>)],
     exposed: &BTreeSet<String>,
 ) -> Option<Warning> {
     let is_exposed = |device: &Link| exposed.contains(&device.name);
     let foreign = || {
-        let routes = routes.iter();
-        routes.filter(|(_, device)| !device.as_ref().is_some_and(is_exposed))
+        routes
+            .iter()
+            .filter(|(_, device)| !device.as_ref().is_some_and(is_exposed))
     };
-    let texts = foreign().map(|(route, device)| match device {
-        Some(device) => format!("{} dev {}", route.destination, device.name),
-        None => route.destination.to_string(),
-    });
-    let texts: Vec<String> = texts.collect();
+    let descriptions: Vec<String> = foreign()
+        .map(|(route, device)| match device {
+            Some(device) => format!("{} dev {}", route.destination, device.name),
+            None => route.destination.to_string(),
+        })
+        .collect();
+    if descriptions.is_empty() {
+        return None;
+    }
     let is_leftover = |device: &Link| device.name == OLD_BRIDGE && device.kind == "bridge";
-    let remedy = match foreign().all(|(_, device)| device.as_ref().is_some_and(is_leftover)) {
-        true => "the bridge is a leftover of Weave Net 2.x: `ip link delete weave` removes it",
-        false => {
-            "containers do not reach what is behind them: choose another range, the same on all \
-             hosts"
-        }
+    let remedy = if foreign().all(|(_, device)| device.as_ref().is_some_and(is_leftover)) {
+        "the bridge is left over from Weave Net 2.x; remove it with `ip link delete weave`"
+    } else {
+        "containers cannot reach these destinations; choose another range and set it on all hosts"
     };
-    let texts = (!texts.is_empty()).then(|| texts.join(", "))?;
-    let what = format!("IPALLOC_RANGE {range} overlaps routes of this host: {texts}");
-    Some(Warning::new(what, remedy))
+    let list = descriptions.join(", ");
+    let message = format!("IPALLOC_RANGE {range} overlaps routes of this host: {list}");
+    Some(Warning::new(message, remedy))
 }
 
-/// How the ring comes into being, as the operator has it; `None` where nothing was said.
+/// Returns the ring bootstrap mode that the settings select, or `None` if they leave it open.
 fn init(settings: &Settings) -> Option<Init> {
     Some(match &settings.ipalloc_init {
         AllocationInit::Consensus(Some(expected)) => Init::Consensus {
@@ -286,7 +298,7 @@ fn init(settings: &Settings) -> Option<Init> {
     })
 }
 
-/// How many peers there will be: this one, and those that were named beside it.
+/// Returns the expected cluster size: this host plus the configured peers other than itself.
 fn expected(peers: &[PeerAddress], name: &str, own: &BTreeSet<IpAddr>) -> u16 {
     let is_other = |peer: &&PeerAddress| match peer.host() {
         Host::Ip(address) => !own.contains(address),
@@ -301,7 +313,7 @@ fn own_addresses() -> BTreeSet<IpAddr> {
     addresses.map(|address| address.net.addr()).gather()
 }
 
-fn tell_mesh(mesh: &Mesh, command: MeshCommand) {
+fn execute_mesh_command(mesh: &Mesh, command: MeshCommand) {
     let refused = match command {
         MeshCommand::Publish { key, value } => {
             let published = mesh.publish(Key::new(Kind::RING, key), value);
@@ -313,7 +325,7 @@ fn tell_mesh(mesh: &Mesh, command: MeshCommand) {
         }
     };
     if let Some(error) = refused {
-        tracing::error!(error, "the other peers are not told of addresses");
+        tracing::error!(error, "failed to send an IPAM update to the mesh");
     }
 }
 
@@ -322,7 +334,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_routes_that_are_not_ours_are_warned_of() {
+    fn only_foreign_routes_cause_a_warning() {
         let route = |destination: &str, name: &str, kind: &str| {
             let route = Route {
                 destination: destination.parse().unwrap(),
@@ -338,22 +350,31 @@ mod tests {
         let range = "10.32.0.0/12".parse().unwrap();
         let warning = |routes: &[_], exposed: &[&str]| {
             let exposed = exposed.iter().map(ToString::to_string).collect();
-            let warning = overlap(range, routes, &exposed);
+            let warning = overlap_warning(range, routes, &exposed);
             warning.map(|warning| warning.to_string())
         };
         let exposed = route("10.32.0.0/12", "weave", "veth");
         assert_eq!(warning(std::slice::from_ref(&exposed), &["weave"]), None);
         let office = route("10.40.0.0/16", "eth1", "");
-        let told = warning(&[exposed, office], &["weave"]).unwrap();
-        assert!(told.contains("this host: 10.40.0.0/16 dev eth1;"), "{told}");
-        assert!(told.contains("choose another range"), "{told}");
+        let warning_text = warning(&[exposed, office], &["weave"]).unwrap();
+        assert!(
+            warning_text.contains("this host: 10.40.0.0/16 dev eth1;"),
+            "{warning_text}"
+        );
+        assert!(
+            warning_text.contains("choose another range"),
+            "{warning_text}"
+        );
         let leftover = route("10.32.0.0/12", "weave", "bridge");
-        let told = warning(&[leftover], &[]).unwrap();
-        assert!(told.contains("`ip link delete weave`"), "{told}");
+        let warning_text = warning(&[leftover], &[]).unwrap();
+        assert!(
+            warning_text.contains("`ip link delete weave`"),
+            "{warning_text}"
+        );
     }
 
     #[test]
-    fn this_host_counts_once_whoever_names_it() {
+    fn this_host_is_counted_once() {
         let own = BTreeSet::from(["192.0.2.1".parse().unwrap()]);
         let count = |text: &str| {
             let peers: Vec<_> = text.split(' ').map(|p| p.parse().unwrap()).collect();

@@ -5,30 +5,30 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use super::Daemon;
-use super::addresses::name_of_plugin;
+use super::addresses::plugin_name;
 use crate::docker::engine::Network;
 use crate::docker::watch::connectivity::{Context, attachable, interfaces, stopped, swarm_leave};
 use crate::store::Store;
 
 /// Runs until shutdown. `repaired` receives Docker's networks as [`stopped::run`] describes.
 pub(super) async fn run(daemon: Arc<Daemon>, repaired: watch::Sender<Option<Vec<Network>>>) {
-    let front = &daemon.front;
-    let plugin = match &front.plugin {
-        Some(id) => Some(name_of_plugin(&front.engine, id).await),
+    let context = &daemon.context;
+    let plugin = match &context.plugin {
+        Some(id) => Some(plugin_name(&context.engine, id).await),
         None => None,
     };
-    let context = Context {
-        engine: front.engine.clone(),
-        docker: front.docker.clone(),
+    let shared = Context {
+        engine: context.engine.clone(),
+        docker: context.docker.clone(),
         plugin,
-        warnings: front.warnings.clone(),
+        warnings: context.warnings.clone(),
     };
-    let may_create = front.parts.network();
-    let runtime_store = Store::at(front.paths.run().join("weave"));
+    let may_create = context.toggles.network();
+    let runtime_store = Store::at(context.paths.run().join("weave"));
     tokio::join!(
-        attachable::run(context.clone(), may_create.clone()),
-        swarm_leave::run(context.clone(), runtime_store),
-        stopped::run(context.clone(), front.store.clone(), may_create, repaired),
-        interfaces::run(context, Arc::clone(&daemon.datapath)),
+        attachable::run(shared.clone(), may_create.clone()),
+        swarm_leave::run(shared.clone(), runtime_store),
+        stopped::run(shared.clone(), context.store.clone(), may_create, repaired),
+        interfaces::run(shared, Arc::clone(&daemon.datapath)),
     );
 }

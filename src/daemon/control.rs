@@ -1,15 +1,15 @@
-//! What operators tell the daemon.
+//! Executes the commands that arrive on the control socket.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use super::Daemon;
-use super::front::Front;
+use super::context::DaemonContext;
 use crate::config::PeerAddress;
 use crate::control::render::Section;
 use crate::control::{
-    AddressCommand, AttachCommand, Command, Control, ControlError, Naming, Part, Report, Targets,
-    Warning,
+    AddressCommand, AttachCommand, Command, Component, Control, ControlError, DnsEntryArgs, Report,
+    Targets, Warning,
 };
 use crate::dns::{Dns, DnsError, NameRequest};
 use crate::ipam::IpamError;
@@ -25,90 +25,90 @@ impl Control for Daemon {
     async fn command(&self, command: Command) -> Result<Vec<String>, ControlError> {
         match command {
             Command::Connect { peers, replace } => {
-                let connect = |targets: &mut Targets, of_settings: &[PeerAddress]| {
-                    targets.connect(peers, replace, of_settings);
+                let connect = |targets: &mut Targets, configured: &[PeerAddress]| {
+                    targets.connect(peers, replace, configured);
                     Vec::new()
                 };
                 self.change_targets(connect)
             }
             Command::Forget { peers } => {
-                let forget = |targets: &mut Targets, of_settings: &[PeerAddress]| {
-                    let unknown = peers.iter().filter(|p| !targets.contains(p, of_settings));
-                    let unknown = texts(unknown);
-                    targets.forget(peers, of_settings);
+                let forget = |targets: &mut Targets, configured: &[PeerAddress]| {
+                    let unknown = peers.iter().filter(|p| !targets.contains(p, configured));
+                    let unknown = to_strings(unknown);
+                    targets.forget(peers, configured);
                     unknown
                 };
                 self.change_targets(forget)
             }
             Command::Ipam(command) => self.addresses(command).await,
-            Command::Rmpeer { peer } => self.remove_peer(&peer).await.map(nothing),
-            Command::Prime => self.ipam.prime().await.map(nothing).map_err(refused),
+            Command::Rmpeer { peer } => self.remove_peer(&peer).await.map(no_output),
+            Command::Prime => self.ipam.prime().await.map(no_output).map_err(ipam_error),
             Command::Reset => {
-                self.front.parts.leave();
-                self.ipam.reset().await.map(nothing).map_err(refused)
+                self.context.toggles.leave();
+                self.ipam.reset().await.map(no_output).map_err(ipam_error)
             }
             Command::Attachments(command) => self.attach(command).await,
-            Command::DnsAdd(naming) => {
-                let added = self.dns()?.add(request(naming)?);
-                added.map(nothing).map_err(unnamed)
+            Command::DnsAdd(args) => {
+                let added = self.dns()?.add(request(args)?);
+                added.map(no_output).map_err(dns_error)
             }
-            Command::DnsRemove(naming) => {
-                let removed = self.dns()?.remove(request(naming)?);
-                removed.map(nothing).map_err(unnamed)
+            Command::DnsRemove(args) => {
+                let removed = self.dns()?.remove(request(args)?);
+                removed.map(no_output).map_err(dns_error)
             }
-            Command::DnsLookup { name } => Ok(texts(self.dns()?.lookup(&name))),
-            Command::Switch { part, on } => self.switch(part, on).map(texts),
+            Command::DnsLookup { name } => Ok(to_strings(self.dns()?.lookup(&name))),
+            Command::Switch { part, on } => self.switch(part, on).map(to_strings),
         }
     }
 }
 
-fn texts<T: ToString>(things: impl IntoIterator<Item = T>) -> Vec<String> {
-    things.into_iter().map(|thing| thing.to_string()).collect()
+fn to_strings<T: ToString>(items: impl IntoIterator<Item = T>) -> Vec<String> {
+    items.into_iter().map(|item| item.to_string()).collect()
 }
 
-/// The answer to a command that is about no addresses.
-fn nothing((): ()) -> Vec<String> {
+/// The response to a command that has no output.
+fn no_output((): ()) -> Vec<String> {
     Vec::new()
 }
 
-/// Addresses of peers for the mesh, by who named them.
+/// Returns the mesh's connection targets, grouped by source.
 pub(super) fn targets(
-    of_commands: &Targets,
-    of_settings: &[PeerAddress],
+    overrides: &Targets,
+    configured: &[PeerAddress],
 ) -> Vec<(String, Vec<PeerAddress>)> {
-    let wanted = of_commands.wanted(of_settings).cloned();
-    let added = of_commands.added().cloned();
+    let wanted = overrides.wanted(configured).cloned();
+    let added = overrides.added().cloned();
     vec![
         ("settings".to_owned(), wanted.collect()),
         ("command".to_owned(), added.collect()),
     ]
 }
 
-fn refused(error: IpamError) -> ControlError {
+fn ipam_error(error: IpamError) -> ControlError {
     match error {
         IpamError::Stopped => ControlError::Stopped,
         error => ControlError::Refused(error.to_string()),
     }
 }
 
-/// Tells the addresses from the container.
-fn request(naming: Naming) -> Result<NameRequest, ControlError> {
+/// Splits the arguments of `dns-add` or `dns-remove` into IP addresses and a container.
+fn request(args: DnsEntryArgs) -> Result<NameRequest, ControlError> {
     let mut request = NameRequest {
-        name: naming.name,
+        name: args.name,
         ..NameRequest::default()
     };
-    for word in naming.what {
-        if let Ok(address) = word.parse::<IpAddr>() {
+    for arg in args.what {
+        if let Ok(address) = arg.parse::<IpAddr>() {
             request.addresses.insert(address);
-        } else if let Some(first) = request.container.replace(word.clone()) {
-            let reason = format!("expected one container, got {first} and {word}");
+        } else if let Some(first) = request.container.replace(arg.clone()) {
+            let reason = format!("expected one container, got {first} and {arg}");
             return Err(ControlError::Refused(reason));
         }
     }
     Ok(request)
 }
 
-fn unnamed(error: DnsError) -> ControlError {
+fn dns_error(error: DnsError) -> ControlError {
     match error {
         DnsError::Store(error) => ControlError::Store(error.to_string()),
         error => ControlError::Refused(error.to_string()),
@@ -118,7 +118,7 @@ fn unnamed(error: DnsError) -> ControlError {
 impl Daemon {
     async fn addresses(&self, command: AddressCommand) -> Result<Vec<String>, ControlError> {
         let ipam = &self.ipam;
-        let answer = match command {
+        let result = match command {
             AddressCommand::Allocate { container, subnet } => {
                 let allocated = ipam.allocate(container, subnet).await;
                 allocated.map(|address| vec![address])
@@ -133,7 +133,7 @@ impl Daemon {
                 released.map(|()| Vec::new())
             }
         };
-        answer.map(texts).map_err(refused)
+        result.map(to_strings).map_err(ipam_error)
     }
 
     async fn attach(&self, mut command: AttachCommand) -> Result<Vec<String>, ControlError> {
@@ -141,66 +141,66 @@ impl Daemon {
             name: Some(name), ..
         } = &mut command
         {
-            *name = self.dns()?.within(name).map_err(unnamed)?;
+            *name = self.dns()?.within(name).map_err(dns_error)?;
         }
-        self.attachments.command(command).await.map(texts)
+        self.attachments.command(command).await.map(to_strings)
     }
 
-    fn switch(&self, part: Part, on: Option<bool>) -> Result<[bool; 1], ControlError> {
-        let is_on = self.front.parts.switch(part, on)?;
-        // The document that could not be read is replaced.
-        self.front.warnings.clear("parts");
+    fn switch(&self, part: Component, on: Option<bool>) -> Result<[bool; 1], ControlError> {
+        let is_on = self.context.toggles.switch(part, on)?;
+        // Saving has replaced the document if it was unreadable.
+        self.context.warnings.clear("parts");
         Ok([is_on])
     }
 
     fn dns(&self) -> Result<&Dns, ControlError> {
-        let reason = "names are not served: set WEAVE_DNS=true";
+        let reason = "weaveDNS is disabled: set WEAVE_DNS=true to enable it";
         let off = || ControlError::Refused(reason.to_owned());
         self.dns.as_ref().ok_or_else(off)
     }
 
     async fn remove_peer(&self, name: &str) -> Result<(), ControlError> {
-        let peer = self.peer_called(name).await?;
-        self.ipam.remove_peer(peer).await.map_err(refused)?;
+        let peer = self.find_dead_peer(name).await?;
+        self.ipam.remove_peer(peer).await.map_err(ipam_error)?;
         self.mesh.forget(peer);
         Ok(())
     }
 
-    /// The one other peer with this nickname or identifier that is gone, among those that were
-    /// connected and those that have addresses.
-    async fn peer_called(&self, name: &str) -> Result<PeerId, ControlError> {
+    /// Resolves a nickname or ID to exactly one unreachable peer, searching both the mesh's peers
+    /// and the owners of IP ranges.
+    async fn find_dead_peer(&self, name: &str) -> Result<PeerId, ControlError> {
         let refuse = |reason| Err(ControlError::Refused(reason));
         let (mesh, ipam) = (self.mesh.status(), self.ipam.status());
-        let of_mesh = mesh.peers.into_iter();
-        let of_mesh = of_mesh.map(|peer| (peer.id, peer.nickname, peer.reachable));
+        let mesh_peers = mesh.peers.into_iter();
+        let mesh_peers = mesh_peers.map(|peer| (peer.id, peer.nickname, peer.reachable));
         let spaces = ipam.into_iter().flat_map(|ipam| ipam.spaces);
-        let of_ipam = spaces
+        let ipam_peers = spaces
             .flat_map(|space| space.peers)
             .map(|peer| (peer.peer, peer.nickname, peer.reachable));
-        let mut called = BTreeMap::<PeerId, bool>::new();
-        for (id, nickname, reachable) in of_mesh.chain(of_ipam) {
+        let mut candidates = BTreeMap::<PeerId, bool>::new();
+        for (id, nickname, reachable) in mesh_peers.chain(ipam_peers) {
             if nickname == name || id.short() == name || id.to_string() == name {
-                *called.entry(id).or_default() |= reachable;
+                *candidates.entry(id).or_default() |= reachable;
             }
         }
-        // A host that was set up anew has the name of the one that is gone.
-        if called.values().any(|reachable| !reachable) {
-            called.retain(|_, reachable| !*reachable);
+        // A reinstalled host has the same nickname as the dead peer that it replaces.
+        if candidates.values().any(|reachable| !reachable) {
+            candidates.retain(|_, reachable| !*reachable);
         }
-        let ids: Vec<_> = called.keys().map(PeerId::short).collect();
-        match called.pop_first() {
+        let ids: Vec<_> = candidates.keys().map(PeerId::short).collect();
+        match candidates.pop_first() {
             None => refuse(format!(
-                "no peer is called {name}: `weave status ipam` shows those that have addresses"
+                "no such peer: {name}; run `weave status ipam` to list the peers that own addresses"
             )),
             Some(_) if ids.len() > 1 => {
                 let ids = ids.join(", ");
-                refuse(format!("{name} may be any of {ids}: name one of these"))
+                refuse(format!("{name} is ambiguous: specify one of {ids}"))
             }
             Some((peer, _)) if peer == self.mesh.id() => refuse(format!(
-                "{name} is this host: `weave reset` hands its addresses over"
+                "cannot remove {name}: it is this host; run `weave reset` to transfer its addresses"
             )),
             Some((_, true)) => refuse(format!(
-                "{name} can be reached: stop it first, or run `weave reset` there"
+                "cannot remove {name}: it is still reachable; stop it first, or run `weave reset` on it"
             )),
             Some((peer, false)) => Ok(peer),
         }
@@ -210,29 +210,29 @@ impl Daemon {
         &self,
         change: impl FnOnce(&mut Targets, &[PeerAddress]) -> Vec<String>,
     ) -> Result<Vec<String>, ControlError> {
-        let Front {
+        let DaemonContext {
             settings,
             store,
             warnings,
             ..
-        } = &self.front;
+        } = &self.context;
         let write = || -> Result<_, StoreError> {
-            let _one_at_a_time = self.targets.lock();
-            let mut of_commands = Targets::load(store)?;
-            let told = change(&mut of_commands, &settings.peers);
-            of_commands.save(store)?;
-            for (source, targets) in targets(&of_commands, &settings.peers) {
+            let _guard = self.targets.lock();
+            let mut overrides = Targets::load(store)?;
+            let output = change(&mut overrides, &settings.peers);
+            overrides.save(store)?;
+            for (source, targets) in targets(&overrides, &settings.peers) {
                 self.mesh.set_targets(source, targets);
             }
-            Ok(told)
+            Ok(output)
         };
-        let told = run_blocking(write).map_err(|error| {
-            let remedy = "free space or repair the file, then repeat the command";
+        let output = run_blocking(write).map_err(|error| {
+            let remedy = "free up disk space or repair the file, then repeat the command";
             warnings.set("targets", Warning::new(error.to_string(), remedy));
             ControlError::Store(error.to_string())
         })?;
         warnings.clear("targets");
-        Ok(told)
+        Ok(output)
     }
 }
 
@@ -241,14 +241,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_told_from_the_container() {
-        let naming = |what: &[&str]| Naming {
-            what: what.iter().map(|word| (*word).to_owned()).collect(),
+    fn arguments_are_split_into_addresses_and_container() {
+        let args = |what: &[&str]| DnsEntryArgs {
+            what: what.iter().map(|arg| (*arg).to_owned()).collect(),
             name: None,
         };
-        let of_shop = request(naming(&["10.1.0.1", "shop", "fd00::1"])).unwrap();
-        assert_eq!(of_shop.container.as_deref(), Some("shop"));
-        assert_eq!(of_shop.addresses.len(), 2);
-        assert!(request(naming(&["shop", "store"])).is_err());
+        let parsed = request(args(&["10.1.0.1", "shop", "fd00::1"])).unwrap();
+        assert_eq!(parsed.container.as_deref(), Some("shop"));
+        assert_eq!(parsed.addresses.len(), 2);
+        assert!(request(args(&["shop", "store"])).is_err());
     }
 }

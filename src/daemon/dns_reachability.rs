@@ -22,7 +22,7 @@ use crate::linux::nftables::Hook;
 use crate::task::blocking;
 
 /// Time between checks. The kernel does not report changes to iptables-legacy rules.
-const INTERVAL: Duration = Duration::from_secs(3);
+const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
 /// How long the first check waits for Docker, which does not answer while it is starting plugins.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -61,7 +61,7 @@ impl DnsReachability {
     /// Repeats the check until shutdown.
     pub(super) async fn run(self) {
         loop {
-            let _ = timeout(INTERVAL, self.dns.listening_changed()).await;
+            let _ = timeout(CHECK_INTERVAL, self.dns.listening_changed()).await;
             self.check().await;
         }
     }
@@ -92,7 +92,7 @@ fn diagnose(server: SocketAddrV4, clients: &BTreeSet<IpAddr>, paths: &Paths) -> 
         (outcome != Outcome::Accepted).then_some((name, outcome))
     })?;
     let allow = |hook| HostFirewall::detect(paths, hook).allow(server);
-    let (what, commands) = if outcome == Outcome::Dropped {
+    let (message, commands) = if outcome == Outcome::Dropped {
         (
             format!(
                 "containers cannot resolve names through weaveDNS: the host's firewall blocks \
@@ -109,7 +109,7 @@ fn diagnose(server: SocketAddrV4, clients: &BTreeSet<IpAddr>, paths: &Paths) -> 
             format!("{} && {}", allow(Hook::Input), allow(Hook::Output)),
         )
     };
-    Some(Warning::new(what, format!("run: {commands}")))
+    Some(Warning::new(message, format!("run: {commands}")))
 }
 
 /// Selects the bridges through which queries arrive: `docker_gwbridge`, or `docker0` as a stand-in
@@ -161,7 +161,7 @@ async fn create_gateway_bridge(engine: &Engine) {
             "com.docker.network.bridge.enable_ip_masquerade": "true",
         },
     });
-    let engine = engine.clone().with_deadline(DOCKER_TIMEOUT);
+    let engine = engine.clone().with_timeout(DOCKER_TIMEOUT);
     match engine.create_network(&definition).await {
         Ok(()) => tracing::info!("created {GATEWAY_BRIDGE} to test the host's firewall"),
         Err(error) => tracing::debug!(%error, "failed to create {GATEWAY_BRIDGE}"),

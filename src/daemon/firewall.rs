@@ -1,4 +1,5 @@
-//! Keeps this host's own tables of rules in force.
+//! Maintains the daemon's nftables rules: blocks containers from the mesh's ports, and restores
+//! tables that another program has removed.
 
 use std::time::Duration;
 
@@ -13,25 +14,25 @@ use crate::linux::nftables::NftError;
 use crate::linux::notifications::{self, KernelNotifications};
 use crate::task::blocking;
 
-/// How long changes of interfaces and of the firewall are collected: they come in many steps.
-const SETTLE: Duration = Duration::from_millis(100);
+/// Debounce delay for interface and firewall notifications, which arrive in bursts.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 
-/// The pause before the kernel is asked again when it refused.
-const RETRY: Duration = Duration::from_secs(1);
+/// Delay before retrying after the kernel has rejected the rules.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const TOPIC: &str = "closed ports";
 
-/// Keeps the rules in force, and in line with the interfaces that there are.
+/// Reconciles the firewall rules with the host's current interfaces.
 #[derive(Debug)]
 pub(super) struct Firewall {
     ports: Ports,
-    /// Whether the kernel filters by the ports of bridges, as far as is known.
+    /// Whether the kernel is believed to support filtering by bridge port.
     by_port: bool,
     warnings: Warnings,
 }
 
 impl Firewall {
-    /// Closes the ports of the mesh to containers.
+    /// Blocks containers from the mesh's ports.
     pub(super) async fn start(settings: &Settings, warnings: Warnings) -> Self {
         let ports = Ports {
             control: settings.port.control(),
@@ -46,8 +47,8 @@ impl Firewall {
         firewall
     }
 
-    /// Works for ever, whatever interfaces come and whatever other programs do to the rules.
-    pub(super) async fn keep(mut self) {
+    /// Reapplies the rules whenever an interface or the ruleset changes, until shutdown.
+    pub(super) async fn run(mut self) {
         let changes = [
             KernelNotifications::of_interfaces(),
             KernelNotifications::of_firewall(),
@@ -58,7 +59,7 @@ impl Firewall {
             for table in removed {
                 tracing::warn!(
                     table,
-                    "another program had removed rules; they are in force again"
+                    "restored firewall rules that another program had removed"
                 );
             }
             match restored {
@@ -67,11 +68,11 @@ impl Firewall {
                         () = notifications::wait(&changes) => {}
                         () = firewall::refused() => {}
                     }
-                    sleep(SETTLE).await;
+                    sleep(DEBOUNCE_DELAY).await;
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "some rules may not be in force");
-                    sleep(RETRY).await;
+                    tracing::debug!(%error, "failed to restore firewall rules");
+                    sleep(RETRY_DELAY).await;
                 }
             }
         }
@@ -81,23 +82,23 @@ impl Firewall {
         let mut closed = self.try_to_close_ports(self.by_port).await;
         if self.by_port && closed.as_ref().is_err_and(NftError::is_unsupported) {
             closed = self.try_to_close_ports(false).await;
-            // Where the kernel has no firewall yet, it may have that of bridges later.
+            // If nftables is missing altogether, bridge support may still appear later.
             self.by_port = closed.is_err();
         }
-        let (what, remedy) = match closed {
+        let (message, remedy) = match closed {
             Ok(()) if self.by_port => return self.warnings.clear(TOPIC),
             Ok(()) => (
-                "containers on bridges that Docker did not name itself can reach the ports of the mesh: the kernel \
-                 does not filter by the ports of bridges"
+                "containers on bridges with custom names can reach the mesh's ports: the kernel \
+                 cannot filter by bridge port"
                     .to_owned(),
                 "enable NF_TABLES_BRIDGE in the kernel, or set a password",
             ),
             Err(error) => (
-                format!("containers can reach the ports of the mesh: {error}"),
-                "enable NF_TABLES in the kernel, or set a password; it is tried again",
+                format!("failed to block containers from the mesh's ports: {error}"),
+                "enable NF_TABLES in the kernel, or set a password; the daemon keeps retrying",
             ),
         };
-        self.warnings.set(TOPIC, Warning::new(what, remedy));
+        self.warnings.set(TOPIC, Warning::new(message, remedy));
     }
 
     async fn try_to_close_ports(&self, by_port: bool) -> Result<(), NftError> {

@@ -25,7 +25,7 @@ pub(super) struct HostFirewall {
 impl HostFirewall {
     /// Inspects the firewall at `hook`, which is [`Hook::Input`] or [`Hook::Output`].
     pub(super) fn detect(paths: &Paths, hook: Hook) -> Self {
-        let on_host = |path| paths.of_operator(Path::new(path));
+        let on_host = |path| paths.resolve(Path::new(path));
         let has_line = |path: &Path, wanted| {
             fs::read_to_string(path).is_ok_and(|text| text.lines().any(|line| line == wanted))
         };

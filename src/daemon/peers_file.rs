@@ -1,5 +1,7 @@
-//! Peers from a file that operators and their tools write: `peers` in the directory of the state,
-//! one on each line, `#` before remarks.
+//! Reads connection targets from the file `peers` in the state directory.
+//!
+//! The file is written by operators or their tools. It lists one peer per line, and `#` starts a
+//! comment.
 
 use std::io;
 use std::path::Path;
@@ -12,45 +14,46 @@ use super::Daemon;
 use crate::config::PeerAddress;
 use crate::control::Warning;
 
-/// The name of the file, and of these peers among the targets.
-const NAME: &str = "peers";
+const FILE_NAME: &str = "peers";
+
+/// Source of these peers, as shown by `weave status targets`.
 const SOURCE: &str = "file";
 
-/// How often the file is read: the system has it in memory.
-const LOOK: Duration = Duration::from_secs(1);
+/// Polling interval. Reads are cheap because the file stays in the page cache.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The largest file that is read.
+/// Maximum size of the file, in bytes.
 const MAX_SIZE: u64 = 1 << 20;
 
-const WARNING: &str = "peers file";
+const TOPIC: &str = "peers file";
 
-/// Tells the mesh, for ever, which peers the file names.
+/// Keeps the mesh's targets in sync with the file until shutdown.
 pub(super) async fn watch(daemon: Arc<Daemon>) {
-    let warnings = &daemon.front.warnings;
-    let file = daemon.front.store.dir().join(NAME);
+    let warnings = &daemon.context.warnings;
+    let file = daemon.context.store.dir().join(FILE_NAME);
     let (mut last, mut before) = (None, None);
     loop {
-        let named = read(&file).map_err(|error| error.to_string());
-        // A file that is just being written may end anywhere: it counts when it has been the same twice.
+        let parsed = read(&file).map_err(|error| error.to_string());
+        // The file may be half written, so apply a change only after two identical reads.
         let is_settled = before
-            .replace(named.clone())
-            .is_none_or(|before| before == named);
-        if is_settled && last.as_ref() != Some(&named) {
-            match &named {
+            .replace(parsed.clone())
+            .is_none_or(|before| before == parsed);
+        if is_settled && last.as_ref() != Some(&parsed) {
+            match &parsed {
                 Ok(peers) => {
-                    warnings.clear(WARNING);
+                    warnings.clear(TOPIC);
                     daemon.mesh.set_targets(SOURCE, peers.clone());
                 }
                 Err(error) => {
-                    let what = format!("the peers of {} are not known: {error}", file.display());
-                    let remedy =
-                        "write one peer on each line, as host[:port]; those named before stay";
-                    warnings.set(WARNING, Warning::new(what, remedy));
+                    let message = format!("failed to read peers from {}: {error}", file.display());
+                    let remedy = "write one host[:port] per line; until then the previous list \
+                                  stays in effect";
+                    warnings.set(TOPIC, Warning::new(message, remedy));
                 }
             }
-            last = Some(named);
+            last = Some(parsed);
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -58,17 +61,13 @@ fn read(file: &Path) -> io::Result<Vec<PeerAddress>> {
     let text = match std::fs::metadata(file) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
         Ok(metadata) if metadata.len() > MAX_SIZE => {
-            return Err(io::Error::other(format!(
-                "expected {MAX_SIZE} bytes at most"
-            )));
+            return Err(io::Error::other(format!("file exceeds {MAX_SIZE} bytes")));
         }
         _ => std::fs::read_to_string(file)?,
     };
-    let lines = text
-        .lines()
-        .map(|line| line.split('#').next().unwrap_or(""));
-    let words = lines.flat_map(str::split_whitespace);
-    words
+    text.lines()
+        .map(|line| line.split('#').next().unwrap_or(""))
+        .flat_map(str::split_whitespace)
         .map(|word| word.parse().map_err(io::Error::other))
         .collect()
 }
@@ -78,9 +77,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn remarks_and_empty_lines_are_no_peers() {
+    fn comments_and_blank_lines_are_ignored() {
         let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join(NAME);
+        let file = dir.path().join(FILE_NAME);
         assert_eq!(read(&file).unwrap(), []);
         std::fs::write(&file, "# ours\nhost2 host3:7\n\n[fd00::1]:7 # far\n").unwrap();
         let expected = ["host2", "host3:7", "[fd00::1]:7"].map(|peer| peer.parse().unwrap());

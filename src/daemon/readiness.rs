@@ -1,5 +1,5 @@
-//! Tells the service manager that the daemon is ready: systemd then starts what comes after it, as Docker
-//! does (sd_notify(3)).
+//! Readiness notification for systemd (sd_notify(3)), which then starts the units that are ordered
+//! after the daemon, such as Docker.
 
 use std::ffi::OsStr;
 use std::io;
@@ -7,25 +7,25 @@ use std::os::linux::net::SocketAddrExt;
 use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::{SocketAddr, UnixDatagram};
 
-/// The variable with the socket on which the service manager listens, where there is one.
+/// The environment variable that holds the service manager's socket address.
 const SOCKET: &str = "NOTIFY_SOCKET";
 
-/// Tells the service manager that the daemon is ready, if there is a service manager.
-pub(super) fn tell() {
+/// Sends `READY=1` to the service manager, if there is one.
+pub(super) fn notify_ready() {
     let Some(socket) = std::env::var_os(SOCKET) else {
         return;
     };
     match send(&socket) {
-        Ok(()) => tracing::debug!("the service manager knows that the daemon is ready"),
+        Ok(()) => tracing::debug!("notified the service manager of readiness"),
         Err(error) => {
             let socket = socket.display().to_string();
-            tracing::error!(socket, %error, "cannot tell the service manager that the daemon is ready");
+            tracing::error!(socket, %error, "failed to notify the service manager of readiness");
         }
     }
 }
 
 fn send(socket: &OsStr) -> io::Result<()> {
-    // An `@` in front stands for a name outside the file system (unix(7), abstract sockets).
+    // A leading `@` denotes the abstract namespace (unix(7)).
     let address = match socket.as_bytes().strip_prefix(b"@") {
         Some(name) => SocketAddr::from_abstract_name(name)?,
         None => SocketAddr::from_pathname(socket)?,
@@ -40,7 +40,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sockets_with_and_without_a_file_are_told() {
+    fn path_and_abstract_sockets_are_notified() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("notify");
         let name = format!("weave-test-{}", std::process::id());

@@ -1,11 +1,11 @@
-//! What the daemon says of itself, gathered from its parts.
+//! Assembles the status report from the daemon's subsystems.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use tokio::sync::watch;
 
-use super::last_answer::LastAnswer;
+use super::status_cache::StatusCache;
 use super::{Daemon, tunnel_status};
 use crate::config::Scope;
 use crate::control::Warning;
@@ -24,38 +24,40 @@ use crate::network::{NetworkStatus, RouteStatus};
 use crate::task::run_blocking;
 use crate::types::{NetworkId, PeerId};
 
-/// The plugin sockets and what keeps them from being served.
+/// The bind result of each enabled plugin socket.
 #[derive(Debug, Default)]
 pub(super) struct Sockets {
     states: watch::Sender<BTreeMap<PathBuf, Option<String>>>,
 }
 
 impl Sockets {
-    /// Waits until it is known of this many whether they are served.
+    /// Waits until at least `count` sockets are bound or have failed to bind.
     pub(super) async fn known(&self, count: usize) {
         let mut states = self.states.subscribe();
-        // The sender is here, so this does not fail.
+        // Cannot fail, because `self` holds the sender.
         let _ = states.wait_for(|states| states.len() >= count).await;
     }
 
-    /// Takes note of whether a socket is served; logs it when that is new.
+    /// Records the result of a bind, and logs it if it has changed.
     pub(super) fn note(&self, path: &Path, error: Option<String>) {
         if self.states.borrow().get(path) == Some(&error) {
             return;
         }
         match &error {
-            Some(error) => tracing::error!(error, path = %path.display(), "socket not served"),
-            None => tracing::info!(path = %path.display(), "socket served"),
+            Some(error) => {
+                tracing::error!(error, path = %path.display(), "failed to bind plugin socket");
+            }
+            None => tracing::info!(path = %path.display(), "plugin socket listening"),
         }
         let note = |states: &mut BTreeMap<_, _>| drop(states.insert(path.to_owned(), error));
         self.states.send_modify(note);
     }
 
-    /// Removes a socket that is no longer to be served.
+    /// Removes a socket that has been disabled.
     pub(super) fn forget(&self, path: &Path) {
         let forget = |states: &mut BTreeMap<PathBuf, _>| states.remove(path).is_some();
         if self.states.send_if_modified(forget) {
-            tracing::info!(path = %path.display(), "socket closed");
+            tracing::info!(path = %path.display(), "plugin socket closed");
         }
     }
 
@@ -69,58 +71,62 @@ impl Sockets {
     }
 }
 
-/// The last answer of each part that has to ask the kernel, for when it answers too late.
+/// Status caches for the subsystems that query the kernel and can therefore be slow.
 #[derive(Debug)]
-pub(super) struct Answers {
-    services: LastAnswer<ServicesStatus>,
-    attachments: LastAnswer<Vec<AttachmentReport>>,
-    datapath: LastAnswer<DatapathStatus>,
+pub(super) struct StatusCaches {
+    services: StatusCache<ServicesStatus>,
+    attachments: StatusCache<Vec<AttachmentReport>>,
+    datapath: StatusCache<DatapathStatus>,
 }
 
 /// The state of the datapath.
 #[derive(Debug, Clone, Default)]
 struct DatapathStatus {
     tunnel: Option<TunnelStatus>,
-    /// How frames reach each peer, with the largest packets that fit.
+    /// The transport to each peer, with its MTU.
     transports: Vec<RouteStatus>,
-    /// VXLAN traffic, by the tags of segments.
+    /// VXLAN traffic by segment tag.
     vxlan: BTreeMap<u32, LinkTraffic>,
     capabilities: Vec<Capability>,
 }
 
-impl Default for Answers {
+impl Default for StatusCaches {
     fn default() -> Self {
         Self {
-            services: LastAnswer::of("the part for services"),
-            attachments: LastAnswer::of("the part for attachments"),
-            datapath: LastAnswer::of("the datapath"),
+            services: StatusCache::new("the service load balancer"),
+            attachments: StatusCache::new("the attachment manager"),
+            datapath: StatusCache::new("the datapath"),
         }
     }
 }
 
 impl Daemon {
-    /// Asks the parts for what these sections show. Docker's calls wait for some of them, so that they are asked for lists
-    /// of what other hosts have only where a section is such a list.
+    /// Builds a report, querying only the subsystems that `sections` need.
+    ///
+    /// Docker's requests contend with these queries, so cluster-wide lists are built only for the
+    /// sections that display them.
     pub(super) async fn report(&self, sections: &[Section]) -> Report {
         use Section::{
             Connections, Dns, Endpoints, Ipam, Networks, Peers, Plugin, Services, Targets, Tunnel,
         };
-        let front = &self.front;
+        let context = &self.context;
         let wanted = |of: &[Section]| sections.iter().any(|section| of.contains(section));
-        let last = &self.answers;
-        // The datapath's answer has names of peers and the ways to them, so whatever needs it needs these, too.
-        let of_datapath = [Connections, Peers, Networks, Tunnel, Plugin];
-        let needs_datapath = wanted(&of_datapath);
+        let caches = &self.status_caches;
+        // The datapath status includes nicknames and routes, so it needs the mesh and the networks.
+        let datapath_sections = [Connections, Peers, Networks, Tunnel, Plugin];
+        let needs_datapath = wanted(&datapath_sections);
         let needs_networks = needs_datapath || wanted(&[Endpoints]);
         let needs_mesh = needs_datapath || wanted(&[Targets, Services, Dns]);
         let mesh = needs_mesh.then(|| self.mesh.status());
         let network = needs_networks.then(|| self.networks.status());
         let ipam = wanted(&[Ipam]).then(|| self.ipam.status().ok());
-        let ((services, a), (attachments, b)) = tokio::join!(
-            last.services
-                .or(wanted(&[Services]), self.services.status()),
-            last.attachments
-                .or(wanted(&[Networks]), self.attachments.report())
+        let ((services, services_warning), (attachments, attachments_warning)) = tokio::join!(
+            caches
+                .services
+                .get_or_stale(wanted(&[Services]), self.services.status()),
+            caches
+                .attachments
+                .get_or_stale(wanted(&[Networks]), self.attachments.report())
         );
         let mut network = network.unwrap_or_default();
         let services = services.unwrap_or_default();
@@ -130,23 +136,28 @@ impl Daemon {
             transport.nickname = names.get(transport.peer);
         }
         let datapath = self.datapath_status(transports.clone(), &names);
-        let (datapath, c) = last.datapath.or(needs_datapath, datapath).await;
+        let (datapath, datapath_warning) =
+            caches.datapath.get_or_stale(needs_datapath, datapath).await;
         let datapath = datapath.unwrap_or(DatapathStatus {
             transports,
             ..DatapathStatus::default()
         });
-        let mut warnings: Vec<_> = [a, b, c].into_iter().flatten().collect();
+        let mut warnings: Vec<_> = [services_warning, attachments_warning, datapath_warning]
+            .into_iter()
+            .flatten()
+            .collect();
         warnings.extend(self.all_warnings(&network, &services));
-        let networks = front.docker.network_names();
+        let networks = context.docker.network_names();
         let segments = network.segments.iter().map(|segment| {
-            let elsewhere = network.endpoints_elsewhere.get(&segment.segment);
+            let remote = network.endpoints_elsewhere.get(&segment.segment);
             let networks = segment.networks.iter().map(|id| NetworkReport {
                 id: id.clone(),
                 name: networks.get(id).cloned(),
                 subnets: segment.subnets.clone(),
-                scope: match segment.segment.is_swarm() {
-                    true => Scope::Global,
-                    false => Scope::Local,
+                scope: if segment.segment.is_swarm() {
+                    Scope::Global
+                } else {
+                    Scope::Local
                 },
                 encrypted: segment.encrypted,
             });
@@ -156,7 +167,7 @@ impl Daemon {
                 mtu: Some(segment.mtu),
                 networks: networks.collect(),
                 peers: segment.peers.iter().map(|peer| names.get(*peer)).collect(),
-                endpoints_elsewhere: elsewhere.copied().unwrap_or(0),
+                remote_endpoints: remote.copied().unwrap_or(0),
                 vxlan: datapath.vxlan.get(&segment.segment.tag()).copied(),
             }
         });
@@ -169,7 +180,7 @@ impl Daemon {
             endpoint.network = id.map(name);
         }
         if wanted(&[Endpoints]) {
-            endpoints.extend(run_blocking(|| self.networks.endpoints_elsewhere()));
+            endpoints.extend(run_blocking(|| self.networks.remote_endpoints()));
         }
         let mut services = services.services;
         for service in &mut services {
@@ -191,10 +202,10 @@ impl Daemon {
         });
         Report {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            uptime_seconds: front.started.elapsed().as_secs(),
+            uptime_seconds: context.started.elapsed().as_secs(),
             scope: self.scope_report(),
-            settings: front.settings.in_force(),
-            rejected: front.rejected.clone(),
+            settings: context.settings.effective(),
+            rejected: context.rejected.clone(),
             warnings,
             mesh,
             ipam: ipam.flatten(),
@@ -207,7 +218,7 @@ impl Daemon {
             attachments: attachments.unwrap_or_default(),
             services,
             capabilities: datapath.capabilities,
-            plugin_sockets: front.sockets.report(),
+            plugin_sockets: context.sockets.report(),
         }
     }
 
@@ -228,43 +239,43 @@ impl Daemon {
     }
 
     fn scope_report(&self) -> Option<ScopeReport> {
-        let in_force = (*self.front.scope.subscribe().borrow())?;
-        let asked = self.front.settings.scope;
-        let reason = match (asked, in_force) {
-            (Scope::Auto, Scope::Local) => "this engine was in no swarm at the start",
-            (Scope::Auto, _) => "this engine was in a swarm at the start",
-            _ => "WEAVE_SCOPE says so",
+        let effective = (*self.context.scope.subscribe().borrow())?;
+        let configured = self.context.settings.scope;
+        let reason = match (configured, effective) {
+            (Scope::Auto, Scope::Local) => "the engine was not in a swarm at startup",
+            (Scope::Auto, _) => "the engine was in a swarm at startup",
+            _ => "set by WEAVE_SCOPE",
         };
         Some(ScopeReport {
-            asked,
-            in_force,
+            configured,
+            effective,
             reason: reason.to_owned(),
         })
     }
 
     fn all_warnings(&self, network: &NetworkStatus, services: &ServicesStatus) -> Vec<Warning> {
-        let front = &self.front;
-        let mut warnings = front.warnings.all();
-        // In a swarm the nodes were admitted by it, and find each other through it.
-        let is_alone = *front.scope.subscribe().borrow() == Some(Scope::Local);
-        if front.settings.password.is_none() && is_alone {
-            warnings.push(no_password(front.settings.port.control()));
+        let context = &self.context;
+        let mut warnings = context.warnings.all();
+        // A swarm authenticates its nodes, so it needs no password.
+        let is_standalone = *context.scope.subscribe().borrow() == Some(Scope::Local);
+        if context.settings.password.is_none() && is_standalone {
+            warnings.push(no_password(context.settings.port.control()));
         }
         let plain = |text: &String| Warning::new(text, "");
-        warnings.extend(front.scope.warning().iter().map(plain));
+        warnings.extend(context.scope.warning().iter().map(plain));
         warnings.extend(network.warnings.iter().map(plain));
         warnings.extend(services.problems.iter().map(plain));
         if let Some(reason) = &services.unsupported {
             warnings.push(Warning::new(
-                format!("virtual addresses of swarm services do not work on this host: {reason}"),
+                format!("virtual IPs of swarm services do not work on this host: {reason}"),
                 "enable it in the kernel, or create services with `--endpoint-mode dnsrr`",
             ));
         }
         if let Some(reason) = &services.no_flows {
             warnings.push(Warning::new(
-                format!("datagrams to swarm services may go on to tasks that are gone: {reason}"),
-                "enable it in the kernel, or have clients of UDP services take a new port when no \
-                 answer comes",
+                format!("UDP flows to swarm services may stay pinned to removed tasks: {reason}"),
+                "enable it in the kernel, or make UDP clients switch to a new source port after a \
+                 timeout",
             ));
         }
         warnings
@@ -298,7 +309,7 @@ async fn capabilities(datapath: &HostDatapath) -> Vec<Capability> {
         .unwrap_or_else(|error| vec![error]);
     let limits = limits.into_iter().map(|limit| match limit {
         DatapathError::Unsupported { what, reason } => missing(what, reason),
-        other => missing("something", other.to_string()),
+        other => missing("a required feature", other.to_string()),
     });
     limits.collect()
 }

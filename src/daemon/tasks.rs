@@ -1,4 +1,4 @@
-//! Tasks that pass updates from one part of the daemon to another.
+//! Background tasks that pin the datapath's namespace and forward Docker's state to subsystems.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -11,13 +11,13 @@ use crate::datapath::HostDatapath;
 use crate::docker::watch::tasks::tasks;
 use crate::gather::Gather;
 
-/// How often it is looked whether the namespace of the devices is still mounted. It matters only once the daemon ends, and
-/// one that is told to end looks again.
-const NAMESPACE_LOOK: Duration = Duration::from_secs(5);
+/// Interval between checks that the datapath's namespace is still mounted. The mount matters only
+/// after the daemon exits, and a graceful shutdown checks once more.
+const NAMESPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Keeps the namespace of the devices, for ever, from ending with the daemon: scripts that clean up delete all that
-/// `ip netns` lists.
-pub(super) async fn keep_namespace(datapath: Arc<HostDatapath>, warnings: Warnings) {
+/// Keeps the datapath's network namespace mounted, so that it outlives the daemon. Cleanup scripts
+/// often delete every namespace that `ip netns` lists.
+pub(super) async fn keep_namespace_pinned(datapath: Arc<HostDatapath>, warnings: Warnings) {
     if !datapath.is_available() {
         return;
     }
@@ -26,21 +26,25 @@ pub(super) async fn keep_namespace(datapath: Arc<HostDatapath>, warnings: Warnin
         match datapath.pin_namespace().await {
             Ok(false) => warnings.clear(topic),
             Ok(true) => tracing::warn!(
-                "another program had deleted the network namespace `weave`; it is there again"
+                "restored the network namespace `weave`, which another program had deleted"
             ),
             Err(error) => {
-                let remedy = "remove what is in the way; otherwise restart the containers whenever the plugin was restarted";
-                let what = format!("containers lose their networks when the daemon ends: {error}");
-                warnings.set(topic, Warning::new(what, remedy));
+                let remedy = "fix the cause, or restart the containers after every restart of the \
+                              plugin";
+                let message = format!(
+                    "failed to pin the network namespace, so containers will lose their networks \
+                     when the daemon exits: {error}"
+                );
+                warnings.set(topic, Warning::new(message, remedy));
             }
         }
-        tokio::time::sleep(NAMESPACE_LOOK).await;
+        tokio::time::sleep(NAMESPACE_CHECK_INTERVAL).await;
     }
 }
 
-/// Tells the networks and the services, for ever, which containers run, and what was attached beside Docker.
-pub(super) async fn feed_containers(daemon: Arc<Daemon>) {
-    let mut running = daemon.front.docker.containers.clone();
+/// Forwards the running containers and the attachments to the networks and the load balancer.
+pub(super) async fn sync_containers(daemon: Arc<Daemon>) {
+    let mut running = daemon.context.docker.containers.clone();
     let mut attached = daemon.attachments.endpoints();
     loop {
         let changed = tokio::select! {
@@ -64,18 +68,18 @@ pub(super) async fn feed_containers(daemon: Arc<Daemon>) {
     }
 }
 
-/// Tells the services, for ever, what a manager knows of them.
-pub(super) async fn feed_services(daemon: Arc<Daemon>) {
-    let mut known = daemon.front.docker.services.clone();
+/// Forwards a manager's list of swarm services to the load balancer.
+pub(super) async fn sync_services(daemon: Arc<Daemon>) {
+    let mut known = daemon.context.docker.services.clone();
     while known.changed().await.is_ok() {
         let services = known.borrow_and_update().clone();
         daemon.services.services(services);
     }
 }
 
-/// Tells other parts, for ever, of the swarm: where its nodes are, and which are down.
-pub(super) async fn feed_swarm(daemon: Arc<Daemon>) {
-    let (mut known, mesh) = (daemon.front.docker.swarm.clone(), &daemon.mesh);
+/// Forwards the swarm's node addresses to the mesh, and its down nodes to the load balancer.
+pub(super) async fn sync_swarm(daemon: Arc<Daemon>) {
+    let (mut known, mesh) = (daemon.context.docker.swarm.clone(), &daemon.mesh);
     let mut others = BTreeSet::new();
     while known.changed().await.is_ok() {
         let Some(swarm) = known.borrow_and_update().clone() else {
@@ -83,7 +87,7 @@ pub(super) async fn feed_swarm(daemon: Arc<Daemon>) {
         };
         daemon.services.down(swarm.down());
         let nodes = swarm.nodes.as_ref();
-        // A manager without a quorum cannot tell, and its nodes are where they were.
+        // A manager without a quorum cannot list nodes, so it keeps the previous addresses.
         if nodes.is_some() || !swarm.info.control_available {
             others.clear();
         }

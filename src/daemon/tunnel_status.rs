@@ -1,4 +1,4 @@
-//! What the daemon says of the transports: what they carried, and the packets that fit through each.
+//! The transport-related parts of the status report: tunnel statistics and per-peer MTUs.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +11,7 @@ use crate::network::RouteStatus;
 use crate::network::transport::Transport;
 use crate::task::blocking;
 
-/// Asks the tunnel for its state; `None` where there is no tunnel.
+/// Returns the tunnel's status with nicknames filled in, or `None` if there is no tunnel.
 pub(super) async fn tunnel(datapath: &HostDatapath, names: &Nicknames) -> Option<TunnelStatus> {
     let tunnel = datapath.tunnel()?;
     let status = blocking(move || tunnel.status()).await;
@@ -27,7 +27,7 @@ pub(super) async fn tunnel(datapath: &HostDatapath, names: &Nicknames) -> Option
     Some(status)
 }
 
-/// Completes what is known of the transports by the largest packets that fit.
+/// Fills in the MTU of each peer's transport.
 pub(super) async fn add_mtus(
     transports: &mut [RouteStatus],
     daemon: &Daemon,
@@ -40,14 +40,14 @@ pub(super) async fn add_mtus(
     let kernel = |to| daemon.datapath.underlay_mtus(to);
     let underlay = paths.update(&addresses, kernel).await;
     let peers = tunnel.iter().flat_map(|tunnel| &tunnel.peers);
-    let of_tunnel: BTreeMap<_, _> = peers.map(|peer| (peer.peer, peer.mtu)).gather();
+    let tunnel_mtus: BTreeMap<_, _> = peers.map(|peer| (peer.peer, peer.mtu)).gather();
     for transport in transports {
         transport.mtu = match transport.route.transport {
             Transport::Vxlan => transport.address.and_then(|to| {
                 let underlay = underlay?.get(&to).copied().flatten()?;
                 Some(mtu::through_vxlan(underlay, to))
             }),
-            Transport::Tunnel => of_tunnel.get(&transport.peer).copied().flatten(),
+            Transport::Tunnel => tunnel_mtus.get(&transport.peer).copied().flatten(),
             Transport::None => None,
         };
     }

@@ -1,7 +1,7 @@
-//! What a query is answered.
+//! Sans-IO query handling.
 //!
-//! Pure: the bytes of a query and who asks go in, the bytes of the answer come out, or that
-//! somebody else is to be asked.
+//! [`Zone::answer`] takes a query and its source address, and either writes a response or decides
+//! that the query must be forwarded, held or dropped.
 
 mod reply;
 mod request;
@@ -17,38 +17,38 @@ use rand_chacha::ChaCha8Rng;
 
 pub(super) use self::reply::error_reply;
 use self::reply::{Data, Reply};
-use self::request::{Misunderstood, Request};
-use super::askers::{Asker, Askers, Origin};
+use self::request::{QueryError, Request};
+use super::acl::{Acl, Client, Origin};
 use super::local::{AddedName, Local, LocalContainer};
 use super::table::{Table, tree_key};
 use crate::resolver::client::{HEADER, Transport};
 use crate::types::DnsName;
 
-/// The largest answer over UDP to askers that name no size (RFC 1035, section 4.2.1).
-const PLAIN_UDP: u16 = 512;
+/// Maximum UDP response size in bytes for clients without EDNS (RFC 1035, section 4.2.1).
+const MAX_PLAIN_UDP_SIZE: u16 = 512;
 
-/// The largest answer over UDP at all, which a bridge carries in fragments at worst.
-const MOST_UDP: u16 = 4096;
+/// Maximum UDP response size in bytes with EDNS. At worst, a bridge carries it in fragments.
+const MAX_UDP_SIZE: u16 = 4096;
 
-/// The largest answer over TCP.
-const MOST_TCP: u16 = u16::MAX;
+/// Maximum TCP response size in bytes.
+const MAX_TCP_SIZE: u16 = u16::MAX;
 
-/// What is to be done about a query.
+/// How to handle a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// The answer that was written is to be sent.
-    Reply(Asked, Outcome),
-    /// The query is forwarded to other name servers.
-    Forward(Asked),
-    /// The query waits until it is known who asks.
+    /// Send the response that was written to the output buffer.
+    Reply(QueryKind, Outcome),
+    /// Forward the query to the upstream servers.
+    Forward(QueryKind),
+    /// Hold the query until the client is identified.
     Wait,
-    /// The query is not answered.
+    /// Drop the query.
     Ignore,
 }
 
-/// What a query asks for, as far as it is counted.
+/// The query types that the counters distinguish.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Asked {
+pub(super) enum QueryKind {
     A,
     Aaaa,
     Ptr,
@@ -60,21 +60,21 @@ pub(super) enum Asked {
 pub(super) enum Outcome {
     /// Answered with addresses or names.
     Found,
-    /// Answered that the name has nothing of this type.
+    /// The name exists but has no records of this type (NODATA).
     Empty,
-    /// Answered that there is no such name.
+    /// The name does not exist (NXDOMAIN).
     Unknown,
-    /// Answered that the query is not understood or not allowed.
+    /// The query was malformed, unsupported or not allowed.
     Refused,
-    /// The query was not answered: its sender is a stranger, or it is no query at all.
+    /// Dropped, because the client is unknown or the message is not a query.
     Ignored,
-    /// Answered by the host's own servers.
+    /// Answered by an upstream server.
     Forwarded,
-    /// The other name servers did not answer.
+    /// No upstream server responded.
     Failed,
 }
 
-impl Asked {
+impl QueryKind {
     const fn of(kind: RecordType) -> Self {
         match kind {
             RecordType::A => Self::A,
@@ -85,18 +85,18 @@ impl Asked {
     }
 }
 
-/// Buffers for making answers, which are used again so that no query costs an allocation.
+/// Reusable buffers that avoid allocating for each query.
 #[derive(Debug)]
-pub(super) struct Desk {
-    /// The answers, one behind the other, until whoever sends them clears it.
+pub(super) struct Scratch {
+    /// The concatenated responses. The caller clears this after sending them.
     pub(super) out: Vec<u8>,
     random: ChaCha8Rng,
     key: String,
     addresses: Vec<(IpAddr, bool)>,
 }
 
-impl Desk {
-    /// Makes empty buffers. The seed is for the order of addresses.
+impl Scratch {
+    /// Creates empty buffers. `seed` determines how addresses are shuffled.
     pub(super) fn new(seed: [u8; 32]) -> Self {
         Self {
             out: Vec::new(),
@@ -107,14 +107,14 @@ impl Desk {
     }
 }
 
-/// All that answers are made of.
+/// All the state needed to answer queries.
 #[derive(Debug)]
 pub(super) struct Zone {
     pub(super) domain: DnsName,
     pub(super) domain_key: String,
     pub(super) ttl: u32,
     pub(super) table: Table,
-    pub(super) askers: Askers,
+    pub(super) acl: Acl,
     pub(super) local: Local,
 }
 
@@ -125,40 +125,39 @@ impl Zone {
             domain,
             ttl,
             table,
-            askers: Askers::default(),
+            acl: Acl::default(),
             local: Local::default(),
         }
     }
 
-    /// Takes a container of this host that has started or changed; `None` for one that has ended.
+    /// Adds or updates a local container, or removes it if `container` is `None`.
     pub(super) fn handle_container(&mut self, id: String, container: Option<LocalContainer>) {
         let container = container.map(Arc::new);
         if let Some(former) = self.local.container(&id) {
-            self.askers.remove(former);
+            self.acl.remove(former);
         }
         if let Some(container) = &container {
-            self.askers.insert(container);
+            self.acl.insert(container);
         }
         let registrations = self.local.handle_container(id, container);
         self.table.handle_registrations(registrations);
     }
 
-    /// Takes all names that operators have added on this host.
+    /// Replaces the set of names added on this host.
     pub(super) fn handle_added(&mut self, added: Vec<AddedName>) {
         let registrations = self.local.handle_added(added);
         self.table.handle_registrations(registrations);
     }
 
-    /// What is to be done about a query from this address. An answer is written behind what `desk`
-    /// holds.
+    /// Handles a query from `source`. Any response is appended to `scratch.out`.
     pub(super) fn answer(
         &self,
         query: &[u8],
         source: IpAddr,
         transport: Transport,
-        desk: &mut Desk,
+        scratch: &mut Scratch,
     ) -> Verdict {
-        let origin = self.askers.origin(source);
+        let origin = self.acl.origin(source);
         if query.len() < HEADER {
             return Verdict::Ignore;
         }
@@ -167,140 +166,148 @@ impl Zone {
         }
         let request = match Request::read(query) {
             Ok(request) => request,
-            Err(misunderstood) => return refuse(query, misunderstood, desk),
+            Err(error) => return refuse(query, error, scratch),
         };
         let question = &request.question;
-        let asked = Asked::of(question.query_type);
-        key_of(&question.name, &mut desk.key);
-        let Some(matched) = self.matched(question, &mut desk.key) else {
-            return Verdict::Forward(asked);
+        let kind = QueryKind::of(question.query_type);
+        key_of(&question.name, &mut scratch.key);
+        let Some(matched) = self.matched(question, &mut scratch.key) else {
+            return Verdict::Forward(kind);
         };
-        let asker = match origin {
-            Origin::Known(asker) => asker,
+        let client = match origin {
+            Origin::Known(client) => client,
             Origin::Unknown | Origin::Foreign => return Verdict::Wait,
         };
-        let Some(content) = self.content(matched, question, asker, desk) else {
-            return Verdict::Forward(asked);
+        let Some(content) = self.content(matched, question, client, scratch) else {
+            return Verdict::Forward(kind);
         };
-        // From here on the answer is this server's own, and all of the query must make sense.
+        // The response is authoritative from here on, so validate the rest of the query.
         let (question, edns) = match request.rest() {
             Ok(rest) => rest,
-            Err(misunderstood) => return refuse(query, misunderstood, desk),
+            Err(error) => return refuse(query, error, scratch),
         };
         let limit = match (transport, edns) {
-            (Transport::Tcp, _) => MOST_TCP,
-            (Transport::Udp, None) => PLAIN_UDP,
-            (Transport::Udp, Some(edns)) => edns.max_payload.clamp(PLAIN_UDP, MOST_UDP),
+            (Transport::Tcp, _) => MAX_TCP_SIZE,
+            (Transport::Udp, None) => MAX_PLAIN_UDP_SIZE,
+            (Transport::Udp, Some(edns)) => {
+                edns.max_payload.clamp(MAX_PLAIN_UDP_SIZE, MAX_UDP_SIZE)
+            }
         };
-        let mut reply = Reply::begin(&mut desk.out, query, question, limit, edns);
+        let mut reply = Reply::begin(&mut scratch.out, query, question, limit, edns);
         if edns.is_some_and(|edns| edns.version > 0) {
-            reply.finish(ResponseCode::BADVERS, edns, MOST_UDP);
-            return Verdict::Reply(asked, Outcome::Refused);
+            reply.finish(ResponseCode::BADVERS, edns, MAX_UDP_SIZE);
+            return Verdict::Reply(kind, Outcome::Refused);
         }
-        let order = &mut desk.random;
+        let order = &mut scratch.random;
         let (whole, code, outcome) = match content {
-            Content::Nothing => (true, ResponseCode::NXDomain, Outcome::Unknown),
-            Content::Addresses if desk.addresses.is_empty() => {
+            LookupResult::NxDomain => (true, ResponseCode::NXDomain, Outcome::Unknown),
+            LookupResult::Addresses if scratch.addresses.is_empty() => {
                 (true, ResponseCode::NoError, Outcome::Empty)
             }
-            Content::Addresses => {
-                desk.addresses.shuffle(order);
-                desk.addresses.sort_by_key(|(_, local)| !local);
-                let mut addresses = desk.addresses.iter();
+            LookupResult::Addresses => {
+                scratch.addresses.shuffle(order);
+                scratch.addresses.sort_by_key(|(_, local)| !local);
+                let mut addresses = scratch.addresses.iter();
                 let whole = addresses.all(|(a, _)| reply.push(self.ttl, Data::Address(*a)));
                 (whole, ResponseCode::NoError, Outcome::Found)
             }
-            Content::Names(mut names) => {
+            LookupResult::Names(mut names) => {
                 names.shuffle(order);
                 let whole = names.iter().all(|n| reply.push(self.ttl, Data::Name(n)));
                 (whole, ResponseCode::NoError, Outcome::Found)
             }
         };
-        // Over TCP, an answer that is cut off is not marked: the client could not ask for the rest.
+        // The TC bit is pointless over TCP, since the client has no larger transport to retry with.
         if !whole && transport == Transport::Udp {
             reply.truncated();
         }
-        reply.finish(code, edns, MOST_UDP);
-        Verdict::Reply(asked, outcome)
+        reply.finish(code, edns, MAX_UDP_SIZE);
+        Verdict::Reply(kind, outcome)
     }
 
-    /// What the question with this key is about, if it is this server's business.
-    fn matched(&self, question: &Query, key: &mut String) -> Option<Matched> {
+    /// Classifies a question, or returns `None` if it must be forwarded. Appends the domain to
+    /// `key` for single-label names.
+    fn matched(&self, question: &Query, key: &mut String) -> Option<Lookup> {
         if let Some(below) = key.strip_prefix(self.domain_key.as_str())
             && (below.is_empty() || below.starts_with('.'))
         {
-            return Some(Matched::Name);
+            return Some(Lookup::Name);
         }
         if question.query_type == RecordType::PTR && key.starts_with("arpa.") {
             let net = question.name.parse_arpa_name().ok()?;
             let whole = net.prefix_len() == net.max_prefix_len();
-            return whole.then(|| Matched::Address(net.addr()));
+            return whole.then(|| Lookup::Address(net.addr()));
         }
-        // A resolver that adds no search domain is meant to find short names, too.
+        // Resolve single-label names too, for clients that have no search domain.
         if key.is_empty() || key.contains('.') {
             return None;
         }
         key.insert(0, '.');
         key.insert_str(0, &self.domain_key);
-        Some(Matched::Short)
+        Some(Lookup::Short)
     }
 
-    /// Returns what is known of the name or address in a question; `None` when this server is not responsible for it.
+    /// Looks up a name or address, or returns `None` if this server is not authoritative for it.
     fn content(
         &self,
-        matched: Matched,
+        matched: Lookup,
         question: &Query,
-        asker: Asker<'_>,
-        desk: &mut Desk,
-    ) -> Option<Content<'_>> {
-        if let Matched::Address(address) = matched {
-            let names = self.table.names_of(address, asker)?;
-            return Some(match names.is_empty() {
-                true => Content::Nothing,
-                false => Content::Names(names),
+        client: Client<'_>,
+        scratch: &mut Scratch,
+    ) -> Option<LookupResult<'_>> {
+        if let Lookup::Address(address) = matched {
+            let names = self.table.names_of(address, client)?;
+            return Some(if names.is_empty() {
+                LookupResult::NxDomain
+            } else {
+                LookupResult::Names(names)
             });
         }
-        desk.addresses.clear();
-        let found = self.table.find(&desk.key, asker, &mut desk.addresses);
-        if !found && matched == Matched::Short {
+        scratch.addresses.clear();
+        let found = self
+            .table
+            .find(&scratch.key, client, &mut scratch.addresses);
+        if !found && matched == Lookup::Short {
             return None;
         }
-        // The domain itself is there without any name below it.
-        if !found && desk.key != self.domain_key {
-            return Some(Content::Nothing);
+        // The zone apex exists even if the zone is empty.
+        if !found && scratch.key != self.domain_key {
+            return Some(LookupResult::NxDomain);
         }
-        desk.addresses
+        scratch
+            .addresses
             .retain(|(address, _)| match question.query_type {
                 RecordType::A => address.is_ipv4(),
                 RecordType::AAAA => address.is_ipv6(),
                 RecordType::ANY => true,
                 _ => false,
             });
-        Some(Content::Addresses)
+        Some(LookupResult::Addresses)
     }
 }
 
-/// What the name in a question stands for.
+/// The kind of lookup that a question needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Matched {
+enum Lookup {
     /// A name in the domain.
     Name,
-    /// A name without any domain: the key is now that of the one in the domain.
+    /// A single-label name, looked up in the domain.
     Short,
-    /// The names of an address.
+    /// A reverse lookup.
     Address(IpAddr),
 }
 
-enum Content<'a> {
+enum LookupResult<'a> {
     /// There is no such name.
-    Nothing,
-    /// The name is there; the desk has its addresses.
+    NxDomain,
+    /// The name exists, and its addresses are in the scratch buffer.
     Addresses,
-    /// An address has these names.
+    /// The result of a reverse lookup.
     Names(Vec<&'a DnsName>),
 }
 
-/// Converts a name to a key of the name tree. A label that no name here can have becomes a character that no key has.
+/// Converts a query name to a [`tree_key`]. Labels that no registered name can contain become a
+/// placeholder that matches nothing.
 fn key_of(name: &Name, key: &mut String) {
     key.clear();
     for label in name.iter().rev() {
@@ -315,12 +322,12 @@ fn key_of(name: &Name, key: &mut String) {
     key.make_ascii_lowercase();
 }
 
-fn refuse(query: &[u8], misunderstood: Misunderstood, desk: &mut Desk) -> Verdict {
-    match misunderstood {
-        Misunderstood::NoQuery => Verdict::Ignore,
-        Misunderstood::Refused(code) => {
-            desk.out.extend_from_slice(&error_reply(query, code));
-            Verdict::Reply(Asked::Other, Outcome::Refused)
+fn refuse(query: &[u8], error: QueryError, scratch: &mut Scratch) -> Verdict {
+    match error {
+        QueryError::NotAQuery => Verdict::Ignore,
+        QueryError::Refused(code) => {
+            scratch.out.extend_from_slice(&error_reply(query, code));
+            Verdict::Reply(QueryKind::Other, Outcome::Refused)
         }
     }
 }

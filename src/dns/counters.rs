@@ -1,17 +1,17 @@
-//! How many queries came to what, and how long that took.
+//! Query counters and the response time histogram.
 
 use std::time::Duration;
 
-use super::answer::{Asked, Outcome};
+use super::answer::{Outcome, QueryKind};
 use super::status::{AnswerTimes, DnsCounters, OUTCOMES};
 use crate::lock::Mutex;
 
-/// What queries ask for, as reports call it; in the order of [`Asked`].
-const ASKED: [&str; Asked::Other as usize + 1] = ["A", "AAAA", "PTR", "other"];
+/// Labels for query types, in the order of [`QueryKind`].
+const QUERY_KINDS: [&str; QueryKind::Other as usize + 1] = ["A", "AAAA", "PTR", "other"];
 
-/// The bounds between which answers are counted by what they took: from those of names that are
-/// known to those that had to wait for the asker to be known.
-const BOUNDS: [Duration; 9] = [
+/// Upper bounds of the histogram buckets. They range from immediate answers to queries that were
+/// held until their client was identified.
+const BUCKET_BOUNDS: [Duration; 9] = [
     Duration::from_micros(1),
     Duration::from_micros(2),
     Duration::from_micros(5),
@@ -23,26 +23,26 @@ const BOUNDS: [Duration; 9] = [
     Duration::from_millis(100),
 ];
 
-/// A query as it is counted: what it asked for, its result, and for an answer of this server the time that it took.
-pub(super) type Counted = (Asked, Outcome, Option<Duration>);
+/// A query's type, its outcome and, unless it was forwarded or dropped, its response time.
+pub(super) type Sample = (QueryKind, Outcome, Option<Duration>);
 
-/// A query that is not answered.
-pub(super) const IGNORED: Counted = (Asked::Other, Outcome::Ignored, None);
+/// The sample for a dropped query.
+pub(super) const IGNORED: Sample = (QueryKind::Other, Outcome::Ignored, None);
 
-/// Counts from the start of the daemon.
+/// Counters since the daemon started.
 #[derive(Debug)]
 pub(super) struct Counters(Mutex<DnsCounters>);
 
 impl Default for Counters {
     fn default() -> Self {
-        // What has not happened yet is shown as well.
+        // Report every series from the start, even while it is zero.
         let none = OUTCOMES.map(|outcome| (outcome.to_owned(), 0));
         Self(Mutex::new(DnsCounters {
-            by_type: ASKED
-                .map(|asked| (asked.to_owned(), none.clone().into()))
+            by_type: QUERY_KINDS
+                .map(|kind| (kind.to_owned(), none.clone().into()))
                 .into(),
             answer_times: AnswerTimes {
-                within: BOUNDS.map(|bound| (bound, 0)).into(),
+                buckets: BUCKET_BOUNDS.map(|bound| (bound, 0)).into(),
                 ..AnswerTimes::default()
             },
             ..DnsCounters::default()
@@ -51,16 +51,16 @@ impl Default for Counters {
 }
 
 impl Counters {
-    /// Counts queries.
-    pub(super) fn add(&self, queries: &[Counted]) {
+    /// Records a batch of queries.
+    pub(super) fn add(&self, queries: &[Sample]) {
         let mut counters = self.0.lock();
-        for (asked, outcome, took) in queries {
-            let of_type = counters.by_type.get_mut(ASKED[*asked as usize]);
+        for (kind, outcome, took) in queries {
+            let of_type = counters.by_type.get_mut(QUERY_KINDS[*kind as usize]);
             let count = of_type.and_then(|all| all.get_mut(OUTCOMES[*outcome as usize]));
             count.into_iter().for_each(|count| *count += 1);
             let Some(took) = *took else { continue };
             let times = &mut counters.answer_times;
-            let within = times.within.iter_mut();
+            let within = times.buckets.iter_mut();
             within
                 .filter(|(bound, _)| took <= *bound)
                 .for_each(|(_, count)| *count += 1);
@@ -69,13 +69,13 @@ impl Counters {
         }
     }
 
-    /// Counts a query that none of the host's DNS servers has answered, and keeps the reason.
-    pub(super) fn failed(&self, asked: Asked, reason: String) {
-        self.add(&[(asked, Outcome::Failed, None)]);
+    /// Records a query that could not be forwarded, and the reason.
+    pub(super) fn failed(&self, kind: QueryKind, reason: String) {
+        self.add(&[(kind, Outcome::Failed, None)]);
         self.0.lock().last_failure = Some(reason);
     }
 
-    /// All counts at this moment.
+    /// Returns a snapshot of the counters.
     pub(super) fn read(&self) -> DnsCounters {
         self.0.lock().clone()
     }
@@ -90,12 +90,12 @@ mod tests {
         let counters = Counters::default();
         let took = |micros| Some(Duration::from_micros(micros));
         counters.add(&[
-            (Asked::A, Outcome::Found, took(3)),
-            (Asked::A, Outcome::Found, took(1_000_000)),
-            (Asked::Ptr, Outcome::Unknown, took(5)),
-            (Asked::Other, Outcome::Forwarded, None),
+            (QueryKind::A, Outcome::Found, took(3)),
+            (QueryKind::A, Outcome::Found, took(1_000_000)),
+            (QueryKind::Ptr, Outcome::Unknown, took(5)),
+            (QueryKind::Other, Outcome::Forwarded, None),
         ]);
-        counters.failed(Asked::Aaaa, "why".to_owned());
+        counters.failed(QueryKind::Aaaa, "why".to_owned());
         let read = counters.read();
         assert_eq!(read.by_type["A"]["found"], 2);
         assert_eq!(read.by_type["PTR"]["unknown"], 1);
@@ -106,7 +106,7 @@ mod tests {
         assert_eq!(times.sum, Duration::from_micros(1_000_008));
         let within = |micros| {
             let bound = Duration::from_micros(micros);
-            times.within.iter().find(|(b, _)| *b == bound).unwrap().1
+            times.buckets.iter().find(|(b, _)| *b == bound).unwrap().1
         };
         assert_eq!((within(2), within(5), within(100_000)), (0, 2, 2));
         assert_eq!(read.last_failure.as_deref(), Some("why"));

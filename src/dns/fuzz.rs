@@ -1,4 +1,4 @@
-//! What takes bytes from the network here, for [`crate::fuzz`].
+//! Fuzz targets for this module's parsers; see [`crate::fuzz`].
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use hickory_proto::op::Message;
 
-use super::answer::{Desk, Verdict, Zone, error_reply};
+use super::answer::{Scratch, Verdict, Zone, error_reply};
 use super::local::LocalContainer;
 use super::record::{Binding, Registration};
 use super::table::Table;
@@ -16,30 +16,30 @@ use crate::types::{PeerId, SegmentId};
 const HOST: [u8; 4] = [172, 17, 0, 1];
 const CONTAINER: [u8; 4] = [172, 17, 0, 2];
 
-/// A query from anybody, and an answer of another server to it.
+/// Handles `bytes` as a query from each kind of client, and as an upstream response.
 pub fn message(bytes: &[u8]) {
     let zone = zone();
     for source in [HOST, CONTAINER, [192, 0, 2, 1]] {
         for transport in [Transport::Udp, Transport::Tcp] {
-            let mut desk = Desk::new([1; 32]);
-            let verdict = zone.answer(bytes, source.into(), transport, &mut desk);
+            let mut scratch = Scratch::new([1; 32]);
+            let verdict = zone.answer(bytes, source.into(), transport, &mut scratch);
             match verdict {
                 Verdict::Reply(..) => {
-                    assert_eq!(desk.out[..2], bytes[..2]);
-                    assert!(Message::from_vec(&desk.out).is_ok());
+                    assert_eq!(scratch.out[..2], bytes[..2]);
+                    assert!(Message::from_vec(&scratch.out).is_ok());
                 }
                 Verdict::Forward(_) => {
                     let failure = error_reply(bytes, hickory_proto::op::ResponseCode::ServFail);
                     assert!(Message::from_vec(&failure).is_ok());
                 }
-                Verdict::Wait | Verdict::Ignore => assert!(desk.out.is_empty()),
+                Verdict::Wait | Verdict::Ignore => assert!(scratch.out.is_empty()),
             }
         }
     }
     client::check(bytes, bytes);
 }
 
-/// Decodes a record of names, as another peer could send it.
+/// Decodes `bytes` as a name record from a peer and checks that it round-trips.
 pub fn record(bytes: &[u8]) {
     if let Ok(record) = Registration::decode(bytes) {
         assert_eq!(Registration::decode(&record.encode()), Ok(record));
@@ -59,14 +59,14 @@ fn zone() -> Zone {
         container: None,
         bindings: bindings.into(),
     };
-    // The text is a name.
+    // The literal is a valid name.
     let domain = "weave.local".parse().expect("a domain");
     let mut table = Table::new(PeerId::from_bytes([1; 16]), &domain);
     table.handle_registrations(BTreeMap::from([("c".to_owned(), Some(registration))]));
     let mut zone = Zone::new(domain, 1, table);
-    zone.askers.own = [HOST.into()].into();
-    zone.askers.insert(&Arc::new(LocalContainer {
-        asks_from: [CONTAINER.into()].into(),
+    zone.acl.own = [HOST.into()].into();
+    zone.acl.insert(&Arc::new(LocalContainer {
+        source_addresses: [CONTAINER.into()].into(),
         segments: [segment].into(),
         ..LocalContainer::default()
     }));

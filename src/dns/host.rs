@@ -1,4 +1,4 @@
-//! What the host looks like: its addresses and its bridges.
+//! Reads the host's addresses and Docker bridge subnets.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -7,14 +7,14 @@ use ipnet::IpNet;
 
 use crate::linux::interfaces::{DOCKER_BRIDGES, addresses};
 
-/// The host's addresses as far as they tell who asks.
+/// The host addresses and bridge subnets used to classify clients.
 #[derive(Debug, Default)]
 pub(super) struct Interfaces {
     pub(super) own: BTreeSet<IpAddr>,
     pub(super) bridges: Vec<IpNet>,
 }
 
-/// The host's addresses now.
+/// Reads the current interface addresses.
 pub(super) fn interfaces() -> Interfaces {
     let mut interfaces = Interfaces::default();
     for address in addresses() {
@@ -26,7 +26,10 @@ pub(super) fn interfaces() -> Interfaces {
     interfaces
 }
 
-/// The address by which containers reach the host, or why there is none.
+/// Returns the IPv4 address of Docker's bridge, at which containers reach the host.
+///
+/// # Errors
+/// Fails if no Docker bridge has an IPv4 address.
 pub fn bridge_address() -> Result<IpAddr, String> {
     let addresses = addresses();
     let of = |bridge: &&str| {

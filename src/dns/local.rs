@@ -1,4 +1,4 @@
-//! The names of this host: those of its containers, and those that operators have added.
+//! Local names: those of this host's containers, and those added with `weave dns-add`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -11,42 +11,42 @@ use super::{DnsError, NameRequest, within};
 use crate::gather::Gather;
 use crate::types::{DnsName, SegmentId};
 
-/// How much of a container's identifier tells it apart, as in `docker ps`.
-const SHORT_ID: usize = 12;
+/// Length of a short container ID, as shown by `docker ps`.
+const SHORT_ID_LEN: usize = 12;
 
-/// Longest name that can be added: it is part of the name of a record.
-const MAX_ADDED: usize = 230;
+/// Maximum length of an added name in bytes. The name has to fit in a record key.
+pub(super) const MAX_ADDED_NAME_LEN: usize = 230;
 
-/// A container that runs on this host, or this host itself.
+/// A running local container, or the host itself.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LocalContainer {
     /// The container's name in Docker.
     pub name: String,
     /// The container's names and addresses on the networks of this driver.
     pub bindings: Vec<Binding>,
-    /// The container's addresses on all networks, from which its queries come.
-    pub asks_from: BTreeSet<IpAddr>,
-    /// The segments that it is on.
+    /// The source addresses of the container's queries: its addresses on all networks.
+    pub source_addresses: BTreeSet<IpAddr>,
+    /// The segments that the container is attached to.
     pub segments: BTreeSet<SegmentId>,
 }
 
-/// The changes of containers, by identifier; `None` for one that has ended.
+/// Changed containers by ID. `None` means that the container has stopped.
 pub type LocalChanges = BTreeMap<String, Option<LocalContainer>>;
 
-/// Names that an operator has added with `weave dns-add`.
+/// A name added with `weave dns-add`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct AddedName {
     name: DnsName,
-    /// The identifier of the container with which it comes and goes.
+    /// The ID of the owning container. The name only resolves while that container runs.
     container: Option<String>,
-    /// The addresses that the name stands for; empty for all that the container has on our networks.
+    /// The name's addresses. If empty, all the container's addresses on our networks are used.
     addresses: BTreeSet<IpAddr>,
 }
 
-/// Changed registrations, by what they are made of; `None` for one that is removed.
+/// Changed registrations by origin. `None` means that the registration was removed.
 pub(super) type Registrations = BTreeMap<String, Option<Registration>>;
 
-/// The names of this host.
+/// The local containers and added names.
 #[derive(Debug, Default)]
 pub(super) struct Local {
     /// The running containers by identifier.
@@ -55,12 +55,12 @@ pub(super) struct Local {
 }
 
 impl Local {
-    /// The running container with this identifier.
+    /// Returns the running container with this ID.
     pub(super) fn container(&self, id: &str) -> Option<&Arc<LocalContainer>> {
         self.containers.get(id)
     }
 
-    /// Takes a container that has started or changed; `None` for one that has ended.
+    /// Adds or updates a container, or removes it if `container` is `None`.
     pub(super) fn handle_container(
         &mut self,
         id: String,
@@ -74,7 +74,7 @@ impl Local {
         difference(before, self.registrations_of(&id))
     }
 
-    /// Takes all names that operators have added.
+    /// Replaces the set of added names.
     pub(super) fn handle_added(&mut self, added: Vec<AddedName>) -> Registrations {
         let registrations = |local: &Self| {
             let added = local.added.iter();
@@ -87,23 +87,26 @@ impl Local {
         difference(before, registrations(self))
     }
 
-    /// The containers that have added names and do not run.
+    /// Returns the IDs of containers that have added names but are not running.
     pub(super) fn absent(&self) -> BTreeSet<String> {
-        let ids = self.added.iter();
-        let ids = ids.filter_map(|entry| entry.container.as_ref());
-        ids.filter(|id| !self.containers.contains_key(*id))
+        self.added
+            .iter()
+            .filter_map(|entry| entry.container.as_ref())
+            .filter(|id| !self.containers.contains_key(*id))
             .cloned()
             .gather()
     }
 
-    /// The added names without those of a container that is gone for good.
+    /// Returns the added names, excluding those of container `id`.
     pub(super) fn without_container(&self, id: &str) -> Vec<AddedName> {
-        let kept = self.added.iter();
-        let kept = kept.filter(|entry| entry.container.as_deref() != Some(id));
-        kept.cloned().collect()
+        self.added
+            .iter()
+            .filter(|entry| entry.container.as_deref() != Some(id))
+            .cloned()
+            .collect()
     }
 
-    /// The added names with what this request gives a name.
+    /// Returns the added names as they would be after adding `request`.
     pub(super) fn with(
         &self,
         domain: &DnsName,
@@ -115,11 +118,8 @@ impl Local {
             (None, Some((_, container))) => of_container(domain, container)?,
             (None, None) => return Err(DnsError::Incomplete),
         };
-        if name.as_str().len() > MAX_ADDED {
-            return Err(DnsError::OutsideDomain {
-                domain: domain.clone(),
-                got: name.to_string(),
-            });
+        if name.as_str().len() > MAX_ADDED_NAME_LEN {
+            return Err(DnsError::NameTooLong(name));
         }
         if request.addresses.is_empty() {
             match &container {
@@ -147,7 +147,7 @@ impl Local {
         Ok(added)
     }
 
-    /// The added names without what this request takes back.
+    /// Returns the added names as they would be after removing `request`.
     pub(super) fn without(
         &self,
         domain: &DnsName,
@@ -158,8 +158,11 @@ impl Local {
         if id.is_none() && request.name.is_none() {
             return Err(DnsError::Incomplete);
         }
-        let name = request.name.as_ref().map(|name| within(domain, name));
-        let name = name.transpose()?;
+        let name = request
+            .name
+            .as_ref()
+            .map(|name| within(domain, name))
+            .transpose()?;
         let mut kept = Vec::new();
         for entry in &self.added {
             let named = name.as_ref().is_none_or(|name| entry.name == *name);
@@ -180,7 +183,7 @@ impl Local {
         Ok(kept)
     }
 
-    /// What is registered for a container.
+    /// Returns the registrations for a container's own and added names.
     fn registrations_of(&self, id: &str) -> Vec<(String, Registration)> {
         let Some(container) = self.containers.get(id) else {
             return Vec::new();
@@ -189,16 +192,17 @@ impl Local {
             container: Some(container.name.clone()),
             bindings: container.bindings.clone(),
         };
-        let own = Some(own).filter(|own| !own.bindings.is_empty());
-        let own = own.map(|own| (short(id).to_owned(), own));
-        let added = self.added.iter();
-        let added = added.filter(|entry| entry.container.as_deref() == Some(id));
+        let own = (!own.bindings.is_empty()).then(|| (short(id).to_owned(), own));
+        let added = self
+            .added
+            .iter()
+            .filter(|entry| entry.container.as_deref() == Some(id));
         own.into_iter()
             .chain(added.filter_map(|entry| self.registration(entry)))
             .collect()
     }
 
-    /// What is registered for an added name; nothing while its container does not run.
+    /// Returns the registration for an added name, or `None` if its container is not running.
     fn registration(&self, entry: &AddedName) -> Option<(String, Registration)> {
         let id = entry.container.as_deref();
         let container = match id {
@@ -213,7 +217,7 @@ impl Local {
         Some((origin, registration))
     }
 
-    /// The running container of this name, identifier or beginning of an identifier.
+    /// Finds a running container by name, ID or ID prefix.
     fn find(&self, container: Option<&str>) -> Result<Option<(&str, &LocalContainer)>, DnsError> {
         let Some(wanted) = container else {
             return Ok(None);
@@ -272,7 +276,7 @@ fn of_container(domain: &DnsName, container: &LocalContainer) -> Result<DnsName,
 }
 
 fn short(id: &str) -> &str {
-    id.get(..SHORT_ID).unwrap_or(id)
+    id.get(..SHORT_ID_LEN).unwrap_or(id)
 }
 
 #[cfg(test)]

@@ -1,11 +1,11 @@
-//! weaveDNS: names of containers, on every host the moment they start anywhere.
+//! weaveDNS: service discovery for containers across hosts.
 //!
-//! Each peer registers the names of its own containers; the mesh replicates them. The server
-//! answers containers and the host from what is known, and hands everything else on to the host's
-//! own servers.
+//! Each peer registers the names of its own containers, and the mesh replicates them to all peers.
+//! The server answers queries from containers and the host out of its local replica, and forwards
+//! all other names to the host's DNS servers.
 
+mod acl;
 mod answer;
-mod askers;
 mod counters;
 mod fallback;
 #[cfg(any(test, fuzzing))]
@@ -28,8 +28,8 @@ use rand::seq::SliceRandom;
 use thiserror::Error;
 use tokio::sync::{Notify, Semaphore, watch};
 
+use self::acl::Client;
 use self::answer::Zone;
-use self::askers::Asker;
 use self::counters::Counters;
 pub use self::host::bridge_address;
 use self::local::{AddedName, Local};
@@ -46,51 +46,53 @@ use crate::store::{Store, StoreError};
 use crate::task::run_blocking;
 use crate::types::{DnsName, PeerId};
 
-/// How often the host's addresses and its DNS servers are looked at again: nobody tells of
-/// changes.
-const LOOK: Duration = Duration::from_secs(2);
+/// Interval at which the host's addresses and DNS servers are polled for changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The pause before an address that could not be served is tried again.
-const RETRY: Duration = Duration::from_millis(500);
+/// Delay before retrying after the server fails to bind or stops.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// The document with the names that operators have added.
+/// Name of the stored document that holds the added names.
 const DOCUMENT: &str = "names";
 
-/// How many queries in datagrams may wait for their asker to be known, and how many for the host's DNS servers. More are
-/// as good as lost on the way.
+/// Maximum number of UDP queries held until their client is identified. Excess ones are dropped.
 const MAX_WAITING: usize = 1024;
+
+/// Maximum number of UDP queries being forwarded upstream. Excess ones get SERVFAIL.
 const MAX_FORWARDED: usize = 1024;
 
-/// How many updates, of the mesh or of this host, are taken in before queries are answered again.
-const BATCH: usize = 512;
+/// Maximum number of updates applied per write lock, since queries are blocked in the meantime.
+const BATCH_SIZE: usize = 512;
 
-/// The resolver's option that belongs to the search domains (resolv.conf(5)). Docker sets `ndots:0`: short names are then
-/// asked as they are first, and Docker's own DNS answers those of containers on the same host, with these alone.
+/// The resolver option that makes short names use the search domains first (resolv.conf(5)).
+///
+/// With Docker's default of `ndots:0`, a short name is first queried as is, and Docker's embedded
+/// DNS answers with only the containers on the same host.
 pub const SEARCH_FIRST: &str = "ndots:1";
 
-/// Where a container with this host name is to look for short names: below the domain, neighbours
-/// are found first.
+/// Returns the search domains for a container.
+///
+/// If `hostname` is in a subdomain of `domain`, that subdomain comes first, so that short names
+/// resolve to the container's siblings.
 pub fn search_domains(hostname: Option<&str>, domain: &DnsName) -> Vec<String> {
-    let hostname = hostname.and_then(|name| name.parse::<DnsName>().ok());
     let parent = hostname
-        .as_ref()
-        .and_then(|name| name.as_str().split_once('.'));
-    let parent = parent.and_then(|(_, parent)| parent.parse::<DnsName>().ok());
-    let parent = parent.filter(|p| p.is_within(domain) && p != domain);
-    let parent = parent.map(|parent| parent.to_string());
+        .and_then(|name| name.parse::<DnsName>().ok())
+        .and_then(|name| name.as_str().split_once('.')?.1.parse::<DnsName>().ok())
+        .filter(|parent| parent.is_within(domain) && parent != domain)
+        .map(|parent| parent.to_string());
     parent.into_iter().chain([domain.to_string()]).collect()
 }
 
-/// What the server is told at its start.
+/// Settings for weaveDNS.
 #[derive(Debug, Clone)]
 pub struct DnsConfig {
-    /// The identifier of this peer.
+    /// This peer's ID.
     pub id: PeerId,
-    /// The domain of all names here.
+    /// The domain that weaveDNS is authoritative for.
     pub domain: DnsName,
-    /// How long answers may be remembered, in seconds.
+    /// The TTL of answers in seconds.
     pub ttl: u32,
-    /// Where to listen; by default at the address of Docker's bridge.
+    /// The listen address. Defaults to port 53 on Docker's bridge.
     pub listen: Option<SocketAddr>,
     /// Reads the host's resolver configuration.
     pub resolver: Resolver,
@@ -98,8 +100,8 @@ pub struct DnsConfig {
 
 #[cfg(test)]
 impl DnsConfig {
-    /// One for tests that have this directory to themselves.
-    pub(crate) fn of_test(dir: &std::path::Path) -> Self {
+    /// Creates a test configuration with all host paths under `dir`.
+    pub(crate) fn for_test(dir: &std::path::Path) -> Self {
         Self {
             id: PeerId::from_bytes([1; 16]),
             domain: "weave.local".parse().unwrap(),
@@ -110,11 +112,11 @@ impl DnsConfig {
     }
 }
 
-/// Why a command about names was not carried out.
+/// An error from adding or removing a name.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum DnsError {
-    /// A name outside the domain.
+    /// The name is not a valid name within the domain.
     #[error("expected a name in the domain {domain}, got {got}")]
     OutsideDomain {
         /// The domain of weaveDNS.
@@ -122,35 +124,38 @@ pub enum DnsError {
         /// The name that was given.
         got: String,
     },
-    /// No such container runs here.
-    #[error("no container {0} runs on this host")]
+    /// The name does not fit in a record key.
+    #[error("name {0} is too long: the maximum is {max} bytes", max = local::MAX_ADDED_NAME_LEN)]
+    NameTooLong(DnsName),
+    /// No running local container matches.
+    #[error("no container {0} is running on this host")]
     UnknownContainer(String),
     /// The container has no address on our networks.
-    #[error("container {0} is on none of our networks: name its addresses")]
+    #[error("container {0} is not attached to a Weave network: specify its addresses")]
     NoAddress(String),
-    /// A name without anything to stand for.
+    /// The request has neither a container nor both a name and addresses.
     #[error("expected a container, or addresses and a name")]
     Incomplete,
-    /// Nothing of the kind was added.
-    #[error("`weave dns-add` has added no such name: see `weave status dns`")]
+    /// No added name matches the removal request.
+    #[error("no such name was added with `weave dns-add`: see `weave status dns`")]
     NothingToRemove,
-    /// The state could not be made durable; nothing was changed.
-    #[error("the state cannot be stored: {0}")]
+    /// The names could not be persisted, and nothing was changed.
+    #[error("failed to persist DNS names: {0}")]
     Store(#[from] StoreError),
 }
 
-/// A name that an operator adds or removes.
+/// A request to add or remove a name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NameRequest {
-    /// The name, with or without the domain; by default the container's.
+    /// The name, with or without the domain. Defaults to the container's name.
     pub name: Option<DnsName>,
     /// The container, by name or identifier.
     pub container: Option<String>,
-    /// The addresses; by default the container's.
+    /// The addresses. Defaults to the container's addresses.
     pub addresses: BTreeSet<IpAddr>,
 }
 
-/// The way to weaveDNS from the layers above; cloning gives another handle.
+/// A cloneable handle to weaveDNS.
 #[derive(Debug, Clone)]
 pub struct Dns {
     shared: Arc<Shared>,
@@ -162,9 +167,9 @@ type Publish = Box<dyn Fn(Key, Option<Bytes>) + Send>;
 /// The state that handles and sockets share.
 struct Shared {
     zone: RwLock<Zone>,
-    /// Held from a change until it is published: the others hear of changes in their order.
+    /// Held from a change until its publication, so that peers receive changes in order.
     publish: Mutex<Publish>,
-    /// Held while added names are changed, which waits for the disk.
+    /// Serialises changes to the added names, including the disk write.
     store: Mutex<Store>,
     upstreams: Upstreams,
     waiting: Arc<Semaphore>,
@@ -183,15 +188,14 @@ impl std::fmt::Debug for Shared {
 }
 
 impl Dns {
-    /// Starts with what operators have added before. Nothing is served until
-    /// [`serve`](Self::serve) runs.
+    /// Loads the added names from `store`. Call [`serve`](Self::serve) to start answering queries.
     pub fn start(
         config: &DnsConfig,
         store: Store,
         publish: impl Fn(Key, Option<Bytes>) + Send + 'static,
     ) -> Self {
         let added = store.load(DOCUMENT).unwrap_or_else(|error| {
-            tracing::warn!(%error, "starting without the names that were added");
+            tracing::warn!(%error, "failed to read added DNS names; starting without them");
             None
         });
         let table = Table::new(config.id, &config.domain);
@@ -215,10 +219,10 @@ impl Dns {
         dns
     }
 
-    /// Takes in the mesh's updates for as long as there are any.
+    /// Applies mesh events until the mesh shuts down.
     pub async fn follow(self, mut mesh_events: MeshEvents) {
         let mut batch = Vec::new();
-        while mesh_events.recv_many(&mut batch, BATCH).await > 0 {
+        while mesh_events.recv_many(&mut batch, BATCH_SIZE).await > 0 {
             self.shared.write(|zone| {
                 for event in batch.drain(..) {
                     zone.table.handle_mesh_event(event);
@@ -228,7 +232,7 @@ impl Dns {
         }
     }
 
-    /// Serves queries and follows the host's addresses and DNS servers, for ever.
+    /// Runs the server, and rebinds it if it fails or its address changes. Never returns.
     pub async fn serve(self, config: DnsConfig) {
         let find = || match config.listen {
             Some(address) => Ok(address),
@@ -237,7 +241,7 @@ impl Dns {
         loop {
             let address = find();
             let own = address.clone().ok();
-            self.look(&config.resolver, own);
+            self.poll_host(&config.resolver, own);
             let server = address.and_then(|address| {
                 let server = Server::start(address, &self.shared);
                 server.map_err(|error| format!("{address}: {error}"))
@@ -245,30 +249,30 @@ impl Dns {
             match server {
                 Ok(server) => {
                     let address = server.address();
-                    self.note_listening(Ok(address));
-                    while server.is_whole() && find().ok() == own {
-                        tokio::time::sleep(LOOK).await;
-                        self.look(&config.resolver, own);
+                    self.set_listening(Ok(address));
+                    while server.is_healthy() && find().ok() == own {
+                        tokio::time::sleep(POLL_INTERVAL).await;
+                        self.poll_host(&config.resolver, own);
                     }
-                    self.note_listening(Err(format!("{address} is served no more")));
+                    self.set_listening(Err(format!("stopped listening on {address}")));
                 }
-                Err(error) => self.note_listening(Err(error)),
+                Err(error) => self.set_listening(Err(error)),
             }
-            tokio::time::sleep(RETRY).await;
+            tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
-    /// Tells what has become of containers of this host: at first, which run.
+    /// Applies changes to the local containers. The first call must list all running containers.
     pub fn containers(&self, changes: LocalChanges) {
         let mut containers = changes.values().flatten();
-        if containers.any(|container| !container.asks_from.is_empty()) {
-            // They may ask from a new bridge.
-            self.look_at_interfaces();
+        if containers.any(|container| !container.source_addresses.is_empty()) {
+            // Their queries may come from a new bridge.
+            self.refresh_interfaces();
         }
         let mut changes = changes.into_iter();
         while changes.len() > 0 {
             self.change(|zone| {
-                for (id, container) in changes.by_ref().take(BATCH) {
+                for (id, container) in changes.by_ref().take(BATCH_SIZE) {
                     zone.handle_container(id, container);
                 }
             });
@@ -276,42 +280,41 @@ impl Dns {
         self.change(|zone| zone.table.handle_complete());
     }
 
-    /// A name with the domain, whether it came with it or not.
+    /// Returns `name` with the domain appended, unless it is already in the domain.
     ///
     /// # Errors
-    /// When it lies elsewhere, or is the domain itself.
+    /// Fails if `name` is the domain itself, or if the result would be too long.
     pub fn within(&self, name: &DnsName) -> Result<DnsName, DnsError> {
         self.shared.read(|zone| within(&zone.domain, name))
     }
 
-    /// Gives addresses a name.
+    /// Adds a name and persists it.
     pub fn add(&self, request: NameRequest) -> Result<(), DnsError> {
         self.change_added(|local, domain| local.with(domain, request))
     }
 
-    /// Takes back what [`add`](Self::add) did: for all addresses when none is named, for all
-    /// names when none is named.
+    /// Removes names added with [`add`](Self::add). An omitted name or address list matches all.
     pub fn remove(&self, request: NameRequest) -> Result<(), DnsError> {
         self.change_added(|local, domain| local.without(domain, request))
     }
 
-    /// The containers that have added names and do not run.
+    /// Returns the IDs of containers that have added names but are not running.
     pub fn absent(&self) -> BTreeSet<String> {
         self.shared.read(|zone| zone.local.absent())
     }
 
-    /// Removes the names that were added for a container that is gone for good.
+    /// Removes the added names of a deleted container.
     pub fn forget_container(&self, id: &str) -> Result<(), DnsError> {
         self.change_added(|local, _| Ok(local.without_container(id)))
     }
 
-    /// The addresses of a name as the host sees it, in random order, local ones first.
+    /// Resolves a name as the host would. Addresses are shuffled, with local ones first.
     pub fn lookup(&self, name: &DnsName) -> Vec<IpAddr> {
         let mut addresses = Vec::new();
         self.shared.read(|zone| {
             if let Ok(name) = within(&zone.domain, name) {
                 zone.table
-                    .find(&tree_key(&name), Asker::Host, &mut addresses);
+                    .find(&tree_key(&name), Client::Host, &mut addresses);
             }
         });
         addresses.shuffle(&mut rand::rng());
@@ -319,7 +322,7 @@ impl Dns {
         addresses.into_iter().map(|(address, _)| address).collect()
     }
 
-    /// Where queries are answered, or why they are not.
+    /// Returns the listen address, or the reason why the server is not listening.
     pub fn listening(&self) -> Result<SocketAddr, String> {
         self.shared.listening.lock().clone()
     }
@@ -338,7 +341,7 @@ impl Dns {
     /// The source addresses of the local containers that are on one of our networks.
     pub fn client_addresses(&self) -> BTreeSet<IpAddr> {
         self.shared.read(|zone| {
-            zone.askers
+            zone.acl
                 .containers
                 .iter()
                 .filter(|(_, containers)| containers.iter().any(|c| !c.segments.is_empty()))
@@ -347,7 +350,7 @@ impl Dns {
         })
     }
 
-    /// Returns all names, in the order of the tree.
+    /// Returns all entries, sorted by their labels from right to left.
     pub fn entries(&self) -> Vec<DnsEntry> {
         let mut entries = self.shared.read(|zone| zone.table.entries());
         entries
@@ -363,8 +366,8 @@ impl Dns {
         shown.collect()
     }
 
-    /// Returns the state of weaveDNS, where names are counted and not listed. The number of `tombstones` is left at zero,
-    /// as only the mesh knows it.
+    /// Returns the status of weaveDNS. `entries` is left empty, and `tombstones` is left at zero
+    /// because only the mesh knows it.
     pub fn status(&self) -> DnsStatus {
         let shared = &self.shared;
         let listening = self.listening();
@@ -388,7 +391,7 @@ impl Dns {
         }
     }
 
-    /// Changes the names that operators have added. They are on the disk before anybody is told.
+    /// Changes the added names, persisting them before they are published.
     fn change_added(
         &self,
         plan: impl FnOnce(&Local, &DnsName) -> Result<Vec<AddedName>, DnsError>,
@@ -402,7 +405,7 @@ impl Dns {
         })
     }
 
-    /// Changes what this host has, and tells everybody.
+    /// Applies a local change, publishes the resulting records and wakes held queries.
     fn change(&self, change: impl FnOnce(&mut Zone)) {
         let publish = self.shared.publish.lock();
         let published: Vec<_> = self.shared.write(|zone| {
@@ -415,9 +418,9 @@ impl Dns {
         self.shared.changes.send_replace(());
     }
 
-    /// Checks the host's interfaces and DNS servers, whose changes nobody reports. This server is at the address `own`.
-    fn look(&self, resolver: &Resolver, own: Option<SocketAddr>) {
-        self.look_at_interfaces();
+    /// Rereads the host's interfaces and DNS servers. `own` is this server's listen address.
+    fn poll_host(&self, resolver: &Resolver, own: Option<SocketAddr>) {
+        self.refresh_interfaces();
         let resolv_conf = resolver.resolv_conf();
         let servers = upstream::servers(&resolv_conf, own);
         self.shared.upstreams.set(servers);
@@ -428,20 +431,20 @@ impl Dns {
         *self.shared.fallbacks.lock() = fallback::servers(files, own.map(|own| own.ip()));
     }
 
-    fn look_at_interfaces(&self) {
+    fn refresh_interfaces(&self) {
         let interfaces = host::interfaces();
         self.shared.write(|zone| {
-            zone.askers.own = interfaces.own;
-            zone.askers.bridges = interfaces.bridges;
+            zone.acl.own = interfaces.own;
+            zone.acl.bridges = interfaces.bridges;
         });
     }
 
-    fn note_listening(&self, state: Result<SocketAddr, String>) {
+    fn set_listening(&self, state: Result<SocketAddr, String>) {
         let mut known = self.shared.listening.lock();
         if *known != state {
             match &state {
-                Ok(address) => tracing::info!(%address, "names are served"),
-                Err(error) => tracing::warn!(error, "names are not served"),
+                Ok(address) => tracing::info!(%address, "DNS server listening"),
+                Err(error) => tracing::warn!(error, "DNS server not listening"),
             }
             *known = state;
             self.shared.listening_changed.notify_one();
@@ -450,8 +453,8 @@ impl Dns {
 }
 
 impl Shared {
-    fn read<T>(&self, look: impl FnOnce(&Zone) -> T) -> T {
-        look(&self.zone.read().unwrap_or_else(PoisonError::into_inner))
+    fn read<T>(&self, query: impl FnOnce(&Zone) -> T) -> T {
+        query(&self.zone.read().unwrap_or_else(PoisonError::into_inner))
     }
 
     fn write<T>(&self, change: impl FnOnce(&mut Zone) -> T) -> T {
@@ -459,16 +462,18 @@ impl Shared {
     }
 }
 
-/// A name with the domain, whether it came with it or not.
+/// Returns `name` with `domain` appended, unless it is already in the domain.
 fn within(domain: &DnsName, name: &DnsName) -> Result<DnsName, DnsError> {
     let outside = || DnsError::OutsideDomain {
         domain: domain.clone(),
         got: name.to_string(),
     };
-    match name.is_within(domain) {
-        true if name == domain => Err(outside()),
-        true => Ok(name.clone()),
-        false => name.below(domain).ok_or_else(outside),
+    if !name.is_within(domain) {
+        name.below(domain).ok_or_else(outside)
+    } else if name == domain {
+        Err(outside())
+    } else {
+        Ok(name.clone())
     }
 }
 

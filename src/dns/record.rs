@@ -1,4 +1,4 @@
-//! What a peer tells the others about names.
+//! The gossip record that advertises DNS names.
 
 use std::net::IpAddr;
 
@@ -10,14 +10,14 @@ use crate::mesh::codec::FormatError;
 use crate::mesh::{Key, Kind};
 use crate::types::{DnsName, SegmentId};
 
-/// The form of the values below. A value of another form comes from a later version of the daemon
-/// and is left alone.
-const FORM: u8 = 1;
+/// Format version of these records. Values with another version come from a newer daemon and are
+/// ignored.
+const FORMAT_VERSION: u8 = 1;
 
-/// Names that stand for the same addresses to the same askers.
+/// A set of names that resolve to the same addresses for the same clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Binding {
-    /// Only askers on this segment are told; with `None`, all.
+    /// The segment whose containers can resolve the names. `None` makes them visible to all.
     pub segment: Option<SegmentId>,
     /// The container's addresses.
     pub addresses: Vec<IpAddr>,
@@ -25,29 +25,29 @@ pub struct Binding {
     pub names: Vec<DnsName>,
 }
 
-/// All names that have one origin: a container, or what an operator has added.
+/// All names from one origin, which is either a container or a `weave dns-add` entry.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Registration {
-    /// The container's name, for people.
+    /// The container's name, for display.
     pub(super) container: Option<String>,
     /// The container's names on each network.
     pub(super) bindings: Vec<Binding>,
 }
 
 impl Registration {
-    /// The name of the record of this origin.
+    /// Returns the record key for an origin.
     pub(super) fn key(origin: &str) -> Key {
         Key::new(Kind::NAME, origin.to_owned())
     }
 
-    /// The form that goes over the wire.
+    /// Encodes the record for the wire.
     pub(super) fn encode(&self) -> Bytes {
-        codec::encode(FORM, self)
+        codec::encode(FORMAT_VERSION, self)
     }
 
-    /// The record in a value that came over the wire.
+    /// Decodes a record received from a peer.
     pub(super) fn decode(value: &[u8]) -> Result<Self, FormatError> {
-        codec::decode(FORM, value)
+        codec::decode(FORMAT_VERSION, value)
     }
 }
 
@@ -59,7 +59,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_survive_the_wire(
+        fn records_round_trip(
             container: Option<String>,
             segment in proptest::option::of("[a-z0-9./:]{1,60}"),
             addresses: Vec<IpAddr>,
@@ -83,12 +83,12 @@ mod tests {
     }
 
     #[test]
-    fn names_that_are_none_are_told_apart() {
+    fn invalid_names_fail_to_decode() {
         let registered = (
             None::<String>,
             vec![(None::<String>, Vec::<IpAddr>::new(), vec!["foo"])],
         );
-        let mut value = codec::encode(FORM, &registered).to_vec();
+        let mut value = codec::encode(FORMAT_VERSION, &registered).to_vec();
         assert!(Registration::decode(&value).is_ok());
         let dot = value.iter().rposition(|byte| *byte == b'f').unwrap();
         value[dot] = b'.';

@@ -1,4 +1,4 @@
-//! The sockets that queries come to.
+//! The UDP and TCP listeners of weaveDNS.
 
 mod datagrams;
 
@@ -16,24 +16,28 @@ use tokio::time::timeout;
 
 use self::datagrams::DatagramThread;
 use super::Shared;
-use super::answer::{Asked, Desk, Outcome, Verdict, error_reply};
-use super::askers::{Asker, Origin};
+use super::acl::{Client, Origin};
+use super::answer::{Outcome, QueryKind, Scratch, Verdict, error_reply};
 use super::counters::IGNORED;
 use crate::resolver::client::{Transport, read_message, write_message};
 use crate::task::{self, Tasks};
 
-/// How long an asker may stay unknown. The Engine tells of a container within some milliseconds of its start, on a busy
-/// host within seconds; who has no answer asks again after 5 s (resolv.conf(5)).
-const WAIT: Duration = Duration::from_secs(4);
+/// How long a query from an unknown client is held.
+///
+/// Docker reports a new container within milliseconds, or seconds on a busy host. Resolvers retry
+/// after 5 s (resolv.conf(5)).
+const UNKNOWN_CLIENT_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// How many connections there may be at a time, and how long one may be silent.
+/// Maximum number of concurrent TCP connections.
 const MAX_CONNECTIONS: usize = 128;
-const SILENCE: Duration = Duration::from_secs(10);
 
-/// Most sockets that share the datagrams.
+/// Timeout for reading a query or writing a response over TCP.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Maximum number of UDP sockets, each with its own thread.
 const MAX_SOCKETS: usize = 4;
 
-/// Serves queries until this is dropped.
+/// A DNS server that runs until dropped.
 pub(super) struct Server {
     address: SocketAddr,
     datagrams: Vec<DatagramThread>,
@@ -41,7 +45,7 @@ pub(super) struct Server {
 }
 
 impl Server {
-    /// Binds the sockets and serves them. With port 0 the system chooses one.
+    /// Binds the sockets and starts serving. Port 0 selects an ephemeral port.
     pub(super) fn start(address: SocketAddr, shared: &Arc<Shared>) -> io::Result<Self> {
         let listener = Socket::new(
             Domain::for_address(address),
@@ -55,8 +59,8 @@ impl Server {
         let address = listener.local_addr()?;
         let threads = std::thread::available_parallelism().map_or(1, NonZero::get);
         let datagrams = (0..threads.min(MAX_SOCKETS))
-            .map(|_| DatagramThread::start(address, Arc::clone(shared)));
-        let datagrams = datagrams.collect::<io::Result<_>>()?;
+            .map(|_| DatagramThread::start(address, Arc::clone(shared)))
+            .collect::<io::Result<_>>()?;
         let mut connections = Tasks::default();
         connections.spawn(serve_connections(listener, Arc::clone(shared)));
         Ok(Self {
@@ -66,13 +70,14 @@ impl Server {
         })
     }
 
-    /// The address that the server listens on.
+    /// Returns the address that the server listens on.
     pub(super) const fn address(&self) -> SocketAddr {
         self.address
     }
 
-    /// Whether all sockets are served. The kernel goes on giving one that has failed its share of the queries.
-    pub(super) fn is_whole(&self) -> bool {
+    /// Returns whether all UDP threads are running. The kernel keeps delivering a share of the
+    /// queries to a socket whose thread has exited.
+    pub(super) fn is_healthy(&self) -> bool {
         self.datagrams.iter().all(DatagramThread::is_running)
     }
 }
@@ -80,7 +85,7 @@ impl Server {
 async fn serve_connections(listener: TcpListener, shared: Arc<Shared>) {
     let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
-        // The semaphore is never closed, so there is always a permit in the end.
+        // The semaphore is never closed, so this always yields a permit.
         let slot = Arc::clone(&slots).acquire_owned().await.ok();
         match listener.accept().await {
             Ok((stream, from)) => {
@@ -93,7 +98,7 @@ async fn serve_connections(listener: TcpListener, shared: Arc<Shared>) {
                 });
             }
             Err(error) => {
-                // Out of file descriptors, or the client is gone already.
+                // The process is out of file descriptors, or the client has already disconnected.
                 tracing::debug!(%error, "cannot accept a DNS connection");
                 tokio::time::sleep(Duration::from_millis(100)).await;
             }
@@ -106,45 +111,47 @@ async fn serve_connection(
     from: SocketAddr,
     shared: &Arc<Shared>,
 ) -> io::Result<()> {
-    // Strangers do not get to hold a connection.
-    if shared.read(|zone| zone.askers.origin(from.ip()) == Origin::Foreign) {
+    // Do not let external clients occupy a connection slot.
+    if shared.read(|zone| zone.acl.origin(from.ip()) == Origin::Foreign) {
         return Ok(());
     }
     loop {
-        let query = timeout(SILENCE, read_message(&mut stream)).await??;
+        let query = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await??;
         let Some(reply) = resolve(shared, &query, from, Transport::Tcp).await else {
             return Ok(());
         };
-        timeout(SILENCE, write_message(&mut stream, &reply)).await??;
+        timeout(IDLE_TIMEOUT, write_message(&mut stream, &reply)).await??;
     }
 }
 
-/// The answer, whoever it takes; `None` to keep silent.
+/// Resolves a query, forwarding it or waiting for the client to be identified if necessary.
+///
+/// Returns `None` if no response should be sent.
 async fn resolve(
     shared: &Shared,
     query: &[u8],
     from: SocketAddr,
     transport: Transport,
 ) -> Option<Vec<u8>> {
-    let mut desk = Desk::new(rand::random());
+    let mut scratch = Scratch::new(rand::random());
     let begin = Instant::now();
     let mut changes = shared.changes.subscribe();
-    let deadline = tokio::time::Instant::now() + WAIT;
+    let deadline = tokio::time::Instant::now() + UNKNOWN_CLIENT_TIMEOUT;
     loop {
         changes.mark_unchanged();
         let source = from.ip();
-        match shared.read(|zone| zone.answer(query, source, transport, &mut desk)) {
-            Verdict::Reply(asked, outcome) => {
-                let counted = (asked, outcome, Some(begin.elapsed()));
+        match shared.read(|zone| zone.answer(query, source, transport, &mut scratch)) {
+            Verdict::Reply(kind, outcome) => {
+                let counted = (kind, outcome, Some(begin.elapsed()));
                 shared.counters.add(&[counted]);
-                return Some(desk.out);
+                return Some(scratch.out);
             }
             Verdict::Ignore => {
                 shared.counters.add(&[IGNORED]);
                 return None;
             }
-            Verdict::Forward(asked) => {
-                return Some(forward(shared, query, from, transport, asked).await);
+            Verdict::Forward(kind) => {
+                return Some(forward(shared, query, from, transport, kind).await);
             }
             Verdict::Wait => {
                 let changed = tokio::time::timeout_at(deadline, changes.changed()).await;
@@ -162,16 +169,16 @@ async fn forward(
     query: &[u8],
     from: SocketAddr,
     transport: Transport,
-    asked: Asked,
+    kind: QueryKind,
 ) -> Vec<u8> {
-    let of_host = shared.read(|zone| zone.askers.origin(from.ip()) == Origin::Known(Asker::Host));
-    match shared.upstreams.ask(query, transport, of_host).await {
+    let from_host = shared.read(|zone| zone.acl.origin(from.ip()) == Origin::Known(Client::Host));
+    match shared.upstreams.forward(query, transport, from_host).await {
         Ok(answer) => {
-            shared.counters.add(&[(asked, Outcome::Forwarded, None)]);
+            shared.counters.add(&[(kind, Outcome::Forwarded, None)]);
             answer
         }
         Err(error) => {
-            shared.counters.failed(asked, error.to_string());
+            shared.counters.failed(kind, error.to_string());
             error_reply(query, ResponseCode::ServFail)
         }
     }

@@ -1,4 +1,4 @@
-//! What weaveDNS says of itself.
+//! Status types for weaveDNS.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -9,35 +9,35 @@ use serde::{Deserialize, Serialize};
 use super::answer::Outcome;
 use crate::types::{DnsName, PeerId, SegmentId};
 
-/// The state of weaveDNS, with all names that it knows.
+/// The status of weaveDNS.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsStatus {
-    /// The domain of all names.
+    /// The domain that weaveDNS is authoritative for.
     pub domain: DnsName,
-    /// How long answers may be remembered, in seconds.
+    /// The TTL of answers in seconds.
     pub ttl: u32,
-    /// Where queries are answered, or why they are not.
+    /// The listen address, or the reason why the server is not listening.
     pub listening: Result<SocketAddr, String>,
-    /// The name servers that are asked for names outside the domain.
+    /// The servers to which external names are forwarded.
     pub upstreams: Vec<SocketAddr>,
     /// The name servers that containers use when weaveDNS does not respond.
     #[serde(default)]
     pub fallbacks: Vec<IpAddr>,
-    /// Queries since the start.
+    /// Query counters since startup.
     pub counters: DnsCounters,
-    /// Records of names that are gone, of which others may still have to be told.
+    /// Number of deleted name records that are retained for replication.
     #[serde(default)]
     pub tombstones: usize,
-    /// How many addresses of names this host knows.
+    /// Total number of entries, counting each name once per address.
     #[serde(default)]
     pub known: usize,
     /// Number of entries registered on this host.
     #[serde(default)]
     pub local: usize,
-    /// How many of them are not answered, as their hosts cannot be reached.
+    /// Number of entries that do not resolve because their host is unreachable.
     #[serde(default)]
     pub unreachable: usize,
-    /// All names that this host knows, where they are asked for.
+    /// All entries, if they were requested.
     pub entries: Vec<DnsEntry>,
 }
 
@@ -46,7 +46,7 @@ impl DnsStatus {
     pub const STARTING: &str = "not started";
 }
 
-/// The results of queries, as reports call them; in the order of [`Outcome`].
+/// Labels for query outcomes, in the order of [`Outcome`].
 pub(super) const OUTCOMES: [&str; Outcome::Failed as usize + 1] = [
     "found",
     "empty",
@@ -57,24 +57,24 @@ pub(super) const OUTCOMES: [&str; Outcome::Failed as usize + 1] = [
     "failed",
 ];
 
-/// Queries since the start.
+/// Query counters since startup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DnsCounters {
-    /// Their number by what they asked for, `A`, `AAAA`, `PTR` or `other`, and by result.
+    /// Number of queries by type (`A`, `AAAA`, `PTR` or `other`) and outcome.
     pub by_type: BTreeMap<String, BTreeMap<String, u64>>,
-    /// The times that this server's own answers took.
+    /// Response times of the queries that this server answered itself.
     pub answer_times: AnswerTimes,
-    /// How often each of the host's servers was asked and did not answer.
+    /// Number of failed queries per upstream server.
     pub upstream_failures: BTreeMap<SocketAddr, u64>,
-    /// Why the host's servers did not answer, the last time that none did.
+    /// The most recent reason why a query could not be forwarded.
     pub last_failure: Option<String>,
 }
 
 /// A histogram of answer times.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnswerTimes {
-    /// How many took no longer than each of these times.
-    pub within: Vec<(Duration, u64)>,
+    /// Cumulative buckets: each upper bound with the number of answers at or below it.
+    pub buckets: Vec<(Duration, u64)>,
     /// The number of answers.
     pub count: u64,
     /// The sum of all answer times.
@@ -82,7 +82,7 @@ pub struct AnswerTimes {
 }
 
 impl DnsCounters {
-    /// The number of all queries, by result.
+    /// Returns the number of queries per outcome, summed over all types.
     pub fn total(&self) -> [(&'static str, u64); OUTCOMES.len()] {
         OUTCOMES.map(|outcome| {
             let of_types = self.by_type.values();
@@ -98,12 +98,12 @@ pub struct DnsEntry {
     pub name: DnsName,
     /// The address.
     pub address: IpAddr,
-    /// The container that has the address, if a container has it.
+    /// The name of the container that has the address, if any.
     pub container: Option<String>,
-    /// The segment whose containers are told of it; `None` when all are.
+    /// The segment whose containers can resolve the name. `None` means that all can.
     pub segment: Option<SegmentId>,
     /// The peer where the name was registered.
     pub peer: PeerId,
-    /// Whether that peer can be reached; the name is not answered while it cannot.
+    /// Whether that peer is reachable. If not, the entry does not resolve.
     pub reachable: bool,
 }

@@ -1,7 +1,8 @@
-//! Which names stand for which addresses, here and on all other peers.
+//! The replicated name table.
 //!
-//! Pure: what this host registers and what the mesh says goes in; records to publish and answers
-//! come out.
+//! This sans-IO state machine takes local registrations and mesh events, queues records to publish,
+//! and serves forward and reverse lookups. Names from unreachable peers are kept, but do not
+//! resolve.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::net::IpAddr;
@@ -10,7 +11,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::askers::Asker;
+use super::acl::Client;
 use super::record::Registration;
 use crate::gather::Gather;
 use crate::mesh::{Key, Kind, MeshEvent};
@@ -29,33 +30,33 @@ pub(super) struct Entry {
 #[derive(Debug, Default)]
 struct Peer {
     reachable: bool,
-    /// The registrations as they came, which takes a third of the memory.
+    /// The registrations in encoded form, which takes a third of the memory.
     records: BTreeMap<Bytes, Bytes>,
 }
 
-/// The table of names. It is a state machine without input and output of its own.
+/// The names registered by all peers.
 #[derive(Debug)]
 pub(super) struct Table {
     own: PeerId,
-    /// Whether the others are told that they know all.
+    /// Whether the completion marker has been published.
     complete: bool,
     peers: BTreeMap<PeerId, Peer>,
-    /// How many labels the domain of all names has.
+    /// Number of labels in the domain.
     depth: usize,
-    /// The entries by [`tree_key`]. Nothing depends on the order of this map, which is the fastest to look
-    /// into.
+    /// The entries by [`tree_key`]. A hash map has the fastest lookups, and nothing depends on its
+    /// order.
     names: HashMap<Box<str>, Vec<Arc<Entry>>>,
-    /// The keys of names that lie deeper than right below the domain, in the order of the tree: a
-    /// name and those below it are neighbours.
+    /// The keys of names more than one label below the domain, sorted so that a range query finds
+    /// the descendants of a name.
     deep: BTreeSet<Box<str>>,
     addresses: BTreeMap<IpAddr, Vec<Arc<Entry>>>,
-    /// How many entries are of each peer.
+    /// Number of entries per peer.
     counts: BTreeMap<PeerId, usize>,
     outbox: VecDeque<(Key, Option<Bytes>)>,
 }
 
 impl Table {
-    /// Makes an empty table.
+    /// Creates an empty table.
     pub(super) fn new(own: PeerId, domain: &DnsName) -> Self {
         let here = Peer {
             reachable: true,
@@ -74,7 +75,7 @@ impl Table {
         }
     }
 
-    /// Takes the changed registrations of this host, by origin.
+    /// Applies changes to the local registrations, keyed by origin.
     pub(super) fn handle_registrations(&mut self, changes: BTreeMap<String, Option<Registration>>) {
         for (origin, registration) in changes {
             let key = Registration::key(&origin);
@@ -85,22 +86,24 @@ impl Table {
         }
     }
 
-    /// Notes that all registrations of this host are told. The other peers hear of it after all records; then what
-    /// the daemon told before its start ends.
+    /// Publishes the marker that declares the local registrations complete.
+    ///
+    /// It follows all other records, and makes peers discard any from a previous run that were not
+    /// republished.
     pub(super) fn handle_complete(&mut self) {
         if !std::mem::replace(&mut self.complete, true) {
-            let told = (Key::complete(Kind::NAME), Some(Bytes::new()));
-            self.outbox.push_back(told);
+            let queued = (Key::complete(Kind::NAME), Some(Bytes::new()));
+            self.outbox.push_back(queued);
         }
     }
 
-    /// Handles an event of the mesh.
+    /// Applies a mesh event.
     pub(super) fn handle_mesh_event(&mut self, event: MeshEvent) {
         match event {
             MeshEvent::Record { owner, key, value }
                 if owner != self.own && key.kind == Kind::NAME =>
             {
-                // What is not understood is as good as not there.
+                // Treat a record that fails to decode as absent.
                 let value = value.filter(|value| Registration::decode(value).is_ok());
                 self.store(owner, key.id, value);
             }
@@ -120,33 +123,36 @@ impl Table {
         }
     }
 
-    /// The next record to publish.
+    /// Returns the next record to publish.
     #[must_use]
     pub(super) fn poll_publish(&mut self) -> Option<(Key, Option<Bytes>)> {
         self.outbox.pop_front()
     }
 
-    /// Adds what the name with this [`tree_key`] stands for to `addresses`, with whether it is of
-    /// this host; returns whether the asker may know of the name, or of one below it.
+    /// Appends the addresses for a [`tree_key`] to `addresses`, each with a flag that is true if it
+    /// is local.
+    ///
+    /// Returns whether the name, or a name below it, is visible to the client.
     pub(super) fn find(
         &self,
         key: &str,
-        asker: Asker<'_>,
+        client: Client<'_>,
         addresses: &mut Vec<(IpAddr, bool)>,
     ) -> bool {
         let before = addresses.len();
         let entries = self.names.get(key).into_iter().flatten();
-        for entry in entries.filter(|entry| self.shows(entry, asker)) {
+        for entry in entries.filter(|entry| self.is_visible(entry, client)) {
             let mut known = addresses[before..].iter();
             if known.all(|(known, _)| *known != entry.address) {
                 addresses.push((entry.address, entry.owner == self.own));
             }
         }
-        addresses.len() > before || self.has_below(key, asker)
+        addresses.len() > before || self.has_below(key, client)
     }
 
-    /// The names of an address; `None` when it has none, whoever asks.
-    pub(super) fn names_of(&self, address: IpAddr, asker: Asker<'_>) -> Option<Vec<&DnsName>> {
+    /// Returns the names of `address` that are visible to the client, or `None` if no reachable
+    /// peer has registered the address.
+    pub(super) fn names_of(&self, address: IpAddr, client: Client<'_>) -> Option<Vec<&DnsName>> {
         let entries = self.addresses.get(&address)?;
         let mut live = entries
             .iter()
@@ -154,7 +160,7 @@ impl Table {
             .peekable();
         live.peek()?;
         let mut names: Vec<_> = live
-            .filter(|entry| self.shows(entry, asker))
+            .filter(|entry| self.is_visible(entry, client))
             .map(|entry| &entry.name)
             .collect();
         names.sort_unstable();
@@ -162,8 +168,9 @@ impl Table {
         Some(names)
     }
 
-    /// All entries, those of peers that cannot be reached among them, with whether they can. In no
-    /// order: whoever shows them does not keep others from the table while they are sorted.
+    /// Returns all entries, each with whether its owner is reachable.
+    ///
+    /// They are unsorted, so that the caller can sort them after releasing the lock.
     pub(super) fn entries(&self) -> Vec<(Arc<Entry>, bool)> {
         let entries = self.names.values().flatten();
         entries
@@ -176,15 +183,19 @@ impl Table {
         self.counts.get(&self.own).copied().unwrap_or(0)
     }
 
-    /// The number of all entries, and of those whose peers cannot be reached.
+    /// Returns the total number of entries, and the number owned by unreachable peers.
     pub(super) fn count(&self) -> (usize, usize) {
         let is_reachable = |peer| self.peers.get(peer).is_some_and(|peer| peer.reachable);
-        let unreachable = self.counts.iter().filter(|(peer, _)| !is_reachable(*peer));
-        let unreachable = unreachable.map(|(_, count)| count).sum();
+        let unreachable = self
+            .counts
+            .iter()
+            .filter(|(peer, _)| !is_reachable(*peer))
+            .map(|(_, count)| count)
+            .sum();
         (self.counts.values().sum(), unreachable)
     }
 
-    /// Takes a record to be, or not to be any more; returns whether that is new.
+    /// Stores a record, or removes it if `new` is `None`. Returns whether anything changed.
     fn store(&mut self, owner: PeerId, id: Bytes, new: Option<Bytes>) -> bool {
         let peer = self.peers.entry(owner).or_default();
         let old = match new.clone() {
@@ -208,18 +219,19 @@ impl Table {
         owner.is_some_and(|owner| owner.reachable)
     }
 
-    fn shows(&self, entry: &Entry, asker: Asker<'_>) -> bool {
-        let allowed = match (&entry.segment, asker) {
-            (None, _) | (_, Asker::Host) => true,
-            (Some(segment), Asker::Container(containers)) => {
+    fn is_visible(&self, entry: &Entry, client: Client<'_>) -> bool {
+        let allowed = match (&entry.segment, client) {
+            (None, _) | (_, Client::Host) => true,
+            (Some(segment), Client::Container(containers)) => {
                 containers.iter().any(|c| c.segments.contains(segment))
             }
         };
         allowed && self.is_live(entry)
     }
 
-    /// Whether the asker may know of a name below this one (RFC 8020), which is not the domain.
-    fn has_below(&self, key: &str, asker: Asker<'_>) -> bool {
+    /// Returns whether the client can see a name below `key` (RFC 8020). Not valid for the zone
+    /// apex.
+    fn has_below(&self, key: &str, client: Client<'_>) -> bool {
         if self.deep.is_empty() {
             return false;
         }
@@ -230,7 +242,7 @@ impl Table {
         let mut below = below.take_while(|name| name.starts_with(&first));
         below.any(|name| {
             let mut entries = self.names.get(name).into_iter().flatten();
-            entries.any(|entry| self.shows(entry, asker))
+            entries.any(|entry| self.is_visible(entry, client))
         })
     }
 
@@ -256,7 +268,7 @@ impl Table {
 
     fn remove(&mut self, owner: PeerId, value: &[u8]) {
         let entries = entries(owner, value);
-        // What is removed was inserted before.
+        // Cannot underflow: these entries were counted on insertion.
         *self.counts.entry(owner).or_default() -= entries.len();
         for entry in entries {
             let key = tree_key(&entry.name);
@@ -277,9 +289,9 @@ impl Table {
     }
 }
 
-/// What a record of names says.
+/// Expands an encoded registration into one entry per name and address.
 fn entries(owner: PeerId, value: &[u8]) -> Vec<Entry> {
-    // Only what was understood is stored.
+    // Only records that decode successfully are stored.
     let registration = Registration::decode(value).unwrap_or_default();
     let container: Option<Arc<str>> = registration.container.map(Into::into);
     let mut entries = Vec::new();
@@ -297,14 +309,14 @@ fn entries(owner: PeerId, value: &[u8]) -> Vec<Entry> {
     entries
 }
 
-/// Removes one entry that is equal to this one: another registration may have added the same.
+/// Removes only one matching entry, since another registration may have added an identical one.
 fn remove_one(entries: &mut Vec<Arc<Entry>>, entry: &Entry) {
     if let Some(position) = entries.iter().position(|known| **known == *entry) {
         entries.swap_remove(position);
     }
 }
 
-/// A name with its labels in the order of the tree: `local.weave.foo`.
+/// Returns a name with its labels reversed, such as `local.weave.foo`.
 pub(super) fn tree_key(name: &DnsName) -> String {
     let mut key = String::with_capacity(name.as_str().len());
     for label in name.labels().rev() {

@@ -1,4 +1,4 @@
-//! The server over real sockets of the loopback.
+//! Tests of the DNS server over loopback sockets.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +10,7 @@ use tokio::time::timeout;
 use super::*;
 use crate::resolver::client::{read_message, write_message};
 
-/// A busy machine may take a while.
+/// Generous, to tolerate a heavily loaded machine.
 const TIMEOUT: Duration = Duration::from_secs(20);
 
 fn query(name: &str) -> Vec<u8> {
@@ -38,7 +38,7 @@ struct Running {
 
 async fn start() -> Running {
     let dir = tempfile::tempdir().unwrap();
-    let config = DnsConfig::of_test(dir.path());
+    let config = DnsConfig::for_test(dir.path());
     let dns = Dns::start(&config, Store::at(dir.path()), |_, _| ());
     let server = Server::start("127.0.0.1:0".parse().unwrap(), &dns.shared).unwrap();
     Running {
@@ -57,23 +57,23 @@ fn added(name: &str, addresses: &[[u8; 4]]) -> NameRequest {
     }
 }
 
-/// How many queries had these results.
+/// Returns the query count for each of `outcomes`.
 fn counted(counters: &DnsCounters, outcomes: [&str; 2]) -> [u64; 2] {
     let total = BTreeMap::from(counters.total());
     outcomes.map(|outcome| total[outcome])
 }
 
 #[tokio::test]
-async fn names_are_answered_over_datagrams_and_connections() {
+async fn names_resolve_over_udp_and_tcp() {
     let running = start().await;
     running.dns.containers(LocalChanges::new());
     running.dns.add(added("foo", &[[192, 0, 2, 1]])).unwrap();
-    let asked = query("foo.weave.local.");
-    let datagram = over_udp(running.address, &asked).await;
+    let message = query("foo.weave.local.");
+    let datagram = over_udp(running.address, &message).await;
     let mut stream = TcpStream::connect(running.address).await.unwrap();
     // Two queries over one connection.
     for _ in 0..2 {
-        write_message(&mut stream, &asked).await.unwrap();
+        write_message(&mut stream, &message).await.unwrap();
         let over_tcp = timeout(TIMEOUT, read_message(&mut stream)).await.unwrap();
         assert_eq!(over_tcp.unwrap(), datagram);
     }
@@ -81,7 +81,7 @@ async fn names_are_answered_over_datagrams_and_connections() {
     assert_eq!(reply.answers[0].data.to_string(), "192.0.2.1");
     assert_eq!(running.dns.lookup(&"foo".parse().unwrap()).len(), 1);
     running.dns.remove(added("foo", &[])).unwrap();
-    let gone = over_udp(running.address, &asked).await;
+    let gone = over_udp(running.address, &message).await;
     let gone = Message::from_vec(&gone).unwrap();
     assert_eq!(gone.metadata.response_code, ResponseCode::NXDomain);
     let counters = running.dns.status().counters;
@@ -90,7 +90,7 @@ async fn names_are_answered_over_datagrams_and_connections() {
 }
 
 #[tokio::test]
-async fn queries_that_come_together_are_all_answered() {
+async fn a_burst_of_queries_is_fully_answered() {
     const QUERIES: u8 = 200;
     let running = start().await;
     running.dns.containers(LocalChanges::new());
@@ -98,11 +98,11 @@ async fn queries_that_come_together_are_all_answered() {
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.connect(running.address).await.unwrap();
     socket.writable().await.unwrap();
-    let mut asked = query("foo.weave.local.");
-    // Nobody serves them before this test waits for the answers.
+    let mut message = query("foo.weave.local.");
+    // Send all queries before reading any response.
     for number in 0..QUERIES {
-        asked[1] = number;
-        socket.try_send(&asked).unwrap();
+        message[1] = number;
+        socket.try_send(&message).unwrap();
     }
     let mut answered = BTreeSet::new();
     let mut buffer = [0; 512];
@@ -117,7 +117,7 @@ async fn queries_that_come_together_are_all_answered() {
 }
 
 #[tokio::test]
-async fn other_names_are_asked_of_the_host_s_servers_and_failures_are_told() {
+async fn external_names_are_forwarded_and_failures_reported() {
     let running = start().await;
     let upstream = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     running
@@ -132,21 +132,26 @@ async fn other_names_are_asked_of_the_host_s_servers_and_failures_are_told() {
             let _ = upstream.send_to(&buffer[..length], from).await;
         }
     });
-    let asked = query("example.org.");
-    let mut expected = asked.clone();
+    let message = query("example.org.");
+    let mut expected = message.clone();
     expected[2] |= 0x80;
-    assert_eq!(over_udp(running.address, &asked).await, expected);
+    assert_eq!(over_udp(running.address, &message).await, expected);
     running.dns.shared.upstreams.set(vec![]);
-    let failure = over_udp(running.address, &asked).await;
+    let failure = over_udp(running.address, &message).await;
     let failure = Message::from_vec(&failure).unwrap();
     assert_eq!(failure.metadata.response_code, ResponseCode::ServFail);
     let counters = running.dns.status().counters;
     assert_eq!(counted(&counters, ["forwarded", "failed"]), [1, 1]);
-    assert!(counters.last_failure.unwrap().contains("no DNS servers"));
+    assert!(
+        counters
+            .last_failure
+            .unwrap()
+            .contains("no upstream DNS servers")
+    );
 }
 
 #[tokio::test]
-async fn a_query_for_which_there_is_no_place_fails_at_once() {
+async fn queries_beyond_the_forwarding_limit_fail_immediately() {
     let running = start().await;
     running.dns.shared.forwarded.forget_permits(MAX_FORWARDED);
     let reply = over_udp(running.address, &query("example.org.")).await;
@@ -158,7 +163,7 @@ async fn a_query_for_which_there_is_no_place_fails_at_once() {
 }
 
 #[tokio::test]
-async fn a_server_that_is_its_own_upstream_fails_instead_of_asking_for_ever() {
+async fn a_forwarding_loop_ends_in_servfail() {
     let running = start().await;
     running.dns.shared.upstreams.set(vec![running.address]);
     let reply = over_udp(running.address, &query("example.org.")).await;

@@ -1,5 +1,7 @@
-//! Names outside the domain: the host's own DNS servers are asked, and what they say is handed on
-//! as it is.
+//! Forwards queries for external names to the host's DNS servers.
+//!
+//! Responses are relayed unmodified. An upstream server on the host may itself forward to weaveDNS;
+//! such loops are detected by limiting the number of identical queries in flight from the host.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -14,53 +16,55 @@ use crate::lock::Mutex;
 use crate::resolver::client::{self, Transport, question_of};
 use crate::resolver::{self, MAX_SERVERS};
 
-/// How long one server may take before the next is asked, each time that all are asked. Resolvers ask us again after
-/// five seconds.
-const TIME_LIMITS: [Duration; 2] = [Duration::from_millis(1500); 2];
+/// Per-server timeout for each round of attempts. Clients retry after five seconds.
+const ATTEMPT_TIMEOUTS: [Duration; 2] = [Duration::from_millis(1500); 2];
 
-/// How many times a question of this host itself is handed on at once. Others wait for a place.
-const MAX_SAME: usize = 4;
+/// Maximum number of identical queries from the host in flight. Further ones wait for a permit.
+const MAX_IDENTICAL_QUERIES: usize = 4;
 
-/// How long one waits. If no place gets free, a server asks us what we have asked it. This is longer than one of
-/// [`TIME_LIMITS`], after which another server may answer, and shorter than all: a loop must end before places get free
-/// in it.
-const LOOP: Duration = Duration::from_secs(2);
+/// How long a query waits for a permit before a forwarding loop is assumed.
+///
+/// This exceeds one entry of [`ATTEMPT_TIMEOUTS`], which gives a second server the chance to
+/// respond. It is less than their sum, so that a loop is broken before its queries time out and
+/// release their permits.
+const LOOP_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Why no name server answered.
+/// An error from forwarding a query.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub(super) enum UpstreamError {
     /// The host has no name servers.
-    #[error("the host has no DNS servers but this one")]
+    #[error("the host has no upstream DNS servers")]
     NoServers,
-    /// What is asked came back from the servers that were asked.
-    #[error("the host's DNS servers ask this one what it asks them")]
+    /// An upstream server sent the query back to this server.
+    #[error("forwarding loop: the host's DNS servers forward queries back to weaveDNS")]
     Loop,
-    /// No server has answered.
-    #[error("no DNS server of the host answers: {0}")]
-    Silent(String),
+    /// No server responded.
+    #[error("no upstream DNS server responded: {0}")]
+    NoResponse(String),
 }
 
 /// The host's DNS servers.
 #[derive(Debug, Default)]
 pub(super) struct Upstreams {
-    known: Mutex<Known>,
-    /// The places of the questions that this host itself asks.
-    of_host: Mutex<BTreeMap<Vec<u8>, Weak<Semaphore>>>,
+    known: Mutex<ServerList>,
+    /// The permits for each question that the host has in flight.
+    from_host: Mutex<BTreeMap<Vec<u8>, Weak<Semaphore>>>,
 }
 
 #[derive(Debug, Default)]
-struct Known {
+struct ServerList {
     servers: Vec<SocketAddr>,
-    /// The server that answered last, which is asked first. One that refused is none: where a name is broken, all do.
+    /// The server that last gave a conclusive response, which is tried first. Errors do not count,
+    /// because every server fails for a broken name.
     preferred: Option<SocketAddr>,
-    /// How often each server, also former ones, was asked and did not answer. This stays small: the host's DNS servers
-    /// change only a few times while the daemon runs.
+    /// Number of failed queries per server, including former servers. The map stays small because
+    /// the host's servers rarely change.
     failures: BTreeMap<SocketAddr, u64>,
 }
 
 impl Upstreams {
-    /// Sets the DNS servers that are asked from now on.
+    /// Replaces the list of servers.
     pub(super) fn set(&self, servers: Vec<SocketAddr>) {
         let mut known = self.known.lock();
         if known.servers != servers {
@@ -69,43 +73,44 @@ impl Upstreams {
         }
     }
 
-    /// The name servers that are asked.
+    /// Returns the list of servers.
     pub(super) fn get(&self) -> Vec<SocketAddr> {
         self.known.lock().servers.clone()
     }
 
-    /// How often each server, also former ones, was asked and did not answer.
+    /// Returns the number of failed queries per server, including former servers.
     pub(super) fn failures(&self) -> BTreeMap<SocketAddr, u64> {
         self.known.lock().failures.clone()
     }
 
-    /// Hands a query on and returns the answer, both as they are but for the message's number.
-    pub(super) async fn ask(
+    /// Forwards a query and returns the response. Only the message ID is rewritten.
+    pub(super) async fn forward(
         &self,
         query: &[u8],
         transport: Transport,
-        of_host: bool,
+        from_host: bool,
     ) -> Result<Vec<u8>, UpstreamError> {
-        let places = of_host.then(|| self.places(query));
-        let _place = match &places {
-            Some(places) => Some(enter(places).await?),
+        let permits = from_host.then(|| self.permits(query));
+        let _permit = match &permits {
+            Some(permits) => Some(acquire_permit(permits).await?),
             None => None,
         };
-        let servers = self.in_turn();
+        let servers = self.ordered_servers();
         if servers.is_empty() {
             return Err(UpstreamError::NoServers);
         }
         let failed = |server| *self.known.lock().failures.entry(server).or_default() += 1;
-        let asked = client::send_query(&servers, query, transport, &TIME_LIMITS, failed).await;
-        let (server, answer) = asked.map_err(UpstreamError::Silent)?;
+        let result =
+            client::send_query(&servers, query, transport, &ATTEMPT_TIMEOUTS, failed).await;
+        let (server, answer) = result.map_err(UpstreamError::NoResponse)?;
         if client::is_conclusive(&answer) {
             self.known.lock().preferred = Some(server);
         }
         Ok(answer)
     }
 
-    /// The name servers in the order in which they are asked.
-    fn in_turn(&self) -> Vec<SocketAddr> {
+    /// Returns the servers in the order to try them.
+    fn ordered_servers(&self) -> Vec<SocketAddr> {
         let known = self.known.lock();
         let mut servers = known.servers.clone();
         let preferred = servers.iter().position(|s| Some(*s) == known.preferred);
@@ -113,31 +118,32 @@ impl Upstreams {
         servers
     }
 
-    /// The places of a query's question, which all who ask it share.
-    fn places(&self, query: &[u8]) -> Arc<Semaphore> {
+    /// Returns the semaphore shared by all queries with the same question.
+    fn permits(&self, query: &[u8]) -> Arc<Semaphore> {
         let question = question_of(query).unwrap_or_default().to_ascii_lowercase();
-        let mut all = self.of_host.lock();
-        all.retain(|_, places| places.strong_count() > 0);
+        let mut all = self.from_host.lock();
+        all.retain(|_, permits| permits.strong_count() > 0);
         let there = all.get(&question).and_then(Weak::upgrade);
         there.unwrap_or_else(|| {
-            let places = Arc::new(Semaphore::new(MAX_SAME));
-            all.insert(question, Arc::downgrade(&places));
-            places
+            let permits = Arc::new(Semaphore::new(MAX_IDENTICAL_QUERIES));
+            all.insert(question, Arc::downgrade(&permits));
+            permits
         })
     }
 }
 
-/// Waits for a place.
-async fn enter(places: &Semaphore) -> Result<SemaphorePermit<'_>, UpstreamError> {
-    if let Ok(Ok(place)) = timeout(LOOP, places.acquire()).await {
-        return Ok(place);
+/// Acquires a permit, or reports a forwarding loop on timeout.
+async fn acquire_permit(permits: &Semaphore) -> Result<SemaphorePermit<'_>, UpstreamError> {
+    if let Ok(Ok(permit)) = timeout(LOOP_TIMEOUT, permits.acquire()).await {
+        return Ok(permit);
     }
-    // Nobody waits any more until all in the loop have ended: a place that gets free would let it go on.
-    places.close();
+    // Fail all waiters until the looping queries have drained. Otherwise each released permit would
+    // keep the loop going.
+    permits.close();
     Err(UpstreamError::Loop)
 }
 
-/// The servers of a configuration, without `own`, where this server listens.
+/// Returns the servers listed in `resolv_conf`, excluding this server's address `own`.
 pub(super) fn servers(resolv_conf: &str, own: Option<SocketAddr>) -> Vec<SocketAddr> {
     resolver::name_servers(resolv_conf)
         .filter(|server| Some(*server) != own)
@@ -153,14 +159,14 @@ mod tests {
     use super::*;
     use crate::resolver::client::HEADER;
 
-    /// A query for `a.` of type A with this number.
+    /// Builds an A query for `a.` with the message ID `number`.
     fn query(number: u8) -> Vec<u8> {
         let mut query = vec![0, number, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
         query.extend([1, b'a', 0, 0, 1, 0, 1]);
         query
     }
 
-    /// A server that answers each datagram with what `answer` makes of it.
+    /// Starts a UDP server that responds with the result of `answer`.
     async fn server(answer: impl Fn(&[u8]) -> Vec<u8> + Send + 'static) -> SocketAddr {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let address = socket.local_addr().unwrap();
@@ -181,7 +187,7 @@ mod tests {
     }
 
     #[test]
-    fn servers_are_those_of_the_configuration_but_for_this_one() {
+    fn servers_come_from_resolv_conf_excluding_this_one() {
         let text = "# nameserver 192.0.2.9\nsearch example\nnameserver 172.17.0.1\n\
                     nameserver\t192.0.2.1\nnameserver fd00::1\nnameserver nonsense\n\
                     nameserver 192.0.2.2\nnameserver 192.0.2.3\noptions edns0\n";
@@ -192,17 +198,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_answer_is_handed_on_byte_for_byte_with_the_query_s_number() {
+    async fn responses_are_relayed_verbatim_with_the_original_id() {
         let upstreams = Upstreams::default();
         let echo = server(|query| [&with_code(query, 3)[..], b"and more"].concat()).await;
         upstreams.set(vec![echo]);
-        let answer = upstreams.ask(&query(7), Transport::Udp, false).await;
+        let answer = upstreams.forward(&query(7), Transport::Udp, false).await;
         let expected = [&with_code(&query(7), 3)[..], b"and more"].concat();
         assert_eq!(answer.unwrap(), expected);
     }
 
     #[tokio::test]
-    async fn the_next_server_is_asked_when_one_fails_and_then_first() {
+    async fn failover_prefers_the_server_that_responded() {
         let upstreams = Upstreams::default();
         let broken = server(|query| with_code(query, 2)).await;
         let forger = server(|query| {
@@ -213,30 +219,30 @@ mod tests {
         .await;
         let good = server(|query| with_code(query, 0)).await;
         upstreams.set(vec![broken, forger, good]);
-        let answer = upstreams.ask(&query(1), Transport::Udp, false).await;
+        let answer = upstreams.forward(&query(1), Transport::Udp, false).await;
         assert_eq!(answer.unwrap(), with_code(&query(1), 0));
-        assert_eq!(upstreams.in_turn(), [good, broken, forger]);
+        assert_eq!(upstreams.ordered_servers(), [good, broken, forger]);
         assert_eq!(upstreams.failures(), [(broken, 1), (forger, 1)].into());
         let refusing = server(|query| with_code(query, 5)).await;
         upstreams.set(vec![refusing, broken]);
-        let answer = upstreams.ask(&query(1), Transport::Udp, false).await;
+        let answer = upstreams.forward(&query(1), Transport::Udp, false).await;
         assert_eq!(answer.unwrap(), with_code(&query(1), 2));
-        assert_eq!(upstreams.in_turn(), [refusing, broken]);
+        assert_eq!(upstreams.ordered_servers(), [refusing, broken]);
     }
 
     #[tokio::test]
-    async fn many_processes_of_the_host_may_ask_the_same_at_once() {
+    async fn concurrent_identical_queries_are_not_mistaken_for_a_loop() {
         let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
         let upstreams = Upstreams::default();
         upstreams.set(vec![socket.local_addr().unwrap()]);
         let answering = async {
-            // The first ones are answered when as many have asked as may at once.
+            // Hold back the first responses until the concurrency limit is reached.
             let mut waiting = Vec::new();
-            for asked in 1.. {
+            for received in 1.. {
                 let mut buffer = [0; 512];
                 let (length, from) = socket.recv_from(&mut buffer).await.unwrap();
                 waiting.push((with_code(&buffer[..length], 0), from));
-                if asked < MAX_SAME {
+                if received < MAX_IDENTICAL_QUERIES {
                     continue;
                 }
                 for (answer, from) in waiting.drain(..) {
@@ -245,33 +251,37 @@ mod tests {
             }
         };
         let queries: Vec<_> = (1..=9).map(query).collect();
-        let asks = queries
+        let pending = queries
             .iter()
-            .map(|q| upstreams.ask(q, Transport::Udp, true));
+            .map(|q| upstreams.forward(q, Transport::Udp, true));
         let answers = tokio::select! {
-            answers = futures_util::future::join_all(asks) => answers,
-            () = answering => unreachable!("it answers for ever"),
+            answers = futures_util::future::join_all(pending) => answers,
+            () = answering => unreachable!("the server never exits"),
         };
         assert!(answers.iter().all(Result::is_ok), "{answers:?}");
     }
 
     #[tokio::test(start_paused = true)]
-    async fn without_servers_and_in_a_loop_the_answer_is_a_failure() {
+    async fn forwarding_fails_without_servers_or_in_a_loop() {
         let upstreams = Upstreams::default();
-        let none = upstreams.ask(&query(1), Transport::Udp, true).await;
+        let none = upstreams.forward(&query(1), Transport::Udp, true).await;
         assert!(matches!(none, Err(UpstreamError::NoServers)));
-        let places = upstreams.places(&query(1));
-        let held: Vec<_> = (0..MAX_SAME)
-            .map(|_| places.try_acquire().unwrap())
+        let permits = upstreams.permits(&query(1));
+        let held: Vec<_> = (0..MAX_IDENTICAL_QUERIES)
+            .map(|_| permits.try_acquire().unwrap())
             .collect();
-        let ask = async |number| upstreams.ask(&query(number), Transport::Udp, true).await;
+        let forward = async |number| {
+            upstreams
+                .forward(&query(number), Transport::Udp, true)
+                .await
+        };
         let begin = Instant::now();
-        assert!(matches!(ask(2).await, Err(UpstreamError::Loop)));
-        // The loop ends then, and does not live on in the places that get free.
+        assert!(matches!(forward(2).await, Err(UpstreamError::Loop)));
+        // Releasing the permits must not revive the loop.
         drop(held);
-        assert!(matches!(ask(3).await, Err(UpstreamError::Loop)));
-        assert!(begin.elapsed() < 2 * LOOP);
-        drop(places);
-        assert!(matches!(ask(4).await, Err(UpstreamError::NoServers)));
+        assert!(matches!(forward(3).await, Err(UpstreamError::Loop)));
+        assert!(begin.elapsed() < 2 * LOOP_TIMEOUT);
+        drop(permits);
+        assert!(matches!(forward(4).await, Err(UpstreamError::NoServers)));
     }
 }

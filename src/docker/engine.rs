@@ -1,7 +1,8 @@
-//! A client of Docker's own API.
+//! A client for the Docker Engine API.
 //!
-//! Docker's calls must be answered without this client as a rule: the API is not up while the Engine starts its
-//! plugins. Every call opens the socket anew, as a restart of the Engine replaces it.
+//! Driver calls should not depend on this client, because the API is not yet available while the
+//! Engine starts its plugins. Every request opens a new connection, because the socket is replaced
+//! when the Engine restarts.
 
 mod commands;
 pub mod daemon_tls;
@@ -32,171 +33,180 @@ pub use model::*;
 
 use crate::http_client;
 
-/// The newest version of the API whose replies have been seen (Engine 28.5).
-pub const NEWEST_KNOWN: (u16, u16) = (1, 51);
-/// How long a call may take unless said otherwise.
-const DEADLINE: Duration = Duration::from_secs(5);
-/// The pause before an Engine is asked again that did not answer.
-const RETRY: Duration = Duration::from_millis(250);
-/// How long an Engine may take to stop; systemd ends it after 90 s.
-const STOPPING: Duration = Duration::from_secs(120);
-/// How long the Engine may take to list all containers: it works some seconds for 50,000.
-const LIST_DEADLINE: Duration = Duration::from_secs(30);
-/// The largest reply read into memory: a list of 50,000 containers, which have one or two kilobytes each.
-const MAX_REPLY: usize = 128 << 20;
+/// The newest API version that this client has been tested with (Engine 28.5).
+pub const MAX_API_VERSION: (u16, u16) = (1, 51);
+/// Default timeout for a request.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Delay between attempts to reconnect to the Engine.
+const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Maximum duration of an Engine shutdown. systemd kills the Engine after 90 s.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
+/// Timeout for listing containers or tasks. Listing 50,000 containers takes several seconds.
+const LIST_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum size of a response body in bytes. Fits a list of 50,000 containers of 1 to 2 kB each.
+const MAX_RESPONSE_BYTES: usize = 128 << 20;
 /// The content type of most request bodies.
 const JSON: &str = "application/json";
 
-/// Why the Engine did not answer as hoped.
+/// An error from an Engine API request.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum EngineError {
-    /// Docker does not listen on its socket.
-    #[error("docker does not answer on {path}: {reason}", path = path.display())]
+    /// The connection to Docker's socket failed.
+    #[error("cannot connect to Docker at {path}: {reason}", path = path.display())]
     Unreachable {
         /// The path of Docker's socket.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying error.
         reason: String,
     },
-    /// The answer took too long.
-    #[error("docker did not answer {call} within {deadline:?}")]
+    /// The request timed out.
+    #[error("Docker API request {call} timed out after {timeout:?}")]
     Timeout {
-        /// The method and path of the call.
+        /// The path of the request.
         call: String,
-        /// How long the answer was waited for.
-        deadline: Duration,
+        /// The timeout that expired.
+        timeout: Duration,
     },
-    /// Docker refused the call.
-    #[error("docker answered {call} with status {status}: {message}")]
+    /// Docker responded with an error status.
+    #[error("Docker API request {call} failed with status {status}: {message}")]
     Refused {
-        /// The method and path of the call.
+        /// The path of the request.
         call: String,
         /// The HTTP status of the response.
         status: u16,
         /// Docker's error message.
         message: String,
     },
-    /// The answer is not what this version expects.
-    #[error("docker's answer to {call} cannot be read: {reason}")]
+    /// The response could not be read or parsed.
+    #[error("invalid response to Docker API request {call}: {reason}")]
     Malformed {
-        /// The method and path of the call.
+        /// The path of the request.
         call: String,
-        /// What is wrong with the answer.
+        /// The read or parse error.
         reason: String,
     },
 }
 
 impl EngineError {
-    /// Whether the Engine says that there is no such thing.
+    /// Returns whether the Engine responded with 404 Not Found.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Refused { status: 404, .. })
     }
 
-    /// Whether the Engine says that there is such a thing already.
+    /// Returns whether the Engine responded with 409 Conflict.
     pub fn is_conflict(&self) -> bool {
         matches!(self, Self::Refused { status: 409, .. })
     }
 
-    /// Whether the Engine takes only calls of newer versions of its API (moby, `api/server/middleware/version.go`).
+    /// Returns whether the Engine rejected the API version of the request as too old (moby,
+    /// `api/server/middleware/version.go`).
     fn is_too_old(&self) -> bool {
         matches!(self, Self::Refused { status: 400, message, .. } if message.contains("is too old"))
     }
 }
 
-/// What the Engine has; `None` where it says that there is no such thing.
-pub fn found<T>(answer: Result<T, EngineError>) -> Result<Option<T>, EngineError> {
-    match answer {
+/// Converts a 404 Not Found error into `Ok(None)`.
+pub fn found<T>(response: Result<T, EngineError>) -> Result<Option<T>, EngineError> {
+    match response {
         Err(error) if error.is_not_found() => Ok(None),
-        answer => answer.map(Some),
+        response => response.map(Some),
     }
 }
 
-/// The way to Docker's API; cloning gives another handle.
+/// A cloneable client for the Engine API.
 #[derive(Debug, Clone)]
 pub struct Engine {
     socket: Arc<Path>,
-    deadline: Duration,
-    ended: Ended,
+    timeout: Duration,
+    shutdown: ShutdownState,
 }
 
-/// When the Engine had started that has begun to stop, and since when it stops; `None` while it runs, and where it cannot be
-/// told from the next one.
-type Ended = Arc<Mutex<Option<(SystemTime, Instant)>>>;
+/// The start time of an Engine that is shutting down, and the time at which the shutdown began.
+///
+/// `None` while the Engine is running, or if it has no PID file to distinguish it from its
+/// successor.
+type ShutdownState = Arc<Mutex<Option<(SystemTime, Instant)>>>;
 
 impl Engine {
-    /// The Engine behind this socket, which need not be there yet.
+    /// Creates a client for the given socket, which does not have to exist yet.
     pub fn new(socket: impl Into<PathBuf>) -> Self {
         Self {
             socket: socket.into().into(),
-            deadline: DEADLINE,
-            ended: Arc::default(),
+            timeout: DEFAULT_TIMEOUT,
+            shutdown: Arc::default(),
         }
     }
 
-    /// Waits a moment, and then until the Engine takes connections. To be called before the Engine is asked again after
-    /// it did not answer.
-    pub async fn back(&self) {
-        sleep(RETRY).await;
+    /// Waits for a short delay, and then until the Engine accepts connections. Call this before
+    /// retrying a request that failed to connect.
+    pub async fn wait_until_reachable(&self) {
+        sleep(RETRY_DELAY).await;
         while self.is_stopped().await || UnixStream::connect(&self.socket).await.is_err() {
-            sleep(RETRY).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
-    /// When the Engine has started, by the file that it writes beside its socket unless it is told otherwise, and removes when
-    /// it stops.
+    /// Returns the Engine's start time, taken from the PID file next to its socket.
+    ///
+    /// Returns `None` if the Engine has stopped, or is configured to write its PID file elsewhere.
     pub fn started(&self) -> Option<SystemTime> {
-        let file = std::fs::metadata(self.socket.with_extension("pid"));
-        file.and_then(|file| file.modified()).ok()
+        std::fs::metadata(self.socket.with_extension("pid"))
+            .and_then(|file| file.modified())
+            .ok()
     }
 
-    /// Whether the Engine is stopping, or has stopped and was not started since. Nobody may connect then: systemd can have the
-    /// socket, and would start the Engine again.
+    /// Returns whether the Engine is stopping, or has stopped and not been restarted.
+    ///
+    /// The client must not connect in that state: with systemd socket activation, a connection
+    /// would start the Engine again.
     async fn is_stopped(&self) -> bool {
-        match &*self.ended.lock().await {
+        match &*self.shutdown.lock().await {
             None => false,
             Some((started, since)) => match self.started() {
                 None => true,
-                // One that was killed has left its file.
-                Some(now) => now == *started && since.elapsed() < STOPPING,
+                // An Engine that was killed leaves its PID file behind.
+                Some(now) => now == *started && since.elapsed() < SHUTDOWN_TIMEOUT,
             },
         }
     }
 
-    /// Returns the same client with another time limit for each call.
+    /// Returns this client with a different request timeout.
     #[must_use]
-    pub fn with_deadline(mut self, deadline: Duration) -> Self {
-        self.deadline = deadline;
+    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+        self.timeout = timeout;
         self
     }
 
-    /// What the Engine is, and its place in a swarm.
+    /// Returns system information, including the Engine's swarm state.
     pub async fn info(&self) -> Result<Info, EngineError> {
         let info: Info = self.get("/info").await?;
         if info.swarm.is_member() == Some(false) {
-            // Who asked before the Engine began to stop is told that it is in no swarm. It answers nobody any more.
-            self.within("/_ping", self.ping()).await?;
+            // An Engine that begins to shut down during the request reports that it is not in a
+            // swarm. It accepts no further requests, so a ping detects this case.
+            self.run_with_timeout("/_ping", self.ping()).await?;
         }
         Ok(info)
     }
 
-    /// The versions of the Engine and of the programs that it uses. The Engine starts them for each answer.
+    /// Returns the versions of the Engine and its components. The Engine executes each component to
+    /// obtain its version.
     pub async fn version(&self) -> Result<Version, EngineError> {
         self.get("/version").await
     }
 
-    /// What opens the keys of locked managers; only managers know that are not locked.
+    /// Returns the swarm's unlock key. Fails unless the Engine is an unlocked manager.
     pub async fn unlock_key(&self) -> Result<Zeroizing<String>, EngineError> {
-        let answer: UnlockKey = self.get("/swarm/unlockkey").await?;
-        Ok(Zeroizing::new(answer.unlock_key))
+        let response: UnlockKey = self.get("/swarm/unlockkey").await?;
+        Ok(Zeroizing::new(response.unlock_key))
     }
 
-    /// All nodes of the swarm; only managers know.
+    /// Lists the swarm's nodes. Fails unless the Engine is a manager.
     pub async fn nodes(&self) -> Result<Vec<Node>, EngineError> {
         self.get("/nodes").await
     }
 
-    /// The services of the swarm; only managers know.
+    /// Lists the swarm's services. Fails unless the Engine is a manager.
     pub async fn services(&self) -> Result<Vec<Service>, EngineError> {
         self.get("/services").await
     }
@@ -206,34 +216,34 @@ impl Engine {
         // By default the Engine omits the tasks that stand for standalone containers on attachable
         // networks (moby, `daemon/cluster/tasks.go`).
         let filter = filters("runtime", &["", "container", "attachment", "plugin"]);
-        let engine = self.clone().with_deadline(LIST_DEADLINE);
+        let engine = self.clone().with_timeout(LIST_TIMEOUT);
         engine.get(&format!("/tasks?filters={filter}")).await
     }
 
-    /// The networks of one driver.
+    /// Lists the networks that use `driver`.
     pub async fn networks(&self, driver: &str) -> Result<Vec<Network>, EngineError> {
         let filter = filters("driver", &[driver]);
         self.get(&format!("/networks?filters={filter}")).await
     }
 
-    /// The network of this name, or whose identifier begins so.
+    /// Inspects a network by name, ID or ID prefix.
     pub async fn network(&self, name: &str) -> Result<Network, EngineError> {
         self.get(&format!("/networks/{}", escape(name))).await
     }
 
-    /// The definitions of all networks.
+    /// Lists all networks.
     pub async fn all_networks(&self) -> Result<Vec<Network>, EngineError> {
         self.get("/networks").await
     }
 
-    /// The managed plugins of this engine.
+    /// Lists the installed managed plugins.
     pub async fn plugins(&self) -> Result<Vec<Plugin>, EngineError> {
         self.get("/plugins").await
     }
 
-    /// The running containers and where they are attached.
+    /// Lists the running containers with their endpoints.
     pub async fn containers(&self) -> Result<Vec<Container>, EngineError> {
-        let engine = self.clone().with_deadline(LIST_DEADLINE);
+        let engine = self.clone().with_timeout(LIST_TIMEOUT);
         engine.get("/containers/json").await
     }
 
@@ -241,26 +251,26 @@ impl Engine {
     pub async fn stopped_containers(&self) -> Result<Vec<Container>, EngineError> {
         let filter = filters("status", &["created", "restarting", "exited"]);
         let path = format!("/containers/json?all=true&filters={filter}");
-        self.clone().with_deadline(LIST_DEADLINE).get(&path).await
+        self.clone().with_timeout(LIST_TIMEOUT).get(&path).await
     }
 
-    /// A container, by name or identifier.
+    /// Inspects a container by name or ID.
     pub async fn container(&self, name: &str) -> Result<ContainerDetail, EngineError> {
         self.get(&format!("/containers/{}/json", escape(name)))
             .await
     }
 
-    /// All that the Engine tells of a container, as the API has it; the name is as in a path.
-    pub async fn everything_of(&self, name: &str) -> Result<Value, EngineError> {
+    /// Inspects a container and returns the raw JSON. `name` must already be percent-encoded.
+    pub async fn container_json(&self, name: &str) -> Result<Value, EngineError> {
         self.get(&format!("/containers/{name}/json")).await
     }
 
     async fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T, EngineError> {
-        let answer = self.call(Method::GET, path, JSON, Bytes::new()).await?;
-        serde_json::from_slice(&answer).map_err(|error| malformed(path, error))
+        let body = self.call(Method::GET, path, JSON, Bytes::new()).await?;
+        serde_json::from_slice(&body).map_err(|error| malformed(path, error))
     }
 
-    /// Makes a call and returns the whole answer.
+    /// Sends a request and returns the complete response body.
     async fn call(
         &self,
         method: Method,
@@ -268,30 +278,33 @@ impl Engine {
         content_type: &'static str,
         body: Bytes,
     ) -> Result<Bytes, EngineError> {
-        self.within(path, async {
+        self.run_with_timeout(path, async {
             let response = self.open(method, path, content_type, body).await?;
             read(path, response.into_body()).await
         })
         .await
     }
 
-    async fn within<T>(
+    async fn run_with_timeout<T>(
         &self,
         call: &str,
         future: impl Future<Output = Result<T, EngineError>>,
     ) -> Result<T, EngineError> {
-        tokio::time::timeout(self.deadline, future)
+        tokio::time::timeout(self.timeout, future)
             .await
             .unwrap_or_else(|_| {
                 Err(EngineError::Timeout {
                     call: call.to_owned(),
-                    deadline: self.deadline,
+                    timeout: self.timeout,
                 })
             })
     }
 
-    /// Asks in the newest version of the API that both sides know, found out every time: the
-    /// Engine may have been upgraded since the last call. One that takes only newer versions is asked in its own.
+    /// Sends a request using the newest API version that both sides support.
+    ///
+    /// The version is negotiated for every request, because the Engine may have been upgraded in
+    /// the meantime. If the Engine rejects it as too old, the request is retried with the Engine's
+    /// own version.
     async fn open(
         &self,
         method: Method,
@@ -299,32 +312,34 @@ impl Engine {
         content_type: &'static str,
         body: Bytes,
     ) -> Result<Response<Incoming>, EngineError> {
-        let theirs = self.ping().await?;
-        let mut version = theirs.map(|theirs| theirs.min(NEWEST_KNOWN));
+        let engine_version = self.ping().await?;
+        let mut version = engine_version.map(|engine_version| engine_version.min(MAX_API_VERSION));
         loop {
             let versioned = match version {
                 Some((major, minor)) => format!("/v{major}.{minor}{path}"),
                 None => path.to_owned(),
             };
-            let response = self.request(method.clone(), &versioned, content_type, body.clone());
-            let response = response.await?;
+            let response = self
+                .request(method.clone(), &versioned, content_type, body.clone())
+                .await?;
             if response.status().is_success() {
                 return Ok(response);
             }
-            let error = refusal(path, response).await;
-            if version == theirs || !error.is_too_old() {
+            let error = error_from_response(path, response).await;
+            if version == engine_version || !error.is_too_old() {
                 return Err(error);
             }
-            version = theirs;
+            version = engine_version;
         }
     }
 
-    /// Asks whether the Engine takes calls, and for the newest version of its API, which very old ones do not tell.
+    /// Pings the Engine and returns its newest API version. Very old Engines do not report one.
     async fn ping(&self) -> Result<Option<(u16, u16)>, EngineError> {
-        let ping = self.request(Method::GET, "/_ping", JSON, Bytes::new());
-        let ping = ping.await?;
+        let ping = self
+            .request(Method::GET, "/_ping", JSON, Bytes::new())
+            .await?;
         let version = ping.headers().get("api-version");
-        Ok(version.and_then(|header| numbers(header.to_str().ok()?)))
+        Ok(version.and_then(|header| parse_version(header.to_str().ok()?)))
     }
 
     async fn request(
@@ -338,17 +353,16 @@ impl Engine {
         if !body.is_empty() {
             request = request.header(CONTENT_TYPE, content_type);
         }
-        let request = request.body(body);
-        let request = request.map_err(|error| malformed(path, error))?;
+        let request = request.body(body).map_err(|error| malformed(path, error))?;
         self.send(request).await
     }
 
-    /// Passes a client's own request on, and returns the answer, whatever it is.
+    /// Forwards a proxy client's request and returns the response, regardless of its status.
     pub async fn pass(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, EngineError> {
         let call = request.uri().path().to_owned();
-        forget_connection(request.headers_mut());
+        remove_connection_headers(request.headers_mut());
         let (mut head, body) = self.send(request).await?.into_parts();
-        forget_connection(&mut head.headers);
+        remove_connection_headers(&mut head.headers);
         Ok(Response::from_parts(head, read(&call, body).await?))
     }
 
@@ -358,15 +372,15 @@ impl Engine {
             reason,
         };
         if self.is_stopped().await {
-            return Err(unreachable("it was stopped".to_owned()));
+            return Err(unreachable("the Engine was stopped".to_owned()));
         }
-        let answer = http_client::request(&self.socket, request).await;
-        answer.map_err(|error| unreachable(root_cause(&error)))
+        let response = http_client::request(&self.socket, request).await;
+        response.map_err(|error| unreachable(root_cause(&error)))
     }
 }
 
-/// Removes what headers say of one connection, and of how a body comes on it.
-fn forget_connection(headers: &mut HeaderMap) {
+/// Removes the headers that describe the connection or the framing of the body.
+fn remove_connection_headers(headers: &mut HeaderMap) {
     for name in [
         CONNECTION,
         CONTENT_LENGTH,
@@ -378,11 +392,10 @@ fn forget_connection(headers: &mut HeaderMap) {
     }
 }
 
-/// What the Engine says when it does not do what it was asked.
-async fn refusal(call: &str, response: Response<Incoming>) -> EngineError {
+/// Converts a response with an error status into an [`EngineError`].
+async fn error_from_response(call: &str, response: Response<Incoming>) -> EngineError {
     let status = response.status().as_u16();
-    let body = read(call, response.into_body()).await;
-    let body = body.unwrap_or_default();
+    let body = read(call, response.into_body()).await.unwrap_or_default();
     let json = serde_json::from_slice::<Value>(&body).unwrap_or_default();
     let message = match json.get("message").and_then(Value::as_str) {
         Some(message) => message.to_owned(),
@@ -396,9 +409,11 @@ async fn refusal(call: &str, response: Response<Incoming>) -> EngineError {
 }
 
 async fn read(call: &str, body: Incoming) -> Result<Bytes, EngineError> {
-    let whole = Limited::new(body, MAX_REPLY).collect().await;
-    let whole = whole.map_err(|error| malformed(call, error))?;
-    Ok(whole.to_bytes())
+    let collected = Limited::new(body, MAX_RESPONSE_BYTES)
+        .collect()
+        .await
+        .map_err(|error| malformed(call, error))?;
+    Ok(collected.to_bytes())
 }
 
 fn malformed(call: &str, reason: impl ToString) -> EngineError {
@@ -408,14 +423,16 @@ fn malformed(call: &str, reason: impl ToString) -> EngineError {
     }
 }
 
-/// The first two numbers of a version: 1 and 41 of `1.41`, 28 and 5 of `28.5.2+dfsg1`.
-pub fn numbers(version: &str) -> Option<(u16, u16)> {
-    let numbers = version.trim().split(|c: char| !c.is_ascii_digit());
-    let mut numbers = numbers.map(|number| number.parse().ok());
-    Some((numbers.next()??, numbers.next()??))
+/// Parses the major and minor version: `(1, 41)` from `1.41`, `(28, 5)` from `28.5.2+dfsg1`.
+pub fn parse_version(version: &str) -> Option<(u16, u16)> {
+    let mut parts = version
+        .trim()
+        .split(|c: char| !c.is_ascii_digit())
+        .map(|number| number.parse().ok());
+    Some((parts.next()??, parts.next()??))
 }
 
-/// Returns the innermost cause of an error: the HTTP client's own errors say only that something went wrong.
+/// Returns the innermost cause of an error, because the HTTP client's own messages are generic.
 fn root_cause(mut error: &dyn std::error::Error) -> String {
     while let Some(source) = error.source() {
         error = source;
@@ -423,7 +440,7 @@ fn root_cause(mut error: &dyn std::error::Error) -> String {
     error.to_string()
 }
 
-/// The API's filters: a JSON object of lists, escaped for a query.
+/// Encodes the `filters` query parameter: a percent-encoded JSON object of lists.
 fn filters(name: &str, values: &[&str]) -> String {
     escape(&json!({ name: values }).to_string())
 }
@@ -451,26 +468,27 @@ pub(super) mod tests {
     use super::*;
     use std::collections::BTreeMap;
 
-    /// An Engine of fixed answers, by path without version; `409 ` before it makes a conflict of the
-    /// answer, `400 ` a refusal. Anything else is not found.
+    /// A fake Engine with canned responses, keyed by path without the version prefix.
+    ///
+    /// A key that starts with `409 ` or `400 ` selects that status. Unknown paths return 404.
     pub(in super::super) struct FakeEngine {
         dir: tempfile::TempDir,
         task: tokio::task::JoinHandle<()>,
-        asked: Arc<std::sync::Mutex<Vec<String>>>,
+        requests: Arc<std::sync::Mutex<Vec<String>>>,
     }
 
     impl FakeEngine {
         pub(in super::super) fn start(
             version: Option<&'static str>,
-            answers: impl IntoIterator<Item = (impl Into<String>, impl Into<String>)>,
+            responses: impl IntoIterator<Item = (impl Into<String>, impl Into<String>)>,
         ) -> Self {
             let dir = tempfile::tempdir().unwrap();
-            let answers: BTreeMap<String, String> = answers
+            let responses: BTreeMap<String, String> = responses
                 .into_iter()
-                .map(|(path, answer)| (path.into(), answer.into()))
+                .map(|(path, response)| (path.into(), response.into()))
                 .collect();
-            let asked = Arc::new(std::sync::Mutex::new(Vec::new()));
-            let log = Arc::clone(&asked);
+            let requests = Arc::new(std::sync::Mutex::new(Vec::new()));
+            let log = Arc::clone(&requests);
             let filter = warp::path::full().map(move |path: warp::path::FullPath| {
                 let path = path.as_str();
                 log.lock().unwrap().push(path.to_owned());
@@ -485,12 +503,12 @@ pub(super) mod tests {
                 let prefix = version.map(|version| format!("/v{version}"));
                 let bare = prefix.and_then(|prefix| path.strip_prefix(prefix.as_str()));
                 let bare = bare.unwrap_or(path);
-                if let Some(answer) = answers.get(bare) {
-                    return builder.body(answer.clone());
+                if let Some(response) = responses.get(bare) {
+                    return builder.body(response.clone());
                 }
-                let refusal = |status| Some((status, answers.get(&format!("{status} {bare}"))?));
-                match refusal(409).or_else(|| refusal(400)) {
-                    Some((status, answer)) => builder.status(status).body(answer.clone()),
+                let failure = |status| Some((status, responses.get(&format!("{status} {bare}"))?));
+                match failure(409).or_else(|| failure(400)) {
+                    Some((status, response)) => builder.status(status).body(response.clone()),
                     None => builder
                         .status(404)
                         .body(format!(r#"{{"message":"no {path}"}}"#)),
@@ -498,10 +516,14 @@ pub(super) mod tests {
             });
             let listener = tokio::net::UnixListener::bind(dir.path().join("d.sock")).unwrap();
             let task = tokio::spawn(async move {
-                let at_hand = GracefulShutdown::new();
-                http_server::serve(listener, filter.boxed(), None, &at_hand).await
+                let in_flight = GracefulShutdown::new();
+                http_server::serve(listener, filter.boxed(), None, &in_flight).await
             });
-            Self { dir, task, asked }
+            Self {
+                dir,
+                task,
+                requests,
+            }
         }
 
         pub(in super::super) fn engine(&self) -> Engine {
@@ -512,8 +534,8 @@ pub(super) mod tests {
             self.dir.path().join("d.sock")
         }
 
-        pub(in super::super) fn asked(&self) -> Vec<String> {
-            self.asked.lock().unwrap().clone()
+        pub(in super::super) fn requests(&self) -> Vec<String> {
+            self.requests.lock().unwrap().clone()
         }
     }
 
@@ -524,39 +546,39 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn the_older_of_both_versions_is_spoken() {
+    async fn negotiates_the_lower_api_version() {
         let old = FakeEngine::start(Some("1.41"), [("/info", r#"{"Name":"host1"}"#)]);
         assert_eq!(old.engine().info().await.unwrap().name, "host1");
-        assert_eq!(old.asked(), ["/_ping", "/v1.41/info"]);
+        assert_eq!(old.requests(), ["/_ping", "/v1.41/info"]);
 
         let newer = FakeEngine::start(Some("1.99"), [("/v1.51/info", "{}")]);
         newer.engine().info().await.unwrap();
-        assert_eq!(newer.asked(), ["/_ping", "/v1.51/info"]);
+        assert_eq!(newer.requests(), ["/_ping", "/v1.51/info"]);
     }
 
     #[tokio::test]
-    async fn an_engine_that_takes_only_newer_versions_is_asked_in_its_own() {
+    async fn falls_back_to_the_engine_version_if_ours_is_too_old() {
         let too_old = r#"{"message":"client version 1.51 is too old. Minimum supported API version is 1.53,
             please upgrade your client to a newer version"}"#;
         let too_old = too_old.replace('\n', "");
-        let answers = [
+        let responses = [
             ("400 /v1.51/info", too_old.as_str()),
             ("/info", r#"{"Name":"host1"}"#),
         ];
-        let newer = FakeEngine::start(Some("1.55"), answers);
+        let newer = FakeEngine::start(Some("1.55"), responses);
         assert_eq!(newer.engine().info().await.unwrap().name, "host1");
-        assert_eq!(newer.asked(), ["/_ping", "/v1.51/info", "/v1.55/info"]);
+        assert_eq!(newer.requests(), ["/_ping", "/v1.51/info", "/v1.55/info"]);
     }
 
     #[tokio::test]
-    async fn an_engine_that_tells_no_version_is_asked_without() {
+    async fn omits_the_version_if_the_engine_reports_none() {
         let fake = FakeEngine::start(None, [("/info", "{}")]);
         fake.engine().info().await.unwrap();
-        assert_eq!(fake.asked(), ["/_ping", "/info"]);
+        assert_eq!(fake.requests(), ["/_ping", "/info"]);
     }
 
     #[tokio::test]
-    async fn what_is_not_there_is_told_apart_from_other_failures() {
+    async fn not_found_is_distinguished_from_other_errors() {
         let fake = FakeEngine::start(Some("1.41"), [("/nodes", "[{]")]);
         let error = fake.engine().network("n1").await.unwrap_err();
         assert!(error.is_not_found(), "{error}");
@@ -574,11 +596,11 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn an_engine_that_says_nothing_is_given_up() {
+    async fn request_to_an_unresponsive_engine_times_out() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("d.sock");
         let _listener = tokio::net::UnixListener::bind(&path).unwrap();
-        let engine = Engine::new(path).with_deadline(Duration::from_millis(20));
+        let engine = Engine::new(path).with_timeout(Duration::from_millis(20));
         let error = engine.info().await.unwrap_err();
         assert!(matches!(error, EngineError::Timeout { .. }), "{error}");
     }
@@ -592,12 +614,12 @@ pub(super) mod tests {
     }
 
     #[tokio::test]
-    async fn an_engine_that_stops_does_not_say_that_it_is_in_no_swarm() {
+    async fn shutdown_is_not_mistaken_for_leaving_the_swarm() {
         let dir = tempfile::tempdir().unwrap();
         let socket = dir.path().join("d.sock");
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
         let engine = Engine::new(&socket);
-        let asked = tokio::spawn(async move { engine.info().await });
+        let requests = tokio::spawn(async move { engine.info().await });
         let inactive = r#"{"Swarm":{"LocalNodeState":"inactive"}}"#;
         for body in ["OK", inactive] {
             let (mut stream, _) = listener.accept().await.unwrap();
@@ -605,19 +627,19 @@ pub(super) mod tests {
             if body == inactive {
                 std::fs::remove_file(&socket).unwrap();
             }
-            let answer = format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{body}");
-            stream.write_all(answer.as_bytes()).await.unwrap();
+            let response = format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{body}");
+            stream.write_all(response.as_bytes()).await.unwrap();
         }
-        assert!(asked.await.unwrap().is_err());
+        assert!(requests.await.unwrap().is_err());
     }
 
     #[tokio::test]
-    async fn a_real_engine_is_understood() {
+    async fn parses_the_responses_of_a_real_engine() {
         let path = "/var/run/docker.sock";
         if std::os::unix::net::UnixStream::connect(path).is_err() {
             return;
         }
-        let engine = Engine::new(path).with_deadline(Duration::from_secs(60));
+        let engine = Engine::new(path).with_timeout(Duration::from_secs(60));
         let info = engine.info().await.unwrap();
         assert!(!info.name.is_empty());
         let networks = engine.networks("bridge").await.unwrap();

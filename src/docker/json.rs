@@ -1,18 +1,20 @@
-//! How Docker writes JSON.
+//! Deserialisation of Docker's JSON.
 
 use serde::{Deserialize, Deserializer};
 
-/// Defines what is read of Docker's JSON, and no more. Whatever is missing there, or `null`, has its default value: the
-/// Engine writes empty lists in both ways.
+/// Defines structs that deserialise a subset of the fields of Docker's JSON objects.
+///
+/// A field that is missing or `null` gets its default value, because the Engine encodes empty lists
+/// in both ways.
 macro_rules! read_from_docker {
-    ($($(#[$of_struct:meta])* pub struct $name:ident {
-        $($(#[$of_field:meta])* pub $field:ident: $type:ty,)*
+    ($($(#[$struct_attr:meta])* pub struct $name:ident {
+        $($(#[$field_attr:meta])* pub $field:ident: $type:ty,)*
     })*) => {$(
-        $(#[$of_struct])*
+        $(#[$struct_attr])*
         #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Deserialize)]
         #[serde(default, rename_all = "PascalCase")]
         pub struct $name {$(
-            $(#[$of_field])*
+            $(#[$field_attr])*
             #[serde(deserialize_with = "crate::docker::json::or_default")]
             pub $field: $type,
         )*}
@@ -21,7 +23,7 @@ macro_rules! read_from_docker {
 
 pub(super) use read_from_docker;
 
-/// Reads `null` as the default.
+/// Deserialises `null` as the default value.
 pub(super) fn or_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,

@@ -1,9 +1,11 @@
-//! What Docker asks of us, and what we ask of Docker.
+//! Integration with the Docker Engine.
 //!
-//! [`plugin`] answers Docker's calls to the network and IPAM drivers. [`engine`] is the client of the
-//! Engine's own API, which is hardly ever needed to answer a call. [`mirror`] follows the Engine's events and knows what it
-//! has, [`watch`] makes of that what other parts need: names, addresses in use, networks. [`proxy`] puts containers on the
-//! network `weave` that name no network.
+//! - [`plugin`] serves Docker's calls to the network and IPAM drivers.
+//! - [`engine`] is the Engine API client. Driver calls rarely depend on it.
+//! - [`mirror`] caches the Engine's state and keeps it current from the event stream.
+//! - [`watch`] derives DNS names, addresses in use and other state from that cache.
+//! - [`proxy`] is the Docker API proxy. It connects containers that specify no network to the
+//!   `weave` network.
 
 pub mod engine;
 mod json;

@@ -1,4 +1,4 @@
-//! Sockets in the file system that replace what a dead process left, and never a living one's.
+//! Unix socket files. A stale socket is replaced atomically; a live one is never touched.
 
 use std::fs;
 use std::io;
@@ -8,27 +8,27 @@ use std::path::{Path, PathBuf};
 use thiserror::Error;
 use tokio::net::UnixListener;
 
-/// Why a socket could not be made.
+/// An error creating a Unix socket.
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum SocketError {
-    /// Another process answers there, such as another instance of this program.
-    #[error("another process already answers on {path}", path = .0.display())]
+    /// Another process, such as a second daemon, is listening on the path.
+    #[error("another process is already listening on {path}", path = .0.display())]
     InUse(PathBuf),
-    /// There is a file that is not a socket.
-    #[error("{path} is in the way: expected a socket or nothing", path = .0.display())]
+    /// The path exists and is not a socket.
+    #[error("cannot create socket {path}: the path exists and is not a socket", path = .0.display())]
     NotASocket(PathBuf),
-    /// The file system refused.
-    #[error("cannot make socket {path}: {source}", path = path.display())]
+    /// A system call failed.
+    #[error("cannot create socket {path}: {source}", path = path.display())]
     Io {
         /// The path of the socket.
         path: PathBuf,
-        /// The system's error.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
-/// The socket's name in the file system.
+/// A guard that removes the socket file when dropped.
 #[derive(Debug)]
 pub(crate) struct SocketFile {
     path: PathBuf,
@@ -36,14 +36,16 @@ pub(crate) struct SocketFile {
 }
 
 impl SocketFile {
-    /// Listens at this path. A socket there that nobody answers on is replaced. Until `open_up` has
-    /// run on it, it is for root alone.
+    /// Listens on `path`, replacing a stale socket.
+    ///
+    /// The socket is created with mode 0600. `grant_access` may change its owner or mode before it
+    /// is moved into place.
     pub(crate) fn bind(
         path: PathBuf,
-        open_up: impl FnOnce(&Path) -> io::Result<()>,
+        grant_access: impl FnOnce(&Path) -> io::Result<()>,
     ) -> Result<(UnixListener, Self), SocketError> {
-        make_way(&path)?;
-        match listen(&path, open_up) {
+        ensure_replaceable(&path)?;
+        match listen(&path, grant_access) {
             Ok((listener, inode)) => Ok((listener, Self { path, inode })),
             Err(source) => Err(SocketError::Io { path, source }),
         }
@@ -51,7 +53,7 @@ impl SocketFile {
 
     /// Gives the socket a second name on the same file system, replacing a stale socket there.
     pub(crate) fn link(&self, path: PathBuf) -> Result<Self, SocketError> {
-        make_way(&path)?;
+        ensure_replaceable(&path)?;
         let linked = temporary_name(&path).and_then(|new| {
             fs::hard_link(&self.path, &new)?;
             fs::rename(&new, &path)
@@ -66,7 +68,7 @@ impl SocketFile {
 
 impl Drop for SocketFile {
     fn drop(&mut self) {
-        // A successor may have put its own in this place.
+        // A newer daemon may already have replaced the socket.
         if fs::symlink_metadata(&self.path).is_ok_and(|file| file.ino() == self.inode) {
             let _ = fs::remove_file(&self.path);
         }
@@ -74,7 +76,7 @@ impl Drop for SocketFile {
 }
 
 /// Checks that `path` can be replaced: it must be free, a dead socket or an empty directory.
-fn make_way(path: &Path) -> Result<(), SocketError> {
+fn ensure_replaceable(path: &Path) -> Result<(), SocketError> {
     let Ok(metadata) = fs::symlink_metadata(path) else {
         return Ok(());
     };
@@ -85,7 +87,7 @@ fn make_way(path: &Path) -> Result<(), SocketError> {
     if !metadata.file_type().is_socket() {
         return Err(SocketError::NotASocket(path.to_owned()));
     }
-    match is_answered(path) {
+    match is_listening(path) {
         Ok(true) => Err(SocketError::InUse(path.to_owned())),
         Ok(false) => Ok(()),
         Err(source) => Err(SocketError::Io {
@@ -95,8 +97,9 @@ fn make_way(path: &Path) -> Result<(), SocketError> {
     }
 }
 
-/// Whether somebody listens. Does not block, as connecting would where the queue is full.
-fn is_answered(path: &Path) -> io::Result<bool> {
+/// Returns whether a process is listening on `path`. Connects without blocking, in case the
+/// listener's backlog is full.
+fn is_listening(path: &Path) -> io::Result<bool> {
     let socket = socket2::Socket::new(
         socket2::Domain::UNIX,
         socket2::Type::STREAM.nonblocking(),
@@ -112,16 +115,16 @@ fn is_answered(path: &Path) -> io::Result<bool> {
     }
 }
 
-/// Binds beside the path and renames: what stands at the path is never open to others, and a stale
-/// socket is replaced.
+/// Binds to a temporary name and renames it to `path`. This replaces a stale socket atomically, and
+/// the socket never appears at `path` with the wrong permissions.
 fn listen(
     path: &Path,
-    open_up: impl FnOnce(&Path) -> io::Result<()>,
+    grant_access: impl FnOnce(&Path) -> io::Result<()>,
 ) -> io::Result<(UnixListener, u64)> {
     let new = temporary_name(path)?;
     let listener = UnixListener::bind(&new)?;
     fs::set_permissions(&new, fs::Permissions::from_mode(0o600))?;
-    open_up(&new)?;
+    grant_access(&new)?;
     let inode = fs::symlink_metadata(&new)?.ino();
     fs::rename(&new, path)?;
     Ok((listener, inode))
@@ -132,7 +135,7 @@ fn temporary_name(path: &Path) -> io::Result<PathBuf> {
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;
     }
-    // Not `.sock`: the Engine takes every file of that name for a plugin.
+    // Avoid the extension `.sock`: the Engine treats every such file as a plugin.
     let new = path.with_extension("new");
     match fs::remove_file(&new) {
         Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),

@@ -1,8 +1,9 @@
-//! What real engines sent, sent again: to the real socket and drivers, over twins of the domain.
+//! Replays calls recorded from real Engines against the real plugin socket and drivers, which are
+//! backed by test doubles.
 //!
-//! The recordings in `tests/transcripts/ENGINE/SET.jsonl` were made with a plugin that answered
-//! every call well. A line is the name of a scenario or a call: on which host, to which plugin,
-//! what was asked (nothing for an empty body) and what that plugin replied.
+//! The transcripts in `tests/transcripts/ENGINE/SET.jsonl` were recorded with a plugin that
+//! accepted every call. Each line is either a scenario name or a call. A call consists of the host,
+//! the plugin, the request (omitted if the body was empty) and the recorded response.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -21,11 +22,11 @@ use crate::docker::plugin::plugin_socket::PluginSocket;
 
 pub(super) mod twins;
 
-/// The sets with a network whose making was not recorded: it was part of their preparation. They
-/// show that a lost network is learned from the Engine.
+/// Transcripts that use a network created before recording began. They verify that the plugin
+/// recovers an unknown network from the Engine.
 const UNRECORDED: [&str; 2] = ["live-restore.jsonl", "local.jsonl"];
 
-/// The pool of that network, and of all that the recorded plugin chose a pool for.
+/// The pool of that network, and of every network for which the recorded plugin chose the pool.
 const POOL: &str = "10.77.0.0/16";
 
 #[derive(Deserialize)]
@@ -43,12 +44,12 @@ struct Line {
 }
 
 #[tokio::test]
-async fn engine_20_is_answered_as_it_was() {
+async fn replays_engine_20_transcripts() {
     replay("20", "").await;
 }
 
 #[tokio::test]
-async fn engine_28_is_answered_as_it_was() {
+async fn replays_engine_28_transcripts() {
     replay("28", "plugin.moby.localhost").await;
 }
 
@@ -85,18 +86,18 @@ async fn replay_set(file: &Path, http_host: &str) {
             let scope = recorded_scope(&text, &key);
             let mut plugin = Plugin::start(http_host, scope, &unrecorded).await;
             if !unrecorded.is_empty() {
-                plugin.remember_pool().await;
+                plugin.request_existing_pool().await;
             }
             plugins.insert(key.clone(), plugin);
         }
         let plugin = plugins.get_mut(&key).unwrap();
         let context = format!("{scenario} {}: {} {:?}", key.0, line.call, line.request);
-        plugin.repeat(&line, &context).await;
+        plugin.replay_call(&line, &context).await;
     }
     assert!(!plugins.is_empty(), "{}", file.display());
 }
 
-/// The scope that the recorded plugin claimed.
+/// Returns the scope that the recorded plugin reported.
 fn recorded_scope(text: &str, (host, plugin): &(String, String)) -> Scope {
     let global = text
         .lines()
@@ -109,7 +110,7 @@ fn recorded_scope(text: &str, (host, plugin): &(String, String)) -> Scope {
     if global { Scope::Global } else { Scope::Local }
 }
 
-/// The networks that are used and never made.
+/// Returns the networks that the transcript uses but never creates.
 fn unrecorded_networks(text: &str) -> BTreeSet<String> {
     let of = |method: &str| -> BTreeSet<String> {
         text.lines()
@@ -124,17 +125,17 @@ fn unrecorded_networks(text: &str) -> BTreeSet<String> {
             .collect()
     };
     let mut used = of("NetworkDriver.CreateEndpoint");
-    let made = of("NetworkDriver.CreateNetwork");
-    used.retain(|network| !made.contains(network));
+    let created = of("NetworkDriver.CreateNetwork");
+    used.retain(|network| !created.contains(network));
     used
 }
 
-/// A plugin on one host, with the connection that the Engine keeps to it.
+/// The plugin on one host, and the Engine's persistent connection to it.
 struct Plugin {
     http_host: String,
     connection: BufReader<UnixStream>,
     scope: Scope,
-    /// Our handles for pools, by the recorded ones.
+    /// Maps recorded pool IDs to ours.
     pools: BTreeMap<String, String>,
     server: JoinHandle<()>,
     _twins: (twins::NetworksTwin, twins::IpamTwin),
@@ -143,7 +144,7 @@ struct Plugin {
 }
 
 impl Plugin {
-    /// A plugin on a host whose Engine's API tells the definitions of these networks.
+    /// Starts a plugin whose Engine can be queried for the networks in `known`.
     async fn start(http_host: &str, scope: Scope, known: &BTreeSet<String>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("weave.sock");
@@ -169,8 +170,8 @@ impl Plugin {
         }
     }
 
-    /// The pool of a network that was made before.
-    async fn remember_pool(&mut self) {
+    /// Requests the pool of the network that was created before recording began.
+    async fn request_existing_pool(&mut self) {
         let request = json!({"AddressSpace": "weavelocal", "Pool": POOL});
         let reply = self
             .post("IpamDriver.RequestPool", Some(&request), "")
@@ -179,7 +180,7 @@ impl Plugin {
         self.pools.insert("test-10.77.0.0-16".to_owned(), ours);
     }
 
-    async fn repeat(&mut self, line: &Line, context: &str) {
+    async fn replay_call(&mut self, line: &Line, context: &str) {
         let request = line.request.clone().map(|request| self.translate(request));
         let reply = self.post(&line.call, request.as_ref(), context).await;
         for key in ["Err", "Error"] {
@@ -192,7 +193,7 @@ impl Plugin {
         }
     }
 
-    /// The recorded plugin had other names for address spaces and pools.
+    /// Replaces the recorded address space names and pool IDs with ours.
     fn translate(&self, mut request: Value) -> Value {
         if let Some(space) = request["AddressSpace"].as_str() {
             let kind = if space.ends_with("global") {
@@ -215,7 +216,7 @@ impl Plugin {
         context: &str,
     ) -> Map<String, Value> {
         let body = request.map_or_else(String::new, Value::to_string);
-        // As Go's client writes it; the host's name is empty before Engine 26.
+        // Mimics Go's HTTP client. The `Host` header is empty before Engine 26.
         let head = format!(
             "POST /{call} HTTP/1.1\r\nHost: {}\r\nUser-Agent: Go-http-client/1.1\r\n\
              Content-Length: {}\r\nAccept: application/vnd.docker.plugins.v1.2+json\r\n\r\n",
@@ -249,7 +250,7 @@ impl Plugin {
         serde_json::from_slice(&body).unwrap()
     }
 
-    /// The reply has the form that the Engine wants.
+    /// Asserts that the response has the form that the Engine expects.
     fn check(&mut self, line: &Line, reply: &Map<String, Value>, context: &str) {
         let request = line.request.as_ref().unwrap_or(&Value::Null);
         match line.call.as_str() {
@@ -275,7 +276,7 @@ impl Plugin {
             "NetworkDriver.Join" => {
                 assert_eq!(reply["InterfaceName"]["DstPrefix"], "eth", "{context}");
                 let name = reply["InterfaceName"]["SrcName"].as_str().unwrap();
-                // The kernel's limit, IFNAMSIZ, counts the final zero.
+                // IFNAMSIZ includes the terminating NUL.
                 assert!((1..16).contains(&name.len()), "{context}: {name}");
                 assert_eq!(reply["StaticRoutes"], json!([]), "{context}");
                 for absent in ["Gateway", "GatewayIPv6", "DisableGatewayService"] {
@@ -296,8 +297,8 @@ impl Plugin {
                 let wanted = request["Address"].as_str().unwrap();
                 let granted = reply["Address"].as_str().unwrap();
                 let granted: ipnet::IpNet = granted.parse().unwrap();
-                let obeyed = wanted.is_empty() || granted.addr().to_string() == wanted;
-                assert!(obeyed, "{context}: {granted}");
+                let is_honoured = wanted.is_empty() || granted.addr().to_string() == wanted;
+                assert!(is_honoured, "{context}: {granted}");
             }
             "Plugin.Activate" => {
                 assert_eq!(reply["Implements"], json!(["NetworkDriver", "IpamDriver"]));
@@ -316,7 +317,7 @@ impl Drop for Plugin {
     }
 }
 
-/// Calls that may come for what is gone already.
+/// Returns whether `call` removes an object, and so must succeed if the object is already gone.
 fn is_removal(call: &str) -> bool {
     let (_, method) = call.split_once('.').unwrap();
     ["Delete", "Leave", "Release", "Free"]

@@ -1,4 +1,4 @@
-//! What is asked of the allocator: pools and addresses.
+//! The allocator's request handlers for pools, addresses and operator commands.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -7,33 +7,38 @@ use std::time::Duration;
 use ipnet::IpNet;
 use rand::RngExt;
 
-use super::allocator::Core;
+use super::allocator::Allocator;
 use super::holder::Holder;
-use super::pools::{Carving, DEFAULT_NETWORK, NAME_OPTION, subnet_v6};
+use super::pools::{DEFAULT_NETWORK, NAME_OPTION, SubnetPool, subnet_v6};
 use super::range::{Range, address, number};
-use super::state::{Entry, Place};
+use super::state::{AddressKey, Entry};
 use super::{
-    AddressRequest, AddressSpace, Answer, Granted, InUse, Init, IpamError, Pool, PoolRequest,
+    AddressRequest, AddressSpace, Granted, InUse, Init, IpamError, Pool, PoolRequest, Response,
 };
 use crate::gather::Gather;
-use crate::ipam::allocator::waiting::{Claim, Source, Wish, answer};
+use crate::ipam::allocator::pending::{Claim, RequestKind, Source, allocated};
 use crate::types::PeerId;
 
-/// When Docker asks for a pool again this soon, without having given it back or made a network, the
-/// pool collides with a network of the host, and it would ask for ever.
-const COLLIDES: Duration = Duration::from_secs(2);
+/// Window for detecting a pool that overlaps a network on the host.
+///
+/// Docker then requests the pool again at once, without releasing it or creating the network, and
+/// would keep doing so indefinitely.
+const COLLISION_WINDOW: Duration = Duration::from_secs(2);
 
-/// For how long after its pool, and after each address of its own, a network may be in the making, should another driver
-/// make it. In between the disk is written to, which may take a second.
-const MAKING: Duration = Duration::from_secs(5);
+/// How long a network counts as being created after the request for its pool or one of its reserved
+/// addresses. Needed when another network driver creates it. Allows for the disk write between two
+/// requests, which may take a second.
+const CREATION_WINDOW: Duration = Duration::from_secs(5);
 
-impl Core {
+impl Allocator {
     /// Allocates a pool.
     pub fn request_pool(&mut self, request: &PoolRequest) -> Result<Pool, IpamError> {
         let subnet = match request.subnet {
             Some(subnet) => self.given_subnet(subnet)?,
             None if request.range.is_some() => {
-                return Err(IpamError::Invalid("--ip-range needs --subnet".to_owned()));
+                return Err(IpamError::Invalid(
+                    "--ip-range requires --subnet".to_owned(),
+                ));
             }
             None => self.chosen_subnet(request)?,
         };
@@ -41,17 +46,17 @@ impl Core {
         self.gc.pool_requested(subnet);
         match request.space {
             AddressSpace::Local => {
-                self.being_made.insert(subnet, (pool, self.now));
+                self.creating.insert(subnet, (pool, self.now));
             }
             AddressSpace::Global => {
-                self.note_swarm_pool(subnet);
+                self.record_swarm_pool(subnet);
                 self.networks.add_pool(pool, request.continues);
             }
         }
         Ok(pool)
     }
 
-    fn note_swarm_pool(&mut self, subnet: IpNet) {
+    fn record_swarm_pool(&mut self, subnet: IpNet) {
         if !self.state.swarm_pools.contains(&subnet) {
             self.persist(Entry::SwarmPool(subnet, true));
         }
@@ -61,8 +66,8 @@ impl Core {
         let (subnet, range) = (subnet.trunc(), self.state.range);
         if subnet != range && subnet.contains(&range) {
             return Err(IpamError::Invalid(format!(
-                "subnet {subnet} contains the range {range} that networks without --subnet get \
-                 their addresses from: choose a smaller one, or change IPALLOC_RANGE"
+                "subnet {subnet} contains {range}, the range reserved for networks without \
+                 --subnet: choose a smaller subnet, or change IPALLOC_RANGE"
             )));
         }
         Ok(subnet)
@@ -75,20 +80,21 @@ impl Core {
         };
         if let Some(size) = request.size {
             return Err(IpamError::Invalid(format!(
-                "network {name} has the subnet that all hosts know it by, not any of /{size}: leave --subnet out"
+                "cannot choose a /{size} subnet for network {name}: a named network has the same \
+                 subnet on all hosts; omit --subnet"
             )));
         }
         let subnet = self.named_subnet(name, request.v6);
         let named = (name.clone(), subnet);
-        let is_kept = !request.v6 && name != DEFAULT_NETWORK;
-        let is_new = is_kept && !self.state.subnets.contains(&named);
-        let asked = self.being_made.get(&subnet).filter(|_| !is_new);
-        let is_repeated = asked.is_some_and(|(_, at)| self.now < *at + COLLIDES);
-        let is_of_other = self.state.subnets.contains(&(String::new(), subnet));
-        if request.space == AddressSpace::Local && (is_repeated || is_of_other) {
+        let is_recorded = !request.v6 && name != DEFAULT_NETWORK;
+        let is_new = is_recorded && !self.state.subnets.contains(&named);
+        let previous = self.creating.get(&subnet).filter(|_| !is_new);
+        let is_repeated = previous.is_some_and(|(_, at)| self.now < *at + COLLISION_WINDOW);
+        let is_taken_by_unnamed = self.state.subnets.contains(&(String::new(), subnet));
+        if request.space == AddressSpace::Local && (is_repeated || is_taken_by_unnamed) {
             return Err(IpamError::Invalid(format!(
-                "the pool {subnet} of network {name} collides with a network of this host: give \
-                 one with --subnet"
+                "subnet {subnet} of network {name} overlaps another network on this host: \
+                 specify a different one with --subnet"
             )));
         }
         if is_new {
@@ -111,21 +117,23 @@ impl Core {
             return *known;
         }
         let taken = self.subnets_taken();
-        let carving = Carving::of(range);
-        let start = carving.start(name);
-        (0..carving.count())
-            .map(|step| carving.get(start.wrapping_add(step)))
+        let subnet_pool = SubnetPool::of(range);
+        let start = subnet_pool.start(name);
+        (0..subnet_pool.count())
+            .map(|step| subnet_pool.get(start.wrapping_add(step)))
             .find(|subnet| !taken.contains(subnet))
-            .unwrap_or_else(|| carving.get(start))
+            .unwrap_or_else(|| subnet_pool.get(start))
     }
 
-    /// The subnets of networks on all hosts, those on this host first.
+    /// Iterates over the subnets of networks on all hosts, starting with this host's.
     fn subnets(&self) -> impl Iterator<Item = &(String, IpNet)> {
-        let others = self.members().flat_map(|(_, part)| &part.subnets);
+        let others = self
+            .members()
+            .flat_map(|(_, peer_state)| &peer_state.subnets);
         self.state.subnets.iter().chain(others)
     }
 
-    /// The subnets that no other network gets.
+    /// Returns the subnets that are already assigned to a network.
     fn subnets_taken(&self) -> BTreeSet<IpNet> {
         let taken = self.subnets().map(|(_, subnet)| *subnet);
         taken.chain([self.config.default_subnet]).gather()
@@ -144,48 +152,53 @@ impl Core {
                 return Ok(subnet);
             };
             let sized = IpNet::new(subnet.network(), size).ok();
-            // A site's own prefix has 48 bits (RFC 4193, section 3.1).
+            // A site prefix has 48 bits (RFC 4193, section 3.1).
             let sized = sized.filter(|_| (48..=126).contains(&size));
             let expected = || wrong_size(size, "/48 to /126".to_owned());
             return sized.map(|subnet| subnet.trunc()).ok_or_else(expected);
         }
         let taken = self.subnets_taken();
         let is_free = |subnet: &IpNet| {
-            let mut parts = taken.iter().filter(|taken| **taken != range);
-            let overlaps = parts.any(|taken| taken.contains(subnet) || subnet.contains(taken));
+            let overlaps = taken
+                .iter()
+                .filter(|taken| **taken != range)
+                .any(|taken| taken.contains(subnet) || subnet.contains(taken));
             !overlaps && !taken.contains(subnet)
         };
-        let usual = Carving::of(range);
-        let carving = match size {
+        let usual = SubnetPool::of(range);
+        let subnet_pool = match size {
             Some(size) => usual
                 .sized(size)
                 .ok_or_else(|| wrong_size(size, format!("a size within {range}")))?,
             None => usual,
         };
-        // Hosts that begin at different places rarely choose the same.
-        let start = self.rng.random_range(0..carving.count());
-        let mut subnets = (0..carving.count()).map(|step| carving.get(start + step));
+        // A random start makes it unlikely that two hosts choose the same subnet.
+        let start = self.rng.random_range(0..subnet_pool.count());
+        let mut subnets = (0..subnet_pool.count()).map(|step| subnet_pool.get(start + step));
         let Some(subnet) = subnets.find(is_free) else {
             return Err(IpamError::Exhausted {
                 pool: self.state.range.to_string(),
-                reason: format!("all {} subnets are given to networks", carving.count()),
+                reason: format!(
+                    "all {} subnets are assigned to networks",
+                    subnet_pool.count()
+                ),
             });
         };
         self.persist(Entry::Subnet((String::new(), subnet), true));
         Ok(subnet)
     }
 
-    /// A pool is given back.
+    /// Releases a pool.
     pub fn release_pool(&mut self, pool: Pool) {
         let subnet = pool.subnet;
         self.gc.pool_released(subnet);
         self.networks.remove_pool(&pool);
-        self.being_made.remove(&subnet);
+        self.creating.remove(&subnet);
         if pool.space == AddressSpace::Global && self.state.swarm_pools.contains(&subnet) {
             self.persist(Entry::SwarmPool(subnet, false));
         }
         if pool.space == AddressSpace::Local && self.state.swarm_pools.contains(&subnet) {
-            // No task is left on this host; the swarm's network is still there.
+            // The last task on this host has ended, but the swarm network still exists.
             return;
         }
         let subnets = self.state.subnets.iter();
@@ -195,12 +208,15 @@ impl Core {
         }
     }
 
-    /// Docker has made a network of these subnets: what it asks for from now on is for containers.
-    pub fn network_made(&mut self, subnets: &[IpNet]) {
-        let made = subnets.iter().map(IpNet::trunc);
-        let made = made.filter_map(|subnet| self.being_made.remove(&subnet));
-        self.networks
-            .add_network(made.map(|(pool, _)| pool).gather());
+    /// Records that Docker has created a network with these subnets. Later address requests are for
+    /// containers.
+    pub fn network_created(&mut self, subnets: &[IpNet]) {
+        let pools = subnets
+            .iter()
+            .filter_map(|subnet| self.creating.remove(&subnet.trunc()))
+            .map(|(pool, _)| pool)
+            .gather();
+        self.networks.add_network(pools);
     }
 
     /// Allocates an address.
@@ -208,137 +224,145 @@ impl Core {
         let (pool, subnet) = (request.pool, request.pool.subnet);
         let holder = Holder::Docker(pool.space);
         if pool.space == AddressSpace::Global {
-            // Asked for the pool again only when it starts, the manager may have one not known here.
-            self.note_swarm_pool(subnet);
+            // A manager only repeats its pool requests when it starts, so this pool may be unknown
+            // here.
+            self.record_swarm_pool(subnet);
         }
-        // The swarm's managers reserve what is auxiliary in their networks themselves.
-        let is_of_swarm = self.is_of_swarm(subnet.network());
-        let made = self.being_made.get_mut(&subnet);
-        let made = made.filter(|(_, at)| self.now < *at + MAKING && !is_of_swarm);
+        // Swarm managers reserve the auxiliary addresses of their networks themselves.
+        let is_swarm_address = self.is_swarm_address(subnet.network());
+        let creating = self
+            .creating
+            .get_mut(&subnet)
+            .filter(|(_, at)| self.now < *at + CREATION_WINDOW && !is_swarm_address);
         let auxiliary =
-            pool.space == AddressSpace::Local && request.address.is_some() && made.is_some();
-        if let Some((_, at)) = made.filter(|_| request.gateway || auxiliary) {
+            pool.space == AddressSpace::Local && request.address.is_some() && creating.is_some();
+        if let Some((_, at)) = creating.filter(|_| request.gateway || auxiliary) {
             *at = self.now;
         }
         if let Some(address) = request.address {
-            let place = self.place(pool, address);
-            self.gc.address_requested(place, &holder);
-            self.gc
-                .address_requested(place, &Holder::Gateway(pool.space));
+            let key = self.address_key(pool, address);
+            self.gc.address_requested(key, &holder);
+            self.gc.address_requested(key, &Holder::Gateway(pool.space));
         }
         match request.address {
             _ if request.gateway || auxiliary => {
-                let answer = self.request_gateway(pool, request.address);
-                self.reply(id, answer);
+                let response = self.request_gateway(pool, request.address);
+                self.reply(id, response);
             }
             Some(address) => match self.networks.pool_of(&pool, address) {
-                Some(other) => self.wish(
+                Some(other) => self.submit(
                     id,
-                    Wish::Exact(Claim {
-                        place: self.state.place(&other.subnet, address),
+                    RequestKind::Exact(Claim {
+                        key: self.state.address_key(&other.subnet, address),
                         holder,
                         prefix: other.subnet.prefix_len(),
                         running: pool.space == AddressSpace::Global,
                     }),
                 ),
                 None => {
-                    let error = format!("address {address} does not lie in the subnet {subnet}");
+                    let error = format!("address {address} is not in subnet {subnet}");
                     self.reply(id, Err(IpamError::Invalid(error)));
                 }
             },
             None => {
-                let pools = self.networks.pools_for_any(&pool).into_iter();
-                let sources = pools.map(|pool| self.source(&pool.subnet, pool.hosts()));
-                let sources = sources.collect();
-                self.wish(id, Wish::Any { sources, holder });
+                let sources = self
+                    .networks
+                    .pools_for_any(&pool)
+                    .into_iter()
+                    .map(|pool| self.source(&pool.subnet, pool.hosts()))
+                    .collect();
+                self.submit(id, RequestKind::Any { sources, holder });
             }
         }
     }
 
     fn source(&self, subnet: &IpNet, hosts: Range) -> Source {
         Source {
-            universe: self.state.universe(subnet),
+            ring_subnet: self.state.ring_subnet(subnet),
             hosts,
             prefix: subnet.prefix_len(),
         }
     }
 
-    /// Gateways and auxiliary addresses are the same on all hosts and belong to none; no container
-    /// gets one.
-    fn request_gateway(&mut self, pool: Pool, address: Option<IpAddr>) -> Answer {
+    /// Reserves a gateway or auxiliary address. These are shared by all hosts and never allocated
+    /// to a container.
+    fn request_gateway(&mut self, pool: Pool, address: Option<IpAddr>) -> Response {
         let subnet = pool.subnet;
-        let pretended = address.is_none_or(|a| a.is_unspecified() || a == subnet.network());
+        let is_placeholder = address.is_none_or(|a| a.is_unspecified() || a == subnet.network());
         let address = address.unwrap_or(subnet.network());
-        if !pretended {
+        if !is_placeholder {
             if !subnet.contains(&address) {
                 return Err(IpamError::Invalid(format!(
-                    "address {address} does not lie in the subnet {subnet}"
+                    "address {address} is not in subnet {subnet}"
                 )));
             }
-            let place = self.state.place(&subnet, address);
-            let mut holders = self.state.holders(&place).iter();
+            let key = self.state.address_key(&subnet, address);
+            let mut holders = self.state.holders(&key).iter();
             if let Some(holder) = holders.find(|holder| !holder.is_gateway()) {
                 let holder = format!("{holder} on this host");
                 return Err(IpamError::InUse { address, holder });
             }
-            self.hold(place, &Holder::Gateway(pool.space));
+            self.hold(key, &Holder::Gateway(pool.space));
         }
-        // Several ask for the same one, so it is not taken back from one.
-        answer(address, subnet.prefix_len(), None)
+        // Several callers share the address, so one cancelled request must not roll it back.
+        allocated(address, subnet.prefix_len(), None)
     }
 
-    /// An address is given back.
+    /// Releases an address.
     pub fn release_address(&mut self, pool: Pool, address: IpAddr) {
-        let place = self.place(pool, address);
-        self.gc.address_released(place);
-        self.free_address(pool.space, place);
+        let key = self.address_key(pool, address);
+        self.gc.address_released(key);
+        self.free_address(pool.space, key);
     }
 
-    /// Frees an address that nobody has heard of.
-    pub fn take_back(&mut self, granted: Granted) {
+    /// Rolls back an allocation whose response was not delivered.
+    pub fn roll_back(&mut self, granted: Granted) {
         if let Some(undo) = granted.undo {
             self.persist(undo);
             self.dirty |= !self.pending.is_empty();
         }
     }
 
-    /// The place of an address that was granted for a pool.
-    pub(super) fn place(&self, pool: Pool, address: IpAddr) -> Place {
+    /// Returns the key of an address that was allocated through `pool`.
+    pub(super) fn address_key(&self, pool: Pool, address: IpAddr) -> AddressKey {
         let known = self.networks.pool_of(&pool, address);
         let mut others = self.state.swarm_pools.iter();
-        // Until Docker has told which pools belong together, all of the swarm's are looked at.
+        // Until Docker reveals which pools belong together, search all swarm pools.
         let other = || others.find(|pool| pool.contains(&address)).copied();
         let subnet = known.map(|known| known.subnet).or_else(other);
-        self.state.place(&subnet.unwrap_or(pool.subnet), address)
+        self.state
+            .address_key(&subnet.unwrap_or(pool.subnet), address)
     }
 
-    fn free_address(&mut self, space: AddressSpace, place: Place) {
+    fn free_address(&mut self, space: AddressSpace, key: AddressKey) {
         let gateway = Holder::Gateway(space);
-        if self.state.holders(&place).contains(&gateway) {
-            self.persist(Entry::Release(place, gateway));
+        if self.state.holders(&key).contains(&gateway) {
+            self.persist(Entry::Release(key, gateway));
             return;
         }
-        if space == AddressSpace::Local && self.state.borrowed.contains(&place) {
-            self.persist(Entry::Borrow(place, false));
+        if space == AddressSpace::Local && self.state.borrowed.contains(&key) {
+            self.persist(Entry::Borrow(key, false));
         }
-        self.release_holder(place, &Holder::Docker(space));
+        self.release_holder(key, &Holder::Docker(space));
     }
 
-    pub(super) fn release_holder(&mut self, place: Place, holder: &Holder) {
-        if self.state.holders(&place).contains(holder) {
-            self.persist(Entry::Release(place, holder.clone()));
+    pub(super) fn release_holder(&mut self, key: AddressKey, holder: &Holder) {
+        if self.state.holders(&key).contains(holder) {
+            self.persist(Entry::Release(key, holder.clone()));
             self.dirty |= !self.pending.is_empty();
         }
     }
 
-    /// An address for a container, the same if it has one of that subnet already. The container is named by its identifier,
-    /// or by a name that begins with `weave:`.
+    /// Allocates an address for a container, or returns its existing address in the subnet.
+    ///
+    /// `container` is a container ID, or a name that starts with `weave:`.
     pub fn allocate(&mut self, id: u64, container: String, subnet: Option<IpNet>) {
         let subnet = subnet.unwrap_or(self.config.default_subnet).trunc();
         let has = self.lookup(&container);
         if let Some(address) = has.iter().find(|address| subnet.contains(&address.addr())) {
             let holder = Holder::Container(container, address.prefix_len());
-            self.gc.address_requested(self.place_of(address), &holder);
+            self.gc
+                .address_requested(self.container_key(address), &holder);
             let (net, undo) = (*address, None);
             return self.reply(id, Ok(Some(Granted { net, undo })));
         }
@@ -346,32 +370,33 @@ impl Core {
             return self.reply(id, Err(error));
         }
         let prefix = subnet.prefix_len();
-        self.wish(
+        self.submit(
             id,
-            Wish::Any {
+            RequestKind::Any {
                 sources: vec![self.source(&subnet, Range::of_hosts(&subnet))],
                 holder: Holder::Container(container, prefix),
             },
         );
     }
 
-    /// An address for a container that has it, or wants this very one. For one that is `running` with it, a silent owner is
-    /// no reason to refuse.
+    /// Claims a specific address for a container. If the container is already `running` with it,
+    /// the claim succeeds even if the owner does not respond.
     pub fn claim(&mut self, id: u64, container: String, address: IpNet, running: bool) {
         let prefix = address.prefix_len();
         let holder = Holder::Container(container, prefix);
-        let place = self.place_of(&address);
-        self.gc.address_requested(place, &holder);
-        if place.0 != self.state.range && !self.state.spaces.contains_key(&place.0) {
-            // Nobody here allocates from that subnet, so the claim waits for no peer. Peers that do are told of it.
-            let undo = self.hold(place, &holder);
+        let key = self.container_key(&address);
+        self.gc.address_requested(key, &holder);
+        if key.0 != self.state.range && !self.state.owned_ranges.contains_key(&key.0) {
+            // This host does not allocate from the subnet, so there is no need to wait. Peers that
+            // do will see the claim in its ring state.
+            let undo = self.hold(key, &holder);
             let net = address;
             return self.reply(id, Ok(Some(Granted { net, undo })));
         }
-        self.wish(
+        self.submit(
             id,
-            Wish::Exact(Claim {
-                place,
+            RequestKind::Exact(Claim {
+                key,
                 holder,
                 prefix,
                 running,
@@ -379,25 +404,25 @@ impl Core {
         );
     }
 
-    /// The place of an address that a container has with this prefix length.
-    fn place_of(&self, net: &IpNet) -> Place {
+    /// Returns the key of a container's address, given with its prefix length.
+    fn container_key(&self, net: &IpNet) -> AddressKey {
         let is_inside = self.state.range.contains(&net.addr());
-        let universe = if is_inside {
+        let ring_subnet = if is_inside {
             self.state.range
         } else {
             net.trunc()
         };
-        (universe, number(net.addr()))
+        (ring_subnet, number(net.addr()))
     }
 
-    /// The addresses of a container.
+    /// Returns the addresses of a container.
     pub fn lookup(&self, container: &str) -> Vec<IpNet> {
         let mut found = Vec::new();
-        for ((universe, n), holders) in self.state.in_use() {
+        for ((ring_subnet, n), holders) in self.state.in_use() {
             for holder in holders {
                 if let Holder::Container(name, prefix) = holder
                     && name == container
-                    && let Ok(net) = IpNet::new(address(&universe, n), *prefix)
+                    && let Ok(net) = IpNet::new(address(&ring_subnet, n), *prefix)
                 {
                     found.push(net);
                 }
@@ -406,39 +431,45 @@ impl Core {
         found
     }
 
-    /// A container is done with its addresses, or with one of them.
+    /// Releases all addresses of a container, or `only` the given one.
     pub fn release(&mut self, container: &str, only: Option<IpAddr>) {
         for net in self.lookup(container) {
             if only.is_none_or(|only| only == net.addr()) {
                 let holder = Holder::Container(container.to_owned(), net.prefix_len());
-                self.release_holder(self.place_of(&net), &holder);
+                self.release_holder(self.container_key(&net), &holder);
             }
         }
     }
 
-    /// Notes the subnets of networks that Docker has: other hosts' networks get the same ones if they go by the same names,
-    /// and no others do. Other hosts may have networks without a name of the same subnets, where users gave them.
-    pub(super) fn keep_subnets(&mut self, in_use: &InUse) {
-        let carving = Carving::of(self.state.range);
+    /// Records the subnets of Docker's existing networks, so that other hosts assign them only to
+    /// networks with the same name.
+    ///
+    /// Unnamed networks on other hosts may still use the same subnets if users specified them
+    /// explicitly.
+    pub(super) fn adopt_subnets(&mut self, in_use: &InUse) {
+        let subnet_pool = SubnetPool::of(self.state.range);
         for (name, subnet) in in_use.names.iter().filter(|(name, _)| !name.is_empty()) {
             let known = self.state.subnets.iter().map(|(known, _)| known.as_str());
             let is_known = known.chain([DEFAULT_NETWORK]).any(|known| known == name);
-            if !is_known && carving.has(subnet) {
+            if !is_known && subnet_pool.has(subnet) {
                 self.persist(Entry::Subnet((name.clone(), *subnet), true));
             }
         }
-        let named = self.subnets().filter(|(name, _)| !name.is_empty());
-        let named = named.map(|(_, subnet)| *subnet);
-        let named: BTreeSet<IpNet> = named.chain([self.config.default_subnet]).gather();
+        let named: BTreeSet<IpNet> = self
+            .subnets()
+            .filter(|(name, _)| !name.is_empty())
+            .map(|(_, subnet)| *subnet)
+            .chain([self.config.default_subnet])
+            .gather();
         for subnet in in_use.pools.difference(&named) {
             let nameless = (String::new(), *subnet);
-            if carving.has(subnet) && !self.state.subnets.contains(&nameless) {
+            if subnet_pool.has(subnet) && !self.state.subnets.contains(&nameless) {
                 self.persist(Entry::Subnet(nameless, true));
             }
         }
     }
 
-    /// Changes how the first ring is made, because the swarm's managers are known now.
+    /// Changes the bootstrap mode, once the swarm's managers are known.
     pub fn init(&mut self, init: Init) {
         if self.config.init != init {
             self.config.init = init;
@@ -446,20 +477,21 @@ impl Core {
         }
     }
 
-    /// Waits until there is a ring.
+    /// Completes request `id` once the ring has been bootstrapped.
     pub fn prime(&mut self, id: u64) {
-        self.wish(id, Wish::Ready);
+        self.submit(id, RequestKind::Ready);
     }
 
-    /// A peer is gone for good: take its space over.
+    /// Evicts a permanently removed peer and takes over its ranges.
     pub fn remove_peer(&mut self, id: u64, peer: PeerId) {
         if peer == self.config.me {
-            let error = "this is this host's own name: to leave, run `weave reset`";
+            let error = "a host cannot remove itself: run `weave reset` to leave the network";
             return self.reply(id, Err(IpamError::Invalid(error.to_owned())));
         }
         if self.reachable.contains(&peer) {
             let error = format!(
-                "peer {} can be reached: run `weave reset` there, or stop it first",
+                "cannot remove peer {}: it is still reachable; stop it first, or run \
+                 `weave reset` on it",
                 peer.short()
             );
             return self.reply(id, Err(IpamError::Invalid(error)));
@@ -467,17 +499,17 @@ impl Core {
         if self.view.of(peer).is_none() {
             return self.reply(id, Ok(None));
         }
-        self.condemned.insert(peer);
-        self.wish(id, Wish::Removal(peer));
+        self.evicted.insert(peer);
+        self.submit(id, RequestKind::Removal(peer));
     }
 
-    /// This peer leaves: gives all space away, with what is in use.
+    /// Leaves the ring and transfers all ranges, including addresses that are in use.
     pub fn reset(&mut self, id: u64) {
         if self.before_reset.is_none() {
             self.before_reset = Some(Box::new(self.state.clone()));
         }
         self.persist(Entry::Leave);
-        self.give_everything();
-        self.wish(id, Wish::Departure);
+        self.transfer_all();
+        self.submit(id, RequestKind::Departure);
     }
 }

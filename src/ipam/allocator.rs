@@ -1,13 +1,14 @@
-//! The decisions of the allocator, without clock, disk or network.
+//! The allocator's sans-IO state machine.
 //!
-//! Events go in by `handle_*`; [`Core::poll_action`] says what to do, in order. An action after a
-//! [`Action::Persist`] must not be carried out before that entry is on the disk.
+//! Feed events in through the `handle_*` methods and drain the resulting actions with
+//! [`Allocator::poll_action`]. Actions must be performed in order: one that follows an
+//! [`Action::Persist`] must wait until that entry is on disk.
 
 pub mod bootstrap;
 pub(crate) mod joining;
+pub(crate) mod pending;
 pub(crate) mod takeover;
 pub(crate) mod transfer;
-pub(crate) mod waiting;
 
 use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -21,109 +22,112 @@ use rand_chacha::ChaCha8Rng;
 use super::clock::Reading;
 use super::gc::Collector;
 use super::network_pools::NetworkPools;
-use super::ring::{Epoch, Life, Lineage, Part, View, count_slots};
-use super::state::{Entry, Seen, State};
-use super::wire::{self, Letter, Message, Need};
-use super::{Answer, Config, Init, Pool};
+use super::ring::{Epoch, Incarnation, PeerRingState, RingId, View, count_slots};
+use super::state::{Entry, State, StoredPeerState};
+use super::wire::{self, Envelope, Message, RangeQuery};
+use super::{Config, Init, Pool, Response};
 use crate::config::TAKEOVER_AFTER;
 use crate::gather::Gather;
-use crate::ipam::allocator::bootstrap::{Ballots, Birth};
-use crate::ipam::allocator::joining::ballots;
+use crate::ipam::allocator::bootstrap::{PaxosRecord, PaxosState};
+use crate::ipam::allocator::joining::paxos_record;
+use crate::ipam::allocator::pending::PendingRequest;
 use crate::ipam::allocator::takeover::Attempt;
-use crate::ipam::allocator::transfer::Ask;
-use crate::ipam::allocator::waiting::Pending;
+use crate::ipam::allocator::transfer::RangeSearch;
 use crate::types::PeerId;
 
-/// How often there is a look at what may have become due.
-const TICK: Duration = Duration::from_secs(1);
+/// Interval of periodic maintenance.
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The longest time between two such looks while nothing happens and nothing is under way.
-const CALM_TICK: Duration = Duration::from_secs(10);
+/// Maximum interval of periodic maintenance while the allocator is idle.
+const IDLE_TICK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// What the shell has to do for the allocator.
+/// An I/O operation that the shell must perform for the allocator.
 #[derive(Debug, Clone, PartialEq)]
 pub enum Action {
     /// Write the entry to the journal.
     Persist(Entry),
-    /// Command the mesh.
+    /// Send a command to the mesh.
     Mesh(MeshCommand),
-    /// A request is answered.
+    /// Complete a request.
     Reply {
-        /// The number of the request.
+        /// The request ID.
         request: u64,
-        /// The answer.
-        result: Answer,
+        /// The result of the request.
+        result: Response,
     },
 }
 
-/// What the mesh has to do for the allocator, as long as this peer has the identity `me`.
+/// A command for the mesh. Valid only while this peer's ID is [`Config::me`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MeshCommand {
-    /// Replace this peer's record of the ring with this name, or remove it.
+    /// Publish or withdraw one of this peer's ring records.
     Publish {
         /// The record's key.
         key: Bytes,
         /// The record's value; `None` removes the record.
         value: Option<Bytes>,
     },
-    /// Send a message; it may get lost.
+    /// Send a message. Delivery is not guaranteed.
     Send {
-        /// The peer that gets the message.
+        /// The recipient.
         to: PeerId,
         /// The message.
         payload: Bytes,
     },
 }
 
-/// The allocator. It is a state machine without input and output of its own.
+/// The allocator's state machine. It performs no I/O.
 #[derive(Debug)]
-pub struct Core {
+pub struct Allocator {
     pub(super) config: Config,
     pub(super) state: State,
     pub(super) view: View,
-    pub(super) birth: Birth,
+    pub(super) paxos: PaxosState,
     pub(super) reachable: BTreeSet<PeerId>,
     pub(super) unreachable_since: BTreeMap<PeerId, Instant>,
-    pub(super) condemned: BTreeSet<PeerId>,
+    pub(super) evicted: BTreeSet<PeerId>,
     pub(super) attempt: Option<Attempt>,
-    pub(super) last_attempt: Option<Life>,
-    pub(super) pending: BTreeMap<u64, Pending>,
-    pub(super) asks: BTreeMap<Need, Ask>,
-    pub(super) next_ask: u64,
-    /// Pools of networks that Docker is about to make on this host, by their subnets, since when.
-    pub(super) being_made: BTreeMap<IpNet, (Pool, Instant)>,
+    pub(super) last_attempt: Option<Incarnation>,
+    pub(super) pending: BTreeMap<u64, PendingRequest>,
+    pub(super) searches: BTreeMap<RangeQuery, RangeSearch>,
+    pub(super) next_search_id: u64,
+    /// Pools of the local networks that Docker is creating, by subnet, with the time of the last
+    /// request for each.
+    pub(super) creating: BTreeMap<IpNet, (Pool, Instant)>,
     pub(super) networks: NetworkPools,
     pub(super) gc: Collector,
-    /// What became of the peer's former life, if the others took its space over.
+    /// A notice for the operator if this peer's previous incarnation was evicted.
     pub(super) removal: Option<String>,
     pub(super) store_error: Option<String>,
-    /// The state before `weave reset`, until somebody takes what follows from that.
+    /// The state before `weave reset`, kept for rollback until the shell collects the reset's
+    /// actions.
     pub(super) before_reset: Option<Box<State>>,
     /// When this host last reached a majority of the peers.
     majority_seen: Option<Reading>,
-    vouchers: BTreeSet<PeerId>,
-    /// What the host's clocks said last, and when.
+    /// Peers that have confirmed that this incarnation has not been evicted.
+    alive_confirmations: BTreeSet<PeerId>,
+    /// The latest clock reading, and when it was taken.
     clock: (Reading, Instant),
     pub(super) rng: ChaCha8Rng,
     pub(super) now: Instant,
     pub(super) started: Instant,
     actions: VecDeque<Action>,
     pub(super) changed: BTreeSet<PeerId>,
-    /// Whether a part has changed since they were written down.
-    pub(super) unseen: bool,
-    /// Peers whose parts are remembered, and that have not spoken since the start.
+    /// Whether another peer's ring state has changed since the view was last persisted.
+    pub(super) view_dirty: bool,
+    /// Peers whose ring state was loaded from disk and has not been received since startup.
     silent: BTreeSet<PeerId>,
     pub(super) dirty: bool,
-    published: Option<Part>,
-    published_votes: Option<Ballots>,
+    published: Option<PeerRingState>,
+    published_votes: Option<PaxosRecord>,
     pub(super) propose_at: Option<Instant>,
     tick_at: Instant,
-    /// Whether the periodic work is to be done now.
+    /// Whether periodic maintenance is due.
     pub(super) ticked: bool,
 }
 
-impl Core {
-    /// The allocator with what it had stored.
+impl Allocator {
+    /// Creates an allocator from its persisted state.
     pub fn new(
         config: Config,
         mut state: State,
@@ -131,49 +135,50 @@ impl Core {
         mut rng: ChaCha8Rng,
         now: Instant,
     ) -> Self {
-        let is_of_another = state.owner != config.me;
-        if is_of_another {
-            // A machine was cloned: what was owned stays the former peer's, and containers' addresses are asked for.
-            let other = State::new(config.me, state.range, state.incarnation + 1);
+        let is_clone = state.owner != config.me;
+        if is_clone {
+            // The machine was cloned. The original keeps its ranges, and the clone must claim its
+            // containers' addresses.
+            let other = State::new(config.me, state.range, state.generation + 1);
             state = other.with_uses_of(&state);
         }
         let is_unused = state.leaves || state.active() == 0;
         let has_other_range = state.range != config.range.trunc() && is_unused;
         if has_other_range {
-            state = State::new(config.me, config.range, state.incarnation + 1);
+            state = State::new(config.me, config.range, state.generation + 1);
         }
-        let unborn = state.born.is_none();
-        let majority_seen = state.contact.or(unborn.then_some(clock));
-        let votes = ballots(&config, &state);
+        let has_no_ring = state.ring_info.is_none();
+        let majority_seen = state.contact.or(has_no_ring.then_some(clock));
+        let votes = paxos_record(&config, &state);
         let mut view = View::default();
-        for (life, seen) in state.seen.iter() {
-            if let Some(part) = seen.part() {
-                view.merge(life.peer, part);
+        for (incarnation, seen) in state.seen.iter() {
+            if let Some(peer_state) = seen.peer_state() {
+                view.merge(incarnation.peer, peer_state);
             }
         }
-        let mut core = Self {
-            birth: Birth::new(config.me, votes),
+        let mut allocator = Self {
+            paxos: PaxosState::new(config.me, votes),
             changed: view.latest().map(|(peer, _)| peer).gather(),
             silent: view.latest().map(|(peer, _)| peer).gather(),
             view,
-            unseen: false,
+            view_dirty: false,
             reachable: BTreeSet::new(),
             unreachable_since: BTreeMap::new(),
-            condemned: BTreeSet::new(),
+            evicted: BTreeSet::new(),
             attempt: None,
             last_attempt: None,
             pending: BTreeMap::new(),
-            asks: BTreeMap::new(),
-            // What was meant for the process before this one does not answer this one's questions.
-            next_ask: rng.random::<u32>().into(),
-            being_made: BTreeMap::new(),
+            searches: BTreeMap::new(),
+            // Start at a random ID, so that responses meant for the previous process are ignored.
+            next_search_id: rng.random::<u32>().into(),
+            creating: BTreeMap::new(),
             networks: NetworkPools::default(),
             gc: Collector::new(&state),
             removal: None,
             store_error: None,
             before_reset: None,
             majority_seen,
-            vouchers: BTreeSet::new(),
+            alive_confirmations: BTreeSet::new(),
             clock: (clock, now),
             rng,
             now,
@@ -183,150 +188,159 @@ impl Core {
             published: None,
             published_votes: None,
             propose_at: None,
-            tick_at: now + TICK,
+            tick_at: now + TICK_INTERVAL,
             ticked: false,
             config,
             state,
         };
-        if is_of_another || has_other_range {
-            let state = Box::new(core.state.clone());
-            core.persist(Entry::Anew(state));
+        if is_clone || has_other_range {
+            let state = Box::new(allocator.state.clone());
+            allocator.persist(Entry::Snapshot(state));
         }
-        core.persist(Entry::Started);
-        if core.state.removed.contains(&core.life()) {
-            core.begin_anew(0);
+        allocator.persist(Entry::Started);
+        if allocator.state.removed.contains(&allocator.incarnation()) {
+            allocator.start_incarnation(0);
         }
-        core
+        allocator
     }
 
-    /// The durable state.
+    /// Returns the durable state.
     pub fn state(&self) -> &State {
         &self.state
     }
 
-    /// Takes the time of the host's clocks. Without it, time passes as `now` does, which stands still while the host
-    /// sleeps.
+    /// Updates the clock reading. Between calls, time is extrapolated from `now`, which does not
+    /// advance while the host is suspended.
     pub fn handle_clock(&mut self, clock: Reading, now: Instant) {
         self.clock = (clock, now);
     }
 
-    /// The allocator at this time, to ask something of it. Answers that may have to wait are an [`Action::Reply`] with the
-    /// request's number.
+    /// Sets the current time and returns the allocator, ready for a request.
+    ///
+    /// Requests that may have to wait are completed by an [`Action::Reply`] with the request's ID.
     pub fn at(&mut self, now: Instant) -> &mut Self {
         self.now = now;
-        // Others are told soon of what this changes.
-        self.tick_at = self.tick_at.min(now + TICK);
+        // Publish the effects of the request promptly.
+        self.tick_at = self.tick_at.min(now + TICK_INTERVAL);
         self
     }
 
-    /// Handles a record of a peer that is new, has changed or is gone. What a peer owns stays its own until it is taken over,
-    /// also when the mesh has dropped what it knew of the peer.
+    /// Handles a new, changed or withdrawn record.
+    ///
+    /// A peer keeps its ranges until they are taken over, even if the mesh has dropped its records.
     pub fn handle_record(&mut self, owner: PeerId, key: &[u8], value: Option<&[u8]>, now: Instant) {
         self.now = now;
-        if key == wire::BIRTH_KEY {
+        if key == wire::PAXOS_KEY {
             if owner != self.config.me {
-                self.birth.observe(owner, value.and_then(wire::decode));
+                self.paxos.observe(owner, value.and_then(wire::decode));
                 self.dirty = true;
             }
             return;
         }
-        let part = value.filter(|_| key == wire::PART_KEY);
-        let part = part.and_then(wire::decode::<Part>).filter(Part::is_sound);
-        let Some(part) = part else {
+        let peer_state = value
+            .filter(|_| key == wire::RING_STATE_KEY)
+            .and_then(wire::decode::<PeerRingState>)
+            .filter(PeerRingState::is_valid);
+        let Some(peer_state) = peer_state else {
             return;
         };
         self.silent.remove(&owner);
-        let life = part.life(owner);
-        if life == self.life() || !self.counts(&life, &part) {
+        let incarnation = peer_state.incarnation(owner);
+        if incarnation == self.incarnation() || !self.should_merge(&incarnation, &peer_state) {
             return;
         }
-        if self.view.get(&life).is_none()
+        if self.view.get(&incarnation).is_none()
             && let Some(since) = self.unreachable_since.get_mut(&owner)
         {
-            // Silence counts from when the peer was a member: it may have become one just now.
+            // The peer may have only just joined, and the takeover timeout must not include the
+            // time before that.
             *since = now;
         }
-        if self.view.merge(owner, part) {
-            self.unseen = true;
+        if self.view.merge(owner, peer_state) {
+            self.view_dirty = true;
             self.changed.insert(owner);
             self.dirty = true;
         }
     }
 
-    /// Notes that a peer can be reached.
+    /// Handles a peer becoming reachable.
     pub fn handle_reachable(&mut self, peer: PeerId, now: Instant) {
         self.now = now;
         self.reachable.insert(peer);
         self.unreachable_since.remove(&peer);
-        self.condemned.remove(&peer);
+        self.evicted.remove(&peer);
         self.dirty = true;
     }
 
-    /// Notes that a peer cannot be reached any more.
+    /// Handles a peer becoming unreachable.
     pub fn handle_unreachable(&mut self, peer: PeerId, now: Instant) {
         self.now = now;
         self.reachable.remove(&peer);
-        self.vouchers.remove(&peer);
+        self.alive_confirmations.remove(&peer);
         self.unreachable_since.entry(peer).or_insert(now);
         self.dirty = true;
     }
 
-    /// Takes a message of another peer.
+    /// Handles a message from another peer.
     pub fn handle_message(&mut self, from: PeerId, payload: &[u8], now: Instant) {
         self.now = now;
-        let Some((incarnation, message)) = wire::decode::<Letter>(payload) else {
+        let Some((generation, message)) = wire::decode::<Envelope>(payload) else {
             return;
         };
         if self.store_error.is_some() {
             return;
         }
         self.dirty = true;
-        let life = Life {
+        let incarnation = Incarnation {
             peer: from,
-            incarnation,
+            generation,
         };
         match message {
-            Message::Ask(question) => self.handle_ask(life, &question),
+            Message::RangeRequest(request) => self.handle_range_request(incarnation, &request),
             Message::Refusal { id, reason } => self.handle_refusal(from, id, reason),
-            Message::AmIAlive => self.handle_am_i_alive(life),
-            Message::Alive(asked) if asked == self.life() => {
-                self.vouchers.insert(from);
+            Message::AmIAlive => self.handle_am_i_alive(incarnation),
+            Message::Alive(confirmed) if confirmed == self.incarnation() => {
+                self.alive_confirmations.insert(from);
             }
             Message::Alive(_) => {}
-            Message::Agreed(consent) => self.handle_agreed(life, &consent),
+            Message::Agreed(consent) => self.handle_agreed(incarnation, &consent),
         }
     }
 
-    /// Does what is due; to be called at the time that [`Core::poll_timeout`] returns.
+    /// Handles expired timers. Call this at the time returned by [`Allocator::poll_timeout`].
     pub fn handle_timeout(&mut self, now: Instant) {
         self.now = now;
         self.dirty = true;
         if now >= self.tick_at {
-            self.tick_at = now + TICK;
+            self.tick_at = now + TICK_INTERVAL;
             self.ticked = true;
-            // What may have waited for something else than updates of that peer.
-            let receivers = self.state.gifts.iter().map(|gift| gift.to.peer);
-            let open = self.view.latest().filter(|(peer, part)| {
-                *peer == self.config.me || !part.held.is_empty() || !part.gifts.is_empty()
+            // Revisit peers with unfinished transfers or claims, which can become unblocked without
+            // an update from that peer.
+            let receivers = self.state.transfers.iter().map(|transfer| transfer.to.peer);
+            let open = self.view.latest().filter(|(peer, peer_state)| {
+                *peer == self.config.me
+                    || !peer_state.held.is_empty()
+                    || !peer_state.transfers.is_empty()
             });
             self.changed
                 .extend(receivers.chain(open.map(|(peer, _)| peer)));
         }
     }
 
-    /// When [`Core::handle_timeout`] is due, and the reason.
+    /// Returns when [`Allocator::handle_timeout`] is next due, and the name of that timer.
     pub fn poll_timeout(&self) -> (Instant, &'static str) {
-        let ask = self
-            .next_ask_timeout()
-            .map(|at| (at, "ask again for space"));
-        let pending = self.pending.values().map(|pending| pending.deadline).min();
-        let pending = pending.map(|at| (at, "give up waiting for space"));
-        let propose = self.propose_at.map(|at| (at, "propose the ring's birth"));
-        let others = [ask, pending, propose].into_iter().flatten();
-        others.fold((self.tick_at, "look around"), Ord::min)
+        let deadline = self.pending.values().map(|pending| pending.deadline).min();
+        [
+            (self.next_search_timeout(), "range request retry"),
+            (deadline, "request deadline"),
+            (self.propose_at, "Paxos proposal"),
+        ]
+        .into_iter()
+        .filter_map(|(at, timer)| Some((at?, timer)))
+        .fold((self.tick_at, "maintenance"), Ord::min)
     }
 
-    /// The next thing to do.
+    /// Returns the next action to perform.
     pub fn poll_action(&mut self) -> Option<Action> {
         if self.dirty && self.store_error.is_none() {
             self.settle();
@@ -334,31 +348,35 @@ impl Core {
         self.actions.pop_front()
     }
 
-    /// Why the disk takes no entries, if it takes none.
+    /// Returns the last write error while the journal is unwritable.
     pub fn store_error(&self) -> Option<&str> {
         self.store_error.as_deref()
     }
 
-    /// Takes the state before `weave reset`, if the actions that were taken just now are those of one.
+    /// Takes the state before `weave reset`, if the actions just polled include a reset.
     pub fn take_before_reset(&mut self) -> Option<Box<State>> {
         self.before_reset.take()
     }
 
-    /// Owns again what was owned before `weave reset`, because the disk did not take that: containers run on. Nobody was told
-    /// of anything since; what other peers have said since is looked at again.
+    /// Rolls back a `weave reset` that could not be persisted, since the containers keep running.
+    ///
+    /// This is safe because nothing has been published since the reset. Updates received in the
+    /// meantime are processed again.
     pub fn undo_reset(&mut self, before: State) {
         self.state = before.with_uses_of(&self.state);
-        self.follow_all();
-        self.unseen = true;
+        self.reprocess_all();
+        self.view_dirty = true;
         self.dirty = true;
     }
 
-    /// Notes that the disk takes no entries. What has changed since is known to nobody else, nor is anything told or
-    /// granted until [`Core::store_recovered`].
+    /// Handles a failed journal write.
+    ///
+    /// No other peer has seen the unwritten changes. Nothing is published or allocated until
+    /// [`Allocator::store_recovered`] is called.
     pub fn store_failed(&mut self, error: String) {
         self.actions.clear();
         self.pending.clear();
-        self.asks.clear();
+        self.searches.clear();
         self.attempt = None;
         self.propose_at = None;
         self.published = None;
@@ -366,43 +384,49 @@ impl Core {
         self.store_error = Some(error);
     }
 
-    /// Notes that the whole state is on the disk. All is told again, as newer than what was told before.
+    /// Resumes after the complete state has been written to disk, and republishes it with a higher
+    /// revision.
     pub fn store_recovered(&mut self) {
         self.store_error = None;
         self.persist(Entry::Started);
     }
 
-    /// The current life of this peer.
-    pub fn life(&self) -> Life {
-        Life {
+    /// Returns this peer's current incarnation.
+    pub fn incarnation(&self) -> Incarnation {
+        Incarnation {
             peer: self.config.me,
-            incarnation: self.state.incarnation,
+            generation: self.state.generation,
         }
     }
 
-    pub(super) fn lineage(&self) -> Option<Lineage> {
-        self.state.born.as_ref().map(|born| born.lineage)
+    pub(super) fn ring_id(&self) -> Option<RingId> {
+        self.state
+            .ring_info
+            .as_ref()
+            .map(|ring_info| ring_info.ring_id)
     }
 
-    /// The ring that this peer takes part in, and its epoch.
-    pub(super) fn ring(&self) -> Option<(Lineage, Epoch)> {
-        Some((self.lineage()?, self.state.epoch()))
+    /// Returns the ID and epoch of this peer's ring.
+    pub(super) fn ring(&self) -> Option<(RingId, Epoch)> {
+        Some((self.ring_id()?, self.state.epoch()))
     }
 
-    /// Whether what a life says of its part is to be followed.
-    fn counts(&self, life: &Life, part: &Part) -> bool {
-        let is_removed = self.state.removed.contains(life);
-        if self.lineage() != Some(part.lineage) {
+    /// Returns whether a received ring state should be merged into the view.
+    fn should_merge(&self, incarnation: &Incarnation, peer_state: &PeerRingState) -> bool {
+        let is_removed = self.state.removed.contains(incarnation);
+        if self.ring_id() != Some(peer_state.ring_id) {
             return !is_removed;
         }
-        match part.epoch.cmp(&self.state.epoch()) {
+        match peer_state.epoch.cmp(&self.state.epoch()) {
             Ordering::Greater => true,
             Ordering::Equal => !is_removed,
-            // It will enter this epoch. What it had when the epoch began is known, unless it is a founder that was never
-            // heard; what it has got since then others may own.
+            // The peer has yet to enter this epoch, and others may own whatever it has acquired
+            // since the epoch began. Its earlier ranges are already known, unless it is a founder
+            // whose state was never received.
             Ordering::Less => {
-                let is_new = self.view.get(life).is_none() && !self.state.doubted.contains(life);
-                is_new && !is_removed && part.epoch == Epoch::default()
+                let is_new = self.view.get(incarnation).is_none()
+                    && !self.state.unconfirmed_removals.contains(incarnation);
+                is_new && !is_removed && peer_state.epoch == Epoch::default()
             }
         }
     }
@@ -411,17 +435,17 @@ impl Core {
         let revision = self.state.revision;
         self.state.apply(&entry);
         self.gc.observe(&entry);
-        // The others are to be told, and something may be possible now that was not before.
+        // A new revision must be published, and may unblock pending work.
         self.dirty |= self.state.revision != revision;
         self.actions.push_back(Action::Persist(entry));
     }
 
-    pub(super) fn reply(&mut self, request: u64, result: Answer) {
+    pub(super) fn reply(&mut self, request: u64, result: Response) {
         self.actions.push_back(Action::Reply { request, result });
     }
 
     pub(super) fn send(&mut self, to: PeerId, message: &Message) {
-        let payload = wire::encode(&(self.state.incarnation, message));
+        let payload = wire::encode(&(self.state.generation, message));
         self.command(MeshCommand::Send { to, payload });
     }
 
@@ -429,28 +453,36 @@ impl Core {
         self.actions.push_back(Action::Mesh(command));
     }
 
-    /// The other members of the same ring, by their latest parts.
-    pub(super) fn members(&self) -> impl Iterator<Item = (PeerId, &Part)> {
-        let lineage = self.lineage();
+    /// Iterates over the other members of this ring and their latest ring states.
+    pub(super) fn members(&self) -> impl Iterator<Item = (PeerId, &PeerRingState)> {
+        let ring_id = self.ring_id();
         let me = self.config.me;
         self.view
             .latest()
-            .filter(move |(peer, part)| *peer != me && Some(part.lineage) == lineage)
+            .filter(move |(peer, peer_state)| *peer != me && Some(peer_state.ring_id) == ring_id)
     }
 
-    /// All spaces that somebody has opened.
-    pub(super) fn universes(&self) -> BTreeSet<IpNet> {
-        let theirs = self.view.iter().flat_map(|(_, part)| part.spaces.keys());
-        theirs.chain(self.state.spaces.keys()).copied().gather()
+    /// Returns the ring subnets that any peer has opened.
+    pub(super) fn ring_subnets(&self) -> BTreeSet<IpNet> {
+        let theirs = self
+            .view
+            .iter()
+            .flat_map(|(_, peer_state)| peer_state.owned_ranges.keys());
+        theirs
+            .chain(self.state.owned_ranges.keys())
+            .copied()
+            .gather()
     }
 
-    /// Whether this peer has not reached a majority of the ring's members for so long that they may have taken its
-    /// space over. Then it may hand out nothing new.
+    /// Returns whether this peer is fenced and must not allocate.
+    ///
+    /// A peer is fenced when it has been without a majority for so long that its ranges may have
+    /// been taken over.
     pub(super) fn is_fenced(&self) -> bool {
         let Some(after) = self.config.takeover_after else {
             return false;
         };
-        // Whoever has met nobody cannot have been taken for dead.
+        // A peer that has never met another cannot have been evicted.
         if !self.state.has_met_others() || !self.can_be_outvoted() {
             return false;
         }
@@ -458,29 +490,33 @@ impl Core {
             .is_none_or(|passed| passed >= fence(after))
     }
 
-    /// The time since a majority was reached; `None` when nobody can know.
+    /// Returns the time since a majority was last reachable, or `None` if it cannot be determined.
     pub(super) fn since_majority(&self) -> Option<Duration> {
         self.clock().since(&self.majority_seen?)
     }
 
-    /// Whether the others together can be a majority. They cannot take the space of a peer over that has half
-    /// of the slots, however long it is away.
+    /// Returns whether the other peers can form a majority. A peer with at least half of the slots
+    /// is never evicted automatically.
     fn can_be_outvoted(&self) -> bool {
-        let born = self.state.born.as_ref();
-        born.is_none_or(|born| born.slots.len() * 2 < usize::from(born.total))
+        let ring_info = self.state.ring_info.as_ref();
+        ring_info.is_none_or(|ring_info| ring_info.slots.len() * 2 < usize::from(ring_info.total))
     }
 
-    /// Whether this peer and those for which it holds have most of the slots: they are the votes,
-    /// because all peers know how many there are, and each has one owner.
-    pub(super) fn is_majority(&self, counts: impl Fn(PeerId) -> bool) -> bool {
-        let Some(born) = &self.state.born else {
+    /// Returns whether this peer and the members that match `includes` own a majority of the slots.
+    ///
+    /// Slots serve as votes because all peers know their total, and each has exactly one owner.
+    pub(super) fn is_majority(&self, includes: impl Fn(PeerId) -> bool) -> bool {
+        let Some(ring_info) = &self.state.ring_info else {
             return false;
         };
-        // Who is there may have begun another life since it was heard last.
+        // A reachable peer may have started a new incarnation since its state was persisted.
         let known = |peer| !(self.reachable.contains(&peer) && self.silent.contains(&peer));
-        let members = self.members().filter(|(p, _)| counts(*p) && known(*p));
-        let slots = members.map(|(_, part)| &part.slots);
-        count_slots(born.total, slots.chain([&born.slots])) * 2 > usize::from(born.total)
+        let slots = self
+            .members()
+            .filter(|(peer, _)| includes(*peer) && known(*peer))
+            .map(|(_, peer_state)| &peer_state.slots);
+        count_slots(ring_info.total, slots.chain([&ring_info.slots])) * 2
+            > usize::from(ring_info.total)
     }
 
     fn clock(&self) -> Reading {
@@ -488,66 +524,77 @@ impl Core {
         read.later(self.now.saturating_duration_since(at))
     }
 
-    /// Follows up on everything that came in, until nothing changes any more.
+    /// Processes all input, repeating for a bounded number of rounds until the state is stable.
     fn settle(&mut self) {
         for _ in 0..4 {
             self.dirty = false;
-            self.settle_birth();
-            self.see_majority();
+            self.advance_bootstrap();
+            self.check_majority();
             let changed = std::mem::take(&mut self.changed);
             for peer in changed {
-                self.follow_part(peer);
+                self.process_peer_state(peer);
             }
             if self.ticked {
-                self.note_members();
+                self.persist_members();
             }
-            self.settle_removals();
-            self.settle_pending();
+            self.advance_takeovers();
+            self.process_pending();
             if !self.dirty {
                 break;
             }
         }
         self.publish();
-        self.tick_at = if std::mem::take(&mut self.ticked) && self.is_calm() {
-            self.now + self.often().clamp(TICK, CALM_TICK)
+        self.tick_at = if std::mem::take(&mut self.ticked) && self.is_idle() {
+            self.now
+                + self
+                    .contact_interval()
+                    .clamp(TICK_INTERVAL, IDLE_TICK_INTERVAL)
         } else {
-            // What has just happened may have to be followed up soon.
-            self.tick_at.min(self.now + TICK)
+            // Recent activity may need a prompt follow-up.
+            self.tick_at.min(self.now + TICK_INTERVAL)
         };
     }
 
-    /// Whether nothing is under way that goes on by itself.
-    fn is_calm(&self) -> bool {
-        let born = self.state.born.as_ref().map(|born| born.settled);
-        let is_born = born.unwrap_or(matches!(self.config.init, Init::Observer));
-        let waits = !self.pending.is_empty() || !self.asks.is_empty() || self.unseen;
-        let gives = !self.state.gifts.is_empty();
-        let misses = !self.unreachable_since.is_empty() || !self.condemned.is_empty();
+    /// Returns whether no timer-driven work is in progress.
+    fn is_idle(&self) -> bool {
+        let ring_info = self
+            .state
+            .ring_info
+            .as_ref()
+            .map(|ring_info| ring_info.settled);
+        let is_bootstrapped = ring_info.unwrap_or(matches!(self.config.init, Init::Observer));
+        let waits = !self.pending.is_empty() || !self.searches.is_empty() || self.view_dirty;
+        let gives = !self.state.transfers.is_empty();
+        let misses = !self.unreachable_since.is_empty() || !self.evicted.is_empty();
         let takes_over = self.attempt.is_some() || self.is_frozen() || self.is_fenced();
-        let mut parts = self.view.latest().map(|(_, part)| part);
-        is_born
+        let mut peer_states = self.view.latest().map(|(_, peer_state)| peer_state);
+        is_bootstrapped
             && !(waits || gives || misses || takes_over)
-            && parts.all(|part| part.held.is_empty() && part.gifts.is_empty())
+            && peer_states
+                .all(|peer_state| peer_state.held.is_empty() && peer_state.transfers.is_empty())
     }
 
-    fn see_majority(&mut self) {
+    fn check_majority(&mut self) {
         if !self.state.has_met_others() {
-            self.note_members();
+            self.persist_members();
         }
-        // Counting looks at every member, and the time since the last majority is needed to a second only.
-        let is_recent = self.since_majority().is_some_and(|passed| passed < TICK);
+        // Counting visits every member, and a resolution of one second is sufficient.
+        let is_recent = self
+            .since_majority()
+            .is_some_and(|passed| passed < TICK_INTERVAL);
         if is_recent || !self.is_majority(|peer| self.reachable.contains(&peer)) {
             return;
         }
         if !self.is_fenced() {
-            return self.note_contact();
+            return self.record_contact();
         }
-        // Reachable is not enough now: the update that the space was taken over may still be under way.
-        if self.is_majority(|peer| self.vouchers.contains(&peer)) {
-            self.vouchers.clear();
-            return self.note_contact();
+        // Reachability is not enough to lift the fence: the update that announces this peer's
+        // eviction may still be in flight.
+        if self.is_majority(|peer| self.alive_confirmations.contains(&peer)) {
+            self.alive_confirmations.clear();
+            return self.record_contact();
         }
-        if self.ticked || self.vouchers.is_empty() {
+        if self.ticked || self.alive_confirmations.is_empty() {
             let members: Vec<PeerId> = self.members().map(|(peer, _)| peer).collect();
             for peer in members {
                 self.send(peer, &Message::AmIAlive);
@@ -555,132 +602,145 @@ impl Core {
         }
     }
 
-    /// Writes down what the others' parts have become. It matters only when all who know it have
-    /// stopped, so it may come a little late; but not later than this peer's own note of the same space is removed.
-    pub(super) fn note_members(&mut self) {
-        if self.lineage().is_none() || !std::mem::take(&mut self.unseen) {
+    /// Persists the ring states of the other members.
+    ///
+    /// The copy is only needed if every peer that knows a state restarts, so it may lag slightly.
+    /// It must be written before this peer drops its own record of the same ranges.
+    pub(super) fn persist_members(&mut self) {
+        if self.ring_id().is_none() || !std::mem::take(&mut self.view_dirty) {
             return;
         }
-        let new = self.view.iter().filter(|(life, part)| {
-            let ours = life.peer != self.config.me && Some(part.lineage) == self.lineage();
-            let written = self.state.seen.get(life);
-            ours && written.is_none_or(|written| written.revision < part.revision)
+        let new = self.view.iter().filter(|(incarnation, peer_state)| {
+            let ours =
+                incarnation.peer != self.config.me && Some(peer_state.ring_id) == self.ring_id();
+            let written = self.state.seen.get(incarnation);
+            ours && written.is_none_or(|written| written.revision < peer_state.revision)
         });
-        let updates: Vec<_> = new.map(|(life, part)| (*life, Seen::of(part))).collect();
+        let updates: Vec<_> = new
+            .map(|(incarnation, peer_state)| (*incarnation, StoredPeerState::of(peer_state)))
+            .collect();
         if !updates.is_empty() {
-            self.persist(Entry::Seen(updates));
+            self.persist(Entry::StoredPeerState(updates));
         }
     }
 
-    /// Notes that a majority of the ring's members can be reached. Now and then this is written to disk, because the
-    /// time while the daemon is stopped counts as well.
-    pub(super) fn note_contact(&mut self) {
+    /// Records that a majority is reachable. The time is persisted periodically, because the
+    /// daemon's downtime also counts towards fencing.
+    pub(super) fn record_contact(&mut self) {
         let clock = self.clock();
         self.majority_seen = Some(clock);
-        let (noted, often) = (self.state.contact, self.often());
+        let (noted, contact_interval) = (self.state.contact, self.contact_interval());
         let is_recent = noted.is_some_and(|noted| {
             let passed = clock.since(&noted);
-            // Once the time of day is right, the note is to tell it, or it says nothing after a power cut.
-            passed.is_some_and(|passed| passed < often) && noted.is_right >= clock.is_right
+            // Replace an untrusted reading as soon as the clock is trusted, since it would be
+            // useless after a power failure.
+            passed.is_some_and(|passed| passed < contact_interval)
+                && noted.is_trusted >= clock.is_trusted
         });
         if !is_recent {
             self.persist(Entry::Contact(clock));
         }
     }
 
-    /// How old the last contact with the others may be that is remembered: little beside the time after which
-    /// they take this peer for dead.
-    fn often(&self) -> Duration {
+    /// Returns the maximum age of the persisted contact time, a small fraction of the takeover
+    /// timeout.
+    fn contact_interval(&self) -> Duration {
         self.config.takeover_after.unwrap_or(TAKEOVER_AFTER) / 16
     }
 
-    /// Has all parts looked at again, though they have not changed.
-    pub(super) fn follow_all(&mut self) {
+    /// Marks the ring states of all peers for reprocessing.
+    pub(super) fn reprocess_all(&mut self) {
         self.changed
             .extend(self.view.latest().map(|(peer, _)| peer));
     }
 
-    fn follow_part(&mut self, peer: PeerId) {
+    fn process_peer_state(&mut self, peer: PeerId) {
         if peer == self.config.me {
-            return self.follow_own_past();
+            return self.check_own_history();
         }
-        let Some(part) = self.view.of(peer).cloned() else {
+        let Some(peer_state) = self.view.of(peer).cloned() else {
             return;
         };
-        if Some(part.lineage) != self.lineage() {
+        if Some(peer_state.ring_id) != self.ring_id() {
             return;
         }
-        if part.epoch > self.state.epoch() {
-            let is_removed = self.state.removed.contains(&part.life(peer));
-            self.enter(part.epoch, is_removed.then_some(&*part.nickname));
-        } else if part.epoch < self.state.epoch() {
+        if peer_state.epoch > self.state.epoch() {
+            let is_removed = self.state.removed.contains(&peer_state.incarnation(peer));
+            self.enter(
+                peer_state.epoch,
+                is_removed.then_some(&*peer_state.nickname),
+            );
+        } else if peer_state.epoch < self.state.epoch() {
             return;
         }
-        let removed: Vec<Life> = part
+        let removed: Vec<Incarnation> = peer_state
             .removed
             .difference(&self.state.removed)
             .copied()
             .collect();
         if !removed.is_empty() {
-            self.note_members();
+            self.persist_members();
         }
-        for life in removed {
-            self.learn_removed(life);
+        for incarnation in removed {
+            self.learn_removed(incarnation);
         }
-        self.follow_gifts(peer, &part);
+        self.process_transfers(peer, &peer_state);
     }
 
-    /// Begins a new life if the other peers know a later one of this peer: its state was lost, or replaced by an older
-    /// one.
-    fn follow_own_past(&mut self) {
-        let last = self.view.lives(self.config.me).next_back();
-        let Some((life, part)) = last else {
+    /// Starts a new incarnation if other peers know a later one of this peer, which means that its
+    /// state was lost or restored from an older copy.
+    fn check_own_history(&mut self) {
+        let last = self.view.incarnations(self.config.me).next_back();
+        let Some((incarnation, peer_state)) = last else {
             return;
         };
-        if life.incarnation > self.state.incarnation {
-            let next_gift = part.next_gift.saturating_add(1 << 32);
-            self.begin_anew(life.incarnation.max(next_gift));
+        if incarnation.generation > self.state.generation {
+            let next_transfer = peer_state.next_transfer.saturating_add(1 << 32);
+            self.start_incarnation(incarnation.generation.max(next_transfer));
         }
     }
 
-    pub(super) fn begin_anew(&mut self, at_least: u64) {
-        let incarnation = self.state.incarnation.max(at_least) + 1;
+    pub(super) fn start_incarnation(&mut self, at_least: u64) {
+        let generation = self.state.generation.max(at_least) + 1;
         self.attempt = None;
-        self.persist(Entry::Reborn(incarnation));
+        self.persist(Entry::NewIncarnation(generation));
     }
 
     fn publish(&mut self) {
         let votes = self.votes_to_publish();
         if self.published_votes.as_ref() != Some(&votes) {
             self.command(MeshCommand::Publish {
-                key: Bytes::from_static(wire::BIRTH_KEY),
+                key: Bytes::from_static(wire::PAXOS_KEY),
                 value: Some(wire::encode(&votes)),
             });
             self.published_votes = Some(votes);
         }
         let due = self.ticked;
-        let revision = self.published.as_ref().map(|p| (p.incarnation, p.revision));
-        if !due && revision == Some((self.state.incarnation, self.state.revision)) {
+        let revision = self.published.as_ref().map(|p| (p.generation, p.revision));
+        if !due && revision == Some((self.state.generation, self.state.revision)) {
             return;
         }
-        let Some(mut part) = self.state.part(&self.config.nickname) else {
+        let Some(mut peer_state) = self.state.to_peer_state(&self.config.nickname) else {
             return;
         };
-        part.sequence = self.published.as_ref().map_or(0, |part| part.sequence);
-        if self.published.as_ref() == Some(&part) {
+        peer_state.sequence = self
+            .published
+            .as_ref()
+            .map_or(0, |peer_state| peer_state.sequence);
+        if self.published.as_ref() == Some(&peer_state) {
             return;
         }
-        part.sequence += 1;
+        peer_state.sequence += 1;
         self.command(MeshCommand::Publish {
-            key: Bytes::from_static(wire::PART_KEY),
-            value: Some(wire::encode(&part)),
+            key: Bytes::from_static(wire::RING_STATE_KEY),
+            value: Some(wire::encode(&peer_state)),
         });
-        self.published = Some(part);
+        self.published = Some(peer_state);
     }
 }
 
-/// A peer that was cut off hands out nothing after three quarters of the time after which the
-/// others may take over: the rest is for clocks that run at different speeds and for the takeover.
+/// Returns how long a peer may allocate without a majority: three quarters of the takeover timeout.
+/// The remainder allows for clock drift and for the takeover itself.
 fn fence(after: Duration) -> Duration {
     after / 4 * 3
 }

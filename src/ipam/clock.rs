@@ -1,8 +1,8 @@
-//! How much time has passed, also while the host was off, as far as that can be known.
+//! Measures elapsed time across suspends and reboots, where that is possible.
 //!
-//! Many boards have no clock that goes on without power. They start in 1970, or shortly after the time that
-//! was written down last, as if they had been off for seconds. So a time of day counts only where something
-//! speaks for it; while the host runs, the time since its start is enough.
+//! Many boards have no battery-backed real-time clock (RTC). They boot in 1970, or just after the
+//! last saved time, as if they had only been off for seconds. The wall clock is therefore trusted
+//! only if another source confirms it. Within one boot, the uptime is sufficient.
 
 use std::time::{Duration, SystemTime};
 
@@ -10,19 +10,19 @@ use serde::{Deserialize, Serialize};
 
 use crate::linux::clock;
 
-/// By how much the time of day may differ from the clock that it was taken from.
+/// Maximum difference at which two clocks are considered to agree.
 const TOLERANCE: Duration = Duration::from_secs(60);
 
-/// What a host knew of the time at one moment.
+/// A snapshot of the host's clocks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Reading {
-    /// The time since 1970, as the host had it.
+    /// Wall-clock time since the Unix epoch.
     pub time: Duration,
-    /// Whether the time is confirmed by other hosts' clocks, or by a clock that runs without power.
-    pub is_right: bool,
-    /// The identifier of the host's current start.
+    /// Whether `time` is synchronised over the network or confirmed by the RTC.
+    pub is_trusted: bool,
+    /// The kernel's boot ID.
     pub boot: u128,
-    /// The time since then, with the time that the host slept.
+    /// Time since boot, including time spent suspended.
     pub uptime: Duration,
 }
 
@@ -30,25 +30,24 @@ pub struct Reading {
 #[derive(Debug)]
 pub struct Clock {
     boot: u128,
-    /// When the host started, by the time of day, as the hardware's clock was asked last; and whether the two
-    /// agreed.
+    /// The wall-clock time of boot when the RTC was last read, and whether the two clocks agreed.
     compared: Option<(Duration, bool)>,
 }
 
 impl Reading {
-    /// How much time passed between an earlier reading and this one; `None` when nobody can know.
+    /// Returns the time elapsed since `earlier`, or `None` if it cannot be determined.
     pub fn since(&self, earlier: &Self) -> Option<Duration> {
-        let are_right = self.is_right && earlier.is_right;
-        let by_time = self.time.checked_sub(earlier.time).filter(|_| are_right);
+        let both_trusted = self.is_trusted && earlier.is_trusted;
+        let by_time = self.time.checked_sub(earlier.time).filter(|_| both_trusted);
         if self.boot != earlier.boot {
             return Some(by_time?.max(self.uptime));
         }
-        // A virtual machine that was stopped and goes on later does not count the time between.
+        // The uptime of a virtual machine does not advance while it is paused.
         let by_uptime = self.uptime.saturating_sub(earlier.uptime);
         Some(by_uptime.max(by_time.unwrap_or_default()))
     }
 
-    /// The reading after some more time.
+    /// Returns this reading advanced by `passed`.
     #[must_use]
     pub fn later(self, passed: Duration) -> Self {
         Self {
@@ -62,7 +61,7 @@ impl Reading {
 impl Default for Clock {
     fn default() -> Self {
         Self {
-            // Without a name each start of the daemon counts as one of the host.
+            // Without a boot ID, every restart of the daemon is treated as a reboot.
             boot: clock::boot_id().unwrap_or_else(rand::random),
             compared: None,
         }
@@ -72,16 +71,17 @@ impl Default for Clock {
 impl Clock {
     /// Reads all clocks.
     pub fn read(&mut self) -> Reading {
-        let (time, uptime) = (since_1970(), clock::uptime());
+        let (time, uptime) = (unix_time(), clock::uptime());
         Reading {
             time,
-            is_right: clock::is_synchronized() || self.agrees_with_hardware(time, uptime),
+            is_trusted: clock::is_synchronized() || self.agrees_with_hardware(time, uptime),
             boot: self.boot,
             uptime,
         }
     }
 
-    /// The hardware's clock is slow to read: it is asked again only when the time of day was set.
+    /// Compares the wall clock with the RTC. Reading the RTC is slow, so the result is cached until
+    /// the wall clock is stepped.
     fn agrees_with_hardware(&mut self, time: Duration, uptime: Duration) -> bool {
         let start = time.saturating_sub(uptime);
         match self.compared {
@@ -96,8 +96,8 @@ impl Clock {
     }
 }
 
-/// The time of day, as the host has it.
-pub fn since_1970() -> Duration {
+/// Returns the wall-clock time since the Unix epoch.
+pub fn unix_time() -> Duration {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since.unwrap_or_default()
 }
@@ -108,17 +108,17 @@ mod tests {
 
     const HOUR: Duration = Duration::from_secs(3600);
 
-    fn reading(time: u32, is_right: bool, boot: u128, uptime: u32) -> Reading {
+    fn reading(time: u32, is_trusted: bool, boot: u128, uptime: u32) -> Reading {
         Reading {
             time: HOUR * time,
-            is_right,
+            is_trusted,
             boot,
             uptime: HOUR * uptime,
         }
     }
 
     #[test]
-    fn while_the_host_runs_its_time_of_day_does_not_matter() {
+    fn uptime_is_used_within_one_boot() {
         let before = reading(1000, true, 1, 5);
         assert_eq!(reading(0, false, 1, 7).since(&before), Some(HOUR * 2));
         assert_eq!(reading(9000, false, 1, 7).since(&before), Some(HOUR * 2));
@@ -126,9 +126,9 @@ mod tests {
     }
 
     #[test]
-    fn a_time_of_day_for_which_nothing_speaks_says_nothing_about_a_power_cut() {
+    fn untrusted_clock_cannot_measure_downtime() {
         let before = reading(1000, true, 1, 5);
-        // As if it had been off for a moment; as if it were 1970.
+        // The clock resumes at the last saved time, or restarts in 1970.
         for time in [1000, 0] {
             assert_eq!(reading(time, false, 2, 0).since(&before), None);
         }
@@ -139,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_virtual_machine_that_was_stopped_learns_how_long() {
+    fn trusted_clock_measures_a_vm_pause() {
         let before = reading(1000, true, 1, 5);
         assert_eq!(reading(1030, true, 1, 5).since(&before), Some(HOUR * 30));
     }

@@ -15,10 +15,10 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 
-use super::allocator::Core;
+use super::allocator::Allocator;
 use super::holder::Holder;
 use super::range::address;
-use super::state::{Entry, Place, State};
+use super::state::{AddressKey, Entry, State};
 use super::{AddressSpace, Pool};
 
 /// Minimum time between two snapshots.
@@ -94,9 +94,9 @@ pub struct Reconciled {
 #[derive(Debug, Default)]
 pub(super) struct Collector {
     /// Addresses that have been allocated since before the daemon started.
-    inherited: BTreeSet<Place>,
+    inherited: BTreeSet<AddressKey>,
     /// Addresses released since the last snapshot was applied. The next one may still list them.
-    released: BTreeSet<Place>,
+    released: BTreeSet<AddressKey>,
     /// The same for pools.
     released_pools: BTreeSet<IpNet>,
     /// Number of consecutive snapshots from which each resource has been missing.
@@ -106,14 +106,14 @@ pub(super) struct Collector {
 /// Something that the allocator records on Docker's behalf.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 enum Resource {
-    Address(Place, Holder),
-    Borrowed(Place),
+    Address(AddressKey, Holder),
+    Borrowed(AddressKey),
     Subnet(String, IpNet),
     SwarmPool(IpNet),
     Network(BTreeSet<Pool>),
 }
 
-impl Core {
+impl Allocator {
     /// Applies a snapshot of Docker's state.
     ///
     /// The snapshot must have been started at least [`SNAPSHOT_INTERVAL`] after the previous call.
@@ -148,9 +148,9 @@ impl Core {
     /// This lets a container with a fixed address start again at once after it was stopped while
     /// the daemon was down. The caller must have checked that no endpoint has the address.
     pub(super) fn release_abandoned(&mut self, pool: Pool, address: IpAddr) {
-        let place = self.place(pool, address);
-        let resource = Resource::Address(place, Holder::Docker(AddressSpace::Local));
-        if self.gc.inherited.contains(&place) && self.gc.misses.remove(&resource).is_some() {
+        let key = self.address_key(pool, address);
+        let resource = Resource::Address(key, Holder::Docker(AddressSpace::Local));
+        if self.gc.inherited.contains(&key) && self.gc.misses.remove(&resource).is_some() {
             self.free(resource);
         }
     }
@@ -168,38 +168,37 @@ impl Core {
             } if !self.state.leaves => Some(addresses),
             _ => None,
         };
-        for place in self.unreleased(leader_addresses.into_iter().flatten()) {
-            self.hold(place, &global);
+        for key in self.unreleased(leader_addresses.into_iter().flatten()) {
+            self.hold(key, &global);
         }
         for (subnet, address, space) in &in_use.reserved {
-            let place = self.state.place(subnet, *address);
+            let key = self.state.address_key(subnet, *address);
             let is_responsible = *space == AddressSpace::Local || leader_addresses.is_some();
-            if is_responsible && !self.gc.released.contains(&place) {
-                self.hold(place, &Holder::Gateway(*space));
+            if is_responsible && !self.gc.released.contains(&key) {
+                self.hold(key, &Holder::Gateway(*space));
             }
         }
-        for place in self.unreleased(&in_use.local) {
-            if self.state.holders(&place).is_empty() {
-                self.hold(place, &local);
+        for key in self.unreleased(&in_use.local) {
+            if self.state.holders(&key).is_empty() {
+                self.hold(key, &local);
             }
         }
 
         // A task's address must be free to move to the current leader, which a local holder would
         // prevent.
-        let claimed_by_swarm: BTreeSet<Place> = self
+        let claimed_by_swarm: BTreeSet<AddressKey> = self
             .members()
-            .flat_map(|(_, part)| &part.held)
+            .flat_map(|(_, peer_state)| &peer_state.held)
             .filter(|held| held.global)
-            .map(|held| (held.universe, held.address))
+            .map(|held| (held.ring_subnet, held.address))
             .collect();
-        for place in self.unreleased(&in_use.global) {
-            let holders = self.state.holders(&place);
-            if holders.is_empty() || holders.contains(&global) || claimed_by_swarm.contains(&place)
-            {
-                if !self.state.borrowed.contains(&place) {
-                    self.persist(Entry::Borrow(place, true));
+        for key in self.unreleased(&in_use.global) {
+            let holders = self.state.holders(&key);
+            if holders.is_empty() || holders.contains(&global) || claimed_by_swarm.contains(&key) {
+                if !self.state.borrowed.contains(&key) {
+                    self.persist(Entry::Borrow(key, true));
                 }
-                self.release_holder(place, &local);
+                self.release_holder(key, &local);
             }
         }
     }
@@ -212,7 +211,7 @@ impl Core {
         for network in &in_use.networks {
             self.networks.add_network(network.clone());
         }
-        self.keep_subnets(in_use);
+        self.adopt_subnets(in_use);
     }
 
     /// Returns everything that the allocator has recorded and the snapshot shows to be unused.
@@ -228,45 +227,45 @@ impl Core {
             }
             SwarmUsage::Listed { addresses, .. } => (Some(addresses), true),
         };
-        let endpoints = self.places(in_use.local.iter().chain(&in_use.global));
-        let of_swarm = self.places(swarm_addresses.into_iter().flatten());
-        let reserved: BTreeSet<Place> = in_use
+        let endpoints = self.address_keys(in_use.local.iter().chain(&in_use.global));
+        let of_swarm = self.address_keys(swarm_addresses.into_iter().flatten());
+        let reserved: BTreeSet<AddressKey> = in_use
             .reserved
             .iter()
-            .map(|(subnet, address, _)| self.state.place(subnet, *address))
+            .map(|(subnet, address, _)| self.state.address_key(subnet, *address))
             .collect();
-        let can_tell = |space| space == AddressSpace::Local || is_swarm_known;
-        let is_missing = |place: &Place, space| {
+        let is_known = |space| space == AddressSpace::Local || is_swarm_known;
+        let is_missing = |key: &AddressKey, space| {
             let is_unlisted = in_use.unlisted.iter().any(|(subnet, unlisted)| {
-                *unlisted == space && subnet.contains(&address(&place.0, place.1))
+                *unlisted == space && subnet.contains(&address(&key.0, key.1))
             });
-            can_tell(space) && !is_unlisted && !endpoints.contains(place)
+            is_known(space) && !is_unlisted && !endpoints.contains(key)
         };
         let is_pool_missing = |subnet: &IpNet, space| {
-            can_tell(space)
+            is_known(space)
                 && !in_use.pools.contains(subnet)
                 && !in_use.unlisted.contains(&(*subnet, space))
         };
 
         let mut missing = Vec::new();
-        for (place, holders) in self.state.in_use() {
+        for (key, holders) in self.state.in_use() {
             let unused = holders.iter().filter(|holder| match holder {
-                Holder::Docker(AddressSpace::Global) if of_swarm.contains(&place) => false,
-                Holder::Docker(space) => is_missing(&place, *space),
-                Holder::Gateway(space) => is_missing(&place, *space) && !reserved.contains(&place),
+                Holder::Docker(AddressSpace::Global) if of_swarm.contains(&key) => false,
+                Holder::Docker(space) => is_missing(&key, *space),
+                Holder::Gateway(space) => is_missing(&key, *space) && !reserved.contains(&key),
                 // Scripts may allocate under any name, and release the address themselves. Only a
                 // release during the daemon's downtime can have been lost.
                 Holder::Container(name, _) => {
-                    self.gc.inherited.contains(&place)
+                    self.gc.inherited.contains(&key)
                         && !in_use.containers.contains(name)
                         && !name.starts_with(OWN_NAMES)
                 }
             });
-            missing.extend(unused.map(|holder| Resource::Address(place, holder.clone())));
+            missing.extend(unused.map(|holder| Resource::Address(key, holder.clone())));
         }
-        for place in &self.state.borrowed {
-            if is_missing(place, AddressSpace::Local) {
-                missing.push(Resource::Borrowed(*place));
+        for key in &self.state.borrowed {
+            if is_missing(key, AddressSpace::Local) {
+                missing.push(Resource::Borrowed(*key));
             }
         }
         for subnet in &self.state.swarm_pools {
@@ -294,25 +293,34 @@ impl Core {
 
     fn free(&mut self, resource: Resource) {
         match resource {
-            Resource::Address(place, holder) => self.release_holder(place, &holder),
-            Resource::Borrowed(place) => self.persist(Entry::Borrow(place, false)),
+            Resource::Address(key, holder) => self.release_holder(key, &holder),
+            Resource::Borrowed(key) => self.persist(Entry::Borrow(key, false)),
             Resource::Subnet(name, subnet) => self.persist(Entry::Subnet((name, subnet), false)),
             Resource::SwarmPool(subnet) => self.persist(Entry::SwarmPool(subnet, false)),
             Resource::Network(pools) => self.networks.remove_network(&pools),
         }
     }
 
-    fn places<'a>(&self, pairs: impl IntoIterator<Item = &'a (IpNet, IpAddr)>) -> BTreeSet<Place> {
+    fn address_keys<'a>(
+        &self,
+        pairs: impl IntoIterator<Item = &'a (IpNet, IpAddr)>,
+    ) -> BTreeSet<AddressKey> {
         pairs
             .into_iter()
-            .map(|(subnet, address)| self.state.place(subnet, *address))
+            .map(|(subnet, address)| self.state.address_key(subnet, *address))
             .collect()
     }
 
-    /// Like [`Self::places`], without the addresses that were released during the snapshot.
-    fn unreleased<'a>(&self, pairs: impl IntoIterator<Item = &'a (IpNet, IpAddr)>) -> Vec<Place> {
-        let places = self.places(pairs);
-        places.difference(&self.gc.released).copied().collect()
+    /// Like [`Self::address_keys`], without the addresses that were released during the snapshot.
+    fn unreleased<'a>(
+        &self,
+        pairs: impl IntoIterator<Item = &'a (IpNet, IpAddr)>,
+    ) -> Vec<AddressKey> {
+        let address_keys = self.address_keys(pairs);
+        address_keys
+            .difference(&self.gc.released)
+            .copied()
+            .collect()
     }
 }
 
@@ -320,7 +328,7 @@ impl Collector {
     /// Creates the collector for the state that the daemon has loaded.
     pub(super) fn new(state: &State) -> Self {
         Self {
-            inherited: state.in_use().map(|(place, _)| place).collect(),
+            inherited: state.in_use().map(|(key, _)| key).collect(),
             ..Self::default()
         }
     }
@@ -328,21 +336,20 @@ impl Collector {
     /// Observes a journal entry, so that a new allocation does not inherit an old one's misses.
     pub(super) fn observe(&mut self, entry: &Entry) {
         match entry {
-            Entry::Hold(place, holder) | Entry::Allocate(place, _, holder) => {
-                self.address_requested(*place, holder);
+            Entry::Hold(key, holder) | Entry::Allocate(key, _, holder) => {
+                self.address_requested(*key, holder);
             }
-            Entry::Release(place, _) => {
-                self.inherited.remove(place);
+            Entry::Release(key, _) => {
+                self.inherited.remove(key);
             }
             _ => {}
         }
     }
 
     /// Restarts the grace period of an address, which may have been recorded already.
-    pub(super) fn address_requested(&mut self, place: Place, holder: &Holder) {
-        self.misses
-            .remove(&Resource::Address(place, holder.clone()));
-        self.misses.remove(&Resource::Borrowed(place));
+    pub(super) fn address_requested(&mut self, key: AddressKey, holder: &Holder) {
+        self.misses.remove(&Resource::Address(key, holder.clone()));
+        self.misses.remove(&Resource::Borrowed(key));
     }
 
     /// Restarts the grace period of a pool, which may have been recorded already.
@@ -355,8 +362,8 @@ impl Collector {
     }
 
     /// Keeps a snapshot that is being taken from bringing a released address back.
-    pub(super) fn address_released(&mut self, place: Place) {
-        self.released.insert(place);
+    pub(super) fn address_released(&mut self, key: AddressKey) {
+        self.released.insert(key);
     }
 
     /// Keeps a snapshot that is being taken from bringing a released pool back.
@@ -368,8 +375,8 @@ impl Collector {
 impl Resource {
     fn address(&self) -> Option<IpAddr> {
         match self {
-            Self::Address((universe, number), _) | Self::Borrowed((universe, number)) => {
-                Some(address(universe, *number))
+            Self::Address((ring_subnet, number), _) | Self::Borrowed((ring_subnet, number)) => {
+                Some(address(ring_subnet, *number))
             }
             Self::Subnet(..) | Self::SwarmPool(_) | Self::Network(_) => None,
         }

@@ -1,34 +1,32 @@
-//! Who uses an address.
+//! The users of allocated addresses.
 
 use serde::{Deserialize, Serialize};
 
 use super::AddressSpace;
 
-/// Who uses an address.
+/// The user of an allocated address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum Holder {
-    /// Docker asked for it, for a network of this kind.
+    /// An endpoint whose address Docker requested in this address space.
     Docker(AddressSpace),
-    /// A container, by identifier, or another name that the command line gave; with the prefix length of its
-    /// subnet.
+    /// A container ID or another name given on the command line, and the subnet's prefix length.
     Container(String, u8),
-    /// Docker asked for it for a network itself, as a gateway or an auxiliary address; several hosts
-    /// may.
+    /// A network's gateway or auxiliary address. Several hosts may hold the same one.
     Gateway(AddressSpace),
 }
 
 impl Holder {
-    /// Whether the swarm's manager is responsible for this holder.
+    /// Returns whether the address is managed by the swarm leader.
     pub fn is_global(&self) -> bool {
         *self == Self::Docker(AddressSpace::Global)
     }
 
-    /// Whether it is a network itself.
+    /// Returns whether this is a gateway or auxiliary address.
     pub fn is_gateway(&self) -> bool {
         matches!(self, Self::Gateway(_))
     }
 
-    /// The kind of network that the address is for.
+    /// Returns the address space of the holder's network.
     pub fn space(&self) -> AddressSpace {
         match self {
             Self::Docker(space) | Self::Gateway(space) => *space,

@@ -20,24 +20,30 @@ use super::state::{Entry, State};
 use super::wire;
 use crate::store;
 
-/// A journal longer than this, and than five times its first entry, is folded into a new one.
-const FOLD: u64 = 4 << 20;
+/// The journal is compacted once it exceeds both this size in bytes and five times its snapshot.
+const COMPACTION_THRESHOLD: u64 = 4 << 20;
 
-/// The longest entry that is believed: a state of some hundred thousand addresses.
-const MAX_ENTRY: usize = 256 << 20;
+/// Maximum entry size in bytes. Large enough for a snapshot of several hundred thousand addresses.
+const MAX_ENTRY_SIZE: usize = 256 << 20;
 
-/// The journal's file.
+/// An open journal file.
 #[derive(Debug)]
 pub struct Journal {
     dir: PathBuf,
     file: File,
     length: u64,
-    /// The length of the first entry, which is the whole state.
+    /// The length in bytes of the first entry, the snapshot.
     first: u64,
 }
 
 impl Journal {
-    /// Opens what is in the directory, which is made if need be, or begins with this state.
+    /// Opens and replays the journal in `dir`. If there is none, creates it with the state returned
+    /// by `begin`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`io::ErrorKind::InvalidData`] if the journal is corrupt or was written by an
+    /// incompatible version, and any error from the file system.
     pub fn open(dir: &Path, begin: impl FnOnce() -> State) -> io::Result<(Self, State)> {
         fs::DirBuilder::new()
             .recursive(true)
@@ -52,9 +58,10 @@ impl Journal {
             }
             read => read?,
         };
-        let (first, mut rest) = read_entry(&bytes)?.ok_or_else(|| malformed("is damaged"))?;
-        let Entry::Anew(mut state) = first else {
-            return Err(malformed("does not begin with a state"));
+        let (first, mut rest) =
+            read_entry(&bytes)?.ok_or_else(|| malformed("is corrupt: invalid snapshot"))?;
+        let Entry::Snapshot(mut state) = first else {
+            return Err(malformed("is corrupt: the first entry is not a snapshot"));
         };
         let first = (bytes.len() - rest.len()) as u64;
         while let Some((entry, after)) = read_entry(rest)? {
@@ -91,37 +98,41 @@ impl Journal {
         Ok((journal, *state))
     }
 
-    /// Writes entries in their form (see [`encode`]) and returns when they are on the disk. After an error nothing must follow
-    /// but [`Journal::fold`].
+    /// Appends entries produced by [`encode`] and syncs them to disk.
+    ///
+    /// After an error, the next operation must be [`Journal::compact`].
     pub fn append(&mut self, entries: &[u8]) -> io::Result<()> {
-        let written = self.file.write_all_at(entries, self.length);
-        let written = written.and_then(|()| self.file.sync_data());
+        let written = self
+            .file
+            .write_all_at(entries, self.length)
+            .and_then(|()| self.file.sync_data());
         if written.is_ok() {
             self.length += entries.len() as u64;
         } else {
-            // A disk that is nearly full takes the first entries. They must not count after a restart, as nobody was told of
-            // them. If this fails as well, the next journal makes up for it.
+            // A nearly full disk may have accepted some entries. They were never acknowledged, so
+            // they must not be replayed. If truncation also fails, the next compaction removes
+            // them.
             let cut = self.file.set_len(self.length);
             let _ = cut.and_then(|()| self.file.sync_data());
         }
         written
     }
 
-    /// Whether the journal should be shortened with [`Journal::fold`].
-    pub fn is_long(&self) -> bool {
-        self.length > FOLD.max(5 * self.first)
+    /// Returns whether the journal should be compacted with [`Journal::compact`].
+    pub fn needs_compaction(&self) -> bool {
+        self.length > COMPACTION_THRESHOLD.max(5 * self.first)
     }
 
-    /// Begins a new journal with the state, which must be what all appended entries make.
-    pub fn fold(&mut self, state: &State) -> io::Result<()> {
+    /// Replaces the journal with a snapshot of `state`, which must reflect all appended entries.
+    pub fn compact(&mut self, state: &State) -> io::Result<()> {
         *self = Self::begin(&self.dir, state)?;
         File::open(&self.dir)?.sync_all()
     }
 
-    /// Puts a new journal in the place of the one that may be there.
+    /// Atomically creates or replaces the journal file.
     fn begin(dir: &Path, state: &State) -> io::Result<Self> {
         let mut bytes = Vec::new();
-        encode(&Entry::Anew(Box::new(state.clone())), &mut bytes);
+        encode(&Entry::Snapshot(Box::new(state.clone())), &mut bytes);
         let file = store::replace(&dir.join("ipam.journal"), &bytes)?;
         let length = bytes.len() as u64;
         Ok(Self {
@@ -133,7 +144,7 @@ impl Journal {
     }
 }
 
-/// Appends the form of an entry: its length, a checksum, itself.
+/// Appends a framed entry to `to`: length, checksum and body.
 pub fn encode(entry: &Entry, to: &mut Vec<u8>) {
     let body = wire::encode(entry);
     to.extend_from_slice(&(body.len() as u32).to_be_bytes());
@@ -141,8 +152,10 @@ pub fn encode(entry: &Entry, to: &mut Vec<u8>) {
     to.extend_from_slice(&body);
 }
 
-/// Splits off the first entry; `None` if it is not whole. An entry that is as it was written and is not understood is an
-/// error.
+/// Decodes the first entry and returns it with the remaining bytes.
+///
+/// Returns `None` if the entry is incomplete or fails its checksum, and an error if it is intact
+/// but cannot be decoded.
 fn read_entry(bytes: &[u8]) -> io::Result<Option<(Entry, &[u8])>> {
     let Some((body, rest)) = split_entry(bytes) else {
         return Ok(None);
@@ -156,7 +169,7 @@ fn split_entry(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk::<4>()?;
     let (sum, rest) = rest.split_first_chunk::<4>()?;
     let length = u32::from_be_bytes(*length) as usize;
-    if length > MAX_ENTRY {
+    if length > MAX_ENTRY_SIZE {
         return None;
     }
     let (body, rest) = rest.split_at_checked(length)?;
@@ -178,12 +191,12 @@ mod tests {
     use crate::ipam::AddressSpace;
     use crate::ipam::holder::Holder;
     use crate::ipam::range::Range;
-    use crate::ipam::ring::{Epoch, Lineage};
-    use crate::ipam::state::Born;
+    use crate::ipam::ring::{Epoch, RingId};
+    use crate::ipam::state::RingInfo;
     use crate::types::PeerId;
 
     impl Journal {
-        /// From now on nothing more fits into the journal.
+        /// Makes all further appends fail with `ENOSPC`.
         pub(in crate::ipam) fn fill_disk(&mut self) {
             let full = OpenOptions::new().write(true).open("/dev/full");
             self.file = full.unwrap();
@@ -199,22 +212,24 @@ mod tests {
     }
 
     fn entries() -> Vec<Entry> {
-        let universe: ipnet::IpNet = "10.0.0.0/16".parse().unwrap();
-        let all = Range::of_net(&universe);
-        let born = Entry::Born(Born {
-            lineage: Lineage(1),
+        let ring_subnet: ipnet::IpNet = "10.0.0.0/16".parse().unwrap();
+        let all = Range::of_net(&ring_subnet);
+        let ring_info = Entry::JoinRing(RingInfo {
+            ring_id: RingId(1),
             epoch: Epoch::default(),
             total: 1,
             slots: [0].into(),
             settled: true,
         });
         let holder = Holder::Docker(AddressSpace::Local);
-        let allocate = |n| Entry::Allocate((universe, all.first + n), all, holder.clone());
-        std::iter::once(born).chain((1..50).map(allocate)).collect()
+        let allocate = |n| Entry::Allocate((ring_subnet, all.first + n), all, holder.clone());
+        std::iter::once(ring_info)
+            .chain((1..50).map(allocate))
+            .collect()
     }
 
     #[test]
-    fn what_survives_is_a_prefix_of_what_was_written() {
+    fn truncated_journal_replays_a_prefix() {
         let mut bytes = Vec::new();
         let mut states = vec![begin()];
         let mut ends = vec![0];
@@ -240,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn folding_keeps_the_state_and_shortens_the_journal() {
+    fn compaction_preserves_the_state() {
         let dir = tempfile::tempdir().unwrap();
         let (mut journal, found) = Journal::open(dir.path(), begin).unwrap();
         let mut state = found;
@@ -250,23 +265,23 @@ mod tests {
             state.apply(&entry);
             journal.append(&bytes).unwrap();
         }
-        journal.fold(&state).unwrap();
+        journal.compact(&state).unwrap();
         assert_eq!(journal.length, journal.first);
         let (_, found) = Journal::open(dir.path(), begin).unwrap();
         assert_eq!(found, state);
     }
 
     #[test]
-    fn a_journal_that_cannot_be_replaced_leaves_no_other_one_and_goes_on() {
+    fn failed_compaction_keeps_the_journal_usable() {
         let dir = tempfile::tempdir().unwrap();
         let (mut journal, state) = Journal::open(dir.path(), begin).unwrap();
         let (path, kept) = ["ipam.journal", "kept"]
             .map(|name| dir.path().join(name))
             .into();
         fs::rename(&path, &kept).unwrap();
-        // A file cannot take the place of a directory.
+        // Renaming a file over a directory fails.
         fs::create_dir(&path).unwrap();
-        journal.fold(&state).unwrap_err();
+        journal.compact(&state).unwrap_err();
         assert!(!dir.path().join("ipam.new").exists());
         let mut bytes = Vec::new();
         let entries = entries();

@@ -1,38 +1,42 @@
-//! Addresses: pools for networks and addresses for their containers, unique across all hosts.
+//! IP address management (IPAM): subnets for networks and addresses for containers, unique across
+//! all hosts.
 //!
-//! # How the same address is never handed out twice
+//! # Why no address is allocated twice
 //!
-//! Every address of a space (the main range, and every subnet outside it that a user gave) has at
-//! most one owner at any time, and only the owner hands it out.
+//! Addresses come from *ring subnets*: the main range, and each user-supplied subnet outside it.
+//! Every address has at most one owner at any time, and only the owner allocates it.
 //!
-//! * **Bootstrap.** The founders are agreed on once, by Paxos among the expected peers
-//!   ([`allocator::bootstrap`]), or are named in the settings. Founder *i* of *n* owns slot *i* of **every** space, those included
-//!   that nobody has thought of yet; so a new subnet needs no agreement, and every founder can
-//!   allocate from it at once.
-//! * **Transfers.** Space changes hands by the owner's will alone: in one durable step the giver stops
-//!   owning it and says to whose life it went (`allocator/transfer.rs`); in one durable step the receiver
-//!   takes it, in the order of the giver's numbers, so none is taken twice. The giver says so until
-//!   the receiver says that it has it; all of that is in their parts.
-//! * **Lives.** A peer whose state was lost, or whose space was taken over, begins another life.
-//!   Gifts, slots and votes belong to a life, so nothing of the old one is mistaken for the new
-//!   one's. What is left of a life that has ended is taken over by the others (`allocator/takeover.rs`).
-//! * **Takeover** needs the consent of every member that is not gone itself, each of which stops
-//!   all gifts until it is over: so what was on its way is counted once. Automatic takeover also
-//!   needs a majority, and a peer that has not seen a majority for three quarters of that time
-//!   hands out nothing new. A peer that comes back finds its old life removed, begins another, and
-//!   asks for the addresses that its containers still use.
-//! * **Durability.** Every step is one entry of the journal, on the disk before anything that
-//!   follows from it leaves the host ([`state`], [`journal`]). Who drops its own note of some space
-//!   writes down the part of the peer that has it now: that peer's disk may be lost.
+//! - **Bootstrap.** The founders of the ring are chosen once, either by Paxos among the expected
+//!   peers ([`allocator::bootstrap`]) or from a seed list in the settings. Founder *i* of *n* owns
+//!   slot *i* of every ring subnet, including future ones. A new subnet therefore needs no
+//!   consensus, and every founder can allocate from it immediately.
+//! - **Transfers.** Only the owner can transfer a range (`allocator/transfer.rs`). In one durable
+//!   step, the donor gives up the range and records the recipient. In another, the recipient
+//!   accepts it. Transfers are accepted in the order of the donor's sequence numbers, so none is
+//!   applied twice. The donor advertises a transfer until the recipient acknowledges it.
+//! - **Incarnations.** A peer starts a new incarnation when it loses its state or its ranges are
+//!   taken over. Transfers, slots and votes are bound to an incarnation, so a new one cannot
+//!   inherit them by mistake. The ranges of an ended incarnation are taken over
+//!   (`allocator/takeover.rs`).
+//! - **Takeover** requires the consent of every member that is not itself presumed dead. Consenting
+//!   members suspend all transfers until the takeover ends, so ranges in flight are counted exactly
+//!   once. An automatic takeover also requires a majority, and a peer fences itself (stops
+//!   allocating) after three quarters of the takeover timeout without one. An evicted peer that
+//!   returns starts a new incarnation and claims the addresses that its containers still use.
+//! - **Durability.** Each step is one journal entry, which is synced before any of its effects
+//!   leave the host ([`state`], [`journal`]). Before a peer drops its own record of a range, it
+//!   persists the ring state of the new owner, in case that owner loses its disk.
 //!
-//! What this cannot protect against:
+//! # Limitations
 //!
-//! * An operator removes a peer that is alive, perhaps on both sides of a partition. Then two own the same addresses
-//!   until they meet. They are in different epochs ([`ring::Epoch`]), of which the greatest counts: the peers in the
-//!   other one begin a new life there, and the status names the addresses that are in use on both sides.
-//! * More electors than were expected, in parts of a network that cannot see each other; a peer that loses its state
-//!   while nobody who knew it can be reached. Both end in rings or parts that differ, which is seen as soon as they
-//!   meet: both go on, nothing is overwritten, and the status says what to do.
+//! - If an operator removes a live peer, possibly on both sides of a partition, two peers own the
+//!   same addresses until they reconnect. They are then in different epochs ([`ring::Epoch`]) and
+//!   the greater one wins. Peers from the other epoch start new incarnations, and the status lists
+//!   the addresses that are in use on both sides.
+//! - Rings or ring states can diverge if a partitioned network has more electors than expected, or
+//!   if a peer loses its state while no peer that knew it is reachable. This is detected as soon as
+//!   the peers connect. Both sides keep running, nothing is overwritten, and the status explains
+//!   how to recover.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -43,7 +47,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
-use self::allocator::Core;
+use self::allocator::Allocator;
 use self::holder::Holder;
 use self::shell::Shared;
 use self::state::Entry;
@@ -76,17 +80,17 @@ pub use gc::{InUse, Reconciled, SwarmUsage};
 pub use pools::Pool;
 pub use status::{IpamStatus, PeerShare, SpaceStatus};
 
-/// How the first ring is made.
+/// How the ring is bootstrapped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Init {
-    /// A majority of this many electors agrees, once it can be reached.
+    /// By Paxos, as soon as a majority of the electors is reachable.
     Consensus {
-        /// How many electors there are, this one among them.
+        /// Number of electors, including this peer.
         expected: u16,
     },
-    /// The founders are named, by nickname or identifier, alike on all hosts.
+    /// From a list of founders (nicknames or peer IDs), which must be identical on all hosts.
     Seed(Vec<String>),
-    /// This peer has no vote; it waits for the others.
+    /// By other peers. This peer does not vote.
     Observer,
 }
 
@@ -99,20 +103,21 @@ pub struct Config {
     pub nickname: String,
     /// The value of `IPALLOC_RANGE`.
     pub range: IpNet,
-    /// `--ipalloc-default-subnet`: the subnet of the network `weave`; within the range.
+    /// The subnet of the network `weave` (`--ipalloc-default-subnet`). Must lie within `range`.
     pub default_subnet: IpNet,
-    /// How the first ring is made.
+    /// How the ring is bootstrapped.
     pub init: Init,
-    /// After how long without contact a majority takes over a peer's space; `None`: never.
+    /// How long a peer must be unreachable before a majority takes over its ranges. `None` disables
+    /// automatic takeover.
     pub takeover_after: Option<Duration>,
 }
 
-/// Docker's two kinds of address space: of this host's networks, and of the swarm's.
+/// Docker's address spaces, one for local networks and one for swarm networks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub enum AddressSpace {
-    /// `weavelocal`: networks that this host's engine defines.
+    /// `weavelocal`: networks defined by this host's Engine.
     Local,
-    /// `weaveglobal`: networks that swarm's managers define.
+    /// `weaveglobal`: networks defined by the swarm managers.
     Global,
 }
 
@@ -121,39 +126,41 @@ pub enum AddressSpace {
 pub struct PoolRequest {
     /// The address space of the pool's network.
     pub space: AddressSpace,
-    /// The subnet the user gave (`--subnet`).
+    /// The subnet specified by the user (`--subnet`).
     pub subnet: Option<IpNet>,
-    /// The prefix length of the subnet that is wanted where the user gave none.
+    /// The requested prefix length, if the allocator is to choose the subnet.
     pub size: Option<u8>,
-    /// The part of it to allocate from (`--ip-range`).
+    /// The sub-range to allocate from (`--ip-range`).
     pub range: Option<IpNet>,
     /// The values of `--ipam-opt`.
     pub options: BTreeMap<String, String>,
-    /// Whether an IPv6 pool is wanted. Swarm managers never set it; a given subnet decides.
+    /// Whether an IPv6 pool is requested. Swarm managers never set this. Ignored if `subnet` is
+    /// set.
     pub v6: bool,
-    /// Whether the pool is another one of the network whose pool was requested last. Only swarm managers say so.
+    /// Whether the pool belongs to the same network as the previously requested one. Only set for
+    /// requests from swarm managers.
     pub continues: bool,
 }
 
 /// Docker's request for an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct AddressRequest {
-    /// The pool that the address is from.
+    /// The pool to allocate from.
     pub pool: Pool,
-    /// The address that was chosen already (`--ip`, a gateway, a swarm manager's choice).
+    /// A specific address to claim: from `--ip`, a gateway, or one assigned by a swarm manager.
     pub address: Option<IpAddr>,
     /// Whether the address is for the network's gateway.
     pub gateway: bool,
 }
 
-/// Why no pool or address was allocated.
+/// An error returned by the allocator.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum IpamError {
-    /// The handle is not one of ours.
-    #[error("pool {0:?} is not one that this plugin handed out")]
+    /// The pool ID was not issued by this plugin.
+    #[error("unknown pool {0:?}: the ID was not issued by this plugin")]
     UnknownPool(String),
-    /// The request contradicts itself or the configuration.
+    /// The request is inconsistent or conflicts with the configuration.
     #[error("{0}")]
     Invalid(String),
     /// The address is in use.
@@ -161,63 +168,66 @@ pub enum IpamError {
     InUse {
         /// The address.
         address: IpAddr,
-        /// The container and the host that have the address.
+        /// A description of the container and host that use the address.
         holder: String,
     },
-    /// No address is left, here or with the peers that could be asked.
-    #[error("no address is left in {pool}: {reason}")]
+    /// Neither this host nor any reachable peer can provide an address.
+    #[error("no address available in {pool}: {reason}")]
     Exhausted {
         /// The pool that has no free address.
         pool: String,
-        /// The peers that were asked, and their answers.
+        /// The peers that were queried, and their responses.
         reason: String,
     },
-    /// The allocator waits for something, which the text names.
+    /// The operation cannot complete yet. The message names what it is waiting for.
     #[error("{0}")]
     Waiting(String),
     /// Too few peers are connected to bootstrap the ring, or to allocate from it safely.
     #[error("IPAM has no quorum: {0}")]
     NoQuorum(String),
-    /// The state could not be made durable; nothing was handed out.
-    #[error("the state cannot be stored: {0}")]
+    /// The state could not be persisted, so nothing was allocated.
+    #[error("IPAM storage error: {0}")]
     Store(String),
     /// The daemon is shutting down.
     #[error("the daemon is shutting down")]
     Stopped,
 }
 
-/// An address that was granted.
+/// A successfully allocated address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Granted {
     /// The address, with the subnet's prefix length.
     pub net: IpNet,
-    /// What frees the address, if nobody had it before: that is done when nobody hears the answer.
+    /// The entry that rolls the allocation back if the response is never delivered. `None` if there
+    /// is nothing to roll back.
     pub undo: Option<Entry>,
 }
 
 impl Granted {
-    /// Whether a container has got the address by its name.
-    fn is_of_container(&self) -> bool {
+    /// Returns whether the address was newly allocated to a named container.
+    fn is_for_container(&self) -> bool {
         matches!(&self.undo, Some(Entry::Release(_, Holder::Container(..))))
     }
 }
 
-/// The answer to a request that may have to wait for other peers: the address, if one was asked for.
-pub type Answer = Result<Option<Granted>, IpamError>;
+/// The result of a request that may wait for other peers. Contains the address if one was
+/// requested.
+pub type Response = Result<Option<Granted>, IpamError>;
 
-/// The way to the allocator from the layers above; cloning gives another handle.
+/// A cloneable handle to the allocator.
 #[derive(Debug, Clone)]
 pub struct Ipam {
-    /// The allocator, or why there is none.
+    /// The allocator, or the error that prevented it from starting.
     shared: Result<Arc<Shared>, IpamError>,
-    /// Who knows which addresses the containers of other hosts have.
+    /// Used to look up the addresses of containers on other hosts.
     networks: Option<Networks>,
     /// Explains which peers are missing when there is no quorum.
     mesh: Option<Mesh>,
 }
 
 impl Ipam {
-    /// An allocator that refuses everything, for this reason: the daemon goes on without one.
+    /// Creates a handle whose operations all fail with `reason`, so that the daemon can run without
+    /// an allocator.
     pub fn unavailable(reason: String) -> Self {
         Self {
             shared: Err(IpamError::Store(reason)),
@@ -226,77 +236,80 @@ impl Ipam {
         }
     }
 
-    /// Whether there is an allocator, which may still refuse what the disk does not take.
+    /// Returns whether the allocator has started. Requests can still fail if the disk is full.
     pub fn is_available(&self) -> bool {
         self.shared.is_ok()
     }
 
     /// Allocates a pool.
     pub async fn request_pool(&self, request: PoolRequest) -> Result<Pool, IpamError> {
-        self.change(|core| core.request_pool(&request)).await?
+        self.change(|allocator| allocator.request_pool(&request))
+            .await?
     }
 
-    /// Gives a pool back; one that is not known is as good as given back.
+    /// Releases a pool. Releasing an unknown pool succeeds.
     pub async fn release_pool(&self, pool: Pool) -> Result<(), IpamError> {
-        self.give_back(|core| core.release_pool(pool)).await
+        self.apply_release(|allocator| allocator.release_pool(pool))
+            .await
     }
 
-    /// Grants an address, with the subnet's prefix length.
+    /// Allocates an address and returns it with the subnet's prefix length.
     pub async fn request_address(&self, request: AddressRequest) -> Result<IpNet, IpamError> {
         if let Some(address) = request.address
             && request.pool.space == AddressSpace::Local
             && let Ok(net) = IpNet::new(address, request.pool.subnet.prefix_len())
             && !self.networks.as_ref().is_some_and(|n| n.is_used(net))
         {
-            self.with(|core| core.release_abandoned(request.pool, address))?;
+            self.with(|allocator| allocator.release_abandoned(request.pool, address))?;
         }
-        let ask = |core: &mut Core, id| core.request_address(id, &request);
+        let submit = |allocator: &mut Allocator, id| allocator.request_address(id, &request);
         if request.address.is_some() || request.gateway {
-            return Ok(self.ask_address(ask).await?.net);
+            return Ok(self.request_allocation(submit).await?.net);
         }
-        self.ask_unused(ask).await
+        self.allocate_unused(submit).await
     }
 
-    /// Gives an address back; one that is not in use is as good as given back.
+    /// Releases an address. Releasing an unallocated address succeeds.
     pub async fn release_address(&self, pool: Pool, address: IpAddr) -> Result<(), IpamError> {
-        self.give_back(|core| core.release_address(pool, address))
+        self.apply_release(|allocator| allocator.release_address(pool, address))
             .await
     }
 
-    /// Grants a container an address of a subnet (the default one if none is named); the one it
-    /// has, if it has one there.
+    /// Allocates an address for a container in `subnet`, or in the default subnet.
+    ///
+    /// If the container already has an address in that subnet, returns that address.
     pub async fn allocate(
         &self,
         container: String,
         subnet: Option<IpNet>,
     ) -> Result<IpNet, IpamError> {
-        self.ask_unused(|core, id| core.allocate(id, container.clone(), subnet))
+        self.allocate_unused(|allocator, id| allocator.allocate(id, container.clone(), subnet))
             .await
     }
 
-    /// Notes that a container has this address, or is to have it. Addresses outside of all spaces
-    /// are nobody's business and always granted.
+    /// Claims a specific address for a container. Claims outside all ring subnets always succeed.
     ///
-    /// For one that is `running` with it already, an owner that does not answer is no reason to
-    /// refuse; the address is asked for until it is this host's.
+    /// Set `running` if the container already uses the address. The claim then succeeds even if the
+    /// owner does not respond, and this host keeps requesting the address until it is transferred.
     pub async fn claim(
         &self,
         container: String,
         address: IpNet,
         running: bool,
     ) -> Result<(), IpamError> {
-        let claim = |core: &mut Core, id| core.claim(id, container, address, running);
-        self.ask(claim).await.map(drop)
+        let claim =
+            |allocator: &mut Allocator, id| allocator.claim(id, container, address, running);
+        self.request(claim).await.map(drop)
     }
 
-    /// The addresses of a container.
+    /// Returns the addresses of a container.
     pub fn lookup(&self, container: &str) -> Result<Vec<IpNet>, IpamError> {
-        self.with(|core| core.lookup(container))
+        self.with(|allocator| allocator.lookup(container))
     }
 
-    /// Gives back one address of a container, or all.
+    /// Releases one address of a container, or all of them if `address` is `None`.
     pub async fn release(&self, container: &str, address: Option<IpAddr>) -> Result<(), IpamError> {
-        self.give_back(|core| core.release(container, address))
+        self.apply_release(|allocator| allocator.release(container, address))
             .await
     }
 
@@ -305,7 +318,7 @@ impl Ipam {
     /// The snapshot must have been started at least [`gc::SNAPSHOT_INTERVAL`] after the previous
     /// call. This also works while the disk is full: the changes are written once there is space.
     pub fn reconcile(&self, in_use: &InUse) -> Result<Reconciled, IpamError> {
-        self.with(|core| core.reconcile(in_use))
+        self.with(|allocator| allocator.reconcile(in_use))
     }
 
     /// Waits until all earlier changes are on disk.
@@ -313,36 +326,42 @@ impl Ipam {
         self.change(|_| ()).await
     }
 
-    /// Takes note that Docker has made a network of these subnets: until then it asks for the
-    /// network's auxiliary addresses, in the same words as for containers' addresses after that.
-    pub fn network_made(&self, subnets: &[IpNet]) {
-        // Without an allocator there is nothing to note.
-        let _ = self.with(|core| core.network_made(subnets));
+    /// Records that Docker has finished creating a network with these subnets.
+    ///
+    /// Docker's requests for auxiliary addresses look the same as those for container addresses.
+    /// They differ only in arriving before the network is created.
+    pub fn network_created(&self, subnets: &[IpNet]) {
+        // Without an allocator there is nothing to record.
+        let _ = self.with(|allocator| allocator.network_created(subnets));
     }
 
-    /// Changes how the first ring is made, unless there is one already.
+    /// Changes the bootstrap mode. Has no effect once the ring exists.
     pub fn init(&self, init: Init) -> Result<(), IpamError> {
-        self.with(|core| core.init(init))
+        self.with(|allocator| allocator.init(init))
     }
 
-    /// Takes over the space of a peer that is gone for good.
+    /// Evicts a permanently removed peer and takes over its ranges.
     pub async fn remove_peer(&self, peer: PeerId) -> Result<(), IpamError> {
-        let remove = |core: &mut Core, id| core.remove_peer(id, peer);
-        self.ask(remove).await.map(drop)
+        let remove = |allocator: &mut Allocator, id| allocator.remove_peer(id, peer);
+        self.request(remove).await.map(drop)
     }
 
-    /// Gives all of this host's space to another peer: it leaves.
+    /// Leaves the ring and transfers all of this host's ranges to another peer.
     pub async fn reset(&self) -> Result<(), IpamError> {
-        self.ask(Core::reset).await.map(drop)
+        self.request(Allocator::reset).await.map(drop)
     }
 
-    /// Waits until there is a ring, for at most eight seconds; says what is missing otherwise.
+    /// Waits up to eight seconds for the ring to be bootstrapped.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`IpamError::NoQuorum`] on timeout, with a description of what is missing.
     pub async fn prime(&self) -> Result<(), IpamError> {
-        self.ask(Core::prime).await.map(drop)
+        self.request(Allocator::prime).await.map(drop)
     }
 
     /// Returns the allocator's state.
     pub fn status(&self) -> Result<IpamStatus, IpamError> {
-        self.with(|core| core.status())
+        self.with(|allocator| allocator.status())
     }
 }

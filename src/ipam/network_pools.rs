@@ -1,10 +1,11 @@
-//! Which pools belong to one network.
+//! Tracks which pools belong to the same network.
 //!
-//! Docker asks one pool of a network after the other, swarm's leader in random order. It goes on to the next one where
-//! its own allocator refuses because an address lies in another pool, or because none is free. It knows these two errors
-//! by their identity, so no plugin can return them, and any other error ends the search (moby,
-//! `daemon/libnetwork/cnmallocator/networkallocator.go` and `endpoint.go`). So a request to one pool is answered for
-//! the whole network.
+//! Docker tries a network's pools one after another (a swarm leader does so in random order). It
+//! moves on to the next pool only if its built-in allocator reports that the address is out of
+//! range or the pool is exhausted. It compares these two errors by identity, so a plugin cannot
+//! return them, and any other error ends the search (moby,
+//! `daemon/libnetwork/cnmallocator/networkallocator.go` and `endpoint.go`). A request to one pool
+//! is therefore served from all pools of its network.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -15,12 +16,13 @@ use super::{AddressSpace, Pool};
 #[derive(Debug, Default)]
 pub struct NetworkPools {
     networks: BTreeSet<BTreeSet<Pool>>,
-    /// The pools of the swarm's network whose pools are being requested.
+    /// The pools requested so far for the most recent swarm network.
     last: BTreeSet<Pool>,
 }
 
 impl NetworkPools {
-    /// Takes a pool that swarm has requested. With `continues` it belongs to the same network as the one before.
+    /// Records a pool requested by the swarm. If `continues` is set, it belongs to the same network
+    /// as the previous one.
     pub fn add_pool(&mut self, pool: Pool, continues: bool) {
         if !continues {
             self.last.clear();
@@ -30,7 +32,7 @@ impl NetworkPools {
         self.add_network(self.last.clone());
     }
 
-    /// Takes a network with all its pools.
+    /// Records a network with all of its pools.
     pub fn add_network(&mut self, pools: BTreeSet<Pool>) {
         if pools.len() > 1 {
             self.networks.insert(pools);
@@ -42,34 +44,37 @@ impl NetworkPools {
         self.networks.iter()
     }
 
-    /// Forgets the network that has exactly these pools.
+    /// Removes the network that has exactly these pools.
     pub fn remove_network(&mut self, pools: &BTreeSet<Pool>) {
         self.networks.remove(pools);
     }
 
-    /// Forgets the networks that have a pool: Docker gives back all pools of a network together.
+    /// Removes the networks that contain `pool`. Docker releases all pools of a network together.
     pub fn remove_pool(&mut self, pool: &Pool) {
         self.networks.retain(|network| !network.contains(pool));
     }
 
-    /// The pool of the same network that holds an address.
+    /// Returns the pool that contains `address`, among those in the same network as `pool`.
     pub fn pool_of(&self, pool: &Pool, address: IpAddr) -> Option<Pool> {
-        let mut pools = self.pools_with(pool);
-        pools.find(|pool| pool.subnet.contains(&address))
+        self.pools_with(pool)
+            .find(|pool| pool.subnet.contains(&address))
     }
 
-    /// The pools that any address of the network may come from, this one first if it is among them.
+    /// Returns the pools that can serve a request for any address, starting with `pool` if it is
+    /// eligible.
     ///
-    /// An Engine wants an address of this pool's family. Swarm wants one address of any family, and gets an IPv4 one if
-    /// the network has any: Docker resolves names of services to IPv4 addresses only.
+    /// An Engine expects an address of the same family as `pool`. A swarm accepts either family and
+    /// is given IPv4 if the network has it, because Docker resolves service names only to IPv4
+    /// addresses.
     pub fn pools_for_any(&self, pool: &Pool) -> Vec<Pool> {
         let is_v4 = |pool: &Pool| pool.subnet.addr().is_ipv4();
         let wants_v4 = match pool.space {
             AddressSpace::Local => is_v4(pool),
             AddressSpace::Global => self.pools_with(pool).any(|pool| is_v4(&pool)),
         };
-        let pools = self.pools_with(pool);
-        pools.filter(|pool| is_v4(pool) == wants_v4).collect()
+        self.pools_with(pool)
+            .filter(|pool| is_v4(pool) == wants_v4)
+            .collect()
     }
 
     fn pools_with(&self, pool: &Pool) -> impl Iterator<Item = Pool> {
@@ -88,13 +93,13 @@ mod tests {
     }
 
     #[test]
-    fn a_request_to_one_pool_is_one_to_its_network() {
+    fn request_is_served_from_all_pools_of_the_network() {
         let a = pool("weave-global-10.1.0.0/16");
         let b = pool("weave-global-10.2.0.0/16");
         let six = pool("weave-global-fd00::/64");
         let alone = pool("weave-global-10.3.0.0/16");
         let mut networks = NetworkPools::default();
-        // A new leader asks for all pools again.
+        // A new leader requests all pools again.
         for _ in 0..2 {
             for (pool, continues) in [(a, false), (six, true), (b, true), (alone, false)] {
                 networks.add_pool(pool, continues);
@@ -112,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_gets_an_address_of_the_family_that_it_asks_for() {
+    fn engine_gets_the_requested_address_family() {
         let a = pool("weave-local-10.1.0.0/16");
         let b = pool("weave-local-10.2.0.0/16");
         let six = pool("weave-local-fd00::/64");

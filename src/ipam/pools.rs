@@ -1,4 +1,4 @@
-//! Pools: their handles, and the subnets for networks whose users gave none.
+//! Pool IDs, and automatic subnet selection for networks created without `--subnet`.
 
 use std::fmt;
 use std::str::FromStr;
@@ -9,41 +9,46 @@ use sha2::{Digest, Sha256};
 use super::range::Range;
 use super::{AddressSpace, IpamError};
 
-/// The option that names a network.
+/// The IPAM option that gives a network its cluster-wide name.
 pub const NAME_OPTION: &str = "works.weave.network";
 
-/// The network whose subnet the settings give.
+/// The name of the default network, whose subnet comes from the settings.
 pub const DEFAULT_NETWORK: &str = "weave";
 
-/// By how many bits a subnet for one network is longer than the main range: 256 networks of 4,096
-/// addresses in the default 10.32.0.0/12.
-const CARVE_BITS: u8 = 8;
+/// Number of bits added to the main range's prefix to form an automatic subnet. The default
+/// 10.32.0.0/12 yields 256 subnets of 4,096 addresses.
+const SUBNET_BITS: u8 = 8;
 
-/// Longest prefix of a subnet carved from the main range, so that it has room for containers.
-const LONGEST_CARVED: u8 = 28;
+/// Maximum prefix length of an automatic subnet, so that it has room for containers.
+const MAX_SUBNET_PREFIX: u8 = 28;
 
-/// A pool of addresses for a network. Docker knows it by a text that says all of this, so that nothing needs to be
-/// remembered to understand it.
+/// A network's address pool.
+///
+/// The pool ID given to Docker encodes all fields, so it can be parsed without any stored state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Pool {
     /// The address space of the pool's network.
     pub space: AddressSpace,
     /// The pool's subnet.
     pub subnet: IpNet,
-    /// The part of it to allocate from.
+    /// The sub-range to allocate from (`--ip-range`).
     pub range: Option<IpNet>,
 }
 
 impl Pool {
-    /// The addresses that may be handed out.
+    /// Returns the allocatable addresses.
     pub fn hosts(&self) -> Range {
         let hosts = Range::of_hosts(&self.subnet);
-        let part = self.range.map_or(hosts, |range| Range::of_net(&range));
-        // A sub-range lies within its subnet; that was checked when the handle was read.
-        hosts.intersection(part).unwrap_or(hosts)
+        let allowed = self.range.map_or(hosts, |range| Range::of_net(&range));
+        // `Pool::new` has checked that the sub-range lies within the subnet.
+        hosts.intersection(allowed).unwrap_or(hosts)
     }
 
-    /// Checks what a user asked for.
+    /// Creates a pool.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`IpamError::Invalid`] if `range` is not within `subnet`.
     pub fn new(
         space: AddressSpace,
         subnet: IpNet,
@@ -53,7 +58,7 @@ impl Pool {
             && !subnet.contains(&range)
         {
             return Err(IpamError::Invalid(format!(
-                "--ip-range {range} does not lie in --subnet {subnet}"
+                "--ip-range {range} is not within --subnet {subnet}"
             )));
         }
         Ok(Self {
@@ -95,36 +100,36 @@ impl FromStr for Pool {
     }
 }
 
-/// The subnets into which the main range is cut for networks whose users gave none.
+/// The main range, divided into equal subnets for networks created without `--subnet`.
 #[derive(Debug, Clone, Copy)]
-pub struct Carving {
+pub struct SubnetPool {
     range: IpNet,
     prefix: u8,
 }
 
-impl Carving {
-    /// The pools of a range.
+impl SubnetPool {
+    /// Divides `range` into subnets of the default size.
     pub fn of(range: IpNet) -> Self {
-        let longest = LONGEST_CARVED.max(range.prefix_len());
+        let longest = MAX_SUBNET_PREFIX.max(range.prefix_len());
         Self {
             range: range.trunc(),
-            prefix: (range.prefix_len() + CARVE_BITS).min(longest),
+            prefix: (range.prefix_len() + SUBNET_BITS).min(longest),
         }
     }
 
-    /// Subnets of another size, by their prefix length; `None` where the range has none.
+    /// Changes the subnets' prefix length. Returns `None` if that size does not fit the range.
     pub fn sized(self, prefix: u8) -> Option<Self> {
-        // The smallest one has room for two hosts.
+        // The smallest subnet has room for two hosts.
         let sizes = self.range.prefix_len() + 1..=self.range.max_prefix_len() - 2;
         sizes.contains(&prefix).then_some(Self { prefix, ..self })
     }
 
-    /// The number of pools.
+    /// Returns the number of subnets.
     pub fn count(&self) -> u32 {
-        1 << (self.prefix - self.range.prefix_len()).min(CARVE_BITS)
+        1 << (self.prefix - self.range.prefix_len()).min(SUBNET_BITS)
     }
 
-    /// The pool with this index; indices after the last begin again with the first.
+    /// Returns the subnet at `index`, which wraps around.
     pub fn get(&self, index: u32) -> IpNet {
         let index = index % self.count();
         match self.range {
@@ -143,21 +148,25 @@ impl Carving {
         }
     }
 
-    /// Whether a subnet is a part of the range, and so none to be given to another network.
+    /// Returns whether a network with this subnet takes up part of the range, which must then not
+    /// be assigned to another network.
     pub fn has(&self, subnet: &IpNet) -> bool {
         let is_pool = self.prefix == self.range.prefix_len();
         self.range.contains(subnet) && (*subnet != self.range || is_pool)
     }
 
-    /// Where the search for the subnet of a named network begins: the same on all hosts.
+    /// Returns the index at which the search for a named network's subnet starts. It is a hash of
+    /// the name, so all hosts agree on it.
     pub fn start(&self, name: &str) -> u32 {
         let digest = Sha256::digest(name.as_bytes());
         u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]) % self.count()
     }
 }
 
-/// The IPv6 subnet of a network by its name, unique enough to be the same on all hosts without
-/// asking anyone: a unique local prefix (RFC 4193, section 3.2.2) made from the name.
+/// Derives a network's IPv6 subnet from its name.
+///
+/// The result is a unique local prefix (RFC 4193, section 3.2.2), which all hosts compute without
+/// coordination.
 pub fn subnet_v6(name: &str) -> IpNet {
     let digest = Sha256::digest(name.as_bytes());
     let mut bytes = [0; 16];
@@ -173,7 +182,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn handles_say_everything_in_text() {
+    fn pool_ids_round_trip() {
         for text in [
             "weave-local-10.32.0.0/12",
             "weave-global-10.6.0.0/16-10.6.4.0/24",
@@ -192,24 +201,24 @@ mod tests {
     }
 
     #[test]
-    fn the_default_range_is_cut_into_256_networks() {
-        let carving = Carving::of("10.32.0.0/12".parse().unwrap());
-        assert_eq!(carving.count(), 256);
-        assert_eq!(carving.get(255).to_string(), "10.47.240.0/20");
+    fn default_range_yields_256_subnets() {
+        let subnet_pool = SubnetPool::of("10.32.0.0/12".parse().unwrap());
+        assert_eq!(subnet_pool.count(), 256);
+        assert_eq!(subnet_pool.get(255).to_string(), "10.47.240.0/20");
     }
 
     proptest! {
         #[test]
-        fn no_text_makes_a_handle_panic(text in "(weave-(local|global)-)?[0-9a-f.:/-]*") {
+        fn parsing_a_pool_id_never_panics(text in "(weave-(local|global)-)?[0-9a-f.:/-]*") {
             let _ = text.parse::<Pool>();
         }
 
         #[test]
-        fn what_is_carved_lies_in_the_range_and_apart(prefix in 0u8..=32, a: u32, b: u32, address: u32) {
+        fn subnets_are_disjoint_and_in_range(prefix in 0u8..=32, a: u32, b: u32, address: u32) {
             let range: IpNet = Ipv4Net::new(address.into(), prefix).unwrap().trunc().into();
-            let carving = Carving::of(range);
-            let (one, two) = (carving.get(a), carving.get(b));
-            prop_assert!(carving.has(&one));
+            let subnet_pool = SubnetPool::of(range);
+            let (one, two) = (subnet_pool.get(a), subnet_pool.get(b));
+            prop_assert!(subnet_pool.has(&one));
             prop_assert_eq!(one == two, one.contains(&two.network()));
         }
     }

@@ -1,4 +1,4 @@
-//! Ranges of addresses, and sets of them, with addresses as numbers.
+//! Address ranges and sets of ranges. Addresses of both families are represented as `u128`.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -6,28 +6,30 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-/// Addresses from the first to the last, both included.
+/// An inclusive range of addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Range {
     /// The first address of the range.
     pub first: u128,
-    /// The highest address; never below the first in a range that was checked.
+    /// The last address of the range. At least `first` in a valid range.
     pub last: u128,
 }
 
 impl Range {
-    /// The range from one address to another.
+    /// Creates the range `first..=last`.
     pub const fn new(first: u128, last: u128) -> Self {
         Self { first, last }
     }
 
-    /// All addresses of a subnet.
+    /// Returns all addresses of a subnet.
     pub fn of_net(net: &IpNet) -> Self {
         Self::new(number(net.network()), number(net.broadcast()))
     }
 
-    /// The addresses of a subnet that an interface can have: in IPv4 neither the first nor the
-    /// last where the subnet has others (RFC 3021), in IPv6 not the first (RFC 4291, 2.6.1).
+    /// Returns the addresses of a subnet that can be assigned to an interface.
+    ///
+    /// This excludes the IPv4 network and broadcast addresses, except in a /31 or /32 (RFC 3021),
+    /// and the first IPv6 address, except in a /127 or /128 (RFC 4291, section 2.6.1).
     pub fn of_hosts(net: &IpNet) -> Self {
         let all = Self::of_net(net);
         match net {
@@ -37,7 +39,7 @@ impl Range {
         }
     }
 
-    /// The part of a range that belongs to one of `total` equal slots.
+    /// Splits the range into `total` equal slots and returns one, or `None` if that slot is empty.
     pub fn slot(self, slot: u16, total: u16) -> Option<Self> {
         let (slot, total) = (u128::from(slot), u128::from(total.max(1)));
         let (whole, rest) = (self.len() / total, self.len() % total);
@@ -46,35 +48,35 @@ impl Range {
         (slot < total && len > 0).then(|| Self::new(first, first + (len - 1)))
     }
 
-    /// How many addresses: never none. All of IPv6 counts as one less than it has.
+    /// Returns the number of addresses, which is at least 1. Saturates for `::/0`.
     #[allow(clippy::len_without_is_empty)]
     pub const fn len(self) -> u128 {
         (self.last - self.first).saturating_add(1)
     }
 
-    /// Whether the range contains an address.
+    /// Returns whether the range contains `address`.
     pub const fn contains(self, address: u128) -> bool {
         self.first <= address && address <= self.last
     }
 
-    /// Whether all of the other range is in it.
+    /// Returns whether the range contains all of `other`.
     pub const fn covers(self, other: Self) -> bool {
         self.first <= other.first && other.last <= self.last
     }
 
-    /// The addresses that are in both ranges.
+    /// Returns the overlap of two ranges, if any.
     pub fn intersection(self, other: Self) -> Option<Self> {
         let both = Self::new(self.first.max(other.first), self.last.min(other.last));
         both.is_valid().then_some(both)
     }
 
-    /// Whether it has any address: what came over the wire may not.
+    /// Returns whether `first <= last`. Ranges received from peers must be checked.
     pub const fn is_valid(self) -> bool {
         self.first <= self.last
     }
 }
 
-/// The address as a number.
+/// Converts an address to an integer.
 pub fn number(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(address) => u128::from(u32::from(address)),
@@ -82,7 +84,7 @@ pub fn number(address: IpAddr) -> u128 {
     }
 }
 
-/// The number as an address of the same family as the subnet.
+/// Converts an integer to an address of the same family as `net`.
 pub fn address(net: &IpNet, number: u128) -> IpAddr {
     match net {
         // A number within an IPv4 subnet has 32 bits.
@@ -91,17 +93,17 @@ pub fn address(net: &IpNet, number: u128) -> IpAddr {
     }
 }
 
-/// A set of addresses, kept as the fewest possible ranges.
+/// A set of addresses, stored as disjoint, non-adjacent ranges.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeSet(BTreeMap<u128, u128>);
 
 impl RangeSet {
-    /// The ranges in order; no two of them touch.
+    /// Iterates over the ranges in ascending order.
     pub fn iter(&self) -> impl DoubleEndedIterator<Item = Range> + '_ {
         self.0.iter().map(|(&first, &last)| Range::new(first, last))
     }
 
-    /// The parts of its ranges that lie within this one, in order.
+    /// Iterates over the intersection of the set with `range`, in ascending order.
     pub fn within(&self, range: Range) -> impl Iterator<Item = Range> + '_ {
         let before = self.0.range(..range.first).next_back();
         before
@@ -110,7 +112,7 @@ impl RangeSet {
             .filter_map(move |(&first, &last)| Range::new(first, last).intersection(range))
     }
 
-    /// Whether the set contains an address.
+    /// Returns whether the set contains `address`.
     pub fn contains(&self, address: u128) -> bool {
         self.0
             .range(..=address)
@@ -118,7 +120,7 @@ impl RangeSet {
             .is_some_and(|(_, &last)| address <= last)
     }
 
-    /// Whether all of the range is in it.
+    /// Returns whether the set contains all of `range`.
     pub fn covers(&self, range: Range) -> bool {
         self.0
             .range(..=range.first)
@@ -126,18 +128,18 @@ impl RangeSet {
             .is_some_and(|(_, &last)| range.last <= last)
     }
 
-    /// The number of addresses in the set.
+    /// Returns the number of addresses in the set.
     pub fn len(&self) -> u128 {
         self.iter()
             .fold(0, |sum: u128, range| sum.saturating_add(range.len()))
     }
 
-    /// Whether the set is empty.
+    /// Returns whether the set is empty.
     pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Adds the range's addresses.
+    /// Adds a range, merging it with overlapping and adjacent ones.
     pub fn insert(&mut self, range: Range) {
         let Range {
             mut first,
@@ -158,7 +160,7 @@ impl RangeSet {
         self.0.insert(first, last);
     }
 
-    /// Takes the range's addresses out.
+    /// Removes all addresses in `range`.
     pub fn remove(&mut self, range: Range) {
         if let Some((&before, &end)) = self.0.range(..range.first).next_back()
             && end >= range.first
@@ -176,7 +178,7 @@ impl RangeSet {
         }
     }
 
-    /// Adds all of another set.
+    /// Adds several ranges.
     pub fn extend(&mut self, ranges: impl IntoIterator<Item = Range>) {
         for range in ranges {
             self.insert(range);
@@ -200,7 +202,7 @@ mod tests {
     use std::collections::BTreeSet;
 
     #[test]
-    fn host_addresses_leave_out_what_no_interface_can_have() {
+    fn host_range_excludes_reserved_addresses() {
         let hosts = |net: &str| Range::of_hosts(&net.parse().unwrap()).len();
         assert_eq!(hosts("10.0.0.0/24"), 254);
         assert_eq!(hosts("10.0.0.0/31"), 2);
@@ -220,7 +222,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn slots_share_out_a_range_exactly(first in 0u128..1000, len in 1u128..1000, total in 1u16..40) {
+        fn slots_partition_a_range(first in 0u128..1000, len in 1u128..1000, total in 1u16..40) {
             let range = Range::new(first, first + len - 1);
             let slots: Vec<_> = (0..total).filter_map(|slot| range.slot(slot, total)).collect();
             prop_assert_eq!(slots.iter().map(|slot| slot.len()).sum::<u128>(), len);
@@ -228,7 +230,7 @@ mod tests {
         }
 
         #[test]
-        fn a_set_of_ranges_is_a_set_of_addresses(
+        fn range_set_matches_a_set_of_addresses(
             steps in prop::collection::vec((any::<bool>(), 0u128..60, 0u128..12), 0..40),
             probe in (0u128..60, 0u128..12),
         ) {

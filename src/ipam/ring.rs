@@ -1,7 +1,7 @@
-//! The ring: what every peer says of its own part of the space, put together.
+//! The ring, assembled from the ownership state that each peer publishes.
 //!
-//! A part is a statement by its owner alone, so parts never conflict with each other as data:
-//! the newest one of each life of a peer counts, and the order of arrival does not matter.
+//! Each [`PeerRingState`] has a single writer, so updates never conflict. The newest state of each
+//! incarnation wins, regardless of the order of arrival.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
@@ -15,12 +15,13 @@ use super::range::{Range, RangeSet};
 use super::table::Table;
 use crate::types::PeerId;
 
-/// The name of a ring: made from how it was born, so that rings born apart differ.
+/// Identifies a ring. Derived from the range and the founders, so that independently bootstrapped
+/// rings have different IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Lineage(pub u64);
+pub struct RingId(pub u64);
 
-impl Lineage {
-    /// The ring over this range with these founders, in their order.
+impl RingId {
+    /// Computes the ID from the main range and the ordered list of founders.
     pub fn of(range: &IpNet, founders: &[String]) -> Self {
         let text = format!("{} {}", range.trunc(), founders.join(" "));
         let digest = Sha256::digest(text.as_bytes());
@@ -30,150 +31,159 @@ impl Lineage {
     }
 }
 
-impl std::fmt::Display for Lineage {
+impl std::fmt::Display for RingId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{:016x}", self.0)
     }
 }
 
-/// One life of a peer in the ring: ends when its state is lost or its space was taken over.
+/// A peer's membership in the ring. It ends when the peer loses its state or is evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Life {
+pub struct Incarnation {
     /// The peer.
     pub peer: PeerId,
-    /// The number of the life: greater in later ones.
-    pub incarnation: u64,
+    /// Increases with each new incarnation of the peer.
+    pub generation: u64,
 }
 
-/// The time in a ring between two takeovers to which somebody has not agreed who may be alive. Members of one epoch own
-/// different addresses; those of two epochs may own the same, as after a partition in which each side removed the other.
+/// A generation of the ring. A takeover starts a new epoch unless every peer that might be alive
+/// has consented.
 ///
-/// The greatest epoch counts: whoever hears of it and has not agreed to its takeover owns nothing in it. If it had something
-/// before, it begins a new life.
+/// Members of the same epoch own disjoint ranges. Ranges from different epochs may overlap, for
+/// example after both sides of a partition have evicted each other.
+///
+/// The greatest epoch wins. A peer that did not consent to the takeover owns nothing in the new
+/// epoch, and starts a new incarnation if it owned anything before.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Epoch {
-    /// Grows with each takeover by the square of the number of peers that agreed. So of two sides that removed all of each
-    /// other the larger one counts.
+    /// Each takeover adds the square of the number of consenting peers. If two sides of a partition
+    /// evict each other completely, the larger side therefore wins.
     pub weight: u64,
-    /// The life that took over, with its number for the attempt; `None` in a ring's first epoch.
-    pub taker: Option<(Life, u64)>,
+    /// The incarnation that performed the takeover, and its attempt number. `None` in the ring's
+    /// first epoch.
+    pub taker: Option<(Incarnation, u64)>,
 }
 
-/// What the members agree to before space is taken over.
+/// A proposed takeover, to which the members must consent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Agreement {
-    /// The life whose ranges are taken over.
-    pub life: Life,
-    /// The life that takes the ranges over.
-    pub taker: Life,
-    /// The revision of the taker's part that asks for it first.
+pub struct TakeoverProposal {
+    /// The incarnation being evicted.
+    pub incarnation: Incarnation,
+    /// The incarnation that takes over the ranges.
+    pub taker: Incarnation,
+    /// The revision of the taker's ring state that first carries this proposal.
     pub number: u64,
-    /// An operator or the swarm says that the peer is gone, or it lives on in another life. Else
-    /// it is for its long silence, and every member must have found it silent for so long.
-    pub ordered: bool,
-    /// The epoch in which the members agree.
+    /// Whether the peer is known to be gone: an operator or the swarm removed it, or it has a newer
+    /// incarnation. Otherwise the takeover timeout must have expired on every member.
+    pub known_gone: bool,
+    /// The epoch in which the takeover is proposed.
     pub epoch: Epoch,
-    /// The epoch after the takeover: the same, if everybody is asked who may be alive.
+    /// The epoch after the takeover. Equal to `epoch` if every peer that might be alive must
+    /// consent.
     pub next: Epoch,
 }
 
-/// Space that one peer has given to another for good.
+/// An irrevocable transfer of a range from one peer to another.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Gift {
-    /// The life that gets the range; no other may take it.
-    pub to: Life,
-    /// The giver's number for it: greater than of all its gifts before.
+pub struct Transfer {
+    /// The recipient. No other incarnation may accept the range.
+    pub to: Incarnation,
+    /// The donor's sequence number for the transfer. Strictly increasing.
     pub number: u64,
-    /// The subnet to which the range belongs.
-    pub universe: IpNet,
+    /// The ring subnet that contains the range.
+    pub ring_subnet: IpNet,
     /// The range that was transferred.
     pub range: Range,
-    /// A swarm service has the address, and its new owner's swarm manager answers for it.
+    /// Whether a swarm service uses the address. The recipient's swarm manager becomes responsible
+    /// for it.
     pub in_use: bool,
 }
 
-/// An address that a peer's containers use although it does not own it.
+/// An address that a peer's containers use but the peer does not own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Held {
-    /// The subnet to which the address belongs.
-    pub universe: IpNet,
+    /// The ring subnet that contains the address.
+    pub ring_subnet: IpNet,
     /// The address.
     pub address: u128,
-    /// Whether the swarm's manager allocated the address.
+    /// Whether a swarm manager allocated the address.
     pub global: bool,
 }
 
-/// What a peer publishes of its part of the ring.
+/// The ring state that one peer publishes: its ranges, transfers and networks.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Part {
-    /// The number of the peer's life.
-    pub incarnation: u64,
-    /// Counts the changes of what follows.
+pub struct PeerRingState {
+    /// The generation number of the peer's incarnation.
+    pub generation: u64,
+    /// Incremented when the state changes, except for the fields that may lag behind.
     pub revision: u64,
-    /// Orders what was published with the same revision: counts in use change all the time.
+    /// Orders publications with the same revision, which differ in frequently changing fields such
+    /// as `used`.
     pub sequence: u64,
     /// The peer's nickname.
     pub nickname: Box<str>,
     /// The identifier of the ring.
-    pub lineage: Lineage,
-    /// The ring's epoch, as far as the peer knows.
+    pub ring_id: RingId,
+    /// The latest ring epoch known to the peer.
     pub epoch: Epoch,
     /// The ring's main range.
     pub range: IpNet,
-    /// Into how many slots every space is cut at first.
+    /// Number of slots into which every ring subnet is initially divided.
     pub slots_total: u16,
-    /// The slots that this peer owns in every space it has not opened yet.
+    /// The slots that the peer owns in every ring subnet that it has not opened yet.
     pub slots: BTreeSet<u16>,
-    /// What it owns in the spaces it has opened.
-    pub spaces: Table<IpNet, Box<[Range]>>,
-    /// What it gave away, until the receiver says that it has it.
-    pub gifts: Box<[Gift]>,
-    /// The number it will give its next gift, at least.
-    pub next_gift: u64,
-    /// The number of the last gift it took from each peer.
+    /// The peer's ranges in the ring subnets that it has opened (started to use).
+    pub owned_ranges: Table<IpNet, Box<[Range]>>,
+    /// Outgoing transfers that have not been acknowledged.
+    pub transfers: Box<[Transfer]>,
+    /// Lower bound for the sequence number of the peer's next transfer.
+    pub next_transfer: u64,
+    /// Acknowledgements: the sequence number of the last transfer accepted from each donor.
     pub taken: Table<PeerId, u64>,
-    /// The lives whose space it took over.
-    pub removed: BTreeSet<Life>,
-    /// The takeover to which it asks the others to agree. Few do at a time, and a large ring has many parts.
-    pub takeover: Option<Box<Agreement>>,
-    /// Whether it leaves for good: what it still owns is taken over once it cannot be reached.
+    /// The incarnations whose ranges the peer has taken over.
+    pub removed: BTreeSet<Incarnation>,
+    /// The takeover that the peer is proposing. Boxed to save memory in large rings, as it is
+    /// rarely set.
+    pub takeover: Option<Box<TakeoverProposal>>,
+    /// Whether the peer is leaving permanently. Its remaining ranges are taken over as soon as it
+    /// is unreachable.
     pub leaves: bool,
-    /// Addresses it uses without owning them.
+    /// Addresses that the peer uses but does not own.
     pub held: Box<[Held]>,
-    /// Gateways of its networks.
+    /// The gateway addresses of the peer's networks.
     pub gateways: Box<[(IpNet, u128)]>,
-    /// Addresses of swarm's tasks on its host that it does not own, in ascending order. May lag
-    /// behind.
+    /// Addresses borrowed by swarm tasks on the peer's host, in ascending order. May lag behind.
     pub borrowed: Box<[(IpNet, u128)]>,
-    /// Subnets of swarm's networks.
+    /// The subnets of swarm networks.
     pub swarm_pools: BTreeSet<IpNet>,
-    /// The subnets of its networks, with the names by which all hosts know them. Other networks have none.
+    /// The subnets of the peer's networks, each with its cluster-wide name or an empty string.
     pub subnets: Box<[(String, IpNet)]>,
-    /// How many of the addresses it owns are in use, per space. May lag behind.
+    /// Number of owned addresses in use, per ring subnet. May lag behind.
     pub used: Table<IpNet, u64>,
 }
 
-impl Part {
-    /// The life of `peer` that published this part.
-    pub fn life(&self, peer: PeerId) -> Life {
-        Life {
+impl PeerRingState {
+    /// Returns the incarnation of `peer` that published this state.
+    pub fn incarnation(&self, peer: PeerId) -> Incarnation {
+        Incarnation {
             peer,
-            incarnation: self.incarnation,
+            generation: self.generation,
         }
     }
 
-    /// What it owns of a space, opened or not.
-    pub fn owned(&self, universe: &IpNet) -> RangeSet {
-        match self.spaces.get(universe) {
+    /// Returns the peer's ranges in a ring subnet, whether or not it has opened the subnet.
+    pub fn owned(&self, ring_subnet: &IpNet) -> RangeSet {
+        match self.owned_ranges.get(ring_subnet) {
             Some(ranges) => ranges.iter().copied().collect(),
-            None => slots_of(universe, &self.slots, self.slots_total),
+            None => slots_of(ring_subnet, &self.slots, self.slots_total),
         }
     }
 
-    /// The part without what changes all the time and means nothing once its peer is gone. Whatever the
-    /// peer says next is newer.
+    /// Returns a copy without the volatile fields, which are meaningless once the peer is gone.
+    ///
+    /// Any later publication from the peer supersedes the copy.
     #[must_use]
-    pub fn lasting(&self) -> Self {
+    pub fn without_volatile(&self) -> Self {
         Self {
             sequence: 0,
             borrowed: [].into(),
@@ -182,122 +192,138 @@ impl Part {
         }
     }
 
-    /// Whether all ranges and addresses in the part are valid and lie in their subnets.
-    pub fn is_sound(&self) -> bool {
-        let sound = |universe: &IpNet, range: &Range| {
-            range.is_valid() && Range::of_net(universe).covers(*range)
+    /// Returns whether all ranges and addresses are valid and lie within their subnets.
+    pub fn is_valid(&self) -> bool {
+        let is_contained = |ring_subnet: &IpNet, range: &Range| {
+            range.is_valid() && Range::of_net(ring_subnet).covers(*range)
         };
-        self.spaces
+        self.owned_ranges.iter().all(|(ring_subnet, ranges)| {
+            ranges.iter().all(|range| is_contained(ring_subnet, range))
+        }) && self
+            .transfers
             .iter()
-            .all(|(universe, ranges)| ranges.iter().all(|range| sound(universe, range)))
-            && self.gifts.iter().all(|g| sound(&g.universe, &g.range))
+            .all(|g| is_contained(&g.ring_subnet, &g.range))
             && self
                 .held
                 .iter()
-                .all(|h| Range::of_net(&h.universe).contains(h.address))
+                .all(|h| Range::of_net(&h.ring_subnet).contains(h.address))
             && self.slots.len() <= usize::from(self.slots_total)
     }
 }
 
-/// The addresses of some slots in a subnet.
-pub fn slots_of(universe: &IpNet, slots: &BTreeSet<u16>, total: u16) -> RangeSet {
+/// Returns the addresses that `slots` cover in a ring subnet.
+pub fn slots_of(ring_subnet: &IpNet, slots: &BTreeSet<u16>, total: u16) -> RangeSet {
     slots
         .iter()
-        .filter_map(|&slot| Range::of_net(universe).slot(slot, total))
+        .filter_map(|&slot| Range::of_net(ring_subnet).slot(slot, total))
         .collect()
 }
 
-/// How many different slots below `total` there are in these sets.
+/// Counts the distinct slots below `total` in `sets`.
 pub fn count_slots<'a>(total: u16, sets: impl Iterator<Item = &'a BTreeSet<u16>>) -> usize {
-    let mut is_there = vec![false; usize::from(total)];
+    let mut present = vec![false; usize::from(total)];
     for slot in sets.flatten() {
-        if let Some(is_there) = is_there.get_mut(usize::from(*slot)) {
-            *is_there = true;
+        if let Some(present) = present.get_mut(usize::from(*slot)) {
+            *present = true;
         }
     }
-    is_there.into_iter().filter(|is_there| *is_there).count()
+    present.into_iter().filter(|present| *present).count()
 }
 
-/// All lives that a peer can have.
-fn lives(peer: PeerId) -> RangeInclusive<Life> {
-    let life = |incarnation| Life { peer, incarnation };
-    life(0)..=life(u64::MAX)
+/// Returns the key range that covers all incarnations of a peer.
+fn incarnations(peer: PeerId) -> RangeInclusive<Incarnation> {
+    let incarnation = |generation| Incarnation { peer, generation };
+    incarnation(0)..=incarnation(u64::MAX)
 }
 
-/// All parts that a peer knows of, without its own.
+/// The ring states that this peer has received, by incarnation. Excludes its own current state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct View {
-    parts: BTreeMap<Life, Arc<Part>>,
+    peer_states: BTreeMap<Incarnation, Arc<PeerRingState>>,
 }
 
 impl View {
-    /// Takes note of a part, unless a newer one of that life is known already.
-    /// Returns whether anything changed.
-    pub fn merge(&mut self, peer: PeerId, part: Part) -> bool {
-        let life = part.life(peer);
-        match self.parts.get(&life) {
-            Some(known) if **known >= part => false,
+    /// Stores a ring state unless a newer one is known for that incarnation. Returns whether the
+    /// view changed.
+    pub fn merge(&mut self, peer: PeerId, peer_state: PeerRingState) -> bool {
+        let incarnation = peer_state.incarnation(peer);
+        match self.peer_states.get(&incarnation) {
+            Some(known) if **known >= peer_state => false,
             _ => {
-                self.parts.insert(life, Arc::new(part));
+                self.peer_states.insert(incarnation, Arc::new(peer_state));
                 true
             }
         }
     }
 
-    /// Drops the parts for which this does not hold.
-    pub fn retain(&mut self, keeps: impl Fn(&Part) -> bool) {
-        self.parts.retain(|_, part| keeps(part));
+    /// Retains only the ring states that match the predicate.
+    pub fn retain(&mut self, keeps: impl Fn(&PeerRingState) -> bool) {
+        self.peer_states.retain(|_, peer_state| keeps(peer_state));
     }
 
-    /// Drops what is known of one life.
-    pub fn remove(&mut self, life: &Life) -> bool {
-        self.parts.remove(life).is_some()
+    /// Removes the ring state of an incarnation. Returns whether it was present.
+    pub fn remove(&mut self, incarnation: &Incarnation) -> bool {
+        self.peer_states.remove(incarnation).is_some()
     }
 
-    /// The part that belongs to a life.
-    pub fn get(&self, life: &Life) -> Option<&Part> {
-        self.parts.get(life).map(Arc::as_ref)
+    /// Returns the ring state of an incarnation.
+    pub fn get(&self, incarnation: &Incarnation) -> Option<&PeerRingState> {
+        self.peer_states.get(incarnation).map(Arc::as_ref)
     }
 
-    /// The part of a peer's latest life.
-    pub fn of(&self, peer: PeerId) -> Option<&Arc<Part>> {
-        self.parts
-            .range(lives(peer))
+    /// Returns the ring state of a peer's latest incarnation.
+    pub fn of(&self, peer: PeerId) -> Option<&Arc<PeerRingState>> {
+        self.peer_states
+            .range(incarnations(peer))
             .next_back()
-            .map(|(_, part)| part)
+            .map(|(_, peer_state)| peer_state)
     }
 
-    /// All lives of a peer, the latest last.
-    pub fn lives(&self, peer: PeerId) -> impl DoubleEndedIterator<Item = (&Life, &Part)> {
-        let parts = self.parts.range(lives(peer));
-        parts.map(|(life, part)| (life, part.as_ref()))
+    /// Iterates over a peer's incarnations, oldest first.
+    pub fn incarnations(
+        &self,
+        peer: PeerId,
+    ) -> impl DoubleEndedIterator<Item = (&Incarnation, &PeerRingState)> {
+        self.peer_states
+            .range(incarnations(peer))
+            .map(|(incarnation, peer_state)| (incarnation, peer_state.as_ref()))
     }
 
-    /// All known parts, with their lives.
-    pub fn iter(&self) -> impl Iterator<Item = (&Life, &Part)> {
-        self.parts.iter().map(|(life, part)| (life, part.as_ref()))
+    /// Iterates over all incarnations and their ring states.
+    pub fn iter(&self) -> impl Iterator<Item = (&Incarnation, &PeerRingState)> {
+        self.peer_states
+            .iter()
+            .map(|(incarnation, peer_state)| (incarnation, peer_state.as_ref()))
     }
 
-    /// Every peer with the part of its latest life.
-    pub fn latest(&self) -> impl Iterator<Item = (PeerId, &Part)> {
-        let mut parts = self.parts.iter().peekable();
+    /// Iterates over all peers and the ring states of their latest incarnations.
+    pub fn latest(&self) -> impl Iterator<Item = (PeerId, &PeerRingState)> {
+        let mut peer_states = self.peer_states.iter().peekable();
         std::iter::from_fn(move || {
             loop {
-                let (life, part) = parts.next()?;
-                if parts.peek().is_none_or(|(next, _)| next.peer != life.peer) {
-                    return Some((life.peer, part.as_ref()));
+                let (incarnation, peer_state) = peer_states.next()?;
+                if peer_states
+                    .peek()
+                    .is_none_or(|(next, _)| next.peer != incarnation.peer)
+                {
+                    return Some((incarnation.peer, peer_state.as_ref()));
                 }
             }
         })
     }
 
-    /// Who owns how much of this range, most first.
-    pub fn owners(&self, lineage: Lineage, universe: &IpNet, range: Range) -> Vec<(PeerId, u128)> {
+    /// Returns the peers that own addresses in `range` and how many each owns, largest first.
+    pub fn owners(
+        &self,
+        ring_id: RingId,
+        ring_subnet: &IpNet,
+        range: Range,
+    ) -> Vec<(PeerId, u128)> {
         let mut owners: Vec<(PeerId, u128)> = self
             .latest()
-            .filter(|(_, part)| part.lineage == lineage)
-            .map(|(peer, part)| {
-                let owned = part.owned(universe);
+            .filter(|(_, peer_state)| peer_state.ring_id == ring_id)
+            .map(|(peer, peer_state)| {
+                let owned = peer_state.owned(ring_subnet);
                 (peer, owned.within(range).map(Range::len).sum())
             })
             .filter(|(_, amount)| *amount > 0)
@@ -313,7 +339,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    pub(in super::super) fn any_part() -> impl Strategy<Value = Part> {
+    pub(in super::super) fn any_peer_state() -> impl Strategy<Value = PeerRingState> {
         let ranges = prop::collection::vec((0u128..250, 0u128..5), 0..6);
         (
             0u64..3,
@@ -321,65 +347,65 @@ pub(super) mod tests {
             ranges,
             prop::collection::vec(any::<u8>(), 0..4),
         )
-            .prop_map(|(incarnation, revision, ranges, gifts)| {
-                let universe: IpNet = "10.0.0.0/24".parse().unwrap();
-                let base = Range::of_net(&universe).first;
+            .prop_map(|(generation, revision, ranges, transfers)| {
+                let ring_subnet: IpNet = "10.0.0.0/24".parse().unwrap();
+                let base = Range::of_net(&ring_subnet).first;
                 let range = |first: u128, more| Range::new(base + first, base + first + more);
-                Part {
-                    incarnation,
+                PeerRingState {
+                    generation,
                     revision,
                     sequence: 0,
                     nickname: "host".into(),
-                    lineage: Lineage(1),
+                    ring_id: RingId(1),
                     epoch: Epoch::default(),
-                    range: universe,
+                    range: ring_subnet,
                     slots_total: 3,
                     slots: [1].into(),
-                    spaces: Table::from_iter([(
-                        universe,
+                    owned_ranges: Table::from_iter([(
+                        ring_subnet,
                         ranges.iter().map(|r| range(r.0, r.1)).collect(),
                     )]),
-                    gifts: gifts
+                    transfers: transfers
                         .iter()
-                        .map(|&n| Gift {
-                            to: Life {
+                        .map(|&n| Transfer {
+                            to: Incarnation {
                                 peer: PeerId::from_bytes([n; 16]),
-                                incarnation: 1,
+                                generation: 1,
                             },
                             number: u64::from(n),
-                            universe,
+                            ring_subnet,
                             range: range(u128::from(n), 0),
                             in_use: n % 2 == 0,
                         })
                         .collect(),
-                    next_gift: 9,
+                    next_transfer: 9,
                     taken: Table::from_iter([]),
                     removed: BTreeSet::new(),
                     takeover: None,
                     leaves: false,
                     held: [].into(),
-                    gateways: [(universe, base)].into(),
-                    borrowed: [(universe, base + 7)].into(),
-                    swarm_pools: [universe].into(),
-                    subnets: [("web".to_owned(), universe)].into(),
-                    used: Table::from_iter([(universe, 7)]),
+                    gateways: [(ring_subnet, base)].into(),
+                    borrowed: [(ring_subnet, base + 7)].into(),
+                    swarm_pools: [ring_subnet].into(),
+                    subnets: [("web".to_owned(), ring_subnet)].into(),
+                    used: Table::from_iter([(ring_subnet, 7)]),
                 }
             })
     }
 
     fn any_view() -> impl Strategy<Value = View> {
-        prop::collection::vec((0u8..3, any_part()), 0..6).prop_map(|parts| {
+        prop::collection::vec((0u8..3, any_peer_state()), 0..6).prop_map(|peer_states| {
             let mut view = View::default();
-            for (peer, part) in parts {
-                view.merge(PeerId::from_bytes([peer; 16]), part);
+            for (peer, peer_state) in peer_states {
+                view.merge(PeerId::from_bytes([peer; 16]), peer_state);
             }
             view
         })
     }
 
     fn merged(mut one: View, two: &View) -> View {
-        for (life, part) in two.iter() {
-            one.merge(life.peer, part.clone());
+        for (incarnation, peer_state) in two.iter() {
+            one.merge(incarnation.peer, peer_state.clone());
         }
         one
     }
@@ -397,15 +423,15 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn an_unopened_space_belongs_to_the_owners_of_its_slots() {
-        let universe: IpNet = "fd00::/64".parse().unwrap();
+    fn slots_cover_an_unopened_subnet() {
+        let ring_subnet: IpNet = "fd00::/64".parse().unwrap();
         let all: RangeSet = (0..3u16)
             .flat_map(|slot| {
-                slots_of(&universe, &[slot].into(), 3)
+                slots_of(&ring_subnet, &[slot].into(), 3)
                     .iter()
                     .collect::<Vec<_>>()
             })
             .collect();
-        assert_eq!(all, RangeSet::from_iter([Range::of_net(&universe)]));
+        assert_eq!(all, RangeSet::from_iter([Range::of_net(&ring_subnet)]));
     }
 }

@@ -1,5 +1,7 @@
-//! Around the allocator: a lock, those who wait for its answers, the mesh's events, the clock, and a thread that waits for
-//! the disk.
+//! The allocator's I/O shell: locking, request completion, mesh events, the clock and the journal
+//! writer thread.
+//!
+//! Responses and mesh commands are released only after the preceding journal entries are on disk.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -12,57 +14,64 @@ use rand_chacha::ChaCha8Rng;
 use tokio::sync::oneshot;
 use tracing::{info, warn};
 
-use super::allocator::{Action, Core, MeshCommand};
-use super::clock::{Clock, since_1970};
+use super::allocator::{Action, Allocator, MeshCommand};
+use super::clock::{Clock, unix_time};
 use super::journal::{self, Journal};
 use super::state::State;
-use super::{Answer, Config, Granted, Ipam, IpamError};
+use super::{Config, Granted, Ipam, IpamError, Response};
 use crate::lock::Mutex;
 use crate::mesh::{Kind, MeshEvent, MeshEvents};
 use crate::task;
 
-/// How many of the mesh's events are taken at once, before anything is done about them.
-const BATCH: usize = 256;
+/// Maximum number of mesh events processed per lock acquisition.
+const MAX_EVENT_BATCH: usize = 256;
 
-/// How often a disk that takes nothing is tried again.
-const PROBE: Duration = Duration::from_millis(500);
+/// Retry interval while the journal is unwritable.
+const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The allocator, which all handles and the thread share. The thread ends once the handles are gone.
+/// State shared by all handles and the writer thread. The thread exits when the last handle is
+/// dropped.
 #[derive(Debug)]
 pub(super) struct Shared {
     shell: Mutex<Shell>,
-    /// Wakes the thread.
+    /// Wakes the writer thread.
     work: SyncSender<()>,
 }
 
 #[derive(Debug)]
 struct Shell {
-    core: Core,
+    allocator: Allocator,
     clock: Clock,
-    /// Who waits for an answer, by the numbers of the requests.
-    callers: BTreeMap<u64, oneshot::Sender<Answer>>,
+    /// The callers waiting for a response, by request ID.
+    callers: BTreeMap<u64, oneshot::Sender<Response>>,
     last_request: u64,
 }
 
-/// An answer that is waited for.
-struct Awaited<'a> {
+/// A guard that makes waiting for a response cancellation-safe.
+struct ResponseGuard<'a> {
     shared: &'a Shared,
-    answer: oneshot::Receiver<Answer>,
+    response: oneshot::Receiver<Response>,
 }
 
-impl Drop for Awaited<'_> {
-    /// Frees an address that came just when the caller stopped waiting.
+impl Drop for ResponseGuard<'_> {
+    /// Rolls back an allocation that completed just as the caller was cancelled.
     fn drop(&mut self) {
-        self.answer.close();
-        if let Ok(Ok(Some(unheard))) = self.answer.try_recv() {
-            self.shared.with(|shell| shell.take_back(unheard));
+        self.response.close();
+        if let Ok(Ok(Some(undelivered))) = self.response.try_recv() {
+            self.shared.with(|shell| shell.roll_back(undelivered));
         }
     }
 }
 
 impl Ipam {
-    /// Starts the allocator with its state in this directory. It commands the mesh, whose events go in; events of other
-    /// kinds may come, and are skipped.
+    /// Starts the allocator with its journal in `dir`.
+    ///
+    /// Commands for the mesh are passed to `mesh`. Events that do not concern the ring are ignored.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`IpamError::Store`] if the journal cannot be opened or the writer thread cannot be
+    /// spawned.
     pub fn start(
         config: Config,
         dir: &Path,
@@ -70,10 +79,10 @@ impl Ipam {
         mut events: MeshEvents,
     ) -> Result<Self, IpamError> {
         let store = |error: std::io::Error| IpamError::Store(format!("{}: {error}", dir.display()));
-        let begin = || State::new(config.me, config.range, since_1970().as_millis() as u64);
+        let begin = || State::new(config.me, config.range, unix_time().as_millis() as u64);
         let (journal, state) = Journal::open(dir, begin).map_err(store)?;
         let (shared, woken) = Shared::new(config, state);
-        let keeper = Keeper {
+        let writer = JournalWriter {
             shared: Arc::downgrade(&shared),
             journal,
             mesh: Box::new(mesh),
@@ -81,12 +90,12 @@ impl Ipam {
         };
         std::thread::Builder::new()
             .name("ipam".to_owned())
-            .spawn(move || keeper.run(&woken))
+            .spawn(move || writer.run(&woken))
             .map_err(store)?;
         let listener = Arc::downgrade(&shared);
         task::spawn(async move {
             let mut new = Vec::new();
-            while events.recv_many(&mut new, BATCH).await > 0 {
+            while events.recv_many(&mut new, MAX_EVENT_BATCH).await > 0 {
                 let Some(shared) = listener.upgrade() else {
                     return;
                 };
@@ -100,29 +109,34 @@ impl Ipam {
         })
     }
 
-    /// Has the allocator do something that waits neither for the disk nor for other peers.
-    pub(super) fn with<T>(&self, what: impl FnOnce(&mut Core) -> T) -> Result<T, IpamError> {
+    /// Runs an operation that waits for neither the disk nor other peers.
+    pub(super) fn with<T>(&self, what: impl FnOnce(&mut Allocator) -> T) -> Result<T, IpamError> {
         let shared = self.shared.as_ref().map_err(Clone::clone)?;
         Ok(shared.with(|shell| what(shell.now())))
     }
 
-    /// Has the allocator change something, and returns when the change is on the disk.
+    /// Applies a change and waits until it is on disk.
     pub(super) async fn change<T>(
         &self,
-        change: impl FnOnce(&mut Core) -> T,
+        change: impl FnOnce(&mut Allocator) -> T,
     ) -> Result<T, IpamError> {
         let mut changed = None;
-        let ask = |core: &mut Core, id| {
-            changed = Some(change(core));
-            core.reply(id, Ok(None));
+        let submit = |allocator: &mut Allocator, id| {
+            changed = Some(change(allocator));
+            allocator.reply(id, Ok(None));
         };
-        self.ask(ask).await?;
+        self.request(submit).await?;
         changed.ok_or(IpamError::Stopped)
     }
 
-    /// Gives back what Docker does not need any more, and returns when that is on the disk, if it takes anything. Docker only
-    /// logs that a release failed, and does not repeat it.
-    pub(super) async fn give_back(&self, release: impl FnOnce(&mut Core)) -> Result<(), IpamError> {
+    /// Applies a release and waits until it is on disk.
+    ///
+    /// Succeeds even if the write fails, because Docker only logs a failed release and never
+    /// retries it.
+    pub(super) async fn apply_release(
+        &self,
+        release: impl FnOnce(&mut Allocator),
+    ) -> Result<(), IpamError> {
         self.with(release)?;
         match self.flush().await {
             Err(IpamError::Store(_)) => Ok(()),
@@ -130,34 +144,36 @@ impl Ipam {
         }
     }
 
-    /// Has the allocator answer a request, and returns the answer when all is on the disk that it follows from. An address
-    /// is free again if the caller does not get it: Docker and containers never release what they have not heard of.
-    pub(super) async fn ask(&self, ask: impl FnOnce(&mut Core, u64)) -> Answer {
+    /// Submits a request and returns its response once all changes that it depends on are on disk.
+    ///
+    /// If the response is not delivered, the allocation is rolled back: a client never releases an
+    /// address that it did not receive.
+    pub(super) async fn request(&self, submit: impl FnOnce(&mut Allocator, u64)) -> Response {
         let shared = self.shared.as_ref().map_err(Clone::clone)?;
-        let (caller, answer) = oneshot::channel();
-        let mut awaited = Awaited { shared, answer };
+        let (caller, response) = oneshot::channel();
+        let mut guard = ResponseGuard { shared, response };
         shared.with(|shell| {
-            if let Some(error) = shell.core.store_error() {
+            if let Some(error) = shell.allocator.store_error() {
                 return Err(IpamError::Store(error.to_owned()));
             }
             shell.last_request += 1;
             let id = shell.last_request;
             shell.callers.insert(id, caller);
-            ask(shell.now(), id);
+            submit(shell.now(), id);
             Ok(())
         })?;
-        let answer = (&mut awaited.answer).await;
-        answer
+        let response = (&mut guard.response).await;
+        response
             .map_err(|_| IpamError::Stopped)?
             .map_err(|error| self.with_missing_peers(error))
     }
 
-    /// The same for a request whose answer is an address.
-    pub(super) async fn ask_address(
+    /// Like [`Self::request`], for a request that returns an address.
+    pub(super) async fn request_allocation(
         &self,
-        ask: impl FnOnce(&mut Core, u64),
+        submit: impl FnOnce(&mut Allocator, u64),
     ) -> Result<Granted, IpamError> {
-        self.ask(ask).await?.ok_or(IpamError::Stopped)
+        self.request(submit).await?.ok_or(IpamError::Stopped)
     }
 }
 
@@ -166,7 +182,7 @@ impl Shared {
         let rng = ChaCha8Rng::from_rng(&mut rand::rng());
         let mut clock = Clock::default();
         let shell = Shell {
-            core: Core::new(config, state, clock.read(), rng, Instant::now()),
+            allocator: Allocator::new(config, state, clock.read(), rng, Instant::now()),
             clock,
             callers: BTreeMap::new(),
             last_request: 0,
@@ -180,44 +196,44 @@ impl Shared {
         self.shell.lock()
     }
 
-    /// Does something with the allocator. The thread does what follows from it.
+    /// Runs `what` under the lock, and wakes the writer thread to perform the resulting actions.
     fn with<T>(&self, what: impl FnOnce(&mut Shell) -> T) -> T {
         let result = what(&mut self.lock());
-        // If there is no room, the thread is about to look anyway.
+        // A full channel means that a wake-up is already pending.
         let _ = self.work.try_send(());
         result
     }
 }
 
 impl Shell {
-    /// Returns the current time. The allocator is told of it first, so that it knows how long the host slept before it
-    /// hands anything out.
-    fn tell_time(&mut self) -> Instant {
+    /// Updates the allocator's clock and returns the current time. The allocator must account for
+    /// time spent suspended before it allocates anything.
+    fn update_clock(&mut self) -> Instant {
         let now = Instant::now();
-        self.core.handle_clock(self.clock.read(), now);
+        self.allocator.handle_clock(self.clock.read(), now);
         now
     }
 
-    fn now(&mut self) -> &mut Core {
-        let now = self.tell_time();
-        self.core.at(now)
+    fn now(&mut self) -> &mut Allocator {
+        let now = self.update_clock();
+        self.allocator.at(now)
     }
 
     fn event(&mut self, event: MeshEvent) {
-        let now = self.tell_time();
+        let now = self.update_clock();
         match event {
             MeshEvent::Record { owner, key, value } if key.kind == Kind::RING => {
-                self.core
+                self.allocator
                     .handle_record(owner, &key.id, value.as_deref(), now);
             }
-            MeshEvent::Reachable { peer, .. } => self.core.handle_reachable(peer, now),
-            MeshEvent::Unreachable { peer } => self.core.handle_unreachable(peer, now),
+            MeshEvent::Reachable { peer, .. } => self.allocator.handle_reachable(peer, now),
+            MeshEvent::Unreachable { peer } => self.allocator.handle_unreachable(peer, now),
             MeshEvent::Message {
                 from,
                 kind: Kind::RING,
                 payload,
-            } => self.core.handle_message(from, &payload, now),
-            // It still owns its addresses.
+            } => self.allocator.handle_message(from, &payload, now),
+            // A peer that the mesh drops still owns its ranges.
             MeshEvent::Forgotten { .. }
             | MeshEvent::Excluded { .. }
             | MeshEvent::Record { .. }
@@ -226,134 +242,144 @@ impl Shell {
         }
     }
 
-    /// Takes what the allocator wants done.
+    /// Drains the allocator's actions into a batch.
     fn collect(&mut self) -> Batch {
         let mut batch = Batch::default();
-        while let Some(action) = self.core.poll_action() {
+        while let Some(action) = self.allocator.poll_action() {
             match action {
                 Action::Persist(entry) => journal::encode(&entry, &mut batch.entries),
                 Action::Mesh(command) => batch.commands.push(command),
-                Action::Reply { request, result } => batch.answers.push((request, result)),
+                Action::Reply { request, result } => batch.responses.push((request, result)),
             }
         }
-        batch.before_reset = self.core.take_before_reset();
+        batch.before_reset = self.allocator.take_before_reset();
         batch
     }
 
-    fn answer(&mut self, request: u64, answer: Answer) {
+    fn respond(&mut self, request: u64, response: Response) {
         let Some(caller) = self.callers.remove(&request) else {
             return;
         };
-        // Whoever asked may have stopped waiting.
-        if let Err(Ok(Some(unheard))) = caller.send(answer) {
-            self.take_back(unheard);
+        // The caller may have been cancelled.
+        if let Err(Ok(Some(undelivered))) = caller.send(response) {
+            self.roll_back(undelivered);
         }
     }
 
-    /// Frees an address that nobody has heard of. Docker asks for another one; a container gets its own when it asks again.
-    fn take_back(&mut self, unheard: Granted) {
-        if !unheard.is_of_container() {
-            self.now().take_back(unheard);
+    /// Rolls back an allocation whose response was not delivered.
+    ///
+    /// This only applies to Docker, which will request a new address. A named container keeps its
+    /// address and receives it when it retries.
+    fn roll_back(&mut self, undelivered: Granted) {
+        if !undelivered.is_for_container() {
+            self.now().roll_back(undelivered);
         }
     }
 
-    /// Refuses everybody who waits, because the disk takes nothing. What the allocator did for them stays in memory, and
-    /// is written down later, but for `weave reset` and for new addresses, which are free again.
+    /// Fails all pending requests after a write error.
+    ///
+    /// New allocations and `weave reset` are rolled back. Other changes stay in memory and are
+    /// written later.
     fn refuse_all(&mut self, error: &str, unwritten: Batch) {
         let later = self.collect();
         if let Some(before) = unwritten.before_reset.or(later.before_reset) {
-            self.core.undo_reset(*before);
+            self.allocator.undo_reset(*before);
         }
-        for (_, answer) in unwritten.answers.into_iter().chain(later.answers) {
-            if let Ok(Some(granted)) = answer {
-                self.core.take_back(granted);
+        for (_, response) in unwritten.responses.into_iter().chain(later.responses) {
+            if let Ok(Some(granted)) = response {
+                self.allocator.roll_back(granted);
             }
         }
-        self.core.store_failed(error.to_owned());
+        self.allocator.store_failed(error.to_owned());
         for caller in std::mem::take(&mut self.callers).into_values() {
-            // A caller that has gone away needs no answer.
+            // The caller may have been cancelled.
             let _ = caller.send(Err(IpamError::Store(error.to_owned())));
         }
     }
 }
 
-/// Entries to write together, and what is to be done when they are on the disk.
+/// Journal entries to write together, and the actions to perform once they are on disk.
 #[derive(Debug, Default)]
 struct Batch {
     entries: Vec<u8>,
     commands: Vec<MeshCommand>,
-    answers: Vec<(u64, Answer)>,
-    /// The state before `weave reset`, if the entries are those of one.
+    responses: Vec<(u64, Response)>,
+    /// The state before `weave reset`, if the batch contains a reset.
     before_reset: Option<Box<State>>,
 }
 
-/// The thread that waits for the disk. While it does, the next batch grows: so many requests share one sync.
-struct Keeper {
+/// The thread that writes the journal, using group commit: the next batch accumulates during each
+/// sync, so many requests share one.
+struct JournalWriter {
     shared: Weak<Shared>,
     journal: Journal,
     mesh: Box<dyn Fn(MeshCommand) + Send>,
-    /// Whether the disk took nothing when it was tried last.
+    /// Whether the last write failed.
     is_failing: bool,
 }
 
-impl Keeper {
+impl JournalWriter {
     fn run(mut self, woken: &Receiver<()>) {
         let mut pause = Duration::ZERO;
         while woken.recv_timeout(pause) != Err(RecvTimeoutError::Disconnected) {
             let Some(shared) = self.shared.upgrade() else {
                 return;
             };
-            pause = self.follow_up(&shared);
+            pause = self.run_once(&shared);
             if self.is_failing {
-                std::thread::sleep(PROBE);
+                std::thread::sleep(WRITE_RETRY_INTERVAL);
             }
         }
     }
 
-    /// Does what is due and what the allocator wants done; returns the time until something is due.
-    fn follow_up(&mut self, shared: &Shared) -> Duration {
+    /// Handles timers and performs one batch of actions. Returns the time until the next timer.
+    fn run_once(&mut self, shared: &Shared) -> Duration {
         let (batch, state) = {
             let mut shell = shared.lock();
-            let now = shell.tell_time();
-            if shell.core.poll_timeout().0 <= now {
-                shell.core.handle_timeout(now);
+            let now = shell.update_clock();
+            if shell.allocator.poll_timeout().0 <= now {
+                shell.allocator.handle_timeout(now);
             }
             let batch = shell.collect();
-            // A new journal that does not fit is not tried again until there is something to write.
-            let is_to_fold = self.is_failing || self.journal.is_long() && !batch.entries.is_empty();
-            (batch, is_to_fold.then(|| shell.core.state().clone()))
+            // Retry a failed compaction only when there is something new to write.
+            let should_compact =
+                self.is_failing || self.journal.needs_compaction() && !batch.entries.is_empty();
+            (
+                batch,
+                should_compact.then(|| shell.allocator.state().clone()),
+            )
         };
         if let Err(error) = self.write(&batch.entries, state) {
             if !std::mem::replace(&mut self.is_failing, true) {
-                warn!("the allocator's state cannot be stored: {error}");
+                warn!("failed to write the IPAM journal, suspending address allocation: {error}");
             }
             shared.lock().refuse_all(&error.to_string(), batch);
             return Duration::ZERO;
         }
         batch.commands.into_iter().for_each(&self.mesh);
         if std::mem::take(&mut self.is_failing) {
-            info!("the allocator's state can be stored again");
-            shared.with(|shell| shell.core.store_recovered());
+            info!("the IPAM journal is writable again, resuming address allocation");
+            shared.with(|shell| shell.allocator.store_recovered());
         }
-        if !batch.answers.is_empty() {
-            let answers = batch.answers.into_iter();
-            shared.with(|shell| answers.for_each(|(id, answer)| shell.answer(id, answer)));
+        if !batch.responses.is_empty() {
+            let responses = batch.responses.into_iter();
+            shared.with(|shell| responses.for_each(|(id, response)| shell.respond(id, response)));
         }
-        let (due, _) = shared.lock().core.poll_timeout();
+        let (due, _) = shared.lock().allocator.poll_timeout();
         due.saturating_duration_since(Instant::now())
     }
 
-    /// Writes entries down, or the state that they have led to.
+    /// Appends `entries`, or compacts the journal to `state` if that is given.
     fn write(&mut self, entries: &[u8], state: Option<State>) -> std::io::Result<()> {
-        match state.map(|state| self.journal.fold(&state)) {
+        match state.map(|state| self.journal.compact(&state)) {
             None if entries.is_empty() => Ok(()),
             None => self.journal.append(entries),
-            // The journal is as good as before; it only stays long.
+            // The old journal is still valid, so keep appending to it.
             Some(Err(error)) if !self.is_failing => {
-                warn!("the allocator's journal cannot be shortened: {error}");
+                warn!("failed to compact the IPAM journal: {error}");
                 self.journal.append(entries)
             }
-            Some(folded) => folded,
+            Some(compacted) => compacted,
         }
     }
 }
@@ -369,7 +395,7 @@ mod tests {
     use crate::types::PeerId;
 
     impl Ipam {
-        /// A handle whose calls nobody answers.
+        /// Creates a handle whose requests never complete.
         pub(crate) fn silent() -> Self {
             let me = PeerId::from_bytes([1; 16]);
             let config = Config::new(me, "host1", ipnet::Ipv4Net::default().into());
@@ -382,14 +408,14 @@ mod tests {
         }
     }
 
-    /// An allocator whose thread is the test, with its state in this directory.
-    fn start(dir: &Path) -> (Ipam, Keeper) {
+    /// Starts an allocator without a thread. The test drives the returned writer.
+    fn start(dir: &Path) -> (Ipam, JournalWriter) {
         let range = "10.32.0.0/12".parse().unwrap();
         let me = PeerId::from_bytes([1; 16]);
         let config = Config::new(me, "host1", range);
         let (journal, state) = Journal::open(dir, || State::new(me, range, 1)).unwrap();
         let (shared, _) = Shared::new(config, state);
-        let keeper = Keeper {
+        let writer = JournalWriter {
             shared: Arc::downgrade(&shared),
             journal,
             mesh: Box::new(drop),
@@ -400,112 +426,118 @@ mod tests {
             networks: None,
             mesh: None,
         };
-        (ipam, keeper)
+        (ipam, writer)
     }
 
     #[tokio::test]
-    async fn what_docker_releases_while_the_disk_is_full_is_free_afterwards() {
+    async fn release_on_a_full_disk_takes_effect() {
         let dir = tempfile::tempdir().unwrap();
         let lib = dir.path().join("ipam");
-        let (ipam, mut keeper) = start(&lib);
+        let (ipam, mut writer) = start(&lib);
         let shared = ipam.shared.clone().unwrap();
         let pool = "weave-local-10.40.0.0/24".parse().unwrap();
         let addresses = [5, 6, 7].map(|n| IpAddr::from([10, 40, 0, n]));
-        let ask = async |keeper: &mut Keeper, address| {
+        let submit = async |writer: &mut JournalWriter, address| {
             let request = AddressRequest {
                 pool,
                 address: Some(address),
                 gateway: false,
             };
-            let answer = ipam.request_address(request);
-            let follow_up = async { keeper.follow_up(&shared) };
-            tokio::join!(answer, follow_up).0
+            let response = ipam.request_address(request);
+            let run_once = async { writer.run_once(&shared) };
+            tokio::join!(response, run_once).0
         };
-        let release = async |keeper: &mut Keeper, address| {
-            let answer = ipam.release_address(pool, address);
-            let follow_up = async { keeper.follow_up(&shared) };
-            tokio::join!(answer, follow_up).0
+        let release = async |writer: &mut JournalWriter, address| {
+            let response = ipam.release_address(pool, address);
+            let run_once = async { writer.run_once(&shared) };
+            tokio::join!(response, run_once).0
         };
         for address in &addresses[..2] {
-            ask(&mut keeper, *address).await.unwrap();
+            submit(&mut writer, *address).await.unwrap();
         }
-        keeper.journal.fill_disk();
+        writer.journal.fill_disk();
         std::fs::rename(&lib, dir.path().join("away")).unwrap();
-        // The first one finds out that the disk is full.
+        // The first release is the write that detects the full disk.
         for address in &addresses[..2] {
-            release(&mut keeper, *address).await.unwrap();
-            let error = ask(&mut keeper, addresses[2]).await.unwrap_err();
+            release(&mut writer, *address).await.unwrap();
+            let error = submit(&mut writer, addresses[2]).await.unwrap_err();
             assert!(matches!(error, IpamError::Store(_)), "{error}");
         }
         std::fs::rename(dir.path().join("away"), &lib).unwrap();
-        keeper.follow_up(&shared);
+        writer.run_once(&shared);
         for address in addresses {
-            ask(&mut keeper, address).await.unwrap();
+            submit(&mut writer, address).await.unwrap();
         }
-        drop((ipam, shared, keeper));
-        let state = start(&lib).0.with(|core| core.state().clone()).unwrap();
+        drop((ipam, shared, writer));
+        let state = start(&lib)
+            .0
+            .with(|allocator| allocator.state().clone())
+            .unwrap();
         assert_eq!(state.in_use().count(), addresses.len());
     }
 
     #[tokio::test]
-    async fn a_reset_that_the_disk_did_not_take_is_not_made_up_for() {
+    async fn unpersisted_reset_is_rolled_back() {
         let dir = tempfile::tempdir().unwrap();
         let lib = dir.path().join("ipam");
-        let (ipam, mut keeper) = start(&lib);
+        let (ipam, mut writer) = start(&lib);
         let shared = ipam.shared.clone().unwrap();
         let mut addresses = Vec::new();
         for container in ["c1", "c2"] {
             let allocate = ipam.allocate(container.to_owned(), None);
-            let granted = tokio::join!(allocate, async { keeper.follow_up(&shared) }).0;
+            let granted = tokio::join!(allocate, async { writer.run_once(&shared) }).0;
             addresses.push(granted.unwrap());
         }
-        keeper.journal.fill_disk();
+        writer.journal.fill_disk();
         let (reset, released, _) = tokio::join!(ipam.reset(), ipam.release("c2", None), async {
-            keeper.follow_up(&shared)
+            writer.run_once(&shared)
         });
         assert!(matches!(reset, Err(IpamError::Store(_))), "{reset:?}");
         assert_eq!(released, Ok(()));
-        keeper.follow_up(&shared);
-        assert!(!keeper.is_failing);
-        drop((shared, keeper));
+        writer.run_once(&shared);
+        assert!(!writer.is_failing);
+        drop((shared, writer));
         assert_eq!(ipam.lookup("c1"), Ok(vec![addresses[0]]));
         assert_eq!(ipam.lookup("c2"), Ok(Vec::new()));
-        let state = start(&lib).0.with(|core| core.state().clone()).unwrap();
+        let state = start(&lib)
+            .0
+            .with(|allocator| allocator.state().clone())
+            .unwrap();
         assert!(!state.leaves && state.in_use().count() == 1);
     }
 
     #[tokio::test]
-    async fn an_address_that_a_container_was_refused_for_the_disk_is_free_for_others() {
+    async fn unpersisted_allocation_is_rolled_back() {
         let dir = tempfile::tempdir().unwrap();
-        let (ipam, mut keeper) = start(&dir.path().join("ipam"));
+        let (ipam, mut writer) = start(&dir.path().join("ipam"));
         let shared = ipam.shared.clone().unwrap();
         let had: IpNet = "10.32.0.7/12".parse().unwrap();
         let new: IpNet = "10.32.0.8/12".parse().unwrap();
-        let claim = async |keeper: &mut Keeper, container: &str, address| {
+        let claim = async |writer: &mut JournalWriter, container: &str, address| {
             let claim = ipam.claim(container.to_owned(), address, false);
-            tokio::join!(claim, async { keeper.follow_up(&shared) }).0
+            tokio::join!(claim, async { writer.run_once(&shared) }).0
         };
-        claim(&mut keeper, "c1", had).await.unwrap();
-        keeper.journal.fill_disk();
-        let refused = claim(&mut keeper, "c1", new).await;
+        claim(&mut writer, "c1", had).await.unwrap();
+        writer.journal.fill_disk();
+        let refused = claim(&mut writer, "c1", new).await;
         assert!(matches!(refused, Err(IpamError::Store(_))), "{refused:?}");
-        // It has that one already.
-        claim(&mut keeper, "c1", had).await.unwrap_err();
-        keeper.follow_up(&shared);
-        keeper.journal.fill_disk();
+        // The container already has this address, so it must not be rolled back.
+        claim(&mut writer, "c1", had).await.unwrap_err();
+        writer.run_once(&shared);
+        writer.journal.fill_disk();
         let allocate = ipam.allocate("c2".to_owned(), None);
-        let refused = tokio::join!(allocate, async { keeper.follow_up(&shared) }).0;
+        let refused = tokio::join!(allocate, async { writer.run_once(&shared) }).0;
         assert!(matches!(refused, Err(IpamError::Store(_))), "{refused:?}");
         assert_eq!(ipam.lookup("c2"), Ok(Vec::new()));
-        keeper.follow_up(&shared);
-        claim(&mut keeper, "c3", new).await.unwrap();
+        writer.run_once(&shared);
+        claim(&mut writer, "c3", new).await.unwrap();
         assert_eq!(ipam.lookup("c1"), Ok(vec![had]));
 
-        keeper.journal.fill_disk();
+        writer.journal.fill_disk();
         let release = ipam.release("c1", None);
-        let released = tokio::join!(release, async { keeper.follow_up(&shared) }).0;
+        let released = tokio::join!(release, async { writer.run_once(&shared) }).0;
         assert_eq!(released, Ok(()));
-        keeper.follow_up(&shared);
-        claim(&mut keeper, "c3", had).await.unwrap();
+        writer.run_once(&shared);
+        claim(&mut writer, "c3", had).await.unwrap();
     }
 }

@@ -1,8 +1,7 @@
-//! What the allocator must never forget, and the only ways in which it changes.
+//! The allocator's durable state and its transitions.
 //!
-//! Every change is one [`Entry`]: it is applied to the state in memory and written to the journal,
-//! and what is there after a crash is what the entries that reached the disk make. So no crash can
-//! separate what belongs together.
+//! Every change is a single [`Entry`], which is applied in memory and appended to the journal.
+//! Recovery replays the entries that reached the disk, so each change is atomic.
 
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,7 +12,9 @@ use serde::{Deserialize, Serialize};
 
 use super::holder::Holder;
 use super::range::{Range, RangeSet, number};
-use super::ring::{Agreement, Epoch, Gift, Held, Life, Lineage, Part, slots_of};
+use super::ring::{
+    Epoch, Held, Incarnation, PeerRingState, RingId, TakeoverProposal, Transfer, slots_of,
+};
 use super::table::Table;
 use super::wire;
 use crate::gather::Gather;
@@ -21,46 +22,46 @@ use crate::ipam::allocator::bootstrap::Ballot;
 use crate::ipam::clock::Reading;
 use crate::types::PeerId;
 
-/// An address in one subnet's space.
-pub type Place = (IpNet, u128);
+/// A ring subnet and an address within it.
+pub type AddressKey = (IpNet, u128);
 
-/// The ring that a peer takes part in.
+/// The ring that this peer belongs to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Born {
+pub struct RingInfo {
     /// The identifier of the ring.
-    pub lineage: Lineage,
-    /// The ring's epoch, as far as this peer knows.
+    pub ring_id: RingId,
+    /// The latest ring epoch known to this peer.
     pub epoch: Epoch,
-    /// Into how many slots every space is cut at first.
+    /// Number of slots into which every ring subnet is initially divided.
     pub total: u16,
     /// The slots of the ring that this peer owns.
     pub slots: BTreeSet<u16>,
-    /// Whether it is known if this peer is a founder: it may hear of the ring before it hears
-    /// who founded it.
+    /// Whether this peer knows if it is a founder. It may learn of the ring before it learns the
+    /// list of founders.
     pub settled: bool,
 }
 
-/// What was last heard of another member's life, without what changes all the time.
+/// The persisted copy of another member's ring state, without the volatile fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Seen {
-    /// The revision of its part.
+pub struct StoredPeerState {
+    /// The revision of the ring state.
     pub revision: u64,
-    /// The part, as it is written: a large ring has many.
-    part: Box<[u8]>,
+    /// The ring state, kept encoded to save memory in large rings.
+    peer_state: Box<[u8]>,
 }
 
-impl Seen {
-    /// The durable contents of a part.
-    pub fn of(part: &Part) -> Self {
+impl StoredPeerState {
+    /// Encodes the durable fields of a ring state.
+    pub fn of(peer_state: &PeerRingState) -> Self {
         Self {
-            revision: part.revision,
-            part: Vec::from(wire::encode(&part.lasting())).into(),
+            revision: peer_state.revision,
+            peer_state: Vec::from(wire::encode(&peer_state.without_volatile())).into(),
         }
     }
 
-    /// Decodes the part; `None` if that fails.
-    pub fn part(&self) -> Option<Part> {
-        wire::decode(&self.part)
+    /// Decodes the ring state. Returns `None` if it is malformed.
+    pub fn peer_state(&self) -> Option<PeerRingState> {
+        wire::decode(&self.peer_state)
     }
 }
 
@@ -69,135 +70,141 @@ impl Seen {
 pub struct State {
     /// The peer that owns the state.
     pub owner: PeerId,
-    /// The main range that the state is about.
+    /// The main range.
     pub range: IpNet,
-    /// The number of this peer's life.
-    pub incarnation: u64,
-    /// Counts the changes that the other peers are told of.
+    /// The generation number of this peer's incarnation.
+    pub generation: u64,
+    /// Incremented by every change that must be published.
     pub revision: u64,
-    /// When a majority of the ring's members could be reached last, or a while before.
+    /// When a majority was last reachable. May be somewhat earlier than the true time.
     pub contact: Option<Reading>,
-    /// The other members' lives: what a peer that is gone for good had is not forgotten when all
-    /// others are restarted.
-    pub seen: Table<Life, Seen>,
-    /// The ring, once it was born.
-    pub born: Option<Born>,
-    /// The highest ballot promised on the ring's birth.
+    /// The other members' ring states, so that a dead peer's ranges are still known after all
+    /// remaining peers restart.
+    pub seen: Table<Incarnation, StoredPeerState>,
+    /// The ring, once it has been bootstrapped.
+    pub ring_info: Option<RingInfo>,
+    /// The highest Paxos ballot promised.
     pub promised: Ballot,
-    /// The last value accepted.
-    pub accepted: Option<(Ballot, Vec<Life>)>,
-    /// What this peer owns of the subnets from which addresses were allocated.
-    pub spaces: BTreeMap<IpNet, RangeSet>,
-    /// The addresses in use here by subnet, with those who use them. This peer would like to own those that it does not,
-    /// but for gateways.
+    /// The last Paxos ballot and value accepted.
+    pub accepted: Option<(Ballot, Vec<Incarnation>)>,
+    /// This peer's ranges in the ring subnets that it has opened (started to use).
+    pub owned_ranges: BTreeMap<IpNet, RangeSet>,
+    /// The addresses in use on this host and their holders, by ring subnet. This peer claims those
+    /// that it does not own, except for gateways.
     pub used: BTreeMap<IpNet, BTreeMap<u128, Vec<Holder>>>,
-    /// Where the search for a free address goes on, per pool.
+    /// The position at which the search for a free address resumes, per pool.
     pub cursors: BTreeMap<(IpNet, Range), u128>,
-    /// Gifts that the receiver has not said it has.
-    pub gifts: Vec<Gift>,
-    /// The number of the next gift.
-    pub next_gift: u64,
-    /// The last gift taken from each peer.
+    /// Outgoing transfers that have not been acknowledged.
+    pub transfers: Vec<Transfer>,
+    /// The sequence number of the next transfer.
+    pub next_transfer: u64,
+    /// The sequence number of the last transfer accepted from each donor.
     pub taken: BTreeMap<PeerId, u64>,
-    /// Lives whose space was taken over by somebody.
-    pub removed: BTreeSet<Life>,
-    /// Lives that were in `removed` when this peer entered an epoch of others. They may be alive there: then they are heard
-    /// in it.
-    pub doubted: BTreeSet<Life>,
-    /// The lives among `removed` that this peer answers for.
-    pub announced: BTreeSet<Life>,
-    /// Whether this peer leaves for good, and has used no address since an operator said so.
+    /// Incarnations whose ranges have been taken over by any peer.
+    pub removed: BTreeSet<Incarnation>,
+    /// Incarnations that were in `removed` when this peer entered an epoch without having consented
+    /// to it. They may be alive in that epoch, in which case they will publish their state there.
+    pub unconfirmed_removals: BTreeSet<Incarnation>,
+    /// The subset of `removed` that this peer is responsible for advertising.
+    pub announced: BTreeSet<Incarnation>,
+    /// Whether this peer is leaving permanently. Cleared when it allocates or claims an address.
     pub leaves: bool,
-    /// The takeover that this peer has agreed to and that is not over.
-    pub agreed: Option<Agreement>,
-    /// Addresses of swarm's services that containers here have; the managers answer for them.
-    pub borrowed: BTreeSet<Place>,
-    /// Subnets of swarm's networks, where this host's engine manages the swarm.
+    /// The unfinished takeover to which this peer has consented.
+    pub agreed: Option<TakeoverProposal>,
+    /// Addresses of swarm services that local containers use. The managers are responsible for
+    /// them.
+    pub borrowed: BTreeSet<AddressKey>,
+    /// The subnets of swarm networks, if this host is a swarm manager.
     pub swarm_pools: BTreeSet<IpNet>,
-    /// The subnets of networks here, with the names by which all hosts know them. Other networks have none.
+    /// The subnets of this host's networks, each with its cluster-wide name or an empty string.
     pub subnets: BTreeSet<(String, IpNet)>,
 }
 
-/// A change of the durable state.
+/// A journal entry: one atomic change to the durable state.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Entry {
-    /// A ballot was promised and perhaps a value accepted.
-    Vote(Ballot, Option<(Ballot, Vec<Life>)>),
-    /// The ring was born, or heard of.
-    Born(Born),
-    /// The address has a holder, owned or not.
-    Hold(Place, Holder),
-    /// An address was found free in a pool, and has a holder.
-    Allocate(Place, Range, Holder),
-    /// The holder is done with it.
-    Release(Place, Holder),
-    /// Whether a container here has this address of a swarm service.
-    Borrow(Place, bool),
-    /// This peer leaves for good.
+    /// A Paxos ballot was promised, and possibly a value accepted.
+    Vote(Ballot, Option<(Ballot, Vec<Incarnation>)>),
+    /// The ring was bootstrapped or joined.
+    JoinRing(RingInfo),
+    /// A holder uses the address, whether or not this peer owns it.
+    Hold(AddressKey, Holder),
+    /// A free address in the pool was allocated to a holder.
+    Allocate(AddressKey, Range, Holder),
+    /// The holder released the address.
+    Release(AddressKey, Holder),
+    /// A local container started (`true`) or stopped using a swarm service's address.
+    Borrow(AddressKey, bool),
+    /// This peer is leaving permanently.
     Leave,
-    /// Space was given away.
-    Give(Gift),
-    /// The receiver has the gifts up to this number.
-    Received(Life, u64),
-    /// Gifts of a peer were taken.
-    Take(PeerId, Vec<Gift>),
-    /// Space may be taken over.
-    Agree(Agreement),
-    /// The takeover that was agreed on was given up.
-    Disagree,
-    /// The space of a life was taken over by this peer.
+    /// A range was transferred to another peer.
+    Donate(Transfer),
+    /// The recipient acknowledged all transfers up to this sequence number.
+    Acknowledged(Incarnation, u64),
+    /// Transfers from a peer were accepted.
+    Accept(PeerId, Vec<Transfer>),
+    /// This peer proposed or consented to a takeover.
+    Agree(TakeoverProposal),
+    /// That takeover was aborted.
+    AbortTakeover,
+    /// This peer took over the ranges of an incarnation.
     TakeOver {
-        /// The life whose ranges are taken over.
-        life: Life,
-        /// The lives whose ranges that life had announced to take over.
-        announced: BTreeSet<Life>,
-        /// The slots of that life.
+        /// The evicted incarnation.
+        incarnation: Incarnation,
+        /// The evictions that it had been advertising.
+        announced: BTreeSet<Incarnation>,
+        /// Its slots.
         slots: BTreeSet<u16>,
-        /// The ranges of that life in all subnets that any peer has used.
-        spaces: BTreeMap<IpNet, RangeSet>,
+        /// Its ranges in all ring subnets that any peer has opened.
+        owned_ranges: BTreeMap<IpNet, RangeSet>,
     },
-    /// The space of a life was taken over by another peer.
-    Removed(Life),
-    /// The ring is in this epoch. Unless this peer has agreed to the takeover that began it, it owns nothing there yet.
-    Enter(Epoch),
-    /// This peer's own space was taken over, or its state lost: a life with this number begins.
-    Reborn(u64),
-    /// Whether a swarm's network has this subnet.
+    /// Another peer took over the ranges of an incarnation.
+    Removed(Incarnation),
+    /// The ring entered a new epoch. This peer owns nothing in it unless it consented to the
+    /// takeover that started it.
+    EnterEpoch(Epoch),
+    /// This peer was evicted or lost its state, and starts an incarnation with this generation
+    /// number.
+    NewIncarnation(u64),
+    /// The subnet of a swarm network was added (`true`) or removed.
     SwarmPool(IpNet, bool),
-    /// Whether a network of this name, or one without, has this subnet.
+    /// The subnet of a named or unnamed network was added (`true`) or removed.
     Subnet((String, IpNet), bool),
-    /// The whole state is this one: a journal begins with it, and it changes with the main range.
-    Anew(Box<State>),
-    /// Other members' parts have changed.
-    Seen(Vec<(Life, Seen)>),
-    /// A majority can be reached.
+    /// Replaces the entire state. Written at the start of a journal and when the main range
+    /// changes.
+    Snapshot(Box<State>),
+    /// The ring states of other members changed.
+    StoredPeerState(Vec<(Incarnation, StoredPeerState)>),
+    /// A majority was reachable at this time.
     Contact(Reading),
-    /// The daemon was started: what it says from now on is newer than what it said before.
+    /// The daemon started. Increments the revision, so that new publications supersede old ones.
     Started,
 }
 
 impl State {
-    /// The state of a peer that knows nothing yet. Lives of one peer must be numbered upwards:
-    /// milliseconds since 1970 do.
-    pub fn new(owner: PeerId, range: IpNet, incarnation: u64) -> Self {
+    /// Creates an empty state.
+    ///
+    /// `generation` must exceed that of the peer's earlier incarnations. Unix time in milliseconds
+    /// is suitable.
+    pub fn new(owner: PeerId, range: IpNet, generation: u64) -> Self {
         Self {
             owner,
             range: range.trunc(),
-            incarnation,
+            generation,
             revision: 0,
             contact: None,
             seen: Table::from_iter([]),
-            born: None,
+            ring_info: None,
             promised: Ballot::default(),
             accepted: None,
-            spaces: BTreeMap::new(),
+            owned_ranges: BTreeMap::new(),
             used: BTreeMap::new(),
             cursors: BTreeMap::new(),
-            gifts: Vec::new(),
-            next_gift: incarnation.max(1),
+            transfers: Vec::new(),
+            next_transfer: generation.max(1),
             taken: BTreeMap::new(),
             removed: BTreeSet::new(),
-            doubted: BTreeSet::new(),
+            unconfirmed_removals: BTreeSet::new(),
             announced: BTreeSet::new(),
             leaves: false,
             agreed: None,
@@ -207,7 +214,7 @@ impl State {
         }
     }
 
-    /// The same part of the ring, with what Docker and containers use according to the other state.
+    /// Keeps this state's ring ownership, but copies the addresses and subnets in use from `other`.
     #[must_use]
     pub fn with_uses_of(self, other: &Self) -> Self {
         let other = other.clone();
@@ -228,81 +235,84 @@ impl State {
                 self.promised = *promised;
                 self.accepted = accepted.clone();
             }
-            Entry::Born(born) => {
-                let before = self.born.replace(born.clone());
-                let had = before.map(|born| born.slots).unwrap_or_default();
-                // Of a slot that it had already, it may have given something away.
-                let new = born.slots.difference(&had).copied().gather();
-                for (universe, owned) in &mut self.spaces {
-                    owned.extend(slots_of(universe, &new, born.total).iter());
+            Entry::JoinRing(ring_info) => {
+                let before = self.ring_info.replace(ring_info.clone());
+                let had = before.map(|ring_info| ring_info.slots).unwrap_or_default();
+                // Only add new slots: parts of the existing ones may have been transferred already.
+                let new = ring_info.slots.difference(&had).copied().gather();
+                for (ring_subnet, owned) in &mut self.owned_ranges {
+                    owned.extend(slots_of(ring_subnet, &new, ring_info.total).iter());
                 }
             }
-            Entry::Hold(place, holder) => {
+            Entry::Hold(key, holder) => {
                 self.leaves &= holder.is_gateway();
-                self.hold(*place, holder.clone());
+                self.hold(*key, holder.clone());
             }
-            Entry::Allocate(place, pool, holder) => {
+            Entry::Allocate(key, pool, holder) => {
                 self.leaves = false;
-                self.hold(*place, holder.clone());
-                self.cursors
-                    .insert((place.0, *pool), place.1.saturating_add(1));
+                self.hold(*key, holder.clone());
+                self.cursors.insert((key.0, *pool), key.1.saturating_add(1));
             }
-            Entry::Release(place, holder) => self.release(*place, holder),
-            Entry::Borrow(place, is_there) => put(&mut self.borrowed, *place, *is_there),
+            Entry::Release(key, holder) => self.release(*key, holder),
+            Entry::Borrow(key, present) => put(&mut self.borrowed, *key, *present),
             Entry::Leave => self.leaves = true,
-            Entry::Give(gift) => {
-                self.open(&gift.universe).remove(gift.range);
-                if gift.in_use {
-                    self.used_in(&gift.universe).remove(&gift.range.first);
+            Entry::Donate(transfer) => {
+                self.open(&transfer.ring_subnet).remove(transfer.range);
+                if transfer.in_use {
+                    self.used_in(&transfer.ring_subnet)
+                        .remove(&transfer.range.first);
                 }
-                self.next_gift = self.next_gift.max(gift.number + 1);
-                self.gifts.push(gift.clone());
+                self.next_transfer = self.next_transfer.max(transfer.number + 1);
+                self.transfers.push(transfer.clone());
             }
-            Entry::Received(life, number) => {
-                self.gifts
-                    .retain(|gift| gift.to != *life || gift.number > *number);
+            Entry::Acknowledged(incarnation, number) => {
+                self.transfers
+                    .retain(|transfer| transfer.to != *incarnation || transfer.number > *number);
             }
-            Entry::Take(peer, gifts) => self.take(*peer, gifts),
+            Entry::Accept(peer, transfers) => self.take(*peer, transfers),
             Entry::Agree(agreement) => self.agreed = Some(*agreement),
-            Entry::Disagree => self.agreed = None,
+            Entry::AbortTakeover => self.agreed = None,
             Entry::TakeOver {
-                life,
+                incarnation,
                 announced,
                 slots,
-                spaces,
+                owned_ranges,
             } => {
-                self.take_over(slots, spaces);
-                if let (Some(born), Some(agreed)) = (&mut self.born, &self.agreed) {
-                    born.epoch = agreed.next;
+                self.take_over(slots, owned_ranges);
+                if let (Some(ring_info), Some(agreed)) = (&mut self.ring_info, &self.agreed) {
+                    ring_info.epoch = agreed.next;
                 }
                 self.announced.extend(announced.iter().copied());
-                self.announced.insert(*life);
-                announced.iter().for_each(|life| self.forget(*life));
-                self.forget(*life);
+                self.announced.insert(*incarnation);
+                announced
+                    .iter()
+                    .for_each(|incarnation| self.forget(*incarnation));
+                self.forget(*incarnation);
             }
-            Entry::Removed(life) => self.forget(*life),
-            Entry::Enter(epoch) => {
-                if let Some(born) = &mut self.born {
-                    born.epoch = *epoch;
+            Entry::Removed(incarnation) => self.forget(*incarnation),
+            Entry::EnterEpoch(epoch) => {
+                if let Some(ring_info) = &mut self.ring_info {
+                    ring_info.epoch = *epoch;
                 }
                 if !self.has_agreed_to(*epoch) {
                     self.agreed = None;
-                    // Whose space was taken over is heard from those of the epoch.
-                    self.doubted.extend(std::mem::take(&mut self.removed));
+                    // The members of the new epoch will advertise which evictions apply in it.
+                    self.unconfirmed_removals
+                        .extend(std::mem::take(&mut self.removed));
                     self.announced.clear();
                     self.seen = Table::from_iter([]);
                 }
             }
-            Entry::Reborn(incarnation) => {
-                self.incarnation = *incarnation;
-                self.next_gift = self.next_gift.max(*incarnation);
+            Entry::NewIncarnation(generation) => {
+                self.generation = *generation;
+                self.next_transfer = self.next_transfer.max(*generation);
                 self.leaves = false;
-                self.dispossess();
+                self.clear_ownership();
             }
-            Entry::SwarmPool(pool, is_there) => put(&mut self.swarm_pools, *pool, *is_there),
-            Entry::Subnet(named, is_there) => put(&mut self.subnets, named.clone(), *is_there),
-            Entry::Anew(state) => *self = (**state).clone(),
-            Entry::Seen(updates) => self.seen.extend(updates.clone()),
+            Entry::SwarmPool(pool, present) => put(&mut self.swarm_pools, *pool, *present),
+            Entry::Subnet(named, present) => put(&mut self.subnets, named.clone(), *present),
+            Entry::Snapshot(state) => *self = (**state).clone(),
+            Entry::StoredPeerState(updates) => self.seen.extend(updates.clone()),
             Entry::Contact(at) => self.contact = Some(*at),
             Entry::Started => {}
         }
@@ -311,31 +321,34 @@ impl State {
         }
     }
 
-    /// Whether the other peers are to be told of a change at once.
+    /// Returns whether a change must be published immediately.
     fn is_public(&self, entry: &Entry) -> bool {
         match entry {
-            // Owned addresses come and go without the other peers being told.
-            Entry::Hold(place, holder) => {
-                self.leaves || self.opens(place) || holder.is_gateway() || !self.owns(place)
+            // Other peers need not know when owned addresses are allocated or released.
+            Entry::Hold(key, holder) => {
+                self.leaves || self.opens(key) || holder.is_gateway() || !self.owns(key)
             }
-            Entry::Release(place, holder) => holder.is_gateway() || !self.owns(place),
-            Entry::Allocate(place, ..) => self.leaves || self.opens(place),
-            Entry::Vote(..) | Entry::Borrow(..) | Entry::Seen(..) | Entry::Contact(_) => false,
-            // The others are asked by this peer's part.
-            Entry::Agree(asked) => asked.taker.peer == self.owner,
-            Entry::Disagree => self.asks_for().is_some(),
+            Entry::Release(key, holder) => holder.is_gateway() || !self.owns(key),
+            Entry::Allocate(key, ..) => self.leaves || self.opens(key),
+            Entry::Vote(..)
+            | Entry::Borrow(..)
+            | Entry::StoredPeerState(..)
+            | Entry::Contact(_) => false,
+            // This peer's own proposals are published in its ring state.
+            Entry::Agree(proposal) => proposal.taker.peer == self.owner,
+            Entry::AbortTakeover => self.own_proposal().is_some(),
             _ => true,
         }
     }
 
-    /// Whether the address is the first one that is used of its space.
-    fn opens(&self, place: &Place) -> bool {
-        !self.spaces.contains_key(&place.0)
+    /// Returns whether using this address would open its ring subnet.
+    fn opens(&self, key: &AddressKey) -> bool {
+        !self.owned_ranges.contains_key(&key.0)
     }
 
-    /// The space to which an address of this subnet belongs: the main range's, where it lies in
-    /// there, else one of its own.
-    pub fn universe(&self, subnet: &IpNet) -> IpNet {
+    /// Returns the ring subnet for `subnet`: the main range if that contains it, otherwise the
+    /// subnet itself.
+    pub fn ring_subnet(&self, subnet: &IpNet) -> IpNet {
         if self.range.contains(subnet) {
             self.range
         } else {
@@ -343,55 +356,63 @@ impl State {
         }
     }
 
-    /// The place of an address of this subnet.
-    pub fn place(&self, subnet: &IpNet, address: IpAddr) -> Place {
-        (self.universe(subnet), number(address))
+    /// Returns the key for an address in `subnet`.
+    pub fn address_key(&self, subnet: &IpNet, address: IpAddr) -> AddressKey {
+        (self.ring_subnet(subnet), number(address))
     }
 
-    /// What this peer owns of a space, opened or not.
-    pub fn owned(&self, universe: &IpNet) -> Cow<'_, RangeSet> {
-        match (self.spaces.get(universe), &self.born) {
+    /// Returns this peer's ranges in a ring subnet, whether or not it has opened the subnet.
+    pub fn owned(&self, ring_subnet: &IpNet) -> Cow<'_, RangeSet> {
+        match (self.owned_ranges.get(ring_subnet), &self.ring_info) {
             (Some(owned), _) => Cow::Borrowed(owned),
-            (None, Some(born)) => Cow::Owned(slots_of(universe, &born.slots, born.total)),
+            (None, Some(ring_info)) => {
+                Cow::Owned(slots_of(ring_subnet, &ring_info.slots, ring_info.total))
+            }
             (None, None) => Cow::default(),
         }
     }
 
-    /// Whether this peer has owned anything in its life, or taken anything over: others may count on that.
-    pub fn has_taken_part(&self) -> bool {
-        let has_slots = self.born.iter().any(|born| !born.slots.is_empty());
-        has_slots || !self.spaces.is_empty() || !self.announced.is_empty()
+    /// Returns whether this incarnation has ever owned or taken over any ranges. If so, other peers
+    /// may depend on it.
+    pub fn has_owned_ranges(&self) -> bool {
+        let has_slots = self
+            .ring_info
+            .iter()
+            .any(|ring_info| !ring_info.slots.is_empty());
+        has_slots || !self.owned_ranges.is_empty() || !self.announced.is_empty()
     }
 
-    /// Whether another member of the ring was ever heard of.
+    /// Returns whether this peer has ever known another member of the ring.
     pub fn has_met_others(&self) -> bool {
-        let are_gone = !self.removed.is_empty() || !self.doubted.is_empty();
+        let are_gone = !self.removed.is_empty() || !self.unconfirmed_removals.is_empty();
         are_gone || self.seen.iter().next().is_some()
     }
 
-    /// The takeover to which this peer asks the others to agree.
-    fn asks_for(&self) -> Option<Agreement> {
+    /// Returns the takeover that this peer is proposing.
+    fn own_proposal(&self) -> Option<TakeoverProposal> {
         self.agreed.filter(|agreed| agreed.taker.peer == self.owner)
     }
 
-    /// Whether this peer has agreed to the takeover that began an epoch.
+    /// Returns whether this peer consented to the takeover that started `epoch`.
     pub fn has_agreed_to(&self, epoch: Epoch) -> bool {
         self.agreed.is_some_and(|agreed| agreed.next == epoch)
     }
 
-    /// Whether this peer owns an address.
-    pub fn owns(&self, place: &Place) -> bool {
-        self.owned(&place.0).contains(place.1)
+    /// Returns whether this peer owns an address.
+    pub fn owns(&self, key: &AddressKey) -> bool {
+        self.owned(&key.0).contains(key.1)
     }
 
-    /// The runs of addresses of a range that this peer owns and that nobody uses here.
-    pub fn free(&self, universe: &IpNet, range: Range) -> impl Iterator<Item = Range> {
-        let used = self.used.get(universe);
-        let owned: Vec<Range> = self.owned(universe).within(range).collect();
+    /// Iterates over the runs of addresses in `range` that are owned and unused.
+    pub fn free(&self, ring_subnet: &IpNet, range: Range) -> impl Iterator<Item = Range> {
+        let used = self.used.get(ring_subnet);
+        let owned: Vec<Range> = self.owned(ring_subnet).within(range).collect();
         owned.into_iter().flat_map(move |owned| {
-            let used = used.into_iter();
-            let used = used.flat_map(move |used| used.range(owned.first..=owned.last));
-            let ends = used.map(|(&address, _)| Some(address)).chain([None]);
+            let ends = used
+                .into_iter()
+                .flat_map(move |used| used.range(owned.first..=owned.last))
+                .map(|(&address, _)| Some(address))
+                .chain([None]);
             let mut next = Some(owned.first);
             ends.filter_map(move |used| {
                 let first = next?;
@@ -402,47 +423,53 @@ impl State {
         })
     }
 
-    /// The first free address of the range from the cursor on, else from the range's beginning.
-    pub fn next_free(&self, universe: &IpNet, range: Range, cursor: u128) -> Option<u128> {
+    /// Returns the first free address in `range` at or after `cursor`, wrapping around at the end.
+    pub fn next_free(&self, ring_subnet: &IpNet, range: Range, cursor: u128) -> Option<u128> {
         let after = Range::new(cursor.max(range.first), range.last);
-        let parts = [after, range].into_iter().filter(|part| part.is_valid());
-        let mut free = parts.flat_map(|part| self.free(universe, part));
-        free.next().map(|run| run.first)
+        [after, range]
+            .into_iter()
+            .filter(|range| range.is_valid())
+            .flat_map(|range| self.free(ring_subnet, range))
+            .map(|run| run.first)
+            .next()
     }
 
-    /// The addresses to give away of this range: the upper half of the longest free run, but not
-    /// more than `most`.
-    pub fn spare(&self, universe: &IpNet, range: Range, most: u128) -> Option<Range> {
-        let run = self.free(universe, range).max_by_key(|run| run.len())?;
+    /// Selects addresses in `range` to transfer: the upper half of the longest free run, limited to
+    /// `most` addresses but at least one.
+    pub fn spare(&self, ring_subnet: &IpNet, range: Range, most: u128) -> Option<Range> {
+        let run = self.free(ring_subnet, range).max_by_key(|run| run.len())?;
         let more = ((run.len() - 1) / 2).min(most.saturating_sub(1));
         Some(Range::new(run.last - more, run.last))
     }
 
-    /// Who holds an address here, owned or not.
-    pub fn holders(&self, place: &Place) -> &[Holder] {
-        let used = self.used.get(&place.0);
-        let holders = used.and_then(|used| used.get(&place.1));
-        holders.map_or(&[], Vec::as_slice)
+    /// Returns the local holders of an address, whether or not this peer owns it.
+    pub fn holders(&self, key: &AddressKey) -> &[Holder] {
+        self.used
+            .get(&key.0)
+            .and_then(|used| used.get(&key.1))
+            .map_or(&[], Vec::as_slice)
     }
 
-    /// All addresses in use here, with their holders.
-    pub fn in_use(&self) -> impl Iterator<Item = (Place, &[Holder])> {
-        self.used.iter().flat_map(|(universe, used)| {
-            let used = used.iter();
-            used.map(|(&address, holders)| ((*universe, address), holders.as_slice()))
+    /// Iterates over all addresses in use on this host and their holders.
+    pub fn in_use(&self) -> impl Iterator<Item = (AddressKey, &[Holder])> {
+        self.used.iter().flat_map(|(ring_subnet, used)| {
+            used.iter()
+                .map(|(&address, holders)| ((*ring_subnet, address), holders.as_slice()))
         })
     }
 
-    /// The addresses in use here that this peer does not own and would like to, unless it leaves.
+    /// Iterates over the addresses that this peer uses but does not own, and therefore claims.
+    /// Empty if the peer is leaving.
     pub fn held(&self) -> impl Iterator<Item = Held> {
         let used = self.used.iter().filter(|_| !self.leaves);
-        used.flat_map(|(&universe, used)| {
-            let mut others = RangeSet::from_iter([Range::of_net(&universe)]);
-            let owned = self.owned(&universe);
+        used.flat_map(|(&ring_subnet, used)| {
+            let mut others = RangeSet::from_iter([Range::of_net(&ring_subnet)]);
+            let owned = self.owned(&ring_subnet);
             owned.iter().for_each(|range| others.remove(range));
             let others: Vec<Range> = others.iter().collect();
-            let others = others.into_iter();
-            let held = others.flat_map(move |range| used.range(range.first..=range.last));
+            let held = others
+                .into_iter()
+                .flat_map(move |range| used.range(range.first..=range.last));
             held.filter_map(move |(&address, holders)| {
                 let mut users = holders
                     .iter()
@@ -450,7 +477,7 @@ impl State {
                     .peekable();
                 users.peek()?;
                 Some(Held {
-                    universe,
+                    ring_subnet,
                     address,
                     global: users.all(Holder::is_global),
                 })
@@ -458,140 +485,149 @@ impl State {
         })
     }
 
-    /// How many of the addresses are in use that this peer owns of a subnet.
-    pub fn count_used(&self, universe: &IpNet) -> u64 {
-        let Some(used) = self.used.get(universe) else {
+    /// Counts the owned addresses that are in use in a ring subnet.
+    pub fn count_used(&self, ring_subnet: &IpNet) -> u64 {
+        let Some(used) = self.used.get(ring_subnet) else {
             return 0;
         };
-        let owned = self.owned(universe);
-        let counts = owned
+        self.owned(ring_subnet)
             .iter()
-            .map(|range| used.range(range.first..=range.last).count());
-        counts.sum::<usize>() as u64
+            .map(|range| used.range(range.first..=range.last).count())
+            .sum::<usize>() as u64
     }
 
-    /// How many addresses have a holder that is not a gateway.
+    /// Counts the addresses in use, excluding those held only as gateways.
     pub fn active(&self) -> usize {
         self.in_use()
             .filter(|(_, holders)| !holders.iter().all(Holder::is_gateway))
             .count()
     }
 
-    /// The epoch of the ring, as far as this peer knows.
+    /// Returns the latest ring epoch known to this peer.
     pub fn epoch(&self) -> Epoch {
-        let born = self.born.as_ref();
-        born.map(|born| born.epoch).unwrap_or_default()
+        let ring_info = self.ring_info.as_ref();
+        ring_info
+            .map(|ring_info| ring_info.epoch)
+            .unwrap_or_default()
     }
 
-    /// What this peer says of its part of the ring.
-    pub fn part(&self, nickname: &str) -> Option<Part> {
-        let born = self.born.as_ref()?;
+    /// Builds the ring state to publish. Returns `None` before the ring is bootstrapped.
+    pub fn to_peer_state(&self, nickname: &str) -> Option<PeerRingState> {
+        let ring_info = self.ring_info.as_ref()?;
         let ranges = |owned: &RangeSet| owned.iter().collect();
-        let gateways = self.in_use();
-        let gateways = gateways.filter(|(_, holders)| holders.iter().any(Holder::is_gateway));
-        Some(Part {
+        let gateways = self
+            .in_use()
+            .filter(|(_, holders)| holders.iter().any(Holder::is_gateway));
+        Some(PeerRingState {
             nickname: nickname.into(),
-            incarnation: self.incarnation,
+            generation: self.generation,
             revision: self.revision,
             sequence: 0,
-            lineage: born.lineage,
-            epoch: born.epoch,
+            ring_id: ring_info.ring_id,
+            epoch: ring_info.epoch,
             range: self.range,
-            slots_total: born.total,
-            slots: born.slots.clone(),
-            spaces: self.spaces.iter().map(|(u, s)| (*u, ranges(s))).collect(),
-            gifts: self.gifts.clone().into(),
-            next_gift: self.next_gift,
+            slots_total: ring_info.total,
+            slots: ring_info.slots.clone(),
+            owned_ranges: self
+                .owned_ranges
+                .iter()
+                .map(|(u, s)| (*u, ranges(s)))
+                .collect(),
+            transfers: self.transfers.clone().into(),
+            next_transfer: self.next_transfer,
             taken: self.taken.iter().map(|(peer, n)| (*peer, *n)).collect(),
             removed: self.announced.clone(),
-            takeover: self.asks_for().map(Box::new),
+            takeover: self.own_proposal().map(Box::new),
             leaves: self.leaves,
             held: self.held().collect(),
-            gateways: gateways.map(|(place, _)| place).collect(),
+            gateways: gateways.map(|(key, _)| key).collect(),
             borrowed: self.borrowed.iter().copied().collect(),
             swarm_pools: self.swarm_pools.clone(),
             subnets: self.subnets.iter().cloned().collect(),
             used: self
-                .spaces
+                .owned_ranges
                 .keys()
-                .map(|universe| (*universe, self.count_used(universe)))
+                .map(|ring_subnet| (*ring_subnet, self.count_used(ring_subnet)))
                 .filter(|(_, used)| *used > 0)
                 .collect(),
         })
     }
 
-    fn open(&mut self, universe: &IpNet) -> &mut RangeSet {
-        let born = self.born.as_ref();
-        let slots = || born.map(|born| slots_of(universe, &born.slots, born.total));
-        let owned = self.spaces.entry(*universe);
+    fn open(&mut self, ring_subnet: &IpNet) -> &mut RangeSet {
+        let ring_info = self.ring_info.as_ref();
+        let slots =
+            || ring_info.map(|ring_info| slots_of(ring_subnet, &ring_info.slots, ring_info.total));
+        let owned = self.owned_ranges.entry(*ring_subnet);
         owned.or_insert_with(|| slots().unwrap_or_default())
     }
 
-    fn used_in(&mut self, universe: &IpNet) -> &mut BTreeMap<u128, Vec<Holder>> {
-        self.used.entry(*universe).or_default()
+    fn used_in(&mut self, ring_subnet: &IpNet) -> &mut BTreeMap<u128, Vec<Holder>> {
+        self.used.entry(*ring_subnet).or_default()
     }
 
-    fn hold(&mut self, place: Place, holder: Holder) {
-        if self.owns(&place) {
-            self.open(&place.0);
+    fn hold(&mut self, key: AddressKey, holder: Holder) {
+        if self.owns(&key) {
+            self.open(&key.0);
         }
-        let holders = self.used_in(&place.0).entry(place.1).or_default();
+        let holders = self.used_in(&key.0).entry(key.1).or_default();
         if !holders.contains(&holder) {
             holders.push(holder);
         }
     }
 
-    fn release(&mut self, place: Place, holder: &Holder) {
-        let used = self.used_in(&place.0);
-        if let Some(holders) = used.get_mut(&place.1) {
+    fn release(&mut self, key: AddressKey, holder: &Holder) {
+        let used = self.used_in(&key.0);
+        if let Some(holders) = used.get_mut(&key.1) {
             holders.retain(|other| other != holder);
             if holders.is_empty() {
-                used.remove(&place.1);
+                used.remove(&key.1);
             }
         }
     }
 
-    fn take(&mut self, peer: PeerId, gifts: &[Gift]) {
-        for gift in gifts {
-            self.open(&gift.universe).insert(gift.range);
+    fn take(&mut self, peer: PeerId, transfers: &[Transfer]) {
+        for transfer in transfers {
+            self.open(&transfer.ring_subnet).insert(transfer.range);
             let last = self.taken.entry(peer).or_default();
-            *last = (*last).max(gift.number);
+            *last = (*last).max(transfer.number);
         }
     }
 
-    fn take_over(&mut self, slots: &BTreeSet<u16>, spaces: &BTreeMap<IpNet, RangeSet>) {
-        // With the slots of before: what the new ones bring of these spaces is listed.
-        for (universe, ranges) in spaces {
-            self.open(universe).extend(ranges.iter());
+    fn take_over(&mut self, slots: &BTreeSet<u16>, owned_ranges: &BTreeMap<IpNet, RangeSet>) {
+        // Open the subnets before adding the slots: `owned_ranges` already lists what the new slots
+        // contribute to them.
+        for (ring_subnet, ranges) in owned_ranges {
+            self.open(ring_subnet).extend(ranges.iter());
         }
-        if let Some(born) = &mut self.born {
-            born.slots.extend(slots);
+        if let Some(ring_info) = &mut self.ring_info {
+            ring_info.slots.extend(slots);
         }
     }
 
-    fn forget(&mut self, life: Life) {
-        self.removed.insert(life);
-        self.doubted.remove(&life);
-        self.seen.remove(&life);
-        self.agreed.take_if(|agreed| agreed.life == life);
-        self.gifts.retain(|gift| gift.to != life);
+    fn forget(&mut self, incarnation: Incarnation) {
+        self.removed.insert(incarnation);
+        self.unconfirmed_removals.remove(&incarnation);
+        self.seen.remove(&incarnation);
+        self.agreed
+            .take_if(|agreed| agreed.incarnation == incarnation);
+        self.transfers.retain(|transfer| transfer.to != incarnation);
     }
 
-    fn dispossess(&mut self) {
-        self.spaces.clear();
-        self.gifts.clear();
+    fn clear_ownership(&mut self) {
+        self.owned_ranges.clear();
+        self.transfers.clear();
         self.agreed = None;
         self.cursors.clear();
-        if let Some(born) = &mut self.born {
-            born.slots.clear();
-            born.settled = true;
+        if let Some(ring_info) = &mut self.ring_info {
+            ring_info.slots.clear();
+            ring_info.settled = true;
         }
     }
 }
 
-/// Puts an item into a set or takes it out.
-fn put<T: Ord>(set: &mut BTreeSet<T>, item: T, is_there: bool) {
-    if is_there {
+/// Inserts `item` if `present` is set, and removes it otherwise.
+fn put<T: Ord>(set: &mut BTreeSet<T>, item: T, present: bool) {
+    if present {
         set.insert(item);
     } else {
         set.remove(&item);
@@ -608,62 +644,62 @@ mod tests {
     const ALL: Range = Range::new(0, 99);
     const HOLDER: Holder = Holder::Docker(AddressSpace::Local);
 
-    /// A peer that owns these of a hundred addresses and uses those.
+    /// Builds a state with the given owned and used addresses.
     fn state(owned: &BTreeSet<u128>, used: &BTreeSet<u128>) -> (IpNet, State) {
-        let universe = "::/120".parse().unwrap();
-        let mut state = State::new(PeerId::from_bytes([1; 16]), universe, 1);
+        let ring_subnet = "::/120".parse().unwrap();
+        let mut state = State::new(PeerId::from_bytes([1; 16]), ring_subnet, 1);
         let ranges = owned.iter().map(|&address| Range::new(address, address));
-        state.spaces.insert(universe, ranges.collect());
+        state.owned_ranges.insert(ring_subnet, ranges.collect());
         for &address in used {
-            state.apply(&Entry::Hold((universe, address), HOLDER));
+            state.apply(&Entry::Hold((ring_subnet, address), HOLDER));
         }
-        (universe, state)
+        (ring_subnet, state)
     }
 
     #[test]
-    fn a_freed_address_is_used_again_last() {
-        let (universe, mut state) = state(&(0..4).collect(), &BTreeSet::new());
+    fn released_address_is_reused_last() {
+        let (ring_subnet, mut state) = state(&(0..4).collect(), &BTreeSet::new());
         let mut handed_out = Vec::new();
         for _ in 0..5 {
             let cursor = handed_out.last().map_or(0, |last| last + 1);
-            let address = state.next_free(&universe, ALL, cursor).unwrap();
-            state.apply(&Entry::Hold((universe, address), HOLDER));
-            state.apply(&Entry::Release((universe, address), HOLDER));
+            let address = state.next_free(&ring_subnet, ALL, cursor).unwrap();
+            state.apply(&Entry::Hold((ring_subnet, address), HOLDER));
+            state.apply(&Entry::Release((ring_subnet, address), HOLDER));
             handed_out.push(address);
         }
         assert_eq!(handed_out, [0, 1, 2, 3, 0]);
     }
 
     #[test]
-    fn an_address_is_free_when_its_last_holder_is_done() {
-        let (universe, mut state) = state(&[7].into(), &[7].into());
-        let place = (universe, 7);
+    fn address_is_free_after_its_last_release() {
+        let (ring_subnet, mut state) = state(&[7].into(), &[7].into());
+        let key = (ring_subnet, 7);
         let swarm = Holder::Docker(AddressSpace::Global);
-        state.apply(&Entry::Hold(place, swarm.clone()));
-        state.apply(&Entry::Release(place, HOLDER));
-        state.apply(&Entry::Release(place, HOLDER));
-        assert_eq!(state.next_free(&universe, ALL, 0), None);
-        state.apply(&Entry::Release(place, swarm));
-        assert_eq!(state.next_free(&universe, ALL, 0), Some(7));
+        state.apply(&Entry::Hold(key, swarm.clone()));
+        state.apply(&Entry::Release(key, HOLDER));
+        state.apply(&Entry::Release(key, HOLDER));
+        assert_eq!(state.next_free(&ring_subnet, ALL, 0), None);
+        state.apply(&Entry::Release(key, swarm));
+        assert_eq!(state.next_free(&ring_subnet, ALL, 0), Some(7));
     }
 
     proptest! {
         #[test]
-        fn free_is_what_is_owned_and_not_used(
+        fn free_addresses_are_owned_and_unused(
             owned in prop::collection::btree_set(0u128..100, 0..60),
             used in prop::collection::btree_set(0u128..100, 0..60),
             first in 0u128..90,
             more in 0u128..30,
         ) {
-            let (universe, state) = state(&owned, &used);
+            let (ring_subnet, state) = state(&owned, &used);
             let range = Range::new(first, first + more);
-            let free: Vec<_> = state.free(&universe, range).flat_map(|run| run.first..=run.last).collect();
+            let free: Vec<_> = state.free(&ring_subnet, range).flat_map(|run| run.first..=run.last).collect();
             let expected = owned.difference(&used).filter(|address| range.contains(**address));
             prop_assert!(free.iter().eq(expected));
             let held: Vec<_> = state.held().map(|held| held.address).collect();
             prop_assert!(held.iter().eq(used.difference(&owned)));
-            prop_assert_eq!(state.count_used(&universe), owned.intersection(&used).count() as u64);
-            match state.spare(&universe, range, 20) {
+            prop_assert_eq!(state.count_used(&ring_subnet), owned.intersection(&used).count() as u64);
+            match state.spare(&ring_subnet, range, 20) {
                 Some(spare) => prop_assert!(spare.len() <= 20 && (spare.first..=spare.last).all(|a| free.contains(&a))),
                 None => prop_assert!(free.is_empty()),
             }

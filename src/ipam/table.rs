@@ -1,43 +1,43 @@
-//! A small sorted table. It takes less memory than a map, where there are thousands of tables with few entries.
+//! A compact sorted map, for cases with thousands of maps that each have few entries.
 
 use serde::{Deserialize, Serialize};
 
-/// Entries in the order of their keys, in one piece of memory of just their size.
+/// A map stored as a boxed slice that is sorted by key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(from = "Vec<(K, V)>")]
 #[serde(bound(deserialize = "K: Ord + Deserialize<'de>, V: Deserialize<'de>"))]
 pub struct Table<K, V>(Box<[(K, V)]>);
 
 impl<K: Ord, V> Table<K, V> {
-    /// The value of a key.
+    /// Returns the value for `key`.
     pub fn get(&self, key: &K) -> Option<&V> {
         let found = self.0.binary_search_by(|(other, _)| other.cmp(key));
         found.ok().map(|at| &self.0[at].1)
     }
 
-    /// The entries in order.
+    /// Iterates over the entries in key order.
     pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         self.0.iter().map(|(key, value)| (key, value))
     }
 
-    /// The keys in order.
+    /// Iterates over the keys in ascending order.
     pub fn keys(&self) -> impl Iterator<Item = &K> {
         self.0.iter().map(|(key, _)| key)
     }
 
-    /// The values in the order of their keys.
+    /// Iterates over the values in key order.
     pub fn values(&self) -> impl Iterator<Item = &V> {
         self.0.iter().map(|(_, value)| value)
     }
 
-    /// Puts entries in, in place of those with the same keys.
+    /// Inserts entries, replacing existing ones with the same keys.
     pub fn extend(&mut self, mut new: Vec<(K, V)>) {
-        // Of two with the same key the first stays.
+        // Deduplication keeps the first entry for each key.
         new.extend(std::mem::take(&mut self.0));
         *self = new.into();
     }
 
-    /// Takes an entry out.
+    /// Removes the entry for `key`, if any.
     pub fn remove(&mut self, key: &K) {
         if self.get(key).is_some() {
             let entries = std::mem::take(&mut self.0).into_iter();
@@ -70,7 +70,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_table_finds_what_a_map_finds(entries: BTreeMap<u8, u8>, probe: u8) {
+        fn lookups_match_a_btree_map(entries: BTreeMap<u8, u8>, probe: u8) {
             let table: Table<u8, u8> = entries.clone().into_iter().collect();
             prop_assert_eq!(table.get(&probe), entries.get(&probe));
             prop_assert!(table.iter().eq(entries.iter()));
@@ -79,7 +79,7 @@ mod tests {
         }
 
         #[test]
-        fn a_table_changes_as_a_map_does(mut map: BTreeMap<u8, u8>, more: BTreeMap<u8, u8>, gone: u8) {
+        fn updates_match_a_btree_map(mut map: BTreeMap<u8, u8>, more: BTreeMap<u8, u8>, gone: u8) {
             let mut table: Table<u8, u8> = map.clone().into_iter().collect();
             table.extend(more.clone().into_iter().collect());
             map.extend(more);

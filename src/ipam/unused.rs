@@ -1,5 +1,8 @@
-//! Addresses that the ring calls free and a container has all the same: of a network whose addresses another host's engine
-//! chooses itself, or because the ring has just begun anew. The network would refuse them, or take them from who has them.
+//! Skips addresses that are free in the ring but in use by a container.
+//!
+//! This happens when another host's Engine assigns a network's addresses itself, or when the ring
+//! has just been recreated. The network driver would reject such an address, or take it away from
+//! its current user.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -7,42 +10,46 @@ use std::time::Duration;
 use ipnet::IpNet;
 use tokio::time::Instant;
 
-use super::allocator::Core;
+use super::allocator::Allocator;
 use super::{Ipam, IpamError};
 use crate::network::Networks;
 
-/// For how long another address is looked for: Docker waits for it.
-const SEARCH: Duration = Duration::from_secs(5);
+/// Time limit for finding an unused address. Docker is blocked in the meantime.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Ipam {
-    /// The same allocator, which now asks these networks who has an address before it hands one out that nobody named.
+    /// Makes the allocator skip addresses that are in use on `networks`, unless a specific address
+    /// is requested.
     #[must_use]
-    pub fn beside(mut self, networks: Networks) -> Self {
+    pub fn with_networks(mut self, networks: Networks) -> Self {
         self.networks = Some(networks);
         self
     }
 
-    /// Asks for any address until one comes that no container has, and releases the others. If there is
-    /// none within [`SEARCH`], the answer is one that is in use: the network refuses it and says who has it. An address that
-    /// the container had before is taken as it is.
-    pub(super) async fn ask_unused(
+    /// Repeats an allocation until it yields an address that no container uses, and releases the
+    /// rest.
+    ///
+    /// If there is none within [`SEARCH_TIMEOUT`], returns an address that is in use, so that the
+    /// network driver rejects it and names its user. An address that the container already had is
+    /// returned unchecked.
+    pub(super) async fn allocate_unused(
         &self,
-        ask: impl Fn(&mut Core, u64),
+        submit: impl Fn(&mut Allocator, u64),
     ) -> Result<IpNet, IpamError> {
-        let deadline = Instant::now() + SEARCH;
+        let deadline = Instant::now() + SEARCH_TIMEOUT;
         let mut passed = BTreeSet::new();
         loop {
-            let granted = self.ask_address(&ask).await?;
+            let granted = self.request_allocation(&submit).await?;
             let net = granted.net;
             let is_used = |networks: &Networks| granted.undo.is_some() && networks.is_used(net);
-            // The allocator goes on from the address that it gave last: one that comes again is the only one.
+            // Allocation is round-robin, so a repeated address means that all have been tried.
             if !self.networks.as_ref().is_some_and(is_used)
                 || Instant::now() >= deadline
                 || !passed.insert(net)
             {
                 return Ok(net);
             }
-            self.with(|core| core.take_back(granted))?;
+            self.with(|allocator| allocator.roll_back(granted))?;
         }
     }
 }
@@ -57,23 +64,23 @@ mod tests {
     use crate::ipam::{AddressRequest, AddressSpace, Config, PoolRequest};
     use crate::types::PeerId;
 
-    /// An allocator beside networks.
+    /// Starts an allocator that checks addresses against the returned networks.
     fn start(dir: &Path) -> (Ipam, Networks) {
         let me = PeerId::from_bytes([1; 16]);
         let config = Config::new(me, "host1", "10.32.0.0/12".parse().unwrap());
         let (_events, of_mesh) = mpsc::channel(1);
-        let networks = Networks::twin(dir);
+        let networks = Networks::in_memory(dir);
         let ipam = Ipam::start(config, dir, drop, of_mesh).unwrap();
-        (ipam.beside(networks.clone()), networks)
+        (ipam.with_networks(networks.clone()), networks)
     }
 
     #[tokio::test]
-    async fn addresses_that_other_hosts_use_are_passed_over_unless_there_is_no_other() {
+    async fn skips_remotely_used_addresses_until_exhausted() {
         let dir = tempfile::tempdir().unwrap();
         let (ipam, networks) = start(dir.path());
         // Another host's containers have the lower half of the subnet.
         for last in 0..8 {
-            networks.use_elsewhere(format!("10.6.0.{last}/28").parse().unwrap());
+            networks.add_remote_endpoint(format!("10.6.0.{last}/28").parse().unwrap());
         }
 
         let request = PoolRequest {
@@ -103,13 +110,14 @@ mod tests {
         let expected = [8, 9, 10, 11, 12, 11].map(|last| format!("10.6.0.{last}/28"));
         assert_eq!(granted, expected);
 
-        // The last free ones are taken; then one that is in use, so that the network can say by whom.
+        // Once the subnet is exhausted, a used address is returned so that the network driver can
+        // name its user.
         for _ in 13..15 {
             ipam.request_address(any.clone()).await.unwrap();
         }
         let used = ipam.request_address(any.clone()).await.unwrap();
         assert!(used.addr() < "10.6.0.8".parse::<std::net::IpAddr>().unwrap());
-        // One that was asked for by name is the network's to refuse.
+        // Rejecting an explicitly requested address is left to the network driver.
         let named = AddressRequest {
             address: "10.6.0.5".parse().ok(),
             ..any

@@ -1,4 +1,4 @@
-//! The form of the ring's records and messages: a version byte, then postcard.
+//! Wire format of IPAM records and messages: a version byte followed by a postcard encoding.
 
 use bytes::Bytes;
 use ipnet::IpNet;
@@ -8,76 +8,78 @@ use thiserror::Error;
 
 use super::AddressSpace;
 use super::range::Range;
-use super::ring::{Agreement, Epoch, Life, Lineage};
+use super::ring::{Epoch, Incarnation, RingId, TakeoverProposal};
 
-/// The version of all records and messages in this module; those with another version are skipped.
+/// The format version. Records and messages with a different version are ignored.
 const VERSION: u8 = 3;
 
-/// What would help a request: space of this subnet and range, for this kind of network.
-pub type Need = (IpNet, Range, AddressSpace);
+/// The addresses that would satisfy a request: ring subnet, range and address space.
+pub type RangeQuery = (IpNet, Range, AddressSpace);
 
-/// A message to one peer, after the number of the sender's life.
-pub type Letter = (u64, Message);
+/// A unicast message, preceded by the generation number of the sender's incarnation.
+pub type Envelope = (u64, Message);
 
-/// What one peer says to another.
+/// A message between two allocators.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub enum Message {
-    /// Asks for space. What is given is in the giver's part.
-    Ask(Question),
-    /// Nothing can be given.
+    /// Requests a transfer. On success, the transfer appears in the donor's ring state.
+    RangeRequest(RangeRequest),
+    /// Rejects a transfer request.
     Refusal {
-        /// The number that the asking peer gave its request.
+        /// The ID of the rejected request.
         id: u64,
-        /// The reason of the refusal.
+        /// The reason for the rejection.
         reason: Refusal,
     },
-    /// The sender, which was cut off for long, asks whether the ranges of its life were taken over.
+    /// Sent by a fenced peer to check whether it has been evicted.
     AmIAlive,
-    /// The ranges of this life were not taken over, and the sender has not agreed that they may be.
-    Alive(Life),
-    /// The sender agrees to a takeover, takes nothing from that life any more and lets no space change hands.
+    /// Confirms that the incarnation has not been evicted, and that the sender has not consented to
+    /// its eviction.
+    Alive(Incarnation),
+    /// Consents to a takeover. The sender suspends its transfers and accepts no more from the
+    /// evicted incarnation.
     Agreed(Consent),
 }
 
-/// Asks for space of a range: all of one address, or some of more.
+/// A request to transfer a single address, or any part of a larger range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Question {
-    /// The asker's number for it.
+pub struct RangeRequest {
+    /// The request ID, chosen by the requester.
     pub id: u64,
-    /// The asking peer's ring, and the epoch that it is in.
-    pub ring: (Lineage, Epoch),
-    /// What is needed.
-    pub need: Need,
-    /// The number of the last gift that the asker took from the receiver.
+    /// The requester's ring and epoch.
+    pub ring: (RingId, Epoch),
+    /// The requested addresses.
+    pub need: RangeQuery,
+    /// The sequence number of the last transfer that the requester accepted from this donor.
     pub taken: Option<u64>,
 }
 
-/// Agrees to a takeover.
+/// A member's consent to a takeover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Consent {
-    /// The takeover that the peers agreed on.
-    pub agreement: Agreement,
-    /// The sender's part as it was when it agreed.
+    /// The proposal that the sender consents to.
+    pub agreement: TakeoverProposal,
+    /// The revision of the sender's ring state at the time of consent.
     pub revision: u64,
-    /// The newest part of the life in question that the sender knows.
+    /// The latest revision of the evicted incarnation's ring state that the sender knows.
     pub known: u64,
 }
 
-/// Why a peer gives no addresses.
+/// The reason for rejecting a transfer request. Displayed after the name of the rejecting peer.
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
 pub enum Refusal {
     /// The address is in use by this holder.
-    #[error("has it in use by {0}")]
+    #[error("has allocated the address to {0}")]
     InUse(String),
-    /// The address is a swarm service's, which the asker's host is to run.
-    #[error("has it for a swarm service")]
+    /// The address belongs to a swarm service that is to run on the requester's host.
+    #[error("has allocated the address to a swarm service")]
     SwarmOwned,
-    /// Nothing can be given, for this reason.
+    /// No range can be transferred, for the given reason.
     #[error("{0}")]
-    Nothing(String),
+    Unavailable(String),
 }
 
-/// Puts a value into its form.
+/// Encodes a value with the version prefix.
 pub fn encode<T: Serialize>(value: &T) -> Bytes {
     // Writing into memory cannot fail, and every type here has a known length.
     postcard::to_extend(value, vec![VERSION])
@@ -85,7 +87,7 @@ pub fn encode<T: Serialize>(value: &T) -> Bytes {
         .into()
 }
 
-/// Reads a value; `None` for what this version does not understand.
+/// Decodes a value. Returns `None` if it is malformed or has a different version.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     let (&version, rest) = bytes.split_first()?;
     if version != VERSION {
@@ -97,39 +99,39 @@ pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     }
 }
 
-/// The record of ballots on the ring's birth.
-pub const BIRTH_KEY: &[u8] = b"birth";
+/// Key of the record that holds a peer's Paxos votes.
+pub const PAXOS_KEY: &[u8] = b"birth";
 
-/// The record of a peer's part.
-pub const PART_KEY: &[u8] = b"part";
+/// Key of the record that holds a peer's ring state.
+pub const RING_STATE_KEY: &[u8] = b"part";
 
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
 
-    use super::super::ring::tests::any_part;
+    use super::super::ring::tests::any_peer_state;
     use super::*;
-    use crate::ipam::allocator::bootstrap::Ballots;
-    use crate::ipam::ring::Part;
+    use crate::ipam::allocator::bootstrap::PaxosRecord;
+    use crate::ipam::ring::PeerRingState;
 
     proptest! {
         #[test]
-        fn parts_survive_the_wire(part in any_part()) {
-            prop_assert_eq!(decode(&encode(&part)), Some(part));
+        fn ring_states_round_trip(peer_state in any_peer_state()) {
+            prop_assert_eq!(decode(&encode(&peer_state)), Some(peer_state));
         }
 
         #[test]
-        fn no_bytes_make_it_panic(value in prop::collection::vec(any::<u8>(), 0..200)) {
-            let _ = decode::<Part>(&value).map(|part| part.is_sound());
-            let _ = decode::<Letter>(&value);
-            let _ = decode::<Ballots>(&value);
+        fn decoding_never_panics(value in prop::collection::vec(any::<u8>(), 0..200)) {
+            let _ = decode::<PeerRingState>(&value).map(|peer_state| peer_state.is_valid());
+            let _ = decode::<Envelope>(&value);
+            let _ = decode::<PaxosRecord>(&value);
         }
 
         #[test]
-        fn messages_survive_the_wire(id: u64, first: u128, more in 0u128..9) {
-            let message = Message::Ask(Question {
+        fn messages_round_trip(id: u64, first: u128, more in 0u128..9) {
+            let message = Message::RangeRequest(RangeRequest {
                 id,
-                ring: (Lineage(id), Epoch::default()),
+                ring: (RingId(id), Epoch::default()),
                 need: (
                     "fd00::/64".parse().unwrap(),
                     Range::new(first.saturating_sub(more), first),

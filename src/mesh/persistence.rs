@@ -136,12 +136,12 @@ mod tests {
         tokio::time::sleep(RETRY_DELAY * 2).await;
         assert!(
             warnings.all()[0]
-                .what
+                .message
                 .contains("failed to store the list of known peers")
         );
         persistent.send_modify(|persistent| persistent.is_cloned = true);
         tokio::time::sleep(RETRY_DELAY * 2).await;
-        assert!(warnings.all()[0].what.contains("same identity"));
+        assert!(warnings.all()[0].message.contains("same identity"));
         persistent.send_modify(|persistent| persistent.is_cloned = false);
         std::fs::remove_file(&state_dir).unwrap();
         tokio::time::sleep(RETRY_DELAY * 2).await;
@@ -161,7 +161,7 @@ mod tests {
         let text = r#"{"secret_key":"short","epoch":7}"#;
         std::fs::write(&path, text).unwrap();
         let (_, persistent, writer) = start(&store, &warnings);
-        assert!(warnings.all()[0].what.contains("failed to load"));
+        assert!(warnings.all()[0].message.contains("failed to load"));
         tokio::time::sleep(RETRY_DELAY * 2).await;
         drop(persistent);
         assert!(!writer.await.unwrap());
@@ -199,6 +199,6 @@ mod tests {
         let new = Identity::load(Some(&store), &warnings);
         assert_ne!(cloned.id(), new.id());
         assert!(new.renewed().is_some());
-        assert!(warnings.all()[0].what.contains("same identity"));
+        assert!(warnings.all()[0].message.contains("same identity"));
     }
 }

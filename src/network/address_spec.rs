@@ -1,4 +1,4 @@
-//! How operators and users write which address they mean.
+//! The address syntax of `weave attach`, `weave expose` and related commands.
 
 use std::fmt;
 use std::str::FromStr;
@@ -8,21 +8,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::types::ParseError;
 
-/// Which address is meant: `ip:10.2.1.5/24` or the same without `ip:` is this very one,
-/// `net:10.2.1.0/24` any of that subnet, `net:default` any of the default subnet.
+/// An address request: a specific address (`ip:10.2.1.5/24`, where `ip:` is optional), any address
+/// in a subnet (`net:10.2.1.0/24`), or any address in the default subnet (`net:default`).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(into = "String", try_from = "String")]
 pub enum AddressSpec {
-    /// This address.
+    /// A specific address with its prefix length.
     Exact(IpNet),
-    /// Any address of this subnet.
+    /// Any address in the given subnet.
     Subnet(IpNet),
-    /// Any address of the default subnet.
+    /// Any address in the default subnet.
     Default,
 }
 
 impl AddressSpec {
-    /// Whether an address is meant, where the default subnet is this.
+    /// Returns whether `address` satisfies this request. `default` is the default subnet.
     pub fn matches(&self, address: IpNet, default: IpNet) -> bool {
         match self {
             Self::Exact(exact) => *exact == address,
@@ -53,7 +53,7 @@ impl FromStr for AddressSpec {
             let expected = "a subnet like net:10.2.1.0/24, or net:default";
             let subnet = parse(subnet, expected, text)?;
             if subnet.addr() != subnet.network() {
-                let expected = "the subnet's own address after net:, with no host's bits set";
+                let expected = "the subnet's own address after net:, with no host bits set";
                 return Err(ParseError::new(expected, text));
             }
             if subnet.max_prefix_len() - subnet.prefix_len() < 2 {
@@ -67,7 +67,7 @@ impl FromStr for AddressSpec {
         let has_hosts = address.max_prefix_len() - address.prefix_len() >= 2;
         let is_host = address.addr() != address.network() && address.addr() != address.broadcast();
         if has_hosts && !is_host {
-            let expected = "the address of a host, not that of its subnet nor its broadcast";
+            let expected = "the address of a host, not a network or broadcast address";
             return Err(ParseError::new(expected, text));
         }
         Ok(Self::Exact(address))
@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn addresses_are_written_as_weave_net_had_them() {
+    fn parses_weave_net_address_syntax() {
         for (text, shown) in [
             ("10.2.1.5/24", "ip:10.2.1.5/24"),
             ("ip:10.2.1.5/24", "ip:10.2.1.5/24"),
@@ -110,13 +110,13 @@ mod tests {
     }
 
     #[test]
-    fn nonsense_is_refused_with_what_would_be_right() {
+    fn invalid_input_reports_the_expected_form() {
         for (text, expected) in [
             ("10.2.1.5", "prefix length"),
-            ("net:10.2.1.5/24", "no host's bits"),
+            ("net:10.2.1.5/24", "no host bits"),
             ("net:10.2.1.0/31", "/30 or larger"),
             ("net:", "a subnet like"),
-            ("10.2.1.0/24", "not that of its subnet"),
+            ("10.2.1.0/24", "not a network or broadcast"),
             ("10.2.1.255/24", "broadcast"),
             ("ip:net:default", "prefix length"),
         ] {
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spec_means_what_lies_in_its_subnet() {
+    fn a_spec_matches_addresses_in_its_subnet() {
         let default = "10.32.0.0/12".parse().unwrap();
         let means = |spec: &str, address: &str| {
             let spec: AddressSpec = spec.parse().unwrap();

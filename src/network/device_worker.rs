@@ -1,5 +1,6 @@
-//! Works on the devices beside Docker's calls, so that none of them waits for what others need, and tries again what
-//! failed.
+//! A background task that applies changes to the kernel devices and retries failures.
+//!
+//! Doing this work in the background keeps Docker's calls from waiting on unrelated changes.
 
 mod work;
 
@@ -14,33 +15,33 @@ use crate::datapath::{Datapath, DatapathError, DesiredState, PortSpec, port_name
 use crate::lock::Mutex;
 use crate::task;
 
-/// Brings devices into a state, whatever the datapath is.
+/// A type-erased [`Datapath::apply`].
 type Apply = dyn Fn(DesiredState) -> task::Work<Result<(), DatapathError>> + Send + Sync;
 
-/// The way to the task that works.
+/// A handle to the worker task.
 pub(super) struct DeviceWorker(Arc<Shared>);
 
 struct Shared {
     apply: Box<Apply>,
     state: Mutex<State>,
-    /// Tells the task that there is something to do.
+    /// Wakes the worker when a job is added.
     wake: Notify,
-    /// Tells those who wait for the task that it has done something.
+    /// Wakes waiters when the worker finishes a job.
     done: Notify,
 }
 
 #[derive(Default)]
 struct State {
     work: Work,
-    /// What the task works on.
+    /// The subject of the job in progress.
     busy: Option<Subject>,
 }
 
 impl DeviceWorker {
     pub(super) fn start<D: Datapath>(datapath: Arc<D>) -> Self {
-        let apply = move |goal| {
+        let apply = move |desired| {
             let datapath = Arc::clone(&datapath);
-            task::boxed(async move { datapath.apply(goal).await })
+            task::boxed(async move { datapath.apply(desired).await })
         };
         let shared = Arc::new(Shared {
             apply: Box::new(apply),
@@ -52,21 +53,23 @@ impl DeviceWorker {
         Self(shared)
     }
 
-    /// Brings devices into a state, instead of one that was asked for before.
-    pub(super) fn add(&self, goal: DesiredState) {
-        self.0.state().work.add(goal, Instant::now());
+    /// Queues a desired state, replacing any pending one for the same subject.
+    pub(super) fn add(&self, desired: DesiredState) {
+        self.0.state().work.add(desired, Instant::now());
         self.0.wake.notify_one();
     }
 
-    /// Plugs a container in, at once: this waits for nothing but work on its own port and its own segment.
+    /// Creates a container's port, bypassing the queue.
+    ///
+    /// Waits only for a job in progress on the same port or segment.
     pub(super) async fn plug(&self, spec: PortSpec) -> Result<(), DatapathError> {
         let port = Subject::Port(port_name(&spec.endpoint));
         let segment = Subject::Segment(spec.segment.id.tag());
-        // The port may still have to be removed, because the container was here before.
+        // If the container was attached before, the removal of its port may still be pending.
         self.0.state().work.cancel(&port);
         let is_free = |state: &State| ![Some(&port), Some(&segment)].contains(&state.busy.as_ref());
         self.0.until(is_free).await;
-        // The removal may have failed meanwhile.
+        // A removal that was in progress may have failed and been queued again.
         self.0.state().work.cancel(&port);
         let (devices, port) = (
             DesiredState::Segment(spec.segment.clone()),
@@ -75,15 +78,16 @@ impl DeviceWorker {
         if (self.0.apply)(port.clone()).await.is_ok() {
             return Ok(());
         }
-        // The devices may not have been made yet, somebody may have removed them, or they may still send in the clear.
-        let ensured = (self.0.apply)(devices).await;
-        // A transport that cannot be set up keeps no container from its bridge.
+        // The segment's devices may not exist yet, may have been deleted externally, or may still
+        // be configured for plaintext.
+        let requested = (self.0.apply)(devices).await;
+        // Attach the container to its bridge even if a transport could not be set up.
         let plugged = (self.0.apply)(port).await;
-        plugged.map_err(|error| ensured.err().unwrap_or(error))
+        plugged.map_err(|error| requested.err().unwrap_or(error))
     }
 
-    /// Waits until it was tried to make the devices of all segments.
-    pub(super) async fn segments_tried(&self) {
+    /// Waits until the setup of every segment has been attempted at least once.
+    pub(super) async fn wait_for_initial_setup(&self) {
         let tried = |state: &State| {
             let is_busy = matches!(state.busy, Some(Subject::Segment(_)));
             !is_busy && !state.work.has_new_segments()
@@ -91,7 +95,7 @@ impl DeviceWorker {
         self.0.until(tried).await;
     }
 
-    /// The changes that failed and are tried again.
+    /// Describes the failed changes that are being retried.
     pub(super) fn problems(&self) -> Vec<String> {
         self.0.state().work.problems()
     }
@@ -102,7 +106,7 @@ impl Shared {
         self.state.lock()
     }
 
-    /// Waits until this holds.
+    /// Waits until `holds` returns true.
     async fn until(&self, holds: impl Fn(&State) -> bool) {
         loop {
             let done = self.done.notified();
@@ -113,18 +117,18 @@ impl Shared {
         }
     }
 
-    /// Takes the next job, or returns when there will be one.
+    /// Takes the next due job, or returns the time at which one becomes due.
     fn next(&self) -> Result<Job, Option<Instant>> {
         let mut state = self.state();
         let Some(job) = state.work.next(Instant::now()) else {
             return Err(state.work.poll_timeout());
         };
-        state.busy = Some(job.goal.subject());
+        state.busy = Some(job.desired.subject());
         Ok(job)
     }
 
     fn finish(&self, job: Job, result: Result<(), DatapathError>) {
-        let goal = job.goal.to_string();
+        let desired = job.desired.to_string();
         let outcome = {
             let mut state = self.state();
             state.busy = None;
@@ -132,8 +136,8 @@ impl Shared {
         };
         self.done.notify_waiters();
         match outcome {
-            Some(Outcome::Failed(error)) => warn!(error, "{goal} failed and will be tried again"),
-            Some(Outcome::Recovered) => info!("{goal} succeeded after all"),
+            Some(Outcome::Failed(error)) => warn!(error, "{desired} failed; retrying"),
+            Some(Outcome::Recovered) => info!("{desired} succeeded on retry"),
             None => {}
         }
     }
@@ -143,7 +147,7 @@ async fn run(shared: Arc<Shared>) {
     loop {
         match shared.next() {
             Ok(job) => {
-                let result = (shared.apply)(job.goal.clone()).await;
+                let result = (shared.apply)(job.desired.clone()).await;
                 shared.finish(job, result);
             }
             Err(None) => shared.wake.notified().await,
@@ -180,7 +184,7 @@ mod tests {
             vxlan: false,
             ..in_clear
         };
-        // The worker gets no turn before the container is plugged in.
+        // The worker task has not run yet when `plug` is called.
         worker.add(DesiredState::Segment(encrypted.clone()));
         let port = PortSpec {
             endpoint: "e1".parse().unwrap(),

@@ -1,8 +1,8 @@
-//! What takes bytes from the network here, for [`crate::fuzz`].
+//! Fuzz targets for this module's decoders; see [`crate::fuzz`].
 
 use super::record::{EndpointRecord, LearnedRecord, Record, SegmentRecord};
 
-/// What a peer tells of its segments and endpoints.
+/// Decodes `bytes` as each kind of network record and checks that it round-trips.
 pub fn record(bytes: &[u8]) {
     if let Ok(record) = SegmentRecord::decode(bytes) {
         assert_eq!(SegmentRecord::decode(&record.encode()), Ok(record));

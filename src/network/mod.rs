@@ -1,13 +1,17 @@
-//! The domain: networks, the segments they are made of, the endpoints on them.
+//! Networks, segments and endpoints.
+//!
+//! A Docker network belongs to a segment, which is a layer 2 broadcast domain that spans hosts.
+//! Peers gossip their segments and endpoints, and each host derives its forwarding tables from
+//! those records. [`Networks`] is the entry point.
 
 mod address_spec;
-mod core;
 mod device_worker;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod networks;
 mod record;
 pub mod services;
+mod state;
 mod status;
 pub mod transport;
 
@@ -19,28 +23,29 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 pub use self::address_spec::AddressSpec;
-pub use self::core::CoreConfig as Config;
 pub use self::networks::{Networks, Stores};
+pub use self::state::CoreConfig as Config;
 pub use self::status::{EndpointStatus, NetworkStatus, RouteStatus, SegmentStatus};
 use crate::types::{EndpointId, Mac, NetworkId, ParseError, PeerId, SegmentId, Vni};
 
 /// The option that carries a network's VNI from the swarm manager to all nodes.
 pub const VNI_OPTION: &str = "works.weave.vni";
 
-/// What a host is called where containers are named that have addresses: no container has a colon in its name.
+/// Placeholder container name for addresses that `weave expose` assigns to the host. It cannot
+/// collide with a real name, because container names contain no colons.
 pub const HOST: &str = "weave:expose";
 
-/// A host with an address of a network, as people are told.
+/// How [`HOST`] appears in messages.
 const EXPOSED: &str = "`weave expose`";
 
-/// A Docker network, as the Engine describes it.
+/// The definition of a Docker network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSpec {
-    /// The network's identifier.
+    /// The network ID.
     pub id: NetworkId,
     /// The subnets with their gateways, IPv4 first.
     pub pools: Vec<Pool>,
-    /// What the user, or the swarm manager, asked for.
+    /// Options set by the user or the swarm manager.
     pub options: NetworkOptions,
 }
 
@@ -49,14 +54,14 @@ pub struct NetworkSpec {
 pub struct Pool {
     /// The subnet.
     pub subnet: IpNet,
-    /// The gateway's address, where Docker's IPAM has set one aside.
+    /// The gateway address, if IPAM reserved one.
     pub gateway: Option<IpNet>,
 }
 
-/// A network's options, parsed and checked.
+/// A network's validated options.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkOptions {
-    /// `works.weave.vni`: chosen by the swarm manager; its presence makes the network global.
+    /// `works.weave.vni`: the VNI allocated by the swarm manager. Only swarm networks have it.
     pub vni: Option<Vni>,
     /// `works.weave.network`: the segment of a local-scope network.
     pub segment: Option<String>,
@@ -64,13 +69,12 @@ pub struct NetworkOptions {
     pub mtu: Option<u16>,
     /// The value of `works.weave.multicast`.
     pub multicast: Option<bool>,
-    /// `--internal`: no way out.
+    /// `--internal`: the network has no external connectivity.
     pub internal: bool,
-    /// `encrypted`, as on Docker's overlay: its frames travel through the tunnel alone.
+    /// `encrypted`, as for Docker's overlay driver: frames only use the encrypted tunnel.
     #[serde(default)]
     pub encrypted: bool,
-    /// `com.docker.network.container_iface_prefix`: what the interfaces' names in containers begin
-    /// with.
+    /// `com.docker.network.container_iface_prefix`: prefix of interface names in containers.
     #[serde(default)]
     pub interface_prefix: Option<String>,
     /// Whether `weave attach` or `weave expose` defined the network, rather than Docker.
@@ -78,20 +82,20 @@ pub struct NetworkOptions {
     pub for_attachments: bool,
 }
 
-/// An endpoint, as the Engine asks for it.
+/// An endpoint as requested by Docker.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointSpec {
-    /// The network it is on.
+    /// The network that the endpoint belongs to.
     pub network: NetworkId,
-    /// The endpoint's identifier.
+    /// The endpoint ID.
     pub endpoint: EndpointId,
-    /// The container's address with the subnet's prefix length.
+    /// The container's IPv4 address with the subnet's prefix length.
     pub ipv4: Option<IpNet>,
-    /// The container's address with the subnet's prefix length.
+    /// The container's IPv6 address with the subnet's prefix length.
     pub ipv6: Option<IpNet>,
-    /// The MAC address that the user chose.
+    /// The requested MAC address, if any.
     pub mac: Option<Mac>,
-    /// Whether multicast is to go this way, where the container's user says so and not the network.
+    /// Whether to route multicast through this endpoint. Overrides the network's option.
     #[serde(default)]
     pub wants_multicast: Option<bool>,
 }
@@ -99,39 +103,39 @@ pub struct EndpointSpec {
 /// What Docker needs to attach a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Attachment {
-    /// The interface, in the host's namespace, that Docker is to move into the container.
+    /// The interface in the host namespace that Docker moves into the container.
     pub interface: String,
-    /// What its name in the container is to begin with, where the network's user says so.
+    /// Prefix of the interface name inside the container, if the network sets one.
     pub prefix: Option<String>,
-    /// Destinations that are directly connected there.
+    /// Destinations that are directly connected through the interface.
     pub connected_routes: Vec<IpNet>,
 }
 
-/// An endpoint that a container uses.
+/// An endpoint that is joined to a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Joined {
-    /// The network it is on.
+    /// The network that the endpoint belongs to.
     pub network: NetworkId,
-    /// The segment that network is part of.
+    /// The network's segment.
     pub segment: SegmentId,
-    /// The subnets of that network.
+    /// The network's subnets.
     pub subnets: Vec<IpNet>,
-    /// The file of the container's network namespace, as Docker names it. Docker mounts the
-    /// namespace there only when the container starts.
+    /// Path of the container's network namespace, as reported by Docker. The namespace is only
+    /// mounted there once the container starts.
     pub sandbox: PathBuf,
 }
 
-/// The endpoints that this host's containers use.
+/// The local endpoints that are joined to a container.
 pub type JoinedEndpoints = BTreeMap<EndpointId, Joined>;
 
 /// This host's endpoints, by network. Networks without endpoints are included.
 pub type EndpointsByNetwork = BTreeMap<NetworkId, BTreeSet<EndpointId>>;
 
-/// The peers that take part in segments of this host, and the largest packets, in bytes, that VXLAN carries between
-/// containers of both.
+/// The peers that share a segment with this host, each with the size in bytes of the largest
+/// container packet that VXLAN has to carry to it.
 pub type SharedPeers = BTreeMap<PeerId, u16>;
 
-/// Why a network or endpoint is not as Docker asked.
+/// An error from a network or endpoint operation.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum NetworkError {
@@ -141,55 +145,57 @@ pub enum NetworkError {
     /// The endpoint was never created here.
     #[error("endpoint {0} is not known on this host")]
     UnknownEndpoint(EndpointId),
-    /// An option cannot be obeyed.
+    /// A network option has an invalid value.
     #[error("network option {option}: {source}")]
     Option {
         /// The name of the option.
         option: String,
-        /// The expected value, and the one that came.
+        /// The expected and the actual value.
         source: ParseError,
     },
-    /// Nothing says who may be a peer, so that encryption would keep nobody out.
+    /// Encryption was requested, but peers are not authenticated, so it would protect nothing.
     #[error(
-        "option encrypted: a network of this host alone can be encrypted only where a password protects \
-         the mesh; set the same WEAVE_PASSWORD on all hosts, or make the network in a swarm"
+        "option encrypted: a local-scope network can only be encrypted if the mesh has a password; \
+         set the same WEAVE_PASSWORD on all hosts, or create the network in a swarm"
     )]
     Unprotected,
-    /// Another endpoint of the segment has the address.
+    /// Another endpoint on the segment already uses the address.
     #[error(
         "address {address} is already used by {holder} on host {host}; {}",
         match holder.as_str() {
-            EXPOSED => "take it back there with `weave hide`, and expose one that docker gives to no container",
-            _ => "give each host its own part of the subnet with `docker network create --ip-range`, or let the plugin hand \
-                  out addresses with `--ipam-driver`",
+            EXPOSED => "release it there with `weave hide`, and expose an address that Docker \
+                        does not assign to containers",
+            _ => "give each host its own part of the subnet with \
+                  `docker network create --ip-range`, or let the plugin allocate addresses with \
+                  `--ipam-driver`",
         }
     )]
     AddressInUse {
         /// The address.
         address: std::net::IpAddr,
-        /// The container, or the endpoint, that has it.
+        /// The container or endpoint that uses it.
         holder: String,
-        /// The nickname of the peer where it runs.
+        /// The nickname of the holder's host.
         host: String,
     },
-    /// Another network of this host has the same VNI, which follows from the names of both segments.
+    /// The network's segment name hashes to the same VNI as that of another local network.
     #[error(
-        "network {network} would get the VNI that network {other} has on this host: create it with another subnet, or \
-         with `-o works.weave.network=NAME`, the same on all hosts"
+        "cannot create network {network}: its VNI collides with that of network {other} on this \
+         host; use another subnet, or pass the same `-o works.weave.network=NAME` on all hosts"
     )]
     VniInUse {
-        /// The network that cannot be made.
+        /// The network that could not be created.
         network: NetworkId,
-        /// The one that has the VNI.
+        /// The network that already uses the VNI.
         other: NetworkId,
     },
-    /// No unused VNI was found.
-    #[error("no unused VNI is left for network {0}")]
+    /// All VNIs are in use.
+    #[error("cannot allocate a VNI for network {0}: all are in use")]
     NoVni(NetworkId),
     /// The kernel's devices could not be set up.
     #[error("{0}")]
     Datapath(String),
-    /// The state could not be made durable; nothing was changed.
-    #[error("the state cannot be stored: {0}")]
+    /// The state could not be persisted, and the change was rolled back.
+    #[error("failed to persist network state: {0}")]
     Store(String),
 }

@@ -1,4 +1,8 @@
-//! The networks as the layers above hold them: their state behind a lock, and what follows from its changes.
+//! The I/O layer around the network state machine.
+//!
+//! [`Networks`] keeps the state behind a lock, feeds it Docker's calls and mesh events, and
+//! performs the resulting actions. Creating a network or an endpoint is only acknowledged once it
+//! is persisted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -17,8 +21,10 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tracing::warn;
 
-use super::core::{Action, Attachments, Core, CoreConfig, Definitions, LAST_WAYS, LastWays};
 use super::device_worker::DeviceWorker;
+use super::state::{
+    Action, Attachments, CoreConfig, Definitions, NetworkState, PATHS_DOCUMENT, SavedPaths,
+};
 use super::transport::Route;
 use super::{
     Attachment, EndpointSpec, EndpointStatus, EndpointsByNetwork, JoinedEndpoints, NetworkError,
@@ -32,22 +38,23 @@ use crate::store::{Store, StoreError};
 use crate::task;
 use crate::types::{EndpointId, Mac, NetworkId, PeerId};
 
-/// How many events of the mesh are taken in at a time: there may be 100,000, for which no call of Docker's waits.
-const MESH_EVENTS: usize = 1000;
+/// Maximum number of mesh events processed per lock acquisition, so that a backlog of 100,000 does
+/// not stall Docker's calls.
+const MESH_BATCH_SIZE: usize = 1000;
 
-/// The pause before more are taken in, in which others get at the networks: a lock that is taken again at once is theirs only by
-/// luck.
-const MESH_PAUSE: Duration = Duration::from_millis(1);
+/// Delay between batches of mesh events. The lock is not fair, so reacquiring it immediately could
+/// starve other callers.
+const MESH_BATCH_DELAY: Duration = Duration::from_millis(1);
 
-/// How long the updates of addresses that containers use are collected, after the first: containers can make
-/// up new ones as fast as they like.
-const LEARN_PAUSE: Duration = Duration::from_millis(500);
+/// Minimum interval between updates of learned MAC addresses. Containers can generate new addresses
+/// at any rate.
+const LEARN_INTERVAL: Duration = Duration::from_millis(500);
 
-/// The pause after learned addresses could not be read from the kernel.
-const LEARN_RETRY: Duration = Duration::from_secs(60);
+/// Delay before retrying after learned addresses could not be read from the kernel.
+const LEARN_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// How long changes of the ways to the other peers are collected before they are written: they come together.
-const REMEMBER_WAIT: Duration = Duration::from_secs(1);
+/// Debounce delay for persisting peer paths, which tend to change in bursts.
+const PATH_SAVE_DEBOUNCE: Duration = Duration::from_secs(1);
 
 /// Delays between the repeated announcements of a new endpoint's addresses.
 const ANNOUNCE_DELAYS: [Duration; 6] = [
@@ -66,27 +73,30 @@ const ANNOUNCE_DELAYS: [Duration; 6] = [
 /// to another interface, and an announcement would be wrong.
 const UNCONDITIONAL_ANNOUNCEMENTS: usize = 2;
 
-/// The stores for the state of networks.
+/// The stores that hold network state.
 #[derive(Debug, Clone)]
 pub struct Stores {
     /// The store for state that survives a reboot of the host.
     pub durable: Store,
-    /// The store for what lives as long as the kernel's devices: in a directory that is emptied when the host starts.
+    /// The store for state that lasts as long as the kernel devices. It is cleared on reboot.
     pub runtime: Store,
 }
 
 impl Stores {
-    /// Where the other hosts were when the daemon ended; none after the host's start.
+    /// Returns the peers' addresses from the previous run of the daemon. Empty after a reboot.
     pub fn last_addresses(&self) -> BTreeSet<IpAddr> {
-        let ways: Option<LastWays> = self.runtime.load(LAST_WAYS).ok().flatten();
-        let ways = ways.unwrap_or_default().into_values();
-        ways.filter_map(|way| way.address).gather()
+        let paths: Option<SavedPaths> = self.runtime.load(PATHS_DOCUMENT).ok().flatten();
+        paths
+            .unwrap_or_default()
+            .into_values()
+            .filter_map(|path| path.address)
+            .gather()
     }
 }
 
-/// The networks of this host; cloning gives another handle.
+/// A cloneable handle to this host's networks.
 ///
-/// No call waits for another host, nor for what other calls need of the kernel.
+/// No method waits for another host, or for kernel operations on behalf of unrelated calls.
 #[derive(Debug, Clone)]
 pub struct Networks {
     inner: Arc<Inner>,
@@ -95,32 +105,34 @@ pub struct Networks {
 struct Inner {
     state: Mutex<State>,
     devices: DeviceWorker,
-    /// What survives the host.
+    /// State that survives a reboot.
     definitions: Document<Definitions>,
     /// This host's endpoints.
     attachments: Document<Attachments>,
-    /// How frames reached the other hosts last.
-    last_ways: Document<LastWays>,
+    /// The last known path to each peer.
+    saved_paths: Document<SavedPaths>,
     joined: watch::Sender<JoinedEndpoints>,
     shared: watch::Sender<SharedPeers>,
     publish: Box<dyn Fn(Key, Option<Bytes>) + Send + Sync>,
 }
 
 struct State {
-    core: Core,
+    core: NetworkState,
     mesh_events: MeshEvents,
 }
 
-/// A stored document, as it was written last.
+/// A stored document and its last written value.
 struct Document<T> {
     store: Store,
     name: &'static str,
-    /// Locked while it is written, so that what is newer is written later.
+    /// Held during a write, so that an older value never overwrites a newer one.
     written: Mutex<T>,
 }
 
 impl Networks {
-    /// Takes up what earlier starts of the daemon left. What cannot be read or adopted is logged and left out.
+    /// Restores the persisted state, adopts existing devices and starts the background tasks.
+    ///
+    /// State that cannot be read or adopted is logged and skipped.
     pub async fn start<D: Datapath>(
         config: CoreConfig,
         underlay_mtu: u16,
@@ -131,17 +143,17 @@ impl Networks {
     ) -> Self {
         let definitions = Document::<Definitions>::load(&stores.durable, "networks");
         let attachments = Document::<Attachments>::load(&stores.runtime, "endpoints");
-        let last_ways = Document::<LastWays>::load(&stores.runtime, LAST_WAYS);
-        let mut core = Core::new(
+        let saved_paths = Document::<SavedPaths>::load(&stores.runtime, PATHS_DOCUMENT);
+        let mut core = NetworkState::new(
             config,
             underlay_mtu,
             definitions.written.lock().clone(),
             attachments.written.lock().clone(),
-            last_ways.written.lock().clone(),
+            saved_paths.written.lock().clone(),
         );
         match datapath.inventory().await {
             Ok(inventory) => core.handle_inventory(&inventory),
-            Err(error) => warn!(%error, "cannot list the network devices that exist"),
+            Err(error) => warn!(%error, "failed to list existing network devices"),
         }
         core.handle_started();
         let inner = Inner {
@@ -151,20 +163,22 @@ impl Networks {
             devices: DeviceWorker::start(Arc::clone(&datapath)),
             definitions,
             attachments,
-            last_ways,
+            saved_paths,
             publish: Box::new(publish),
         };
         let networks = Self {
             inner: Arc::new(inner),
         };
         networks.with_core(|_| ());
-        task::spawn(networks.clone().follow_mesh());
-        task::spawn(networks.clone().follow_learned(datapath));
+        task::spawn(networks.clone().watch_mesh());
+        task::spawn(networks.clone().watch_learned(datapath));
         networks
     }
 
-    /// Chooses what a global network needs on every node (its VNI): called on the swarm manager,
-    /// and again with what it answered before.
+    /// Allocates a VNI for a swarm network and returns `options` with the VNI added.
+    ///
+    /// Docker calls this on the swarm manager, and may repeat the call with the options from an
+    /// earlier response.
     pub async fn allocate(
         &self,
         id: NetworkId,
@@ -178,13 +192,13 @@ impl Networks {
         Ok(chosen)
     }
 
-    /// Forgets a global network that is gone: called on the swarm manager.
+    /// Releases the VNI of a deleted swarm network. Docker calls this on the swarm manager.
     pub async fn free(&self, id: NetworkId) {
         self.with_core(|core| core.handle_free(&id));
         warn_unsaved(self.save_definitions().await);
     }
 
-    /// Takes note of a network and has its devices made.
+    /// Creates a network. Its devices are set up in the background.
     pub async fn create(&self, spec: NetworkSpec) -> Result<(), NetworkError> {
         let id = spec.id.clone();
         let is_new = self.with_core(|core| core.handle_create_network(spec))?;
@@ -195,14 +209,14 @@ impl Networks {
         saved
     }
 
-    /// Forgets a network; one that is not known is as good as forgotten.
+    /// Deletes a network. Does nothing if it is unknown.
     pub async fn delete(&self, id: NetworkId) {
         self.with_core(|core| core.handle_delete_network(&id));
         warn_unsaved(self.save_definitions().await);
         warn_unsaved(self.save_attachments().await);
     }
 
-    /// Makes an endpoint, replacing a stale one of the same identifier; returns its MAC address.
+    /// Creates an endpoint, replacing a stale one with the same ID, and returns its MAC address.
     pub async fn create_endpoint(&self, spec: EndpointSpec) -> Result<Mac, NetworkError> {
         let id = spec.endpoint.clone();
         let mac = self.with_core(|core| core.handle_create_endpoint(spec))?;
@@ -213,20 +227,21 @@ impl Networks {
         Ok(mac)
     }
 
-    /// Plugs an endpoint into its segment, for the container whose namespace is at `sandbox`.
+    /// Connects an endpoint to its segment for the container whose namespace is at `sandbox`.
     pub async fn join(
         &self,
         network: NetworkId,
         endpoint: EndpointId,
         sandbox: Option<PathBuf>,
     ) -> Result<Attachment, NetworkError> {
-        // The kernel may make the port after the caller has given up: somebody has to see to it then.
-        let joined = task::spawn(self.clone().join_to_the_end(network, endpoint, sandbox));
-        let joined = joined.await;
-        joined.unwrap_or_else(|error| Err(NetworkError::Datapath(error.to_string())))
+        // Run in a separate task: the kernel may create the port after the caller has been
+        // cancelled, and the join must still be completed or rolled back.
+        task::spawn(self.clone().complete_join(network, endpoint, sandbox))
+            .await
+            .unwrap_or_else(|error| Err(NetworkError::Datapath(error.to_string())))
     }
 
-    async fn join_to_the_end(
+    async fn complete_join(
         self,
         network: NetworkId,
         endpoint: EndpointId,
@@ -235,10 +250,9 @@ impl Networks {
         let plug = self.with_core(|core| core.handle_join(&network, &endpoint, sandbox))?;
         let plugged = self.inner.devices.plug(plug.port.clone()).await;
         self.with_core(|core| core.handle_plugged(&endpoint, &plug.port.segment))?;
-        let plugged = plugged.map_err(|error| NetworkError::Datapath(error.to_string()));
         let saved = match plugged {
             Ok(()) => self.save_attachments().await,
-            failed => failed,
+            Err(error) => Err(NetworkError::Datapath(error.to_string())),
         };
         if saved.is_err() {
             self.with_core(|core| core.handle_leave(&endpoint));
@@ -274,13 +288,13 @@ impl Networks {
         warn_unsaved(self.save_attachments().await);
     }
 
-    /// Removes an endpoint; one that is not known is as good as removed.
+    /// Deletes an endpoint. Does nothing if it is unknown.
     pub async fn delete_endpoint(&self, endpoint: EndpointId) {
         self.with_core(|core| core.handle_delete_endpoint(&endpoint));
         warn_unsaved(self.save_attachments().await);
     }
 
-    /// What is worth knowing about an endpoint; empty for one that is not known.
+    /// Returns the details of an endpoint, or an empty map if it is unknown.
     pub fn describe(&self, endpoint: &EndpointId) -> BTreeMap<String, String> {
         self.with_core(|core| core.describe(endpoint))
     }
@@ -290,139 +304,145 @@ impl Networks {
         self.with_core(|core| core.endpoints_by_network())
     }
 
-    /// Whether a container, here or on another host, has this address, on a segment that another container of this host
-    /// would be on if it had the address as well. The prefix length is that of the subnet.
+    /// Returns whether a container on any host uses `address` on a segment that a new local
+    /// container with that address would join. The prefix length must be that of the subnet.
     pub fn is_used(&self, address: IpNet) -> bool {
         self.with_core(|core| core.is_used(address))
     }
 
-    /// Tells which containers run, by the identifiers of their endpoints: their names are shown.
+    /// Records the container name of each endpoint, for status output and error messages.
     pub async fn containers(&self, containers: BTreeMap<EndpointId, String>) {
         self.with_core(|core| core.handle_containers(&containers));
         warn_unsaved(self.save_attachments().await);
     }
 
-    /// Removes endpoints that the Engine has said it does not know.
-    pub async fn forgotten(&self, endpoints: BTreeSet<EndpointId>) {
-        self.with_core(|core| core.handle_forgotten(&endpoints));
+    /// Removes endpoints that Docker no longer has.
+    pub async fn remove_stale_endpoints(&self, endpoints: BTreeSet<EndpointId>) {
+        self.with_core(|core| core.handle_stale_endpoints(&endpoints));
         warn_unsaved(self.save_definitions().await);
         warn_unsaved(self.save_attachments().await);
     }
 
-    /// Tells the largest packet, in bytes, that the ways to the other hosts carry.
+    /// Sets the underlay MTU in bytes.
     pub fn underlay_mtu(&self, mtu: u16) {
         self.with_core(|core| core.handle_underlay_mtu(mtu));
     }
 
-    /// Tells how frames reach a peer from now on.
+    /// Sets the route to a peer.
     pub fn route(&self, peer: PeerId, route: Route) {
         self.with_core(|core| core.handle_route(peer, route));
     }
 
-    /// The peers that take part in segments of this host, now and whenever that changes.
+    /// Subscribes to the set of peers that share a segment with this host.
     pub fn shared(&self) -> watch::Receiver<SharedPeers> {
         self.inner.shared.subscribe()
     }
 
-    /// The endpoints that this host's containers use, now and whenever that changes.
+    /// Subscribes to the local endpoints that are joined to a container.
     pub fn joined(&self) -> watch::Receiver<JoinedEndpoints> {
         self.inner.joined.subscribe()
     }
 
-    /// What is known of segments, endpoints and the ways to other hosts.
+    /// Returns the status of segments, endpoints and routes to peers.
     pub fn status(&self) -> NetworkStatus {
         let mut status = self.with_core(|core| core.status());
         status.warnings.extend(self.inner.devices.problems());
         status
     }
 
-    /// The endpoints that other hosts have on segments of this host. They are collected in parts, so that no other call
-    /// has to wait until there are all.
-    pub fn endpoints_elsewhere(&self) -> Vec<EndpointStatus> {
+    /// Returns the remote endpoints on this host's segments.
+    ///
+    /// They are collected in batches, and the lock is released in between so that other calls can
+    /// proceed.
+    pub fn remote_endpoints(&self) -> Vec<EndpointStatus> {
         let mut all = Vec::new();
         let mut next = Some(PeerId::from_bytes([0; 16]));
         while let Some(from) = next {
-            let (part, more) = self.with_core(|core| core.endpoints_elsewhere(from));
+            let (part, more) = self.with_core(|core| core.remote_endpoints(from));
             all.extend(part);
             next = more;
         }
         all
     }
 
-    /// Takes in what the mesh tells, until it ends.
-    async fn follow_mesh(self) {
+    /// Processes mesh events until the mesh shuts down.
+    async fn watch_mesh(self) {
         loop {
-            let told = poll_fn(|context| {
+            let received = poll_fn(|context| {
                 let mut state = self.state();
                 let event = std::task::ready!(state.mesh_events.poll_recv(context));
                 Poll::Ready(event.map(|event| state.core.handle_mesh_event(event)))
             });
-            if told.await.is_none() {
+            if received.await.is_none() {
                 return;
             }
             self.with_core(|_| ());
             if !self.state().mesh_events.is_empty() {
-                sleep(MESH_PAUSE).await;
+                sleep(MESH_BATCH_DELAY).await;
             }
         }
     }
 
-    /// Takes in, for ever, what containers use beside the addresses of their endpoints.
-    async fn follow_learned<D: Datapath>(self, datapath: Arc<D>) {
-        // The datapath tells of the segments that it knows.
-        self.inner.devices.segments_tried().await;
+    /// Tracks the MAC addresses that the bridges learn from local containers. Never returns.
+    async fn watch_learned<D: Datapath>(self, datapath: Arc<D>) {
+        // The datapath only reports on segments that it has set up.
+        self.inner.devices.wait_for_initial_setup().await;
         loop {
             let pause = match datapath.learned().await {
                 Ok(learned) => {
                     self.with_core(|core| core.handle_learned(&learned));
-                    LEARN_PAUSE
+                    LEARN_INTERVAL
                 }
                 Err(error) => {
                     warn!(
                         %error,
-                        "cannot read what bridges have learned; frames for these addresses go to all hosts"
+                        "failed to read learned MAC addresses; their frames are flooded to all hosts"
                     );
-                    LEARN_RETRY
+                    LEARN_RETRY_DELAY
                 }
             };
             sleep(pause).await;
         }
     }
 
-    /// Calls the core, which knows by then what the mesh has told until now: an address that another host has just given
-    /// up may be the one that is wanted here. Then carries out what follows. Nothing of that waits.
-    fn with_core<T>(&self, call: impl FnOnce(&mut Core) -> T) -> T {
+    /// Runs `call` on the state machine, then performs the resulting actions without blocking.
+    ///
+    /// Pending mesh events are applied first, because another host may just have released the
+    /// address that `call` needs.
+    fn with_core<T>(&self, call: impl FnOnce(&mut NetworkState) -> T) -> T {
         let mut state = self.state();
-        state.take_in();
+        state.apply_mesh_events();
         let result = call(&mut state.core);
-        self.carry_out(state);
+        self.run_actions(state);
         result
     }
 
-    /// Locks the state. Who has to wait for it keeps no other task from running.
+    /// Locks the state. If the lock is contended, waits without blocking other tasks.
     fn state(&self) -> MutexGuard<'_, State> {
         let free = self.inner.state.try_lock();
         free.unwrap_or_else(|| task::run_blocking(|| self.inner.state.lock()))
     }
 
-    fn carry_out(&self, mut state: MutexGuard<'_, State>) {
+    fn run_actions(&self, mut state: MutexGuard<'_, State>) {
         let inner = &self.inner;
         while let Some(action) = state.core.poll_action() {
             match action {
                 Action::Publish(key, value) => (inner.publish)(key, value),
-                Action::Devices(goal) => inner.devices.add(goal),
-                Action::Share(peers) => tell(&inner.shared, peers),
-                Action::Remember => drop(task::spawn(self.clone().remember())),
+                Action::Devices(desired) => inner.devices.add(desired),
+                Action::Share(peers) => send_if_changed(&inner.shared, peers),
+                Action::SavePaths => drop(task::spawn(self.clone().save_paths())),
             }
         }
     }
 
-    /// Writes down how frames reach the other peers.
-    async fn remember(self) {
-        sleep(REMEMBER_WAIT).await;
-        let saved = self.save(|inner| &inner.last_ways, Core::take_ways).await;
+    /// Persists the peer paths after the debounce delay.
+    async fn save_paths(self) {
+        sleep(PATH_SAVE_DEBOUNCE).await;
+        let saved = self
+            .save(|inner| &inner.saved_paths, NetworkState::take_paths)
+            .await;
         if let Err(error) = saved {
-            warn!(%error, "the ways to other hosts will have to be found again after a restart");
+            warn!(%error, "failed to persist peer transports; a restart will have to probe them again");
         }
     }
 
@@ -432,23 +452,23 @@ impl Networks {
     }
 
     async fn save_attachments(&self) -> Result<(), NetworkError> {
-        self.with_core(|core| tell(&self.inner.joined, core.joined()));
+        self.with_core(|core| send_if_changed(&self.inner.joined, core.joined()));
         self.save(|inner| &inner.attachments, |core| core.attachments())
             .await
     }
 
-    /// Returns when a document is on the disk as it is now.
+    /// Persists the current value of a document and waits for the write to finish.
     async fn save<T: Serialize + PartialEq + 'static>(
         &self,
         document: fn(&Inner) -> &Document<T>,
-        now: fn(&mut Core) -> T,
+        now: fn(&mut NetworkState) -> T,
     ) -> Result<(), NetworkError> {
         let inner = Arc::clone(&self.inner);
         let saved = task::spawn_blocking(move || {
             document(&inner).write(|| now(&mut inner.state.lock().core))
         });
-        let saved = saved.await;
         saved
+            .await
             .map_err(|error| NetworkError::Store(error.to_string()))?
             .map_err(|error| NetworkError::Store(error.to_string()))
     }
@@ -461,9 +481,10 @@ impl fmt::Debug for Inner {
 }
 
 impl State {
-    /// Takes in what the mesh has told. Forwarding is worked out once for all of it.
-    fn take_in(&mut self) {
-        for _ in 0..MESH_EVENTS {
+    /// Applies a batch of pending mesh events, so that forwarding is recomputed once for all of
+    /// them.
+    fn apply_mesh_events(&mut self) {
+        for _ in 0..MESH_BATCH_SIZE {
             let Ok(event) = self.mesh_events.try_recv() else {
                 break;
             };
@@ -475,7 +496,7 @@ impl State {
 impl<T: Serialize + DeserializeOwned + Default + PartialEq> Document<T> {
     fn load(store: &Store, name: &'static str) -> Self {
         let stored = store.load(name).unwrap_or_else(|error| {
-            warn!(%error, "stored state of the networks cannot be read; starting without it");
+            warn!(%error, "failed to read stored network state; starting without it");
             None
         });
         Self {
@@ -498,19 +519,19 @@ impl<T: Serialize + PartialEq> Document<T> {
     }
 }
 
-/// Tells those who watch what holds now, if that is something else than before.
-fn tell<T: PartialEq>(watchers: &watch::Sender<T>, now: T) {
-    watchers.send_if_modified(|told| {
-        let is_new = *told != now;
-        *told = now;
+/// Updates a watch channel, notifying receivers only if the value changed.
+fn send_if_changed<T: PartialEq>(watchers: &watch::Sender<T>, now: T) {
+    watchers.send_if_modified(|current| {
+        let is_new = *current != now;
+        *current = now;
         is_new
     });
 }
 
-/// A removal that is not stored now is stored with the next change.
+/// Logs a failed write. The next successful write will include the change.
 fn warn_unsaved(saved: Result<(), NetworkError>) {
     if let Err(error) = saved {
-        warn!(%error, "a network or an endpoint that was removed may come back with the next start");
+        warn!(%error, "failed to persist a change; removed networks or endpoints may reappear after a restart");
     }
 }
 
@@ -529,13 +550,13 @@ mod tests {
     use crate::types::SegmentId;
 
     impl Networks {
-        /// Networks whose devices are in memory.
-        pub(crate) fn twin(dir: &std::path::Path) -> Self {
+        /// Creates an instance backed by an in-memory datapath.
+        pub(crate) fn in_memory(dir: &std::path::Path) -> Self {
             start(dir, Arc::default(), |_, _| {})
         }
 
-        /// Lets another host have a container with this address.
-        pub(crate) fn use_elsewhere(&self, address: IpNet) {
+        /// Simulates a container with `address` on another host.
+        pub(crate) fn add_remote_endpoint(&self, address: IpNet) {
             let peer = PeerId::from_bytes([9; 16]);
             let record = EndpointRecord {
                 segment: SegmentId::of_subnets([address.trunc()]),
@@ -589,7 +610,7 @@ mod tests {
         };
         let (_, events) = mpsc::channel(1);
         let started = Networks::start(config, 1500, datapath, stores, events, publish);
-        // Devices in memory never make anybody wait.
+        // The in-memory datapath never blocks.
         started.now_or_never().unwrap()
     }
 
@@ -617,8 +638,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn devices_that_somebody_removed_are_made_again_by_a_join() {
-        // Also where no transport can be set up.
+    async fn join_recreates_deleted_devices() {
+        // This must also work if no transport can be set up.
         for lacks_transports in [false, true] {
             let host = Host::new();
             host.datapath.devices().lacks_transports = lacks_transports;
@@ -636,12 +657,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn others_are_told_what_containers_use_beside_their_addresses() {
+    async fn learned_addresses_are_published() {
         let host = Host::new();
-        let (tell, mut told) = mpsc::unbounded_channel();
+        let (sender, mut records) = mpsc::unbounded_channel();
         let datapath = Arc::clone(&host.datapath);
         let networks = start(host.dir.path(), datapath, move |key, value| {
-            let _ = tell.send((key, value));
+            let _ = sender.send((key, value));
         });
         networks.create(network("n1")).await.unwrap();
         host.until(|devices| !devices.segments.is_empty()).await;
@@ -650,7 +671,7 @@ mod tests {
         let learned = [(machine, Arrival::New)].into();
         host.datapath.learn([(tag, learned)].into());
         let published = async {
-            while let Some((key, value)) = told.recv().await {
+            while let Some((key, value)) = records.recv().await {
                 if key.kind == Kind::LEARNED {
                     return value;
                 }
@@ -682,7 +703,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_network_that_cannot_be_stored_is_refused_and_forgotten() {
+    async fn create_is_rolled_back_if_it_cannot_be_persisted() {
         let host = Host::new();
         let networks = host.start();
         std::fs::write(host.dir.path().join("lib"), "in the way").unwrap();
@@ -693,7 +714,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn unknown_networks_and_endpoints_are_told_apart() {
+    async fn unknown_networks_and_endpoints_have_distinct_errors() {
         let host = Host::new();
         let networks = host.start();
         let error = networks.create_endpoint(endpoint("n1", "e1")).await;

@@ -1,4 +1,4 @@
-//! What a peer tells the others about its segments and endpoints.
+//! The gossip records that advertise a peer's segments, endpoints and learned MAC addresses.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -12,45 +12,47 @@ use crate::mesh::codec::FormatError;
 use crate::mesh::{Key, Kind};
 use crate::types::{EndpointId, Mac, SegmentId};
 
-/// The form of what the networks' records say. A value of another form comes from a later version of the daemon
-/// and is left alone.
-const FORM: u8 = 1;
+/// Format version of these records. Values with another version come from a newer daemon and are
+/// ignored.
+const FORMAT_VERSION: u8 = 1;
 
-/// What a record says, as it goes over the wire.
+/// Wire encoding of a record's value.
 pub(super) trait Record: Serialize + DeserializeOwned {
     fn encode(&self) -> Bytes {
-        codec::encode(FORM, self)
+        codec::encode(FORMAT_VERSION, self)
     }
 
     fn decode(value: &[u8]) -> Result<Self, FormatError> {
-        codec::decode(FORM, value)
+        codec::decode(FORMAT_VERSION, value)
     }
 }
 
 impl<T: Serialize + DeserializeOwned> Record for T {}
 
-/// A peer takes part in a segment: it has a network there. The record is named after the segment.
+/// Advertises that a peer has a network on a segment. Keyed by segment ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct SegmentRecord {
-    /// The largest packet that the peer's underlay carries, in bytes.
+    /// The peer's underlay MTU in bytes.
     pub underlay_mtu: u16,
-    /// The largest packet that the peer's containers take there, in bytes.
+    /// The smallest MTU among the peer's containers on the segment, in bytes.
     pub mtu: u16,
-    /// The name of the peer's host.
+    /// The peer's nickname.
     pub host: String,
-    /// Whether the peer takes nothing in the clear there.
+    /// Whether the peer rejects plaintext frames on the segment.
     pub encrypted: bool,
 }
 
-/// The addresses that a peer's containers use beside those of their endpoints, each with its claim: larger
-/// than all that were known when the address was heard there. The record is named after the segment.
+/// The MAC addresses that a peer has learned from its containers. Keyed by segment ID.
+///
+/// Each address has a claim number, which is higher than any other claim to it that the peer knew
+/// of when it learned the address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LearnedRecord {
-    /// The learned addresses, at most [`MOST`](Self::MOST).
+    /// The learned addresses, at most [`MAX_ADDRESSES`](Self::MOST).
     pub addresses: BTreeMap<Mac, u64>,
 }
 
-/// A peer has an endpoint. The record is named after the endpoint.
+/// Advertises one of a peer's endpoints. Keyed by the short endpoint ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct EndpointRecord {
     /// The segment of the endpoint.
@@ -61,37 +63,38 @@ pub(super) struct EndpointRecord {
     pub ipv4: Option<Ipv4Addr>,
     /// The endpoint's IPv6 address.
     pub ipv6: Option<Ipv6Addr>,
-    /// The name of its container, once the engine has told it.
+    /// The container's name, once Docker has reported it.
     pub container: Option<String>,
-    /// Orders the claims to an address: larger than all that were known when it was made.
+    /// Logical clock that resolves address conflicts. It is higher than any other claim to the
+    /// endpoint's addresses that was known at creation.
     pub claim: u64,
 }
 
 impl SegmentRecord {
-    /// The name of a segment's record.
+    /// Returns the record key for a segment.
     pub(super) fn key(segment: &SegmentId) -> Key {
         Key::new(Kind::SEGMENT, segment.as_str().to_owned())
     }
 }
 
 impl LearnedRecord {
-    /// The most addresses that a peer tells of one segment, and that others take from it: a container may
-    /// make up as many as it likes. Frames for the others go to all hosts.
-    pub(super) const MOST: usize = 1024;
+    /// Maximum number of addresses advertised or accepted per peer and segment. A container can
+    /// generate any number of them; frames for the excess are flooded.
+    pub(super) const MAX_ADDRESSES: usize = 1024;
 
-    /// The name of a segment's record.
+    /// Returns the record key for a segment.
     pub(super) fn key(segment: &SegmentId) -> Key {
         Key::new(Kind::LEARNED, segment.as_str().to_owned())
     }
 }
 
 impl EndpointRecord {
-    /// The name of an endpoint's record.
+    /// Returns the record key for an endpoint.
     pub(super) fn key(endpoint: &EndpointId) -> Key {
         Key::new(Kind::ENDPOINT, endpoint.short().to_owned())
     }
 
-    /// The endpoint's IP addresses.
+    /// Returns the endpoint's IP addresses.
     pub(super) fn addresses(&self) -> Vec<IpAddr> {
         let ipv4 = self.ipv4.map(IpAddr::V4);
         ipv4.into_iter().chain(self.ipv6.map(IpAddr::V6)).collect()
@@ -108,7 +111,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn endpoint_records_survive_the_wire(
+        fn endpoint_records_round_trip(
             name in "[a-z0-9./:]{1,60}",
             mac: [u8; 6],
             ipv4: Option<Ipv4Addr>,
@@ -128,7 +131,7 @@ mod tests {
         }
 
         #[test]
-        fn segment_records_survive_the_wire(
+        fn segment_records_round_trip(
             underlay_mtu: u16,
             mtu: u16,
             host: String,
@@ -140,7 +143,7 @@ mod tests {
 
         #[test]
         fn the_largest_learned_record_fits(
-            addresses in btree_map(any::<[u8; 6]>(), any::<u64>(), LearnedRecord::MOST),
+            addresses in btree_map(any::<[u8; 6]>(), any::<u64>(), LearnedRecord::MAX_ADDRESSES),
         ) {
             let addresses = addresses.into_iter().map(|(mac, claim)| (Mac::new(mac), claim));
             let record = LearnedRecord { addresses: addresses.collect() };

@@ -1,4 +1,4 @@
-//! What the networks say of themselves.
+//! Status types for networks.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -9,20 +9,20 @@ use serde::{Deserialize, Serialize};
 use super::transport::Route;
 use crate::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId, Vni};
 
-/// Segments, endpoints and the ways to the other hosts.
+/// The status of segments, endpoints and routes to peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkStatus {
-    /// The segments that this host takes part in.
+    /// The segments that this host has joined.
     pub segments: Vec<SegmentStatus>,
     /// The endpoints of this host.
     pub endpoints: Vec<EndpointStatus>,
-    /// How many endpoints other hosts have on those segments.
+    /// Number of remote endpoints on each of those segments.
     pub endpoints_elsewhere: BTreeMap<SegmentId, usize>,
-    /// The segments that other hosts take part in.
+    /// The segments that other hosts have joined.
     pub elsewhere: BTreeSet<SegmentId>,
-    /// How frames reach each known peer.
+    /// The route to each known peer.
     pub routes: Vec<RouteStatus>,
-    /// Problems that an operator should know.
+    /// Problems that need an operator's attention.
     pub warnings: Vec<String>,
 }
 
@@ -33,11 +33,11 @@ pub struct SegmentStatus {
     pub segment: SegmentId,
     /// The segment's VXLAN network identifier.
     pub vni: Vni,
-    /// The largest packet that containers send, in bytes.
+    /// The container MTU in bytes.
     pub mtu: u16,
     /// Whether all traffic of the segment between hosts is encrypted.
     pub encrypted: bool,
-    /// Docker's networks on it, on this host.
+    /// The local Docker networks on the segment.
     pub networks: Vec<NetworkId>,
     /// The subnets of the segment's networks.
     pub subnets: Vec<IpNet>,
@@ -48,13 +48,13 @@ pub struct SegmentStatus {
 /// The state of one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EndpointStatus {
-    /// Docker's identifier; its first 12 characters for endpoints of other hosts.
+    /// Docker's endpoint ID, truncated to 12 characters for remote endpoints.
     pub endpoint: EndpointId,
-    /// The segment it is plugged into.
+    /// The endpoint's segment.
     pub segment: SegmentId,
-    /// Docker's network, for endpoints of this host: its identifier, in whose place a report has the name.
+    /// The Docker network ID, for local endpoints only. Status reports replace it with the name.
     pub network: Option<String>,
-    /// The container's name, once the engine has told it.
+    /// The container's name, once Docker has reported it.
     pub container: Option<String>,
     /// The endpoint's IP addresses.
     pub addresses: Vec<IpAddr>,
@@ -66,7 +66,7 @@ pub struct EndpointStatus {
     pub local: bool,
 }
 
-/// The way to one peer. The networks leave the nickname and the MTU for others to fill in.
+/// The route to one peer. The caller fills in the nickname and the MTU.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteStatus {
     /// The peer.
@@ -75,7 +75,7 @@ pub struct RouteStatus {
     pub nickname: String,
     /// The peer's underlay address.
     pub address: Option<IpAddr>,
-    /// The largest IP packet of containers that fits, in bytes.
+    /// The largest container IP packet that the path carries, in bytes.
     pub mtu: Option<u16>,
     /// The transport and the reason for it.
     #[serde(flatten)]

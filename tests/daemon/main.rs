@@ -1,10 +1,11 @@
-//! The daemon as a process, and the command as another: how fast it answers, what it keeps to itself,
-//! whom it lets wait. As root, in network namespaces of their own.
+//! Black-box tests of the daemon and the CLI: latency, secrecy, readiness and behaviour under load.
+//!
+//! Each test runs in its own network namespace, and is skipped unless run as root.
 
+mod overload;
 mod process;
 mod secrets;
 mod service;
 mod speed;
 #[path = "../stopwatch/mod.rs"]
 mod stopwatch;
-mod strain;

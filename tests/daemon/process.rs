@@ -1,4 +1,4 @@
-//! A daemon with a directory for a host, in the network namespace of the test's thread.
+//! Runs a daemon with a temporary directory as its host root, in a new network namespace.
 
 use std::fs;
 use std::io::{Read, Write};
@@ -11,25 +11,25 @@ use std::time::{Duration, Instant};
 use nix::mount::{MntFlags, umount2};
 use nix::sched::{CloneFlags, unshare};
 
-/// Where it serves the status.
+/// Address of the status server.
 pub(crate) const STATUS: &str = "127.0.0.1:6782";
 
-/// How long it may take to start on a busy machine.
+/// Time allowed for startup on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The daemon; it ends with the test.
+/// A daemon process, which is killed on drop.
 pub(crate) struct Daemon {
     process: Child,
     root: tempfile::TempDir,
 }
 
 impl Daemon {
-    /// Starts a daemon with these words and variables, and waits until it answers; `None` without the rights for it.
-    pub(crate) fn start(words: &[&str], variables: &[(&str, &str)]) -> Option<Self> {
+    /// Starts a daemon and waits until it responds. Returns `None` unless running as root.
+    pub(crate) fn start(args: &[&str], variables: &[(&str, &str)]) -> Option<Self> {
         if !nix::unistd::geteuid().is_root() {
             return None;
         }
-        // Ports and rules of its own; every thread that is started from here on is in there.
+        // Isolates ports and firewall rules. Threads spawned from now on inherit the namespace.
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
         let mut up = Command::new("ip");
         up.args(["link", "set", "lo", "up"]);
@@ -40,25 +40,25 @@ impl Daemon {
         }
         let process = weave(root.path())
             .args(["daemon", "--log-level", "error", "--nickname", "middle"])
-            .args(words)
+            .args(args)
             .envs(variables.iter().copied())
             .spawn()
             .unwrap();
         let daemon = Self { process, root };
         let begin = Instant::now();
         while !daemon.command(&["status"]).status.success() {
-            assert!(begin.elapsed() < TIMEOUT, "the daemon does not answer");
+            assert!(begin.elapsed() < TIMEOUT, "the daemon did not start");
             std::thread::sleep(Duration::from_millis(20));
         }
         Some(daemon)
     }
 
-    /// Runs the command against it.
-    pub(crate) fn command(&self, words: &[&str]) -> Output {
-        weave(self.root.path()).args(words).output().unwrap()
+    /// Runs the CLI against this daemon.
+    pub(crate) fn command(&self, args: &[&str]) -> Output {
+        weave(self.root.path()).args(args).output().unwrap()
     }
 
-    /// A path on its host.
+    /// Resolves a path relative to the daemon's host root.
     pub(crate) fn path(&self, path: &str) -> PathBuf {
         self.root.path().join(path)
     }
@@ -78,7 +78,7 @@ fn weave(root: &Path) -> Command {
     command
 }
 
-/// A connection to the status address, which is served a moment after the command is answered.
+/// Connects to the status server, which starts listening slightly after the control socket.
 pub(crate) fn connect() -> TcpStream {
     let begin = Instant::now();
     loop {
@@ -90,13 +90,13 @@ pub(crate) fn connect() -> TcpStream {
     }
 }
 
-/// The answer to a request at the status address.
+/// Sends a `GET` request to the status server and returns the raw response.
 pub(crate) fn get(path: &str) -> String {
     let head = format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
     exchange(connect(), &head)
 }
 
-/// The answer to a request at a unix socket.
+/// Sends a `POST` request to a Unix socket and returns the raw response.
 pub(crate) fn post(socket: &Path, path: &str, body: &str) -> String {
     let stream = UnixStream::connect(socket).unwrap();
     let length = body.len();
@@ -108,7 +108,7 @@ pub(crate) fn post(socket: &Path, path: &str, body: &str) -> String {
 
 fn exchange(mut stream: impl Read + Write, request: &str) -> String {
     stream.write_all(request.as_bytes()).unwrap();
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).unwrap();
-    String::from_utf8_lossy(&answer).into_owned()
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).unwrap();
+    String::from_utf8_lossy(&response).into_owned()
 }

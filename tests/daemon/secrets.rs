@@ -1,4 +1,4 @@
-//! What can be read tells no password and no key.
+//! No status output reveals the password or the secret key.
 
 use std::fs;
 
@@ -7,7 +7,7 @@ use crate::process::{Daemon, get};
 const PASSWORD: &str = "correct horse battery staple";
 
 #[test]
-fn nothing_that_can_be_read_tells_the_password_or_the_key() {
+fn status_output_contains_no_secrets() {
     let Some(daemon) = Daemon::start(&[], &[("WEAVE_PASSWORD", PASSWORD)]) else {
         return;
     };
@@ -33,12 +33,12 @@ fn nothing_that_can_be_read_tells_the_password_or_the_key() {
     ] {
         shown.push(get(&format!("/status/{section}")));
     }
-    for words in [
+    for args in [
         &["report"][..],
         &["report", "--json"],
         &["status", "--json"],
     ] {
-        let output = daemon.command(words);
+        let output = daemon.command(args);
         assert!(output.status.success(), "{output:?}");
         shown.push(String::from_utf8(output.stdout).unwrap());
     }

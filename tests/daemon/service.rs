@@ -1,15 +1,15 @@
-//! The daemon as a service of the host.
+//! The daemon as a systemd service.
 
 use std::os::unix::net::UnixDatagram;
 use std::time::Duration;
 
 use crate::process::{Daemon, post};
 
-/// How long it may take on a busy machine.
+/// Time allowed for the readiness notification on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
-fn the_service_manager_is_told_when_docker_is_answered() {
+fn readiness_is_signalled_once_plugin_sockets_listen() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
     let listener = UnixDatagram::bind(&path).unwrap();
@@ -23,7 +23,7 @@ fn the_service_manager_is_told_when_docker_is_answered() {
     assert_eq!(&buffer[..length], b"READY=1");
     for name in ["weave", "weavemesh"] {
         let socket = daemon.path(&format!("run/docker/plugins/{name}.sock"));
-        let answer = post(&socket, "/Plugin.Activate", "{}");
-        assert!(answer.contains("NetworkDriver"), "{name}: {answer}");
+        let response = post(&socket, "/Plugin.Activate", "{}");
+        assert!(response.contains("NetworkDriver"), "{name}: {response}");
     }
 }

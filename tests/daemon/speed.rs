@@ -1,4 +1,4 @@
-//! Commands answer at once, also in a mesh of a hundred peers.
+//! CLI commands stay fast in a mesh of 100 peers.
 
 use std::time::{Duration, Instant};
 
@@ -6,25 +6,25 @@ use weave_net::mesh::{Mesh, MeshConfig};
 
 use crate::process::Daemon;
 
-/// What an operator waits for at most.
-const AT_ONCE: Duration = Duration::from_millis(50);
+/// Maximum acceptable latency of a command.
+const MAX_LATENCY: Duration = Duration::from_millis(50);
 
-/// How long it is tried to see that: what else the machine does is none of the command's business,
-/// and a command that takes longer by itself never makes it.
-const TRIED_FOR: Duration = Duration::from_secs(60);
+/// How long to keep sampling for one run below [`MAX_LATENCY`]. Retrying filters out noise from
+/// other processes, while an inherently slow command still fails.
+const SAMPLING_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// How many tries a median is of.
-const TRIES: usize = 21;
+/// Number of samples from which the median is taken.
+const SAMPLES: usize = 21;
 
 const PEERS: usize = 100;
 
-/// How long the mesh may take to come together on a busy machine.
+/// Time allowed for the mesh to form on a busy machine.
 const TIMEOUT: Duration = Duration::from_secs(120);
 
 #[test]
-fn commands_answer_at_once_in_a_mesh_of_a_hundred_peers() {
-    let words = ["--port", "7783", "--conn-limit", "0"];
-    let Some(daemon) = Daemon::start(&words, &[]) else {
+fn commands_are_fast_in_a_mesh_of_a_hundred_peers() {
+    let args = ["--port", "7783", "--conn-limit", "0"];
+    let Some(daemon) = Daemon::start(&args, &[]) else {
         return;
     };
     let runtime = tokio::runtime::Builder::new_multi_thread()
@@ -47,10 +47,10 @@ fn commands_answer_at_once_in_a_mesh_of_a_hundred_peers() {
         }
         let deadline = Instant::now() + TIMEOUT;
         while established(&daemon) < PEERS {
-            assert!(Instant::now() < deadline, "the mesh does not come together");
+            assert!(Instant::now() < deadline, "the mesh did not form");
             tokio::time::sleep(Duration::from_millis(200)).await;
         }
-        for words in [
+        for args in [
             &["status"][..],
             &["status", "connections"],
             &["status", "peers"],
@@ -61,7 +61,7 @@ fn commands_answer_at_once_in_a_mesh_of_a_hundred_peers() {
             &["forget", "127.0.1.1:7784"],
             &["hide"],
         ] {
-            judge(&daemon, words);
+            assert_fast(&daemon, args);
         }
         for peer in peers {
             peer.stop().await;
@@ -69,29 +69,32 @@ fn commands_answer_at_once_in_a_mesh_of_a_hundred_peers() {
     });
 }
 
-fn judge(daemon: &Daemon, words: &[&str]) {
+fn assert_fast(daemon: &Daemon, args: &[&str]) {
     let begin = Instant::now();
-    let mut times: Vec<_> = (0..TRIES).map(|_| time(daemon, words)).collect();
+    let mut times: Vec<_> = (0..SAMPLES).map(|_| time(daemon, args)).collect();
     times.sort_unstable();
-    let (line, median) = (words.join(" "), times[TRIES / 2]);
+    let (line, median) = (args.join(" "), times[SAMPLES / 2]);
     println!("weave {line}: fastest {:?}, median {median:?}", times[0]);
-    // As it is shipped, on a machine that has nothing else to do: every other one at least.
+    // Release builds are measured on an idle machine, where the median must meet the limit too.
     if !cfg!(debug_assertions) {
-        assert!(median < AT_ONCE, "weave {line}: {median:?}");
+        assert!(median < MAX_LATENCY, "weave {line}: {median:?}");
     }
     let mut fastest = times[0];
-    while fastest >= AT_ONCE {
+    while fastest >= MAX_LATENCY {
         let tried = begin.elapsed();
-        assert!(tried < TRIED_FOR, "weave {line}: never below {fastest:?}");
-        fastest = fastest.min(time(daemon, words));
+        assert!(
+            tried < SAMPLING_TIMEOUT,
+            "weave {line}: never below {fastest:?}"
+        );
+        fastest = fastest.min(time(daemon, args));
     }
 }
 
-fn time(daemon: &Daemon, words: &[&str]) -> Duration {
+fn time(daemon: &Daemon, args: &[&str]) -> Duration {
     let begin = Instant::now();
-    let output = daemon.command(words);
+    let output = daemon.command(args);
     let took = begin.elapsed();
-    assert!(output.status.success(), "{words:?}: {output:?}");
+    assert!(output.status.success(), "{args:?}: {output:?}");
     took
 }
 

@@ -1,4 +1,4 @@
-//! Peers that serve names, each with a mesh of its own, on the loopback.
+//! Test peers that each run a mesh and a DNS server on loopback.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
@@ -12,10 +12,10 @@ use weave_net::mesh::{Key, Mesh, MeshConfig};
 use weave_net::resolver::Resolver;
 use weave_net::store::Store;
 
-/// A busy machine may take a while.
+/// Generous, to tolerate a heavily loaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// A peer with a server of its own.
+/// A mesh peer with its own DNS server.
 pub struct Peer {
     pub mesh: Mesh,
     pub dns: Dns,
@@ -24,7 +24,7 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// One that connects to another, or to nobody.
+    /// Starts a peer that connects to `target`, if given.
     pub async fn start(target: Option<SocketAddr>) -> Self {
         let config = MeshConfig {
             bind: Some(Ipv4Addr::LOCALHOST.into()),
@@ -40,7 +40,7 @@ impl Peer {
         };
         let mesh = Mesh::start(config, None);
         let dir = tempfile::tempdir().unwrap();
-        // A port that was free a moment ago.
+        // Find a free port by binding it briefly.
         let server = UdpSocket::bind("127.0.0.1:0").unwrap();
         let server = server.local_addr().unwrap();
         let config = DnsConfig {
@@ -66,14 +66,14 @@ impl Peer {
         }
     }
 
-    /// Where others connect to.
-    pub async fn listens_at(&self) -> SocketAddr {
+    /// Returns the mesh's listen address.
+    pub async fn mesh_address(&self) -> SocketAddr {
         let status = self.mesh.status();
         status.listening.unwrap()
     }
 }
 
-/// A name for an address.
+/// Builds a request that adds `name` for `address`.
 pub fn request(name: &str, address: [u8; 4]) -> NameRequest {
     NameRequest {
         name: Some(name.parse().unwrap()),
@@ -82,7 +82,7 @@ pub fn request(name: &str, address: [u8; 4]) -> NameRequest {
     }
 }
 
-/// A query for the address of a name in the domain.
+/// Builds an A query for a name in the domain.
 pub fn query(name: &str) -> Vec<u8> {
     let mut query = Message::new(7, MessageType::Query, OpCode::Query);
     let name = Name::from_ascii(format!("{name}.weave.local.")).unwrap();
@@ -90,8 +90,8 @@ pub fn query(name: &str) -> Vec<u8> {
     query.to_vec().unwrap()
 }
 
-/// A socket that asks this server.
-pub fn asker(server: SocketAddr) -> UdpSocket {
+/// Returns a UDP socket connected to `server`.
+pub fn client_socket(server: SocketAddr) -> UdpSocket {
     let socket = UdpSocket::bind("127.0.0.1:0").unwrap();
     socket.connect(server).unwrap();
     socket
@@ -100,7 +100,7 @@ pub fn asker(server: SocketAddr) -> UdpSocket {
     socket
 }
 
-/// How many addresses a server answers; none while it does not listen yet.
+/// Sends a query and returns the number of answer records, or `None` if there is no response.
 pub fn answers(socket: &UdpSocket, query: &[u8]) -> Option<u8> {
     let mut buffer = [0; 512];
     socket.send(query).ok()?;

@@ -1,4 +1,4 @@
-//! A large ring, simulated: what it costs until all have their addresses.
+//! Simulates a large ring and measures the cost of allocating addresses on every peer.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -9,14 +9,14 @@ use bytes::Bytes;
 use ipnet::IpNet;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
-use weave_net::ipam::allocator::{Action, Core};
+use weave_net::ipam::allocator::{Action, Allocator};
 use weave_net::ipam::clock::Reading;
 use weave_net::ipam::state::State;
 use weave_net::ipam::{Config, Init, MeshCommand};
 use weave_net::mesh::gossip::message::{MAX_PAYLOAD, MAX_VALUE};
 use weave_net::types::PeerId;
 
-/// What a ring has cost.
+/// The measured cost of a ring.
 pub struct Ring {
     peers: usize,
     addresses: usize,
@@ -28,7 +28,7 @@ pub struct Ring {
 }
 
 impl Ring {
-    /// Less than 1 MB for each peer, and no record or message that the mesh does not take.
+    /// Returns whether each peer needs less than 1 MiB and all messages fit the mesh's size limit.
     pub fn within_bounds(&self) -> bool {
         self.stored < 1 << 20 && self.memory < 1 << 20 && self.largest <= MAX_PAYLOAD
     }
@@ -57,39 +57,40 @@ fn resident_bytes() -> usize {
     pages * 4096
 }
 
-/// Lets so many peers, of whom nine found the ring, allocate so many addresses each from a /12.
+/// Runs `count` peers, nine of them electors, until each has allocated `each` addresses from a /12.
 pub fn converge(count: usize, each: usize) -> Ring {
     let range: IpNet = "10.32.0.0/12".parse().unwrap();
     let id = |n: usize| PeerId::from_bytes((n as u128 + 1).to_be_bytes());
     let before = resident_bytes();
     let base = Instant::now();
-    let mut cores: Vec<Core> = (0..count)
+    let mut allocators: Vec<Allocator> = (0..count)
         .map(|n| {
             let config = Config {
-                init: match n < 9 {
-                    true => Init::Consensus { expected: 9 },
-                    false => Init::Observer,
+                init: if n < 9 {
+                    Init::Consensus { expected: 9 }
+                } else {
+                    Init::Observer
                 },
                 ..Config::new(id(n), format!("host{n}"), range)
             };
             let rng = ChaCha8Rng::seed_from_u64(n as u64);
             let clock = Reading {
                 time: Duration::ZERO,
-                is_right: true,
+                is_trusted: true,
                 boot: 1,
                 uptime: Duration::ZERO,
             };
-            Core::new(config, State::new(id(n), range, 1), clock, rng, base)
+            Allocator::new(config, State::new(id(n), range, 1), clock, rng, base)
         })
         .collect();
-    for (n, core) in cores.iter_mut().enumerate() {
+    for (n, allocator) in allocators.iter_mut().enumerate() {
         (0..count)
             .filter(|other| *other != n)
-            .for_each(|other| core.handle_reachable(id(other), base));
+            .for_each(|other| allocator.handle_reachable(id(other), base));
     }
     let mut records: BTreeMap<(usize, Bytes), Bytes> = BTreeMap::new();
     let mut addresses: BTreeSet<IpAddr> = BTreeSet::new();
-    let (mut sent, mut largest, mut asked) = (0, 0, 0);
+    let (mut sent, mut largest, mut requests) = (0, 0, 0);
     let mut time = Duration::ZERO;
     while addresses.len() < count * each {
         assert!(
@@ -101,19 +102,19 @@ pub fn converge(count: usize, each: usize) -> Ring {
         let now = base + time;
         let mut updates: BTreeMap<(usize, Bytes), Bytes> = BTreeMap::new();
         let mut messages = Vec::new();
-        for (n, core) in cores.iter_mut().enumerate() {
-            if core.state().born.is_some() && asked < count * each {
-                let first = core.state().active() == 0 && addresses.len() < count * each;
+        for (n, allocator) in allocators.iter_mut().enumerate() {
+            if allocator.state().ring_info.is_some() && requests < count * each {
+                let first = allocator.state().active() == 0 && addresses.len() < count * each;
                 for nth in 0..if first { each } else { 0 } {
-                    asked += 1;
+                    requests += 1;
                     let container = format!("c{nth}");
-                    core.at(now).allocate(asked as u64, container, None);
+                    allocator.at(now).allocate(requests as u64, container, None);
                 }
             }
-            if core.poll_timeout().0 <= now {
-                core.handle_timeout(now);
+            if allocator.poll_timeout().0 <= now {
+                allocator.handle_timeout(now);
             }
-            while let Some(action) = core.poll_action() {
+            while let Some(action) = allocator.poll_action() {
                 match action {
                     Action::Mesh(MeshCommand::Publish { key, value }) => {
                         let value = value.unwrap();
@@ -135,28 +136,28 @@ pub fn converge(count: usize, each: usize) -> Ring {
             }
         }
         for ((owner, key), value) in &updates {
-            for (n, core) in cores.iter_mut().enumerate() {
+            for (n, allocator) in allocators.iter_mut().enumerate() {
                 if n != *owner {
-                    core.handle_record(id(*owner), key, Some(value), now);
+                    allocator.handle_record(id(*owner), key, Some(value), now);
                 }
             }
         }
         records.extend(updates);
         for (from, to, payload) in messages {
             let to = (u128::from_be_bytes(*to.as_bytes()) - 1) as usize;
-            cores[to].handle_message(id(from), &payload, now);
+            allocators[to].handle_message(id(from), &payload, now);
         }
     }
-    let owned: u128 = cores
+    let owned: u128 = allocators
         .iter()
-        .map(|core| core.state().owned(&range).len())
+        .map(|allocator| allocator.state().owned(&range).len())
         .sum();
-    let given: u128 = cores
+    let given: u128 = allocators
         .iter()
-        .flat_map(|core| &core.state().gifts)
-        .map(|gift| gift.range.len())
+        .flat_map(|allocator| &allocator.state().transfers)
+        .map(|transfer| transfer.range.len())
         .sum();
-    assert!(owned + given >= 1 << 20, "space was lost");
+    assert!(owned + given >= 1 << 20, "ranges were lost");
     Ring {
         peers: count,
         addresses: each,

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Two Docker Engines on this machine, the plugin on both, one network: containers ping each other.
+# Demo: two Docker Engines on this machine share a network, and their containers ping each other.
 export LAB=${LAB:-demo}
 . "$(dirname "$0")/lib/hosts.sh"
 trap 'code=$?; lab down; exit $code' EXIT
@@ -16,7 +16,7 @@ lab up 2
 lab image
 lab ps
 
-say "The plugin on both, told about one other"
+say "The plugin on both, with each other as peers"
 lab plugin all install "WEAVE_PEERS=$UNDERLAY.1 $UNDERLAY.2"
 mesh_ready 2
 show 1 docker plugin ls
@@ -34,4 +34,4 @@ wait_for 10 reaches 1 hello1 "$(address 2 hello2 web)"
 show 1 docker exec hello1 ping -c 3 "$(address 2 hello2 web)"
 show 2 docker exec hello2 ping -c 3 "$(address 1 hello1 web)"
 
-say "That was it: cleaning up. To play with it yourself: make lab"
+say "Done; cleaning up. To experiment yourself: make lab"

@@ -1,29 +1,29 @@
 #!/usr/bin/env bash
-# Many hosts on one machine: each has network, mount, UTS and pid namespaces and a dockerd of its own.
-# They share an underlay, 192.168.77.0/24 on a bridge in a namespace apart, so labs with different
-# names (LAB=...) never meet. Host N has the address 192.168.77.N.
+# Simulates many hosts on one machine, each with its own network, mount, UTS and PID namespaces and
+# its own dockerd. Host N has the address 192.168.77.N on a bridge in a separate namespace, so labs
+# with different names (LAB=...) are isolated.
 set -euo pipefail
 
 usage() {
   cat <<'TEXT'
 usage: lab.sh COMMAND...          LAB=name (default lab), ENGINE=native|20.10|26|28|FOLDER, LAB_MTU=1500
-  up [N]                          start N hosts (default 3), engines answering
-  down                            stop everything, leave nothing
+  up [N]                          start N hosts (default 3) and wait for their engines
+  down                            stop all hosts and delete their state
   ps                              hosts, engines and their state
   exec N CMD...                   run a command on host N
   shell N                         a shell on host N
   dockerd N start|stop|kill9|restart [FLAGS...]
-                                  FLAGS (e.g. --live-restore) are kept until given anew; its environment
-                                  is what DOCKERD_ENV='NAME=VALUE...' says
-  log N                           dockerd's log, the plugin's output within
+                                  FLAGS (e.g. --live-restore) persist until replaced; set dockerd's
+                                  environment with DOCKERD_ENV='NAME=VALUE...'
+  log N                           print dockerd's log, including the plugin's output
   reboot N                        kill everything on host N, start it again; /var/lib is kept
   poweroff N | poweron N          the two halves of a reboot
-  cut N | unplug N | heal N       lose every frame silently | take the carrier away | undo both
-  mtu BYTES                       of the underlay, on the switch and all hosts
+  cut N | unplug N | heal N       drop all frames silently | remove the carrier | undo both
+  mtu BYTES                       set the underlay MTU on the switch and all hosts
   image                           build the test image and load it on all hosts
-  template DIR                    keep what an engine has stored once it has the test image, and once it has
-                                  the plugin as well: with LAB_TEMPLATE=DIR/image or DIR/plugin hosts start
-                                  with a copy, and neither is loaded again
+  template DIR                    save engine state with the test image (DIR/image), and with the
+                                  plugin too (DIR/plugin); set LAB_TEMPLATE to either directory
+                                  to start hosts from a copy
   plugin N create [NAME]          docker plugin create from the bundle in plugin/
   plugin N install [K=V...]       create, set and enable (name: $PLUGIN)
   plugin N set|enable|disable|rm [ARGS...]
@@ -42,7 +42,7 @@ SWITCH=weave-lab-$LAB
 UNDERLAY=192.168.77
 SWITCH_ADDRESS=$UNDERLAY.254
 CGROUP=weave-lab/$LAB
-# dockerd, containerd and shims of one host on a machine shared with others.
+# Startup timeout for a host's dockerd, containerd and shims on a busy machine.
 START_SECONDS=240
 
 fail() { echo "lab: $*" >&2; exit 1; }
@@ -57,10 +57,10 @@ cgroup_roots() {
   fi
 }
 
-# Where groups share out processors (cgroup v1); nothing on other machines.
+# Prints the mount point of the cgroup v1 CPU controller, or nothing.
 cpu_root() { awk '$3 == "cgroup" && $2 ~ "^/sys/fs/cgroup/" && $4 ~ /(^|,)cpu(,|$)/ {print $2}' /proc/mounts; }
 
-# Another lab's last host must not take away the folder that this one's first has just found.
+# Prevents another lab from removing the shared cgroup directory while this one starts using it.
 cgroup_lock() { # CMD...
   mkdir -p /run/lock
   (
@@ -80,16 +80,16 @@ cgroup_make() { # N
   mkdir -p "${paths[@]}"
   [[ $(cgroup_version) == 1 ]] || return 0
   for path in "${paths[@]}"; do
-    # A cpuset without processors and memory takes no process, and does not inherit them.
+    # A new cpuset does not inherit CPUs and memory nodes, and accepts no processes without them.
     [[ -e $path/cpuset.cpus ]] || continue
     [[ -n $(<"$path/cpuset.cpus") ]] || cat "$path/../cpuset.cpus" >"$path/cpuset.cpus"
     [[ -n $(<"$path/cpuset.mems") ]] || cat "$path/../cpuset.mems" >"$path/cpuset.mems"
   done
 }
 
-# Joins the calling shell to host N's cgroups; everything it starts inherits them. But for processors: those are shared
-# out among containers and processes, whatever lab and host they are of. A container that gets a share of what its host
-# gets, which gets a share of what its lab gets, may wait for seconds on a busy machine.
+# Moves the calling shell into host N's cgroups, except for the CPU controller. CPU time is shared
+# flatly across all labs: with nested shares, a container could starve for seconds on a busy
+# machine.
 cgroup_enter() { # N
   local root cpu
   cpu=$(cpu_root)
@@ -100,7 +100,7 @@ cgroup_enter() { # N
   done
 }
 
-cgroup_remove() { # path below every root; the kernel refuses while the last processes end
+cgroup_remove() { # PATH below every root; retries while processes are exiting
   local root roots tries paths
   roots=$(cgroup_roots)
   for tries in {1..100}; do
@@ -123,7 +123,7 @@ pid_of() { # N
   echo "$pid"
 }
 
-# The file keeps the pid after the process has ended. By then it may be that of another process.
+# The PID file may be stale, and the PID may have been reused.
 running() { [[ -s $RUN/host$1/pid ]] && grep -qs docker-init "/proc/$(<"$RUN/host$1/pid")/cmdline"; }
 
 each() { # runs "$@ N" for all hosts at once, fails if one fails
@@ -176,7 +176,7 @@ host_stop() { # N: as if its power were cut
   cgroup_remove "$CGROUP/host$1"
 }
 
-# Containers' groups for processors have the same names as their other groups, see host/init.sh.
+# A container's CPU cgroup has the same name as its other cgroups; see host/init.sh.
 cpu_groups_remove() { # N
   local cpu group
   cpu=$(cpu_root)
@@ -195,7 +195,7 @@ dockerd_start() { # N
   [[ -s $STATE/host$number/flags ]] && read -ra flags <"$STATE/host$number/flags"
   (
     cgroup_enter "$number"
-    # GOGC: the engine starts itself anew for each container, and a third of that was collecting garbage.
+    # GOGC: dockerd re-executes itself for each container, and spent a third of that time in GC.
     # shellcheck disable=SC2086
     exec setsid env -i PATH="$(<"$RUN/path")" HOME=/root GOGC=400 ${DOCKERD_ENV:-} nsenter -t "$pid" -m -u -n -p $CGROUP_NS -- \
       dockerd --insecure-registry $UNDERLAY.0/24 "${parent[@]}" "${flags[@]}"
@@ -214,15 +214,15 @@ dockerd_answers() { # N
 dockerd_wait() { # N
   local deadline=$((SECONDS + START_SECONDS))
   until dockerd_answers "$1"; do
-    kill -0 "$(<"$RUN/host$1/dockerd.outer")" 2>/dev/null || fail "dockerd of host $1 ended: $(tail -n 3 "$RUN/host$1/dockerd.log")"
-    ((SECONDS < deadline)) || fail "dockerd of host $1 does not answer after $START_SECONDS s, see lab.sh log $1"
+    kill -0 "$(<"$RUN/host$1/dockerd.outer")" 2>/dev/null || fail "dockerd on host $1 exited: $(tail -n 3 "$RUN/host$1/dockerd.log")"
+    ((SECONDS < deadline)) || fail "dockerd on host $1 is not responding after $START_SECONDS s, see lab.sh log $1"
     pause 0.02
   done
 }
 
 dockerd_pid() { cat "/proc/$(pid_of "$1")/root/run/docker.pid" 2>/dev/null || fail "no dockerd runs on host $1"; }
 
-dockerd_end() { # N SIGNAL: until it is gone
+dockerd_end() { # N SIGNAL: waits for dockerd to exit
   local outer
   outer=$(<"$RUN/host$1/dockerd.outer")
   on "$1" kill "-$2" "$(dockerd_pid "$1")"
@@ -246,19 +246,19 @@ dockerd() { # N VERB [FLAGS...]
 
 host_up() { host_start "$1"; dockerd_start "$1"; }
 
-host_prepare() { # N: its folder, with what the template has
+host_prepare() { # N: creates the state directory from the template
   local state=$STATE/host$1
   mkdir -p "$state/lib"
   [[ -n ${LAB_TEMPLATE:-} ]] || return 0
   cp -a "$LAB_TEMPLATE" "$state/lib/docker"
   touch "$STATE/has-image"
-  # The first `plugin create` finds its work done.
+  # This marker turns the first `plugin create` into a no-op.
   mv "$state/lib/docker/created" "$state/created" 2>/dev/null || true
   plugin_rename "$state/lib/docker/plugins" "$1"
 }
 
-# Each copy of a plugin needs an identifier of its own: runc 1.2 and later name its group after it, and with version 1 of
-# cgroups the hosts' plugins would all be in one.
+# Gives each copy of a plugin a unique ID. runc 1.2 and later name the cgroup after it, so with
+# cgroup v1 all hosts' plugins would share one.
 plugin_rename() { # FOLDER N
   local id new
   for id in $(ls "$1" | grep -xE '[0-9a-f]{64}'); do
@@ -277,7 +277,7 @@ up() {
   down
   mkdir -p "$RUN" "$STATE" /etc/docker
   touch "$RUN/up"
-  # Of another version than the machine's own, the engine's programs come first.
+  # The selected engine's binaries take precedence over the installed ones.
   echo "${engine_path:+$engine_path:}/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin" >"$RUN/path"
   echo "${LAB_MTU:-1500}" >"$STATE/mtu"
   for ((number = 1; number <= count; number++)); do host_prepare "$number"; done
@@ -346,7 +346,7 @@ template() { # DIR
   down
 }
 
-template_keep() { # DIR: without what tells engines apart
+template_keep() { # DIR: saves the engine state without its identity
   dockerd_end 1 TERM
   rm -rf "$1"
   cp -a "$STATE/host1/lib/docker" "$1"
@@ -398,7 +398,7 @@ http: {addr: ":5000"}
 YAML
   (exec setsid nsenter -t "$(pid_of 1)" -m -u -n -p -- docker-registry serve /run/registry.yml) </dev/null >"$RUN/registry.log" 2>&1 9>&- &
   until on 1 curl -sf http://127.0.0.1:5000/v2/ >/dev/null; do
-    kill -0 $! 2>/dev/null || fail "the registry ended: $(tail -n 3 "$RUN/registry.log")"
+    kill -0 $! 2>/dev/null || fail "the registry exited: $(tail -n 3 "$RUN/registry.log")"
     pause 0.02
   done
 }

@@ -1,25 +1,23 @@
 #!/usr/bin/env bash
-# Runs the cases whose path below cases/ contains one of the PATTERNs (all cases without one), each in
-# a fresh lab, on the engine that ENGINE names. After each case every host must be free of what the
-# case made. LANES cases run at the same time, each lane in a lab of its own: cases wait more than they
-# compute. Logs are kept in /tmp/weave-lab-tests, or where TEST_LOGS says.
+# Runs the cases whose path below cases/ contains one of the PATTERNs (default: all), each in a
+# fresh lab with the engine selected by ENGINE, and checks for leaks after each. Cases mostly wait,
+# so LANES of them run in parallel. Logs go to TEST_LOGS (default: /tmp/weave-lab-tests/$LAB).
 set -uo pipefail
 
 HERE=$(cd "$(dirname "$0")" && pwd)
 export LAB=${LAB:-test}
 lanes=${LANES:-$((3 * $(nproc)))}
-# A case that hangs; the longest one takes 150 s on a quiet machine with two cores.
+# Timeout for a hung case. plugin/uptime alone sleeps for 305 s, and a busy machine is much slower.
 seconds=${TEST_SECONDS:-1800}
 logs=${TEST_LOGS:-/tmp/weave-lab-tests/$LAB}
 mkdir -p "$logs" /run/lock
 
 exec 9>"/run/lock/weave-lab-$LAB"
-flock -n 9 || { echo "tests run in lab '$LAB' already: choose another name with LAB=..." >&2; exit 2; }
+flock -n 9 || { echo "tests are already running in lab '$LAB': choose another name with LAB=..." >&2; exit 2; }
 
 lab() { "$HERE/lab.sh" "$@"; }
 
-# The cases that were asked for. Those that say they are long come first, so that no lane is left with
-# one when the others have nothing more to do.
+# Lists the selected cases, long ones first so that the lanes finish at about the same time.
 cases() { # [PATTERN...]
   local file name pattern rank
   for file in "$HERE"/cases/*/*.sh; do
@@ -47,29 +45,29 @@ show_hosts() {
   done
 }
 
-# What an assertion, the lab or Docker said; else where it happened.
+# Prints the first error from an assertion, the lab or Docker, or else the failing line.
 reason() { # LOG
   grep -m 1 -E '^(failed:|lab:|Error |docker:)' "$1" || grep -m 1 '^failed' "$1" || echo 'see its log'
 }
 
-# One case in a fresh lab, and a look at what it left.
+# Runs one case in a fresh lab, then checks for leaks.
 run_case() { # FILE LOG
   local code
   lab down >/dev/null 2>&1
-  # What the case before has written would be taken for this one's.
+  # Remove the previous case's scratch files.
   find "/tmp/weave-lab-tests/$LAB" -maxdepth 1 -type f -delete 2>/dev/null
   timeout "$seconds" bash "$1" >"$2" 2>&1 </dev/null
   code=$?
-  [[ $code != 124 ]] || echo "failed: not done within $seconds s" >>"$2"
+  [[ $code != 124 ]] || echo "failed: timed out after $seconds s" >>"$2"
   if [[ $code != 0 ]]; then
     # When a case ends within a command that wait_for repeats, the reason is only in the file `wait`.
-    grep -q '^failed' "$2" || { echo 'failed: ended while waiting, at last over this:'; tail -n 5 "/tmp/weave-lab-tests/$LAB/wait"; } >>"$2" 2>&1
+    grep -q '^failed' "$2" || { echo 'failed: exited inside wait_for; last output:'; tail -n 5 "/tmp/weave-lab-tests/$LAB/wait"; } >>"$2" 2>&1
     return $code
   fi
   timeout 600 bash -c ". '$HERE/lib/hosts.sh'; residue_check" >>"$2" 2>&1 </dev/null
 }
 
-# The next case that no lane has taken yet; fails when there is none.
+# Pops the next case from the queue. Fails if the queue is empty.
 next_case() {
   (
     flock 8
@@ -92,7 +90,7 @@ lane() { # N
       echo "ok $name ($((SECONDS - begin)) s)" | tee -a "$logs/verdicts"
     else
       show_hosts >>"$log" 2>&1
-      # In one piece, as other lanes write meanwhile.
+      # Print the result in one piece, since other lanes write concurrently.
       { echo "not ok $name: $(reason "$log") ($((SECONDS - begin)) s)"; sed 's/^/    /' "$log"; } >"$log.shown"
       cat "$log.shown"
       head -n 1 "$log.shown" >>"$logs/verdicts"
@@ -105,12 +103,12 @@ cases "$@" >"$logs/queue"
 count=$(wc -l <"$logs/queue")
 ((count > 0)) || { echo "no case matches '$*'" >&2; exit 2; }
 
-# What every host begins with is made once.
+# Build the host templates once.
 templates=$(mktemp -d /var/lib/weave-lab-XXXXXX)
 pids=()
 trap 'kill "${pids[@]}" 2>/dev/null; wait; rm -rf "$templates"' EXIT
 trap 'exit 130' INT TERM
-# What an interrupted run left.
+# Clean up after an interrupted run.
 lab down >/dev/null 2>&1
 lab template "$templates" || exit 1
 export LAB_TEMPLATES=$templates
@@ -123,7 +121,7 @@ done
 wait "${pids[@]}"
 
 grep '^not ok' "$logs/verdicts" | cut -c -300
-# A lane that was ended has no verdict on its case.
+# Count passes, since a killed lane records no result for its case.
 passed=$(grep -c '^ok' "$logs/verdicts")
 echo "$passed passed, $((count - passed)) failed"
 [[ $passed == "$count" ]]

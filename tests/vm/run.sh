@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# Tries the plugin where users have it: on stock Debian machines with their own kernel, systemd and AppArmor, which get
-# one file. Two are of this machine's kind, the third is arm64 beside amd64, or the other way round.
-# usage: run.sh [STAGE...]   on machines that are up: readme, single_engines, firewall, restarts, swarm, both_kinds
-# BUNDLES=DIR has ready bundles, DIR/amd64 and DIR/arm64, as `make plugin ARCH=...` makes them. The machines stay for
-# a look (vm.sh on 1 weave status) until `vm.sh clean`.
+# Tests the plugin on stock Debian VMs with their own kernel, systemd and AppArmor, starting from
+# only the binary. Two VMs use this machine's architecture, and the third uses the other (amd64 or
+# arm64).
+# usage: run.sh [STAGE...]
+# Stages need running VMs: readme, single_engines, firewall, restarts, swarm, both_kinds.
+# BUNDLES=DIR uses prebuilt bundles from `make plugin ARCH=...` in DIR/amd64 and DIR/arm64. The VMs
+# remain available for inspection (vm.sh on 1 weave status) until `vm.sh clean`.
 set -euo pipefail
 
 HERE=$(cd "$(dirname "$0")" && pwd)
@@ -25,7 +27,7 @@ done_with() { printf 'ok %5d s  %s\n' $SECONDS "$*"; }
 eventually() { # CMD...: repeated until it succeeds
   local deadline=$((SECONDS + SECONDS_TO_WAIT))
   until "$@" >"$STATE/last" 2>&1; do
-    ((SECONDS < deadline)) || { cat "$STATE/last" >&2; fail "not within $SECONDS_TO_WAIT s: $*"; }
+    ((SECONDS < deadline)) || { cat "$STATE/last" >&2; fail "timed out after $SECONDS_TO_WAIT s: $*"; }
     sleep 2
   done
 }
@@ -46,8 +48,8 @@ prepare() {
   done
 }
 
-# A container image out of the machine's own files: a server, a client, and programs that look up names. It also goes by
-# the names that README.md uses.
+# Builds an image with a server, a client and name lookup tools from the VM's own files, and tags it
+# with the names that README.md uses.
 make_image() { # N
   # shellcheck disable=SC2016
   on "$1" 'set -e; mkdir -p image/bin image/etc image/srv; cp "$(command -v busybox)" image/bin/
@@ -75,11 +77,11 @@ start() { # N...
 
 reaches() { on "$1" docker exec "$2" ping -c 1 -W 2 "$3"; } # N CONTAINER ADDRESS
 fetches() { [[ $(on "$1" docker exec "$2" curl -s -m 5 "$3") == hello ]]; } # N CONTAINER URL
-transport() { # N M WORD: by which transport machine N reaches machine M
+transport() { # N M TRANSPORT: machine N uses this transport to machine M
   on "$1" "curl -s 127.0.0.1:6782/report | jq -r '.transports[] | select(.nickname == \"vm$2\").transport'" | grep -x "$3"
 }
 
-# ---- README.md, as it is printed -----------------------------------------------------------------------
+# ---- the commands in README.md -------------------------------------------------------------------
 
 typed() { on "$@"; }
 
@@ -89,12 +91,12 @@ readme() {
     vm put $number "$BUNDLES/$(on $number dpkg --print-architecture)/rootfs/weave" /root/weave-amd64
     on $number "sed -i 's/vm\([12]\)$/& host\1/' /etc/hosts"
   done
-  [[ $(readme_follow Start) == hello ]] || fail 'expected hello from the last command'
+  [[ $(readme_follow 'Install from a binary') == hello ]] || fail 'expected hello from the last command'
   done_with 'the commands of README.md work'
   for number in 1 2; do on $number 'docker ps -aq | xargs -r docker rm -f; weave reset --force'; done
 }
 
-# ---- single engines, with a password ----------------------------------------------------------------
+# ---- standalone hosts with a password ------------------------------------------------------------
 
 single_engines() {
   local number
@@ -106,11 +108,11 @@ single_engines() {
   eventually reaches 1 c1 10.5.2.10
   eventually fetches 2 c2 http://10.5.1.10
   transport 1 2 tunnel
-  done_with 'containers of two machines talk, encrypted'
+  done_with 'containers on two machines communicate with encryption'
 }
 
 firewall() {
-  # What `systemctl restart nftables` and administrators do.
+  # Flush the ruleset, as `systemctl restart nftables` does.
   on 1 nft flush ruleset
   eventually on 1 'nft list tables | grep weave-ports'
   eventually reaches 1 c1 10.5.2.10
@@ -128,7 +130,7 @@ restarts() {
   done_with 'a container is back after a power cut'
 }
 
-# ---- a swarm, of both kinds of machines ---------------------------------------------------------------
+# ---- a mixed-architecture swarm ------------------------------------------------------------------
 
 swarm() {
   local number token
@@ -163,7 +165,7 @@ both_kinds() {
     eventually fetches 3 of_$network "http://$(on 1 "docker inspect -f '{{.NetworkSettings.Networks.$network.IPAddress}}' of_$network")"
   done
   transport 1 3 vxlan
-  done_with "$(on 1 uname -m) and $(on 3 uname -m) talk, in the clear and encrypted"
+  done_with "$(on 1 uname -m) and $(on 3 uname -m) communicate with and without encryption"
 }
 
 if [[ $# != 0 ]]; then

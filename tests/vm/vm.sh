@@ -1,23 +1,23 @@
 #!/usr/bin/env bash
-# Hosts as users have them: virtual machines with a distribution's own kernel, systemd and AppArmor.
-# Machine N has the address 192.168.88.N on a network that only these machines share; they reach nothing else.
-# Machines 1 and 2 have this machine's kind of processor, machine 3 has the other one: arm64 or amd64.
+# Manages virtual machines with a distribution's own kernel, systemd and AppArmor. Machine N has the
+# address 192.168.88.N on an isolated network. Machines 1 and 2 use this machine's architecture, and
+# machine 3 uses the other (arm64 or amd64).
 set -euo pipefail
 
 usage() {
   cat <<'TEXT'
 usage: vm.sh COMMAND...         STATE=directory of disks (default: target/vm)
-                                ACCEL=kvm where processors need not be emulated
-  image [ARCH]                  make the disk that machines of this kind begin with: Debian 13 and docker.io
-  up N...                       start these machines and wait until they take commands
-  launch N PROGRAM [K=V...]     on machine N: the weave command, and the plugin that it launches
+                                ACCEL=kvm uses hardware virtualisation
+  image [ARCH]                  build the base image for this architecture: Debian 13 and docker.io
+  up N...                       start these machines and wait for SSH
+  launch N PROGRAM [K=V...]     install the binary on machine N and run weave launch
   on N CMD...                   run a command line on machine N, as root
   put N FILE... DIRECTORY       copy files to machine N
   reboot N                      systemctl reboot, and wait until it is back
   cut N                         cut its power; up brings it back
   log N                         its serial console
-  down                          cut the power of all; their disks stay
-  clean                         end all machines and remove their disks
+  down                          power off all machines and keep their disks
+  clean                         power off all machines and remove their disks
 TEXT
 }
 
@@ -39,10 +39,10 @@ arch_of() { # N
 
 machines() { find "$STATE" -maxdepth 1 -name 'vm?.img' -printf '%f\n' | tr -dc '0-9\n' | sort -n; }
 
-# The file keeps the pid after the process has ended. By then it may be that of another process.
+# The PID file may be stale, and the PID may have been reused.
 running() { [[ -s $STATE/vm$1.pid ]] && grep -qs "$STATE/vm$1.img" "/proc/$(<"$STATE/vm$1.pid")/cmdline"; }
 
-# One connection for all commands: each new one costs an emulated machine seconds.
+# Share one SSH connection, since each handshake takes seconds under emulation.
 ssh_options() { # N
   echo "-i $STATE/key -o Port=$((2200 + $1)) -o ControlMaster=auto -o ControlPath=$STATE/vm$1.ssh" \
     "-o ControlPersist=yes -o StrictHostKeyChecking=no -o UserKnownHostsFile=/dev/null" \
@@ -64,11 +64,11 @@ hang_up() { # N
   rm -f "$STATE/vm$1.ssh"
 }
 
-wait_for() { # N: until it takes commands
+wait_for() { # N: waits for SSH
   local deadline=$((SECONDS + BOOT_SECONDS))
   until on "$1" true </dev/null 2>/dev/null; do
-    running "$1" || fail "machine $1 ended: $(tail -n 3 "$STATE/vm$1.log")"
-    ((SECONDS < deadline)) || fail "machine $1 does not answer after $BOOT_SECONDS s: vm.sh log $1"
+    running "$1" || fail "machine $1 exited: $(tail -n 3 "$STATE/vm$1.log")"
+    ((SECONDS < deadline)) || fail "machine $1 is not responding after $BOOT_SECONDS s: vm.sh log $1"
     sleep 2
   done
 }
@@ -123,7 +123,7 @@ start() { # N
   case $arch in
     amd64) program=qemu-system-x86_64 console=ttyS0 ;;
     arm64) program=qemu-system-aarch64 console=ttyAMA0 machine=(-machine virt) ;;
-    *) fail "expected a machine of kind amd64 or arm64, got $arch" ;;
+    *) fail "expected architecture amd64 or arm64, got $arch" ;;
   esac
   local accel='tcg,tb-size=512'
   [[ $arch != "$OWN" ]] || accel=${ACCEL:-$accel}
@@ -140,13 +140,13 @@ start() { # N
 up() { # N...
   local number
   for number in "$@"; do
-    [[ -s $STATE/base-$(arch_of "$number").img ]] || fail "no disk to begin with: run vm.sh image $(arch_of "$number")"
+    [[ -s $STATE/base-$(arch_of "$number").img ]] || fail "no base image: run vm.sh image $(arch_of "$number")"
     start "$number"
   done
   for number in "$@"; do wait_for "$number"; done
 }
 
-# One file, one command.
+# Installs the binary and runs `weave launch`.
 launch() { # N PROGRAM [K=V...]
   [[ -f $2 ]] || fail "launch: expected the program that \`make plugin ARCH=$(arch_of "$1")\` makes, got '$2'"
   put "$1" "$2" /usr/local/bin/weave

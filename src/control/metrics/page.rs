@@ -1,4 +1,4 @@
-//! A page of metrics, as it is written.
+//! A writer for the Prometheus text format.
 
 use std::fmt::{Display, Write};
 
@@ -6,15 +6,15 @@ use super::METRICS;
 use crate::dns::AnswerTimes;
 use crate::types::PeerId;
 
-/// The text that is being written.
+/// The output written so far.
 #[derive(Debug, Default)]
 pub(super) struct Page(pub(super) String);
 
-/// A metric that some have: its name, and where it stands.
+/// A metric's name and a function that reads its value from a `T`.
 type Metric<T> = (&'static str, fn(&T) -> u64);
 
 impl Page {
-    /// Writes one metric with all its samples, each with the text of its labels.
+    /// Writes a metric and its samples, given as pairs of formatted labels and value.
     pub(super) fn all<V: Display>(
         &mut self,
         name: &str,
@@ -33,7 +33,9 @@ impl Page {
         metrics: [Metric<T>; N],
     ) {
         for (name, value) in metrics {
-            let samples = all.iter().map(|(labels, of)| (labels.clone(), value(of)));
+            let samples = all
+                .iter()
+                .map(|(labels, object)| (labels.clone(), value(object)));
             self.all(name, samples);
         }
     }
@@ -45,7 +47,7 @@ impl Page {
     pub(super) fn histogram(&mut self, name: &str, times: &AnswerTimes) {
         self.declare(name);
         let bucket = format!("{name}_bucket");
-        for (bound, count) in &times.within {
+        for (bound, count) in &times.buckets {
             let labels = labels(&[("le", &bound.as_secs_f64())]);
             self.sample(&bucket, &labels, count);
         }
@@ -58,25 +60,26 @@ impl Page {
         let mut known = METRICS.lines().filter_map(|line| line.strip_prefix(name));
         let found = known.find_map(|rest| rest.strip_prefix(' ')?.split_once(' '));
         if let Some((kind, help)) = found {
-            // Writing into a text cannot fail.
+            // Writing to a `String` cannot fail.
             let _ = writeln!(self.0, "# HELP {name} {help}\n# TYPE {name} {kind}");
         }
     }
 
     fn sample(&mut self, name: &str, labels: &str, value: impl Display) {
-        let _ = match labels.is_empty() {
-            true => writeln!(self.0, "{name} {value}"),
-            false => writeln!(self.0, "{name}{{{labels}}} {value}"),
+        let _ = if labels.is_empty() {
+            writeln!(self.0, "{name} {value}")
+        } else {
+            writeln!(self.0, "{name}{{{labels}}} {value}")
         };
     }
 }
 
-/// The labels of what belongs to a peer.
-pub(super) fn of_peer(nickname: &str, id: PeerId) -> String {
+/// Formats the labels that identify a peer.
+pub(super) fn peer_labels(nickname: &str, id: PeerId) -> String {
     labels(&[("peer", &nickname), ("id", &id.short())])
 }
 
-/// Labels as text, with what must be escaped.
+/// Formats a list of labels, escaping the values.
 pub(super) fn labels(pairs: &[(&str, &dyn Display)]) -> String {
     let escaped = |value: &dyn Display| {
         let text = value.to_string();

@@ -1,4 +1,4 @@
-//! The connections with other peers, and the peers that are reached without one.
+//! `weave status connections`: peer connections, and peers that are reached indirectly.
 
 use super::duration;
 use super::mesh::{reached, transport};
@@ -9,7 +9,7 @@ use crate::network::RouteStatus;
 
 pub(super) fn connections(report: &Report, text: &mut Text) {
     let Some(mesh) = &report.mesh else { return };
-    text.heads("DIR  ADDRESS  STATE  PEER  TRANSPORT  MTU  RTT  INFO");
+    text.headers("DIR  ADDRESS  STATE  PEER  TRANSPORT  MTU  RTT  INFO");
     for connection in &mesh.connections {
         let transport = connection.peer.and_then(|peer| transport(report, peer));
         let direction = if connection.outbound { "->" } else { "<-" };
@@ -26,7 +26,7 @@ pub(super) fn connections(report: &Report, text: &mut Text) {
     }
     for peer in without_session(mesh) {
         let transport = transport(report, peer.id);
-        let mut info = vec![format!("the mesh reaches it {}", reached(mesh, peer).0)];
+        let mut info = vec![format!("reachable {}", reached(mesh, peer).0)];
         info.extend(transport.map(|t| t.route.reason.clone()));
         text.add_row([
             cell(""),
@@ -41,13 +41,11 @@ pub(super) fn connections(report: &Report, text: &mut Text) {
     }
 }
 
-/// Peers that are reached through others alone: in a larger mesh, most.
+/// Returns the peers that are reachable only through other peers. In a large mesh, most are.
 fn without_session(mesh: &MeshStatus) -> impl Iterator<Item = &PeerStatus> {
-    let others = mesh
-        .peers
+    mesh.peers
         .iter()
-        .filter(|peer| peer.id != mesh.id && peer.reachable);
-    others.filter(|peer| peer.via != Some(peer.id))
+        .filter(|peer| peer.id != mesh.id && peer.reachable && peer.via != Some(peer.id))
 }
 
 fn info(connection: &ConnectionStatus, transport: Option<&RouteStatus>) -> String {
@@ -56,7 +54,7 @@ fn info(connection: &ConnectionStatus, transport: Option<&RouteStatus>) -> Strin
     info.extend(
         connection
             .retry_in
-            .map(|after| format!("again in {}", duration(after))),
+            .map(|after| format!("retrying in {}", duration(after))),
     );
     info.retain(|part| !part.is_empty());
     info.join("; ")

@@ -1,4 +1,4 @@
-//! Names: where they are served, what they stand for, who asked.
+//! `weave status dns`: the weaveDNS listener, query statistics and entries.
 
 use std::collections::BTreeMap;
 
@@ -8,15 +8,16 @@ use crate::gather::Gather;
 
 pub(super) fn dns(report: &Report, text: &mut Text) {
     let Some(dns) = &report.dns else {
-        return text.add_line("names are not served: WEAVE_DNS is off");
+        return text.add_line("weaveDNS is disabled: WEAVE_DNS is off");
     };
     text.add_line(match &dns.listening {
-        Ok(address) => format!("serving {} at {address}", dns.domain),
+        Ok(address) => format!("serving {} on {address}", dns.domain),
         Err(reason) => format!("not serving {}: {reason}", dns.domain),
     });
-    text.add_line(match dns.upstreams.is_empty() {
-        true => "other names: the host has no DNS servers".to_owned(),
-        false => format!("other names: {}", list(&dns.upstreams)),
+    text.add_line(if dns.upstreams.is_empty() {
+        "upstream servers: none configured on the host".to_owned()
+    } else {
+        format!("upstream servers: {}", list(&dns.upstreams))
     });
     let counters = &dns.counters;
     text.add_line(format!("queries: {}", counts(counters.total())));
@@ -24,22 +25,16 @@ pub(super) fn dns(report: &Report, text: &mut Text) {
     if times.count > 0 {
         let mean = times.sum.as_nanos() / u128::from(times.count);
         let (whole, tenths) = (mean / 1000, mean / 100 % 10);
-        text.add_line(format!("mean time to answer: {whole}.{tenths} µs"));
+        text.add_line(format!("mean latency: {whole}.{tenths} µs"));
     }
     if let Some(failure) = &counters.last_failure {
         text.add_line(format!("last failure: {failure}"));
     }
     if dns.unreachable > 0 {
-        let unreachable = dns.unreachable;
-        text.add_line(format!(
-            "not answered, as their hosts cannot be reached: {unreachable}"
-        ));
+        text.add_line(format!("entries of unreachable hosts: {}", dns.unreachable));
     }
-    text.add_line(format!(
-        "tombstones of names that are gone: {}",
-        dns.tombstones
-    ));
-    text.heads("NAME  ADDRESS  CONTAINER  SEGMENT  HOST  ANSWERED");
+    text.add_line(format!("tombstones: {}", dns.tombstones));
+    text.headers("NAME  ADDRESS  CONTAINER  SEGMENT  HOST  REACHABLE");
     let peers = report.mesh.iter().flat_map(|mesh| &mesh.peers);
     let named = peers.filter(|peer| !peer.nickname.is_empty());
     let nicknames: BTreeMap<_, _> = named.map(|peer| (peer.id, &peer.nickname)).gather();

@@ -1,4 +1,4 @@
-//! Addresses: who owns how many, and how many are in use.
+//! `weave status ipam`: IP address ownership and usage per peer.
 
 use super::text::{Text, cell, counts, yes_or_no};
 use crate::control::Report;
@@ -7,7 +7,7 @@ pub(super) fn ipam(report: &Report, text: &mut Text) {
     let Some(ipam) = &report.ipam else { return };
     text.add_line(format!("{}: {}", ipam.state, ipam.reason));
     if !ipam.pending.is_empty() {
-        text.add_line(format!("waiting: {}", counts(&ipam.pending)));
+        text.add_line(format!("pending: {}", counts(&ipam.pending)));
     }
     for conflict in &ipam.conflicts {
         text.add_line(format!("conflict: {conflict}"));
@@ -15,7 +15,7 @@ pub(super) fn ipam(report: &Report, text: &mut Text) {
     if ipam.ring.is_none() {
         return;
     }
-    text.heads("SUBNET  PEER  ADDRESSES  SHARE  IN USE  REACHED");
+    text.headers("SUBNET  PEER  ADDRESSES  SHARE  IN USE  REACHABLE");
     let percent = |thousandths: u32| format!("{}.{} %", thousandths / 10, thousandths % 10);
     for space in &ipam.spaces {
         for share in &space.peers {
@@ -30,12 +30,12 @@ pub(super) fn ipam(report: &Report, text: &mut Text) {
         }
     }
     for space in &ipam.spaces {
-        for (number, whose) in [
-            (space.unreachable, "of peers that cannot be reached"),
-            (space.unaccounted, "of no peer that is known"),
+        for (number, owner) in [
+            (space.unreachable, "owned by unreachable peers"),
+            (space.unaccounted, "without a known owner"),
         ] {
             if number > 0 {
-                text.add_line(format!("{}: {number} addresses {whose}", space.subnet));
+                text.add_line(format!("{}: {number} addresses {owner}", space.subnet));
             }
         }
     }

@@ -1,4 +1,4 @@
-//! The mesh as a whole, its peers, and the addresses that peers are looked for at.
+//! The mesh's lines in the overview, `weave status peers` and `weave status targets`.
 
 use std::collections::BTreeMap;
 use std::fmt::Display;
@@ -20,26 +20,23 @@ pub(super) fn overview(
         Err(reason) => line("Listening", format!("no: {reason}"), State::Bad),
     }
     let password = match (mesh.password, mesh.swarm) {
-        (true, _) => "set: containers' traffic is encrypted",
+        (true, _) => "set: container traffic is encrypted",
         (false, true) => {
-            "not set: only nodes of this swarm can join; traffic is encrypted on networks with `-o encrypted`"
+            "not set: only nodes of this swarm can join; only networks with `-o encrypted` are encrypted"
         }
         (false, false) => {
-            "not set: any host that reaches this one can join, and containers' traffic is in the clear"
+            "not set: any host that can reach this one can join; container traffic is not encrypted"
         }
     };
     line("Password", password.to_owned(), State::Plain);
     let reachable = mesh.peers.iter().filter(|p| p.reachable).count();
-    let state = match reachable == mesh.peers.len() {
-        true => State::Good,
-        false => State::Bad,
+    let state = if reachable == mesh.peers.len() {
+        State::Good
+    } else {
+        State::Bad
     };
     let known = mesh.peers.len();
-    line(
-        "Peers",
-        format!("{known}, {reachable} of them reachable"),
-        state,
-    );
+    line("Peers", format!("{known} ({reachable} reachable)"), state);
     let states = tally(mesh.connections.iter().map(|c| c.state));
     line("Connections", states, State::Plain);
     let failing = mesh.targets.iter().filter(|t| t.error.is_some()).count();
@@ -49,7 +46,7 @@ pub(super) fn overview(
             let all = mesh.targets.len();
             line(
                 "Targets",
-                format!("{all}, {failing} not resolved"),
+                format!("{all} ({failing} unresolved)"),
                 State::Bad,
             );
         }
@@ -60,7 +57,7 @@ pub(super) fn overview(
 
 pub(super) fn peers(report: &Report, text: &mut Text) {
     let Some(mesh) = &report.mesh else { return };
-    text.heads("PEER  ID  REACHED  TRANSPORT  MTU  LINKS  VERSION  ADDRESSES");
+    text.headers("PEER  ID  REACHABLE  TRANSPORT  MTU  LINKS  VERSION  ADDRESSES");
     for peer in &mesh.peers {
         let transport = transport(report, peer.id);
         let (reached, state) = reached(mesh, peer);
@@ -92,7 +89,7 @@ pub(super) fn reached(mesh: &MeshStatus, peer: &PeerStatus) -> (String, State) {
 
 pub(super) fn targets(report: &Report, text: &mut Text) {
     let Some(mesh) = &report.mesh else { return };
-    text.heads("TARGET  GIVEN BY  ADDRESSES");
+    text.headers("TARGET  SOURCE  ADDRESSES");
     for target in &mesh.targets {
         let resolved = match &target.error {
             Some(error) => state_cell(error, State::Bad),
@@ -106,8 +103,10 @@ pub(super) fn transport(report: &Report, peer: PeerId) -> Option<&RouteStatus> {
     report.transports.iter().find(|t| t.peer == peer)
 }
 
-fn tally<T: Ord + Display>(words: impl Iterator<Item = T>) -> String {
+fn tally<T: Ord + Display>(values: impl Iterator<Item = T>) -> String {
     let mut tally = BTreeMap::<_, usize>::new();
-    words.for_each(|word| *tally.entry(word).or_default() += 1);
+    for value in values {
+        *tally.entry(value).or_default() += 1;
+    }
     counts(tally)
 }

@@ -1,4 +1,4 @@
-//! Networks, their endpoints, and swarm's services on them.
+//! `weave status networks`, `weave status endpoints` and `weave status services`.
 
 use super::text::{State, Text, cell, list, optional, state_cell};
 use crate::control::Report;
@@ -6,7 +6,7 @@ use crate::network::services::{BackendStatus, Certainty, TaskState};
 use crate::types::NetworkId;
 
 pub(super) fn networks(report: &Report, text: &mut Text) {
-    text.heads("NETWORK  SCOPE  ENCRYPTED  SUBNETS  VNI  MTU  PEERS  SEGMENT");
+    text.headers("NETWORK  SCOPE  ENCRYPTED  SUBNETS  VNI  MTU  PEERS  SEGMENT");
     for segment in &report.segments {
         let shared = || {
             [
@@ -32,13 +32,13 @@ pub(super) fn networks(report: &Report, text: &mut Text) {
     }
 }
 
-/// What people call a network, as far as that is known.
+/// Returns the network's name, or its short ID if the name is unknown.
 fn name<'a>(id: &'a NetworkId, name: Option<&'a str>) -> &'a str {
     name.unwrap_or(id.short())
 }
 
 pub(super) fn endpoints(report: &Report, text: &mut Text) {
-    text.heads("CONTAINER  NETWORK  ADDRESSES  MAC  HOST");
+    text.headers("CONTAINER  NETWORK  ADDRESSES  MAC  HOST");
     for endpoint in &report.endpoints {
         let segment = endpoint.segment.as_str();
         text.add_row([
@@ -52,7 +52,7 @@ pub(super) fn endpoints(report: &Report, text: &mut Text) {
 }
 
 pub(super) fn services(report: &Report, text: &mut Text) {
-    text.heads("SERVICE  NETWORK  ADDRESS  READY  TASK  HOST  STATE  CONNECTIONS");
+    text.headers("SERVICE  NETWORK  ADDRESS  READY  TASK  HOST  STATE  CONNECTIONS");
     for service in &report.services {
         let ready = service
             .backends
@@ -71,13 +71,13 @@ pub(super) fn services(report: &Report, text: &mut Text) {
         }
         for task in &service.backends {
             let (word, state) = task_state(task);
-            let of_task = [
+            let task_cells = [
                 cell(task.address),
                 cell(&task.host),
                 state_cell(word, state),
                 cell(task.connections),
             ];
-            text.add_row(own.into_iter().chain(of_task));
+            text.add_row(own.into_iter().chain(task_cells));
             own = [cell(""), cell(""), cell(""), cell("")];
         }
     }

@@ -1,4 +1,4 @@
-//! Where the Engine finds us, and what it is told.
+//! `weave status plugin`: the network scope and the plugin sockets.
 
 use super::text::{State, Text, cell, state_cell};
 use crate::control::Report;
@@ -6,10 +6,10 @@ use crate::control::Report;
 pub(super) fn plugin(report: &Report, text: &mut Text) {
     text.add_line(match &report.scope {
         Some(scope) => format!(
-            "networks are of {} scope: {} (WEAVE_SCOPE is {})",
-            scope.in_force, scope.reason, scope.asked
+            "network scope is {}: {} (WEAVE_SCOPE is {})",
+            scope.effective, scope.reason, scope.configured
         ),
-        None => "the scope of networks is not decided yet".to_owned(),
+        None => "network scope is not determined yet".to_owned(),
     });
     for lacking in &report.capabilities {
         text.add_line(format!(
@@ -18,13 +18,13 @@ pub(super) fn plugin(report: &Report, text: &mut Text) {
         ));
     }
     if report.plugin_sockets.is_empty() {
-        text.add_line("no socket is served for Docker: see `weave launch-plugin`");
+        text.add_line("no plugin sockets: run `weave launch-plugin` to create them");
     }
-    text.heads("SOCKET  STATE");
+    text.headers("SOCKET  STATE");
     for socket in &report.plugin_sockets {
         let state = match &socket.error {
-            None => state_cell("served", State::Good),
-            Some(error) => state_cell(format!("not served: {error}"), State::Bad),
+            None => state_cell("listening", State::Good),
+            Some(error) => state_cell(format!("not listening: {error}"), State::Bad),
         };
         text.add_row([cell(&socket.path), state]);
     }

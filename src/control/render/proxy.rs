@@ -1,4 +1,4 @@
-//! The Docker API proxy: where it is, and what it did.
+//! `weave status proxy`: the Docker API proxy's listeners and counters.
 
 use super::text::Text;
 use crate::control::Report;
@@ -6,7 +6,7 @@ use crate::docker::proxy::ListenerStatus;
 
 pub(super) fn proxy(report: &Report, text: &mut Text) {
     let Some(proxy) = &report.proxy else {
-        return text.add_line("Docker's API is not served: `weave launch-proxy` serves it");
+        return text.add_line("the Docker API proxy is off: run `weave launch-proxy` to start it");
     };
     for listener in &proxy.listeners {
         text.add_line(match &listener.error {
@@ -16,8 +16,8 @@ pub(super) fn proxy(report: &Report, text: &mut Text) {
     }
     text.add_line(format!("clients: {}", proxy.connections));
     text.add_line(format!(
-        "containers: {} placed on our networks, {} left alone, {} refused",
-        proxy.placed, proxy.left_alone, proxy.refused
+        "containers: {} attached, {} skipped, {} refused",
+        proxy.attached, proxy.skipped, proxy.refused
     ));
 }
 
@@ -25,6 +25,6 @@ fn with_tls(listener: &ListenerStatus) -> String {
     match (&listener.stale, listener.tls) {
         (_, false) => String::new(),
         (None, true) => " with TLS".to_owned(),
-        (Some(error), true) => format!(" with TLS, with former certificates: {error}"),
+        (Some(error), true) => format!(" with TLS, using its previous certificates: {error}"),
     }
 }

@@ -1,10 +1,10 @@
-//! Settings in force and rejected ones.
+//! `weave status settings`: effective and rejected settings.
 
 use super::text::{State, Text, cell, state_cell};
 use crate::control::Report;
 
 pub(super) fn settings(report: &Report, text: &mut Text) {
-    text.heads("SETTING  VALUE  SET BY");
+    text.headers("SETTING  VALUE  SOURCE");
     for setting in &report.settings {
         text.add_row([
             cell(&setting.setting),
@@ -12,7 +12,7 @@ pub(super) fn settings(report: &Report, text: &mut Text) {
             cell(setting.source),
         ]);
     }
-    text.heads("NOT OBEYED  WAS SET TO  WHY");
+    text.headers("REJECTED  VALUE  REASON");
     for rejected in &report.rejected {
         text.add_row([
             state_cell(&rejected.setting, State::Bad),

@@ -7,7 +7,7 @@ fn shown(section: Section) -> String {
 }
 
 #[test]
-fn the_overview_begins_with_what_is_wrong() {
+fn overview_starts_with_warnings() {
     assert_eq!(
         overview(&examples::report(), Style::Plain),
         "\
@@ -15,21 +15,21 @@ Warnings
   ! docker.sock does not answer
     wait, or restart Docker
   ! 192.0.2.9 has another password
-  ! WEAVE_MTU=\"99\" is not obeyed: expected a number of bytes from 576 to 65535; in force is: found from the path to the peers
+  ! WEAVE_MTU=\"99\" is ignored: expected a number of bytes from 576 to 65535; effective value: auto-detected
 
       Version:  3.0.0, up 1d 2h
          Peer:  node1 (0101010101)
     Listening:  0.0.0.0:6783
-     Password:  set: containers' traffic is encrypted
-        Peers:  2, 2 of them reachable
+     Password:  set: container traffic is encrypted
+        Peers:  2 (2 reachable)
   Connections:  1 established, 1 retrying
       Targets:  1
    Transports:  1 vxlan
         Scope:  local (this engine is not part of a swarm)
-     Networks:  1 here, 1 segment known
-    Endpoints:  1 here, 0 elsewhere
-    Addresses:  ready (524288 addresses of 10.32.0.0/12 are this host's)
-        Names:  2 in weave.local, served at 172.17.0.1:53
+     Networks:  1 local, 1 segment known
+    Endpoints:  1 local, 0 remote
+         IPAM:  ready (this host owns 524288 addresses of 10.32.0.0/12)
+          DNS:  listening on 172.17.0.1:53, 2 in weave.local
         Proxy:  unix:///var/run/weave/weave.sock
        Plugin:  /run/docker/plugins/weave.sock
 "
@@ -37,18 +37,18 @@ Warnings
 }
 
 #[test]
-fn names_are_shown_with_their_hosts_and_what_was_asked() {
+fn dns_section_shows_statistics_and_entries() {
     assert_eq!(
         shown(Section::Dns),
         "\
-serving weave.local at 172.17.0.1:53
-other names: 192.0.2.53:53
+serving weave.local on 172.17.0.1:53
+upstream servers: 192.0.2.53:53
 queries: 3 found, 0 empty, 1 unknown, 0 refused, 0 ignored, 2 forwarded, 0 failed
-mean time to answer: 7.0 µs
-not answered, as their hosts cannot be reached: 1
-tombstones of names that are gone: 5
+mean latency: 7.0 µs
+entries of unreachable hosts: 1
+tombstones: 5
 
-NAME              ADDRESS   CONTAINER  SEGMENT   HOST   ANSWERED
+NAME              ADDRESS   CONTAINER  SEGMENT   HOST   REACHABLE
 shop.weave.local  10.1.0.2  shop       name:web  node1  yes
 out.weave.local   10.1.0.9  -          all       node2  no
 "
@@ -56,17 +56,17 @@ out.weave.local   10.1.0.9  -          all       node2  no
     let mut report = examples::report();
     report.dns = None;
     let text = self::section(&report, Section::Dns, Style::Plain);
-    assert_eq!(text, "names are not served: WEAVE_DNS is off\n");
+    assert_eq!(text, "weaveDNS is disabled: WEAVE_DNS is off\n");
 }
 
 #[test]
-fn the_proxy_tells_where_it_is_and_what_it_did() {
+fn proxy_section_shows_listeners_and_counters() {
     assert_eq!(
         shown(Section::Proxy),
         "\
 serving unix:///var/run/weave/weave.sock
 clients: 2
-containers: 5 placed on our networks, 1 left alone, 0 refused
+containers: 5 attached, 1 skipped, 0 refused
 "
     );
     let mut report = examples::report();
@@ -82,13 +82,13 @@ fn tables_are_aligned() {
         "\
 DIR  ADDRESS         STATE        PEER   TRANSPORT  MTU   RTT     INFO
 ->   192.0.2.2:6783  established  node2  vxlan      1450  412 µs  target of the settings; nothing is encrypted
-->   192.0.2.3:6783  retrying     -      -          -     -       connection refused; again in 1m 15s
+->   192.0.2.3:6783  retrying     -      -          -     -       connection refused; retrying in 1m 15s
 "
     );
     assert_eq!(
         shown(Section::Peers),
         "\
-PEER   ID          REACHED    TRANSPORT  MTU   LINKS  VERSION  ADDRESSES
+PEER   ID          REACHABLE  TRANSPORT  MTU   LINKS  VERSION  ADDRESSES
 node1  0101010101  this host  -          -     1      3.0.0    192.0.2.2:6783
 node2  0202020202  directly   vxlan      1450  1      3.0.0    192.0.2.2:6783
 "
@@ -96,7 +96,7 @@ node2  0202020202  directly   vxlan      1450  1      3.0.0    192.0.2.2:6783
     assert_eq!(
         shown(Section::Targets),
         "\
-TARGET  GIVEN BY  ADDRESSES
+TARGET  SOURCE    ADDRESSES
 node2   settings  192.0.2.2:6783
 "
     );
@@ -110,12 +110,12 @@ web      local  no         10.1.0.0/16  4097  1450  node1 node2  name:web
     assert_eq!(
         shown(Section::Ipam),
         "\
-ready: 524288 addresses of 10.32.0.0/12 are this host's
+ready: this host owns 524288 addresses of 10.32.0.0/12
 
-SUBNET        PEER   ADDRESSES  SHARE   IN USE  REACHED
+SUBNET        PEER   ADDRESSES  SHARE   IN USE  REACHABLE
 10.32.0.0/12  node1  524288     50.0 %  3       yes
 10.32.0.0/12  node2  524288     50.0 %  0       no
-10.32.0.0/12: 524288 addresses of peers that cannot be reached
+10.32.0.0/12: 524288 addresses owned by unreachable peers
 "
     );
     assert_eq!(
@@ -128,7 +128,7 @@ shop       web      10.1.0.2   02:77:0a:01:00:02  node1
 }
 
 #[test]
-fn peers_without_a_connection_are_shown_with_the_way_to_them() {
+fn indirect_peers_show_their_next_hop() {
     let mut report = examples::report();
     let mesh = report.mesh.as_mut().unwrap();
     let mut far = mesh.peers[1].clone();
@@ -139,7 +139,7 @@ fn peers_without_a_connection_are_shown_with_the_way_to_them() {
     let text = section(&report, Section::Connections, Style::Plain);
     let line = text.lines().last().unwrap();
     assert!(line.contains("reached") && line.contains("node3"), "{text}");
-    assert!(line.ends_with("the mesh reaches it via node2"), "{text}");
+    assert!(line.ends_with("reachable via node2"), "{text}");
 }
 
 #[test]
@@ -155,13 +155,13 @@ shop     front    10.2.0.2  1/2    10.2.0.3  node1  ready     3
 }
 
 #[test]
-fn the_tunnel_is_shown_with_what_passed_and_what_was_dropped() {
+fn tunnel_section_shows_traffic_and_drops() {
     assert_eq!(
         shown(Section::Tunnel),
         "\
-listening at 0.0.0.0:6783
-with the kernel's udp_segment, udp_gro
-dropped, of no peer: 1 unknown_session
+listening on 0.0.0.0:6783
+offloads: udp_segment, udp_gro
+dropped (unknown peer): 1 unknown_session
 
 PEER   PATH     TO              RTT     MTU   CIPHER       KEY AGE  SENT    RECEIVED  RELAYED  DROPPED
 node2  direct   192.0.2.2:6783  412 µs  1390  AES-256-GCM  1m 15s   1.5 MB  999 B     0 B      2 replayed
@@ -179,10 +179,10 @@ fn the_plugin_is_shown_with_its_sockets() {
     assert_eq!(
         shown(Section::Plugin),
         "\
-networks are of local scope: this engine is not part of a swarm (WEAVE_SCOPE is auto)
+network scope is local: this engine is not part of a swarm (WEAVE_SCOPE is auto)
 
 SOCKET                          STATE
-/run/docker/plugins/weave.sock  served
+/run/docker/plugins/weave.sock  listening
 "
     );
 }
@@ -191,12 +191,12 @@ SOCKET                          STATE
 fn settings_are_shown_without_the_password() {
     let text = shown(Section::Settings);
     assert!(text.contains("WEAVE_PASSWORD          "), "{text}");
-    assert!(text.contains("NOT OBEYED  WAS SET TO  WHY\n"), "{text}");
+    assert!(text.contains("REJECTED   VALUE  REASON\n"), "{text}");
     assert!(!text.contains("hunter2"), "{text}");
 }
 
 #[test]
-fn colour_is_for_terminals_and_names_cannot_steer_them() {
+fn colour_is_optional_and_names_cannot_inject_escapes() {
     let mut report = examples::report();
     report.endpoints[0].host = "\u{1b}[2Jhost".to_owned();
     report.endpoints[0].container = Some("a\nb".to_owned());
@@ -208,7 +208,7 @@ fn colour_is_for_terminals_and_names_cannot_steer_them() {
 }
 
 #[test]
-fn empty_sections_say_so() {
+fn empty_sections_print_a_placeholder() {
     let report = Report::default();
     for &section in Section::value_variants() {
         assert!(!self::section(&report, section, Style::Plain).is_empty());

@@ -1,10 +1,11 @@
-//! Text for people: lines and tables, with colour where it is wanted, and with nothing that could steer a terminal.
+//! Formatting of lines and tables, with optional colour. Control characters are replaced in all
+//! text, so that it cannot inject terminal escape sequences.
 
 use std::fmt::Display;
 
 use super::Style;
 
-/// The state of something, which decides its colour.
+/// The role of a cell, which determines its colour.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum State {
     Plain,
@@ -15,7 +16,7 @@ pub(super) enum State {
 }
 
 impl State {
-    /// The sequence that makes a terminal show it (ECMA-48, "SGR").
+    /// Returns the ANSI escape sequence for this role (ECMA-48, "SGR").
     const fn sequence(self) -> &'static str {
         match self {
             Self::Plain => "",
@@ -27,20 +28,20 @@ impl State {
     }
 }
 
-/// A text in a table.
+/// A table cell.
 #[derive(Debug, Clone)]
 pub(super) struct Cell {
     text: String,
     state: State,
 }
 
-/// Lines, and tables whose columns are as wide as their longest texts. There can be a hundred thousand rows.
+/// A builder for lines and auto-sized tables. A table may have 100,000 rows.
 #[derive(Debug)]
 pub(super) struct Text {
     style: Style,
-    /// What is finished: the table below is not.
+    /// Output so far, excluding the current table.
     text: String,
-    heads: Vec<Cell>,
+    headers: Vec<Cell>,
     rows: Vec<Vec<Cell>>,
 }
 
@@ -49,7 +50,7 @@ impl Text {
         Self {
             style,
             text: String::new(),
-            heads: Vec::new(),
+            headers: Vec::new(),
             rows: Vec::new(),
         }
     }
@@ -60,26 +61,28 @@ impl Text {
         self.text.push('\n');
     }
 
-    /// Begins a table with these heads of columns, which two blanks separate. One without rows is not shown.
-    pub(super) fn heads(&mut self, heads: &str) {
+    /// Starts a table. Headers are separated by two spaces. A table without rows is omitted.
+    pub(super) fn headers(&mut self, headers: &str) {
         self.end_table();
-        let heads = heads.split("  ");
-        self.heads = heads.map(|head| state_cell(head, State::Heading)).collect();
+        let headers = headers.split("  ");
+        self.headers = headers
+            .map(|header| state_cell(header, State::Heading))
+            .collect();
     }
 
     pub(super) fn add_row(&mut self, cells: impl IntoIterator<Item = Cell>) {
         self.rows.push(cells.into_iter().collect());
     }
 
-    /// Ends the table; the next row begins another one.
+    /// Ends the current table. The next row starts a new one.
     pub(super) fn end_table(&mut self) {
         let mut lines = std::mem::take(&mut self.rows);
-        let heads = std::mem::take(&mut self.heads);
+        let headers = std::mem::take(&mut self.headers);
         if lines.is_empty() {
             return;
         }
-        if !heads.is_empty() {
-            lines.insert(0, heads);
+        if !headers.is_empty() {
+            lines.insert(0, headers);
         }
         if !self.text.is_empty() {
             self.text.push('\n');
@@ -92,20 +95,20 @@ impl Text {
             }
         }
         for line in &lines {
-            let mut blanks = 0;
+            let mut padding = 0;
             for (cell, width) in line.iter().zip(&widths) {
                 if !cell.text.is_empty() {
-                    self.text.extend(std::iter::repeat_n(' ', blanks));
-                    blanks = 0;
+                    self.text.extend(std::iter::repeat_n(' ', padding));
+                    padding = 0;
                     cell.write(&mut self.text, self.style);
                 }
-                blanks += width + 2 - cell.width();
+                padding += width + 2 - cell.width();
             }
             self.text.push('\n');
         }
     }
 
-    /// The whole text.
+    /// Returns the complete output.
     pub(super) fn finish(mut self) -> String {
         self.end_table();
         self.text
@@ -146,36 +149,40 @@ pub(super) fn state_cell(text: impl ToString, state: State) -> Cell {
     Cell { text, state }
 }
 
-/// Whether something that should be so is.
+/// Returns a green `yes` or a red `no`.
 pub(super) fn yes_or_no(value: bool) -> Cell {
-    match value {
-        true => state_cell("yes", State::Good),
-        false => state_cell("no", State::Bad),
+    if value {
+        state_cell("yes", State::Good)
+    } else {
+        state_cell("no", State::Bad)
     }
 }
 
-/// Things with blanks between them.
-pub(super) fn list<T: ToString>(things: impl IntoIterator<Item = T>) -> String {
-    let texts: Vec<_> = things.into_iter().map(|thing| thing.to_string()).collect();
+/// Joins the items with spaces.
+pub(super) fn list<T: ToString>(items: impl IntoIterator<Item = T>) -> String {
+    let texts: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
     texts.join(" ")
 }
 
-/// How many there are of each: `3 found, 1 unknown`.
+/// Formats labelled counts, such as `3 found, 1 unknown`.
 pub(super) fn counts<T: Display, N: Display>(all: impl IntoIterator<Item = (T, N)>) -> String {
-    let texts = all.into_iter().map(|(what, n)| format!("{n} {what}"));
-    let texts: Vec<_> = texts.collect();
-    match texts.is_empty() {
-        true => "none".to_owned(),
-        false => texts.join(", "),
+    let texts: Vec<_> = all
+        .into_iter()
+        .map(|(label, count)| format!("{count} {label}"))
+        .collect();
+    if texts.is_empty() {
+        "none".to_owned()
+    } else {
+        texts.join(", ")
     }
 }
 
-/// A text without control characters. Names come from other hosts: they must not steer the
-/// terminal.
+/// Replaces control characters. Names come from other hosts and could contain escape sequences.
 fn printable(text: impl ToString) -> String {
     let text = text.to_string();
-    match text.contains(char::is_control) {
-        true => text.replace(char::is_control, "\u{fffd}"),
-        false => text,
+    if text.contains(char::is_control) {
+        text.replace(char::is_control, "\u{fffd}")
+    } else {
+        text
     }
 }

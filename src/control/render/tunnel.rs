@@ -1,4 +1,4 @@
-//! The tunnel: to whom, which way, how much, and what was dropped.
+//! `weave status tunnel`: path, traffic and drops per peer.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -13,19 +13,19 @@ pub(super) fn tunnel(report: &Report, text: &mut Text) {
         return text.add_line("no tunnel: containers cannot be attached on this host");
     };
     text.add_line(match &tunnel.listening {
-        Some(address) => format!("listening at {address}"),
+        Some(address) => format!("listening on {address}"),
         None => "not listening".to_owned(),
     });
     if let Some(problem) = &tunnel.problem {
         text.add_line(format!("problem: {problem}"));
     }
     if !tunnel.offloads.is_empty() {
-        text.add_line(format!("with the kernel's {}", tunnel.offloads.join(", ")));
+        text.add_line(format!("offloads: {}", tunnel.offloads.join(", ")));
     }
     if !tunnel.drops.is_empty() {
-        text.add_line(format!("dropped, of no peer: {}", drops(&tunnel.drops)));
+        text.add_line(format!("dropped (unknown peer): {}", drops(&tunnel.drops)));
     }
-    text.heads("PEER  PATH  TO  RTT  MTU  CIPHER  KEY AGE  SENT  RECEIVED  RELAYED  DROPPED");
+    text.headers("PEER  PATH  TO  RTT  MTU  CIPHER  KEY AGE  SENT  RECEIVED  RELAYED  DROPPED");
     for peer in &tunnel.peers {
         let state = match peer.path.as_str() {
             "down" => State::Bad,
@@ -56,11 +56,14 @@ fn to(peer: &TunnelPeerStatus) -> String {
     }
 }
 
-/// The round trip to a peer that there are tunnel keys for.
+/// Returns the round-trip time of the mesh connection to `peer`, if there is one.
 fn rtt(report: &Report, peer: &TunnelPeerStatus) -> Option<Duration> {
-    let connections = report.mesh.iter().flat_map(|mesh| &mesh.connections);
-    let mut of_peer = connections.filter(|c| c.peer == Some(peer.peer));
-    of_peer.find_map(|connection| connection.rtt)
+    report
+        .mesh
+        .iter()
+        .flat_map(|mesh| &mesh.connections)
+        .filter(|connection| connection.peer == Some(peer.peer))
+        .find_map(|connection| connection.rtt)
 }
 
 fn drops(drops: &BTreeMap<String, u64>) -> String {

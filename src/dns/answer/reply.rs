@@ -1,42 +1,42 @@
-//! Answers, written as they go over the wire (RFC 1035, section 4).
+//! Response encoding (RFC 1035, section 4).
 //!
-//! They are written behind one another into one buffer: nothing is allocated for an answer.
+//! Responses are appended to a shared buffer, so encoding does not allocate.
 
 use std::net::IpAddr;
 
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 
-use super::request::AskedEdns;
+use super::request::ClientEdns;
 use crate::resolver::client::{HEADER, question_of};
 use crate::types::DnsName;
 
-/// The class of the Internet.
+/// The Internet class.
 const CLASS_IN: u16 = 1;
 
-/// A name that is the question's: it begins right after the header.
-const OF_QUESTION: [u8; 2] = [0xc0, HEADER as u8];
+/// A compression pointer to the question's name, which directly follows the header.
+const QUESTION_POINTER: [u8; 2] = [0xc0, HEADER as u8];
 
-/// Bits of the header's third byte.
+/// Flags in the third byte of the header.
 const RESPONSE: u8 = 0x80;
 const AUTHORITATIVE: u8 = 0x04;
 const TRUNCATED: u8 = 0x02;
 const RECURSION_DESIRED: u8 = 0x01;
 
-/// A bit of the header's fourth byte.
+/// A flag in the fourth byte of the header.
 const RECURSION_AVAILABLE: u8 = 0x80;
 
-/// The root name, type, size, flags and length of EDNS (RFC 6891, section 6.1.2).
+/// Size in bytes of an OPT record without options (RFC 6891, section 6.1.2).
 const EDNS_SIZE: usize = 11;
 
-/// The data of a record in an answer.
+/// The RDATA of an answer record.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Data<'a> {
     Address(IpAddr),
     Name(&'a DnsName),
 }
 
-/// An answer that is being written.
+/// A response under construction.
 pub(super) struct Reply<'a> {
     out: &'a mut Vec<u8>,
     start: usize,
@@ -45,14 +45,15 @@ pub(super) struct Reply<'a> {
 }
 
 impl<'a> Reply<'a> {
-    /// Begins an answer to a query, behind what the buffer holds: of at most `limit` bytes, with
-    /// room for `edns`. The question is that of the query, as it came.
+    /// Starts a response at the end of `out`, copying `question` verbatim.
+    ///
+    /// The response will not exceed `limit` bytes, including the OPT record if `edns` is set.
     pub(super) fn begin(
         out: &'a mut Vec<u8>,
         query: &[u8],
         question: &[u8],
         limit: u16,
-        edns: Option<AskedEdns>,
+        edns: Option<ClientEdns>,
     ) -> Self {
         let start = out.len();
         let desired = query[2] & RECURSION_DESIRED;
@@ -69,16 +70,16 @@ impl<'a> Reply<'a> {
         }
     }
 
-    /// Adds a record about the question's name, if there is room for it; says whether.
+    /// Appends an answer record for the question's name. Returns `false` if it does not fit.
     pub(super) fn push(&mut self, ttl: u32, data: Data<'_>) -> bool {
         let before = self.out.len();
         let (kind, length) = match data {
             Data::Address(IpAddr::V4(_)) => (RecordType::A, 4),
             Data::Address(IpAddr::V6(_)) => (RecordType::AAAA, 16),
-            // A byte of length before each label, and the root.
+            // One length byte per label, plus the root label.
             Data::Name(name) => (RecordType::PTR, name.as_str().len() + 2),
         };
-        self.out.extend_from_slice(&OF_QUESTION);
+        self.out.extend_from_slice(&QUESTION_POINTER);
         self.number(u16::from(kind));
         self.number(CLASS_IN);
         self.out.extend_from_slice(&ttl.to_be_bytes());
@@ -97,25 +98,27 @@ impl<'a> Reply<'a> {
             }
         }
         let fits = self.out.len() <= self.end;
-        match fits {
-            true => self.answers += 1,
-            false => self.out.truncate(before),
+        if fits {
+            self.answers += 1;
+        } else {
+            self.out.truncate(before);
         }
         fits
     }
 
-    /// Marks the answer as truncated.
+    /// Sets the TC (truncated) bit.
     pub(super) fn truncated(&mut self) {
         self.out[self.start + 2] |= TRUNCATED;
     }
 
-    /// Ends the answer with this code, and with `ours` where the asker uses EDNS.
-    pub(super) fn finish(self, code: ResponseCode, edns: Option<AskedEdns>, our_payload: u16) {
+    /// Sets the response code. If the client uses EDNS, appends an OPT record that advertises
+    /// `our_payload`.
+    pub(super) fn finish(self, code: ResponseCode, edns: Option<ClientEdns>, our_payload: u16) {
         let [high, low] = self.answers.to_be_bytes();
         self.out[self.start + 3] |= code.low();
         self.out[self.start + 6] = high;
         self.out[self.start + 7] = low;
-        let Some(asked) = edns else {
+        let Some(edns) = edns else {
             return;
         };
         self.out[self.start + 11] = 1;
@@ -123,7 +126,7 @@ impl<'a> Reply<'a> {
         self.out
             .extend_from_slice(&u16::from(RecordType::OPT).to_be_bytes());
         self.out.extend_from_slice(&our_payload.to_be_bytes());
-        let dnssec_ok = if asked.dnssec_ok { 0x80 } else { 0 };
+        let dnssec_ok = if edns.dnssec_ok { 0x80 } else { 0 };
         self.out
             .extend_from_slice(&[code.high(), 0, dnssec_ok, 0, 0, 0]);
     }
@@ -133,11 +136,11 @@ impl<'a> Reply<'a> {
     }
 }
 
-/// An answer with this code to a query that may not be understood beyond its header.
+/// Builds an error response. Only the query's header needs to be valid.
 pub(in crate::dns) fn error_reply(query: &[u8], code: ResponseCode) -> Vec<u8> {
     let mut reply = vec![0; HEADER];
     reply[..2].copy_from_slice(&query[..2]);
-    // The operation and whether recursion is desired are the query's.
+    // Copy the opcode and the RD bit from the query.
     reply[2] = 0x80 | (query[2] & 0x79);
     reply[3] = 0x80 | code.low();
     let Some(question) = question_of(query) else {

@@ -1,4 +1,7 @@
-//! Queries, as far as they are understood.
+//! Query parsing.
+//!
+//! The header and question are parsed first. The rest is only validated if this server answers the
+//! query itself.
 
 use hickory_proto::op::{Header, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::DNSClass;
@@ -12,37 +15,37 @@ pub(super) struct Request<'a> {
     bytes: &'a [u8],
     header: Header,
     pub(super) question: Query,
-    /// The question as it came.
-    written: &'a [u8],
+    /// The raw bytes of the question.
+    raw_question: &'a [u8],
 }
 
-/// Why a query cannot be understood.
+/// Why a query was rejected.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Misunderstood {
-    /// The message is not a query, and is not answered.
-    NoQuery,
+pub(super) enum QueryError {
+    /// The message is not a query and gets no response.
+    NotAQuery,
     /// The query is answered with this error code.
     Refused(ResponseCode),
 }
 
-/// What an asker said in its EDNS record.
+/// The client's EDNS parameters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct AskedEdns {
+pub(super) struct ClientEdns {
     pub(super) max_payload: u16,
     pub(super) version: u8,
     pub(super) dnssec_ok: bool,
 }
 
 impl<'a> Request<'a> {
-    /// Reads a query up to the end of its question.
-    pub(super) fn read(bytes: &'a [u8]) -> Result<Self, Misunderstood> {
-        let refused = |code| Err(Misunderstood::Refused(code));
+    /// Parses a query up to the end of its question.
+    pub(super) fn read(bytes: &'a [u8]) -> Result<Self, QueryError> {
+        let refused = |code| Err(QueryError::Refused(code));
         let mut decoder = BinDecoder::new(bytes);
         let Ok(header) = Header::read(&mut decoder) else {
-            return Err(Misunderstood::NoQuery);
+            return Err(QueryError::NotAQuery);
         };
         if header.metadata.message_type == MessageType::Response {
-            return Err(Misunderstood::NoQuery);
+            return Err(QueryError::NotAQuery);
         }
         if header.metadata.op_code != OpCode::Query {
             return refused(ResponseCode::NotImp);
@@ -60,27 +63,28 @@ impl<'a> Request<'a> {
             bytes,
             header,
             question,
-            written: &bytes[HEADER..decoder.index()],
+            raw_question: &bytes[HEADER..decoder.index()],
         })
     }
 
-    /// The question as it came, where it can be part of an answer as such, and what the asker said of
-    /// EDNS: all of the query makes sense.
-    pub(super) fn rest(&self) -> Result<(&'a [u8], Option<AskedEdns>), Misunderstood> {
-        let malformed = Misunderstood::Refused(ResponseCode::FormErr);
-        if !is_uncompressed(self.written, &self.question.name) {
+    /// Validates the rest of the query, and returns the raw question and the EDNS parameters.
+    ///
+    /// Compressed questions are rejected, because they cannot be copied into the response.
+    pub(super) fn rest(&self) -> Result<(&'a [u8], Option<ClientEdns>), QueryError> {
+        let malformed = QueryError::Refused(ResponseCode::FormErr);
+        if !is_uncompressed(self.raw_question, &self.question.name) {
             return Err(malformed);
         }
         let counts = &self.header.counts;
         if (counts.answers, counts.authorities, counts.additionals) == (0, 0, 0) {
-            return Ok((self.written, None));
+            return Ok((self.raw_question, None));
         }
         let message = Message::from_vec(self.bytes).map_err(|_| malformed)?;
-        let edns = message.edns.map(|edns| AskedEdns {
+        let edns = message.edns.map(|edns| ClientEdns {
             max_payload: edns.max_payload(),
             version: edns.version(),
             dnssec_ok: edns.flags().dnssec_ok,
         });
-        Ok((self.written, edns))
+        Ok((self.raw_question, edns))
     }
 }

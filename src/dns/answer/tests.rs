@@ -40,11 +40,11 @@ fn zone() -> Zone {
     };
     table.handle_registrations(BTreeMap::from([("c1".to_owned(), Some(registration))]));
     let mut zone = Zone::new(domain(), 1, table);
-    zone.askers.own = [HOST.into()].into();
-    zone.askers.bridges = vec!["172.18.0.0/16".parse().unwrap()];
+    zone.acl.own = [HOST.into()].into();
+    zone.acl.bridges = vec!["172.18.0.0/16".parse().unwrap()];
     for (address, segment) in [(ON_WEB, "web"), (ON_DB, "db")] {
-        zone.askers.insert(&Arc::new(LocalContainer {
-            asks_from: [address.into()].into(),
+        zone.acl.insert(&Arc::new(LocalContainer {
+            source_addresses: [address.into()].into(),
             segments: [SegmentId::of_name(segment)].into(),
             ..LocalContainer::default()
         }));
@@ -60,18 +60,18 @@ fn query(name: &str, kind: RecordType) -> Message {
 }
 
 fn verdict(message: &Message, source: [u8; 4], transport: Transport) -> Verdict {
-    ask(&message.to_vec().unwrap(), source, transport).0
+    handle(&message.to_vec().unwrap(), source, transport).0
 }
 
-/// What is done about a query, and the answer that was written, if any.
-fn ask(query: &[u8], source: [u8; 4], transport: Transport) -> (Verdict, Vec<u8>) {
-    let mut desk = Desk::new([1; 32]);
-    let verdict = zone().answer(query, source.into(), transport, &mut desk);
-    (verdict, desk.out)
+/// Returns the verdict for a query and the response bytes, if any.
+fn handle(query: &[u8], source: [u8; 4], transport: Transport) -> (Verdict, Vec<u8>) {
+    let mut scratch = Scratch::new([1; 32]);
+    let verdict = zone().answer(query, source.into(), transport, &mut scratch);
+    (verdict, scratch.out)
 }
 
 fn reply(message: &Message, source: [u8; 4], transport: Transport) -> Message {
-    match ask(&message.to_vec().unwrap(), source, transport) {
+    match handle(&message.to_vec().unwrap(), source, transport) {
         (Verdict::Reply(..), bytes) => Message::from_vec(&bytes).unwrap(),
         (other, _) => panic!("{other:?}"),
     }
@@ -119,7 +119,7 @@ fn names_are_answered_by_type_in_any_case_and_only_on_their_segment() {
 }
 
 #[test]
-fn what_is_not_ours_is_for_others_and_what_nobody_may_ask_waits() {
+fn external_names_are_forwarded_and_unknown_clients_wait() {
     for (name, kind, source) in [
         ("example.org.", RecordType::A, ON_DB),
         ("bar.", RecordType::A, ON_DB),
@@ -127,11 +127,11 @@ fn what_is_not_ours_is_for_others_and_what_nobody_may_ask_waits() {
         ("fooweave.local.", RecordType::A, HOST),
         ("9.0.1.10.in-addr.arpa.", RecordType::PTR, HOST),
         ("0.1.10.in-addr.arpa.", RecordType::PTR, HOST),
-        // Whoever it is: the answer does not depend on that.
+        // External names are forwarded even for a container that is not identified yet.
         ("example.org.", RecordType::MX, [172, 18, 0, 9]),
     ] {
         let forwarded = verdict(&query(name, kind), source, Transport::Udp);
-        assert_eq!(forwarded, Verdict::Forward(Asked::of(kind)), "{name}");
+        assert_eq!(forwarded, Verdict::Forward(QueryKind::of(kind)), "{name}");
     }
     let name = query("foo.weave.local.", RecordType::A);
     for source in [[172, 18, 0, 9], [192, 0, 2, 1]] {
@@ -140,12 +140,12 @@ fn what_is_not_ours_is_for_others_and_what_nobody_may_ask_waits() {
 }
 
 #[test]
-fn answers_too_large_for_a_datagram_are_cut_off_unless_the_asker_takes_more() {
+fn large_responses_are_truncated_without_edns_or_tcp() {
     let mut many = query("many.weave.local.", RecordType::A);
     let cut = reply(&many, HOST, Transport::Udp);
     assert!(cut.metadata.truncation);
     assert!(cut.answers.len() > 20 && cut.answers.len() < 60);
-    assert!(cut.to_vec().unwrap().len() <= usize::from(PLAIN_UDP));
+    assert!(cut.to_vec().unwrap().len() <= usize::from(MAX_PLAIN_UDP_SIZE));
     let whole = reply(&many, HOST, Transport::Tcp);
     assert!(!whole.metadata.truncation);
     assert_eq!(whole.answers.len(), 60);
@@ -161,7 +161,7 @@ fn answers_too_large_for_a_datagram_are_cut_off_unless_the_asker_takes_more() {
         .set_max_payload(100)
         .set_version(1);
     let version = reply(&many, HOST, Transport::Udp);
-    // The same number stands for a bad signature elsewhere.
+    // Compare numerically, because BADVERS and BADSIG share a code.
     let code = u16::from(version.metadata.response_code);
     assert_eq!(code, u16::from(ResponseCode::BADVERS));
 }
@@ -186,14 +186,14 @@ fn local_addresses_come_first_and_all_in_random_order() {
         let event = crate::mesh::MeshEvent::Record { owner, key, value };
         zone.table.handle_mesh_event(event);
     }
-    let asked = query("many.weave.local.", RecordType::A).to_vec().unwrap();
-    let mut desk = Desk::new([7; 32]);
+    let message = query("many.weave.local.", RecordType::A).to_vec().unwrap();
+    let mut scratch = Scratch::new([7; 32]);
     let mut first = BTreeSet::new();
     for _ in 0..100 {
-        desk.out.clear();
-        let verdict = zone.answer(&asked, HOST.into(), Transport::Tcp, &mut desk);
-        assert_eq!(verdict, Verdict::Reply(Asked::A, Outcome::Found));
-        let answers = Message::from_vec(&desk.out).unwrap().answers;
+        scratch.out.clear();
+        let verdict = zone.answer(&message, HOST.into(), Transport::Tcp, &mut scratch);
+        assert_eq!(verdict, Verdict::Reply(QueryKind::A, Outcome::Found));
+        let answers = Message::from_vec(&scratch.out).unwrap().answers;
         let remote = |record: &Record| record.data.to_string().starts_with("10.8.");
         assert_eq!(answers.len(), 62);
         assert!(answers[60..].iter().all(remote));
@@ -203,13 +203,13 @@ fn local_addresses_come_first_and_all_in_random_order() {
 }
 
 #[test]
-fn nonsense_is_refused_and_answers_are_not_answered() {
+fn malformed_queries_are_rejected_and_responses_ignored() {
     let name = query("foo.weave.local.", RecordType::A);
     let bytes = name.to_vec().unwrap();
     let code = |change: &dyn Fn(&mut Vec<u8>)| {
         let mut changed = bytes.clone();
         change(&mut changed);
-        match ask(&changed, HOST, Transport::Udp) {
+        match handle(&changed, HOST, Transport::Udp) {
             (Verdict::Reply(_, Outcome::Refused), reply) => Some(reply[3] & 0x0f),
             (Verdict::Ignore, _) => None,
             (other, _) => panic!("{other:?}"),
@@ -225,7 +225,7 @@ fn nonsense_is_refused_and_answers_are_not_answered() {
     assert_eq!(code(&|q| q[2] |= 0x28), low(ResponseCode::NotImp));
     let class = bytes.len() - 1;
     assert_eq!(code(&|q| q[class] = 3), low(ResponseCode::Refused));
-    // A name that goes on in the header, where the answer has other bytes.
+    // A compression pointer into the header, whose bytes differ in the response.
     let points = [3, b'f', b'o', b'o', 0xc0, 4, 0, 1, 0, 1];
     assert_eq!(
         code(&|q| q.splice(12.., points).for_each(drop)),
@@ -243,15 +243,15 @@ proptest! {
     fn no_bytes_make_the_server_panic(bytes: Vec<u8>, source: [u8; 4]) {
         for source in [source, HOST, ON_WEB] {
             for transport in [Transport::Udp, Transport::Tcp] {
-                ask(&bytes, source, transport);
+                handle(&bytes, source, transport);
             }
         }
     }
 
-    /// A query with some bytes changed is answered with its own number or not at all, within the
-    /// size of a datagram.
+    /// A corrupted query is either dropped or gets a well-formed response that has the same ID and
+    /// fits in a datagram.
     #[test]
-    fn damaged_queries_are_answered_in_form(
+    fn corrupted_queries_get_well_formed_responses(
         name in "(many|foo|a\\.sub|1\\.0\\.1\\.10)",
         damage in proptest::collection::vec((2_usize..40, any::<u8>()), 0..6),
         tail in proptest::collection::vec(any::<u8>(), 0..40),
@@ -262,10 +262,10 @@ proptest! {
             let at = at.min(bytes.len() - 1);
             bytes[at] = value;
         }
-        if let (Verdict::Reply(..), reply) = ask(&bytes, HOST, Transport::Udp) {
+        if let (Verdict::Reply(..), reply) = handle(&bytes, HOST, Transport::Udp) {
             prop_assert_eq!(&reply[..2], &bytes[..2]);
             prop_assert!(reply[2] & 0x80 != 0);
-            prop_assert!(reply.len() <= usize::from(MOST_UDP));
+            prop_assert!(reply.len() <= usize::from(MAX_UDP_SIZE));
             prop_assert!(Message::from_vec(&reply).is_ok());
         }
     }

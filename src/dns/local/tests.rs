@@ -33,11 +33,14 @@ fn request(name: &str, container: &str, addresses: &[[u8; 4]]) -> NameRequest {
 
 fn shown(local: &Local) -> Vec<String> {
     let ids = local.containers.keys();
-    let of_nobody = local.added.iter().filter(|e| e.container.is_none());
-    let of_nobody = of_nobody.filter_map(|entry| local.registration(entry));
+    let standalone = local
+        .added
+        .iter()
+        .filter(|entry| entry.container.is_none())
+        .filter_map(|entry| local.registration(entry));
     let all = ids
         .flat_map(|id| local.registrations_of(id))
-        .chain(of_nobody);
+        .chain(standalone);
     let bindings = all.flat_map(|(_, registration)| registration.bindings);
     let lines = bindings.map(|b| {
         let segment = b
@@ -74,7 +77,7 @@ fn names_are_added_and_removed_for_containers_and_for_addresses() {
         "www.weave.local [10.1.0.1] name:web",
     ];
     assert_eq!(shown(&local), all);
-    // They are there after a restart, once the containers are known again.
+    // After a restart, the names return once their containers are reported.
     let mut again = Local::default();
     assert_eq!(again.handle_added(local.added.clone()).len(), 1);
     let updates = local.containers.iter().map(|(id, container)| {
@@ -97,7 +100,7 @@ fn names_are_added_and_removed_for_containers_and_for_addresses() {
 }
 
 #[test]
-fn what_makes_no_sense_is_refused() {
+fn invalid_requests_are_rejected() {
     let domain: DnsName = "weave.local".parse().unwrap();
     let local = local();
     for wrong in [
@@ -129,4 +132,12 @@ fn added_names_go_with_their_container() {
     assert_eq!(absent, ["c0ffee".repeat(4)].into());
     local.handle_added(local.without_container(&"c0ffee".repeat(4)));
     assert!(local.absent().is_empty());
+}
+
+#[test]
+fn a_name_that_is_too_long_is_reported_as_such() {
+    let domain = "weave.local".parse().unwrap();
+    let name = format!("{}.weave.local", vec!["a".repeat(55); 4].join("."));
+    let result = local().with(&domain, request(&name, "", &[[192, 0, 2, 1]]));
+    assert!(matches!(result, Err(DnsError::NameTooLong(_))));
 }

@@ -1,4 +1,4 @@
-//! Queries in datagrams: threads that do nothing but answer them.
+//! The UDP server: dedicated threads that receive and answer queries in batches.
 
 use std::io;
 use std::net::SocketAddr;
@@ -13,21 +13,24 @@ use tokio::runtime::Handle;
 
 use super::resolve;
 use crate::dns::Shared;
-use crate::dns::answer::{Desk, Verdict, error_reply};
-use crate::dns::counters::{Counted, IGNORED};
+use crate::dns::answer::{Scratch, Verdict, error_reply};
+use crate::dns::counters::{IGNORED, Sample};
 use crate::linux::input_probe;
 use crate::linux::udp::{ReceiveBuffers, Transmit, UdpSocket};
 use crate::resolver::client::Transport;
 use crate::task;
 
-/// The largest query: larger ones are cut off, and are none of DNS. Not a whole number of pages:
-/// then queries that are received together would share few lines of a core's cache.
-const MAX_QUERY: usize = 4096 + 64;
+/// Receive buffer size per query in bytes. Longer datagrams are not valid queries and are
+/// truncated.
+///
+/// It is deliberately not a multiple of the page size, which would map all queries in a batch to
+/// the same few CPU cache sets.
+const MAX_QUERY_SIZE: usize = 4096 + 64;
 
-/// Bytes of datagrams that wait for their turn.
-const QUEUE: usize = 1 << 20;
+/// Requested socket receive buffer size in bytes.
+const RECEIVE_BUFFER_SIZE: usize = 1 << 20;
 
-/// One of the sockets that share the datagrams.
+/// Binds one socket of the `SO_REUSEPORT` group.
 fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     let socket = Socket::new(
         Domain::for_address(address),
@@ -35,14 +38,16 @@ fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
         Some(Protocol::UDP),
     )?;
     socket.set_reuse_port(true)?;
-    // The kernel gives what it is allowed to.
-    let _ = socket.set_recv_buffer_size(QUEUE);
+    // Best effort: the kernel caps the size.
+    let _ = socket.set_recv_buffer_size(RECEIVE_BUFFER_SIZE);
     socket.bind(&address.into())?;
     Ok(UdpSocket::of(socket))
 }
 
-/// A thread that serves datagrams until this is dropped. It sleeps in the kernel until there are some:
-/// a runtime would wake a second thread for each that it wakes for them.
+/// A thread that serves one UDP socket until dropped.
+///
+/// It blocks in the kernel instead of using the async runtime, which would wake a second thread on
+/// every wakeup.
 pub(super) struct DatagramThread {
     socket: Arc<UdpSocket>,
     stop: Arc<AtomicBool>,
@@ -50,7 +55,7 @@ pub(super) struct DatagramThread {
 }
 
 impl DatagramThread {
-    /// Binds one more socket to this address, and serves it.
+    /// Binds another socket to `address` and starts serving it.
     pub(super) fn start(address: SocketAddr, shared: Arc<Shared>) -> io::Result<Self> {
         let socket = Arc::new(bind(address)?);
         let stop = Arc::new(AtomicBool::new(false));
@@ -66,7 +71,7 @@ impl DatagramThread {
         })
     }
 
-    /// Whether the socket has not failed.
+    /// Returns `false` if the thread has exited after a socket error.
     pub(super) fn is_running(&self) -> bool {
         self.thread.as_ref().is_some_and(|t| !t.is_finished())
     }
@@ -82,18 +87,18 @@ impl Drop for DatagramThread {
     }
 }
 
-/// One socket for datagrams, and what serving it takes.
+/// A UDP socket and the buffers for serving it.
 struct Datagrams {
     socket: Arc<UdpSocket>,
     shared: Arc<Shared>,
-    /// Where queries wait that are not answered at once.
+    /// Runs the queries that cannot be answered immediately.
     runtime: Handle,
     buffers: ReceiveBuffers,
-    desk: Desk,
+    scratch: Scratch,
     replies: Vec<Transmit>,
-    counted: Vec<Counted>,
-    /// Queries that are not answered at once, with what keeps them from it.
-    later: Vec<(usize, Verdict)>,
+    counted: Vec<Sample>,
+    /// The batch index and verdict of each query that cannot be answered immediately.
+    deferred: Vec<(usize, Verdict)>,
 }
 
 impl Datagrams {
@@ -102,11 +107,11 @@ impl Datagrams {
             socket,
             shared,
             runtime: Handle::current(),
-            buffers: ReceiveBuffers::of(MAX_QUERY),
-            desk: Desk::new(rand::random()),
+            buffers: ReceiveBuffers::of(MAX_QUERY_SIZE),
+            scratch: Scratch::new(rand::random()),
             replies: Vec::new(),
             counted: Vec::new(),
-            later: Vec::new(),
+            deferred: Vec::new(),
         }
     }
 
@@ -119,65 +124,67 @@ impl Datagrams {
             match received {
                 Ok(count) => {
                     self.answer(count);
-                    // Where all cores are busy, clients get to run now, and more queries are answered together.
+                    // If all cores are busy, yielding lets clients run, so the next batch is
+                    // larger.
                     thread::yield_now();
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(error) => {
-                    tracing::debug!(%error, "a DNS socket failed");
+                    tracing::debug!(%error, "failed to receive from a DNS socket");
                     return;
                 }
             }
         }
     }
 
-    /// Answers what has come, all of it from the same knowledge.
+    /// Answers a batch of `count` queries under a single read lock.
     fn answer(&mut self, count: usize) {
         self.counted.clear();
-        self.desk.out.clear();
+        self.scratch.out.clear();
         self.replies.clear();
-        self.later.clear();
+        self.deferred.clear();
         let mut begin = Instant::now();
         self.shared.read(|zone| {
             for at in 0..count {
                 let (received, query) = self.buffers.entry(at);
-                let start = self.desk.out.len();
+                let start = self.scratch.out.len();
                 let source = received.from.ip();
-                match zone.answer(query, source, Transport::Udp, &mut self.desk) {
-                    Verdict::Reply(asked, outcome) => {
+                match zone.answer(query, source, Transport::Udp, &mut self.scratch) {
+                    Verdict::Reply(kind, outcome) => {
                         let end = Instant::now();
-                        self.counted.push((asked, outcome, Some(end - begin)));
+                        self.counted.push((kind, outcome, Some(end - begin)));
                         begin = end;
                         self.replies.push(Transmit {
                             to: received.from,
-                            range: start..self.desk.out.len(),
-                            segment: self.desk.out.len() - start,
+                            range: start..self.scratch.out.len(),
+                            segment: self.scratch.out.len() - start,
                             tag: 0,
                         });
                     }
                     // The daemon's own firewall probes are not queries.
                     Verdict::Ignore if query == input_probe::PAYLOAD => {}
                     Verdict::Ignore => self.counted.push(IGNORED),
-                    verdict => self.later.push((at, verdict)),
+                    verdict => self.deferred.push((at, verdict)),
                 }
             }
         });
-        // Answers are counted before they are sent, so that a client that has one finds it in the counters.
+        // Count before sending, so that a client never sees a response that the counters lack.
         self.shared.counters.add(&self.counted);
-        // A full queue, or an asker that is gone: as good as lost on the way.
+        // Treat send errors, such as a full queue or a vanished client, as packet loss.
         let lost = |_| ();
-        self.socket.send(&self.desk.out, &self.replies, false, lost);
-        for (at, verdict) in self.later.drain(..) {
+        self.socket
+            .send(&self.scratch.out, &self.replies, false, lost);
+        for (at, verdict) in self.deferred.drain(..) {
             let slots = match verdict {
                 Verdict::Wait => &self.shared.waiting,
                 _ => &self.shared.forwarded,
             };
             let (received, query) = self.buffers.entry(at);
             let Ok(slot) = Arc::clone(slots).try_acquire_owned() else {
-                if let Verdict::Forward(asked) = verdict {
-                    let reason = "too many queries wait for the host's DNS servers";
-                    self.shared.counters.failed(asked, reason.to_owned());
-                    // Who asks can try another server at once.
+                if let Verdict::Forward(kind) = verdict {
+                    let reason = "too many queries are waiting for upstream DNS servers";
+                    self.shared.counters.failed(kind, reason.to_owned());
+                    // Fail fast, so that the client can try another server.
                     let reply = error_reply(query, ResponseCode::ServFail);
                     let _ = self.socket.send_one(received.from, &reply);
                 } else {

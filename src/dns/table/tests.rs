@@ -22,7 +22,7 @@ fn segment(name: &str) -> SegmentId {
     SegmentId::of_name(name)
 }
 
-/// A container on this segment.
+/// Creates a client container on the segment `name`.
 fn on(name: &str) -> [Arc<LocalContainer>; 1] {
     [Arc::new(LocalContainer {
         segments: [segment(name)].into(),
@@ -41,13 +41,13 @@ fn registration(on: Option<&str>, names: &[&str], addresses: &[[u8; 4]]) -> Regi
     }
 }
 
-fn found(table: &Table, name: &str, asker: Asker<'_>) -> Option<BTreeSet<(IpAddr, bool)>> {
+fn found(table: &Table, name: &str, client: Client<'_>) -> Option<BTreeSet<(IpAddr, bool)>> {
     let mut addresses = Vec::new();
-    let found = table.find(&key(name), asker, &mut addresses);
+    let found = table.find(&key(name), client, &mut addresses);
     found.then(|| addresses.into_iter().collect())
 }
 
-/// Carries what one table publishes to another.
+/// Delivers one table's published records to another.
 fn carry(from: &mut Table, to: &mut Table) {
     let owner = from.own;
     from.handle_complete();
@@ -71,43 +71,47 @@ fn pair() -> (Table, Table) {
 }
 
 #[test]
-fn a_name_is_told_to_the_host_and_to_askers_on_its_segment() {
+fn a_name_is_visible_to_the_host_and_its_segment() {
     let (mut one, mut two) = pair();
     let web = registration(Some("web"), &["foo.weave.local"], &[[10, 1, 0, 1]]);
     for _ in 0..2 {
         one.handle_registrations([("c1".to_owned(), Some(web.clone()))].into());
     }
-    assert_eq!(one.outbox.len(), 1, "what is not new is not told again");
+    assert_eq!(
+        one.outbox.len(),
+        1,
+        "an unchanged record is not republished"
+    );
     carry(&mut one, &mut two);
     let address = IpAddr::from([10, 1, 0, 1]);
     let (ours, other) = (on("web"), on("db"));
-    let at = |table: &Table, asker| found(table, "foo.weave.local", asker);
-    assert_eq!(at(&one, Asker::Host), Some([(address, true)].into()));
-    assert_eq!(at(&two, Asker::Host), Some([(address, false)].into()));
+    let at = |table: &Table, client| found(table, "foo.weave.local", client);
+    assert_eq!(at(&one, Client::Host), Some([(address, true)].into()));
+    assert_eq!(at(&two, Client::Host), Some([(address, false)].into()));
     assert_eq!(
-        at(&two, Asker::Container(&ours)),
+        at(&two, Client::Container(&ours)),
         Some([(address, false)].into())
     );
-    assert_eq!(at(&two, Asker::Container(&other)), None);
+    assert_eq!(at(&two, Client::Container(&other)), None);
     assert_eq!(
-        two.names_of(address, Asker::Container(&other)),
+        two.names_of(address, Client::Container(&other)),
         Some(vec![])
     );
-    assert_eq!(two.names_of(address, Asker::Host).unwrap().len(), 1);
-    assert_eq!(two.names_of([10, 1, 0, 9].into(), Asker::Host), None);
+    assert_eq!(two.names_of(address, Client::Host).unwrap().len(), 1);
+    assert_eq!(two.names_of([10, 1, 0, 9].into(), Client::Host), None);
 }
 
 #[test]
-fn names_go_and_come_with_their_peer() {
+fn names_follow_the_reachability_of_their_peer() {
     let (mut one, mut two) = pair();
     let web = registration(None, &["foo.weave.local"], &[[10, 1, 0, 1]]);
     one.handle_registrations([("c1".to_owned(), Some(web))].into());
     carry(&mut one, &mut two);
-    let there = |table: &Table| found(table, "foo.weave.local", Asker::Host).is_some();
+    let there = |table: &Table| found(table, "foo.weave.local", Client::Host).is_some();
     assert!(there(&two));
     two.handle_mesh_event(MeshEvent::Unreachable { peer: peer(1) });
     assert!(!there(&two));
-    assert_eq!(two.names_of([10, 1, 0, 1].into(), Asker::Host), None);
+    assert_eq!(two.names_of([10, 1, 0, 1].into(), Client::Host), None);
     assert_eq!(two.count(), (1, 1));
     meet(&mut two, peer(1));
     assert!(there(&two));
@@ -121,17 +125,17 @@ fn a_name_that_only_has_names_below_it_exists_without_addresses() {
     let mut table = table(peer(1));
     let deep = registration(Some("web"), &["a.sub.weave.local"], &[[10, 1, 0, 1]]);
     table.handle_registrations([("c1".to_owned(), Some(deep))].into());
-    let at = |name, asker| found(&table, name, asker);
-    assert_eq!(at("sub.weave.local", Asker::Host), Some([].into()));
-    assert_eq!(at("su.weave.local", Asker::Host), None);
-    assert_eq!(at("b.sub.weave.local", Asker::Host), None);
+    let at = |name, client| found(&table, name, client);
+    assert_eq!(at("sub.weave.local", Client::Host), Some([].into()));
+    assert_eq!(at("su.weave.local", Client::Host), None);
+    assert_eq!(at("b.sub.weave.local", Client::Host), None);
     let other = on("db");
-    assert_eq!(at("sub.weave.local", Asker::Container(&other)), None);
+    assert_eq!(at("sub.weave.local", Client::Container(&other)), None);
 }
 
-/// With that record, what the peer told before its restart ends.
+/// The completion marker invalidates the records from before a restart.
 #[test]
-fn that_all_names_are_told_is_told_last_and_once() {
+fn the_completion_marker_is_published_last_and_once() {
     let mut one = table(peer(1));
     let web = registration(None, &["foo.weave.local"], &[[10, 1, 0, 1]]);
     one.handle_registrations([("c1".to_owned(), Some(web))].into());
@@ -144,13 +148,13 @@ fn that_all_names_are_told_is_told_last_and_once() {
 
 type Changes = BTreeMap<String, Option<Registration>>;
 
-/// All registrations as who knows nothing is told of them.
+/// Converts a full set of registrations into changes to an empty table.
 fn whole(all: &BTreeMap<String, Registration>) -> Changes {
     let all = all.clone().into_iter();
     all.map(|(origin, one)| (origin, Some(one))).collect()
 }
 
-/// All that answers come from.
+/// Returns the table's indexes in a comparable form.
 fn contents(table: &Table) -> impl PartialEq + std::fmt::Debug {
     let sorted = |entries: &Vec<Arc<Entry>>| {
         let mut shown: Vec<_> = entries.iter().map(|entry| format!("{entry:?}")).collect();
@@ -170,7 +174,7 @@ fn contents(table: &Table) -> impl PartialEq + std::fmt::Debug {
     (names, addresses, table.deep.clone())
 }
 
-/// One step in the life of three peers.
+/// One step of a simulation with three peers.
 #[derive(Debug, Clone)]
 enum Step {
     Register(u8, u8, Option<u8>),
@@ -191,10 +195,9 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
 }
 
 proptest! {
-    /// What is told change by change comes to the same as the whole of it, here and for who takes the
-    /// records over.
+    /// Incremental updates produce the same table as a bulk load, both locally and on a peer.
     #[test]
-    fn increments_end_in_the_table_of_the_whole(
+    fn incremental_updates_match_a_bulk_load(
         steps in proptest::collection::vec(
             proptest::collection::btree_map("o[0-5]", proptest::option::of((0..4_u8, 0..3_u8)), 0..4),
             1..20,
@@ -219,9 +222,9 @@ proptest! {
                 }
             }
             one.handle_registrations(changes);
-            let told = one.outbox.len();
+            let queued = one.outbox.len();
             one.handle_registrations(whole(&all));
-            prop_assert_eq!(one.outbox.len(), told, "nothing is new");
+            prop_assert_eq!(one.outbox.len(), queued, "nothing is new");
             carry(&mut one, &mut two);
         }
         let mut at_once = table(peer(1));
@@ -230,15 +233,14 @@ proptest! {
         prop_assert_eq!(contents(&one), contents(&two));
     }
 
-    /// Whatever happened, peers that reach each other know the same names, in whichever order
-    /// records came; one that is cut off is not answered for.
+    /// Peers converge after any sequence of partitions and restarts, regardless of record order.
     #[test]
     fn partitions_and_restarts_end_in_the_same_names(steps in steps(), order: u64) {
         let mut origins: Vec<BTreeMap<String, Registration>> = vec![BTreeMap::new(); 3];
         let mut tables: Vec<Table> = (0..3).map(|i| table(peer(i))).collect();
-        // What has become of registrations since they were told.
+        // Each peer's unpublished changes.
         let mut changes: Vec<Changes> = vec![Changes::new(); 3];
-        // What the mesh keeps of each peer, and which peers are cut off.
+        // The records that the mesh holds for each peer, and the partitioned peers.
         let mut kept: Vec<BTreeMap<Key, Option<Bytes>>> = vec![BTreeMap::new(); 3];
         let mut cut = BTreeSet::new();
         let mut shuffle = order;
@@ -261,7 +263,7 @@ proptest! {
                     let who = usize::from(*who);
                     tables[who] = table(peer(who as u8));
                     changes[who] = whole(&origins[who]);
-                    // What is not told again ends with the record that says that all is told.
+                    // The completion marker removes every record that is not republished.
                     kept[who].values_mut().for_each(|value| *value = None);
                 }
                 Step::Cut(who) => drop(cut.insert(*who)),

@@ -1,5 +1,7 @@
-//! How the Docker daemon of this host speaks TLS: what its command line, its environment and its
-//! configuration file say, read as it reads them (moby, `cmd/dockerd/daemon.go` and `options.go`).
+//! Detects the TLS configuration of the local Docker daemon.
+//!
+//! The command line, environment and configuration file of dockerd are interpreted by the same
+//! rules as in dockerd itself (moby, `cmd/dockerd/daemon.go` and `options.go`).
 
 use std::fs;
 use std::io;
@@ -12,45 +14,49 @@ use serde_json::Value;
 use crate::config::{Paths, TlsFiles};
 use crate::linux::dockerd_mounts;
 
-/// The configuration file of Docker's daemon, where its command line names no other.
+/// The default for dockerd's `--config-file`.
 const CONFIG_FILE: &str = "/etc/docker/daemon.json";
 
-/// The home directory of Docker's daemon where its environment names none, and its working directory.
-const HOME: &str = "/root";
+/// The home directory of dockerd if `DEFAULT_HOME` is unset.
+const DEFAULT_HOME: &str = "/root";
 const WORKING_DIR: &str = "/";
 
-/// The variables that name the directory of Docker's TLS files, where its settings name no files; the first that is set
-/// counts. Without them the directory is `.docker` in the home directory.
-const DEFAULT_DIRS: [&str; 2] = ["DOCKER_CERT_PATH", "DOCKER_CONFIG"];
-const DIR_OF_HOME: &str = ".docker";
+/// Environment variables that select the default directory for TLS files, in order of precedence.
+/// If none is set, the directory is `~/.docker`.
+const CERT_DIR_VARIABLES: [&str; 2] = ["DOCKER_CERT_PATH", "DOCKER_CONFIG"];
+const DOCKER_DIR: &str = ".docker";
 
-/// The variable that makes Docker take `--tls`, true or false, for `--tlsverify`; alone it turns nothing on.
-const VERIFY: &str = "DOCKER_TLS_VERIFY";
+/// If this variable is set, dockerd treats `--tls` as `--tlsverify`, even `--tls=false`. It has no
+/// effect without that flag.
+const TLS_VERIFY_VARIABLE: &str = "DOCKER_TLS_VERIFY";
 
-/// How the Docker daemon speaks TLS; `None` when it does not. The error says why that is not known.
+/// Returns the TLS files that dockerd uses, or `None` if it does not use TLS.
 ///
-/// Only a process of the host can find out: containers see neither its command line nor `/etc`.
+/// This only works on the host: a container can see neither dockerd's command line nor `/etc`.
+///
+/// # Errors
+/// If the dockerd process cannot be found, or its configuration file cannot be read.
 pub fn detect(paths: &Paths) -> Result<Option<TlsFiles>, String> {
-    let mut daemon = Daemon::find(paths).map_err(|error| {
+    let mut daemon = Dockerd::find(paths).map_err(|error| {
         format!(
-            "how Docker speaks TLS is not known: {error}; --tlsverify, --tls or --no-detect-tls says \
-             how the proxy is to"
+            "cannot detect Docker's TLS settings: {error}; configure the proxy with --tlsverify, \
+             --tls or --no-detect-tls"
         )
     })?;
     let named = daemon.option("config-file");
     let file = Path::new(named.unwrap_or(CONFIG_FILE));
-    let cannot = |error: &dyn std::fmt::Display| {
+    let config_error = |error: &dyn std::fmt::Display| {
         format!(
-            "Docker's configuration {} is not understood: {error}",
+            "cannot read Docker's configuration file {}: {error}",
             file.display()
         )
     };
     daemon.config = match fs::read(dockerd_mounts::resolve(file)) {
-        // A file with nothing in it is none.
+        // An empty file is equivalent to a missing one.
         Ok(text) if text.trim_ascii().is_empty() => Value::Null,
-        Ok(text) => serde_json::from_slice(&text).map_err(|error| cannot(&error))?,
+        Ok(text) => serde_json::from_slice(&text).map_err(|error| config_error(&error))?,
         Err(error) if named.is_none() && error.kind() == io::ErrorKind::NotFound => Value::Null,
-        Err(error) => return Err(cannot(&error)),
+        Err(error) => return Err(config_error(&error)),
     };
     Ok(daemon.files().map(|files| TlsFiles {
         authority: files.authority.as_deref().map(dockerd_mounts::resolve),
@@ -59,52 +65,57 @@ pub fn detect(paths: &Paths) -> Result<Option<TlsFiles>, String> {
     }))
 }
 
-/// The Docker daemon's process, as it was started.
+/// The startup configuration of the dockerd process.
 #[derive(Debug, Default)]
-struct Daemon {
-    words: Vec<String>,
-    /// The environment of Docker's daemon, each variable as `NAME=VALUE`.
+struct Dockerd {
+    args: Vec<String>,
+    /// The environment variables, as `NAME=VALUE`.
     environment: Vec<String>,
-    /// The content of its configuration file.
+    /// The contents of the configuration file.
     config: Value,
 }
 
-impl Daemon {
-    /// Finds the process of the Docker daemon. Another process may have opened the socket, as systemd does before
-    /// Docker runs. So the file with the process's number comes first, if the daemon has the usual socket.
+impl Dockerd {
+    /// Finds the dockerd process.
+    ///
+    /// With socket activation, the socket's peer credentials identify systemd rather than dockerd.
+    /// The PID file is therefore tried first, provided that the default socket is in use.
     fn find(paths: &Paths) -> io::Result<Self> {
-        let usual = paths.has_usual_docker_socket();
-        let file = usual.then(|| fs::read_to_string(paths.run().join("docker.pid")).ok());
+        let default = paths.has_default_docker_socket();
+        let file = default.then(|| fs::read_to_string(paths.run().join("docker.pid")).ok());
         if let Some(pid) = file.flatten()
-            && let Some(daemon) = Self::of_process(pid.trim())?
+            && let Some(daemon) = Self::from_pid(pid.trim())?
         {
             return Ok(daemon);
         }
-        let socket = UnixStream::connect(paths.docker_socket());
-        let socket =
-            socket.map_err(|error| io::Error::other(format!("it does not run: {error}")))?;
+        let socket = UnixStream::connect(paths.docker_socket())
+            .map_err(|error| io::Error::other(format!("dockerd is not running: {error}")))?;
         let pid = getsockopt(&socket, sockopt::PeerCredentials)?.pid();
-        Self::of_process(&pid.to_string())?.ok_or_else(|| {
+        Self::from_pid(&pid.to_string())?.ok_or_else(|| {
             io::Error::other(format!(
-                "expected dockerd behind its socket, found process {pid}"
+                "expected dockerd to own the Docker socket, found process {pid}"
             ))
         })
     }
 
-    /// Reads the command line and the environment of a process; `None` when it is no Docker daemon.
-    fn of_process(pid: &str) -> io::Result<Option<Self>> {
+    /// Reads the command line and environment of a process. Returns `None` if it is not dockerd.
+    fn from_pid(pid: &str) -> io::Result<Option<Self>> {
         let process = Path::new("/proc").join(pid);
         let strings = |file| -> io::Result<Vec<String>> {
             let bytes = fs::read(process.join(file))?;
-            let strings = bytes.split(|byte| *byte == 0);
-            let strings = strings.map(|text| String::from_utf8_lossy(text).into_owned());
-            Ok(strings.collect())
+            Ok(bytes
+                .split(|byte| *byte == 0)
+                .map(|text| String::from_utf8_lossy(text).into_owned())
+                .collect())
         };
-        let Ok(words) = strings("cmdline") else {
+        let Ok(args) = strings("cmdline") else {
             return Ok(None);
         };
-        let program = words.first().and_then(|word| Path::new(word).file_name());
-        let program = program.unwrap_or_default().to_string_lossy();
+        let program = args
+            .first()
+            .and_then(|arg| Path::new(arg).file_name())
+            .unwrap_or_default()
+            .to_string_lossy();
         if !program.starts_with("dockerd") {
             return Ok(None);
         }
@@ -114,36 +125,37 @@ impl Daemon {
             ))
         })?;
         Ok(Some(Self {
-            words,
+            args,
             environment,
             config: Value::Null,
         }))
     }
 
-    /// The files; those that are not named are in a directory of their own.
+    /// Returns the TLS files, or `None` if TLS is off. Unspecified files get their default paths.
     fn files(&self) -> Option<TlsFiles> {
-        let of_words =
-            |name| mention(&self.words, name).map(|(joined, _)| joined.is_none_or(is_true));
-        // It refuses to start where both say something.
-        let switch = |name| of_words(name).or_else(|| self.config.get(name)?.as_bool());
-        let tls = match of_words("tls") {
-            Some(_) if self.variable(VERIFY).is_some() => Some(true),
+        let flag_value = |name| {
+            find_flag(&self.args, name).map(|(inline_value, _)| inline_value.is_none_or(is_true))
+        };
+        // Precedence is irrelevant: dockerd refuses to start if an option is set in both places.
+        let switch = |name| flag_value(name).or_else(|| self.config.get(name)?.as_bool());
+        let tls = match flag_value("tls") {
+            Some(_) if self.variable(TLS_VERIFY_VARIABLE).is_some() => Some(true),
             _ => switch("tls"),
         };
         let tlsverify = switch("tlsverify");
-        // Whoever says anything of verifying wants TLS, even `--tlsverify=false`.
+        // Any value of `tlsverify` enables TLS, even `--tlsverify=false`.
         if tls != Some(true) && tlsverify.is_none() {
             return None;
         }
-        let file = |option, usual: &str| {
-            let named = self
+        let file = |option, default: &str| {
+            let path = self
                 .option(option)
-                .or_else(|| self.config.get(option)?.as_str());
-            let named = named.filter(|path| !path.is_empty()).map(PathBuf::from);
-            let path = named.unwrap_or_else(|| self.default_dir().join(usual));
+                .or_else(|| self.config.get(option)?.as_str())
+                .filter(|path| !path.is_empty())
+                .map_or_else(|| self.default_dir().join(default), PathBuf::from);
             Path::new(WORKING_DIR).join(path)
         };
-        // It verifies clients unless it is told not to.
+        // dockerd verifies client certificates unless that is explicitly disabled.
         let verifies = tlsverify.or(tls) == Some(true);
         Some(TlsFiles {
             authority: verifies.then(|| file("tlscacert", "ca.pem")),
@@ -152,21 +164,23 @@ impl Daemon {
         })
     }
 
-    /// What the command line says of an option that has a value.
+    /// Returns the value of a command-line option.
     fn option(&self, name: &str) -> Option<&str> {
-        let (joined, next) = mention(&self.words, name)?;
-        joined.or(next)
+        let (inline_value, next) = find_flag(&self.args, name)?;
+        inline_value.or(next)
     }
 
     fn default_dir(&self) -> PathBuf {
-        let named = DEFAULT_DIRS.iter().find_map(|name| self.variable(name));
+        let named = CERT_DIR_VARIABLES
+            .iter()
+            .find_map(|name| self.variable(name));
         named.map_or_else(
-            || Path::new(self.variable("HOME").unwrap_or(HOME)).join(DIR_OF_HOME),
+            || Path::new(self.variable("HOME").unwrap_or(DEFAULT_HOME)).join(DOCKER_DIR),
             PathBuf::from,
         )
     }
 
-    /// The value of a variable, where it has one.
+    /// Returns the value of an environment variable, unless it is unset or empty.
     fn variable(&self, name: &str) -> Option<&str> {
         let mut variables = self.environment.iter();
         let value = variables.find_map(|text| text.strip_prefix(name)?.strip_prefix('='))?;
@@ -174,19 +188,19 @@ impl Daemon {
     }
 }
 
-/// Whether a switch is on by this text, as Go reads it.
+/// Returns whether Go's `strconv.ParseBool` parses `text` as true.
 fn is_true(text: &str) -> bool {
     matches!(text, "1" | "t" | "T" | "true" | "TRUE" | "True")
 }
 
-/// The last mention of a flag: what is joined to it by `=`, and the word after it.
-fn mention<'a>(words: &'a [String], name: &str) -> Option<(Option<&'a str>, Option<&'a str>)> {
+/// Finds the last occurrence of a flag. Returns its `=value`, or else the argument that follows it.
+fn find_flag<'a>(args: &'a [String], name: &str) -> Option<(Option<&'a str>, Option<&'a str>)> {
     let flag = format!("--{name}");
-    words.iter().enumerate().rev().find_map(|(at, word)| {
-        let rest = word.strip_prefix(&flag)?;
+    args.iter().enumerate().rev().find_map(|(at, arg)| {
+        let rest = arg.strip_prefix(&flag)?;
         match rest.strip_prefix('=') {
             Some(value) => Some((Some(value), None)),
-            None if rest.is_empty() => Some((None, words.get(at + 1).map(String::as_str))),
+            None if rest.is_empty() => Some((None, args.get(at + 1).map(String::as_str))),
             None => None,
         }
     })
@@ -196,11 +210,11 @@ fn mention<'a>(words: &'a [String], name: &str) -> Option<(Option<&'a str>, Opti
 mod tests {
     use super::*;
 
-    fn daemon(line: &str, variables: &str) -> Daemon {
-        let words = |text: &str| text.split_whitespace().map(str::to_owned).collect();
-        Daemon {
-            words: words(line),
-            environment: words(variables),
+    fn daemon(line: &str, variables: &str) -> Dockerd {
+        let args = |text: &str| text.split_whitespace().map(str::to_owned).collect();
+        Dockerd {
+            args: args(line),
+            environment: args(variables),
             config: Value::Null,
         }
     }
@@ -220,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn it_is_read_as_docker_reads_it() {
+    fn flags_and_config_file_follow_dockerd_rules() {
         let verified =
             "dockerd -H fd:// --tlsverify --tlscacert=/t/ca --tlscert /t/c --tlskey=/t/k";
         assert_eq!(show(files(verified, "{}")), "/t/ca /t/c /t/k");
@@ -239,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn its_environment_counts_as_it_does_for_docker() {
+    fn environment_follows_dockerd_rules() {
         let files = |line: &str, variables: &str| show(daemon(line, variables).files());
         let verified = |dir: &str| format!("{dir}/ca.pem {dir}/cert.pem {dir}/key.pem");
         for (variables, dir) in [
@@ -267,38 +281,38 @@ mod tests {
     }
 
     #[test]
-    fn a_process_tells_how_it_was_started() {
+    fn reads_arguments_and_environment_from_proc() {
         let dir = tempfile::tempdir().unwrap();
         let program = dir.path().join("dockerd-test");
         fs::copy("/bin/sleep", &program).unwrap();
         let mut command = std::process::Command::new(&program);
         command.arg("60").env_clear().env("DOCKER_CERT_PATH", "/c");
-        // A program that another test is just starting may have the file open for another moment.
+        // The spawn fails while a process that another test has just forked holds the file open.
         let mut child = loop {
             if let Ok(child) = command.spawn() {
                 break child;
             }
         };
-        // Its words come a moment after it has begun.
+        // The command line appears in `/proc` shortly after the spawn.
         let mut tries = (0..500).map(|_| {
             std::thread::sleep(std::time::Duration::from_millis(10));
-            Daemon::of_process(&child.id().to_string()).unwrap()
+            Dockerd::from_pid(&child.id().to_string()).unwrap()
         });
         let found = tries.find_map(|found| found);
         child.kill().unwrap();
         child.wait().unwrap();
         let found = found.unwrap();
-        assert_eq!(found.words[1], "60");
+        assert_eq!(found.args[1], "60");
         assert_eq!(found.default_dir(), Path::new("/c"));
-        assert!(Daemon::of_process("self").unwrap().is_none());
+        assert!(Dockerd::from_pid("self").unwrap().is_none());
     }
 
     #[test]
-    fn where_docker_does_not_run_nothing_is_known() {
+    fn detection_fails_without_dockerd() {
         let dir = tempfile::tempdir().unwrap();
         let error = detect(&Paths::below(dir.path())).unwrap_err();
-        assert!(error.contains("does not run"), "{error}");
-        // What listens is this test, which is no Docker daemon and has no file either.
+        assert!(error.contains("is not running"), "{error}");
+        // Now the socket belongs to this test, which is not dockerd, and there is no PID file.
         fs::create_dir(dir.path().join("run")).unwrap();
         let socket = dir.path().join("run/docker.sock");
         let _listener = std::os::unix::net::UnixListener::bind(socket).unwrap();

@@ -1,4 +1,4 @@
-//! The Engine's stream of events, which also shows when the Engine stops.
+//! The Engine's event stream, and detection of Engine shutdown.
 
 use std::future::pending;
 use std::io;
@@ -14,36 +14,36 @@ use tokio::io::AsyncReadExt;
 use tokio::net::UnixStream;
 use tokio::time::{Instant, sleep_until};
 
-use super::{Ended, Engine, EngineError, Event, JSON, filters, malformed};
+use super::{Engine, EngineError, Event, JSON, ShutdownState, filters, malformed};
 
-/// The longest event read: one carries the labels of its container.
-const MAX_EVENT: usize = 1 << 20;
+/// Maximum size of an event in bytes. An event includes all labels of its container.
+const MAX_EVENT_BYTES: usize = 1 << 20;
 
-/// How often something is asked on the [idle connection](Idle). A running Engine 20.10 closes one on which nothing was asked
-/// for five minutes (moby, `api/server/server.go`, `ReadHeaderTimeout`).
-const KEEP_ALIVE: Duration = Duration::from_secs(60);
+/// Interval between pings on the [`IdleConnection`]. Engine 20.10 closes a connection after five
+/// minutes without a request (moby, `api/server/server.go`, `ReadHeaderTimeout`).
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A stream of events.
 #[derive(Debug)]
 pub struct Events {
     body: Incoming,
     buffer: Vec<u8>,
-    /// When the Engine has started.
+    /// The Engine's start time.
     started: Option<SystemTime>,
-    idle: Option<Idle>,
-    ended: Ended,
+    idle: Option<IdleConnection>,
+    shutdown: ShutdownState,
 }
 
 impl Engine {
-    /// What happens from now on to objects of these types (`container`, `network`, ...).
+    /// Subscribes to events for the given object types (`container`, `network`, ...).
     ///
-    /// The stream ends with the Engine; reconnecting, and asking for what was missed, is up to
-    /// the caller.
+    /// The stream ends when the Engine exits. The caller must then reconnect and resynchronise.
     pub async fn events(&self, types: &[&str]) -> Result<Events, EngineError> {
-        // The Engine begins its answer a moment before it listens to itself (moby, `getEvents`). It remembers what happened
-        // in between, and tells it to those who say since when they want to know.
-        let since = SystemTime::now().duration_since(UNIX_EPOCH);
-        let since = since.unwrap_or_default();
+        // The Engine sends the response headers just before it subscribes to its own events (moby,
+        // `getEvents`). Passing `since` makes it replay the events from that gap.
+        let since = SystemTime::now()
+            .duration_since(UNIX_EPOCH)
+            .unwrap_or_default();
         let path = format!(
             "/events?since={}.{:09}&filters={}",
             since.as_secs(),
@@ -51,11 +51,11 @@ impl Engine {
             filters("type", types)
         );
         let response = self.open(Method::GET, &path, JSON, Bytes::new());
-        let response = self.within(&path, response).await?;
-        *self.ended.lock().await = None;
+        let response = self.run_with_timeout(&path, response).await?;
+        *self.shutdown.lock().await = None;
         let started = self.started();
         let idle = match started {
-            Some(_) => Idle::open(&self.socket).await.ok(),
+            Some(_) => IdleConnection::open(&self.socket).await.ok(),
             None => None,
         };
         Ok(Events {
@@ -63,15 +63,15 @@ impl Engine {
             buffer: Vec::new(),
             started,
             idle,
-            ended: Arc::clone(&self.ended),
+            shutdown: Arc::clone(&self.shutdown),
         })
     }
 }
 
 impl Events {
-    /// The next event; `None` when the Engine has ended the stream.
+    /// Returns the next event, or `None` once the Engine has closed the stream.
     ///
-    /// Dropping the future loses nothing.
+    /// This method is cancel safe.
     pub async fn next(&mut self) -> Result<Option<Event>, EngineError> {
         loop {
             if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
@@ -83,20 +83,20 @@ impl Events {
                     .map(Some)
                     .map_err(|error| malformed("/events", error));
             }
-            if self.buffer.len() > MAX_EVENT {
-                let error = format!("an event of more than {MAX_EVENT} bytes");
+            if self.buffer.len() > MAX_EVENT_BYTES {
+                let error = format!("event exceeds {MAX_EVENT_BYTES} bytes");
                 return Err(malformed("/events", error));
             }
             let frame = tokio::select! {
                 frame = self.body.frame() => frame,
                 () = closed(&mut self.idle) => {
-                    self.note_end().await;
+                    self.record_shutdown().await;
                     self.idle = None;
                     continue;
                 }
             };
             let Some(Ok(frame)) = frame else {
-                self.note_end().await;
+                self.record_shutdown().await;
                 return match frame {
                     Some(Err(error)) => Err(malformed("/events", error)),
                     _ => Ok(None),
@@ -108,20 +108,23 @@ impl Events {
         }
     }
 
-    async fn note_end(&self) {
-        *self.ended.lock().await = self.started.map(|started| (started, Instant::now()));
+    async fn record_shutdown(&self) {
+        *self.shutdown.lock().await = self.started.map(|started| (started, Instant::now()));
     }
 }
 
-/// A connection that is only kept open. The Engine closes it as soon as it begins to stop, and takes no calls from then on
-/// (moby, `daemon/command/daemon.go`, `httpServer.Shutdown`); its events end only with itself.
+/// A connection that is held open only to detect Engine shutdown.
+///
+/// The Engine closes idle connections and stops accepting requests as soon as shutdown begins
+/// (moby, `daemon/command/daemon.go`, `httpServer.Shutdown`), whereas the event stream stays open
+/// until the process exits.
 #[derive(Debug)]
-struct Idle {
+struct IdleConnection {
     stream: UnixStream,
     next_ping: Instant,
 }
 
-impl Idle {
+impl IdleConnection {
     async fn open(socket: &Path) -> io::Result<Self> {
         let stream = UnixStream::connect(socket).await?;
         let next_ping = Instant::now();
@@ -129,21 +132,22 @@ impl Idle {
     }
 }
 
-/// Keeps a connection open, if there is one, until the Engine has closed it. Dropping the future loses nothing.
-async fn closed(connection: &mut Option<Idle>) {
-    let Some(Idle { stream, next_ping }) = connection else {
+/// Keeps the connection alive until the Engine closes it. Never completes if there is no
+/// connection. Cancel safe.
+async fn closed(connection: &mut Option<IdleConnection>) {
+    let Some(IdleConnection { stream, next_ping }) = connection else {
         return pending().await;
     };
-    let mut answer = [0; 512];
+    let mut response = [0; 512];
     loop {
         tokio::select! {
-            read = stream.read(&mut answer) => if !matches!(read, Ok(1..)) {
+            read = stream.read(&mut response) => if !matches!(read, Ok(1..)) {
                 return;
             },
             () = sleep_until(*next_ping) => {
-                // So few bytes are written whole or not at all. That the connection is over shows when it is read.
+                // A write this small is never partial. The read above detects a closed connection.
                 let _ = stream.try_write(b"GET /_ping HTTP/1.1\r\nHost: localhost\r\n\r\n");
-                *next_ping = Instant::now() + KEEP_ALIVE;
+                *next_ping = Instant::now() + KEEPALIVE_INTERVAL;
             }
         }
     }
@@ -155,11 +159,11 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     use super::*;
-    use crate::docker::engine::RETRY;
+    use crate::docker::engine::RETRY_DELAY;
     use crate::docker::engine::tests::FakeEngine;
 
     #[tokio::test]
-    async fn events_come_one_by_one_until_the_stream_ends() {
+    async fn yields_events_until_the_stream_ends() {
         let fake = FakeEngine::start(
             Some("1.41"),
             [(
@@ -181,14 +185,15 @@ mod tests {
         assert!(events.next().await.unwrap().is_none());
     }
 
-    /// A socket of systemd's, which starts the Engine for whoever connects, and what the Engine has written beside it.
+    /// Simulates systemd socket activation, where any connection would start the Engine.
     #[tokio::test(start_paused = true)]
-    async fn an_engine_that_was_stopped_is_not_started_again() {
+    async fn a_stopped_engine_is_not_socket_activated() {
         let hour = Duration::from_secs(3600);
         let dir = tempfile::tempdir().unwrap();
         let [socket, process] = ["d.sock", "d.pid"].map(|name| dir.path().join(name));
         let listener = tokio::net::UnixListener::bind(&socket).unwrap();
-        // Whether the Engine writes a file, leaves it when it ends, and is tried again all the same.
+        // Whether the Engine writes a PID file, whether it leaves the file behind on exit, and
+        // whether the client is expected to reconnect.
         for (writes, leaves, is_tried) in [
             (false, false, true),
             (true, true, true),
@@ -198,39 +203,39 @@ mod tests {
                 std::fs::write(&process, "7").unwrap();
             }
             let engine = Engine::new(&socket);
-            let asking = engine.clone();
-            let following = tokio::spawn(async move {
-                let mut events = asking.events(&[]).await.unwrap();
+            let client = engine.clone();
+            let subscriber = tokio::spawn(async move {
+                let mut events = client.events(&[]).await.unwrap();
                 events.next().await
             });
             let mut connections = Vec::new();
             for _ in 0..2 + usize::from(writes) {
                 let (mut stream, _) = listener.accept().await.unwrap();
                 let _ = stream.read(&mut [0; 4096]).await.unwrap();
-                let answer = b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n";
-                stream.write_all(answer).await.unwrap();
+                let response = b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n";
+                stream.write_all(response).await.unwrap();
                 connections.push(stream);
             }
             if writes {
-                // It takes no calls any more, ends its containers, and tells of that.
+                // Shutdown begins: the Engine rejects requests but still sends events.
                 connections.pop();
-                sleep(RETRY).await;
+                sleep(RETRY_DELAY).await;
                 engine.version().await.unwrap_err();
                 let stopping = timeout(Duration::from_secs(60), listener.accept());
                 assert!(stopping.await.is_err(), "{leaves}");
             }
             drop(connections);
-            assert!(following.await.unwrap().unwrap().is_none());
+            assert!(subscriber.await.unwrap().unwrap().is_none());
             let waiting = engine.clone();
-            let back = tokio::spawn(async move { waiting.back().await });
+            let reachable = tokio::spawn(async move { waiting.wait_until_reachable().await });
             if writes && !leaves {
                 std::fs::remove_file(&process).unwrap();
             }
-            let asked = engine.version().await;
+            let result = engine.version().await;
             let tried = timeout(hour, listener.accept()).await;
-            assert_eq!(tried.is_ok(), is_tried, "{leaves}: {asked:?}");
+            assert_eq!(tried.is_ok(), is_tried, "{leaves}: {result:?}");
             std::fs::write(&process, "8").unwrap();
-            back.await.unwrap();
+            reachable.await.unwrap();
             while timeout(hour, listener.accept()).await.is_ok() {}
             std::fs::remove_file(&process).unwrap();
         }

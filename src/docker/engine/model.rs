@@ -1,4 +1,4 @@
-//! What we read of the Engine's answers (its `api/swagger.yaml`), and no more.
+//! The subset of the Engine API's response types that we use (moby, `api/swagger.yaml`).
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,48 +9,48 @@ use ipnet::IpNet;
 use crate::docker::json::read_from_docker;
 
 read_from_docker! {
-/// The answer to `GET /info`.
+/// The response to `GET /info`.
 pub struct Info {
     /// The host's name.
     pub name: String,
-    /// The directory where Docker keeps its data.
+    /// Docker's data root directory.
     pub docker_root_dir: String,
-    /// How the Engine confines containers, as `name=userns`.
+    /// The enabled security features, such as `name=userns`.
     pub security_options: Vec<String>,
     /// The plugins that the Engine uses.
     pub plugins: UsedPlugins,
-    /// The Engine's place in a swarm.
+    /// The Engine's swarm state.
     pub swarm: SwarmInfo,
 }
 
-/// The answer to `GET /version`.
+/// The response to `GET /version`.
 pub struct Version {
-    /// The Engine's version, as `28.5.2`.
+    /// The Engine version, such as `28.5.2`.
     pub version: String,
-    /// The lowest version of the API that the Engine takes, as `1.24`.
+    /// The oldest API version that the Engine accepts, such as `1.24`.
     #[serde(rename = "MinAPIVersion")]
     pub min_api_version: String,
-    /// The kernel's version, as `6.1.0-37-amd64`.
+    /// The kernel version, such as `6.1.0-37-amd64`.
     pub kernel_version: String,
-    /// The programs that make up the Engine.
+    /// The Engine's components.
     pub components: Vec<Component>,
 }
 
-/// A program that an Engine uses.
+/// A component of the Engine.
 pub struct Component {
     /// `Engine`, `containerd`, `runc`, ...
     pub name: String,
-    /// The program's version.
+    /// The component's version.
     pub version: String,
 }
 
 /// The plugins that an Engine uses.
 pub struct UsedPlugins {
-    /// The plugins that decide who may call which part of the API.
+    /// The authorization plugins, which control access to the API.
     pub authorization: Vec<String>,
 }
 
-/// The Engine's place in a swarm.
+/// The Engine's swarm state.
 pub struct SwarmInfo {
     /// The node's identifier; empty outside a swarm.
     #[serde(rename = "NodeID")]
@@ -61,7 +61,7 @@ pub struct SwarmInfo {
     pub local_node_state: String,
     /// Whether the node is a manager.
     pub control_available: bool,
-    /// The managers that the node knows.
+    /// The managers known to this node.
     pub remote_managers: Vec<RemoteManager>,
 }
 
@@ -70,35 +70,35 @@ pub struct RemoteManager {
     /// The identifier of the manager's node.
     #[serde(rename = "NodeID")]
     pub node_id: String,
-    /// The manager's address with swarm's port.
+    /// The manager's address, including the swarm port.
     pub addr: String,
 }
 
-/// A service in the answer to `GET /services`.
+/// A service in the response to `GET /services`.
 pub struct Service {
     /// The service's identifier.
     #[serde(rename = "ID")]
     pub id: String,
-    /// The service as the user defined it.
+    /// The user-defined configuration.
     pub spec: ServiceSpec,
-    /// The addresses at which the service is reached.
+    /// The service's virtual IPs.
     pub endpoint: ServiceEndpoint,
 }
 
-/// A service as the user defined it.
+/// The user-defined configuration of a [`Service`].
 pub struct ServiceSpec {
     /// The service's name.
     pub name: String,
 }
 
-/// The addresses at which a service is reached.
+/// The virtual IPs of a [`Service`].
 pub struct ServiceEndpoint {
-    /// The service's virtual address on each network; none in the mode `dnsrr`.
+    /// One virtual IP per network; empty in endpoint mode `dnsrr`.
     #[serde(rename = "VirtualIPs")]
     pub virtual_ips: Vec<VirtualIp>,
 }
 
-/// A service's virtual address on one network.
+/// A service's virtual IP on one network.
 pub struct VirtualIp {
     /// The network's identifier.
     #[serde(rename = "NetworkID")]
@@ -136,14 +136,14 @@ pub struct TaskNetwork {
     pub id: String,
 }
 
-/// A node in the answer to `GET /nodes`.
+/// A node in the response to `GET /nodes`.
 pub struct Node {
     /// The node's identifier.
     #[serde(rename = "ID")]
     pub id: String,
     /// The node's state, as the managers see it.
     pub status: NodeStatus,
-    /// The node's address as a manager; `None` for workers.
+    /// The node's manager status; `None` for workers.
     pub manager_status: Option<ManagerStatus>,
 }
 
@@ -155,15 +155,15 @@ pub struct NodeStatus {
     pub addr: String,
 }
 
-/// A manager among the nodes.
+/// The status of a manager [`Node`].
 pub struct ManagerStatus {
     /// Whether the manager is the leader.
     pub leader: bool,
-    /// The manager's address with swarm's port.
+    /// The manager's address, including the swarm port.
     pub addr: String,
 }
 
-/// `GET /networks/ID`, and one of `GET /networks`.
+/// The response to `GET /networks/ID`, or an element of the response to `GET /networks`.
 pub struct Network {
     /// The network's identifier.
     pub id: String,
@@ -173,16 +173,16 @@ pub struct Network {
     pub scope: String,
     /// The name of the network's driver.
     pub driver: String,
-    /// Whether the network was made with `--internal`.
+    /// Whether the network was created with `--internal`.
     pub internal: bool,
     /// Whether the network was created with `--attachable`.
     pub attachable: bool,
-    /// The network's subnets.
+    /// The network's IPAM configuration.
     #[serde(rename = "IPAM")]
     pub ipam: NetworkIpam,
     /// The options for the network's driver.
     pub options: BTreeMap<String, String>,
-    /// The containers on it, by identifier; only told of one network.
+    /// The connected containers by ID. Only reported when a single network is inspected.
     pub containers: BTreeMap<String, NetworkContainer>,
 }
 
@@ -199,13 +199,13 @@ pub struct NetworkContainer {
     pub ipv6_address: String,
 }
 
-/// The subnets of a [`Network`].
+/// The IPAM configuration of a [`Network`].
 pub struct NetworkIpam {
     /// The IPAM driver's name.
     pub driver: String,
     /// The options for the IPAM driver (`--ipam-opt`).
     pub options: BTreeMap<String, String>,
-    /// The network's subnets, one element for each.
+    /// One entry per subnet.
     pub config: Vec<IpamConfig>,
 }
 
@@ -213,34 +213,34 @@ pub struct NetworkIpam {
 pub struct IpamConfig {
     /// The subnet in CIDR notation.
     pub subnet: String,
-    /// The part of it from which containers get addresses (`--ip-range`); empty for all of it.
+    /// The range to allocate container addresses from (`--ip-range`); empty for the whole subnet.
     #[serde(rename = "IPRange")]
     pub ip_range: String,
     /// The gateway, with or without prefix length.
     pub gateway: String,
-    /// Addresses that no container gets (`--aux-address`), by their names.
+    /// Reserved addresses (`--aux-address`), by name.
     pub auxiliary_addresses: BTreeMap<String, String>,
 }
 
-/// A plugin in the answer to `GET /plugins`.
+/// A plugin in the response to `GET /plugins`.
 pub struct Plugin {
     /// The plugin's identifier.
     pub id: String,
-    /// The plugin's name, which is also that of its drivers.
+    /// The plugin's name, which is also the name of its drivers.
     pub name: String,
-    /// Whether the plugin runs, and starts with the Engine.
+    /// Whether the plugin is enabled.
     pub enabled: bool,
-    /// What `docker plugin set` changes.
+    /// The settings that `docker plugin set` changes.
     pub settings: PluginSettings,
 }
 
 /// The settings of a [`Plugin`].
 pub struct PluginSettings {
-    /// All variables of the manifest, each as `NAME=VALUE`.
+    /// All environment variables declared in the manifest, as `NAME=VALUE`.
     pub env: Vec<String>,
 }
 
-/// A container in the answer to `GET /containers/json`.
+/// A container in the response to `GET /containers/json`.
 pub struct Container {
     /// The container's identifier.
     pub id: String,
@@ -248,7 +248,7 @@ pub struct Container {
     pub names: Vec<String>,
     /// The container's state: `running`, `exited`, ...
     pub state: String,
-    /// The container's state as text, with the result of its health check: `Up 2 minutes (healthy)`.
+    /// The human-readable state, including health: `Up 2 minutes (healthy)`.
     pub status: String,
     /// The container's labels.
     pub labels: BTreeMap<String, String>,
@@ -266,31 +266,31 @@ pub struct Mount {
     pub destination: PathBuf,
 }
 
-/// The answer to `GET /containers/ID/json`.
+/// The response to `GET /containers/ID/json`.
 pub struct ContainerDetail {
     /// The container's identifier.
     pub id: String,
     /// The container's name, beginning with a slash.
     pub name: String,
-    /// Whether the container runs, and the pid of its process.
+    /// The container's runtime state.
     pub state: ContainerState,
-    /// The container as the user defined it.
+    /// The host-independent configuration.
     pub config: ContainerConfig,
-    /// The container's settings that depend on the host.
+    /// The host-dependent configuration.
     pub host_config: HostConfig,
     /// The container's endpoints.
     pub network_settings: NetworkSettings,
 }
 
-/// Whether a container runs.
+/// The runtime state of a container.
 pub struct ContainerState {
-    /// Whether the container runs.
+    /// Whether the container is running.
     pub running: bool,
-    /// The pid of the container's first process on the host; 0 while the container does not run.
+    /// The host PID of the container's init process; 0 unless the container is running.
     pub pid: u32,
     /// The container's state: `running`, `paused`, ...
     pub status: String,
-    /// Whether the container has ended and is about to be started again; it counts as running then.
+    /// Whether the container has exited and is waiting to be restarted. `running` is then true.
     pub restarting: bool,
     /// The result of the container's health check.
     pub health: Health,
@@ -298,7 +298,7 @@ pub struct ContainerState {
 
 /// The result of a container's health check.
 pub struct Health {
-    /// `starting`, `healthy` or `unhealthy`; empty where there is no check.
+    /// `starting`, `healthy` or `unhealthy`; empty if the container has no health check.
     pub status: String,
     /// Number of consecutive failed checks.
     pub failing_streak: u32,
@@ -318,21 +318,21 @@ pub struct HealthCheck {
     pub retries: u32,
 }
 
-/// A container as the user defined it.
+/// The host-independent configuration of a container.
 pub struct ContainerConfig {
     /// The health check, from the container or its image.
     pub healthcheck: HealthCheck,
-    /// `--hostname`, else the short identifier.
+    /// The value of `--hostname`; defaults to the short container ID.
     pub hostname: String,
     /// The value of `--domainname`.
     pub domainname: String,
-    /// `--stop-signal`, or the image's: a name with or without `SIG`, or a number.
+    /// The stop signal, from `--stop-signal` or the image: a number, or a name with optional `SIG`.
     pub stop_signal: String,
     /// The container's labels.
     pub labels: BTreeMap<String, String>,
 }
 
-/// A container's settings that depend on the host.
+/// The host-dependent configuration of a container.
 pub struct HostConfig {
     /// `--network`: `host`, `none`, `container:ID`, or a network's name.
     pub network_mode: String,
@@ -342,9 +342,9 @@ pub struct HostConfig {
 
 /// The endpoints of a container.
 pub struct NetworkSettings {
-    /// The file that keeps its network namespace; only told of one container.
+    /// The path of the network namespace. Only reported when a single container is inspected.
     pub sandbox_key: String,
-    /// The container's endpoints, by the names of their networks.
+    /// The container's endpoints, by network name.
     pub networks: BTreeMap<String, EndpointSettings>,
 }
 
@@ -362,11 +362,11 @@ pub struct EndpointSettings {
     /// The endpoint's IPv6 address, without prefix length.
     #[serde(rename = "GlobalIPv6Address")]
     pub global_ipv6_address: String,
-    /// Further names on this network.
+    /// The container's aliases on this network.
     pub aliases: Vec<String>,
 }
 
-/// An event in the answer to `GET /events`.
+/// An event in the response to `GET /events`.
 pub struct Event {
     /// `container`, `network`, `daemon`, ...
     #[serde(rename = "Type")]
@@ -386,15 +386,15 @@ pub struct Actor {
     pub attributes: BTreeMap<String, String>,
 }
 
-/// The answer to `GET /swarm/unlockkey`.
+/// The response to `GET /swarm/unlockkey`.
 pub struct UnlockKey {
-    /// What opens the keys of locked managers; empty where they are not locked.
+    /// The key that decrypts the managers' private keys; empty unless autolock is enabled.
     pub unlock_key: String,
 }
 }
 
 impl SwarmInfo {
-    /// Whether the Engine belongs to a swarm; `None` while it cannot be said.
+    /// Returns whether the Engine is in a swarm, or `None` if its state is inconclusive.
     pub fn is_member(&self) -> Option<bool> {
         match self.local_node_state.as_str() {
             "active" | "pending" | "locked" => Some(true),
@@ -416,33 +416,37 @@ impl Task {
 }
 
 impl Network {
-    /// The network's subnets.
+    /// Returns the network's subnets.
     pub fn subnets(&self) -> impl Iterator<Item = IpNet> {
-        let subnets = self.ipam.config.iter();
-        subnets.filter_map(|config| Some(config.subnet.parse::<IpNet>().ok()?.trunc()))
+        self.ipam
+            .config
+            .iter()
+            .filter_map(|config| Some(config.subnet.parse::<IpNet>().ok()?.trunc()))
     }
 }
 
 impl NetworkContainer {
-    /// The endpoint's addresses.
+    /// Returns the endpoint's IP addresses.
     pub fn addresses(&self) -> Vec<IpAddr> {
         addresses([&self.ipv4_address, &self.ipv6_address])
     }
 }
 
 fn addresses(texts: [&String; 2]) -> Vec<IpAddr> {
-    let texts = texts.into_iter();
-    texts.filter_map(|text| address_in(text)).collect()
+    texts
+        .into_iter()
+        .filter_map(|text| parse_address(text))
+        .collect()
 }
 
-/// The address in `ADDRESS` or `ADDRESS/LENGTH`.
-pub fn address_in(text: &str) -> Option<IpAddr> {
+/// Parses the IP address from `ADDRESS` or `ADDRESS/LENGTH`.
+pub fn parse_address(text: &str) -> Option<IpAddr> {
     text.split('/').next()?.parse().ok()
 }
 
 impl Container {
-    /// The name as people know it, else the identifier. Containers that have a link to this one give it more names, like
-    /// `/other/alias`.
+    /// Returns the container's primary name, or its ID if it has none. Names of the form
+    /// `/other/alias`, which `--link` adds, are skipped.
     pub fn name(&self) -> &str {
         let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
         names.find(|name| !name.contains('/')).unwrap_or(&self.id)
@@ -450,7 +454,7 @@ impl Container {
 }
 
 impl EndpointSettings {
-    /// The endpoint's addresses.
+    /// Returns the endpoint's IP addresses.
     pub fn addresses(&self) -> Vec<IpAddr> {
         addresses([&self.ip_address, &self.global_ipv6_address])
     }

@@ -1,8 +1,9 @@
-//! The containers that run on this host, as the Engine told them last.
+//! The cache of running containers, as a sans-IO state machine.
 //!
-//! Pure. An event tells that a container has changed, and the answer about this container tells what it is now. A list of
-//! all is needed at the start, and now and then for events that were lost. It may be older than events, so whatever
-//! contradicts them is asked about.
+//! An event signals that a container has changed, and inspecting the container yields its new
+//! state. A full list is needed at startup, and periodically to recover from lost events. A list
+//! can be older than the events already processed, so a container on which they disagree is
+//! inspected.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -27,34 +28,36 @@ pub struct Container {
     pub name: String,
     /// The container's labels.
     pub labels: BTreeMap<String, String>,
-    /// Whether the container can be used, as far as its health check and a pause decide that.
+    /// The container's readiness, derived from its health check and whether it is paused.
     pub state: TaskState,
     /// The container's endpoints.
     pub attachments: Vec<EndpointSettings>,
-    /// What lists do not tell; `None` where the Engine has not been asked about this container.
+    /// Fields that lists omit; `None` until the container has been inspected.
     pub detail: Option<Detail>,
 }
 
-/// What the Engine tells of a container only when it is asked about this one.
+/// The fields that the Engine reports only when a container is inspected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Detail {
-    /// The container's host name, with its domain if it has one.
+    /// The container's hostname, including its domain if it has one.
     pub hostname: String,
-    /// The container's further names, by endpoint.
+    /// The container's network aliases, by endpoint ID.
     pub aliases: BTreeMap<String, Vec<String>>,
-    /// The number of the signal by which the container is told to stop, if it has one of its own.
+    /// The number of the container's custom stop signal, if any.
     pub stop_signal: Option<i32>,
 }
 
 impl Container {
-    /// The container's endpoints by their identifiers.
+    /// Returns the container's endpoints with their IDs.
     pub fn endpoints(&self) -> impl Iterator<Item = (EndpointId, &EndpointSettings)> {
-        let attachments = self.attachments.iter();
-        attachments.filter_map(|a| Some((a.endpoint_id.parse().ok()?, a)))
+        self.attachments
+            .iter()
+            .filter_map(|a| Some((a.endpoint_id.parse().ok()?, a)))
     }
 
     fn listed(container: engine::Container) -> Self {
-        // The Engine tells the result of a health check only in the text for people (`daemon/container/state.go`).
+        // Lists report health only in the human-readable status (moby,
+        // `daemon/container/state.go`).
         let health = ["starting", "unhealthy"]
             .into_iter()
             .find(|health| container.status.ends_with(&format!("{health})")));
@@ -72,10 +75,13 @@ impl Container {
         let state = inspected_state(&container);
         let config = container.config;
         let mut networks = container.network_settings;
-        let aliases = networks.networks.values_mut();
-        let aliases = aliases.map(|a| (a.endpoint_id.clone(), std::mem::take(&mut a.aliases)));
+        let aliases = networks
+            .networks
+            .values_mut()
+            .map(|a| (a.endpoint_id.clone(), std::mem::take(&mut a.aliases)))
+            .gather();
         let detail = Detail {
-            aliases: aliases.gather(),
+            aliases,
             hostname: match config.domainname.as_str() {
                 "" => config.hostname,
                 domain => format!("{}.{domain}", config.hostname),
@@ -92,7 +98,7 @@ impl Container {
         }
     }
 
-    /// Whether a list says the same of the container.
+    /// Returns whether a list entry agrees with the cached state.
     fn is_as_listed(&self, listed: &Self) -> bool {
         self.name == listed.name
             && self.labels == listed.labels
@@ -140,37 +146,38 @@ fn inspected_state(container: &ContainerDetail) -> TaskState {
     }
 }
 
-/// The changes of containers, by identifier; `None` for one that has ended.
+/// Changed containers by ID; `None` for a container that has exited.
 pub type ContainerChanges = BTreeMap<String, Option<Arc<Container>>>;
 
-/// The running containers. It is a state machine without input and output of its own.
+/// The running containers on this host.
 #[derive(Debug, Clone, Default)]
 pub struct Containers {
-    /// Whether the Engine has listed the containers.
+    /// Whether the first list has been received.
     is_known: bool,
     running: BTreeMap<String, Arc<Container>>,
-    /// The signals that containers got since they started.
+    /// The signals that each container has received since it started.
     signals: BTreeMap<String, BTreeSet<i32>>,
-    /// Whether containers run that started or ended since the last list, of which it may know nothing.
+    /// Containers that have started (`true`) or exited (`false`) since the last list. The next list
+    /// may not reflect these events yet.
     since_list: BTreeMap<String, bool>,
-    /// What has become of which containers since somebody asked for that; `None` where nobody does.
+    /// The changes since the last call to `take_changes`; `None` before the first call.
     changes: Option<ContainerChanges>,
-    /// Whether anything has changed since that was told last.
+    /// Whether receivers need to be notified.
     changed: bool,
 }
 
 impl Containers {
-    /// Whether the Engine has told which containers run.
+    /// Returns whether the first container list has been received.
     pub fn is_known(&self) -> bool {
         self.is_known
     }
 
-    /// The running containers.
+    /// Returns the running containers.
     pub fn running(&self) -> impl Iterator<Item = &Arc<Container>> {
         self.running.values()
     }
 
-    /// The containers' names by their endpoints.
+    /// Returns the container names by endpoint ID.
     pub fn names(&self) -> BTreeMap<EndpointId, String> {
         let endpoints = self.running().flat_map(|container| {
             let endpoints = container.endpoints();
@@ -179,7 +186,7 @@ impl Containers {
         endpoints.gather()
     }
 
-    /// Whether a container was told to stop.
+    /// Returns whether the container has received `SIGTERM`, `SIGKILL` or its custom stop signal.
     pub fn is_stopping(&self, container: &Container) -> bool {
         let own = container.detail.as_ref().and_then(|d| d.stop_signal);
         let stops = |signal: &i32| {
@@ -190,7 +197,7 @@ impl Containers {
         signals.is_some_and(|signals| signals.iter().any(stops))
     }
 
-    /// Takes an event about a container; returns whether the Engine has to be asked about this one.
+    /// Handles a container event. Returns whether the container needs to be inspected.
     pub(super) fn handle_event(&mut self, id: &str, event: &Event) -> bool {
         match event.action.as_str() {
             "start" => {
@@ -205,47 +212,52 @@ impl Containers {
                 false
             }
             "kill" => {
-                let signal = event.actor.attributes.get("signal");
-                let signal = signal.and_then(|signal| signal.parse::<i32>().ok());
+                let signal = event
+                    .actor
+                    .attributes
+                    .get("signal")
+                    .and_then(|signal| signal.parse::<i32>().ok());
                 self.signals
                     .entry(id.to_owned())
                     .or_default()
                     .extend(signal);
                 self.changed = true;
-                // Its own signal is not known yet.
+                // This may be the custom stop signal, which is only known after an inspection.
                 let known = self.running.get(id);
                 known.is_some_and(|known| known.detail.is_none() && !self.is_stopping(known))
             }
-            // Between its end and its removal the Engine still knows it, and what it had is kept for it.
+            // State is retained for an exited container until it is removed, so notify receivers.
             "destroy" => {
                 self.changed = true;
                 false
             }
-            // One that is being started is asked about when it runs.
+            // A container that is still starting is inspected after its `start` event.
             _ => self.running.contains_key(id) || !self.is_known,
         }
     }
 
-    /// Takes what the Engine tells of a container; `None` if there is none.
+    /// Handles the result of an inspection; `None` if the container does not exist.
     pub(super) fn handle_inspected(&mut self, id: &str, container: Option<ContainerDetail>) {
         let running = container.filter(|c| c.state.running && !c.state.restarting);
         self.set(id, running.map(Container::inspected));
     }
 
-    /// Takes the list of running containers. Returns those about which the Engine has to be asked.
+    /// Handles a list of the running containers. Returns the IDs of those that need to be
+    /// inspected.
     pub(super) fn handle_list(&mut self, list: Vec<engine::Container>) -> Vec<String> {
-        let list = list.into_iter().filter(|c| c.state != "restarting");
         let mut list: BTreeMap<_, _> = list
+            .into_iter()
+            .filter(|container| container.state != "restarting")
             .map(|container| (container.id.clone(), Container::listed(container)))
             .gather();
         let all: BTreeSet<String> = self.running.keys().chain(list.keys()).cloned().gather();
-        let mut doubtful = Vec::new();
+        let mut to_inspect = Vec::new();
         for id in all {
             let (known, listed) = (self.running.get(&id), list.remove(&id));
             match (known, &listed) {
                 (Some(known), Some(listed)) if known.is_as_listed(listed) => {}
-                (Some(_), Some(_)) => doubtful.push(id),
-                _ if self.since_list.get(&id) == Some(&known.is_some()) => doubtful.push(id),
+                (Some(_), Some(_)) => to_inspect.push(id),
+                _ if self.since_list.get(&id) == Some(&known.is_some()) => to_inspect.push(id),
                 _ => self.set(&id, listed),
             }
         }
@@ -254,28 +266,27 @@ impl Containers {
             container.state == TaskState::Unhealthy && container.detail.is_none()
         });
         for container in unverified {
-            if !doubtful.contains(&container.id) {
-                doubtful.push(container.id.clone());
+            if !to_inspect.contains(&container.id) {
+                to_inspect.push(container.id.clone());
             }
         }
         self.since_list.clear();
         self.changed |= !std::mem::replace(&mut self.is_known, true);
-        doubtful
+        to_inspect
     }
 
-    /// Whether there is anything new to tell.
+    /// Returns whether receivers need to be notified, and clears that flag.
     pub(super) fn poll_changed(&mut self) -> bool {
         self.is_known && std::mem::take(&mut self.changed)
     }
 
-    /// What has become of which containers since this was called last; the first time, all that run.
+    /// Returns the changes since the previous call. The first call returns all running containers.
     pub(super) fn take_changes(&mut self) -> ContainerChanges {
         let all = || {
             let running = self.running.iter();
             running.map(|(id, container)| (id.clone(), Some(Arc::clone(container))))
         };
-        let changes = self.changes.take();
-        let changes = changes.unwrap_or_else(|| all().gather());
+        let changes = self.changes.take().unwrap_or_else(|| all().gather());
         self.changes = Some(ContainerChanges::new());
         changes
     }
@@ -294,7 +305,7 @@ impl Containers {
             old.attachments.is_empty()
                 || endpoints.any(|id| old.attachments.iter().any(|a| a.endpoint_id == *id))
         };
-        // It may have ended and started again while nobody listened.
+        // The container may have restarted while the event stream was disconnected.
         if let (Some(old), Some(new)) = (&old, &container)
             && !is_same_run(old, new)
         {
@@ -314,14 +325,14 @@ pub(in super::super) mod tests {
     use super::*;
 
     impl Containers {
-        /// What an Engine has that gives this answer to `GET /containers/json`.
+        /// Builds the cache from a response to `GET /containers/json`.
         pub(in super::super::super) fn of_list(json: &str) -> Self {
             let mut containers = Self::default();
             containers.handle_list(serde_json::from_str(json).unwrap());
             containers
         }
 
-        /// Notes a signal for a container.
+        /// Simulates a `kill` event.
         pub(in super::super::super) fn kill(&mut self, id: &str, signal: i32) -> bool {
             let mut event = event("kill");
             let attributes = &mut event.actor.attributes;
@@ -329,8 +340,8 @@ pub(in super::super) mod tests {
             self.handle_event(id, &event)
         }
 
-        /// What has changed, if anything has.
-        fn told(&mut self) -> Option<ContainerChanges> {
+        /// Returns the changes, if receivers would be notified.
+        fn published(&mut self) -> Option<ContainerChanges> {
             self.poll_changed().then(|| self.take_changes())
         }
 
@@ -372,45 +383,45 @@ pub(in super::super) mod tests {
     fn started(of: &[&str]) -> Containers {
         let mut containers = Containers::default();
         assert!(containers.handle_list(list(of)).is_empty());
-        assert_eq!(containers.told().unwrap().len(), of.len());
+        assert_eq!(containers.published().unwrap().len(), of.len());
         containers
     }
 
     #[test]
-    fn who_stops_and_who_has_ended_is_known_at_once_and_no_list_takes_it_back() {
+    fn a_stale_list_does_not_undo_kill_and_die_events() {
         let mut containers = started(&["a", "b"]);
         assert!(!containers.kill("a", 15));
         assert!(!containers.handle_event("b", &event("die")));
-        assert_eq!(containers.told().unwrap()["b"], None);
-        // Engine 20.10 tells the end of a container before its list has it.
+        assert_eq!(containers.published().unwrap()["b"], None);
+        // Engine 20.10 sends the `die` event before it updates its list.
         assert_eq!(containers.handle_list(list(&["a", "b"])), ["b"]);
         assert_eq!(
             (containers.ids(), containers.stopping()),
             (vec!["a"], vec!["a"])
         );
         containers.handle_inspected("b", None);
-        assert_eq!(containers.told(), None);
-        // An event that was lost is made good by the next list.
+        assert_eq!(containers.published(), None);
+        // The next list recovers from a lost event.
         assert!(containers.handle_list(list(&["a", "b", "c"])).is_empty());
         assert_eq!(containers.ids(), ["a", "b", "c"]);
     }
 
     #[test]
-    fn the_removal_of_a_container_is_told_after_its_end() {
+    fn both_exit_and_removal_notify_receivers() {
         let mut containers = started(&["a"]);
         for action in ["die", "destroy"] {
             assert!(!containers.handle_event("a", &event(action)));
-            assert!(containers.told().is_some(), "{action}");
+            assert!(containers.published().is_some(), "{action}");
         }
     }
 
     #[test]
-    fn one_that_starts_again_was_not_told_to_stop() {
+    fn a_restart_clears_the_stopping_state() {
         let mut containers = started(&["a"]);
         for action in ["die", "start"] {
             containers.kill("a", 15);
-            let asks = containers.handle_event("a", &event(action));
-            assert_eq!(asks, action == "start");
+            let needs_inspection = containers.handle_event("a", &event(action));
+            assert_eq!(needs_inspection, action == "start");
         }
         containers.handle_inspected("a", detail("a", "{}"));
         assert_eq!(
@@ -420,7 +431,7 @@ pub(in super::super) mod tests {
     }
 
     #[test]
-    fn one_that_started_again_while_nobody_listened_was_not_told_to_stop() {
+    fn a_missed_restart_clears_the_stopping_state() {
         let on = |endpoint: &str| {
             let networks = format!(r#"{{"Networks":{{"web":{{"EndpointID":"{endpoint}"}}}}}}"#);
             let mut detail = detail("a", "{}");
@@ -438,9 +449,9 @@ pub(in super::super) mod tests {
     }
 
     #[test]
-    fn a_container_is_stopped_by_its_own_signal() {
+    fn a_custom_stop_signal_counts_as_stopping() {
         let mut containers = started(&["a", "b"]);
-        // Lists do not tell the signal.
+        // Lists do not include the stop signal.
         assert!(containers.kill("a", 3) && containers.kill("b", 3));
         assert!(containers.stopping().is_empty());
         containers.handle_inspected("a", detail("a", r#"{"StopSignal":"SIGQUIT"}"#));
@@ -451,35 +462,35 @@ pub(in super::super) mod tests {
     }
 
     #[test]
-    fn nothing_is_told_before_the_first_list() {
+    fn nothing_is_published_before_the_first_list() {
         let mut containers = Containers::default();
         containers.handle_event("a", &event("start"));
         containers.handle_inspected("a", detail("a", "{}"));
-        assert_eq!(containers.told(), None);
+        assert_eq!(containers.published(), None);
         containers.handle_event("b", &event("pause"));
-        // The list was made before this one started.
+        // The list predates the start of `a`.
         assert_eq!(containers.handle_list(list(&["b"])), ["a"]);
-        let changes = containers.told().unwrap();
+        let changes = containers.published().unwrap();
         assert!(changes.into_keys().eq(["a", "b"]));
     }
 
     #[test]
-    fn what_is_known_in_full_is_asked_about_when_a_list_says_something_else() {
+    fn a_container_is_inspected_when_the_list_disagrees() {
         let mut containers = started(&["a", "b"]);
         containers.handle_inspected("a", detail("a", r#"{"Hostname":"shop"}"#));
-        containers.told();
+        containers.published();
         assert!(containers.handle_list(list(&["a", "b"])).is_empty());
-        assert_eq!(containers.told(), None);
+        assert_eq!(containers.published(), None);
         let mut renamed = list(&["a"]);
         renamed[0].names = vec!["/zoo/a".to_owned(), "/new".to_owned()];
         assert_eq!(containers.handle_list(renamed), ["a"]);
-        // The list has no host names.
+        // The inspected details are kept, because the list does not include them.
         assert!(containers.running["a"].detail.is_some());
-        assert_eq!(containers.told().unwrap()["b"], None);
+        assert_eq!(containers.published().unwrap()["b"], None);
     }
 
     #[test]
-    fn lists_and_answers_about_one_container_say_the_same() {
+    fn list_and_inspect_yield_the_same_state() {
         for (state, status, health, expected) in [
             ("running", "Up 2 seconds", "", TaskState::Ready),
             (

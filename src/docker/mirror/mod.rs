@@ -1,13 +1,15 @@
-//! What Docker has, as it told last.
+//! A cache of the Engine's containers, networks, swarm state and services.
 //!
-//! One task follows the Engine's events and asks it about what they name; now and then it asks for lists of all, as events
-//! may get lost. Everybody else reads what it found. While the Engine does not answer, what it said last counts.
+//! A single task subscribes to Engine events and inspects the objects that they refer to. Events
+//! can be lost, so it also resynchronises from full lists periodically. Other modules read the
+//! cache through watch channels. While the Engine is unavailable, the cache keeps its last known
+//! state.
 
 mod containers;
-mod questions;
 mod services;
 mod signal;
 mod swarm;
+mod work_queue;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -15,7 +17,7 @@ use std::net::IpAddr;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
-use self::questions::{Outcome, Questions};
+use self::work_queue::{Outcome, WorkQueue};
 use crate::docker::engine::{self, ContainerDetail, Engine, EngineError, Event, Network, found};
 use crate::gather::Gather;
 use crate::linux::interfaces::GATEWAY_BRIDGE;
@@ -24,58 +26,60 @@ use crate::task::Tasks;
 use crate::types::NetworkId;
 
 pub use self::containers::{Container, ContainerChanges, Containers, Detail};
-pub use self::services::Known as KnownServices;
+pub use self::services::KnownServices;
 pub use self::swarm::Swarm;
 
-/// The types of objects whose events are followed.
-const TYPES: [&str; 4] = ["container", "network", "node", "service"];
+/// The object types whose events are subscribed to.
+const EVENT_TYPES: [&str; 4] = ["container", "network", "node", "service"];
 
-/// What the Engine is asked.
+/// A query that refreshes part of the cache.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Question {
-    /// Which containers run.
+pub enum Query {
+    /// List the running containers.
     Containers,
-    /// Which networks there are.
+    /// List the networks.
     Networks,
-    /// What the Engine's swarm is.
+    /// Fetch the swarm state.
     Swarm,
-    /// Which services there are; only managers are asked.
+    /// List the services. Only sent to managers.
     Services,
-    /// Who is on the gateway bridge: no more containers than its thousand ports.
+    /// Inspect the gateway bridge. The response is bounded by a bridge's limit of about 1,000
+    /// ports.
     Gateway,
-    /// What the container with this identifier is.
+    /// Inspect the container with this ID.
     Container(String),
 }
 
-/// The containers' addresses on the gateway bridge, by the containers' identifiers. Docker reports
-/// them only when that network is inspected.
+/// The containers' addresses on the gateway bridge, by container ID. Docker reports them only when
+/// that network is inspected.
 pub type Gateway = BTreeMap<String, Vec<IpAddr>>;
 
-/// What Docker has; cloning gives another handle.
+/// A cloneable handle to the cached state of the Engine.
 #[derive(Debug, Clone)]
 pub struct Mirror {
-    /// The containers that run on this host.
+    /// The running containers on this host.
     pub containers: watch::Receiver<Containers>,
-    /// The networks; `None` until the Engine has told them.
+    /// The networks; `None` until the first response.
     pub networks: watch::Receiver<Option<Vec<Network>>>,
-    /// The Engine's swarm; `None` until the Engine has told of it. It is told again though nothing has changed.
+    /// The swarm state; `None` until the first response. Receivers are notified after every
+    /// response, even if nothing has changed.
     pub swarm: watch::Receiver<Option<Swarm>>,
     /// The swarm's services.
     pub services: watch::Receiver<KnownServices>,
-    /// The containers' addresses on the gateway bridge, where somebody has [asked](Self::ask) for them.
+    /// The containers' addresses on the gateway bridge. Only refreshed on [request](Self::request).
     pub gateway: watch::Receiver<Gateway>,
     changes: watch::Sender<Containers>,
-    wishes: watch::Sender<BTreeSet<Question>>,
+    low_priority: watch::Sender<BTreeSet<Query>>,
 }
 
 impl Mirror {
-    /// Starts to follow an Engine, which need not be there yet.
+    /// Starts mirroring an Engine, which does not have to be running yet.
     pub fn start(engine: Engine, tasks: &mut Tasks) -> Self {
-        let follower = Follower {
+        let synchronizer = Synchronizer {
             engine,
-            questions: Questions::default(),
-            answers: Tasks::default(),
-            wishes: watch::Sender::default(),
+            queries: WorkQueue::default(),
+            responses: Tasks::default(),
+            low_priority: watch::Sender::default(),
             containers: watch::Sender::default(),
             networks: watch::Sender::default(),
             swarm: watch::Sender::default(),
@@ -83,20 +87,22 @@ impl Mirror {
             gateway: watch::Sender::default(),
         };
         let mirror = Self {
-            containers: follower.containers.subscribe(),
-            networks: follower.networks.subscribe(),
-            swarm: follower.swarm.subscribe(),
-            services: follower.services.subscribe(),
-            gateway: follower.gateway.subscribe(),
-            changes: follower.containers.clone(),
-            wishes: follower.wishes.clone(),
+            containers: synchronizer.containers.subscribe(),
+            networks: synchronizer.networks.subscribe(),
+            swarm: synchronizer.swarm.subscribe(),
+            services: synchronizer.services.subscribe(),
+            gateway: synchronizer.gateway.subscribe(),
+            changes: synchronizer.containers.clone(),
+            low_priority: synchronizer.low_priority.clone(),
         };
-        tasks.spawn(follower.run());
+        tasks.spawn(synchronizer.run());
         mirror
     }
 
-    /// What has become of which containers since this was called last; the first time, all that run. There can be one
-    /// caller only.
+    /// Returns the container changes since the previous call. The first call returns all running
+    /// containers.
+    ///
+    /// The changes are consumed, so there must be only one caller.
     pub fn take_changes(&self) -> ContainerChanges {
         let mut changes = ContainerChanges::new();
         self.changes.send_if_modified(|containers| {
@@ -106,54 +112,54 @@ impl Mirror {
         changes
     }
 
-    /// What networks are called.
+    /// Returns the network names by ID.
     pub fn network_names(&self) -> BTreeMap<NetworkId, String> {
         let networks = self.networks.borrow();
         let named = |network: &Network| Some((network.id.parse().ok()?, network.name.clone()));
         networks.iter().flatten().filter_map(named).gather()
     }
 
-    /// Has the Engine asked these questions as well, whenever it has no others to answer.
-    pub fn ask(&self, questions: BTreeSet<Question>) {
-        self.wishes.send_if_modified(|wishes| {
-            let is_new = !questions.is_subset(wishes);
-            wishes.extend(questions);
+    /// Queues low-priority queries, which are sent when no others are due.
+    pub fn request(&self, queries: BTreeSet<Query>) {
+        self.low_priority.send_if_modified(|low_priority| {
+            let is_new = !queries.is_subset(low_priority);
+            low_priority.extend(queries);
             is_new
         });
     }
 }
 
 #[derive(Debug)]
-enum Answer {
+enum QueryResult {
     Containers(Vec<engine::Container>),
     Networks(Vec<Network>),
     Swarm(Swarm),
     Services(BTreeMap<ServiceId, Service>),
-    /// `None` where there is no such container.
+    /// `None` if the container does not exist.
     Container(Option<ContainerDetail>),
     Gateway(Network),
 }
 
-/// Asks the Engine a question.
-async fn answer(engine: &Engine, question: &Question) -> Result<Answer, EngineError> {
-    match question {
-        Question::Containers => engine.containers().await.map(Answer::Containers),
-        Question::Networks => engine.all_networks().await.map(Answer::Networks),
-        Question::Swarm => swarm::find(engine).await.map(Answer::Swarm),
-        Question::Services => services::find(engine).await.map(Answer::Services),
-        Question::Container(id) => found(engine.container(id).await).map(Answer::Container),
-        // Nobody is on a bridge that is not there.
-        Question::Gateway => found(engine.network(GATEWAY_BRIDGE).await)
-            .map(|bridge| Answer::Gateway(bridge.unwrap_or_default())),
+/// Sends a query to the Engine.
+async fn execute(engine: &Engine, query: &Query) -> Result<QueryResult, EngineError> {
+    match query {
+        Query::Containers => engine.containers().await.map(QueryResult::Containers),
+        Query::Networks => engine.all_networks().await.map(QueryResult::Networks),
+        Query::Swarm => swarm::find(engine).await.map(QueryResult::Swarm),
+        Query::Services => services::find(engine).await.map(QueryResult::Services),
+        Query::Container(id) => found(engine.container(id).await).map(QueryResult::Container),
+        // Treat a missing bridge as empty.
+        Query::Gateway => found(engine.network(GATEWAY_BRIDGE).await)
+            .map(|bridge| QueryResult::Gateway(bridge.unwrap_or_default())),
     }
 }
 
-/// The task that follows the Engine.
-struct Follower {
+/// The task that keeps the cache up to date.
+struct Synchronizer {
     engine: Engine,
-    questions: Questions,
-    answers: Tasks<(Question, Result<Answer, EngineError>)>,
-    wishes: watch::Sender<BTreeSet<Question>>,
+    queries: WorkQueue,
+    responses: Tasks<(Query, Result<QueryResult, EngineError>)>,
+    low_priority: watch::Sender<BTreeSet<Query>>,
     containers: watch::Sender<Containers>,
     networks: watch::Sender<Option<Vec<Network>>>,
     swarm: watch::Sender<Option<Swarm>>,
@@ -161,155 +167,163 @@ struct Follower {
     gateway: watch::Sender<Gateway>,
 }
 
-impl Follower {
+impl Synchronizer {
     async fn run(mut self) {
         loop {
-            match self.follow().await {
-                Ok(()) => tracing::debug!("the engine has ended its events"),
-                Err(error) => tracing::debug!(%error, "the engine tells no events"),
+            match self.sync().await {
+                Ok(()) => tracing::debug!("Docker closed the event stream"),
+                Err(error) => tracing::debug!(%error, "failed to read Docker events"),
             }
-            self.engine.back().await;
+            self.engine.wait_until_reachable().await;
         }
     }
 
-    /// Follows the Engine until it ends its events.
-    async fn follow(&mut self) -> Result<(), EngineError> {
-        // Listening before asking leaves no gap between the two.
-        let mut events = self.engine.events(&TYPES).await?;
-        for list in [Question::Containers, Question::Networks, Question::Swarm] {
-            self.questions.ask(list, Instant::now());
+    /// Processes events and queries until the event stream ends.
+    async fn sync(&mut self) -> Result<(), EngineError> {
+        // Subscribe before listing, so that no change falls between the two.
+        let mut events = self.engine.events(&EVENT_TYPES).await?;
+        for list in [Query::Containers, Query::Networks, Query::Swarm] {
+            self.queries.request(list, Instant::now());
         }
-        let mut wished = self.wishes.subscribe();
+        let mut low_priority_changes = self.low_priority.subscribe();
         loop {
-            wished.mark_unchanged();
-            while let Some(question) = self.next_question(Instant::now()) {
+            low_priority_changes.mark_unchanged();
+            while let Some(query) = self.next_query(Instant::now()) {
                 let engine = self.engine.clone();
-                self.answers.spawn(async move {
-                    let answer = answer(&engine, &question).await;
-                    (question, answer)
+                self.responses.spawn(async move {
+                    let response = execute(&engine, &query).await;
+                    (query, response)
                 });
             }
-            let due = self.questions.poll_timeout();
+            let due = self.queries.poll_timeout();
             tokio::select! {
                 event = events.next() => match event? {
                     Some(event) => self.handle_event(&event, Instant::now()),
                     None => return Ok(()),
                 },
-                Some(answered) = self.answers.join_next() => if let Ok((question, answer)) = answered {
-                    self.handle_answer(question, answer, Instant::now());
+                Some(completed) = self.responses.join_next() => if let Ok((query, response)) = completed {
+                    self.handle_response(query, response, Instant::now());
                 },
-                _ = wished.changed() => {}
+                _ = low_priority_changes.changed() => {}
                 () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => {}
             }
         }
     }
 
-    fn next_question(&mut self, now: Instant) -> Option<Question> {
-        if self.questions.has_room(now) {
-            self.wishes.send_if_modified(|wishes| {
-                let wish = wishes.pop_first();
-                wish.into_iter()
-                    .for_each(|wish| self.questions.ask(wish, now));
+    fn next_query(&mut self, now: Instant) -> Option<Query> {
+        if self.queries.has_spare_capacity(now) {
+            self.low_priority.send_if_modified(|low_priority| {
+                if let Some(query) = low_priority.pop_first() {
+                    self.queries.request(query, now);
+                }
                 false
             });
         }
-        self.questions.poll(now)
+        self.queries.poll(now)
     }
 
     fn handle_event(&mut self, event: &Event, now: Instant) {
-        if swarm::is_told_by(event) {
-            self.questions.ask(Question::Swarm, now);
+        if swarm::is_affected_by(event) {
+            self.queries.request(Query::Swarm, now);
         }
         let container = match (event.kind.as_str(), event.action.as_str()) {
             ("container", action) if is_update(action) => Some(&event.actor.id),
             ("network", "connect" | "disconnect") => event.actor.attributes.get("container"),
-            ("network", _) => return self.questions.ask(Question::Networks, now),
-            ("service", _) => return self.questions.ask(Question::Services, now),
+            ("network", _) => return self.queries.request(Query::Networks, now),
+            ("service", _) => return self.queries.request(Query::Services, now),
             _ => None,
         };
         if let Some(id) = container {
-            let question = Question::Container(id.clone());
-            match self.update(|containers| containers.handle_event(id, event)) {
-                true => self.questions.ask(question, now),
-                false => drop(self.questions.outdate(&question)),
+            let query = Query::Container(id.clone());
+            if self.update(|containers| containers.handle_event(id, event)) {
+                self.queries.request(query, now);
+            } else {
+                self.queries.invalidate(&query);
             }
         }
     }
 
-    fn handle_answer(
+    fn handle_response(
         &mut self,
-        question: Question,
-        answer: Result<Answer, EngineError>,
+        query: Query,
+        response: Result<QueryResult, EngineError>,
         now: Instant,
     ) {
-        if !self.questions.handle_answer(&question, now) {
+        if !self.queries.handle_response(&query, now) {
             return;
         }
-        let outcome = match answer {
-            Ok(answer) => self.take(&question, answer, now),
+        let outcome = match response {
+            Ok(response) => self.apply(&query, response, now),
             Err(error) => {
-                tracing::debug!(%error, "the engine is asked again");
+                tracing::debug!(%error, "Docker query failed; retrying");
                 match error {
-                    // It may be about to join or leave its swarm, or have no quorum, and logs each refusal.
-                    EngineError::Refused { .. } => Outcome::Same,
+                    // Back off: the Engine may be joining or leaving a swarm, or lack a quorum, and
+                    // it logs every rejected request.
+                    EngineError::Refused { .. } => Outcome::Unchanged,
                     _ => Outcome::Failed,
                 }
             }
         };
-        self.questions.handle_outcome(question, outcome, now);
+        self.queries.handle_outcome(query, outcome, now);
     }
 
-    fn take(&mut self, question: &Question, answer: Answer, now: Instant) -> Outcome {
-        let is_new = match answer {
-            Answer::Containers(list) => {
+    fn apply(&mut self, query: &Query, response: QueryResult, now: Instant) -> Outcome {
+        let is_new = match response {
+            QueryResult::Containers(list) => {
                 for id in self.update(|containers| containers.handle_list(list)) {
-                    self.questions.ask(Question::Container(id), now);
+                    self.queries.request(Query::Container(id), now);
                 }
                 return Outcome::Settled;
             }
-            Answer::Container(container) => {
-                if let Question::Container(id) = question {
+            QueryResult::Container(container) => {
+                if let Query::Container(id) = query {
                     self.update(|containers| containers.handle_inspected(id, container));
                 }
                 return Outcome::Done;
             }
-            Answer::Gateway(bridge) => {
-                let told = bridge.containers.into_iter();
-                let told = told.map(|(id, container)| (id, container.addresses()));
-                replace(&self.gateway, told.gather());
+            QueryResult::Gateway(bridge) => {
+                let addresses = bridge
+                    .containers
+                    .into_iter()
+                    .map(|(id, container)| (id, container.addresses()))
+                    .gather();
+                replace(&self.gateway, addresses);
                 return Outcome::Done;
             }
-            Answer::Networks(networks) => {
+            QueryResult::Networks(networks) => {
                 replace(&self.networks, Some(networks));
                 return Outcome::Settled;
             }
-            Answer::Swarm(swarm) => return self.take_swarm(swarm, now),
-            Answer::Services(services) => replace(&self.services, Some(services)),
+            QueryResult::Swarm(swarm) => return self.apply_swarm(swarm, now),
+            QueryResult::Services(services) => replace(&self.services, Some(services)),
         };
-        match is_new {
-            true => Outcome::Changed,
-            false => Outcome::Same,
+        if is_new {
+            Outcome::Changed
+        } else {
+            Outcome::Unchanged
         }
     }
 
-    fn take_swarm(&mut self, swarm: Swarm, now: Instant) -> Outcome {
-        if swarm.has_no_manager_here() {
-            self.questions.forget(&Question::Services);
+    fn apply_swarm(&mut self, swarm: Swarm, now: Instant) -> Outcome {
+        if swarm.is_known_non_manager() {
+            self.queries.cancel(&Query::Services);
             replace(&self.services, None);
-        } else if swarm.info.control_available && !self.questions.has(&Question::Services) {
-            self.questions.ask(Question::Services, now);
+        } else if swarm.info.control_available && !self.queries.contains(&Query::Services) {
+            self.queries.request(Query::Services, now);
         }
-        let is_alone = swarm.info.is_member() == Some(false);
+        let is_standalone = swarm.info.is_member() == Some(false);
         let old = self.swarm.send_replace(Some(swarm));
-        match () {
-            // An engine tells when it joins a swarm.
-            () if is_alone => Outcome::Settled,
-            () if *self.swarm.borrow() != old => Outcome::Changed,
-            () => Outcome::Same,
+        if is_standalone {
+            // Joining a swarm produces an event, so frequent polling is unnecessary.
+            Outcome::Settled
+        } else if *self.swarm.borrow() != old {
+            Outcome::Changed
+        } else {
+            Outcome::Unchanged
         }
     }
 
-    /// Changes what is known of containers.
+    /// Updates the container cache, and notifies receivers if it has changed.
     fn update<T: Default>(&self, change: impl FnOnce(&mut Containers) -> T) -> T {
         let mut result = T::default();
         self.containers.send_if_modified(|containers| {
@@ -320,16 +334,17 @@ impl Follower {
     }
 }
 
-/// Replaces what is told if it is something else.
-fn replace<T: PartialEq>(told: &watch::Sender<T>, new: T) -> bool {
-    told.send_if_modified(|old| {
+/// Stores `new`, and notifies receivers if it differs from the old value. Returns whether it did.
+fn replace<T: PartialEq>(sender: &watch::Sender<T>, new: T) -> bool {
+    sender.send_if_modified(|old| {
         let changed = *old != new;
         *old = new;
         changed
     })
 }
 
-/// Whether a container may be another after this event. Health checks make many that change nothing.
+/// Returns whether an event can change a container's cached state. Health checks generate many
+/// events that cannot.
 fn is_update(action: &str) -> bool {
     let updates = [
         "start", "kill", "die", "destroy", "rename", "pause", "unpause",
@@ -347,62 +362,62 @@ mod tests {
 
     use super::*;
 
-    /// An Engine that answers as the test does: each question is handed out with its path.
-    struct AskedEngine {
+    /// A fake Engine that passes each request to the test, which writes the response.
+    struct ScriptedEngine {
         dir: tempfile::TempDir,
-        questions: mpsc::UnboundedReceiver<(String, UnixStream)>,
+        queries: mpsc::UnboundedReceiver<(String, UnixStream)>,
     }
 
-    impl AskedEngine {
+    impl ScriptedEngine {
         fn start() -> Self {
             let dir = tempfile::tempdir().unwrap();
             let listener = UnixListener::bind(dir.path().join("d.sock")).unwrap();
-            let (asked, questions) = mpsc::unbounded_channel();
+            let (requested, queries) = mpsc::unbounded_channel();
             tokio::spawn(async move {
                 while let Ok((mut stream, _)) = listener.accept().await {
-                    let asked = asked.clone();
+                    let requested = requested.clone();
                     tokio::spawn(async move {
                         let mut request = [0; 4096];
                         let length = stream.read(&mut request).await.unwrap();
                         let request = String::from_utf8_lossy(&request[..length]).into_owned();
                         let path = request.split(' ').nth(1).unwrap().to_owned();
                         match path.as_str() {
-                            "/_ping" => answer(stream, "OK").await,
-                            "/info" => answer(stream, "{}").await,
-                            "/networks" => answer(stream, "[]").await,
-                            _ => asked.send((path, stream)).unwrap(),
+                            "/_ping" => respond(stream, "OK").await,
+                            "/info" => respond(stream, "{}").await,
+                            "/networks" => respond(stream, "[]").await,
+                            _ => requested.send((path, stream)).unwrap(),
                         }
                     });
                 }
             });
-            Self { dir, questions }
+            Self { dir, queries }
         }
 
         fn engine(&self) -> Engine {
-            // However long the test takes, nothing is asked twice.
+            // A long timeout prevents retries on a slow machine.
             let engine = Engine::new(self.dir.path().join("d.sock"));
-            engine.with_deadline(Duration::from_secs(600))
+            engine.with_timeout(Duration::from_secs(600))
         }
 
-        /// The next question, which must begin so.
-        async fn asked(&mut self, path: &str) -> UnixStream {
-            let (asked, stream) = self.questions.recv().await.unwrap();
-            assert!(asked.starts_with(path), "{asked} and not {path}");
+        /// Waits for the next request and asserts that its path starts with `path`.
+        async fn requested(&mut self, path: &str) -> UnixStream {
+            let (requested, stream) = self.queries.recv().await.unwrap();
+            assert!(requested.starts_with(path), "{requested} and not {path}");
             stream
         }
     }
 
-    async fn answer(mut stream: UnixStream, body: &str) {
+    async fn respond(mut stream: UnixStream, body: &str) {
         write(&mut stream, body).await;
     }
 
-    /// Begins an answer that has no end yet.
+    /// Writes the start of a response and leaves the connection open.
     async fn write(stream: &mut UnixStream, body: &str) {
         let text = format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{body}");
         stream.write_all(text.as_bytes()).await.unwrap();
     }
 
-    async fn tell(events: &mut UnixStream, action: &str, id: &str) {
+    async fn send_event(events: &mut UnixStream, action: &str, id: &str) {
         let event = format!(
             r#"{{"Type":"container","Action":"{action}","Actor":{{"ID":"{id}","Attributes":{{"signal":"15"}}}}}}"#
         );
@@ -410,94 +425,94 @@ mod tests {
         events.write_all(b"\n").await.unwrap();
     }
 
-    async fn runs(mirror: &mut Mirror, id: &str) {
-        let runs = |containers: &Containers| containers.running().any(|c| c.id == id);
-        mirror.containers.wait_for(runs).await.unwrap();
+    async fn wait_for_running(mirror: &mut Mirror, id: &str) {
+        let is_running = |containers: &Containers| containers.running().any(|c| c.id == id);
+        mirror.containers.wait_for(is_running).await.unwrap();
     }
 
-    /// An Engine whose mirror hears its events, and is about to ask for the list of containers.
-    async fn following() -> (AskedEngine, Mirror, UnixStream, Tasks) {
-        let mut engine = AskedEngine::start();
+    /// Starts a mirror that has subscribed to events and is about to list the containers.
+    async fn subscribed_mirror() -> (ScriptedEngine, Mirror, UnixStream, Tasks) {
+        let mut engine = ScriptedEngine::start();
         let mut tasks = Tasks::default();
         let mirror = Mirror::start(engine.engine(), &mut tasks);
-        let mut events = engine.asked("/events").await;
+        let mut events = engine.requested("/events").await;
         write(&mut events, "").await;
         (engine, mirror, events, tasks)
     }
 
-    const RUNS: &str = r#"{"State":{"Running":true,"Status":"running"}}"#;
+    const RUNNING: &str = r#"{"State":{"Running":true,"Status":"running"}}"#;
 
     #[tokio::test]
-    async fn a_start_costs_one_question_and_events_are_heard_while_it_is_answered() {
-        let (mut engine, mut mirror, mut events, _tasks) = following().await;
-        let list = engine.asked("/containers/json").await;
-        answer(list, r#"[{"Id":"a","State":"running"}]"#).await;
-        runs(&mut mirror, "a").await;
+    async fn a_start_triggers_one_inspection_that_does_not_block_events() {
+        let (mut engine, mut mirror, mut events, _tasks) = subscribed_mirror().await;
+        let list = engine.requested("/containers/json").await;
+        respond(list, r#"[{"Id":"a","State":"running"}]"#).await;
+        wait_for_running(&mut mirror, "a").await;
         assert!(mirror.take_changes().into_keys().eq(["a"]));
-        tell(&mut events, "start", "b").await;
-        let about_b = engine.asked("/containers/b/json").await;
-        tell(&mut events, "kill", "a").await;
+        send_event(&mut events, "start", "b").await;
+        let inspect_b = engine.requested("/containers/b/json").await;
+        send_event(&mut events, "kill", "a").await;
         let stops = |containers: &Containers| {
             let mut running = containers.running();
             running.any(|container| containers.is_stopping(container))
         };
         mirror.containers.wait_for(stops).await.unwrap();
-        answer(about_b, &RUNS.replacen('{', r#"{"Id":"b","#, 1)).await;
-        runs(&mut mirror, "b").await;
-        // The end needs no question, and what was asked before does not count.
-        tell(&mut events, "start", "c").await;
-        let about_c = engine.asked("/containers/c/json").await;
-        tell(&mut events, "die", "c").await;
-        tell(&mut events, "start", "d").await;
-        let about_d = engine.asked("/containers/d/json").await;
-        answer(about_c, &RUNS.replacen('{', r#"{"Id":"c","#, 1)).await;
-        let about_c = engine.asked("/containers/c/json").await;
-        answer(about_c, r#"{"Id":"c"}"#).await;
-        answer(about_d, &RUNS.replacen('{', r#"{"Id":"d","#, 1)).await;
-        runs(&mut mirror, "d").await;
+        respond(inspect_b, &RUNNING.replacen('{', r#"{"Id":"b","#, 1)).await;
+        wait_for_running(&mut mirror, "b").await;
+        // A `die` event triggers no query, but invalidates the one in flight.
+        send_event(&mut events, "start", "c").await;
+        let inspect_c = engine.requested("/containers/c/json").await;
+        send_event(&mut events, "die", "c").await;
+        send_event(&mut events, "start", "d").await;
+        let inspect_d = engine.requested("/containers/d/json").await;
+        respond(inspect_c, &RUNNING.replacen('{', r#"{"Id":"c","#, 1)).await;
+        let inspect_c = engine.requested("/containers/c/json").await;
+        respond(inspect_c, r#"{"Id":"c"}"#).await;
+        respond(inspect_d, &RUNNING.replacen('{', r#"{"Id":"d","#, 1)).await;
+        wait_for_running(&mut mirror, "d").await;
         assert!(mirror.take_changes().into_keys().eq(["b", "d"]));
     }
 
     #[tokio::test]
-    async fn a_start_before_the_engine_listens_to_itself_is_heard() {
-        let mut engine = AskedEngine::start();
+    async fn a_start_during_subscription_is_not_missed() {
+        let mut engine = ScriptedEngine::start();
         let mut tasks = Tasks::default();
         let mut mirror = Mirror::start(engine.engine(), &mut tasks);
-        let (asked, mut events) = engine.questions.recv().await.unwrap();
+        let (requested, mut events) = engine.queries.recv().await.unwrap();
         write(&mut events, "").await;
-        answer(engine.asked("/containers/json").await, "[]").await;
+        respond(engine.requested("/containers/json").await, "[]").await;
         mirror.containers.changed().await.unwrap();
-        // What happened before the Engine listens is told to those who ask since when it did.
+        // The Engine replays events from before its subscription only if `since` covers them.
         let started = SystemTime::now().duration_since(UNIX_EPOCH).unwrap();
-        let since = asked
+        let since = requested
             .split(['?', '&'])
             .find_map(|s| s.strip_prefix("since="));
         if since.is_some_and(|since| since.parse::<f64>().unwrap() <= started.as_secs_f64()) {
-            tell(&mut events, "start", "a").await;
+            send_event(&mut events, "start", "a").await;
         }
-        let about_a = engine.asked("/containers/a/json").await;
-        answer(about_a, &RUNS.replacen('{', r#"{"Id":"a","#, 1)).await;
-        runs(&mut mirror, "a").await;
+        let inspect_a = engine.requested("/containers/a/json").await;
+        respond(inspect_a, &RUNNING.replacen('{', r#"{"Id":"a","#, 1)).await;
+        wait_for_running(&mut mirror, "a").await;
     }
 
     #[tokio::test]
-    async fn when_the_events_end_what_is_known_counts_until_the_next_list() {
-        let (mut engine, mut mirror, events, _tasks) = following().await;
-        let list = engine.asked("/containers/json").await;
-        answer(list, r#"[{"Id":"a","State":"running"}]"#).await;
-        runs(&mut mirror, "a").await;
+    async fn cache_survives_a_reconnect_until_the_next_list() {
+        let (mut engine, mut mirror, events, _tasks) = subscribed_mirror().await;
+        let list = engine.requested("/containers/json").await;
+        respond(list, r#"[{"Id":"a","State":"running"}]"#).await;
+        wait_for_running(&mut mirror, "a").await;
         drop(events);
-        let mut events = engine.asked("/events").await;
+        let mut events = engine.requested("/events").await;
         write(&mut events, "").await;
-        let list = engine.asked("/containers/json").await;
+        let list = engine.requested("/containers/json").await;
         assert_eq!(mirror.containers.borrow().running().count(), 1);
-        answer(list, r#"[{"Id":"b","State":"running"}]"#).await;
-        runs(&mut mirror, "b").await;
+        respond(list, r#"[{"Id":"b","State":"running"}]"#).await;
+        wait_for_running(&mut mirror, "b").await;
         assert_eq!(mirror.containers.borrow().running().count(), 1);
     }
 
-    /// How long it takes until a start is known where many containers run: `cargo test --lib -- --ignored --nocapture`
-    /// with this test's name.
+    /// Measures how quickly a container start is noticed on a host with many containers. Run with
+    /// `cargo test --lib -- --ignored --nocapture` and this test's name.
     #[tokio::test]
     #[ignore = "measures"]
     async fn one_start_among_fifty_thousand_containers() {
@@ -509,17 +524,17 @@ mod tests {
             )
         };
         let list: Vec<_> = (0..50_000).map(container).collect();
-        let (mut engine, mut mirror, mut events, _tasks) = following().await;
-        let question = engine.asked("/containers/json").await;
+        let (mut engine, mut mirror, mut events, _tasks) = subscribed_mirror().await;
+        let query = engine.requested("/containers/json").await;
         let begin = std::time::Instant::now();
-        answer(question, &format!("[{}]", list.join(","))).await;
-        runs(&mut mirror, &format!("{:064x}", 0)).await;
+        respond(query, &format!("[{}]", list.join(","))).await;
+        wait_for_running(&mut mirror, &format!("{:064x}", 0)).await;
         println!("all: {:?}", begin.elapsed());
         let begin = std::time::Instant::now();
-        tell(&mut events, "start", "new").await;
-        let question = engine.asked("/containers/new/json").await;
-        answer(question, &RUNS.replacen('{', r#"{"Id":"new","#, 1)).await;
-        runs(&mut mirror, "new").await;
+        send_event(&mut events, "start", "new").await;
+        let query = engine.requested("/containers/new/json").await;
+        respond(query, &RUNNING.replacen('{', r#"{"Id":"new","#, 1)).await;
+        wait_for_running(&mut mirror, "new").await;
         println!("one more: {:?}", begin.elapsed());
     }
 }

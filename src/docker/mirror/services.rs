@@ -1,30 +1,33 @@
-//! Swarm's services and their virtual addresses, as an Engine knows them that is a manager.
+//! Fetches swarm services and their virtual IPs from a manager.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use crate::docker::engine::{Engine, EngineError, address_in};
+use crate::docker::engine::{Engine, EngineError, parse_address};
 use crate::gather::Gather;
 use crate::network::services::{Service, ServiceId};
 
-/// The driver whose virtual addresses Docker itself looks after.
+/// The driver for which Docker implements virtual IPs itself.
 const OVERLAY: &str = "overlay";
 
-/// What a manager knows; `None` where the Engine is no manager.
-pub type Known = Option<BTreeMap<ServiceId, Service>>;
+/// The services by ID; `None` unless the Engine is a manager.
+pub type KnownServices = Option<BTreeMap<ServiceId, Service>>;
 
-/// Asks a manager for the services that have virtual addresses on networks which Docker does not look after.
+/// Fetches the services that have an IPv4 virtual IP on a network other than an overlay.
 pub(super) async fn find(engine: &Engine) -> Result<BTreeMap<ServiceId, Service>, EngineError> {
     let services = engine.services().await?.into_iter();
     let overlays = engine.networks(OVERLAY).await?.into_iter();
     let overlays: BTreeSet<String> = overlays.map(|network| network.id).gather();
     let known = services.map(|service| {
-        let vips = service.endpoint.virtual_ips.iter();
-        let ours = vips.filter(|vip| !overlays.contains(&vip.network_id));
-        let vips = ours.filter_map(|vip| match address_in(&vip.addr)? {
-            IpAddr::V4(address) => Some((vip.network_id.parse().ok()?, address)),
-            IpAddr::V6(_) => None,
-        });
+        let vips = service
+            .endpoint
+            .virtual_ips
+            .iter()
+            .filter(|vip| !overlays.contains(&vip.network_id))
+            .filter_map(|vip| match parse_address(&vip.addr)? {
+                IpAddr::V4(address) => Some((vip.network_id.parse().ok()?, address)),
+                IpAddr::V6(_) => None,
+            });
         let value = Service {
             name: service.spec.name,
             vips: vips.collect(),
@@ -49,7 +52,7 @@ mod tests {
     const OVERLAYS: &str = r#"[{"Id":"ingress","Driver":"overlay"}]"#;
 
     #[tokio::test]
-    async fn a_manager_tells_addresses_on_networks_that_docker_does_not_look_after() {
+    async fn overlay_virtual_ips_are_skipped() {
         let fake = FakeEngine::start(
             Some("1.41"),
             [("/services", SERVICES), ("/networks", OVERLAYS)],

@@ -1,11 +1,11 @@
-//! Signals by the names that containers' configurations give them.
+//! Parses the signal names used in container configurations.
 
 use nix::sys::signal::Signal;
 
-/// The first of the real-time signals (signal(7), of glibc), which have numbers but no names.
-const FIRST_REAL_TIME: i32 = 34;
+/// `SIGRTMIN` in glibc (signal(7)). Real-time signals are specified as offsets from it.
+const SIGRTMIN: i32 = 34;
 
-/// The number of a signal that is called `SIGQUIT`, `QUIT`, `3`, or `SIGRTMIN+3`.
+/// Returns the number of a signal given as `SIGQUIT`, `QUIT`, `3` or `SIGRTMIN+3`.
 pub(crate) fn number(signal: &str) -> Option<i32> {
     if let Ok(number) = signal.parse() {
         return Some(number);
@@ -13,7 +13,7 @@ pub(crate) fn number(signal: &str) -> Option<i32> {
     let name = signal.to_ascii_uppercase();
     let name = name.strip_prefix("SIG").unwrap_or(&name);
     if let Some(offset) = name.strip_prefix("RTMIN+") {
-        return Some(FIRST_REAL_TIME + offset.parse::<i32>().ok()?);
+        return Some(SIGRTMIN + offset.parse::<i32>().ok()?);
     }
     let signal: Signal = format!("SIG{name}").parse().ok()?;
     Some(signal as i32)

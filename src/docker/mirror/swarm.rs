@@ -1,4 +1,4 @@
-//! The swarm, as the Engine of one of its nodes knows it.
+//! The swarm state as seen by the local Engine.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -7,50 +7,65 @@ use std::path::PathBuf;
 use crate::docker::engine::{Engine, EngineError, Event, Node, SwarmInfo};
 use crate::gather::Gather;
 
-/// The swarm that an Engine is in, if any.
+/// The Engine's view of its swarm, if it is in one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Swarm {
-    /// The Engine's place in it.
+    /// The local node's swarm state.
     pub info: SwarmInfo,
-    /// All nodes; `None` where they are not known, as only managers with a quorum know.
+    /// All nodes; `None` unless the Engine is a manager with a quorum.
     pub nodes: Option<Vec<Node>>,
-    /// The directory in which the Engine keeps what it has of the swarm, beside all its data.
+    /// Docker's data root directory, which also holds the swarm state.
     pub data_root: PathBuf,
 }
 
 impl Swarm {
-    /// The addresses of the nodes by their identifiers, those that are down included, where they are known.
-    pub fn places(&self) -> Option<BTreeMap<String, BTreeSet<IpAddr>>> {
-        let of = |node: &Node| (node.id.clone(), places(node).filter_map(host).gather());
+    /// Returns the addresses of all nodes by node ID, including nodes that are down. Returns `None`
+    /// if the node list is unavailable.
+    pub fn node_addresses(&self) -> Option<BTreeMap<String, BTreeSet<IpAddr>>> {
+        let of = |node: &Node| {
+            (
+                node.id.clone(),
+                node_addresses(node).filter_map(parse_host).gather(),
+            )
+        };
         Some(self.nodes.as_ref()?.iter().map(of).gather())
     }
 
-    /// The identifiers of the nodes that are down, as far as they are known.
+    /// Returns the IDs of the nodes that are known to be down.
     pub fn down(&self) -> BTreeSet<String> {
         let down = self.nodes.iter().flatten().filter(|node| is_down(node));
         down.map(|node| node.id.clone()).gather()
     }
 
-    /// Where other nodes are: the managers that every node knows and, on a manager, all that are not down.
+    /// Returns the addresses of other nodes. A worker knows only the managers; a manager also knows
+    /// every node that is not down.
     pub fn others(&self) -> BTreeSet<IpAddr> {
         let own = &self.info.node_id;
-        let managers = self.info.remote_managers.iter();
-        let managers = managers.filter(|manager| manager.node_id != *own);
-        let nodes = self.nodes.iter().flatten();
-        let nodes = nodes.filter(|node| node.id != *own && !is_down(node));
+        let managers = self
+            .info
+            .remote_managers
+            .iter()
+            .filter(|manager| manager.node_id != *own);
+        let nodes = self
+            .nodes
+            .iter()
+            .flatten()
+            .filter(|node| node.id != *own && !is_down(node));
         managers
             .map(|manager| manager.addr.as_str())
-            .chain(nodes.flat_map(places))
-            .filter_map(host)
+            .chain(nodes.flat_map(node_addresses))
+            .filter_map(parse_host)
             .filter(|address| !address.is_unspecified() && !address.is_loopback())
             .filter(|address| address.to_string() != self.info.node_addr)
             .gather()
     }
 
-    /// Whether this node is the manager that leads its swarm: it alone allocates networks and addresses. `None` where
-    /// that is not known: the Engine is starting or locked, has no quorum, or did not list the nodes in time.
+    /// Returns whether this node is the swarm leader, which alone allocates networks and addresses.
+    ///
+    /// Returns `None` if the Engine is starting or locked, has no quorum, or timed out listing the
+    /// nodes.
     pub fn leads(&self) -> Option<bool> {
-        if self.has_no_manager_here() {
+        if self.is_known_non_manager() {
             return Some(false);
         }
         let leads = |node: &&Node| node.manager_status.as_ref().is_some_and(|m| m.leader);
@@ -58,22 +73,24 @@ impl Swarm {
         Some(leader.id == self.info.node_id)
     }
 
-    /// Whether the Engine is certainly no manager: one that is starting, or locked, may be one later.
-    pub(super) fn has_no_manager_here(&self) -> bool {
+    /// Returns whether the Engine is known not to be a manager. An Engine that is starting or
+    /// locked may still turn out to be one.
+    pub(super) fn is_known_non_manager(&self) -> bool {
         let state = self.info.local_node_state.as_str();
         matches!(state, "active" | "inactive") && !self.info.control_available
     }
 }
 
-/// Asks the Engine about its swarm.
+/// Fetches the swarm state from the Engine.
 pub(super) async fn find(engine: &Engine) -> Result<Swarm, EngineError> {
     let info = engine.info().await?;
-    let nodes = match info.swarm.control_available {
-        true => match engine.nodes().await {
+    let nodes = if info.swarm.control_available {
+        match engine.nodes().await {
             Err(EngineError::Refused { .. } | EngineError::Timeout { .. }) => None,
             nodes => Some(nodes?),
-        },
-        false => None,
+        }
+    } else {
+        None
     };
     Ok(Swarm {
         info: info.swarm,
@@ -82,9 +99,11 @@ pub(super) async fn find(engine: &Engine) -> Result<Swarm, EngineError> {
     })
 }
 
-/// Whether an event may mean that the swarm has changed. Only managers are told of nodes; any other engine gets
-/// swarm's own networks when it joins, and loses them when it leaves.
-pub(super) fn is_told_by(event: &Event) -> bool {
+/// Returns whether an event may indicate a change in the swarm.
+///
+/// Only managers receive node events. On other Engines, joining or leaving shows up as the creation
+/// or removal of the swarm's built-in networks.
+pub(super) fn is_affected_by(event: &Event) -> bool {
     let name = event.actor.attributes.get("name").map(String::as_str);
     let is_of_swarm = matches!(name, Some("ingress" | "docker_gwbridge"));
     match event.kind.as_str() {
@@ -97,14 +116,14 @@ fn is_down(node: &Node) -> bool {
     node.status.state == "down"
 }
 
-/// The addresses of a node. Among those of a manager can be the 0.0.0.0 that it listens on.
-fn places(node: &Node) -> impl Iterator<Item = &str> {
+/// Returns the addresses of a node. For a manager, these may include the listen address 0.0.0.0.
+fn node_addresses(node: &Node) -> impl Iterator<Item = &str> {
     let manager = node.manager_status.as_ref().map(|m| m.addr.as_str());
     manager.into_iter().chain([node.status.addr.as_str()])
 }
 
-/// The address in `ADDRESS` or `ADDRESS:PORT`.
-fn host(text: &str) -> Option<IpAddr> {
+/// Parses the IP address from `ADDRESS` or `ADDRESS:PORT`.
+fn parse_host(text: &str) -> Option<IpAddr> {
     text.parse()
         .or_else(|_| text.parse::<SocketAddr>().map(|address| address.ip()))
         .ok()
@@ -150,37 +169,37 @@ mod tests {
     }
 
     #[test]
-    fn of_networks_only_those_that_come_with_a_swarm_tell_of_it() {
-        let tells = |kind: &str, action: &str, name: &str| {
+    fn only_node_and_swarm_network_events_trigger_a_refresh() {
+        let affects = |kind: &str, action: &str, name: &str| {
             let mut actor = Actor::default();
             actor.attributes.insert("name".to_owned(), name.to_owned());
-            is_told_by(&Event {
+            is_affected_by(&Event {
                 kind: kind.to_owned(),
                 action: action.to_owned(),
                 actor,
             })
         };
-        assert!(tells("node", "update", "a") && tells("network", "create", "ingress"));
-        assert!(tells("network", "create", "docker_gwbridge"));
-        assert!(!tells("network", "create", "shop") && !tells("network", "connect", "ingress"));
+        assert!(affects("node", "update", "a") && affects("network", "create", "ingress"));
+        assert!(affects("network", "create", "docker_gwbridge"));
+        assert!(!affects("network", "create", "shop") && !affects("network", "connect", "ingress"));
     }
 
     #[tokio::test]
-    async fn a_manager_knows_its_nodes_that_are_down_as_well() {
+    async fn node_list_includes_nodes_that_are_down() {
         let fake = FakeEngine::start(Some("1.41"), [("/info", MANAGER), ("/nodes", NODES)]);
         let swarm = find(&fake.engine()).await.unwrap();
         assert_eq!(swarm.down(), ["d".to_owned()].into());
-        let places = swarm.places().unwrap();
-        assert_eq!(places.len(), 4);
-        assert!(places["d"].contains(&"192.0.2.4".parse().unwrap()));
-        // Without a quorum they cannot be asked for.
+        let node_addresses = swarm.node_addresses().unwrap();
+        assert_eq!(node_addresses.len(), 4);
+        assert!(node_addresses["d"].contains(&"192.0.2.4".parse().unwrap()));
+        // Without a quorum, listing the nodes fails.
         let alone = FakeEngine::start(Some("1.41"), [("/info", MANAGER)]);
         let swarm = find(&alone.engine()).await.unwrap();
-        assert!(swarm.info.control_available && swarm.places().is_none());
+        assert!(swarm.info.control_available && swarm.node_addresses().is_none());
     }
 
     #[test]
-    fn the_leader_is_the_manager_that_the_nodes_name() {
+    fn leader_is_taken_from_the_node_list() {
         let leading = NODES.replacen(
             r#""ManagerStatus":{"#,
             r#""ManagerStatus":{"Leader":true,"#,

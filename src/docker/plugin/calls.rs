@@ -1,4 +1,4 @@
-//! Which call of the plugin protocol goes where, how long it may take, and how it fails.
+//! Dispatches plugin protocol calls, enforces their timeouts and formats their errors.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::error::CallError;
-use super::scope::ScopeKeeper;
+use super::scope::ScopeSelector;
 use super::{network_spec, wire};
 use crate::config::Scope;
 use crate::docker::engine::Engine;
@@ -18,43 +18,44 @@ use crate::ipam::Ipam;
 use crate::network::Networks;
 use crate::task;
 
-/// The longest that any call takes. After its own restart the Engine waits without end, holding
-/// locks; a plugin enabled with the default timeout of 30 s has to answer well before that.
-pub const CALL_DEADLINE: Duration = Duration::from_secs(10);
-/// How much of [`CALL_DEADLINE`] a call may wait for the rest of the daemon to be built.
-const READY_DEADLINE: Duration = Duration::from_secs(8);
+/// Timeout for every call.
+///
+/// After a restart, Docker waits indefinitely for the plugin while holding locks. Otherwise its
+/// default timeout is 30 s, and the plugin must respond well before that.
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How much of [`CALL_TIMEOUT`] a call may spend waiting for the daemon to finish starting.
+const READY_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long `GetCapabilities` waits for the scope, which is decided within two seconds.
-const SCOPE_DEADLINE: Duration = Duration::from_secs(3);
+const SCOPE_TIMEOUT: Duration = Duration::from_secs(3);
 
 const NETWORK_INTERFACE: &str = "NetworkDriver";
 const IPAM_INTERFACE: &str = "IpamDriver";
 
-/// What answers calls once the daemon is built: the network driver and the IPAM driver.
+/// The network and IPAM drivers, available once the daemon has started.
 #[derive(Debug, Clone)]
 pub struct Drivers {
     /// The networks behind the network driver.
     pub networks: Networks,
     /// The allocator behind the IPAM driver.
     pub ipam: Ipam,
-    /// The Engine, which is asked for definitions that got lost.
+    /// The Docker client, used to fetch the definitions of unknown networks.
     pub engine: Engine,
 }
 
-/// The calls that come in by one socket; cloning gives another handle.
+/// The request handler for one plugin socket. Clones share the same state.
 ///
-/// What the Engine asks when it starts the plugin is answered at once. The rest waits, within
-/// bounds, until the drivers are there.
+/// The handshake calls that Docker makes when it starts the plugin do not need the drivers. All
+/// other calls wait for them, with a timeout.
 #[derive(Debug, Clone)]
 pub struct Calls {
     scope: watch::Receiver<Option<Scope>>,
     drivers: watch::Receiver<Option<Drivers>>,
     /// Set for the managed plugin's socket, whose scope can change.
-    keeper: Option<ScopeKeeper>,
+    selector: Option<ScopeSelector>,
 }
 
 impl Calls {
-    /// Calls answered with this scope, as soon as it is decided, and by these drivers, as soon as
-    /// they are there.
+    /// Creates a handler that uses `scope` and `drivers` as soon as they are available.
     pub fn new(
         scope: watch::Receiver<Option<Scope>>,
         drivers: watch::Receiver<Option<Drivers>>,
@@ -62,33 +63,34 @@ impl Calls {
         Self {
             scope,
             drivers,
-            keeper: None,
+            selector: None,
         }
     }
 
-    /// Creates the handler for the managed plugin's socket, whose scope `keeper` decides.
-    pub fn managed(keeper: ScopeKeeper, drivers: watch::Receiver<Option<Drivers>>) -> Self {
+    /// Creates the handler for the managed plugin's socket, whose scope `selector` decides.
+    pub fn managed(selector: ScopeSelector, drivers: watch::Receiver<Option<Drivers>>) -> Self {
         Self {
-            scope: keeper.subscribe(),
+            scope: selector.subscribe(),
             drivers,
-            keeper: Some(keeper),
+            selector: Some(selector),
         }
     }
 
-    /// Answers a call: `path` is `/Interface.Method`. A call once begun is carried on when the
-    /// caller goes away.
-    pub async fn answer(&self, path: &str, body: Bytes) -> (StatusCode, Value) {
+    /// Handles the call at `path`, which has the form `/Interface.Method`.
+    ///
+    /// The call keeps running if the returned future is dropped.
+    pub async fn handle(&self, path: &str, body: Bytes) -> (StatusCode, Value) {
         let call = path.trim_start_matches('/').to_owned();
         let (this, name) = (self.clone(), call.clone());
         let begin = Instant::now();
-        match guarded(async move { this.dispatch(&name, &body).await }).await {
-            Ok(answer) => {
-                tracing::debug!(call, took = ?begin.elapsed(), "a call of Docker was answered");
-                (StatusCode::OK, answer)
+        match run_detached(async move { this.dispatch(&name, &body).await }).await {
+            Ok(response) => {
+                tracing::debug!(call, took = ?begin.elapsed(), "plugin call succeeded");
+                (StatusCode::OK, response)
             }
             Err(error) => {
-                tracing::warn!(call, took = ?begin.elapsed(), %error, "a call of Docker failed");
-                refusal(&call, &error)
+                tracing::warn!(call, took = ?begin.elapsed(), %error, "plugin call failed");
+                error_response(&call, &error)
             }
         }
     }
@@ -100,16 +102,16 @@ impl Calls {
             }
             Some((NETWORK_INTERFACE, method)) => self.network(method, body).await,
             Some((IPAM_INTERFACE, method)) => self.ipam(method, body).await,
-            _ => Err(CallError::Unknown),
+            _ => Err(CallError::UnknownMethod),
         }
     }
 
     async fn network(&mut self, method: &str, body: &[u8]) -> Result<Value, CallError> {
         match method {
             "GetCapabilities" => {
-                let scope = given(&mut self.scope, SCOPE_DEADLINE).await?;
-                if let Some(keeper) = &self.keeper {
-                    keeper.set_announced();
+                let scope = wait_for_value(&mut self.scope, SCOPE_TIMEOUT).await?;
+                if let Some(selector) = &self.selector {
+                    selector.set_announced();
                 }
                 Ok(json!({
                     "Scope": scope,
@@ -117,22 +119,23 @@ impl Calls {
                     "GwAllocChecker": true,
                 }))
             }
-            // No default route is given, so no gateway needs an address.
+            // The driver installs no default route, so it needs no gateway address.
             "GwAllocCheck" => Ok(json!({ "SkipIPv4": true, "SkipIPv6": true })),
-            // Other nodes of a swarm. The Engine tells of each only once: managers are asked for all, workers for the managers.
+            // Docker announces each swarm node only once, so these are ignored. Managers query
+            // Docker for all nodes instead, and workers query it for the managers.
             "DiscoverNew" | "DiscoverDelete" => Ok(json!({})),
-            "AllocateNetwork" => self.ask(body, Drivers::allocate_network).await,
-            "FreeNetwork" => self.ask(body, Drivers::free_network).await,
+            "AllocateNetwork" => self.invoke(body, Drivers::allocate_network).await,
+            "FreeNetwork" => self.invoke(body, Drivers::free_network).await,
             "CreateNetwork" => self.create_network(body).await,
-            "DeleteNetwork" => self.ask(body, Drivers::delete_network).await,
-            "CreateEndpoint" => self.ask(body, Drivers::create_endpoint).await,
-            "EndpointOperInfo" => self.ask(body, Drivers::endpoint_info).await,
-            "DeleteEndpoint" => self.ask(body, Drivers::delete_endpoint).await,
-            "Join" => self.ask(body, Drivers::join).await,
-            "Leave" => self.ask(body, Drivers::leave).await,
-            // ProgramExternalConnectivity and RevokeExternalConnectivity are among these: the
-            // Engine takes that for a driver that leaves published ports to docker_gwbridge.
-            _ => Err(CallError::Unknown),
+            "DeleteNetwork" => self.invoke(body, Drivers::delete_network).await,
+            "CreateEndpoint" => self.invoke(body, Drivers::create_endpoint).await,
+            "EndpointOperInfo" => self.invoke(body, Drivers::endpoint_info).await,
+            "DeleteEndpoint" => self.invoke(body, Drivers::delete_endpoint).await,
+            "Join" => self.invoke(body, Drivers::join).await,
+            "Leave" => self.invoke(body, Drivers::leave).await,
+            // This includes ProgramExternalConnectivity and RevokeExternalConnectivity. Docker then
+            // leaves published ports to docker_gwbridge.
+            _ => Err(CallError::UnknownMethod),
         }
     }
 
@@ -142,50 +145,50 @@ impl Calls {
                 Ok(json!({ "RequiresMACAddress": false, "RequiresRequestReplay": false }))
             }
             "GetDefaultAddressSpaces" => Ok(Drivers::address_spaces()),
-            "RequestPool" => self.ask(body, Drivers::request_pool).await,
-            "ReleasePool" => self.ask(body, Drivers::release_pool).await,
-            "RequestAddress" => self.ask(body, Drivers::request_address).await,
-            "ReleaseAddress" => self.ask(body, Drivers::release_address).await,
-            _ => Err(CallError::Unknown),
+            "RequestPool" => self.invoke(body, Drivers::request_pool).await,
+            "ReleasePool" => self.invoke(body, Drivers::release_pool).await,
+            "RequestAddress" => self.invoke(body, Drivers::request_address).await,
+            "ReleaseAddress" => self.invoke(body, Drivers::release_address).await,
+            _ => Err(CallError::UnknownMethod),
         }
     }
 
     async fn create_network(&mut self, body: &[u8]) -> Result<Value, CallError> {
-        let drivers = given(&mut self.drivers, READY_DEADLINE).await?;
+        let drivers = wait_for_value(&mut self.drivers, READY_TIMEOUT).await?;
         let request = parse(body)?;
         // A network with a VNI was allocated by a swarm manager, so its scope is already fixed.
-        if let Some(keeper) = &self.keeper
-            && network_spec::of_request(&request)?.options.vni.is_none()
-            && keeper.is_changing(&drivers.engine).await
+        if let Some(selector) = &self.selector
+            && network_spec::from_request(&request)?.options.vni.is_none()
+            && selector.is_changing(&drivers.engine).await
         {
             return Err(CallError::ScopeChanging);
         }
         drivers.create_network(request).await
     }
 
-    async fn ask<Q: DeserializeOwned + Default>(
+    async fn invoke<Q: DeserializeOwned + Default>(
         &mut self,
         body: &[u8],
         method: impl AsyncFnOnce(&Drivers, Q) -> Result<Value, CallError>,
     ) -> Result<Value, CallError> {
-        let drivers = given(&mut self.drivers, READY_DEADLINE).await?;
+        let drivers = wait_for_value(&mut self.drivers, READY_TIMEOUT).await?;
         method(&drivers, parse(body)?).await
     }
 }
 
-/// Bounds a call's time, and carries it on when the caller goes away.
-async fn guarded(
+/// Runs `call` with a timeout in its own task, so that a client disconnect does not cancel it.
+async fn run_detached(
     call: impl Future<Output = Result<Value, CallError>> + Send + 'static,
 ) -> Result<Value, CallError> {
-    match task::spawn(tokio::time::timeout(CALL_DEADLINE, call)).await {
+    match task::spawn(tokio::time::timeout(CALL_TIMEOUT, call)).await {
         Ok(Ok(result)) => result,
         Ok(Err(_)) => Err(CallError::Timeout),
         Err(_) => Err(CallError::Stopped),
     }
 }
 
-/// Waits until the source has a value, but no longer than `time_limit`.
-async fn given<T: Clone>(
+/// Waits up to `time_limit` for `source` to have a value.
+async fn wait_for_value<T: Clone>(
     source: &mut watch::Receiver<Option<T>>,
     time_limit: Duration,
 ) -> Result<T, CallError> {
@@ -196,21 +199,25 @@ async fn given<T: Clone>(
     value.clone().ok_or(CallError::Starting)
 }
 
-/// Reads the contents of a call that has some. When a connection breaks the Engine repeats the call, but has read the
-/// contents to their end before and sends nothing (docker, pkg/plugins/client.go, `callWithRetry`). An empty request must
-/// not be taken for one that leaves all to the plugin, such as the choice of a subnet.
+/// Parses a request body, rejecting an empty one.
+///
+/// When a connection breaks, Docker retries the call with a body that it has already consumed, and
+/// so sends nothing (moby, `pkg/plugins/client.go`, `callWithRetry`). That must not be mistaken for
+/// a request that leaves every choice, such as the subnet, to the plugin.
 fn parse<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, CallError> {
-    match body.is_empty() {
-        true => Err(CallError::Emptied),
-        false => Ok(wire::parse(body)?),
+    if body.is_empty() {
+        return Err(CallError::EmptyBody);
     }
+    Ok(wire::parse(body)?)
 }
 
-/// Makes the answer to a call that failed. The two interfaces name the field of the error differently. With a status
-/// other than 200 it is `Err` in both, but the methods that may have one are all the network driver's.
-fn refusal(call: &str, error: &CallError) -> (StatusCode, Value) {
+/// Builds the response to a failed call.
+///
+/// The error field is `Err` for the network driver and `Error` for the IPAM driver. With a status
+/// other than 200 it is `Err` for both.
+fn error_response(call: &str, error: &CallError) -> (StatusCode, Value) {
     let (status, key) = match error {
-        CallError::Unknown => (StatusCode::NOT_FOUND, "Err"),
+        CallError::UnknownMethod => (StatusCode::NOT_FOUND, "Err"),
         _ if call.starts_with(IPAM_INTERFACE) => (StatusCode::OK, "Error"),
         _ => (StatusCode::OK, "Err"),
     };
@@ -260,14 +267,14 @@ mod tests {
         Calls::new(known(Scope::Local), drivers)
     }
 
-    async fn ask(calls: &Calls, call: &str, body: &str) -> (u16, Value) {
+    async fn invoke(calls: &Calls, call: &str, body: &str) -> (u16, Value) {
         let body = Bytes::from(body.to_owned());
-        let (status, answer) = calls.answer(&format!("/{call}"), body).await;
-        (status.as_u16(), answer)
+        let (status, response) = calls.handle(&format!("/{call}"), body).await;
+        (status.as_u16(), response)
     }
 
     #[tokio::test(start_paused = true)]
-    async fn what_the_engine_asks_at_start_needs_no_drivers() {
+    async fn handshake_does_not_wait_for_the_drivers() {
         let (_later, drivers) = watch::channel(None);
         let calls = Calls::new(known(Scope::Global), drivers);
         let begin = Instant::now();
@@ -295,19 +302,19 @@ mod tests {
                 json!(["NetworkDriver", "IpamDriver"]),
             ),
         ] {
-            let (status, reply) = ask(&calls, call, "").await;
+            let (status, reply) = invoke(&calls, call, "").await;
             assert_eq!((status, &reply[key]), (200, &value), "{call}");
         }
         assert_eq!(begin.elapsed(), Duration::ZERO);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn calls_that_come_early_wait_for_the_drivers() {
+    async fn early_calls_wait_for_the_drivers() {
         let (later, drivers) = watch::channel(None);
         let calls = Calls::new(known(Scope::Local), drivers);
         let begin = Instant::now();
-        let (status, reply) = ask(&calls, "NetworkDriver.CreateNetwork", "{}").await;
-        assert_eq!((status, begin.elapsed()), (200, READY_DEADLINE));
+        let (status, reply) = invoke(&calls, "NetworkDriver.CreateNetwork", "{}").await;
+        assert_eq!((status, begin.elapsed()), (200, READY_TIMEOUT));
         assert!(
             reply["Err"].as_str().unwrap().contains("still starting"),
             "{reply}"
@@ -316,7 +323,7 @@ mod tests {
         let (networks, _networks) = NetworksTwin::start();
         let (ipam, _ipam) = IpamTwin::start();
         let ready = self::calls(networks, ipam).drivers.borrow().clone();
-        let call = ask(
+        let call = invoke(
             &calls,
             "NetworkDriver.CreateNetwork",
             r#"{"NetworkID":"n"}"#,
@@ -329,37 +336,37 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_domain_that_hangs_is_an_error_that_names_the_call() {
+    async fn timeout_error_names_the_call() {
         let (networks, _networks) = NetworksTwin::start();
         let ipam = Ipam::silent();
         let calls = calls(networks, ipam);
         let begin = Instant::now();
         let body = r#"{"PoolID":"weave-local-10.6.0.0/16"}"#;
-        let (status, reply) = ask(&calls, "IpamDriver.ReleasePool", body).await;
-        assert_eq!((status, begin.elapsed()), (200, CALL_DEADLINE));
+        let (status, reply) = invoke(&calls, "IpamDriver.ReleasePool", body).await;
+        assert_eq!((status, begin.elapsed()), (200, CALL_TIMEOUT));
         let error = reply["Error"].as_str().unwrap();
-        assert_eq!(error, "weave: IpamDriver.ReleasePool: no answer within 10s");
+        assert_eq!(error, "weave: IpamDriver.ReleasePool: timed out after 10s");
     }
 
     #[tokio::test]
-    async fn a_call_without_its_contents_is_refused() {
+    async fn call_with_empty_body_is_rejected() {
         let (networks, _networks) = NetworksTwin::start();
         let (ipam, _ipam) = IpamTwin::start();
         let calls = calls(networks, ipam);
         let have_none = ["Activate", "GetCapabilities", "GetDefaultAddressSpaces"];
         for call in METHODS {
-            let (_, reply) = ask(&calls, call, "").await;
+            let (_, reply) = invoke(&calls, call, "").await;
             let error = reply.get("Err").or(reply.get("Error"));
             let is_refused = error.is_some_and(|error| error.to_string().contains("restarted"));
             let has_none = have_none.iter().any(|name| call.ends_with(name));
-            // They are answered alike, whatever they ask.
+            // These calls ignore the request body.
             let is_fixed = call.ends_with("GwAllocCheck") || call.contains("Discover");
             assert_eq!(is_refused, !has_none && !is_fixed, "{call}: {reply}");
         }
     }
 
     #[tokio::test]
-    async fn only_methods_that_there_are_not_are_not_found() {
+    async fn only_unimplemented_methods_return_404() {
         let (networks, _networks) = NetworksTwin::start();
         let (ipam, _ipam) = IpamTwin::start();
         let calls = calls(networks, ipam);
@@ -371,12 +378,12 @@ mod tests {
             "VolumeDriver.Create",
             "",
         ] {
-            let (status, reply) = ask(&calls, call, "{}").await;
+            let (status, reply) = invoke(&calls, call, "{}").await;
             assert_eq!(status, 404, "{call}");
             assert!(reply["Err"].is_string());
         }
         for call in METHODS {
-            assert_eq!(ask(&calls, call, "").await.0, 200, "{call}");
+            assert_eq!(invoke(&calls, call, "").await.0, 200, "{call}");
         }
     }
 
@@ -431,7 +438,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn no_body_makes_a_call_panic_and_every_refusal_is_well_formed(
+        fn arbitrary_bodies_cause_no_panic_and_errors_are_well_formed(
             body in prop_oneof![
                 json().prop_map(|json| json.to_string().into_bytes()),
                 prop::collection::vec(any::<u8>(), 0..64),
@@ -447,7 +454,7 @@ mod tests {
                 let calls = calls(networks, ipam);
                 for call in METHODS {
                     let body = Bytes::from(body.clone());
-                    let (status, reply) = calls.answer(&format!("/{call}"), body).await;
+                    let (status, reply) = calls.handle(&format!("/{call}"), body).await;
                     prop_assert_eq!(status, StatusCode::OK);
                     let reply = reply.as_object().unwrap();
                     let key = if call.starts_with("Ipam") { "Error" } else { "Err" };

@@ -1,7 +1,8 @@
-//! The remote network driver: the Engine's calls, translated for [`Networks`](crate::network::Networks).
+//! The remote network driver: translates Docker's requests into calls to
+//! [`Networks`](crate::network::Networks).
 //!
-//! Every call may come twice, late, or for something this daemon has never heard of: the Engine
-//! repeats calls after its own restarts and forgets them after ours.
+//! Every handler must tolerate duplicate requests, late requests and unknown IDs: Docker repeats
+//! calls after it restarts, but does not replay them after the plugin restarts.
 
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -12,40 +13,42 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 
 use super::calls::Drivers;
-use super::error::{CallError, in_field, wrong};
-use super::network_spec::{self, MULTICAST_OPTION, texts};
+use super::error::{CallError, in_field, invalid};
+use super::network_spec::{self, MULTICAST_OPTION, string_options};
 use super::wire;
 use crate::network::{EndpointSpec, NetworkError};
 use crate::types::{EndpointId, Mac, NetworkId};
 
-/// What the interface's name in the container begins with, as with the Engine's own networks: programs
-/// take `eth0` for the network on which others reach them. The Engine numbers the bridge for the way
-/// out last.
+/// Default prefix of interface names in containers.
+///
+/// It matches Docker's built-in drivers, because programs assume that peers reach them on `eth0`.
+/// Docker numbers the gateway bridge's interface last.
 const INTERFACE_PREFIX: &str = "eth";
-/// A MAC address the user chose, in base64 (libnetwork `netlabel.MacAddress`).
+/// Endpoint option with a user-specified MAC address, in base64 (libnetwork `netlabel.MacAddress`).
 pub(in crate::docker) const MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";
-/// A route without next hop (libnetwork `types.CONNECTED`).
+/// Route type of a directly connected route (libnetwork `types.CONNECTED`).
 const CONNECTED: u8 = 1;
-/// How long the Engine may take to tell a lost definition: it answers in milliseconds or, busy
-/// with the very call that we are answering, not at all.
-const DEFINITION_DEADLINE: Duration = Duration::from_secs(2);
+/// Timeout for fetching a network's definition from Docker. Docker either responds within
+/// milliseconds or is blocked on the call that the plugin is handling.
+const DEFINITION_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Drivers {
-    /// `AllocateNetwork`, on the swarm manager: checks the options while somebody is there to
-    /// read the error, and chooses the VNI.
+    /// Handles `NetworkDriver.AllocateNetwork` on a swarm manager.
+    ///
+    /// Chooses the VNI, and validates the options now, while an error still reaches the user.
     pub(super) async fn allocate_network(
         &self,
         request: wire::NetworkRequest,
     ) -> Result<Value, CallError> {
         let id = network_spec::network_id(&request.network_id)?;
-        let mut options = texts(&request.options);
+        let mut options = string_options(&request.options);
         network_spec::parse_options(&options)?;
-        // The nodes are told what is answered here and nothing of what the user asked for.
+        // Nodes receive only the options in this response, so it must include the user's.
         options.extend(self.networks.allocate(id, options.clone()).await?);
         Ok(json!({ "Options": options }))
     }
 
-    /// `FreeNetwork`, on the swarm manager.
+    /// Handles `NetworkDriver.FreeNetwork` on a swarm manager.
     pub(super) async fn free_network(
         &self,
         request: wire::NetworkRequest,
@@ -55,20 +58,21 @@ impl Drivers {
         Ok(json!({}))
     }
 
-    /// Answers `NetworkDriver.CreateNetwork`. The addresses of the network itself have all been asked for.
+    /// Handles `NetworkDriver.CreateNetwork`. By now, Docker has requested all of the network's own
+    /// addresses.
     pub(super) async fn create_network(
         &self,
         request: wire::NetworkRequest,
     ) -> Result<Value, CallError> {
         let pools = request.ipv4_data.iter().chain(&request.ipv6_data);
         let subnets = pools.filter_map(|data| data.pool.parse().ok());
-        self.ipam.network_made(&subnets.collect::<Vec<_>>());
-        let spec = network_spec::of_request(&request)?;
+        self.ipam.network_created(&subnets.collect::<Vec<_>>());
+        let spec = network_spec::from_request(&request)?;
         self.networks.create(spec).await?;
         Ok(json!({}))
     }
 
-    /// Answers `NetworkDriver.DeleteNetwork`.
+    /// Handles `NetworkDriver.DeleteNetwork`.
     pub(super) async fn delete_network(
         &self,
         request: wire::NetworkRequest,
@@ -78,8 +82,9 @@ impl Drivers {
         Ok(json!({}))
     }
 
-    /// Answers `NetworkDriver.CreateEndpoint`. The answer may only have addresses that the Engine had left open: it
-    /// refuses others.
+    /// Handles `NetworkDriver.CreateEndpoint`.
+    ///
+    /// Docker rejects a response that contains an address it has already set in the request.
     pub(super) async fn create_endpoint(
         &self,
         request: wire::EndpointRequest,
@@ -87,13 +92,14 @@ impl Drivers {
         let spec = endpoint_spec(&request)?;
         let create = || self.networks.create_endpoint(spec.clone());
         let mac = self.with_definition(create).await?;
-        match request.interface.mac_address.is_empty() {
-            true => Ok(json!({ "Interface": { "MacAddress": mac.to_string() } })),
-            false => Ok(json!({})),
+        if request.interface.mac_address.is_empty() {
+            Ok(json!({ "Interface": { "MacAddress": mac.to_string() } }))
+        } else {
+            Ok(json!({}))
         }
     }
 
-    /// Answers `NetworkDriver.EndpointOperInfo`.
+    /// Handles `NetworkDriver.EndpointOperInfo`.
     pub(super) async fn endpoint_info(
         &self,
         request: wire::EndpointRequest,
@@ -102,7 +108,7 @@ impl Drivers {
         Ok(json!({ "Value": self.networks.describe(&endpoint) }))
     }
 
-    /// Answers `NetworkDriver.DeleteEndpoint`.
+    /// Handles `NetworkDriver.DeleteEndpoint`.
     pub(super) async fn delete_endpoint(
         &self,
         request: wire::EndpointRequest,
@@ -112,8 +118,10 @@ impl Drivers {
         Ok(json!({}))
     }
 
-    /// Answers `NetworkDriver.Join`. Without a gateway, and unless the network is internal, the Engine gives the container
-    /// a way out through `docker_gwbridge`.
+    /// Handles `NetworkDriver.Join`.
+    ///
+    /// The response has no gateway, so Docker provides external connectivity through
+    /// `docker_gwbridge` unless the network is internal.
     pub(super) async fn join(&self, request: wire::EndpointRequest) -> Result<Value, CallError> {
         let (network, endpoint) = ids(&request)?;
         let sandbox = Some(request.sandbox_key)
@@ -136,14 +144,15 @@ impl Drivers {
         }))
     }
 
-    /// Answers `NetworkDriver.Leave`.
+    /// Handles `NetworkDriver.Leave`.
     pub(super) async fn leave(&self, request: wire::EndpointRequest) -> Result<Value, CallError> {
         let (_, endpoint) = ids(&request)?;
         self.networks.leave(endpoint).await;
         Ok(json!({}))
     }
 
-    /// Does something on a network. One that the Engine knows and this daemon has lost is created again for that.
+    /// Runs `call`. If it fails because the network is unknown, restores the network from Docker's
+    /// definition and retries once.
     async fn with_definition<T, F: Future<Output = Result<T, NetworkError>>>(
         &self,
         call: impl Fn() -> F,
@@ -152,13 +161,13 @@ impl Drivers {
             Err(NetworkError::UnknownNetwork(network)) => network,
             result => return Ok(result?),
         };
-        let engine = self.engine.clone().with_deadline(DEFINITION_DEADLINE);
+        let engine = self.engine.clone().with_timeout(DEFINITION_TIMEOUT);
         let definition = match engine.network(network.as_str()).await {
             Ok(definition) => definition,
             Err(source) => return Err(CallError::Definition { network, source }),
         };
-        let spec = network_spec::of_definition(&definition)?;
-        tracing::warn!(%network, "network was not known; took its definition from docker");
+        let spec = network_spec::from_definition(&definition)?;
+        tracing::warn!(%network, "restoring an unknown network from Docker's definition");
         self.networks.create(spec).await?;
         Ok(call().await?)
     }
@@ -175,7 +184,7 @@ fn endpoint_spec(request: &wire::EndpointRequest) -> Result<EndpointSpec, CallEr
     };
     if let Some(mac) = mac.filter(|mac| !mac.is_unicast()) {
         let expected = "a unicast Ethernet address";
-        return Err(wrong("MacAddress", expected, mac.to_string()));
+        return Err(invalid("MacAddress", expected, mac.to_string()));
     }
     Ok(EndpointSpec {
         network,
@@ -203,7 +212,7 @@ fn address(
     }
     let address = text.parse::<IpNet>().ok();
     match address.filter(|net| family(net.addr())) {
-        None => Err(wrong(field, "an address like 10.32.0.5/16", text)),
+        None => Err(invalid(field, "an address like 10.32.0.5/16", text)),
         address => Ok(address),
     }
 }
@@ -214,7 +223,7 @@ fn mac_option(option: Option<&Value>) -> Result<Option<Mac>, CallError> {
     };
     let bytes = base64::prelude::BASE64_STANDARD.decode(text).ok();
     match bytes.and_then(|bytes| bytes.try_into().ok()) {
-        None => Err(wrong(MAC_OPTION, "six bytes in base64", text)),
+        None => Err(invalid(MAC_OPTION, "six bytes in base64", text)),
         Some(bytes) => Ok(Some(Mac::new(bytes))),
     }
 }
@@ -249,17 +258,17 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_may_have_multicast_as_its_network_has_not() {
+    fn endpoint_can_override_multicast() {
         let multicast = |options| Some(endpoint_spec(&endpoint("", options)).ok()?.wants_multicast);
         assert_eq!(multicast(Value::Null), Some(None));
-        let said = |text: &str| multicast(json!({ MULTICAST_OPTION: text }));
-        assert_eq!(said("false"), Some(Some(false)));
-        assert_eq!(said(""), Some(Some(true)));
-        assert_eq!(said("perhaps"), None);
+        let parse_option = |text: &str| multicast(json!({ MULTICAST_OPTION: text }));
+        assert_eq!(parse_option("false"), Some(Some(false)));
+        assert_eq!(parse_option(""), Some(Some(true)));
+        assert_eq!(parse_option("perhaps"), None);
     }
 
     #[tokio::test]
-    async fn only_an_address_that_docker_left_open_is_answered() {
+    async fn response_has_a_mac_address_only_if_the_request_has_none() {
         let (driver, _twins) = drivers(no_engine());
         create_network(&driver).await;
         let given = endpoint("02:aa:bb:cc:dd:ee", Value::Null);
@@ -270,20 +279,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_mac_address_in_base64_is_obeyed() {
+    async fn base64_mac_address_option_is_used() {
         let (driver, _twins) = drivers(no_engine());
         create_network(&driver).await;
         let request = endpoint("", json!({ MAC_OPTION: "Aqq7zN3u" }));
         let reply = driver.create_endpoint(request).await.unwrap();
         assert_eq!(reply["Interface"]["MacAddress"], "02:aa:bb:cc:dd:ee");
-        for wrong in ["Aqq7zN0=", "?", "Aaq7zN3u"] {
-            let request = endpoint("", json!({ MAC_OPTION: wrong }));
-            assert!(driver.create_endpoint(request).await.is_err(), "{wrong}");
+        for invalid in ["Aqq7zN0=", "?", "Aaq7zN3u"] {
+            let request = endpoint("", json!({ MAC_OPTION: invalid }));
+            assert!(driver.create_endpoint(request).await.is_err(), "{invalid}");
         }
     }
 
     #[tokio::test]
-    async fn a_lost_network_is_learned_from_docker() {
+    async fn unknown_network_is_restored_from_docker() {
         let fake = FakeEngine::start(
             Some("1.41"),
             [(
@@ -302,7 +311,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_user_names_the_interface_and_has_multicast_go_by_it() {
+    async fn join_applies_interface_prefix_and_multicast_route() {
         let (driver, _twins) = drivers(no_engine());
         let options = json!({
             "com.docker.network.container_iface_prefix": "ethwe", MULTICAST_OPTION: "true",
@@ -324,19 +333,19 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_network_that_nobody_knows_is_a_clear_error() {
+    async fn failure_to_restore_a_network_names_network_and_cause() {
         let (driver, _twins) = drivers(no_engine());
         let error = driver
             .create_endpoint(endpoint("", Value::Null))
             .await
             .unwrap_err()
             .to_string();
-        assert!(error.contains("network n1 is not known"), "{error}");
+        assert!(error.contains("network n1 is unknown"), "{error}");
         assert!(error.contains("/nonexistent/docker.sock"), "{error}");
     }
 
     #[tokio::test]
-    async fn removing_what_is_not_there_succeeds() {
+    async fn removing_unknown_objects_succeeds() {
         let (driver, _twins) = drivers(no_engine());
         let request: wire::EndpointRequest = parse(json!({"NetworkID": "n1", "EndpointID": "e1"}));
         driver.leave(request.clone()).await.unwrap();
@@ -348,7 +357,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_nodes_are_told_the_users_options_and_the_vni() {
+    async fn allocation_returns_user_options_and_vni() {
         let (driver, _twins) = drivers(no_engine());
         let request = |options: Value| parse(json!({"NetworkID": "s1", "Options": options}));
         let first = driver
@@ -360,7 +369,7 @@ mod tests {
         let again = request(first["Options"].clone());
         let again = driver.allocate_network(again).await.unwrap();
         assert_eq!(again, first);
-        let wrong = request(json!({"works.weave.multicast": "perhaps"}));
-        assert!(driver.allocate_network(wrong).await.is_err());
+        let invalid = request(json!({"works.weave.multicast": "perhaps"}));
+        assert!(driver.allocate_network(invalid).await.is_err());
     }
 }

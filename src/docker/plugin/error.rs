@@ -1,34 +1,34 @@
-//! Why calls of the Engine fail.
+//! Errors returned to Docker by the plugin.
 
 use ipnet::IpNet;
 use thiserror::Error;
 
-use super::calls::CALL_DEADLINE;
+use super::calls::CALL_TIMEOUT;
 use crate::docker::engine::EngineError;
 use crate::ipam::IpamError;
 use crate::linux::interfaces::InterfaceAddress;
 use crate::network::NetworkError;
 use crate::types::{NetworkId, ParseError};
 
-/// Why a call failed.
+/// An error from handling a plugin call.
 #[derive(Debug, Error)]
 pub(super) enum CallError {
-    /// This version knows no such method.
-    #[error("there is no such method")]
-    Unknown,
-    /// The request has no contents.
+    /// The method is not implemented.
+    #[error("method not implemented")]
+    UnknownMethod,
+    /// The request has no body.
     #[error(
-        "docker has repeated this call without its contents, as it does when the plugin was restarted during the call: \
-         try again"
+        "Docker retried this call with an empty body, which happens when the plugin is restarted \
+         during a call; try again"
     )]
-    Emptied,
-    /// The request is not JSON of the right form.
-    #[error("the request cannot be read: {0}")]
+    EmptyBody,
+    /// The request body is not the expected JSON.
+    #[error("invalid request body: {0}")]
     Request(#[from] serde_json::Error),
     /// The drivers were not ready in time.
     #[error("the daemon is still starting; try again")]
     Starting,
-    /// The daemon is about to end.
+    /// The daemon is shutting down.
     #[error("the daemon is shutting down")]
     Stopped,
     /// The network would get the scope from before the Engine joined or left a swarm.
@@ -37,53 +37,53 @@ pub(super) enum CallError {
          scope of new networks; try again in a few seconds, or see `weave status` if this persists"
     )]
     ScopeChanging,
-    /// The answer took too long.
-    #[error("no answer within {CALL_DEADLINE:?}")]
+    /// The handler timed out.
+    #[error("timed out after {CALL_TIMEOUT:?}")]
     Timeout,
-    /// A field of the request is not what it should be.
+    /// A field of the request is invalid.
     #[error("{field}: {source}")]
     Field {
         /// The name of the field in the request.
         field: &'static str,
-        /// The expected value, and the one that came.
+        /// The expected and actual values.
         source: ParseError,
     },
-    /// The networks refused the call.
+    /// The network subsystem returned an error.
     #[error(transparent)]
     Network(#[from] NetworkError),
-    /// The allocator refused the call.
+    /// IPAM returned an error.
     #[error(transparent)]
     Ipam(#[from] IpamError),
-    /// The Engine did not tell its version.
+    /// Querying Docker's version failed.
     #[error(transparent)]
     Engine(#[from] EngineError),
-    /// The network is not known, and its definition cannot be learned.
+    /// The network is unknown, and fetching its definition from Docker failed.
     #[error(
-        "network {network} is not known on this host, and asking for its definition failed: \
-         {source}; remove and create the network anew if this persists"
+        "network {network} is unknown on this host, and its definition could not be fetched from \
+         Docker: {source}; if this persists, remove and recreate the network"
     )]
     Definition {
         /// The network's identifier.
         network: NetworkId,
-        /// The error of Docker's API.
+        /// The error from Docker's API.
         source: EngineError,
     },
     /// Containers would have two interfaces on the same subnet.
     #[error(
-        "the subnet {subnet} overlaps {} of this host's bridge {}, which docker's containers use: \
-         choose another with --subnet",
+        "subnet {subnet} overlaps {} on this host's Docker bridge {}; choose another subnet with \
+         --subnet",
         .bridge.net.trunc(), .bridge.interface
     )]
-    OfBridge {
+    BridgeOverlap {
         /// The requested subnet.
         subnet: IpNet,
-        /// The bridge that has the subnet already.
+        /// The bridge with the overlapping subnet.
         bridge: InterfaceAddress,
     },
 }
 
-/// The error of a field that holds something else than expected.
-pub(super) fn wrong(
+/// Returns the error for a field with an invalid value.
+pub(super) fn invalid(
     field: &'static str,
     expected: &'static str,
     got: impl Into<String>,

@@ -1,7 +1,8 @@
-//! What Docker asks of the plugin: the network driver and the IPAM driver behind one socket.
+//! Docker's remote network driver and remote IPAM driver, served on one socket.
 //!
-//! [`plugin_socket`] listens, [`calls`] tells calls apart and bounds their time, `driver` and
-//! `ipam_driver` translate them for the domain, [`scope`] says whether networks are the swarm's.
+//! [`plugin_socket`] accepts requests and [`calls`] dispatches them with a timeout. `driver` and
+//! `ipam_driver` translate them into calls to the network and IPAM subsystems. [`scope`] selects
+//! local or global (swarm) scope.
 
 pub mod calls;
 pub(super) mod driver;

@@ -1,4 +1,4 @@
-//! From what the Engine says of a network to a [`NetworkSpec`].
+//! Converts Docker's description of a network into a [`NetworkSpec`].
 
 use std::collections::BTreeMap;
 
@@ -17,37 +17,41 @@ const GENERIC: &str = "com.docker.network.generic";
 const INTERNAL: &str = "com.docker.network.internal";
 /// The option that sets a network's MTU (libnetwork `netlabel.DriverMTU`).
 const MTU_OPTION: &str = "com.docker.network.driver.mtu";
-/// What the interfaces' names in containers begin with (libnetwork `netlabel.ContainerIfacePrefix`).
+/// The option that sets the prefix of interface names in containers (libnetwork
+/// `netlabel.ContainerIfacePrefix`).
 const PREFIX_OPTION: &str = "com.docker.network.container_iface_prefix";
-/// Has frames encrypted between hosts, as the same option does on Docker's overlay (libnetwork,
-/// `drivers/overlay`, `secureOption`): its presence counts, whatever its value.
+/// The option that encrypts traffic between hosts. As with Docker's overlay driver (libnetwork,
+/// `drivers/overlay`, `secureOption`), its value is ignored.
 const ENCRYPTED_OPTION: &str = "encrypted";
-/// Names the segment of a local-scope network.
+/// The option that names the segment of a local-scope network.
 const SEGMENT_OPTION: &str = "works.weave.network";
-/// Turns multicast on or off, for a network or one endpoint of it.
+/// The option that enables or disables multicast for a network or a single endpoint.
 pub(crate) const MULTICAST_OPTION: &str = "works.weave.multicast";
 
-/// Every IPv4 host must take packets of 68 bytes (RFC 791, section 3.2).
+/// Minimum MTU, in bytes, that IPv4 requires (RFC 791, section 3.2).
 const MIN_MTU: u16 = 68;
-/// The longest prefix of an interface's name, in bytes: Docker adds a number.
-const MAX_PREFIX: usize = 12;
-/// The longest name of a segment, in bytes: it is part of the name of a record.
-const MAX_SEGMENT_NAME: usize = 128;
+/// Maximum length of an interface name prefix, in bytes. Docker appends a number.
+const MAX_PREFIX_LEN: usize = 12;
+/// Maximum length of a segment name, in bytes. The name is part of a record's key.
+const MAX_SEGMENT_NAME_LEN: usize = 128;
 
-/// Reads the options of a network from a `CreateNetwork` request.
-pub(crate) fn of_request(request: &wire::NetworkRequest) -> Result<NetworkSpec, NetworkError> {
+/// Builds a network's spec from a `CreateNetwork` request.
+pub(crate) fn from_request(request: &wire::NetworkRequest) -> Result<NetworkSpec, NetworkError> {
     let id = network_id(&request.network_id)?;
     let mut options = match request.options.get(GENERIC) {
         None | Some(Value::Null) => NetworkOptions::default(),
-        Some(Value::Object(generic)) => parse_options(&texts(generic))?,
-        Some(other) => return Err(wrong(GENERIC, "an object", other.to_string())),
+        Some(Value::Object(generic)) => parse_options(&string_options(generic))?,
+        Some(other) => return Err(invalid(GENERIC, "an object", other.to_string())),
     };
     options.internal = match request.options.get(INTERNAL) {
         None | Some(Value::Null) => false,
         Some(value) => parse_bool(INTERNAL, &text(value))?,
     };
-    let pools = request.ipv4_data.iter().chain(&request.ipv6_data);
-    let pools = pools.map(|data| pool(&data.pool, &data.gateway));
+    let pools = request
+        .ipv4_data
+        .iter()
+        .chain(&request.ipv6_data)
+        .map(|data| pool(&data.pool, &data.gateway));
     Ok(NetworkSpec {
         id,
         pools: pools.collect::<Result<_, _>>()?,
@@ -55,13 +59,16 @@ pub(crate) fn of_request(request: &wire::NetworkRequest) -> Result<NetworkSpec, 
     })
 }
 
-/// Reads the options of a network from its definition in Docker's API.
-pub(crate) fn of_definition(network: &engine::Network) -> Result<NetworkSpec, NetworkError> {
+/// Builds a network's spec from its definition in Docker's API.
+pub(crate) fn from_definition(network: &engine::Network) -> Result<NetworkSpec, NetworkError> {
     let mut options = parse_options(&network.options)?;
     options.internal = network.internal;
-    let pools = network.ipam.config.iter();
-    let pools = pools.map(|config| pool(&config.subnet, &config.gateway));
-    let mut pools = pools.collect::<Result<Vec<_>, _>>()?;
+    let mut pools = network
+        .ipam
+        .config
+        .iter()
+        .map(|config| pool(&config.subnet, &config.gateway))
+        .collect::<Result<Vec<_>, _>>()?;
     pools.sort_by_key(|pool| matches!(pool.subnet, IpNet::V6(_)));
     Ok(NetworkSpec {
         id: network_id(&network.id)?,
@@ -70,7 +77,7 @@ pub(crate) fn of_definition(network: &engine::Network) -> Result<NetworkSpec, Ne
     })
 }
 
-/// Checks the options that are ours; others are none of our business.
+/// Parses and validates this driver's options, ignoring unknown ones.
 pub(crate) fn parse_options(
     options: &BTreeMap<String, String>,
 ) -> Result<NetworkOptions, NetworkError> {
@@ -96,7 +103,7 @@ fn option<T>(
     options.get(name).map(|text| parse(text)).transpose()
 }
 
-/// The option of an endpoint.
+/// Parses an endpoint's multicast option.
 pub(crate) fn multicast(option: Option<&Value>) -> Result<Option<bool>, NetworkError> {
     option
         .map(|value| parse_multicast(&text(value)))
@@ -106,25 +113,25 @@ pub(crate) fn multicast(option: Option<&Value>) -> Result<Option<bool>, NetworkE
 fn parse_prefix(text: &str) -> Result<String, NetworkError> {
     let valid = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
     let dots = text.chars().all(|c| c == '.');
-    if dots || text.len() > MAX_PREFIX || !text.chars().all(valid) {
+    if dots || text.len() > MAX_PREFIX_LEN || !text.chars().all(valid) {
         let expected = "up to 12 letters, digits, '_', '.' and '-'";
-        return Err(wrong(PREFIX_OPTION, expected, text));
+        return Err(invalid(PREFIX_OPTION, expected, text));
     }
     Ok(text.to_owned())
 }
 
 fn parse_multicast(text: &str) -> Result<bool, NetworkError> {
     match text {
-        // `--opt works.weave.multicast` alone, as Weave Net documented it.
+        // Weave Net documented `--opt works.weave.multicast` without a value.
         "" => Ok(true),
         text => parse_bool(MULTICAST_OPTION, text),
     }
 }
 
-/// Options whose values are all text, as they are for a driver's own.
-pub(crate) fn texts(options: &wire::Options) -> BTreeMap<String, String> {
-    let texts = options.iter();
-    texts
+/// Converts all option values to strings, which is the form that driver options have.
+pub(crate) fn string_options(options: &wire::Options) -> BTreeMap<String, String> {
+    options
+        .iter()
         .map(|(name, value)| (name.clone(), text(value)))
         .gather()
 }
@@ -143,14 +150,15 @@ fn text(value: &Value) -> String {
 
 fn pool(subnet: &str, gateway: &str) -> Result<Pool, NetworkError> {
     let parsed = subnet.parse::<IpNet>();
-    let net = parsed.map_err(|_| wrong("Pool", "a subnet like 10.32.0.0/16", subnet))?;
+    let net = parsed.map_err(|_| invalid("Pool", "a subnet like 10.32.0.0/16", subnet))?;
     Ok(Pool {
         subnet: net.trunc(),
         gateway: self::gateway(gateway, &net)?,
     })
 }
 
-/// Reads a gateway's address. Some engines leave the prefix length out; an address of zeros is no gateway.
+/// Parses a gateway address. Some Docker versions omit the prefix length. An all-zero address means
+/// no gateway.
 fn gateway(text: &str, subnet: &IpNet) -> Result<Option<IpNet>, NetworkError> {
     if text.is_empty() {
         return Ok(None);
@@ -161,15 +169,15 @@ fn gateway(text: &str, subnet: &IpNet) -> Result<Option<IpNet>, NetworkError> {
             let address = text.parse().map_err(|_| ())?;
             IpNet::new(address, subnet.prefix_len()).map_err(|_| ())
         })
-        .map_err(|()| wrong("Gateway", "an address like 10.32.0.1/16", text))?;
+        .map_err(|()| invalid("Gateway", "an address like 10.32.0.1/16", text))?;
     Ok(Some(gateway).filter(|gateway| !gateway.addr().is_unspecified()))
 }
 
 fn parse_segment(text: &str) -> Result<String, NetworkError> {
     let valid = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
-    if text.is_empty() || text.len() > MAX_SEGMENT_NAME || !text.chars().all(valid) {
+    if text.is_empty() || text.len() > MAX_SEGMENT_NAME_LEN || !text.chars().all(valid) {
         let expected = "a name of 1 to 128 letters, digits, '_', '.' and '-'";
-        return Err(wrong(SEGMENT_OPTION, expected, text));
+        return Err(invalid(SEGMENT_OPTION, expected, text));
     }
     Ok(text.to_owned())
 }
@@ -178,18 +186,18 @@ fn parse_mtu(text: &str) -> Result<u16, NetworkError> {
     text.parse()
         .ok()
         .filter(|mtu| *mtu >= MIN_MTU)
-        .ok_or_else(|| wrong(MTU_OPTION, "a number of bytes from 68 to 65535", text))
+        .ok_or_else(|| invalid(MTU_OPTION, "a number of bytes from 68 to 65535", text))
 }
 
 fn parse_bool(option: &str, text: &str) -> Result<bool, NetworkError> {
     match text.to_ascii_lowercase().as_str() {
         "true" | "1" | "yes" | "on" => Ok(true),
         "false" | "0" | "no" | "off" => Ok(false),
-        _ => Err(wrong(option, "true or false", text)),
+        _ => Err(invalid(option, "true or false", text)),
     }
 }
 
-fn wrong(option: &str, expected: &'static str, got: impl Into<String>) -> NetworkError {
+fn invalid(option: &str, expected: &'static str, got: impl Into<String>) -> NetworkError {
     in_option(option)(ParseError::new(expected, got))
 }
 
@@ -203,10 +211,10 @@ mod tests {
     use super::*;
 
     fn options(pairs: &[(&str, &str)]) -> Result<NetworkOptions, NetworkError> {
-        parse_options(&texts_of(pairs))
+        parse_options(&string_map(pairs))
     }
 
-    fn texts_of(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
+    fn string_map(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
         pairs
             .iter()
             .map(|(k, v)| ((*k).to_owned(), (*v).to_owned()))
@@ -214,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn multicast_named_without_a_value_is_on() {
+    fn multicast_option_without_a_value_enables_multicast() {
         let parse = |text| options(&[(MULTICAST_OPTION, text)]).map(|o| o.multicast);
         assert_eq!(parse(""), Ok(Some(true)));
         assert_eq!(parse("True"), Ok(Some(true)));
@@ -223,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_value_is_named_with_its_option_and_what_would_be_right() {
+    fn errors_name_option_value_and_expected_form() {
         for (option, value) in [
             (MTU_OPTION, "jumbo"),
             (MTU_OPTION, "67"),
@@ -244,7 +252,7 @@ mod tests {
     }
 
     #[test]
-    fn options_of_others_are_ignored() {
+    fn unknown_options_are_ignored() {
         assert_eq!(
             options(&[("foo", "bar"), ("com.docker.network.host_ipv4", "x")]),
             Ok(NetworkOptions::default())
@@ -252,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn request_and_definition_make_the_same_network() {
+    fn request_and_definition_yield_the_same_spec() {
         let request = wire::parse(
             br#"{"NetworkID":"n1","Options":{"com.docker.network.enable_ipv6":true,
             "com.docker.network.generic":{"com.docker.network.driver.mtu":"1400",
@@ -267,12 +275,12 @@ mod tests {
             {"Subnet":"10.8.0.0/16","Gateway":"10.8.0.1"}]}}"#,
         )
         .unwrap();
-        let spec = of_request(&request).unwrap();
+        let spec = from_request(&request).unwrap();
         assert_eq!(spec.options.mtu, Some(1400));
         assert_eq!(spec.options.vni.map(|vni| vni.get()), Some(4097));
         assert!(spec.options.internal);
         assert_eq!(spec.pools[0].gateway, Some("10.8.0.1/16".parse().unwrap()));
         assert_eq!(spec.pools[1].gateway, None);
-        assert_eq!(of_definition(&definition), Ok(spec));
+        assert_eq!(from_definition(&definition), Ok(spec));
     }
 }

@@ -1,4 +1,4 @@
-//! The unix socket on which the Engine calls the plugin.
+//! The HTTP server on the plugin's Unix socket.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -20,12 +20,13 @@ pub use crate::docker::socket_file::SocketError;
 use crate::docker::socket_file::SocketFile;
 use crate::http_server;
 
-/// The largest request read: the Engine's have some kilobytes, with many published ports more.
-const MAX_REQUEST: usize = 4 << 20;
-/// How long calls that are being answered may delay the end.
-const FAREWELL: Duration = Duration::from_secs(2);
+/// Maximum size of a request body, in bytes. Docker's requests are a few kilobytes, or more with
+/// many published ports.
+const MAX_REQUEST_SIZE: usize = 4 << 20;
+/// How long shutdown waits for requests in flight.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A socket that listens; its file goes when this is dropped.
+/// A listening plugin socket. The socket file is removed on drop.
 #[derive(Debug)]
 pub struct PluginSocket {
     listener: UnixListener,
@@ -33,16 +34,16 @@ pub struct PluginSocket {
 }
 
 impl PluginSocket {
-    /// Listens at this path, for root alone. A socket there that nobody answers on is replaced.
+    /// Binds a socket that only root can access, replacing a stale socket file at `path`.
     ///
-    /// From here on the Engine can connect; it is answered once [`serve`](Self::serve) runs.
+    /// Docker can connect immediately. Its requests are handled once [`serve`](Self::serve) runs.
     pub fn bind(path: impl Into<PathBuf>) -> Result<Self, SocketError> {
-        let root_alone = |_: &Path| Ok(());
-        let (listener, file) = SocketFile::bind(path.into(), root_alone)?;
+        let keep_root_only = |_: &Path| Ok(());
+        let (listener, file) = SocketFile::bind(path.into(), keep_root_only)?;
         Ok(Self { listener, file })
     }
 
-    /// Answers calls until `shutdown`, then lets those at hand end, within bounds.
+    /// Serves requests until `shutdown` completes, then waits briefly for those in flight.
     pub async fn serve(self, calls: Calls, shutdown: impl Future<Output = ()> + Send) {
         let Self { listener, file } = self;
         let routes = warp::post()
@@ -50,42 +51,43 @@ impl PluginSocket {
             .and(warp::body::stream())
             .then(move |path: FullPath, body| {
                 let calls = calls.clone();
-                async move { answer(&calls, path.as_str(), body).await }
+                async move { handle(&calls, path.as_str(), body).await }
             });
-        let calls_at_hand = GracefulShutdown::new();
-        // Nobody but the Engine connects here, and no call of its may wait for another.
+        let in_flight = GracefulShutdown::new();
+        // No connection limit: Docker is the only client, and its calls must not block each other.
         tokio::select! {
-            never = http_server::serve(listener, routes.boxed(), None, &calls_at_hand) => never,
+            never = http_server::serve(listener, routes.boxed(), None, &in_flight) => never,
             () = shutdown => {}
         }
         drop(file);
-        let _ = timeout(FAREWELL, calls_at_hand.shutdown()).await;
+        let _ = timeout(DRAIN_TIMEOUT, in_flight.shutdown()).await;
     }
 }
 
-async fn answer(
+async fn handle(
     calls: &Calls,
     path: &str,
     body: impl Stream<Item = Result<impl Buf, warp::Error>>,
 ) -> Response {
-    let (status, answer) = match read(body).await {
-        Ok(body) => calls.answer(path, body).await,
+    let (status, body) = match read(body).await {
+        Ok(body) => calls.handle(path, body).await,
         Err(error) => (StatusCode::PAYLOAD_TOO_LARGE, json!({ "Err": error })),
     };
-    let answer = reply::with_status(reply::json(&answer), status);
-    reply::with_header(answer, header::CONTENT_TYPE, CONTENT_TYPE).into_response()
+    let response = reply::with_status(reply::json(&body), status);
+    reply::with_header(response, header::CONTENT_TYPE, CONTENT_TYPE).into_response()
 }
 
 async fn read(body: impl Stream<Item = Result<impl Buf, warp::Error>>) -> Result<Bytes, String> {
     let mut body = std::pin::pin!(body);
     let mut read = BytesMut::new();
-    while let Some(part) = body.next().await {
-        let mut part = part.map_err(|error| format!("the request ended early: {error}"))?;
-        let size = part.remaining();
-        if read.len() + size > MAX_REQUEST {
-            return Err(format!("expected a request of at most {MAX_REQUEST} bytes"));
+    while let Some(chunk) = body.next().await {
+        let mut chunk =
+            chunk.map_err(|error| format!("failed to read the request body: {error}"))?;
+        let size = chunk.remaining();
+        if read.len() + size > MAX_REQUEST_SIZE {
+            return Err(format!("request body exceeds {MAX_REQUEST_SIZE} bytes"));
         }
-        read.extend_from_slice(&part.copy_to_bytes(size));
+        read.extend_from_slice(&chunk.copy_to_bytes(size));
     }
     Ok(read.freeze())
 }
@@ -121,7 +123,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_stale_socket_is_replaced_and_a_living_one_is_not() {
+    async fn stale_socket_is_replaced_but_live_socket_is_not() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("plugins/weave.sock");
         let first = PluginSocket::bind(&path).unwrap();
@@ -132,7 +134,7 @@ mod tests {
 
         drop(std::os::unix::net::UnixListener::bind(&path).unwrap());
         assert!(path.exists());
-        // A program that another test is just starting may have the socket for another moment.
+        // A process forked by another test may briefly hold the socket open.
         let _second = loop {
             if let Ok(second) = PluginSocket::bind(&path) {
                 break second;
@@ -143,7 +145,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_file_that_is_no_socket_is_left_alone() {
+    async fn regular_file_is_not_replaced() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("weave.sock");
         fs::write(&path, "precious").unwrap();
@@ -153,7 +155,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_successors_socket_outlives_us() {
+    async fn drop_does_not_remove_a_successors_socket() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("weave.sock");
         let ours = PluginSocket::bind(&path).unwrap();
@@ -164,7 +166,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn calls_are_answered_until_the_end_and_the_socket_goes_with_it() {
+    async fn serves_until_shutdown_and_removes_the_socket() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("weave.sock");
         let socket = PluginSocket::bind(&path).unwrap();
@@ -188,7 +190,7 @@ mod tests {
         assert!(reply.starts_with("HTTP/1.1 405"), "{reply}");
 
         stop.send(()).unwrap();
-        tokio::time::timeout(FAREWELL * 2, server)
+        tokio::time::timeout(DRAIN_TIMEOUT * 2, server)
             .await
             .unwrap()
             .unwrap();
@@ -196,9 +198,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_request_that_is_too_large_is_refused() {
+    async fn oversized_request_is_rejected() {
         let body = futures_util::stream::iter((0..5).map(|_| Ok(Bytes::from(vec![b' '; 1 << 20]))));
-        let answer = answer(&calls(), "/Plugin.Activate", body).await;
-        assert_eq!(answer.status(), 413);
+        let response = handle(&calls(), "/Plugin.Activate", body).await;
+        assert_eq!(response.status(), 413);
     }
 }

@@ -1,6 +1,7 @@
-//! Decides the scope of networks: the Engine's own (local) or the swarm's (global).
+//! Selects the network driver's scope: local (standalone host) or global (swarm).
 //!
-//! A managed plugin has one scope, which the Engine reads when it starts the plugin.
+//! A managed plugin has a single scope, which Docker reads only when it starts the plugin. To
+//! change scope, the plugin exits and Docker restarts it.
 
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
@@ -13,54 +14,54 @@ use crate::docker::engine::Engine;
 use crate::docker::mirror::Swarm;
 use crate::store::Store;
 
-/// How long the Engine may take to say whether it is in a swarm, where nothing else tells it. At the first start its API is
-/// up and answers within milliseconds.
-const TIME_LIMIT: Duration = Duration::from_secs(2);
+/// How long to wait for Docker to report its swarm state when the files on disk are inconclusive.
+/// When the plugin is first enabled, the API is up and responds within milliseconds.
+const SWARM_STATE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long the Engine's place in a swarm must ask for another scope before the plugin starts anew:
-/// joining may yet fail.
-const SETTLE: Duration = Duration::from_secs(2);
+/// How long the swarm state must require a different scope before the plugin restarts. A join in
+/// progress may still fail.
+const RESTART_DEBOUNCE: Duration = Duration::from_secs(2);
 
-/// The document that remembers when the plugin ended itself, in seconds since 1970.
-const ENDS: &str = "scope-ends";
+/// Name of the stored document that lists recent restarts, as Unix timestamps in seconds.
+const RESTARTS_DOCUMENT: &str = "scope-ends";
 
-/// How long the Engine may take to start the plugin again. An Engine that leaves a swarm says so first, and removes its files
-/// last.
-const RESTART: Duration = Duration::from_secs(60);
+/// How long after a restart the swarm files on disk are distrusted. When Docker leaves a swarm, it
+/// reports the change first and removes the files last.
+const RECENT_RESTART: Duration = Duration::from_secs(60);
 
 /// How long requests from before a restart may still arrive after the Engine has read the new
 /// scope. It retries them after one second and then after two (moby, `pkg/plugins/client.go`).
-const STALE_REQUESTS: Duration = Duration::from_secs(2);
+const STALE_REQUEST_WINDOW: Duration = Duration::from_secs(2);
 
-/// How often the plugin may end itself within [`ENDS_WITHIN`]: an Engine that says one thing when the
-/// plugin starts and another later must not keep it from running.
-const MAX_ENDS: usize = 3;
-const ENDS_WITHIN: Duration = Duration::from_secs(600);
+/// Maximum number of restarts within [`RESTART_LIMIT_WINDOW`]. This prevents a restart loop if
+/// Docker's swarm state at plugin startup keeps contradicting what it reports later.
+const MAX_RESTARTS: usize = 3;
+const RESTART_LIMIT_WINDOW: Duration = Duration::from_secs(600);
 
-/// What the Engine's files say of its place in a swarm.
+/// Swarm membership according to Docker's files on disk.
 #[derive(Debug, Clone, Copy)]
 pub struct Membership {
     /// Whether the host is in a swarm.
     pub is_member: bool,
-    /// Whether the files are certainly the Engine's.
+    /// Whether the files are known to belong to the running Docker daemon.
     pub is_certain: bool,
 }
 
-/// Decides the scope once and watches whether it would be decided otherwise; cloning gives
-/// another handle.
+/// Selects the scope once, then detects when it no longer matches the swarm state. Clones share the
+/// same state.
 #[derive(Debug, Clone)]
-pub struct ScopeKeeper {
+pub struct ScopeSelector {
     setting: Scope,
     store: Store,
     decided: watch::Sender<Option<Scope>>,
-    /// The Engine's swarm, as the Engine told last.
+    /// The swarm state that Docker last reported.
     swarm: watch::Receiver<Option<Swarm>>,
     /// When the Engine first requested the scope from this process.
     announced: Arc<OnceLock<Instant>>,
 }
 
-impl ScopeKeeper {
-    /// A keeper of this setting.
+impl ScopeSelector {
+    /// Creates a selector. Any `setting` other than [`Scope::Auto`] fixes the scope immediately.
     pub fn new(setting: Scope, store: Store, swarm: watch::Receiver<Option<Swarm>>) -> Self {
         Self {
             setting,
@@ -71,30 +72,33 @@ impl ScopeKeeper {
         }
     }
 
-    /// The decision, as soon as there is one: local or global.
+    /// Returns a receiver for the selected scope, which is `None` until it is local or global.
     pub fn subscribe(&self) -> watch::Receiver<Option<Scope>> {
         self.decided.subscribe()
     }
 
-    /// Decides: by the setting, else by whether the host is in a swarm. Where the files leave that open, as when the plugin has
-    /// just ended because of it, the Engine is waited for.
+    /// Selects the scope from swarm membership, unless the setting fixes it.
+    ///
+    /// If the files on disk are unreliable, as they are right after a restart for a scope change,
+    /// this waits briefly for Docker to report its swarm state.
     pub async fn decide(&self, membership: Membership) {
         if self.setting != Scope::Auto {
             return;
         }
-        let on_disk = of_membership(membership.is_member);
-        let scope = match membership.is_certain && !self.has_just_ended() {
-            true => on_disk,
-            false => {
-                let mut swarm = self.swarm.clone();
-                let told = swarm.wait_for(|now| asked_for(now).is_some());
-                let told = timeout(TIME_LIMIT, told).await.ok();
-                told.and_then(|told| asked_for(&*told.ok()?))
-                    .unwrap_or(on_disk)
-            }
+        let on_disk = scope_for_membership(membership.is_member);
+        let scope = if membership.is_certain && !self.has_just_restarted() {
+            on_disk
+        } else {
+            let mut swarm = self.swarm.clone();
+            let reported = swarm.wait_for(|now| required_scope(now).is_some());
+            timeout(SWARM_STATE_TIMEOUT, reported)
+                .await
+                .ok()
+                .and_then(|reported| required_scope(&*reported.ok()?))
+                .unwrap_or(on_disk)
         };
         self.decided.send_replace(Some(scope));
-        tracing::info!(%scope, "scope decided");
+        tracing::info!(%scope, "selected the network scope");
     }
 
     /// Records that the Engine has requested the scope.
@@ -112,8 +116,9 @@ impl ScopeKeeper {
         // global scope, a request for an unallocated network can only be one of those.
         let is_global = *self.decided.borrow() == Some(Scope::Global);
         let announced = self.announced.get();
-        let may_be_stale = is_global || announced.is_none_or(|at| at.elapsed() < STALE_REQUESTS);
-        if may_be_stale && self.has_just_ended() {
+        let may_be_stale =
+            is_global || announced.is_none_or(|at| at.elapsed() < STALE_REQUEST_WINDOW);
+        if may_be_stale && self.has_just_restarted() {
             return true;
         }
         // Installers create a network before the event of their `docker swarm init` has reached us.
@@ -124,83 +129,93 @@ impl ScopeKeeper {
             }),
             Err(_) => self.swarm.borrow().clone(),
         };
-        self.other(&swarm).is_some()
+        self.pending_scope(&swarm).is_some()
     }
 
-    /// What an operator should do, where the decision no longer fits.
+    /// Returns a warning for the operator if the scope no longer matches the swarm state.
     pub fn warning(&self) -> Option<String> {
-        let change = match self.other(&self.swarm.borrow())? {
+        let change = match self.pending_scope(&self.swarm.borrow())? {
             Scope::Global => "has joined a swarm; its networks are still local",
             _ => "has left its swarm; its networks are still global",
         };
         Some(format!(
-            "this engine {change} (WEAVE_SCOPE=auto): disable and enable the plugin to change that"
+            "this engine {change} (WEAVE_SCOPE=auto): disable and enable the plugin to change the \
+             scope"
         ))
     }
 
-    /// Waits until the plugin must start anew to have the right scope. The Engine starts a managed plugin again whose
-    /// process has ended, and only then asks for its scope.
+    /// Waits until the plugin must exit to change its scope. Docker restarts a managed plugin that
+    /// exits, and only then requests the scope again.
     pub async fn outdated(&self) {
         let mut swarm = self.swarm.clone();
         loop {
-            // Both fail when the daemon ends.
-            let _ = swarm.wait_for(|now| self.other(now).is_some()).await;
-            let fits = swarm.wait_for(|now| self.other(now).is_none());
-            if timeout(SETTLE, fits).await.is_err() {
-                if self.may_end() {
+            // Both waits fail only at shutdown.
+            let _ = swarm
+                .wait_for(|now| self.pending_scope(now).is_some())
+                .await;
+            let fits = swarm.wait_for(|now| self.pending_scope(now).is_none());
+            if timeout(RESTART_DEBOUNCE, fits).await.is_err() {
+                if self.try_record_restart() {
                     return;
                 }
-                // The warning tells what to do.
-                let _ = swarm.wait_for(|now| self.other(now).is_none()).await;
+                // No restart is allowed. The operator is notified by `warning`.
+                let _ = swarm
+                    .wait_for(|now| self.pending_scope(now).is_none())
+                    .await;
             }
         }
     }
 
-    /// The scope that the plugin should have in place of the one it has.
-    fn other(&self, swarm: &Option<Swarm>) -> Option<Scope> {
+    /// Returns the scope that `swarm` requires, if it differs from the selected one.
+    fn pending_scope(&self, swarm: &Option<Swarm>) -> Option<Scope> {
         let decided = (*self.decided.borrow())?;
-        let wanted = asked_for(swarm)?;
+        let wanted = required_scope(swarm)?;
         (self.setting == Scope::Auto && decided != wanted).then_some(wanted)
     }
 
-    /// Whether the plugin may end itself once more; takes note of it, without which it may not.
-    fn may_end(&self) -> bool {
-        let ends = with_end(self.ends(), now());
-        ends.is_some_and(|ends| self.store.save(ENDS, &ends).is_ok())
+    /// Records a restart. Returns `false` if the limit is reached or the record cannot be saved.
+    fn try_record_restart(&self) -> bool {
+        let restarts = with_restart(self.restarts(), now());
+        restarts.is_some_and(|restarts| self.store.save(RESTARTS_DOCUMENT, &restarts).is_ok())
     }
 
-    fn has_just_ended(&self) -> bool {
-        let last_end = self.ends().pop();
-        last_end.is_some_and(|at| at.abs_diff(now()) < RESTART.as_secs())
+    fn has_just_restarted(&self) -> bool {
+        let last_restart = self.restarts().pop();
+        last_restart.is_some_and(|at| at.abs_diff(now()) < RECENT_RESTART.as_secs())
     }
 
-    fn ends(&self) -> Vec<u64> {
-        self.store.load(ENDS).ok().flatten().unwrap_or_default()
-    }
-}
-
-/// The scope that fits the Engine's place in a swarm, where it is known.
-fn asked_for(swarm: &Option<Swarm>) -> Option<Scope> {
-    swarm.as_ref()?.info.is_member().map(of_membership)
-}
-
-const fn of_membership(is_member: bool) -> Scope {
-    match is_member {
-        true => Scope::Global,
-        false => Scope::Local,
+    fn restarts(&self) -> Vec<u64> {
+        self.store
+            .load(RESTARTS_DOCUMENT)
+            .ok()
+            .flatten()
+            .unwrap_or_default()
     }
 }
 
-/// The plugin's recent ends and one more now; `None` where there have been too many.
-fn with_end(mut ends: Vec<u64>, now: u64) -> Option<Vec<u64>> {
-    ends.retain(|end| end.abs_diff(now) < ENDS_WITHIN.as_secs());
-    (ends.len() < MAX_ENDS).then(|| {
-        ends.push(now);
-        ends
+/// Returns the scope that matches the swarm state, if that state is known.
+fn required_scope(swarm: &Option<Swarm>) -> Option<Scope> {
+    swarm.as_ref()?.info.is_member().map(scope_for_membership)
+}
+
+const fn scope_for_membership(is_member: bool) -> Scope {
+    if is_member {
+        Scope::Global
+    } else {
+        Scope::Local
+    }
+}
+
+/// Returns the recent restarts with `now` appended, or `None` if the limit is reached.
+fn with_restart(mut restarts: Vec<u64>, now: u64) -> Option<Vec<u64>> {
+    restarts.retain(|restart| restart.abs_diff(now) < RESTART_LIMIT_WINDOW.as_secs());
+    (restarts.len() < MAX_RESTARTS).then(|| {
+        restarts.push(now);
+        restarts
     })
 }
 
-/// Seconds since 1970.
+/// Returns the current Unix time in seconds.
 fn now() -> u64 {
     let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     now.unwrap_or_default().as_secs()
@@ -213,14 +228,14 @@ mod tests {
     use super::*;
     use crate::docker::engine::tests::FakeEngine;
 
-    /// A keeper, and the Engine that tells it of its swarm.
-    fn keeper(
+    /// Returns a selector and the sender that reports Docker's swarm state to it.
+    fn selector(
         dir: &tempfile::TempDir,
         setting: Scope,
-    ) -> (ScopeKeeper, watch::Sender<Option<Swarm>>) {
+    ) -> (ScopeSelector, watch::Sender<Option<Swarm>>) {
         let (engine, swarm) = watch::channel(None);
         let store = Store::open(dir.path()).unwrap();
-        (ScopeKeeper::new(setting, store, swarm), engine)
+        (ScopeSelector::new(setting, store, swarm), engine)
     }
 
     fn swarm(state: &str) -> Option<Swarm> {
@@ -237,13 +252,13 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn auto_is_global_in_a_swarm_and_local_on_a_lone_engine() {
+    async fn auto_is_global_in_a_swarm_and_local_on_a_standalone_host() {
         let (certain, uncertain) = (true, false);
-        for (is_member, is_certain, told, expected, takes) in [
-            // An Engine that starts does not answer.
+        for (is_member, is_certain, reported, expected, takes) in [
+            // Docker does not respond while it is starting.
             (true, certain, None, Scope::Global, Duration::ZERO),
             (false, certain, None, Scope::Local, Duration::ZERO),
-            // The files may be another Engine's, from before.
+            // The files may be left over from another Docker daemon.
             (
                 false,
                 uncertain,
@@ -258,61 +273,67 @@ mod tests {
                 Scope::Local,
                 Duration::ZERO,
             ),
-            // A busy one may not answer at the first start.
-            (true, uncertain, swarm("error"), Scope::Global, TIME_LIMIT),
-            (false, uncertain, None, Scope::Local, TIME_LIMIT),
+            // A busy Docker daemon may not respond in time.
+            (
+                true,
+                uncertain,
+                swarm("error"),
+                Scope::Global,
+                SWARM_STATE_TIMEOUT,
+            ),
+            (false, uncertain, None, Scope::Local, SWARM_STATE_TIMEOUT),
         ] {
             let dir = tempfile::tempdir().unwrap();
-            let (keeper, engine) = keeper(&dir, Scope::Auto);
-            assert_eq!(*keeper.subscribe().borrow(), None);
-            engine.send_replace(told);
+            let (selector, engine) = selector(&dir, Scope::Auto);
+            assert_eq!(*selector.subscribe().borrow(), None);
+            engine.send_replace(reported);
             let begin = Instant::now();
             let membership = Membership {
                 is_member,
                 is_certain,
             };
-            keeper.decide(membership).await;
-            assert_eq!(*keeper.subscribe().borrow(), Some(expected));
-            assert_eq!((begin.elapsed(), keeper.warning()), (takes, None));
+            selector.decide(membership).await;
+            assert_eq!(*selector.subscribe().borrow(), Some(expected));
+            assert_eq!((begin.elapsed(), selector.warning()), (takes, None));
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_plugin_starts_anew_when_the_engine_joins_or_leaves_for_good() {
+    async fn plugin_restarts_after_a_lasting_membership_change() {
         for (state, before, after) in [
             ("active", false, Scope::Global),
             ("inactive", true, Scope::Local),
         ] {
             let dir = tempfile::tempdir().unwrap();
-            let (keeper, engine) = keeper(&dir, Scope::Auto);
-            keeper.decide(certainly(before)).await;
+            let (selector, engine) = selector(&dir, Scope::Auto);
+            selector.decide(certainly(before)).await;
             engine.send_replace(swarm("error"));
-            assert_eq!(keeper.warning(), None);
+            assert_eq!(selector.warning(), None);
             engine.send_replace(swarm(state));
-            let warning = keeper.warning().unwrap();
+            let warning = selector.warning().unwrap();
             assert!(
                 warning.contains("disable and enable the plugin"),
                 "{warning}"
             );
-            keeper.outdated().await;
-            // An Engine that leaves a swarm removes its files last.
-            let (next, engine) = self::keeper(&dir, Scope::Auto);
+            selector.outdated().await;
+            // When Docker leaves a swarm, it removes its files last.
+            let (next, engine) = self::selector(&dir, Scope::Auto);
             engine.send_replace(swarm(state));
             next.decide(certainly(before)).await;
             assert_eq!(*next.subscribe().borrow(), Some(after));
         }
         // Joining failed.
         let dir = tempfile::tempdir().unwrap();
-        let (keeper, engine) = keeper(&dir, Scope::Auto);
-        keeper.decide(certainly(false)).await;
+        let (selector, engine) = selector(&dir, Scope::Auto);
+        selector.decide(certainly(false)).await;
         engine.send_replace(swarm("pending"));
         let failure = async {
-            sleep(SETTLE / 2).await;
+            sleep(RESTART_DEBOUNCE / 2).await;
             engine.send_replace(swarm("inactive"));
-            sleep(10 * SETTLE).await;
+            sleep(10 * RESTART_DEBOUNCE).await;
         };
         tokio::select! {
-            () = keeper.outdated() => panic!("it has the right scope"),
+            () = selector.outdated() => panic!("it has the right scope"),
             () = failure => {}
         }
     }
@@ -322,43 +343,43 @@ mod tests {
         for (state, was_member) in [("active", false), ("inactive", true)] {
             let info = format!(r#"{{"Swarm":{{"LocalNodeState":"{state}"}}}}"#);
             let fake = FakeEngine::start(None, [("/info", info)]);
-            let engine = fake.engine().with_deadline(Duration::from_secs(600));
+            let engine = fake.engine().with_timeout(Duration::from_secs(600));
             let dir = tempfile::tempdir().unwrap();
-            let (old, _events) = keeper(&dir, Scope::Auto);
+            let (old, _events) = selector(&dir, Scope::Auto);
             old.decide(certainly(was_member)).await;
             old.set_announced();
             assert!(old.is_changing(&engine).await, "{state}");
 
-            assert!(old.may_end());
-            let (new, events) = keeper(&dir, Scope::Auto);
+            assert!(old.try_record_restart());
+            let (new, events) = selector(&dir, Scope::Auto);
             events.send_replace(swarm(state));
             new.decide(certainly(!was_member)).await;
             assert!(new.is_changing(&engine).await, "{state}");
             new.set_announced();
-            sleep(STALE_REQUESTS).await;
+            sleep(STALE_REQUEST_WINDOW).await;
             assert_eq!(new.is_changing(&engine).await, !was_member, "{state}");
 
-            let (fixed, _events) = keeper(&dir, Scope::Local);
+            let (fixed, _events) = selector(&dir, Scope::Local);
             assert!(!fixed.is_changing(&engine).await, "{state}");
         }
     }
 
     #[test]
-    fn the_plugin_does_not_end_itself_again_and_again() {
-        let mut ends = Vec::new();
+    fn restarts_are_rate_limited() {
+        let mut restarts = Vec::new();
         for now in [1000, 1001, 1002] {
-            ends = with_end(ends, now).unwrap();
+            restarts = with_restart(restarts, now).unwrap();
         }
-        assert_eq!(with_end(ends.clone(), 1003), None);
-        assert_eq!(with_end(ends, 1601), Some(vec![1002, 1601]));
+        assert_eq!(with_restart(restarts.clone(), 1003), None);
+        assert_eq!(with_restart(restarts, 1601), Some(vec![1002, 1601]));
     }
 
     #[tokio::test]
-    async fn a_setting_needs_no_engine_and_no_time() {
+    async fn explicit_scope_applies_immediately() {
         let dir = tempfile::tempdir().unwrap();
-        let (keeper, engine) = keeper(&dir, Scope::Global);
-        assert_eq!(*keeper.subscribe().borrow(), Some(Scope::Global));
+        let (selector, engine) = selector(&dir, Scope::Global);
+        assert_eq!(*selector.subscribe().borrow(), Some(Scope::Global));
         engine.send_replace(swarm("inactive"));
-        assert_eq!(keeper.warning(), None);
+        assert_eq!(selector.warning(), None);
     }
 }

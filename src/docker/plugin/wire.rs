@@ -1,8 +1,8 @@
-//! The JSON of the plugin protocol, as the Engine writes it.
+//! Request types of Docker's plugin protocol.
 //!
-//! Sources: moby's `libnetwork/drivers/remote/api` and `libnetwork/ipams/remote/api`. The Engine
-//! writes `null` for empty maps and lists, and leaves bodies empty where there is nothing to say;
-//! newer engines add fields. All three are taken.
+//! They follow moby's `libnetwork/drivers/remote/api` and `libnetwork/ipams/remote/api`. Parsing is
+//! lenient, because Docker sends `null` for empty maps, lists and requests, and newer versions add
+//! fields.
 
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -12,21 +12,22 @@ use crate::docker::json::read_from_docker;
 /// The content type of replies (moby `pkg/plugins/transport`).
 pub const CONTENT_TYPE: &str = "application/vnd.docker.plugins.v1.2+json";
 
-/// Options with values of any kind: by the Engine's convention, keys are unique and dotted.
+/// Options with arbitrary JSON values. By Docker's convention, keys are dotted names.
 pub type Options = Map<String, Value>;
 
-/// Reads a request; `null` is an empty one.
+/// Parses a request body, treating `null` as an empty request.
 pub fn parse<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, serde_json::Error> {
     serde_json::from_slice::<Option<T>>(body).map(Option::unwrap_or_default)
 }
 
 read_from_docker! {
-/// A call about a network as a whole: `AllocateNetwork`, `FreeNetwork`, `CreateNetwork`, `DeleteNetwork`.
+/// The body of `AllocateNetwork`, `FreeNetwork`, `CreateNetwork` and `DeleteNetwork`.
 pub struct NetworkRequest {
-    /// Docker's identifier of the network.
+    /// The network's ID.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
-    /// The user's options to allocate, or what was answered before; to create, the Engine's with these among them.
+    /// For `AllocateNetwork`, the user's options or those of an earlier response. For
+    /// `CreateNetwork`, Docker's own options with these nested inside.
     pub options: Options,
     /// The network's IPv4 pools.
     #[serde(rename = "IPv4Data")]
@@ -40,40 +41,40 @@ pub struct NetworkRequest {
 pub struct IpamData {
     /// The pool's subnet.
     pub pool: String,
-    /// The gateway with the subnet's prefix length; empty, or all zero, where there is none.
+    /// The gateway in CIDR notation. Empty or all zeros if there is none.
     pub gateway: String,
 }
 
-/// A call about an endpoint: `CreateEndpoint`, `EndpointOperInfo`, `DeleteEndpoint`, `Join`, `Leave`.
+/// The body of `CreateEndpoint`, `EndpointOperInfo`, `DeleteEndpoint`, `Join` and `Leave`.
 pub struct EndpointRequest {
-    /// Docker's identifier of the network.
+    /// The network's ID.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
-    /// Docker's identifier of the endpoint.
+    /// The endpoint's ID.
     #[serde(rename = "EndpointID")]
     pub endpoint_id: String,
-    /// To create, the addresses that Docker has chosen already.
+    /// For `CreateEndpoint`, the addresses that Docker has already assigned.
     pub interface: Interface,
-    /// To create, ports, the MAC address in base64, the user's `--driver-opt`.
+    /// For `CreateEndpoint`, the ports, the MAC address in base64 and any `--driver-opt` values.
     pub options: Options,
-    /// To join, the file, on the host, that keeps the container's network namespace.
+    /// For `Join`, the host path of the container's network namespace.
     pub sandbox_key: String,
 }
 
-/// The addresses of an endpoint; empty where not set.
+/// The addresses of an endpoint. Unset addresses are empty.
 pub struct Interface {
-    /// IPv4, with the subnet's prefix length.
+    /// The IPv4 address in CIDR notation.
     pub address: String,
-    /// IPv6, with the subnet's prefix length.
+    /// The IPv6 address in CIDR notation.
     #[serde(rename = "AddressIPv6")]
     pub address_ipv6: String,
-    /// The MAC address, bytes in hexadecimal with colons.
+    /// The MAC address in colon-separated hexadecimal.
     pub mac_address: String,
 }
 
-/// The request `IpamDriver.RequestPool`.
-pub struct NewPool {
-    /// The address space, one of those that `GetDefaultAddressSpaces` was answered with.
+/// The body of `IpamDriver.RequestPool`.
+pub struct RequestPoolRequest {
+    /// One of the address spaces returned by `GetDefaultAddressSpaces`.
     pub address_space: String,
     /// The value of `--subnet`, or empty.
     pub pool: String,
@@ -81,18 +82,18 @@ pub struct NewPool {
     pub sub_pool: String,
     /// The values of `--ipam-opt`.
     pub options: Options,
-    /// Whether an IPv6 pool is wanted; swarm managers never say so.
+    /// Whether an IPv6 pool is requested. Swarm managers never set this.
     pub v6: bool,
 }
 
-/// A call about a pool, or an address of it: `ReleasePool`, `RequestAddress`, `ReleaseAddress`.
+/// The body of `ReleasePool`, `RequestAddress` and `ReleaseAddress`.
 pub struct PoolRequest {
     /// The pool's identifier.
     #[serde(rename = "PoolID")]
     pub pool_id: String,
-    /// The address, without prefix length; empty where any is wanted.
+    /// The address without a prefix length, or empty to request any free address.
     pub address: String,
-    /// Options, among them the purpose of the address.
+    /// Options, including the type of address requested.
     pub options: Options,
 }
 }

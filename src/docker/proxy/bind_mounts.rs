@@ -42,9 +42,9 @@ pub async fn refresh(
             ProxyAddress::Tcp(_) => None,
         })
         .chain([DEDICATED_PROXY_SOCKET.into()])
-        .map(|path| paths.of_operator(&path))
+        .map(|path| paths.resolve(&path))
         .collect();
-    // Docker does not answer while it is starting plugins.
+    // Docker's API does not respond while it is starting plugins.
     if containers.wait_for(Containers::is_known).await.is_err() {
         return;
     }

@@ -1,8 +1,8 @@
-//! Decides which certificates of clients are accepted: those that the Docker daemon accepts.
+//! Verifies client certificates, accepting the same ones as the Docker daemon.
 //!
-//! The TLS library alone refuses two kinds that Docker takes: certificates of version 1, as
-//! `openssl x509 -req` makes them where no extension is asked for, and the authority's own certificate
-//! when a client uses it.
+//! rustls rejects two kinds that Docker accepts: X.509 v1 certificates, which `openssl x509 -req`
+//! creates when no extension is requested, and a CA certificate that is itself used as the client
+//! certificate.
 
 use std::sync::Arc;
 
@@ -23,41 +23,42 @@ use x509_cert::der::asn1::ObjectIdentifier;
 use x509_cert::der::{self, Decode, Encode, Reader, SliceReader};
 use x509_cert::ext::pkix::{BasicConstraints, ExtendedKeyUsage, KeyUsage, NameConstraints};
 
-/// The purposes of a certificate that let it speak for a client (RFC 5280, section 4.2.1.12).
-const CLIENT_PURPOSES: [ObjectIdentifier; 2] = [
+/// The extended key usages that permit client authentication (RFC 5280, section 4.2.1.12).
+const CLIENT_KEY_USAGES: [ObjectIdentifier; 2] = [
     ObjectIdentifier::new_unwrap("1.3.6.1.5.5.7.3.2"),
     ObjectIdentifier::new_unwrap("2.5.29.37.0"),
 ];
 
-/// Verifies clients by the certificates of the authorities that an operator trusts.
+/// Verifies client certificates against the configured CAs.
 #[derive(Debug)]
 pub(super) struct ClientVerifier {
-    library: Arc<dyn ClientCertVerifier>,
+    webpki_verifier: Arc<dyn ClientCertVerifier>,
     authorities: Vec<CertificateDer<'static>>,
     algorithms: WebPkiSupportedAlgorithms,
 }
 
 impl ClientVerifier {
-    /// Trusts these authorities.
+    /// Creates a verifier that trusts the given CAs.
     ///
     /// # Errors
-    /// When there is none.
+    ///
+    /// Fails if `roots` is empty.
     pub(super) fn new(
         roots: RootCertStore,
         authorities: Vec<CertificateDer<'static>>,
         provider: Arc<CryptoProvider>,
     ) -> Result<Self, VerifierBuilderError> {
         let algorithms = provider.signature_verification_algorithms;
-        let library =
+        let webpki_verifier =
             WebPkiClientVerifier::builder_with_provider(roots.into(), provider).build()?;
         Ok(Self {
-            library,
+            webpki_verifier,
             authorities,
             algorithms,
         })
     }
 
-    /// Whether an authority signed this certificate, which is of version 1 and so has no extensions.
+    /// Returns whether a trusted CA issued this v1 certificate, which has no extensions to check.
     fn is_issued(&self, certificate: &Certificate, der: &[u8], now: UnixTime) -> bool {
         let Ok(signed) = signed_part(der) else {
             return false;
@@ -82,14 +83,16 @@ impl ClientVerifier {
         let Ok(key) = RawPublicKeyEntity::try_from(&key) else {
             return false;
         };
-        let mut algorithms = self.algorithms.all.iter();
-        algorithms.any(|algorithm| key.verify_signature(*algorithm, signed, signature).is_ok())
+        self.algorithms
+            .all
+            .iter()
+            .any(|algorithm| key.verify_signature(*algorithm, signed, signature).is_ok())
     }
 }
 
 impl ClientCertVerifier for ClientVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.library.root_hint_subjects()
+        self.webpki_verifier.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -99,7 +102,7 @@ impl ClientCertVerifier for ClientVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
         let verified = self
-            .library
+            .webpki_verifier
             .verify_client_cert(end_entity, intermediates, now);
         let Err(error) = verified else {
             return verified;
@@ -110,11 +113,12 @@ impl ClientCertVerifier for ClientVerifier {
             }
             self.authorities.contains(end_entity)
                 && is_valid(&certificate, now)
-                && is_for_clients(&certificate)
+                && allows_client_auth(&certificate)
         });
-        match is_accepted {
-            true => Ok(ClientCertVerified::assertion()),
-            false => Err(error),
+        if is_accepted {
+            Ok(ClientCertVerified::assertion())
+        } else {
+            Err(error)
         }
     }
 
@@ -124,22 +128,27 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        let Some(key) = key_of_version_1(certificate) else {
+        let Some(key) = v1_public_key(certificate) else {
             return self
-                .library
+                .webpki_verifier
                 .verify_tls12_signature(message, certificate, signature);
         };
         let key = RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
-        let mut known = self.algorithms.mapping.iter();
-        let known = known.find(|(scheme, _)| *scheme == signature.scheme);
-        let mut algorithms = known.into_iter().flat_map(|(_, algorithms)| *algorithms);
-        let is_valid = algorithms.any(|algorithm| {
-            let verified = key.verify_signature(*algorithm, message, signature.signature());
-            verified.is_ok()
-        });
-        match is_valid {
-            true => Ok(HandshakeSignatureValid::assertion()),
-            false => Err(CertificateError::BadSignature.into()),
+        let is_valid = self
+            .algorithms
+            .mapping
+            .iter()
+            .find(|(scheme, _)| *scheme == signature.scheme)
+            .into_iter()
+            .flat_map(|(_, algorithms)| *algorithms)
+            .any(|algorithm| {
+                key.verify_signature(*algorithm, message, signature.signature())
+                    .is_ok()
+            });
+        if is_valid {
+            Ok(HandshakeSignatureValid::assertion())
+        } else {
+            Err(CertificateError::BadSignature.into())
         }
     }
 
@@ -149,18 +158,18 @@ impl ClientCertVerifier for ClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, Error> {
-        match key_of_version_1(certificate) {
+        match v1_public_key(certificate) {
             Some(key) => {
                 verify_tls13_signature_with_raw_key(message, &key, signature, &self.algorithms)
             }
             None => self
-                .library
+                .webpki_verifier
                 .verify_tls13_signature(message, certificate, signature),
         }
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.library.supported_verify_schemes()
+        self.webpki_verifier.supported_verify_schemes()
     }
 }
 
@@ -173,10 +182,8 @@ fn parse(der: &CertificateDer<'_>) -> Option<Certificate> {
     Certificate::from_der(der).ok()
 }
 
-/// The public key in a certificate of version 1; `None` where it is none, or of another version.
-pub(super) fn key_of_version_1(
-    der: &CertificateDer<'_>,
-) -> Option<SubjectPublicKeyInfoDer<'static>> {
+/// Returns the public key of a v1 certificate, or `None` if `der` is anything else.
+pub(super) fn v1_public_key(der: &CertificateDer<'_>) -> Option<SubjectPublicKeyInfoDer<'static>> {
     parse(der).filter(is_version_1).and_then(|c| public_key(&c))
 }
 
@@ -190,8 +197,8 @@ fn is_valid(certificate: &Certificate, now: UnixTime) -> bool {
     (seconds(&validity.not_before)..=seconds(&validity.not_after)).contains(&now.as_secs())
 }
 
-/// Whether an authority may sign certificates of clients. One that limits the names it signs for may not, as a
-/// certificate of version 1 has none of the names that are meant.
+/// Returns whether a CA may issue v1 client certificates. A CA with name constraints may not,
+/// because a v1 certificate has none of the names that they apply to.
 fn may_issue(authority: &Certificate) -> bool {
     let extensions = authority.tbs_certificate();
     let Ok(constraints) = extensions.get_extension::<BasicConstraints>() else {
@@ -200,21 +207,22 @@ fn may_issue(authority: &Certificate) -> bool {
     let Ok(usage) = extensions.get_extension::<KeyUsage>() else {
         return false;
     };
-    // Without this extension, only a certificate of version 1 can be an authority's.
+    // Without basic constraints, only a v1 certificate can be a CA.
     constraints.map_or(is_version_1(authority), |(_, constraints)| constraints.ca)
         && usage.is_none_or(|(_, usage)| usage.key_cert_sign())
         && matches!(extensions.get_extension::<NameConstraints>(), Ok(None))
-        && is_for_clients(authority)
+        && allows_client_auth(authority)
 }
 
-fn is_for_clients(certificate: &Certificate) -> bool {
+fn allows_client_auth(certificate: &Certificate) -> bool {
     let purposes = certificate.tbs_certificate().get_extension();
     purposes.is_ok_and(|purposes: Option<(bool, ExtendedKeyUsage)>| {
-        purposes.is_none_or(|(_, purposes)| CLIENT_PURPOSES.iter().any(|p| purposes.0.contains(p)))
+        purposes
+            .is_none_or(|(_, purposes)| CLIENT_KEY_USAGES.iter().any(|p| purposes.0.contains(p)))
     })
 }
 
-/// The bytes of a certificate that its issuer signed (RFC 5280, section 4.1.1.3).
+/// Returns the bytes of a certificate that its issuer signed (RFC 5280, section 4.1.1.3).
 fn signed_part(certificate: &[u8]) -> der::Result<&[u8]> {
     SliceReader::new(certificate)?.sequence(|parts| {
         let signed = parts.tlv_bytes()?;
@@ -233,7 +241,7 @@ mod tests {
 
     use super::*;
 
-    /// Makes keys, an authority `ca` and one of the same name, `other`, and certificates with `openssl`.
+    /// Script that generates the test certificates. The CAs `ca` and `other` have the same subject.
     const CERTIFICATES: &str = r#"
         request() { openssl req -new -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj "/CN=$1" -keyout $1.key; }
         authority() { openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -keyout $1.key -out $1.pem "${@:2}"; }

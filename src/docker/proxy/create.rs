@@ -1,7 +1,6 @@
-//! Changes the body of `create`, by rules without a side effect.
+//! Rewrites the body of a container `create` request. This module does no I/O.
 //!
-//! Docker reads names of fields without regard to case, and so does this. What is not spoken of here
-//! stays as it is.
+//! Field names are matched case-insensitively, as in Docker. Unrelated fields are preserved.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -13,17 +12,17 @@ use crate::config::Settings;
 use crate::dns::{SEARCH_FIRST, search_domains};
 use crate::docker::plugin::network_spec::MULTICAST_OPTION;
 
-/// What clients call the network of containers that name none.
-pub(super) const NO_NETWORK: [&str; 3] = ["", "default", "bridge"];
+/// The network names that clients send when the user has specified no network.
+pub(super) const DEFAULT_NETWORK_MODES: [&str; 3] = ["", "default", "bridge"];
 
-/// An endpoint that a container is to have.
+/// An endpoint to create for a container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Placement {
     /// The name of the network.
     pub(super) network: String,
-    /// The address, where it is not any.
+    /// The requested address, or `None` for any free one.
     pub(super) address: Option<Ipv4Addr>,
-    /// Whether the container's multicast does not use this network, unless the container says so.
+    /// Whether to omit the multicast route, unless the container's own options ask for it.
     pub(super) without_multicast: bool,
     /// Links to other containers, in the form of Docker's API.
     pub(super) links: Vec<String>,
@@ -33,11 +32,11 @@ impl Placement {
     /// The container's endpoint settings in the form of Docker's API.
     pub(super) fn endpoint(&self) -> Value {
         let mut endpoint = Map::new();
-        self.describe(&mut endpoint);
+        self.apply_to(&mut endpoint);
         Value::Object(endpoint)
     }
 
-    fn describe(&self, endpoint: &mut Map<String, Value>) {
+    fn apply_to(&self, endpoint: &mut Map<String, Value>) {
         if let Some(address) = self.address {
             let ipam = object(endpoint, "IPAMConfig");
             *value(ipam, "IPv4Address") = json!(address);
@@ -53,11 +52,13 @@ impl Placement {
     }
 }
 
-/// Puts a container on the first of these networks, with what belongs to it there. Returns the networks that it is
-/// to be connected to once it is created: Engines before 25 take only one.
+/// Puts a container on the first network in `placements` and sets its hostname, DNS and links.
 ///
-/// What a client says of its endpoint on Docker's own bridge can only be had there, and so can links to containers that
-/// are nowhere else. Such a container stays on the bridge, and has all of these networks beside it.
+/// Returns the networks to connect after the container is created, because Docker before version 25
+/// accepts only one in `create`.
+///
+/// A container stays on the default bridge if the client has configured its endpoint there, or if
+/// it links to a container that is only reachable there. All of `placements` is then returned.
 ///
 /// `nameservers` is weaveDNS followed by its fallbacks, or empty if weaveDNS is off.
 pub(super) fn place(
@@ -72,10 +73,10 @@ pub(super) fn place(
         set_hostname(body, name, settings);
     }
     let hostname = full_hostname(body);
-    let is_bridge_described = describes_bridge(body);
+    let is_bridge_configured = configures_bridge(body);
     let (on_bridge, elsewhere): (Vec<&Link>, Vec<&Link>) = links
         .iter()
-        .partition(|link| link.is_on_bridge_alone(&placements));
+        .partition(|link| link.is_only_on_bridge(&placements));
     if let Some(first) = placements.first_mut() {
         first.links = elsewhere.into_iter().map(Link::text).collect();
     }
@@ -93,79 +94,87 @@ pub(super) fn place(
         let search = value(host, "DnsSearch");
         if search.as_array().is_none_or(Vec::is_empty) {
             *search = json!(search_domains(hostname.as_deref(), &settings.dns_domain));
-            let given = field(host, "DnsOptions").and_then(Value::as_array);
-            let mut given = given.into_iter().flatten().filter_map(Value::as_str);
-            if !given.any(|option| option.starts_with("ndots:")) {
+            let has_ndots = field(host, "DnsOptions")
+                .and_then(Value::as_array)
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_str)
+                .any(|option| option.starts_with("ndots:"));
+            if !has_ndots {
                 append(host, "DnsOptions", SEARCH_FIRST.to_owned());
             }
         }
     }
-    // On a network with a name, links belong to the endpoint.
+    // On a user-defined network, links belong to the endpoint.
     if key(host, "Links").is_some() {
         let left: Vec<String> = on_bridge.iter().map(|link| link.text()).collect();
-        *value(host, "Links") = match left.is_empty() {
-            true => Value::Null,
-            false => json!(left),
+        *value(host, "Links") = if left.is_empty() {
+            Value::Null
+        } else {
+            json!(left)
         };
     }
-    if is_bridge_described || !on_bridge.is_empty() || placements.is_empty() {
+    if is_bridge_configured || !on_bridge.is_empty() || placements.is_empty() {
         return placements;
     }
     let placement = placements.remove(0);
     *value(host, "NetworkMode") = json!(placement.network);
     let config = object(body, "NetworkingConfig");
     let endpoints = object(config, "EndpointsConfig");
-    let given = NO_NETWORK.iter().filter_map(|name| endpoints.remove(*name));
-    let given: Vec<Value> = given.filter(Value::is_object).collect();
+    let given: Vec<Value> = DEFAULT_NETWORK_MODES
+        .iter()
+        .filter_map(|name| endpoints.remove(*name))
+        .filter(Value::is_object)
+        .collect();
     let mut endpoint = given.into_iter().next().unwrap_or_else(|| json!({}));
     if let Some(endpoint) = endpoint.as_object_mut() {
-        placement.describe(endpoint);
+        placement.apply_to(endpoint);
     }
     endpoints.insert(placement.network.clone(), endpoint);
     placements
 }
 
-/// Whether the client says anything of an endpoint on Docker's own bridge. Newer clients name it with all its fields,
-/// and nothing in them.
-fn describes_bridge(body: &Map<String, Value>) -> bool {
-    fn says_something(value: &Value) -> bool {
+/// Returns whether the request configures an endpoint on the default bridge. Newer clients always
+/// send that endpoint, with every field empty.
+fn configures_bridge(body: &Map<String, Value>) -> bool {
+    fn is_non_empty(value: &Value) -> bool {
         match value {
             Value::Null => false,
             Value::Bool(is_set) => *is_set,
             Value::Number(number) => number.as_f64() != Some(0.0),
             Value::String(text) => !text.is_empty(),
             Value::Array(list) => !list.is_empty(),
-            Value::Object(fields) => fields.values().any(says_something),
+            Value::Object(fields) => fields.values().any(is_non_empty),
         }
     }
     let config = field(body, "NetworkingConfig").and_then(Value::as_object);
     let endpoints = config.and_then(|config| field(config, "EndpointsConfig"));
-    endpoints.is_some_and(|endpoints| endpoints.get(BRIDGE).is_some_and(says_something))
+    endpoints.is_some_and(|endpoints| endpoints.get(BRIDGE).is_some_and(is_non_empty))
 }
 
 fn set_hostname(body: &mut Map<String, Value>, name: Option<&str>, settings: &Settings) {
     let labels = field(body, "Labels").and_then(Value::as_object);
     let label = |wanted: &str| Some(labels?.get(wanted)?.as_str()?.to_owned());
-    let made = hostname(settings, name, label);
-    let says = |object: &Map<String, Value>, name| {
+    let derived = hostname(settings, name, label);
+    let is_set = |object: &Map<String, Value>, name| {
         let text = field(object, name).and_then(Value::as_str);
         text.is_some_and(|text| !text.is_empty())
     };
     let host = field(body, "HostConfig").and_then(Value::as_object);
-    // With `--uts=host` it has the host's name, and Docker takes no other.
-    let is_named = says(body, "Hostname")
-        || says(body, "Domainname")
-        || host.is_some_and(|host| says(host, "UTSMode"));
-    if let Some(made) = made
+    // With `--uts=host`, the container shares the host's name and Docker rejects any other.
+    let is_named = is_set(body, "Hostname")
+        || is_set(body, "Domainname")
+        || host.is_some_and(|host| is_set(host, "UTSMode"));
+    if let Some(derived) = derived
         && !is_named
     {
-        *value(body, "Hostname") = json!(made);
+        *value(body, "Hostname") = json!(derived);
         *value(body, "Domainname") = json!(settings.dns_domain.as_str());
     }
 }
 
-/// Leaves the host name whole, without a domain beside it: in a user namespace the kernel takes none (moby,
-/// `daemon/oci_linux.go`, `kernel.domainname`).
+/// Moves the domain name into the hostname, because the kernel does not allow setting a domain name
+/// in a user namespace (moby, `daemon/oci_linux.go`, `kernel.domainname`).
 pub(super) fn join_hostname(body: &mut Map<String, Value>) {
     if let Some(hostname) = full_hostname(body) {
         *value(body, "Hostname") = json!(hostname);
@@ -182,26 +191,28 @@ fn full_hostname(body: &Map<String, Value>) -> Option<String> {
     }
 }
 
-/// The name by which a field goes in this object.
+/// Returns the key in `object` that matches `name`, ignoring case.
 pub(super) fn key(object: &Map<String, Value>, name: &str) -> Option<String> {
     if object.contains_key(name) {
         return Some(name.to_owned());
     }
-    let mut keys = object.keys();
-    keys.find(|key| key.eq_ignore_ascii_case(name)).cloned()
+    object
+        .keys()
+        .find(|key| key.eq_ignore_ascii_case(name))
+        .cloned()
 }
 
 pub(super) fn field<'a>(object: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
     object.get(&key(object, name)?)
 }
 
-/// The value of a field, which is there then.
+/// Returns a field's value, inserting `null` if the field is missing.
 pub(super) fn value<'a>(object: &'a mut Map<String, Value>, name: &str) -> &'a mut Value {
     let key = key(object, name).unwrap_or_else(|| name.to_owned());
     object.entry(key).or_insert(Value::Null)
 }
 
-/// The object that a field holds, which it does then.
+/// Returns a field as an object, replacing any other value with an empty object.
 fn object<'a>(parent: &'a mut Map<String, Value>, name: &str) -> &'a mut Map<String, Value> {
     let value = value(parent, name);
     if !value.is_object() {
@@ -209,7 +220,7 @@ fn object<'a>(parent: &'a mut Map<String, Value>, name: &str) -> &'a mut Map<Str
     }
     match value {
         Value::Object(object) => object,
-        _ => unreachable!("it was made an object"),
+        _ => unreachable!("the value was just set to an object"),
     }
 }
 
@@ -242,15 +253,15 @@ mod tests {
             ..Placement::default()
         };
         let mut body = map(body);
-        let rule = Settings::default();
+        let settings = Settings::default();
         let links = Link::all(&body);
-        let further = place(&mut body, name, vec![placement], &links, servers, &rule);
-        assert_eq!(further, []);
+        let remaining = place(&mut body, name, vec![placement], &links, servers, &settings);
+        assert_eq!(remaining, []);
         Value::Object(body)
     }
 
     #[test]
-    fn docker_is_told_network_address_names_and_links() {
+    fn sets_network_address_names_and_links() {
         let body = json!({
             "Image": "busybox",
             "Labels": {"a": "b"},
@@ -284,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn a_host_name_is_whole_where_the_kernel_takes_no_domain() {
+    fn domain_name_is_joined_into_the_hostname() {
         let joined = |body: Value| {
             let mut body = body.as_object().unwrap().clone();
             join_hostname(&mut body);
@@ -298,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn what_only_dockers_bridge_can_give_is_left_there() {
+    fn container_that_needs_the_default_bridge_stays_on_it() {
         let on_bridge = |name: &str| Link {
             container: serde_json::from_value(
                 json!({"NetworkSettings": {"Networks": {"bridge": {}}}}),
@@ -312,7 +323,7 @@ mod tests {
                 ..Placement::default()
             };
             let mut body = map(&body);
-            let further = place(
+            let remaining = place(
                 &mut body,
                 None,
                 vec![placement],
@@ -320,41 +331,41 @@ mod tests {
                 &[],
                 &Settings::default(),
             );
-            let further = further
+            let remaining = remaining
                 .iter()
                 .map(|p| format!("{} {}", p.network, p.links.join(" ")));
-            (Value::Object(body), further.collect::<String>())
+            (Value::Object(body), remaining.collect::<String>())
         };
-        // As newer clients say that they want nothing in particular.
+        // Newer clients send an empty endpoint when nothing is configured.
         let nothing = json!({"EndpointsConfig": {"bridge": {"IPAMConfig": null, "MacAddress": "", "GwPriority": 0}}});
-        let (body, further) = placed(json!({"NetworkingConfig": nothing}), &[]);
+        let (body, remaining) = placed(json!({"NetworkingConfig": nothing}), &[]);
         assert_eq!(
-            (&body["HostConfig"]["NetworkMode"], further.as_str()),
+            (&body["HostConfig"]["NetworkMode"], remaining.as_str()),
             (&json!("weave"), "")
         );
         let own = json!({"EndpointsConfig": {"bridge": {"DriverOpts": {"a": "b"}}}});
-        let (body, further) = placed(json!({"NetworkingConfig": own}), &[]);
+        let (body, remaining) = placed(json!({"NetworkingConfig": own}), &[]);
         assert_eq!(
-            (&body["NetworkingConfig"], further.as_str()),
+            (&body["NetworkingConfig"], remaining.as_str()),
             (&own, "weave ")
         );
         assert_eq!(body["HostConfig"].get("NetworkMode"), None);
         let links = [on_bridge("old"), Link::parse("db:sql").unwrap()];
-        let (body, further) = placed(json!({"HostConfig": {"Links": ["old", "db:sql"]}}), &links);
+        let (body, remaining) = placed(json!({"HostConfig": {"Links": ["old", "db:sql"]}}), &links);
         assert_eq!(body["HostConfig"], json!({"Links": ["old:old"]}));
-        assert_eq!(further, "weave db:sql");
+        assert_eq!(remaining, "weave db:sql");
     }
 
     #[test]
-    fn what_users_say_of_names_stays() {
+    fn user_hostname_and_dns_settings_are_preserved() {
         let body = json!({
             "Hostname": "www.shop.weave.local",
             "HostConfig": {"Dns": ["192.0.2.1"], "DnsOptions": ["ndots:3"]},
         });
-        let told = placed(&body, Some("web"), None, true);
-        assert_eq!(told["Hostname"], "www.shop.weave.local");
-        assert_eq!(told.get("Domainname"), None);
-        let host = &told["HostConfig"];
+        let rewritten = placed(&body, Some("web"), None, true);
+        assert_eq!(rewritten["Hostname"], "www.shop.weave.local");
+        assert_eq!(rewritten.get("Domainname"), None);
+        let host = &rewritten["HostConfig"];
         assert_eq!(host["Dns"], json!(["192.0.2.1", "172.17.0.1"]));
         assert_eq!(
             host["DnsSearch"],
@@ -362,18 +373,21 @@ mod tests {
         );
         assert_eq!(host["DnsOptions"], json!(["ndots:3"]));
         let body = json!({"HostConfig": {"DnsSearch": ["x.y"]}});
-        let told = placed(&body, None, None, true);
-        assert_eq!(told["HostConfig"]["DnsSearch"], json!(["x.y"]));
-        assert_eq!(told["HostConfig"].get("DnsOptions"), None);
-        assert_eq!(told.get("Hostname"), None);
-        // Docker takes no host name for a container that has the host's.
+        let rewritten = placed(&body, None, None, true);
+        assert_eq!(rewritten["HostConfig"]["DnsSearch"], json!(["x.y"]));
+        assert_eq!(rewritten["HostConfig"].get("DnsOptions"), None);
+        assert_eq!(rewritten.get("Hostname"), None);
+        // Docker rejects a hostname for a container in the host's UTS namespace.
         let of_host = json!({"HostConfig": {"UTSMode": "host"}});
-        let told = placed(&of_host, Some("web"), None, true);
-        assert_eq!((told.get("Hostname"), told.get("Domainname")), (None, None));
+        let rewritten = placed(&of_host, Some("web"), None, true);
+        assert_eq!(
+            (rewritten.get("Hostname"), rewritten.get("Domainname")),
+            (None, None)
+        );
         let body = json!({"Hostname": "", "Domainname": "shop.example"});
-        let told = placed(&body, Some("web"), None, true);
-        assert_eq!(told["Hostname"], "");
-        assert_eq!(told["Domainname"], "shop.example");
+        let rewritten = placed(&body, Some("web"), None, true);
+        assert_eq!(rewritten["Hostname"], "");
+        assert_eq!(rewritten["Domainname"], "shop.example");
         let without = placed(&json!({}), Some("web"), None, false);
         assert_eq!(without.get("Hostname"), None);
         assert_eq!(without["HostConfig"].get("Dns"), None);
@@ -406,7 +420,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_a_client_sends_what_is_not_ours_survives(body in json_value()) {
+        fn unrelated_fields_are_preserved(body in json_value()) {
             let Some(before) = body.as_object() else { return Ok(()) };
             let _ = selection::wanted(before, false);
             let after = placed(&body, Some("web"), None, true);

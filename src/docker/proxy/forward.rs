@@ -1,4 +1,4 @@
-//! One client's connection. Its first request says what becomes of it.
+//! Serves one client connection, relaying or intercepting it depending on its first request.
 
 use std::future::pending;
 use std::io;
@@ -15,53 +15,57 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, join};
 use tokio::net::UnixStream;
 use tokio::time::{Instant, timeout};
 
-use super::Refusal;
+use super::ApiError;
 use super::rewrite::{Call, Rewriter};
 use crate::http_server::{Service, Stream};
 
-/// How much is read at once, in bytes.
-const PIECE: usize = 64 << 10;
+/// Size of each read, in bytes.
+const READ_SIZE: usize = 64 << 10;
 
-/// The largest head, in bytes: credentials for many registries have some ten thousand.
-pub(super) const MAX_HEAD: usize = 256 << 10;
+/// Maximum size of a request head, in bytes. Credentials for many registries can take tens of
+/// kilobytes.
+pub(super) const MAX_HEAD_SIZE: usize = 256 << 10;
 
-/// How many headers a head may have: clients send a dozen.
+/// Maximum number of request headers. Clients send about a dozen.
 const MAX_HEADERS: usize = 200;
 
-/// How long a head may take once it has begun.
-const HEAD_TIME: Duration = Duration::from_secs(10);
+/// Timeout for receiving a request head, measured from its first byte.
+const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// How often it is looked whether an idle connection has had its time.
-const LOOK: Duration = Duration::from_secs(1);
+/// How often an idle connection is checked against the idle timeout.
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long what a client still sends is read once it has its answer, so that it gets to read that.
-const FAREWELL: Duration = Duration::from_secs(2);
+/// How long to drain the client's input after the response, so that the client can read the
+/// response before the connection closes.
+const LINGER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Serves one client for as long as it is polled, or until either side ends the connection. One that asks for nothing
-/// is given up after `time_limit`, which may change with time.
+/// Serves one client until either side closes the connection.
+///
+/// A client that sends nothing is disconnected after `idle_timeout`, which is re-evaluated while
+/// waiting.
 pub(super) async fn forward(
     client: impl AsyncRead + AsyncWrite + Send,
     rewriter: &Arc<Rewriter>,
-    time_limit: impl Fn() -> Duration,
+    idle_timeout: impl Fn() -> Duration,
 ) {
     let (reader, mut to_client) = tokio::io::split(client);
-    let mut client = Source::new(reader);
-    let served = match first_request(&mut client, time_limit).await {
+    let mut client = BufferedReader::new(reader);
+    let served = match first_request(&mut client, idle_timeout).await {
         Ok(None) => return,
         Ok(Some((_, Some(call)))) => {
-            answer(&mut client, &mut to_client, rewriter, call).await;
+            intercept(&mut client, &mut to_client, rewriter, call).await;
             Ok(())
         }
         Ok(Some((head, None))) => {
             let engine = rewriter.paths.docker_socket();
-            pass(&mut client, &mut to_client, head, &engine).await
+            relay(&mut client, &mut to_client, head, &engine).await
         }
-        Err(refusal) => Err(refusal),
+        Err(error) => Err(error),
     };
-    let farewell = async {
-        if let Err(refusal) = served {
-            tracing::debug!(%refusal, "a client of Docker's API was refused");
-            to_client.write_all(&refusal.bytes()).await?;
+    let linger = async {
+        if let Err(error) = served {
+            tracing::debug!(%error, "rejected a Docker API request");
+            to_client.write_all(&error.bytes()).await?;
         }
         to_client.shutdown().await?;
         while client.fill().await? {
@@ -69,34 +73,34 @@ pub(super) async fn forward(
         }
         Ok::<_, io::Error>(())
     };
-    // A client that is gone, or goes on, is left alone.
-    let _ = timeout(FAREWELL, farewell).await;
+    // Errors and timeouts only mean that the client has disconnected or is still sending.
+    let _ = timeout(LINGER_TIMEOUT, linger).await;
 }
 
-/// Where bytes come from, with those that were read and not yet taken.
-struct Source<R> {
+/// A reader with a buffer of unconsumed bytes.
+struct BufferedReader<R> {
     reader: R,
     buffer: BytesMut,
 }
 
-impl<R: AsyncRead + Unpin> Source<R> {
+impl<R: AsyncRead + Unpin> BufferedReader<R> {
     fn new(reader: R) -> Self {
         let buffer = BytesMut::new();
         Self { reader, buffer }
     }
 
-    /// Reads more bytes into the buffer; returns false at the end of the input. Dropping the future loses nothing.
+    /// Reads more bytes into the buffer. Returns `false` at EOF. This method is cancel safe.
     async fn fill(&mut self) -> io::Result<bool> {
-        self.buffer.reserve(PIECE);
+        self.buffer.reserve(READ_SIZE);
         match self.reader.read_buf(&mut self.buffer).await {
-            // The connection ended without TLS's own message about it, as Python's clients end their input. That loses
-            // nothing: HTTP messages say how long they are.
+            // Python clients close without a TLS `close_notify`. Treating that as EOF is safe,
+            // because HTTP messages carry their own length.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
             read => Ok(read? > 0),
         }
     }
 
-    /// Passes everything on until the input ends.
+    /// Copies the buffer and all further input to `to`, until EOF.
     async fn pump(&mut self, to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         loop {
             if !self.buffer.is_empty() {
@@ -110,36 +114,41 @@ impl<R: AsyncRead + Unpin> Source<R> {
     }
 }
 
-/// The length of the first request's head, and what the proxy makes of the call. `None` when the client ends the connection,
-/// or says nothing in time.
+/// Reads the head of the first request. Returns its length and, if the request is intercepted, its
+/// kind. Returns `None` if the client disconnects or stays idle for too long.
 async fn first_request<R: AsyncRead + Unpin>(
-    client: &mut Source<R>,
-    time_limit: impl Fn() -> Duration,
-) -> Result<Option<(usize, Option<Call>)>, Refusal> {
+    client: &mut BufferedReader<R>,
+    idle_timeout: impl Fn() -> Duration,
+) -> Result<Option<(usize, Option<Call>)>, ApiError> {
     let begin = Instant::now();
     while client.buffer.is_empty() {
-        match timeout(LOOK, client.fill()).await {
+        match timeout(IDLE_POLL_INTERVAL, client.fill()).await {
             Ok(Ok(true)) => {}
-            Err(_) if begin.elapsed() < time_limit() => {}
+            Err(_) if begin.elapsed() < idle_timeout() => {}
             _ => return Ok(None),
         }
     }
     let whole = async {
         loop {
-            let request = head(&client.buffer)?;
+            let request = parse_head(&client.buffer)?;
             if request.is_some() || !matches!(client.fill().await, Ok(true)) {
                 return Ok(request);
             }
         }
     };
-    let late = || Refusal::new(408, format!("expected the whole head within {HEAD_TIME:?}"));
-    timeout(HEAD_TIME, whole)
+    let timed_out = || {
+        ApiError::new(
+            408,
+            format!("request headers timed out after {HEAD_TIMEOUT:?}"),
+        )
+    };
+    timeout(HEAD_TIMEOUT, whole)
         .await
-        .unwrap_or_else(|_| Err(late()))
+        .unwrap_or_else(|_| Err(timed_out()))
 }
 
-/// The same for the bytes that have come; `None` until the head is complete.
-fn head(bytes: &[u8]) -> Result<Option<(usize, Option<Call>)>, Refusal> {
+/// Parses a request head like [`first_request`]. Returns `None` if it is incomplete.
+fn parse_head(bytes: &[u8]) -> Result<Option<(usize, Option<Call>)>, ApiError> {
     let mut headers = [EMPTY_HEADER; MAX_HEADERS];
     let mut request = httparse::Request::new(&mut headers);
     match request.parse(bytes) {
@@ -148,33 +157,36 @@ fn head(bytes: &[u8]) -> Result<Option<(usize, Option<Call>)>, Refusal> {
             let target = request.path.unwrap_or_default();
             Ok(Some((length, Call::of(method, target))))
         }
-        Ok(Status::Partial) if bytes.len() < MAX_HEAD => Ok(None),
+        Ok(Status::Partial) if bytes.len() < MAX_HEAD_SIZE => Ok(None),
         Ok(_) | Err(httparse::Error::TooManyHeaders) => {
             let text = format!(
-                "expected a head of at most {MAX_HEAD} bytes with at most {MAX_HEADERS} headers"
+                "request exceeds the limit of {MAX_HEADERS} headers or {MAX_HEAD_SIZE} header bytes"
             );
-            Err(Refusal::new(431, text))
+            Err(ApiError::new(431, text))
         }
-        Err(error) => Err(Refusal::new(400, format!("expected HTTP/1.1: {error}"))),
+        Err(error) => Err(ApiError::new(
+            400,
+            format!("invalid HTTP/1.1 request: {error}"),
+        )),
     }
 }
 
-/// Answers a call that the proxy changes.
-async fn answer<R: AsyncRead + Unpin + Send>(
-    client: &mut Source<R>,
+/// Serves an intercepted request.
+async fn intercept<R: AsyncRead + Unpin + Send>(
+    client: &mut BufferedReader<R>,
     to_client: &mut (impl AsyncWrite + Unpin + Send),
     rewriter: &Arc<Rewriter>,
     call: Call,
 ) {
-    let begun = std::mem::take(&mut client.buffer);
-    let input = (&begun[..]).chain(&mut client.reader);
+    let buffered = std::mem::take(&mut client.buffer);
+    let input = (&buffered[..]).chain(&mut client.reader);
     let stream: Box<dyn Stream + '_> = Box::new(join(input, to_client));
     let (rewriter, call) = (Arc::clone(rewriter), Arc::new(call));
     let service: Service = Box::new(move |request| {
         let (rewriter, call) = (Arc::clone(&rewriter), Arc::clone(&call));
         Box::pin(async move {
-            let answer = rewriter.answer(&call, request).await;
-            Ok(answer.map_or_else(|refusal| refusal.response(), |a| a.map(Into::into)))
+            let result = rewriter.handle(&call, request).await;
+            Ok(result.map_or_else(|error| error.response(), |r| r.map(Into::into)))
         })
     });
     let mut http = http1::Builder::new();
@@ -184,24 +196,26 @@ async fn answer<R: AsyncRead + Unpin + Send>(
         .max_headers(MAX_HEADERS);
     let connection = http.serve_connection(TokioIo::new(stream), service_fn(service));
     if let Err(error) = connection.await {
-        tracing::debug!(%error, "a client of Docker's API went away");
+        tracing::debug!(%error, "connection to a Docker API client failed");
     }
 }
 
-/// Passes a connection on, as it is but for one thing: the Engine is asked to end it after this request, so that the next
-/// one comes on a connection of its own, and is looked at as well. It may also take the connection over, for a stream of its own.
-async fn pass<R: AsyncRead + Unpin>(
-    client: &mut Source<R>,
+/// Relays a connection to Docker, adding only a `Connection: close` header.
+///
+/// The header forces the next request onto a new connection, where it is inspected too. Docker can
+/// still hijack the connection for a stream.
+async fn relay<R: AsyncRead + Unpin>(
+    client: &mut BufferedReader<R>,
     to_client: &mut (impl AsyncWrite + Unpin),
     head: usize,
     socket: &Path,
-) -> Result<(), Refusal> {
+) -> Result<(), ApiError> {
     let engine = UnixStream::connect(socket).await.map_err(|error| {
-        let text = format!("docker does not answer: {}: {error}", socket.display());
-        Refusal::new(502, text)
+        let text = format!("cannot connect to Docker at {}: {error}", socket.display());
+        ApiError::new(502, text)
     })?;
     let (engine, mut to_engine) = engine.into_split();
-    let mut engine = Source::new(engine);
+    let mut engine = BufferedReader::new(engine);
     let rest = client.buffer.split_off(head);
     client.buffer.truncate(client.buffer.trim_ascii_end().len());
     client
@@ -210,8 +224,8 @@ async fn pass<R: AsyncRead + Unpin>(
     client.buffer.unsplit(rest);
     let up = async {
         let _ = client.pump(&mut to_engine).await;
-        // A client that has no more to say may still listen, and so may an Engine that takes nothing any more still have
-        // something to say. It ends the call of a client that is gone.
+        // Half-close and keep relaying the response: the client may still be reading, and Docker
+        // may still be writing after it stops reading. If the client is gone, Docker ends the call.
         let _ = to_engine.shutdown().await;
         pending::<()>().await;
     };

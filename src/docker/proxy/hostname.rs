@@ -1,11 +1,12 @@
-//! The host name of a container, made of its name.
+//! Derives a container's hostname from its name or a label.
 
 use crate::config::Settings;
 
-/// The longest host name, with its domain (`HOST_NAME_MAX` of the kernel).
-const MAX_HOSTNAME: usize = 64;
+/// Maximum length of a hostname including its domain, in bytes (the kernel's `HOST_NAME_MAX`).
+const MAX_HOSTNAME_LEN: usize = 64;
 
-/// The host name of a container within the domain of weaveDNS, as the settings say; `None` where none can be made.
+/// Returns a container's hostname in the weaveDNS domain, or `None` if the settings yield no valid
+/// one.
 pub(super) fn hostname(
     settings: &Settings,
     name: Option<&str>,
@@ -18,7 +19,7 @@ pub(super) fn hostname(
         text = pattern.replace_all(&text, replacement).into_owned();
     }
     let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    let fits = text.len() + 1 + settings.dns_domain.as_str().len() <= MAX_HOSTNAME;
+    let fits = text.len() + 1 + settings.dns_domain.as_str().len() <= MAX_HOSTNAME_LEN;
     (!text.is_empty() && fits && text.chars().all(allowed)).then_some(text)
 }
 
@@ -27,19 +28,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_made_of_name_or_label_by_the_rule() {
+    fn hostname_is_derived_from_name_or_label() {
         let label = |wanted: &str| (wanted == "host").then(|| "aws-1-web".to_owned());
-        let made = |rule: &Settings, name| hostname(rule, name, label);
-        let mut rule = Settings::default();
-        assert_eq!(made(&rule, Some("db")).as_deref(), Some("db"));
-        assert_eq!(made(&rule, None), None);
-        rule.hostname_from_label = Some("host".to_owned());
-        assert_eq!(made(&rule, Some("db")).as_deref(), Some("aws-1-web"));
-        rule.hostname_match = Some("^aws-[0-9]+-(.*)$".parse().unwrap());
-        rule.hostname_replacement = Some("my-app-$1".to_owned());
-        assert_eq!(made(&rule, None).as_deref(), Some("my-app-web"));
-        rule.hostname_from_label = Some("other".to_owned());
-        assert_eq!(made(&rule, Some("db")).as_deref(), Some("db"));
-        assert_eq!(made(&rule, Some(&"x".repeat(60))), None);
+        let derive = |settings: &Settings, name| hostname(settings, name, label);
+        let mut settings = Settings::default();
+        assert_eq!(derive(&settings, Some("db")).as_deref(), Some("db"));
+        assert_eq!(derive(&settings, None), None);
+        settings.hostname_from_label = Some("host".to_owned());
+        assert_eq!(derive(&settings, Some("db")).as_deref(), Some("aws-1-web"));
+        settings.hostname_match = Some("^aws-[0-9]+-(.*)$".parse().unwrap());
+        settings.hostname_replacement = Some("my-app-$1".to_owned());
+        assert_eq!(derive(&settings, None).as_deref(), Some("my-app-web"));
+        settings.hostname_from_label = Some("other".to_owned());
+        assert_eq!(derive(&settings, Some("db")).as_deref(), Some("db"));
+        assert_eq!(derive(&settings, Some(&"x".repeat(60))), None);
     }
 }

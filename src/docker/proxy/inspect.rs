@@ -1,4 +1,6 @@
-//! What the Engine tells of containers, with more of their endpoints on our networks.
+//! Adds details of Weave endpoints to Docker's container `inspect` and list responses.
+//!
+//! The JSON is edited as text, so that all other bytes are preserved.
 
 use std::net::IpAddr;
 
@@ -7,32 +9,34 @@ use serde_json::{Deserializer, Map, Value};
 use crate::ipam::pools::DEFAULT_NETWORK;
 use crate::linux::interfaces::{self, GATEWAY_BRIDGE};
 
-/// The fields that tell of an endpoint on Docker's own bridge, with what they hold where there is none. Engines from 29
-/// on leave them out then.
-const FIELDS: [(&str, &str); 4] = [
+/// The top-level fields that describe the default bridge's endpoint, with their empty values.
+/// Docker 29 and later omit them when there is no such endpoint.
+const BRIDGE_FIELDS: [(&str, &str); 4] = [
     ("IPAddress", r#""""#),
     ("IPPrefixLen", "0"),
     ("MacAddress", r#""""#),
     ("Gateway", r#""""#),
 ];
 
-/// What comes before a container's endpoints in an answer. Within a text, quotation marks are escaped, so these are
-/// names of fields.
+/// Markers that precede a container's endpoints. They cannot match inside a JSON string, where
+/// quotation marks are escaped.
 const SETTINGS: &str = r#""NetworkSettings":{"#;
 const NETWORKS: &str = r#""Networks":"#;
 const NO_GATEWAY: &str = r#""Gateway":"""#;
 
-/// The host's address as containers reach it whose networks have no gateway.
+/// Returns the host's address on the gateway bridge, which containers on networks without a gateway
+/// use to reach the host.
 pub(super) fn host_address() -> Option<IpAddr> {
-    let mut addresses = interfaces::addresses().into_iter();
-    let found = addresses.find(|a| a.interface == GATEWAY_BRIDGE && a.net.addr().is_ipv4())?;
+    let found = interfaces::addresses()
+        .into_iter()
+        .find(|a| a.interface == GATEWAY_BRIDGE && a.net.addr().is_ipv4())?;
     Some(found.net.addr())
 }
 
-/// Tells this address of the host as the gateway of endpoints on the networks of the proxy, which have none: programs
-/// look there for the host. All other bytes stay as they are.
-pub(super) fn with_gateway(answer: &str, gateway: IpAddr) -> String {
-    let (mut told, mut rest) = (String::new(), answer);
+/// Sets `gateway` on each endpoint of the proxy's networks that has none. Programs read that field
+/// to find the host.
+pub(super) fn with_gateway(response: &str, gateway: IpAddr) -> String {
+    let (mut rewritten, mut rest) = (String::new(), response);
     while let Some((begin, networks, end)) = next_networks(rest) {
         let (before, mut endpoints) = (&rest[..begin], rest[begin..end].to_owned());
         let ours = networks.iter().filter(|(name, endpoint)| {
@@ -41,7 +45,7 @@ pub(super) fn with_gateway(answer: &str, gateway: IpAddr) -> String {
             is_ours(name) && has_address && text("Gateway") == Some("")
         });
         for (name, _) in ours {
-            // The field of this endpoint is the next one after its name.
+            // The first match after the endpoint's name is its own field.
             let at = endpoints
                 .find(&format!(r#""{name}":{{"#))
                 .unwrap_or_default();
@@ -49,46 +53,48 @@ pub(super) fn with_gateway(answer: &str, gateway: IpAddr) -> String {
                 endpoints[at..].replacen(NO_GATEWAY, &format!(r#""Gateway":"{gateway}""#), 1);
             endpoints.replace_range(at.., &with);
         }
-        told += before;
-        told += &endpoints;
+        rewritten += before;
+        rewritten += &endpoints;
         rest = &rest[end..];
     }
-    told + rest
+    rewritten + rest
 }
 
-/// Tells of a container's endpoint on the network `weave` as of one on Docker's own bridge, where the container has none
-/// there. All other bytes stay as they are. `None` where nothing is to be changed.
-pub(super) fn with_address(answer: &str) -> Option<String> {
-    let (networks_at, networks, _) = next_networks(answer)?;
+/// Copies the `weave` endpoint into the top-level fields that normally describe the default bridge.
+///
+/// Returns `None` if the container has no address on `weave`, or has one on the default bridge.
+pub(super) fn with_address(response: &str) -> Option<String> {
+    let (networks_at, networks, _) = next_networks(response)?;
     let address = |network| networks.get(network)?.get("IPAddress")?.as_str();
     let has_one = |network| address(network).is_some_and(|address| !address.is_empty());
     if !has_one(DEFAULT_NETWORK) || has_one("bridge") {
         return None;
     }
     let ours = networks.get(DEFAULT_NETWORK)?;
-    let begin = answer[..networks_at].rfind(SETTINGS)? + SETTINGS.len();
-    let mut settings = answer[begin..networks_at].to_owned();
-    for (field, nothing) in FIELDS {
+    let begin = response[..networks_at].rfind(SETTINGS)? + SETTINGS.len();
+    let mut settings = response[begin..networks_at].to_owned();
+    for (field, empty_value) in BRIDGE_FIELDS {
         let Some(value) = ours.get(field) else {
             continue;
         };
-        let told = format!(r#""{field}":{value}"#);
-        let empty = format!(r#""{field}":{nothing}"#);
-        match settings.contains(&empty) {
-            true => settings = settings.replacen(&empty, &told, 1),
-            false => settings.insert_str(0, &format!("{told},")),
+        let rewritten = format!(r#""{field}":{value}"#);
+        let empty = format!(r#""{field}":{empty_value}"#);
+        if settings.contains(&empty) {
+            settings = settings.replacen(&empty, &rewritten, 1);
+        } else {
+            settings.insert_str(0, &format!("{rewritten},"));
         }
     }
-    Some([&answer[..begin], &settings, &answer[networks_at..]].concat())
+    Some([&response[..begin], &settings, &response[networks_at..]].concat())
 }
 
-/// Whether the proxy puts containers on networks of this name.
+/// Returns whether `network` is named like a network that the proxy uses.
 fn is_ours(network: &str) -> bool {
     let rest = network.strip_prefix(DEFAULT_NETWORK);
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
 }
 
-/// The next container's endpoints by their networks, with where they begin and end in the text.
+/// Finds the next `Networks` object in `text`. Returns its start offset, contents and end offset.
 fn next_networks(text: &str) -> Option<(usize, Map<String, Value>, usize)> {
     let begin = text.find(NETWORKS)? + NETWORKS.len();
     let mut values = Deserializer::from_str(&text[begin..]).into_iter();
@@ -110,18 +116,21 @@ mod tests {
     }
 
     #[test]
-    fn the_address_is_told_where_docker_tells_its_own() {
+    fn address_is_copied_to_the_top_level_fields() {
         let until_28 = r#""IPAddress":"","IPPrefixLen":0,"MacAddress":"","Gateway":"","#;
         let from_29 = "";
         for settings in [until_28, from_29] {
-            let told = with_address(&detail(settings, OURS)).unwrap();
-            let told: Value = serde_json::from_str(&told).unwrap();
-            let settings = &told["NetworkSettings"];
+            let rewritten = with_address(&detail(settings, OURS)).unwrap();
+            let rewritten: Value = serde_json::from_str(&rewritten).unwrap();
+            let settings = &rewritten["NetworkSettings"];
             assert_eq!(settings["IPAddress"], "10.32.0.1");
             assert_eq!(settings["IPPrefixLen"], 12);
             assert_eq!(settings["MacAddress"], "02:00");
             assert_eq!(settings["Networks"]["weave"]["IPAddress"], "10.32.0.1");
-            assert_eq!((&told["Id"], &told["A"]), (&"c1".into(), &7.into()));
+            assert_eq!(
+                (&rewritten["Id"], &rewritten["A"]),
+                (&"c1".into(), &7.into())
+            );
         }
         let both = format!(r#"{OURS},"bridge":{{"IPAddress":"172.17.0.2"}}"#);
         for unchanged in [
@@ -138,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_on_our_networks_have_the_host_as_their_gateway() {
+    fn weave_endpoints_report_the_host_as_gateway() {
         let host = IpAddr::from([172, 18, 0, 1]);
         let other = r#""web":{"Gateway":"","IPAddress":"10.5.0.1"}"#;
         let stopped = r#""weave-10.2.1.0-24":{"Gateway":"","IPAddress":""}"#;
@@ -149,11 +158,15 @@ mod tests {
             detail("", ""),
         ];
         let list_text = format!("[{}]", list.join(","));
-        let told = with_gateway(&list_text, host);
-        assert_eq!(told.replace("172.18.0.1", ""), list_text, "all else stays");
-        let told: Vec<Value> = serde_json::from_str(&told).unwrap();
+        let rewritten = with_gateway(&list_text, host);
+        assert_eq!(
+            rewritten.replace("172.18.0.1", ""),
+            list_text,
+            "all else stays"
+        );
+        let rewritten: Vec<Value> = serde_json::from_str(&rewritten).unwrap();
         let gateway = |container: usize, network: &str| {
-            told[container]["NetworkSettings"]["Networks"][network]["Gateway"].clone()
+            rewritten[container]["NetworkSettings"]["Networks"][network]["Gateway"].clone()
         };
         assert_eq!(gateway(0, "weave"), "172.18.0.1");
         assert_eq!(gateway(2, "weave-10.2.1.0-24"), "172.18.0.1");

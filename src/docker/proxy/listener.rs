@@ -1,4 +1,4 @@
-//! Where clients are let in.
+//! The proxy's Unix and TCP listeners, with their connection limits and timeouts.
 
 use std::fs;
 use std::future::pending;
@@ -19,7 +19,7 @@ use tokio_rustls::TlsAcceptor;
 use super::forward::forward;
 use super::rewrite::Rewriter;
 use super::tls::Tls;
-use super::{ListenerStatus, ProxyStatus, Refusal};
+use super::{ApiError, ListenerStatus, ProxyStatus};
 use crate::config::{DEDICATED_PROXY_SOCKET, Paths, ProxyAddress, Settings, TlsFiles, TlsSource};
 use crate::dns::Dns;
 use crate::docker::engine::{Engine, daemon_tls};
@@ -28,44 +28,46 @@ use crate::http_server::Connection;
 use crate::lock::Mutex;
 use crate::task::Tasks;
 
-/// How many clients there may be at once; others wait until they are let in.
+/// Maximum number of concurrent clients. Further clients wait to be accepted.
 const MAX_CONNECTIONS: usize = 400;
 
-/// How many clients of all listeners may have yet to agree on TLS.
+/// Maximum number of concurrent TLS handshakes across all listeners.
 const MAX_HANDSHAKES: usize = 100;
 
-/// How long a connection may be idle, and how long where many are.
-const TIMEOUT: Duration = Duration::from_secs(300);
-const IMPATIENCE: Duration = Duration::from_secs(1);
+/// How long a new connection may stay idle.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// How long a listener that could not be made, or failed, waits for its next try.
-const RETRY: Duration = Duration::from_secs(1);
+/// Replaces the idle or handshake timeout while more than half of the permits are in use.
+const BUSY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long a client may take until TLS is agreed on, where few clients are.
-const HANDSHAKE: Duration = Duration::from_secs(10);
+/// Delay before retrying a failed bind or accept.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// After how long without a word the kernel asks whether a client's host is still there, and how often.
-const KEEPALIVE: Duration = Duration::from_secs(15);
+/// Timeout for a TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What TLS begins with: a record of a handshake (RFC 8446, section 5.1).
-const TLS_RECORD: u8 = 22;
+/// Idle time before the first TCP keepalive probe, and the interval between probes.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 
-/// The reason why a TCP address without verified TLS is refused.
-const EXPOSED: &str = "whoever reaches it would be root on this host: listen on 127.0.0.1, let in \
-                       only clients with certificates (--tlsverify), or say --proxy-insecure";
+/// The first byte of a TLS connection: the handshake record type (RFC 8446, section 5.1).
+const TLS_HANDSHAKE_RECORD: u8 = 22;
 
-/// The proxy; cloning gives another handle.
+/// The error for a non-loopback TCP address without client certificate verification.
+const INSECURE_ADDRESS_ERROR: &str = "any client could become root on this host: listen on 127.0.0.1, require \
+                       client certificates with --tlsverify, or pass --proxy-insecure";
+
+/// The Docker API proxy. Clones share the same state.
 #[derive(Debug, Clone)]
 pub struct Proxy {
     pub(super) rewriter: Arc<Rewriter>,
     permits: Arc<Semaphore>,
     handshakes: Arc<Semaphore>,
-    /// The state of each listener; `None` while the proxy is switched off.
+    /// The status of each listener, or `None` while the proxy is disabled.
     states: Arc<Mutex<Option<Vec<ListenerStatus>>>>,
 }
 
 impl Proxy {
-    /// Makes a proxy that does not listen yet. Containers get the server of weaveDNS, if there is one.
+    /// Creates a proxy without starting it. If `dns` is given, new containers use weaveDNS.
     pub fn new(settings: Settings, paths: Paths, dns: Option<Dns>) -> Self {
         Self {
             rewriter: Arc::new(Rewriter::new(settings, paths, dns)),
@@ -75,7 +77,7 @@ impl Proxy {
         }
     }
 
-    /// The state of the proxy; `None` while it is switched off.
+    /// Returns the proxy's status, or `None` while it is disabled.
     pub fn status(&self) -> Option<ProxyStatus> {
         let states = self.states.lock();
         Some(ProxyStatus {
@@ -85,28 +87,28 @@ impl Proxy {
         })
     }
 
-    /// Listens while that is wanted. Connections end with it.
-    pub async fn serve(self, mut wanted: watch::Receiver<bool>) {
+    /// Serves clients while `enabled` is true. Disabling the proxy closes its connections.
+    pub async fn serve(self, mut enabled: watch::Receiver<bool>) {
         let addresses = self.rewriter.settings.proxy_addresses();
         loop {
-            let is_wanted = *wanted.borrow_and_update();
-            self.begin(is_wanted.then_some(&addresses));
-            let everywhere = async {
-                if is_wanted {
+            let is_enabled = *enabled.borrow_and_update();
+            self.reset_status(is_enabled.then_some(&addresses));
+            let listeners = async {
+                if is_enabled {
                     let listen = addresses.iter().enumerate();
                     join_all(listen.map(|(index, address)| self.listen(index, address))).await;
                 }
                 pending::<()>().await;
             };
             tokio::select! {
-                () = everywhere => {}
+                () = listeners => {}
                 // This drops the listeners, which closes their connections as well.
-                changed = wanted.changed() => if changed.is_err() { return },
+                changed = enabled.changed() => if changed.is_err() { return },
             }
         }
     }
 
-    fn begin(&self, addresses: Option<&Vec<ProxyAddress>>) {
+    fn reset_status(&self, addresses: Option<&Vec<ProxyAddress>>) {
         let state = |address: &ProxyAddress| ListenerStatus {
             address: address.clone(),
             error: Some(ListenerStatus::STARTING.to_owned()),
@@ -117,7 +119,7 @@ impl Proxy {
         *self.states.lock() = states;
     }
 
-    fn note(&self, index: usize, error: Option<String>, tls: Option<&Tls>) {
+    fn update_status(&self, index: usize, error: Option<String>, tls: Option<&Tls>) {
         let mut states = self.states.lock();
         let Some(state) = states.as_mut().and_then(|states| states.get_mut(index)) else {
             return;
@@ -129,102 +131,109 @@ impl Proxy {
         }
         let address = &state.address;
         match &error {
-            Some(error) => tracing::error!(error, %address, "Docker's API is not served"),
-            None => tracing::info!(%address, "Docker's API is served"),
+            Some(error) => tracing::error!(error, %address, "Docker API proxy failed to listen"),
+            None => tracing::info!(%address, "Docker API proxy listening"),
         }
         state.error = error;
     }
 
-    /// Lets clients in at one address, for ever.
+    /// Accepts clients on one address until the future is dropped.
     async fn listen(&self, index: usize, address: &ProxyAddress) {
         let mut clients = Tasks::default();
         loop {
-            let door = match self.bind(address).await {
-                Ok(door) => door,
+            let listener = match self.bind(address).await {
+                Ok(listener) => listener,
                 Err(error) => {
-                    self.note(index, Some(error), None);
-                    sleep(RETRY).await;
+                    self.update_status(index, Some(error), None);
+                    sleep(RETRY_DELAY).await;
                     continue;
                 }
             };
-            self.note(index, None, door.tls());
+            self.update_status(index, None, listener.tls());
             loop {
                 while clients.try_join_next().is_some() {}
-                let client = match door.accept().await {
+                let client = match listener.accept().await {
                     Ok(client) => client,
                     Err(error) => {
-                        self.note(index, Some(error.to_string()), door.tls());
-                        sleep(RETRY).await;
+                        self.update_status(index, Some(error.to_string()), listener.tls());
+                        sleep(RETRY_DELAY).await;
                         continue;
                     }
                 };
-                self.note(index, None, door.tls());
-                // The others wait with the kernel. The semaphores are never closed. Who has yet to
-                // agree on TLS keeps nobody from being served.
-                let guests = match client {
+                self.update_status(index, None, listener.tls());
+                // While this waits, further clients queue in the listen backlog. Handshakes have
+                // their own limit so that they cannot starve established clients. The semaphores
+                // are never closed.
+                let semaphore = match client {
                     Client::Ready(_) => &self.permits,
                     Client::Tls(..) => &self.handshakes,
                 };
-                let Ok(permit) = Arc::clone(guests).acquire_owned().await else {
+                let Ok(permit) = Arc::clone(semaphore).acquire_owned().await else {
                     return;
                 };
                 let proxy = self.clone();
                 clients.spawn(async move {
-                    if let Err(error) = proxy.let_in(client, permit).await {
-                        tracing::debug!(%error, "a client of Docker's API went away");
+                    if let Err(error) = proxy.serve_client(client, permit).await {
+                        tracing::debug!(%error, "connection to a Docker API client failed");
                     }
                 });
             }
         }
     }
 
-    /// Serves one client, whose permit is one to be served or to agree on TLS.
-    async fn let_in(&self, client: Client, mut permit: OwnedSemaphorePermit) -> io::Result<()> {
+    /// Serves one client. `permit` is a handshake permit for TLS clients, and a connection permit
+    /// for others.
+    async fn serve_client(
+        &self,
+        client: Client,
+        mut permit: OwnedSemaphorePermit,
+    ) -> io::Result<()> {
         let client = match client {
             Client::Ready(client) => client,
             Client::Tls(stream, acceptor) => {
-                let deadline = patience(&self.handshakes, MAX_HANDSHAKES, HANDSHAKE);
-                let client = timeout(deadline, agree(stream, acceptor)).await??;
+                let deadline =
+                    timeout_under_load(&self.handshakes, MAX_HANDSHAKES, HANDSHAKE_TIMEOUT);
+                let client = timeout(deadline, tls_handshake(stream, acceptor)).await??;
                 let served = Arc::clone(&self.permits).acquire_owned().await;
                 permit = served.map_err(io::Error::other)?;
                 client
             }
         };
-        let time_limit = || patience(&self.permits, MAX_CONNECTIONS, TIMEOUT);
-        forward(client, &self.rewriter, time_limit).await;
+        let idle_timeout = || timeout_under_load(&self.permits, MAX_CONNECTIONS, IDLE_TIMEOUT);
+        forward(client, &self.rewriter, idle_timeout).await;
         drop(permit);
         Ok(())
     }
 
-    async fn bind(&self, address: &ProxyAddress) -> Result<Door, String> {
+    async fn bind(&self, address: &ProxyAddress) -> Result<Listener, String> {
         let Rewriter {
             settings, paths, ..
         } = &*self.rewriter;
         match address {
             ProxyAddress::Unix(path) => {
-                let path = paths.of_operator(path);
+                let path = paths.resolve(path);
                 let engine = paths.docker_socket();
-                let bound = SocketFile::bind(path, |new| open_up(new, &engine));
+                let bound = SocketFile::bind(path, |new| copy_permissions(new, &engine));
                 let (listener, file) = bound.map_err(|error| error.to_string())?;
-                Ok(Door::Unix {
+                Ok(Listener::Unix {
                     listener,
                     _link: self.link_dedicated(address, &file),
                     _file: file,
                 })
             }
             ProxyAddress::Tcp(address) => {
-                let tls = self.tls_files()?;
-                let tls = tls
+                let tls = self
+                    .tls_files()?
                     .map(|files| Tls::new(files, paths.clone()))
                     .transpose()?;
                 let verifies = tls.as_ref().is_some_and(Tls::verifies);
                 if !address.ip().is_loopback() && !settings.proxy_insecure && !verifies {
-                    return Err(EXPOSED.to_owned());
+                    return Err(INSECURE_ADDRESS_ERROR.to_owned());
                 }
                 let bound = TcpListener::bind(address).await;
                 let listener = bound.map_err(|error| error.to_string())?;
                 self.refuse_authorization_plugins().await?;
-                Ok(Door::Tcp(listener, tls))
+                Ok(Listener::Tcp(listener, tls))
             }
         }
     }
@@ -239,26 +248,28 @@ impl Proxy {
             return None;
         }
         let path = Path::new(DEDICATED_PROXY_SOCKET);
-        file.link(self.rewriter.paths.of_operator(path))
+        file.link(self.rewriter.paths.resolve(path))
             .inspect_err(|error| tracing::warn!(%error, "failed to link the proxy's socket"))
             .ok()
     }
 
-    /// Docker tells such plugins the name in a client's certificate, and they limit what it may do. Calls
-    /// through the proxy reach Docker by its socket, without a name, and would not be limited.
+    /// Fails if Docker uses authorization plugins.
+    ///
+    /// Those plugins restrict a client by the name in its certificate. Proxied requests reach
+    /// Docker through its Unix socket without a name, and would bypass the restrictions.
     async fn refuse_authorization_plugins(&self) -> Result<(), String> {
         let engine = Engine::new(self.rewriter.paths.docker_socket());
         let info = engine.info().await;
         let info = info.map_err(|error| format!("{}: {error}", ListenerStatus::STARTING))?;
         let plugins = info.plugins.authorization;
-        match plugins.is_empty() {
-            true => Ok(()),
-            false => Err(format!(
-                "Docker uses authorization plugins ({}), which clients would get past here: listen on a \
-                 unix socket only",
-                plugins.join(", ")
-            )),
+        if plugins.is_empty() {
+            return Ok(());
         }
+        Err(format!(
+            "TCP clients would bypass Docker's authorization plugins ({}): listen on a Unix \
+             socket only",
+            plugins.join(", ")
+        ))
     }
 
     fn tls_files(&self) -> Result<Option<TlsFiles>, String> {
@@ -270,8 +281,8 @@ impl Proxy {
     }
 }
 
-/// Gives the proxy's socket the owner and the permissions of the Engine's socket.
-fn open_up(socket: &Path, engine: &Path) -> io::Result<()> {
+/// Copies the owner and permissions of Docker's socket to the proxy's socket.
+fn copy_permissions(socket: &Path, engine: &Path) -> io::Result<()> {
     if let Ok(like) = fs::metadata(engine) {
         chown(socket, Some(like.uid()), Some(like.gid()))?;
         fs::set_permissions(socket, fs::Permissions::from_mode(like.mode() & 0o777))?;
@@ -279,16 +290,17 @@ fn open_up(socket: &Path, engine: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns how long a client may take: less where half of all places are taken.
-fn patience(places: &Semaphore, all: usize, usual: Duration) -> Duration {
-    match places.available_permits() < all / 2 {
-        true => IMPATIENCE,
-        false => usual,
+/// Returns the `usual` timeout, or a short one if more than half of the permits are in use.
+fn timeout_under_load(permits: &Semaphore, capacity: usize, usual: Duration) -> Duration {
+    if permits.available_permits() < capacity / 2 {
+        BUSY_TIMEOUT
+    } else {
+        usual
     }
 }
 
-/// A listening socket of either kind.
-enum Door {
+/// A Unix or TCP listener.
+enum Listener {
     Unix {
         listener: UnixListener,
         _file: SocketFile,
@@ -297,7 +309,7 @@ enum Door {
     Tcp(TcpListener, Option<Tls>),
 }
 
-impl Door {
+impl Listener {
     fn tls(&self) -> Option<&Tls> {
         match self {
             Self::Unix { .. } => None,
@@ -314,7 +326,7 @@ impl Door {
             Self::Tcp(listener, tls) => (listener, tls),
         };
         let (stream, _) = listener.accept().await?;
-        tune(&stream)?;
+        set_tcp_options(&stream)?;
         Ok(match tls {
             Some(tls) => Client::Tls(stream, tls.acceptor()),
             None => Client::Ready(Box::new(stream)),
@@ -322,33 +334,33 @@ impl Door {
     }
 }
 
-/// A client that has connected, and may have yet to agree on TLS.
+/// An accepted connection, which may still need a TLS handshake.
 enum Client {
     Ready(Connection),
     Tls(TcpStream, TlsAcceptor),
 }
 
-/// Sets TCP options: small messages are sent at once, and the kernel notices when the other host is gone.
-fn tune(stream: &TcpStream) -> io::Result<()> {
+/// Disables Nagle's algorithm and enables TCP keepalive to detect dead clients.
+fn set_tcp_options(stream: &TcpStream) -> io::Result<()> {
     stream.set_nodelay(true)?;
     let keepalive = TcpKeepalive::new()
-        .with_time(KEEPALIVE)
-        .with_interval(KEEPALIVE);
+        .with_time(KEEPALIVE_INTERVAL)
+        .with_interval(KEEPALIVE_INTERVAL);
     SockRef::from(stream).set_tcp_keepalive(&keepalive)
 }
 
-async fn agree(mut stream: TcpStream, acceptor: TlsAcceptor) -> io::Result<Connection> {
+async fn tls_handshake(mut stream: TcpStream, acceptor: TlsAcceptor) -> io::Result<Connection> {
     let mut first = [0];
-    if stream.peek(&mut first).await? == 1 && first[0] != TLS_RECORD {
-        let text = "expected TLS here: see `weave env`, or `docker --tlsverify`";
-        let refusal = Refusal::new(400, text);
-        stream.write_all(&refusal.bytes()).await?;
+    if stream.peek(&mut first).await? == 1 && first[0] != TLS_HANDSHAKE_RECORD {
+        let text = "this port requires TLS: use `weave env` or `docker --tlsverify`";
+        let error = ApiError::new(400, text);
+        stream.write_all(&error.bytes()).await?;
         stream.shutdown().await?;
         return Err(io::Error::other(text));
     }
     let client = stream.peer_addr()?;
-    let agreed = acceptor.accept(stream).await.inspect_err(|error| {
-        tracing::info!(%client, %error, "no TLS with a client of Docker's API");
+    let accepted = acceptor.accept(stream).await.inspect_err(|error| {
+        tracing::info!(%client, %error, "TLS handshake with a Docker API client failed");
     });
-    Ok(Box::new(agreed?))
+    Ok(Box::new(accepted?))
 }

@@ -1,21 +1,23 @@
-//! The Docker API proxy: in front of the Engine, it puts containers on the network `weave` that
-//! name no network.
+//! The Docker API proxy, which puts containers that specify no network on the `weave` network.
 //!
-//! It looks at the first request of each connection. Most calls pass as they are: from then on the
-//! connection is bytes in both directions, each with its own end. So it makes no difference what the
-//! Engine does with it: answer, or take it over for a stream (attach, exec, build sessions). The next
-//! request comes on a connection of its own.
+//! The proxy inspects the first request on each connection. Most requests pass through: the
+//! connection becomes a byte stream in each direction, with half-close preserved. This works
+//! whether Docker sends a normal response or hijacks the connection (attach, exec, build sessions).
+//! Each connection carries only one request, so no request escapes inspection.
 //!
-//! A few calls are taken apart and put together again by an HTTP library: `create` gets a
-//! network, an address, DNS servers and a host name, what old clients say in `start` takes none of
-//! them away, and `inspect` tells the address where old programs look for it, and a gateway, as the
-//! list of containers does. So Docker itself attaches the container through our driver, when it starts
-//! and whenever it starts again, with or without the proxy.
+//! A few requests are parsed and rewritten:
 //!
-//! `forward` passes connections on, `rewrite` says which calls are changed:
-//! `selection` which containers are left alone, `create` and `start` how the others are changed, and `networks`
-//! finds the networks of addresses. `listener` lets
-//! clients in, `tls` those who come over TCP, `client_certificate` says which of them.
+//! - `create` gets a network, an address, DNS servers and a hostname.
+//! - `start` preserves those settings when a legacy client sends a `HostConfig`.
+//! - `inspect` reports the address in the legacy top-level fields. Both `inspect` and the container
+//!   list report a gateway.
+//!
+//! The proxy only edits the container's configuration. Docker itself attaches the container through
+//! the network driver on every start, whether or not that start goes through the proxy.
+//!
+//! `listener` accepts connections, using `tls` and `client_certificate` on TCP. `forward` relays
+//! each connection and `rewrite` handles intercepted requests. `selection` decides which containers
+//! to attach, and `networks` maps their addresses to Docker networks.
 
 pub mod bind_mounts;
 mod client_certificate;
@@ -44,15 +46,15 @@ use crate::docker::engine::EngineError;
 /// The state of the Docker API proxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ProxyStatus {
-    /// Where it listens, or why it does not.
+    /// The status of each listener.
     pub listeners: Vec<ListenerStatus>,
-    /// Clients that are connected.
+    /// Number of connected clients.
     pub connections: usize,
-    /// Containers that were put on networks of ours, since the start.
-    pub placed: u64,
-    /// Containers that were left alone, since the start.
-    pub left_alone: u64,
-    /// Containers that were refused, since the start.
+    /// Number of containers put on Weave networks since the daemon started.
+    pub attached: u64,
+    /// Number of containers passed through unchanged since the daemon started.
+    pub skipped: u64,
+    /// Number of containers rejected since the daemon started.
     pub refused: u64,
 }
 
@@ -61,12 +63,12 @@ pub struct ProxyStatus {
 pub struct ListenerStatus {
     /// The address of the listener.
     pub address: ProxyAddress,
-    /// The reason why the listener does not work, if it does not.
+    /// Why the listener is not serving, or `None` if it is.
     pub error: Option<String>,
-    /// Whether clients have to use TLS.
+    /// Whether clients must use TLS.
     #[serde(default)]
     pub tls: bool,
-    /// Why new certificates are not used, if so.
+    /// The error from reloading the certificates, while the previous ones remain in use.
     #[serde(default)]
     pub stale: Option<String>,
 }
@@ -76,15 +78,15 @@ impl ListenerStatus {
     pub const STARTING: &str = "starting";
 }
 
-/// Why a client does not get what it asked for, as Docker tells such things.
+/// An error response in the format of Docker's API.
 #[derive(Debug, Clone, PartialEq, Eq, Error)]
 #[error("{message}")]
-struct Refusal {
+struct ApiError {
     status: u16,
     message: String,
 }
 
-impl From<EngineError> for Refusal {
+impl From<EngineError> for ApiError {
     fn from(error: EngineError) -> Self {
         let status = match error {
             EngineError::Refused { status, .. } => status,
@@ -94,7 +96,7 @@ impl From<EngineError> for Refusal {
     }
 }
 
-impl Refusal {
+impl ApiError {
     fn new(status: u16, message: impl std::fmt::Display) -> Self {
         let message = format!("weave proxy: {message}");
         Self { status, message }
@@ -108,12 +110,12 @@ impl Refusal {
         json!({ "message": self.message })
     }
 
-    /// The answer to a request.
+    /// Converts the error to an HTTP response.
     fn response(&self) -> Response {
         reply::with_status(reply::json(&self.body()), self.status()).into_response()
     }
 
-    /// The same as bytes, where no HTTP library has the connection.
+    /// Serialises the error as a raw HTTP response, for connections that hyper does not manage.
     fn bytes(&self) -> Vec<u8> {
         let (status, body) = (self.status(), self.body().to_string());
         let length = body.len();

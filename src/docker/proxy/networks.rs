@@ -1,44 +1,46 @@
-//! From addresses to Docker's networks: each subnet is a network, the default one `weave`.
+//! Maps requested addresses to Docker networks. Each subnet has one network, and the default
+//! subnet's is `weave`.
 
 use std::net::Ipv4Addr;
 
 use ipnet::IpNet;
 
-use super::Refusal;
+use super::ApiError;
 use super::create::Placement;
 use crate::docker::engine::{Engine, Network, found};
 use crate::docker::watch::weave_network::{self, LEGACY_DRIVERS, name_of_subnet};
 use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
 use crate::network::AddressSpec;
 
-/// Where these addresses are to be had, on networks that are there afterwards: the first one as
-/// the container's own network, the others beside it.
+/// Returns a placement for each of `specs`, creating networks as needed. The first is the
+/// container's primary network.
 pub(super) async fn place(
     engine: &Engine,
     default_subnet: IpNet,
     specs: &[AddressSpec],
-) -> Result<Vec<Placement>, Refusal> {
+) -> Result<Vec<Placement>, ApiError> {
     let networks = weave_network::list_once_present(engine).await?;
     let weave = networks
         .iter()
-        .find(|network| network.name == DEFAULT_NETWORK);
-    let weave = weave.ok_or_else(|| {
-        Refusal::new(
-            500,
-            "there is no network `weave`, on which the container is to be: see `weave status`, \
-             or run `weave launch-plugin`",
-        )
-    })?;
+        .find(|network| network.name == DEFAULT_NETWORK)
+        .ok_or_else(|| {
+            ApiError::new(
+                500,
+                "cannot attach the container: this host has no network `weave`; check \
+                 `weave status` or run `weave launch-plugin`",
+            )
+        })?;
     let mut placements: Vec<Placement> = Vec::new();
     for spec in specs {
-        let (subnet, address) = wanted(spec, default_subnet)?;
-        let network = match subnet == default_subnet.trunc() {
-            true => weave.name.clone(),
-            false => ensure(engine, weave, &networks, subnet).await?,
+        let (subnet, address) = subnet_and_address(spec, default_subnet)?;
+        let network = if subnet == default_subnet.trunc() {
+            weave.name.clone()
+        } else {
+            ensure(engine, weave, &networks, subnet).await?
         };
         if placements.iter().any(|other| other.network == network) {
-            let text = format!("expected one address in each subnet, got another with {spec}");
-            return Err(Refusal::new(400, text));
+            let text = format!("cannot add {spec}: WEAVE_CIDR allows one address in each subnet");
+            return Err(ApiError::new(400, text));
         }
         placements.push(Placement {
             network,
@@ -49,9 +51,9 @@ pub(super) async fn place(
     Ok(placements)
 }
 
-/// Whether a container of this network mode is on a network of ours.
-pub(super) async fn is_ours(engine: &Engine, mode: &str) -> Result<bool, Refusal> {
-    // `container:NAME` is no network.
+/// Returns whether the network mode `mode` names a Weave network.
+pub(super) async fn is_ours(engine: &Engine, mode: &str) -> Result<bool, ApiError> {
+    // `container:NAME` is not a network.
     if mode.is_empty() || mode.contains(':') {
         return Ok(false);
     }
@@ -65,38 +67,41 @@ pub(super) async fn is_ours(engine: &Engine, mode: &str) -> Result<bool, Refusal
     Ok(weave.is_ok_and(|weave| weave.driver == network.driver))
 }
 
-/// The subnet that is wanted, and the address, where it is not any.
-fn wanted(spec: &AddressSpec, default_subnet: IpNet) -> Result<(IpNet, Option<Ipv4Addr>), Refusal> {
+/// Returns the subnet of `spec`, and its address if it requests a specific one.
+fn subnet_and_address(
+    spec: &AddressSpec,
+    default_subnet: IpNet,
+) -> Result<(IpNet, Option<Ipv4Addr>), ApiError> {
     let (subnet, address) = match spec {
         AddressSpec::Default => (default_subnet, None),
         AddressSpec::Subnet(subnet) => (*subnet, None),
         AddressSpec::Exact(IpNet::V4(address)) => (IpNet::V4(*address), Some(address.addr())),
         AddressSpec::Exact(IpNet::V6(_)) => {
             let text = format!("expected an IPv4 address in WEAVE_CIDR, got {spec}");
-            return Err(Refusal::new(400, text));
+            return Err(ApiError::new(400, text));
         }
     };
     if subnet.max_prefix_len() - subnet.prefix_len() < 2 {
         let text = format!("expected a subnet with room for hosts, /30 or larger, got {spec}");
-        return Err(Refusal::new(400, text));
+        return Err(ApiError::new(400, text));
     }
     Ok((subnet.trunc(), address))
 }
 
-/// The network of a subnet, made if it is not there.
+/// Returns the name of the network for `subnet`, creating the network if necessary.
 async fn ensure(
     engine: &Engine,
     weave: &Network,
     networks: &[Network],
     subnet: IpNet,
-) -> Result<String, Refusal> {
-    let there = networks.iter().find(|network| {
+) -> Result<String, ApiError> {
+    let existing = networks.iter().find(|network| {
         let ours = network.driver == weave.driver || LEGACY_DRIVERS.contains(&&*network.driver);
-        // One with a name of its own has a segment of its own.
+        // A network with an explicit segment name is not on its subnet's segment.
         let is_plain = !network.options.contains_key(NAME_OPTION);
-        ours && is_plain && network.subnets().any(|there| there == subnet)
+        ours && is_plain && network.subnets().any(|existing| existing == subnet)
     });
-    if let Some(network) = there {
+    if let Some(network) = existing {
         return Ok(network.name.clone());
     }
     let name = name_of_subnet(subnet);
@@ -114,12 +119,12 @@ mod tests {
 
     async fn placed(specs: &[&str], more: &str) -> Result<String, String> {
         let all = format!("[{WEAVE}{more}]");
-        let answers = [("/networks", all.as_str()), ("/networks/create", "{}")];
-        let fake = FakeEngine::start(Some("1.41"), answers);
+        let responses = [("/networks", all.as_str()), ("/networks/create", "{}")];
+        let fake = FakeEngine::start(Some("1.41"), responses);
         let specs: Vec<AddressSpec> = specs.iter().map(|spec| spec.parse().unwrap()).collect();
         let subnet = "10.32.0.0/12".parse().unwrap();
         let placements = place(&fake.engine(), subnet, &specs).await;
-        let placements = placements.map_err(|refusal| refusal.to_string())?;
+        let placements = placements.map_err(|error| error.to_string())?;
         let show = |p: &Placement| match p.address {
             Some(address) => format!("{}:{address}", p.network),
             None => p.network.clone(),
@@ -149,7 +154,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_cannot_be_had_is_refused() {
+    async fn invalid_requests_are_rejected() {
         for (specs, reason) in [
             (vec!["fd00::5/64"], "IPv4"),
             (vec!["10.2.1.5/32"], "/30 or larger"),

@@ -1,4 +1,4 @@
-//! Which calls are changed on their way, and what that needs of the Engine.
+//! Identifies the requests to intercept and handles them, querying Docker as needed.
 
 use std::net::IpAddr;
 use std::sync::MutexGuard;
@@ -14,46 +14,46 @@ use tokio::time::timeout;
 
 use super::create::Placement;
 use super::links::{Link, without_link};
-use super::{ProxyStatus, Refusal, create, inspect, networks, selection, start};
+use super::{ApiError, ProxyStatus, create, inspect, networks, selection, start};
 use crate::config::{Paths, Settings};
 use crate::dns::Dns;
-use crate::docker::engine::{Engine, EngineError, found, numbers};
+use crate::docker::engine::{Engine, EngineError, found, parse_version};
 use crate::docker::watch::weave_network;
 use crate::lock::Mutex;
 use crate::resolver::DNS_PORT;
 
-/// The first version of the API in which `start` has no body.
+/// First API version in which `start` has no body.
 const START_WITHOUT_BODY: (u16, u16) = (1, 24);
 
-/// How long the body of a request may take.
-const BODY_TIME: Duration = Duration::from_secs(30);
+/// Timeout for receiving a request body.
+const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long the Engine may take to answer a question of the proxy's own. A client waits as long as it wants, and a swarm's
-/// manager that finds no leader takes 20 s.
-const QUESTION_TIME: Duration = Duration::from_secs(60);
+/// Timeout for the proxy's own requests to Docker. It is generous because clients set their own
+/// timeouts, and a swarm manager without a leader takes 20 s to respond.
+const DOCKER_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The largest body of a request; docker's own have some kilobytes.
-const MAX_BODY: usize = 4 << 20;
+/// Maximum size of a request body, in bytes. The Docker CLI sends a few kilobytes.
+const MAX_BODY_SIZE: usize = 4 << 20;
 
-/// A call that is changed, or whose answer is.
+/// An API call whose request or response the proxy intercepts.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Call {
-    /// Create a container, which may have a name.
+    /// Creates a container, with an optional name.
     Create(Option<String>),
-    /// Start the container of this name, perhaps as another than it was made.
+    /// Starts the named container through a legacy API that can replace its `HostConfig`.
     Start(String),
-    /// Start or restart the container of this name, once its networks exist.
+    /// Starts or restarts the named container, once its networks exist.
     Resume(String),
-    /// Tell of a container.
+    /// Inspects a container.
     Inspect,
-    /// Tell of many containers.
+    /// Lists containers.
     List,
-    /// Take the link of this alias from this container.
+    /// Removes a link, given by container name and alias.
     Unlink(String, String),
 }
 
 impl Call {
-    /// What a request asks for; `None` where it passes as it is.
+    /// Classifies a request. Returns `None` if it passes through unchanged.
     pub(super) fn of(method: &str, target: &str) -> Option<Self> {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
         let segments: Vec<&str> = path.split('/').skip(1).collect();
@@ -81,23 +81,23 @@ impl Call {
     }
 }
 
-/// Changes calls as the settings say.
+/// Rewrites intercepted calls according to the settings.
 #[derive(Debug)]
 pub(super) struct Rewriter {
     pub(super) settings: Settings,
     pub(super) paths: Paths,
     dns: Option<Dns>,
     engine: Engine,
-    /// Whether containers have user namespaces of their own; asked for once, as it changes only with the Engine's start.
+    /// Whether Docker uses user namespaces. Cached, as it changes only when Docker restarts.
     has_userns: OnceCell<bool>,
-    /// What was done since the start; the proxy knows the rest.
+    /// The container counters. The other fields are filled in by the listener.
     counts: Mutex<ProxyStatus>,
 }
 
 impl Rewriter {
     pub(super) fn new(settings: Settings, paths: Paths, dns: Option<Dns>) -> Self {
         Self {
-            engine: Engine::new(paths.docker_socket()).with_deadline(QUESTION_TIME),
+            engine: Engine::new(paths.docker_socket()).with_timeout(DOCKER_TIMEOUT),
             settings,
             paths,
             dns,
@@ -106,39 +106,46 @@ impl Rewriter {
         }
     }
 
-    /// How many containers were treated how, since the start.
+    /// Locks and returns the container counters.
     pub(super) fn counts(&self) -> MutexGuard<'_, ProxyStatus> {
         self.counts.lock()
     }
 
-    /// Has a call answered by the Engine, with the changes.
-    pub(super) async fn answer(
+    /// Forwards an intercepted call to Docker, rewriting its request or response.
+    pub(super) async fn handle(
         &self,
         call: &Call,
         request: Request<Incoming>,
-    ) -> Result<Response<Bytes>, Refusal> {
+    ) -> Result<Response<Bytes>, ApiError> {
         let (head, body) = request.into_parts();
-        let body = timeout(BODY_TIME, Limited::new(body, MAX_BODY).collect()).await;
-        let late = |_| Refusal::new(408, format!("expected the body within {BODY_TIME:?}"));
-        let body = body
-            .map_err(late)?
-            .map_err(|error| match error.is::<LengthLimitError>() {
-                true => Refusal::new(413, format!("expected a body of at most {MAX_BODY} bytes")),
-                false => Refusal::new(400, error),
-            });
-        let body = body?.to_bytes();
+        let body = timeout(BODY_TIMEOUT, Limited::new(body, MAX_BODY_SIZE).collect())
+            .await
+            .map_err(|_| {
+                ApiError::new(
+                    408,
+                    format!("request body timed out after {BODY_TIMEOUT:?}"),
+                )
+            })?
+            .map_err(|error| {
+                if error.is::<LengthLimitError>() {
+                    ApiError::new(413, format!("request body exceeds {MAX_BODY_SIZE} bytes"))
+                } else {
+                    ApiError::new(400, error)
+                }
+            })?
+            .to_bytes();
         let pass = async |body| {
             let request = Request::from_parts(head, body);
-            Ok::<_, Refusal>(self.engine.pass(request).await?)
+            Ok::<_, ApiError>(self.engine.pass(request).await?)
         };
         match call {
             Call::Create(name) => {
-                let (body, further) = self.create(name.as_deref(), body).await?;
-                let answer = pass(body).await?;
-                if answer.status() == StatusCode::CREATED && !further.is_empty() {
-                    self.connect(answer.body(), &further).await?;
+                let (body, remaining) = self.create(name.as_deref(), body).await?;
+                let response = pass(body).await?;
+                if response.status() == StatusCode::CREATED && !remaining.is_empty() {
+                    self.connect(response.body(), &remaining).await?;
                 }
-                Ok(answer)
+                Ok(response)
             }
             Call::Start(name) => {
                 weave_network::wait_until_startable(&self.engine, name).await;
@@ -149,48 +156,49 @@ impl Rewriter {
                 pass(body).await
             }
             Call::Unlink(name, alias) if self.unlink(name, alias).await? => {
-                let mut answer = Response::default();
-                *answer.status_mut() = StatusCode::NO_CONTENT;
-                Ok(answer)
+                let mut response = Response::default();
+                *response.status_mut() = StatusCode::NO_CONTENT;
+                Ok(response)
             }
             Call::Unlink(..) => pass(body).await,
-            Call::Inspect | Call::List => Ok(pass(body).await?.map(|body| told(call, body))),
+            Call::Inspect | Call::List => {
+                Ok(pass(body).await?.map(|body| rewrite_response(call, body)))
+            }
         }
     }
 
-    /// The body of `create` as the Engine is to get it, and the networks that the container is to be connected to
-    /// afterwards.
+    /// Returns the rewritten `create` body and the networks to connect afterwards.
     async fn create(
         &self,
         name: Option<&str>,
         payload: Bytes,
-    ) -> Result<(Bytes, Vec<Placement>), Refusal> {
-        // What makes no sense is the Engine's to refuse, in its own words.
+    ) -> Result<(Bytes, Vec<Placement>), ApiError> {
+        // Forward invalid JSON, so that the client gets Docker's own error.
         let Ok(mut body) = serde_json::from_slice::<Map<String, Value>>(&payload) else {
             return Ok((payload, Vec::new()));
         };
         let result = self.place(name, &mut body).await;
         match &result {
-            Ok(Some(_)) => self.counts().placed += 1,
-            Ok(None) => self.counts().left_alone += 1,
+            Ok(Some(_)) => self.counts().attached += 1,
+            Ok(None) => self.counts().skipped += 1,
             Err(_) => self.counts().refused += 1,
         }
         Ok(match result? {
-            Some(further) => (Value::Object(body).to_string().into(), further),
+            Some(remaining) => (Value::Object(body).to_string().into(), remaining),
             None => (payload, Vec::new()),
         })
     }
 
-    /// Puts a container on networks; returns those that it is to be connected to afterwards, as
-    /// Engines before 25 take only one. `None` when it is left alone.
+    /// Puts a container on its networks. Returns those to connect afterwards, because Docker before
+    /// version 25 accepts only one in `create`, or `None` if the container is left unchanged.
     async fn place(
         &self,
         name: Option<&str>,
         body: &mut Map<String, Value>,
-    ) -> Result<Option<Vec<Placement>>, Refusal> {
+    ) -> Result<Option<Vec<Placement>>, ApiError> {
         let settings = &self.settings;
-        let wanted = selection::wanted(body, settings.no_default_ipalloc);
-        let wanted = wanted.map_err(|error| Refusal::new(400, format!("WEAVE_CIDR: {error}")))?;
+        let wanted = selection::wanted(body, settings.no_default_ipalloc)
+            .map_err(|error| ApiError::new(400, format!("WEAVE_CIDR: {error}")))?;
         let Some(specs) = wanted else {
             return Ok(None);
         };
@@ -203,7 +211,7 @@ impl Rewriter {
         for link in &mut links {
             link.container = found(self.engine.container(&link.target).await)?;
         }
-        let further = create::place(
+        let remaining = create::place(
             body,
             name,
             placements,
@@ -214,13 +222,13 @@ impl Rewriter {
         if self.has_userns().await {
             create::join_hostname(body);
         }
-        Ok(Some(further))
+        Ok(Some(remaining))
     }
 
-    /// The name server that containers get, if there is one.
+    /// Returns the address of weaveDNS, if containers can use it.
     fn nameserver(&self) -> Option<IpAddr> {
         let address = self.dns.as_ref()?.listening().ok()?;
-        // Docker asks at the usual port alone.
+        // Docker only queries name servers on port 53.
         (address.port() == DNS_PORT).then_some(address.ip())
     }
 
@@ -233,21 +241,21 @@ impl Rewriter {
     }
 
     async fn has_userns(&self) -> bool {
-        let ask = async || {
+        let query = async || {
             let options = self.engine.info().await?.security_options;
             Ok::<_, EngineError>(options.iter().any(|option| option == "name=userns"))
         };
-        // Without an answer it is asked again for the next container.
+        // Errors are not cached, so the next container retries the query.
         self.has_userns
-            .get_or_try_init(ask)
+            .get_or_try_init(query)
             .await
             .is_ok_and(|has| *has)
     }
 
-    /// Takes a link from a container: its endpoint is made anew, as Docker changes none. False where the container
-    /// has no such link on a network of ours.
-    async fn unlink(&self, name: &str, alias: &str) -> Result<bool, Refusal> {
-        let container = found(self.engine.everything_of(name).await)?.unwrap_or_default();
+    /// Removes a link by recreating the endpoint, since Docker cannot modify one. Returns `false`
+    /// if the container has no such link on a Weave network.
+    async fn unlink(&self, name: &str, alias: &str) -> Result<bool, ApiError> {
+        let container = found(self.engine.container_json(name).await)?.unwrap_or_default();
         let endpoints = container["NetworkSettings"]["Networks"].as_object();
         let mut linked = endpoints
             .into_iter()
@@ -268,48 +276,47 @@ impl Rewriter {
         Ok(true)
     }
 
-    /// The body of `start` as the Engine is to get it.
-    async fn start(&self, name: &str, payload: Bytes) -> Result<Bytes, Refusal> {
+    /// Returns the rewritten body of a legacy `start` request.
+    async fn start(&self, name: &str, payload: Bytes) -> Result<Bytes, ApiError> {
         let Ok(mut body) = serde_json::from_slice::<Map<String, Value>>(&payload) else {
             return Ok(payload);
         };
-        let container = found(self.engine.everything_of(name).await)?.unwrap_or_default();
-        let Some(made) = container["HostConfig"].as_object() else {
+        let container = found(self.engine.container_json(name).await)?.unwrap_or_default();
+        let Some(current) = container["HostConfig"].as_object() else {
             return Ok(payload);
         };
-        let mode = made.get("NetworkMode").and_then(Value::as_str);
-        let Some(host) = start::replacement(&mut body, made) else {
+        let mode = current.get("NetworkMode").and_then(Value::as_str);
+        let Some(host) = start::replacement(&mut body, current) else {
             return Ok(payload);
         };
         if !networks::is_ours(&self.engine, mode.unwrap_or_default()).await? {
             return Ok(payload);
         }
-        if !start::keep(host, made, self.nameserver()) {
-            let text = "expected links to be said when the container is created: its network is \
-                        one with a name";
-            return Err(Refusal::new(400, text));
+        if !start::preserve_network(host, current, self.nameserver()) {
+            let text = "links on a user-defined network must be set when the container is created";
+            return Err(ApiError::new(400, text));
         }
         Ok(Value::Object(body).to_string().into())
     }
 
-    /// Connects a container that was just created; one that cannot be is removed.
-    async fn connect(&self, payload: &[u8], further: &[Placement]) -> Result<(), Refusal> {
-        let created = serde_json::from_slice::<Value>(payload);
-        let created = created.map_err(|error| Refusal::new(502, error))?;
+    /// Connects a newly created container to further networks, and removes it if that fails.
+    async fn connect(&self, payload: &[u8], remaining: &[Placement]) -> Result<(), ApiError> {
+        let created: Value =
+            serde_json::from_slice(payload).map_err(|error| ApiError::new(502, error))?;
         let container = created["Id"].as_str().unwrap_or_default();
-        for placement in further {
+        for placement in remaining {
             let endpoint = placement.endpoint();
             let connected = self
                 .engine
                 .connect_container(&placement.network, container, &endpoint)
                 .await;
             if let Err(error) = connected {
-                if let Err(left) = self.engine.remove_container(container).await {
-                    let text = "a container lacks a network and could not be removed";
-                    tracing::warn!(%left, container, "{text}");
+                if let Err(error) = self.engine.remove_container(container).await {
+                    let text = "failed to remove a container after connecting it failed";
+                    tracing::warn!(%error, container, "{text}");
                 }
                 let mut counts = self.counts();
-                counts.placed -= 1;
+                counts.attached -= 1;
                 counts.refused += 1;
                 return Err(error.into());
             }
@@ -318,40 +325,40 @@ impl Rewriter {
     }
 }
 
-/// What the Engine tells of containers, as the client is to get it. Its refusals have nothing of what is changed.
-fn told(call: &Call, answer: Bytes) -> Bytes {
-    let Ok(text) = str::from_utf8(&answer) else {
-        return answer;
+/// Rewrites an `inspect` or list response. Error responses match nothing and stay unchanged.
+fn rewrite_response(call: &Call, response: Bytes) -> Bytes {
+    let Ok(text) = str::from_utf8(&response) else {
+        return response;
     };
-    let told = match inspect::host_address() {
+    let rewritten = match inspect::host_address() {
         Some(gateway) => inspect::with_gateway(text, gateway),
         None => text.to_owned(),
     };
     let with_address = match call {
-        Call::Inspect => inspect::with_address(&told),
+        Call::Inspect => inspect::with_address(&rewritten),
         _ => None,
     };
-    with_address.unwrap_or(told).into()
+    with_address.unwrap_or(rewritten).into()
 }
 
-/// Whether a query has this flag set, as Docker reads it.
+/// Returns whether a boolean query parameter is true by Docker's rules.
 fn is_set(query: &str, flag: &str) -> bool {
     let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
     let value = pairs.find_map(|(name, value)| (name == flag).then(|| value.to_ascii_lowercase()));
     value.is_some_and(|value| !["", "0", "no", "false", "none"].contains(&value.as_str()))
 }
 
-/// The numbers of a version of the API, like `v1.41` as a part of a path.
+/// Parses an API version path segment such as `v1.41`.
 fn version_of(text: &str) -> Option<(u16, u16)> {
-    numbers(text.strip_prefix('v')?)
+    parse_version(text.strip_prefix('v')?)
 }
 
-/// The name that the container is to have.
+/// Returns the container name from the query string of `create`.
 fn name_of(query: &str) -> Option<String> {
     let name = query
         .split('&')
         .find_map(|pair| pair.strip_prefix("name="))?;
-    // Docker takes nothing that needs escaping, but for a slash in front.
+    // Valid names need no escaping, except for an optional leading slash.
     let name = name
         .strip_prefix("%2F")
         .or(name.strip_prefix("%2f"))
@@ -378,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn flags_are_read_as_docker_reads_them() {
+    fn flags_follow_dockers_rules() {
         assert!(is_set("v=0&link=True", "link") && is_set("link=1", "link"));
         for query in ["", "link", "link=0", "link=False", "v=1"] {
             assert!(!is_set(query, "link"), "{query}");
@@ -386,7 +393,7 @@ mod tests {
     }
 
     #[test]
-    fn versions_are_told_from_other_words() {
+    fn only_version_segments_parse_as_versions() {
         assert_eq!(version_of("v1.41"), Some((1, 41)));
         assert_eq!(version_of("v1.5.1"), Some((1, 5)));
         for other in ["containers", "v.1", "1.41", "v1.x", "v", ""] {

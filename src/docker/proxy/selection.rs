@@ -1,43 +1,49 @@
-//! Which containers the proxy puts on our networks, and which it leaves alone.
+//! Decides which containers the proxy puts on Weave networks.
 
 use serde_json::{Map, Value};
 
-use super::create::{NO_NETWORK, field};
+use super::create::{DEFAULT_NETWORK_MODES, field};
 use crate::network::AddressSpec;
 use crate::types::ParseError;
 
-/// The variable in which users say which addresses a container is to have.
+/// Prefix of the environment variable that lists a container's addresses.
 const CIDR_VARIABLE: &str = "WEAVE_CIDR=";
 
-/// The value of `WEAVE_CIDR` with which the proxy leaves a container alone.
+/// The value of `WEAVE_CIDR` that opts a container out.
 const NO_CIDR: &str = "none";
 
-/// The addresses that a container is to have; `None` when it is to be left alone: it has a network of its own or
-/// none, its `WEAVE_CIDR` says so, or it has none although only containers with one are wanted.
+/// Returns the addresses requested for a container, or `None` to leave the container unchanged.
+///
+/// A container is left unchanged if it specifies a network, disables networking or sets
+/// `WEAVE_CIDR=none`. With `only_with_cidr`, so is a container without `WEAVE_CIDR`.
 pub(super) fn wanted(
     body: &Map<String, Value>,
     only_with_cidr: bool,
 ) -> Result<Option<Vec<AddressSpec>>, ParseError> {
-    let host = field(body, "HostConfig").and_then(Value::as_object);
-    let mode = host.and_then(|host| field(host, "NetworkMode"));
-    let mode = mode.and_then(Value::as_str).unwrap_or_default();
+    let mode = field(body, "HostConfig")
+        .and_then(Value::as_object)
+        .and_then(|host| field(host, "NetworkMode"))
+        .and_then(Value::as_str)
+        .unwrap_or_default();
     let disabled = field(body, "NetworkDisabled").and_then(Value::as_bool);
-    let own = field(body, "NetworkingConfig").and_then(Value::as_object);
-    let own = own.and_then(|config| field(config, "EndpointsConfig"));
-    let mut own = own
+    let mut own = field(body, "NetworkingConfig")
+        .and_then(Value::as_object)
+        .and_then(|config| field(config, "EndpointsConfig"))
         .and_then(Value::as_object)
         .into_iter()
         .flat_map(Map::keys);
     if disabled == Some(true)
-        || !NO_NETWORK.contains(&mode)
-        || own.any(|network| !NO_NETWORK.contains(&network.as_str()))
+        || !DEFAULT_NETWORK_MODES.contains(&mode)
+        || own.any(|network| !DEFAULT_NETWORK_MODES.contains(&network.as_str()))
     {
         return Ok(None);
     }
-    let variables = field(body, "Env").and_then(Value::as_array);
-    let variables = variables.into_iter().flatten().filter_map(Value::as_str);
-    // The last one counts, as in Docker.
-    let cidr = variables
+    // The last definition wins, as in Docker.
+    let cidr = field(body, "Env")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
         .filter_map(|variable| variable.strip_prefix(CIDR_VARIABLE))
         .next_back();
     match cidr.map(str::trim) {
@@ -68,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn containers_without_a_network_get_one_and_others_are_left_alone() {
+    fn only_containers_without_a_network_are_selected() {
         for joins in [
             json!({}),
             json!({"HostConfig": null}),
@@ -99,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_are_read_as_elsewhere() {
+    fn weave_cidr_is_parsed_as_address_specs() {
         let body = |cidr: &str| json!({"Env": [format!("WEAVE_CIDR={cidr}")]});
         let several = specs(&body("10.2.1.5/24 net:10.3.0.0/16  net:default"), true);
         assert_eq!(

@@ -1,17 +1,17 @@
-//! Changes the body of `start`, by rules without a side effect.
+//! Rewrites the body of a legacy container `start` request. This module does no I/O.
 //!
-//! Clients from before API 1.24 say there what others say in `create`. The Engine then forgets what
-//! the container was made with in `HostConfig`, and takes it off its networks if the network mode
-//! is not the same word as before (moby 20.10, `daemon/start.go`).
+//! Before API version 1.24, clients could send a `HostConfig` with `start`. Docker then discards
+//! the `HostConfig` from `create`, and disconnects the container from its networks if the network
+//! mode string differs (moby 20.10, `daemon/start.go`).
 
 use std::net::IpAddr;
 
 use serde_json::{Map, Value, json};
 
-use super::create::{NO_NETWORK, field, key, value};
+use super::create::{DEFAULT_NETWORK_MODES, field, key, value};
 
-/// What the Engine does not show of a `HostConfig` where there is nothing in it.
-const SHOWN_IF_THERE: [&str; 9] = [
+/// `HostConfig` fields that Docker omits from `inspect` when they are empty.
+const OMITTED_IF_EMPTY: [&str; 9] = [
     "Annotations",
     "Init",
     "KernelMemory",
@@ -23,36 +23,39 @@ const SHOWN_IF_THERE: [&str; 9] = [
     "Tmpfs",
 ];
 
-/// What `create` puts into a `HostConfig` beside the network mode.
-const NAMES: [&str; 3] = ["Dns", "DnsSearch", "DnsOptions"];
+/// `HostConfig` fields that the proxy sets in `create`, besides the network mode.
+const DNS_FIELDS: [&str; 3] = ["Dns", "DnsSearch", "DnsOptions"];
 
-/// The part of the body that the Engine takes in place of `made`, the container's `HostConfig` as it
-/// shows it; `None` where the container stays as it is.
+/// Returns the part of `body` that Docker would use to replace `current`, the container's current
+/// `HostConfig`. Returns `None` if the request replaces nothing.
 pub(super) fn replacement<'a>(
     body: &'a mut Map<String, Value>,
-    made: &Map<String, Value>,
+    current: &Map<String, Value>,
 ) -> Option<&'a mut Map<String, Value>> {
     let inner = key(body, "HostConfig").filter(|key| !body[key].is_null());
     if let Some(inner) = inner {
         return body.get_mut(&inner)?.as_object_mut();
     }
-    let known = made.keys().map(String::as_str).chain(SHOWN_IF_THERE);
-    let says = known.into_iter().any(|name| key(body, name).is_some());
-    says.then_some(body)
+    let mut known = current.keys().map(String::as_str).chain(OMITTED_IF_EMPTY);
+    let has_known_field = known.any(|name| key(body, name).is_some());
+    has_known_field.then_some(body)
 }
 
-/// Lets the container keep what `create` gave it, unless another network is named. False when
-/// there are links: they belong to the endpoint, which `start` does not change. What makes no sense
-/// is the Engine's to refuse, in its own words.
-pub(super) fn keep(
+/// Copies the network and DNS settings from `current` into `host`, unless `host` specifies another
+/// network. Invalid values are left for Docker to reject.
+///
+/// Returns `false` if `host` has links. They belong to the endpoint, which `start` cannot change.
+pub(super) fn preserve_network(
     host: &mut Map<String, Value>,
-    made: &Map<String, Value>,
+    current: &Map<String, Value>,
     nameserver: Option<IpAddr>,
 ) -> bool {
-    let before = field(made, "NetworkMode").cloned().unwrap_or_default();
+    let before = field(current, "NetworkMode").cloned().unwrap_or_default();
     let stays = match field(host, "NetworkMode") {
         None | Some(Value::Null) => true,
-        Some(Value::String(mode)) => NO_NETWORK.contains(&mode.as_str()) || *mode == before,
+        Some(Value::String(mode)) => {
+            DEFAULT_NETWORK_MODES.contains(&mode.as_str()) || *mode == before
+        }
         Some(_) => false,
     };
     if !stays {
@@ -63,8 +66,8 @@ pub(super) fn keep(
     }
     *value(host, "NetworkMode") = before;
     let nameserver = nameserver.map(|nameserver| json!(nameserver));
-    for name in NAMES {
-        let Some(Value::Array(given)) = field(made, name) else {
+    for name in DNS_FIELDS {
+        let Some(Value::Array(given)) = field(current, name) else {
             continue;
         };
         match value(host, name) {
@@ -89,19 +92,20 @@ mod tests {
     use super::*;
 
     fn started(body: &Value) -> (Value, bool) {
-        let made = json!({
+        let current = json!({
             "Binds": null, "Dns": ["192.0.2.9", "172.17.0.1"], "DnsSearch": ["weave.local"],
             "DnsOptions": ["ndots:1"], "Links": null, "NetworkMode": "weave",
         });
-        let made = made.as_object().unwrap();
+        let current = current.as_object().unwrap();
         let nameserver = Some([172, 17, 0, 1].into());
         let mut body = body.as_object().unwrap().clone();
-        let done = replacement(&mut body, made).is_none_or(|host| keep(host, made, nameserver));
+        let done = replacement(&mut body, current)
+            .is_none_or(|host| preserve_network(host, current, nameserver));
         (Value::Object(body), done)
     }
 
     #[test]
-    fn what_create_gave_is_put_back_where_nothing_is_said_of_it() {
+    fn unset_fields_are_restored_from_create() {
         let kept = json!({
             "Dns": ["192.0.2.9", "172.17.0.1"], "DnsSearch": ["weave.local"], "DnsOptions": ["ndots:1"],
             "NetworkMode": "weave",
@@ -116,7 +120,7 @@ mod tests {
             let (body, done) = started(&json!({"HostConfig": nothing}));
             assert_eq!((&body["HostConfig"], done), (&kept, true), "{nothing}");
         }
-        // As the oldest clients have it: not within anything.
+        // The oldest clients send the fields at the top level.
         for name in ["Binds", "Mounts"] {
             let (body, _) = started(&json!({"HostConfig": null, name: []}));
             assert_eq!(body["NetworkMode"], "weave", "{name}");
@@ -130,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_names_a_network_or_changes_nothing_stays_as_it_is() {
+    fn body_with_another_network_or_no_host_config_is_unchanged() {
         for body in [
             json!({}),
             json!({"HostConfig": null}),
@@ -145,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn links_are_not_lost_in_silence() {
+    fn links_are_rejected() {
         assert!(!started(&json!({"Links": ["db:db"], "Binds": []})).1);
         assert!(started(&json!({"Links": []})).1);
     }

@@ -1,4 +1,4 @@
-//! The proxy between clients' bytes and an Engine that takes note of what it was asked.
+//! Tests that send raw HTTP through the proxy to a fake Docker daemon that records its requests.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -7,48 +7,48 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
 use tokio::sync::watch;
 
-use super::forward::{MAX_HEAD, forward};
+use super::forward::{MAX_HEAD_SIZE, forward};
 use super::*;
 use crate::config::{Paths, Settings};
 
 const CREATE: &str = "POST /v1.41/containers/create?name=db HTTP/1.1\r\nHost: d\r\n";
 
-/// An Engine of a kind, and a proxy to put in front of it.
-struct Lab {
+/// A fake Docker daemon and a factory for proxies in front of it.
+struct Fixture {
     dir: tempfile::TempDir,
-    asked: Arc<Mutex<Vec<String>>>,
+    requests: Arc<Mutex<Vec<String>>>,
 }
 
-impl Lab {
+impl Fixture {
     fn without_engine() -> Self {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("run")).unwrap();
-        let asked = Arc::default();
-        Self { dir, asked }
+        let requests = Arc::default();
+        Self { dir, requests }
     }
 
     fn new() -> Self {
         Self::with_slow_engine(Duration::ZERO)
     }
 
-    /// The Engine needs so long until it has found a network.
+    /// Starts a fake daemon that delays its responses about networks by `pause`.
     fn with_slow_engine(pause: Duration) -> Self {
-        let lab = Self::without_engine();
-        let listener = UnixListener::bind(lab.dir.path().join("run/docker.sock")).unwrap();
-        let asked = Arc::clone(&lab.asked);
+        let fixture = Self::without_engine();
+        let listener = UnixListener::bind(fixture.dir.path().join("run/docker.sock")).unwrap();
+        let requests = Arc::clone(&fixture.requests);
         tokio::spawn(async move {
             while let Ok((client, _)) = listener.accept().await {
-                tokio::spawn(answer(client, Arc::clone(&asked), pause));
+                tokio::spawn(serve_fake(client, Arc::clone(&requests), pause));
             }
         });
-        lab
+        fixture
     }
 
     fn proxy(&self) -> Proxy {
-        self.proxy_of(Settings::default())
+        self.proxy_with(Settings::default())
     }
 
-    fn proxy_of(&self, mut settings: Settings) -> Proxy {
+    fn proxy_with(&self, mut settings: Settings) -> Proxy {
         settings.no_multicast_route = true;
         Proxy::new(settings, Paths::below(self.dir.path()), None)
     }
@@ -61,7 +61,7 @@ impl Lab {
         client
     }
 
-    /// Everything that a client gets which sends this and then nothing more.
+    /// Sends `request` and returns everything that the proxy sends back.
     async fn exchange(&self, request: &[u8]) -> String {
         let (mut reader, mut writer) = self.connect().into_split();
         let request = request.to_vec();
@@ -69,22 +69,23 @@ impl Lab {
             let _ = writer.write_all(&request).await;
             writer
         });
-        let mut answer = Vec::new();
-        let reading = reader.read_to_end(&mut answer);
+        let mut response = Vec::new();
+        let reading = reader.read_to_end(&mut response);
         let _ = tokio::time::timeout(Duration::from_secs(20), reading).await;
         drop(writing);
-        String::from_utf8_lossy(&answer).into_owned()
+        String::from_utf8_lossy(&response).into_owned()
     }
 
-    fn asked(&self) -> Vec<String> {
-        let asked = self.asked.lock().unwrap();
-        // The proxy's own questions are of no interest, but for what they change.
+    fn requests(&self) -> Vec<String> {
+        let requests = self.requests.lock().unwrap();
+        // Ignore the proxy's own read-only requests.
         let changes = |call: &&String| !call.contains("_ping") && !call.starts_with("GET /v1.41/");
-        asked.iter().filter(changes).cloned().collect()
+        requests.iter().filter(changes).cloned().collect()
     }
 }
 
-/// A request's head, its body with what frames it, and what has come after it. `None` at the end of the input.
+/// Reads a request. Returns its head, its body including any chunk framing, and the bytes after it,
+/// or `None` at EOF.
 async fn request(client: &mut UnixStream) -> Option<(String, Vec<u8>, Vec<u8>)> {
     let mut input = Vec::new();
     loop {
@@ -97,9 +98,10 @@ async fn request(client: &mut UnixStream) -> Option<(String, Vec<u8>, Vec<u8>)> 
                 .find_map(|line| line.strip_prefix("content-length: "));
             let length = length.map_or(0, |length| length.parse::<usize>().unwrap());
             let is_chunked = lower.contains("transfer-encoding: chunked");
-            let is_whole = match is_chunked {
-                true => input.ends_with(b"\r\n0\r\n\r\n"),
-                false => input.len() >= head + length,
+            let is_whole = if is_chunked {
+                input.ends_with(b"\r\n0\r\n\r\n")
+            } else {
+                input.len() >= head + length
             };
             if is_whole {
                 let mut body = input.split_off(head);
@@ -113,12 +115,12 @@ async fn request(client: &mut UnixStream) -> Option<(String, Vec<u8>, Vec<u8>)> 
     }
 }
 
-/// Answers requests as an Engine would, each as it is needed here.
-async fn answer(mut client: UnixStream, asked: Arc<Mutex<Vec<String>>>, pause: Duration) {
+/// Serves one connection of the fake daemon with canned responses.
+async fn serve_fake(mut client: UnixStream, requests: Arc<Mutex<Vec<String>>>, pause: Duration) {
     while let Some((head, payload, after)) = request(&mut client).await {
         let (call, fields) = head.split_once(" HTTP/1.1").unwrap();
         let text = String::from_utf8_lossy(&payload).into_owned();
-        asked
+        requests
             .lock()
             .unwrap()
             .push(format!("{call} {text}").trim_end().to_owned());
@@ -148,7 +150,7 @@ async fn answer(mut client: UnixStream, asked: Arc<Mutex<Vec<String>>>, pause: D
                 "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{:x}\r\n{text}\r\n0\r\nX-T: 1\r\n\r\n",
                 payload.len()
             ),
-            // What Docker takes over without an upgrade, and with one.
+            // Hijacked connections, without and with an upgrade.
             "/attach" | "/upgrade" => {
                 let head = match path {
                     "/attach" => "HTTP/1.1 200 OK\r\nContent-Type: x/raw\r\n\r\n",
@@ -176,9 +178,9 @@ fn post(head: &str, body: &str) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn calls_pass_as_they_are_each_on_a_connection_of_its_own() {
-    let lab = Lab::new();
-    let answer = |text: &str| {
+async fn requests_pass_through_unchanged_one_per_connection() {
+    let fixture = Fixture::new();
+    let response = |text: &str| {
         let length = text.len();
         format!(
             "HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n{length:x}\r\n{text}\r\n0\r\nX-T: 1\r\n\r\n"
@@ -186,54 +188,54 @@ async fn calls_pass_as_they_are_each_on_a_connection_of_its_own() {
     };
     let head = "POST /v1.41/echo HTTP/1.1\r\nConnection: keep-alive\r\n";
     for text in ["one", &"x".repeat(3_000_000)] {
-        assert!(lab.exchange(&post(head, text)).await == answer(text));
+        assert!(fixture.exchange(&post(head, text)).await == response(text));
     }
     let chunks = "5;x=y\r\nhello\r\n0\r\n\r\n";
     let request = format!("{head}Transfer-Encoding: chunked\r\n\r\n{chunks}");
-    assert_eq!(lab.exchange(request.as_bytes()).await, answer(chunks));
-    // The next request on the same connection is one that nobody has looked at.
+    assert_eq!(fixture.exchange(request.as_bytes()).await, response(chunks));
+    // A second request on the same connection would bypass inspection, so it must not be served.
     let both = [post(head, "one"), post(CREATE, "{}")].concat();
-    assert_eq!(lab.exchange(&both).await, answer("one"));
-    assert_eq!(lab.asked().len(), 4);
+    assert_eq!(fixture.exchange(&both).await, response("one"));
+    assert_eq!(fixture.requests().len(), 4);
 }
 
 #[tokio::test]
-async fn streams_that_the_engine_takes_over_keep_their_two_ends() {
-    let lab = Lab::new();
+async fn hijacked_connections_support_half_close() {
+    let fixture = Fixture::new();
     for path in ["/attach", "/upgrade"] {
-        let mut client = lab.connect();
-        // Input may come before the answer.
+        let mut client = fixture.connect();
+        // Input may arrive before the response.
         let request = format!("POST {path} HTTP/1.1\r\nContent-Length: 0\r\n\r\nearly ");
         client.write_all(request.as_bytes()).await.unwrap();
         client.write_all(b"and late").await.unwrap();
         client.shutdown().await.unwrap();
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.unwrap();
-        let (_, output) = answer.split_once("\r\n\r\n").unwrap();
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        let (_, output) = response.split_once("\r\n\r\n").unwrap();
         assert_eq!(output, "got: early and late", "{path}");
     }
 }
 
 #[tokio::test]
-async fn a_container_is_placed_before_docker_hears_of_it() {
-    let lab = Lab::new();
-    let mut client = lab.connect();
-    // In chunks, and only once it was told to go on.
+async fn create_request_is_rewritten_before_it_reaches_docker() {
+    let fixture = Fixture::new();
+    let mut client = fixture.connect();
+    // Send a chunked body, after waiting for `100 Continue`.
     let head = format!("{CREATE}Expect: 100-continue\r\nTransfer-Encoding: chunked\r\n\r\n");
     client.write_all(head.as_bytes()).await.unwrap();
-    let mut go_on = [0; 25];
-    client.read_exact(&mut go_on).await.unwrap();
-    assert_eq!(&go_on, b"HTTP/1.1 100 Continue\r\n\r\n");
+    let mut interim = [0; 25];
+    client.read_exact(&mut interim).await.unwrap();
+    assert_eq!(&interim, b"HTTP/1.1 100 Continue\r\n\r\n");
     client
         .write_all(b"11\r\n{\"Image\":\"busybox\r\n2\r\n\"}\r\n0\r\n\r\n")
         .await
         .unwrap();
     client.shutdown().await.unwrap();
-    let mut answer = String::new();
-    client.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.contains(r#"{"Id":"c1","#), "{answer}");
-    let asked = lab.asked();
-    let (call, body) = asked[0].rsplit_once(' ').unwrap();
+    let mut response = String::new();
+    client.read_to_string(&mut response).await.unwrap();
+    assert!(response.contains(r#"{"Id":"c1","#), "{response}");
+    let requests = fixture.requests();
+    let (call, body) = requests[0].rsplit_once(' ').unwrap();
     assert_eq!(call, "POST /v1.41/containers/create?name=db");
     assert!(body.contains(r#""NetworkMode":"weave""#), "{body}");
     let option = r#""weave":{"DriverOpts":{"works.weave.multicast":"false"}}"#;
@@ -241,16 +243,16 @@ async fn a_container_is_placed_before_docker_hears_of_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_engine_that_is_slow_to_find_the_network_is_waited_for() {
-    // A swarm's manager looks for its leader first, for up to 20 s.
-    let lab = Lab::with_slow_engine(Duration::from_secs(18));
-    let answer = lab.exchange(&post(CREATE, "{}")).await;
-    assert!(answer.starts_with("HTTP/1.1 201 "), "{answer}");
+async fn slow_network_lookup_does_not_time_out() {
+    // A swarm manager may spend up to 20 s looking for its leader.
+    let fixture = Fixture::with_slow_engine(Duration::from_secs(18));
+    let response = fixture.exchange(&post(CREATE, "{}")).await;
+    assert!(response.starts_with("HTTP/1.1 201 "), "{response}");
 }
 
 #[tokio::test]
-async fn what_old_clients_say_in_start_leaves_a_container_on_its_network() {
-    let lab = Lab::new();
+async fn legacy_start_body_keeps_the_container_on_its_network() {
+    let fixture = Fixture::new();
     let start = |version, body| {
         let head = format!("POST /{version}/containers/c1/start HTTP/1.1\r\nConnection: close\r\n");
         post(&head, body)
@@ -271,26 +273,28 @@ async fn what_old_clients_say_in_start_leaves_a_container_on_its_network() {
             r#"{"NetworkMode":"host"}"#,
         ),
     ] {
-        let mut client = lab.connect();
+        let mut client = fixture.connect();
         client.write_all(&start(version, body)).await.unwrap();
         client.shutdown().await.unwrap();
         client.read_to_end(&mut Vec::new()).await.unwrap();
         let call = format!("POST /{version}/containers/c1/start {expected}");
-        assert_eq!(lab.asked().last(), Some(&call));
+        assert_eq!(fixture.requests().last(), Some(&call));
     }
-    let answer = lab.exchange(&start("v1.23", r#"{"Links":["db"]}"#)).await;
-    assert!(answer.starts_with("HTTP/1.1 400"), "{answer}");
-    assert!(answer.contains("links"), "{answer}");
+    let response = fixture
+        .exchange(&start("v1.23", r#"{"Links":["db"]}"#))
+        .await;
+    assert!(response.starts_with("HTTP/1.1 400"), "{response}");
+    assert!(response.contains("links"), "{response}");
 }
 
 #[tokio::test]
-async fn one_that_cannot_have_all_its_addresses_is_removed() {
-    let lab = Lab::new();
+async fn container_is_removed_if_a_network_cannot_be_connected() {
+    let fixture = Fixture::new();
     let body = r#"{"Env":["WEAVE_CIDR=net:default 10.9.0.1/16"]}"#;
-    let answer = lab.exchange(&post(CREATE, body)).await;
-    assert!(answer.starts_with("HTTP/1.1 500"), "{answer}");
-    assert!(answer.contains("no room"), "{answer}");
-    let calls = lab.asked().join("\n");
+    let response = fixture.exchange(&post(CREATE, body)).await;
+    assert!(response.starts_with("HTTP/1.1 500"), "{response}");
+    assert!(response.contains("no room"), "{response}");
+    let calls = fixture.requests().join("\n");
     assert!(calls.contains("POST /v1.41/networks/create"), "{calls}");
     assert!(calls.contains(r#""IPv4Address":"10.9.0.1""#), "{calls}");
     assert!(
@@ -300,49 +304,50 @@ async fn one_that_cannot_have_all_its_addresses_is_removed() {
 }
 
 #[tokio::test]
-async fn inspect_tells_the_address_and_nonsense_is_left_to_the_engine() {
-    let lab = Lab::new();
+async fn inspect_reports_the_address_and_invalid_json_is_forwarded() {
+    let fixture = Fixture::new();
     let inspect = b"GET /containers/c1/json HTTP/1.1\r\nConnection: close\r\n\r\n";
-    let mut client = lab.connect();
+    let mut client = fixture.connect();
     client.write_all(inspect).await.unwrap();
     client.shutdown().await.unwrap();
-    let mut answer = String::new();
-    client.read_to_string(&mut answer).await.unwrap();
-    assert_eq!(answer.matches("10.32.0.1").count(), 2, "{answer}");
+    let mut response = String::new();
+    client.read_to_string(&mut response).await.unwrap();
+    assert_eq!(response.matches("10.32.0.1").count(), 2, "{response}");
 
-    let mut client = lab.connect();
+    let mut client = fixture.connect();
     client.write_all(&post(CREATE, "{nonsense")).await.unwrap();
     client.shutdown().await.unwrap();
-    client.read_to_string(&mut answer).await.unwrap();
-    assert!(lab.asked().last().unwrap().ends_with("{nonsense"));
+    client.read_to_string(&mut response).await.unwrap();
+    assert!(fixture.requests().last().unwrap().ends_with("{nonsense"));
 }
 
 #[tokio::test]
-async fn links_are_removed_by_making_the_endpoint_anew() {
-    let lab = Lab::new();
+async fn link_is_removed_by_recreating_the_endpoint() {
+    let fixture = Fixture::new();
     let unlink = async |alias| {
         let request = format!(
             "DELETE /v1.41/containers/c1/{alias}?link=1 HTTP/1.1\r\nConnection: close\r\n\r\n"
         );
-        let mut client = lab.connect();
+        let mut client = fixture.connect();
         client.write_all(request.as_bytes()).await.unwrap();
         client.shutdown().await.unwrap();
-        let mut answer = String::new();
-        client.read_to_string(&mut answer).await.unwrap();
-        answer
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        response
     };
     assert!(unlink("sql").await.starts_with("HTTP/1.1 204 "));
     assert_eq!(
-        lab.asked(),
+        fixture.requests(),
         [
             r#"POST /v1.41/networks/weave/disconnect {"Container":"c1"}"#,
             r#"POST /v1.41/networks/weave/connect {"Container":"c1","EndpointConfig":{"Links":[]}}"#,
         ]
     );
-    // The Engine knows whether there is such a link on its bridge.
+    // An unknown link may exist on the default bridge, so the request goes to Docker.
     unlink("db").await;
     assert!(
-        lab.asked()
+        fixture
+            .requests()
             .last()
             .unwrap()
             .starts_with("DELETE /v1.41/containers/c1/db")
@@ -351,8 +356,8 @@ async fn links_are_removed_by_making_the_endpoint_anew() {
 
 #[tokio::test]
 async fn hostile_clients_get_clear_errors() {
-    let lab = Lab::new();
-    let endless = format!("GET / HTTP/1.1\r\nX: {}\r\n", "x".repeat(MAX_HEAD));
+    let fixture = Fixture::new();
+    let endless = format!("GET / HTTP/1.1\r\nX: {}\r\n", "x".repeat(MAX_HEAD_SIZE));
     let large = format!(
         "{CREATE}Content-Length: 9000000\r\n\r\n{}",
         " ".repeat(9_000_000)
@@ -366,27 +371,30 @@ async fn hostile_clients_get_clear_errors() {
             "400",
         ),
     ] {
-        let answer = lab.exchange(request.as_bytes()).await;
+        let response = fixture.exchange(request.as_bytes()).await;
         assert!(
-            answer.starts_with(&format!("HTTP/1.1 {status} ")),
-            "{status}: {answer}"
+            response.starts_with(&format!("HTTP/1.1 {status} ")),
+            "{status}: {response}"
         );
-        assert!(answer.contains(r#"{"message":"weave proxy: "#), "{answer}");
+        assert!(
+            response.contains(r#"{"message":"weave proxy: "#),
+            "{response}"
+        );
     }
-    assert_eq!(lab.asked(), [""; 0]);
-    let answer = Lab::without_engine()
+    assert_eq!(fixture.requests(), [""; 0]);
+    let response = Fixture::without_engine()
         .exchange(b"GET /info HTTP/1.1\r\n\r\n")
         .await;
-    assert!(answer.starts_with("HTTP/1.1 502"), "{answer}");
+    assert!(response.starts_with("HTTP/1.1 502"), "{response}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn who_says_nothing_or_not_enough_is_not_waited_for() {
-    let lab = Lab::without_engine();
+async fn idle_and_slow_clients_time_out() {
+    let fixture = Fixture::without_engine();
     let (mut client, server) = tokio::io::duplex(1024);
-    let proxy = lab.proxy();
-    let time_limit = || Duration::from_secs(60);
-    let idle = forward(server, &proxy.rewriter, time_limit);
+    let proxy = fixture.proxy();
+    let idle_timeout = || Duration::from_secs(60);
+    let idle = forward(server, &proxy.rewriter, idle_timeout);
     tokio::time::timeout(Duration::from_secs(70), idle)
         .await
         .unwrap();
@@ -394,25 +402,25 @@ async fn who_says_nothing_or_not_enough_is_not_waited_for() {
 
     let (mut client, server) = tokio::io::duplex(1024);
     client.write_all(b"GET / HT").await.unwrap();
-    let proxy = lab.proxy();
-    let slow = forward(server, &proxy.rewriter, time_limit);
+    let proxy = fixture.proxy();
+    let slow = forward(server, &proxy.rewriter, idle_timeout);
     tokio::time::timeout(Duration::from_secs(20), slow)
         .await
         .unwrap();
-    let mut answer = String::new();
-    client.read_to_string(&mut answer).await.unwrap();
-    assert!(answer.starts_with("HTTP/1.1 408"), "{answer}");
+    let mut response = String::new();
+    client.read_to_string(&mut response).await.unwrap();
+    assert!(response.starts_with("HTTP/1.1 408"), "{response}");
 }
 
 #[tokio::test]
-async fn clients_are_let_in_while_that_is_wanted() {
-    let lab = Lab::new();
-    let proxy = lab.proxy();
+async fn proxy_listens_only_while_enabled() {
+    let fixture = Fixture::new();
+    let proxy = fixture.proxy();
     let (want, wanted) = watch::channel(false);
     let serving = tokio::spawn(proxy.clone().serve(wanted));
     assert_eq!(proxy.status(), None);
     want.send(true).unwrap();
-    let socket = lab.dir.path().join("run/weave/weave.sock");
+    let socket = fixture.dir.path().join("run/weave/weave.sock");
     let mut client = loop {
         match UnixStream::connect(&socket).await {
             Ok(client) => break client,
@@ -423,7 +431,7 @@ async fn clients_are_let_in_while_that_is_wanted() {
         .write_all(b"GET /hang HTTP/1.1\r\n\r\n")
         .await
         .unwrap();
-    while lab.asked().is_empty() {
+    while fixture.requests().is_empty() {
         tokio::task::yield_now().await;
     }
     let status = proxy.status().unwrap();
@@ -438,10 +446,10 @@ async fn clients_are_let_in_while_that_is_wanted() {
     serving.await.unwrap();
 }
 
-/// Why nothing is served at an address that this host does not have.
-async fn refused(lab: &Lab, mut settings: Settings) -> String {
+/// Returns the error from listening on a non-local address.
+async fn listen_error(fixture: &Fixture, mut settings: Settings) -> String {
     settings.proxy_listen = vec!["tcp://192.0.2.1:1".parse().unwrap()];
-    let proxy = lab.proxy_of(settings);
+    let proxy = fixture.proxy_with(settings);
     let (_want, wanted) = watch::channel(true);
     let serving = tokio::spawn(proxy.clone().serve(wanted));
     loop {
@@ -459,15 +467,15 @@ async fn refused(lab: &Lab, mut settings: Settings) -> String {
 }
 
 #[tokio::test]
-async fn only_clients_with_certificates_may_come_from_elsewhere() {
-    let lab = Lab::new();
-    let files = tls::tests::files(lab.dir.path());
+async fn non_loopback_address_requires_client_certificates() {
+    let fixture = Fixture::new();
+    let files = tls::tests::files(fixture.dir.path());
     let mut settings = Settings::default();
     settings.tlscacert = files.authority;
     settings.tlscert = Some(files.certificate);
     settings.tlskey = Some(files.key);
-    // Not that anybody is let in: the address is one of documentation.
-    let served = refused(&lab, settings.clone()).await;
+    // The security check passes. The bind then fails, as this is a documentation address.
+    let served = listen_error(&fixture, settings.clone()).await;
     assert!(
         served.contains("Cannot assign requested address"),
         "{served}"
@@ -476,10 +484,10 @@ async fn only_clients_with_certificates_may_come_from_elsewhere() {
     let mut without_tls = Settings::default();
     without_tls.no_detect_tls = true;
     for settings in [without_tls, settings.clone()] {
-        let error = refused(&lab, settings).await;
+        let error = listen_error(&fixture, settings).await;
         assert!(error.contains("root on this host"), "{error}");
     }
     settings.tlskey = None;
-    let missing = refused(&lab, settings).await;
+    let missing = listen_error(&fixture, settings).await;
     assert!(missing.starts_with("--tlskey is missing"), "{missing}");
 }

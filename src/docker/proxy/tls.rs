@@ -1,4 +1,4 @@
-//! TLS for clients that come over TCP, as the Docker daemon speaks it.
+//! TLS for the proxy's TCP listeners, compatible with the Docker daemon's.
 
 use std::fmt;
 use std::fs;
@@ -14,17 +14,17 @@ use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
 use tokio_rustls::rustls::{RootCertStore, ServerConfig};
 
-use super::client_certificate::{ClientVerifier, key_of_version_1};
+use super::client_certificate::{ClientVerifier, v1_public_key};
 use crate::config::{Paths, TlsFiles, read_small};
 use crate::lock::Mutex;
 
-/// The largest file of certificates, in bytes.
-const MAX_FILE: u64 = 1 << 20;
+/// Maximum size of a certificate or key file, in bytes.
+const MAX_FILE_SIZE: u64 = 1 << 20;
 
-/// The protocol inside TLS, as the Docker daemon announces it too (ALPN, RFC 7301).
-const PROTOCOL: &[u8] = b"http/1.1";
+/// The ALPN protocol (RFC 7301), which the Docker daemon also advertises.
+const ALPN_PROTOCOL: &[u8] = b"http/1.1";
 
-/// A server's side of TLS, from files that may change.
+/// A TLS server configuration that is reloaded when its files change.
 pub(super) struct Tls {
     files: TlsFiles,
     paths: Paths,
@@ -33,17 +33,17 @@ pub(super) struct Tls {
 
 struct State {
     acceptor: TlsAcceptor,
-    /// What the files looked like when they were last read.
-    seen: Vec<Option<Stamp>>,
-    /// Why the current content of the files is not used, if so.
+    /// The files' metadata at the last load.
+    seen: Vec<Option<FileStamp>>,
+    /// The error from the last reload, if it failed.
     stale: Option<String>,
 }
 
-/// Identifies the content of a file: another stamp means that the content may have changed.
-type Stamp = (u64, u64, i64, i64);
+/// A file's inode, size and modification time (seconds and nanoseconds), for detecting changes.
+type FileStamp = (u64, u64, i64, i64);
 
 impl Tls {
-    /// Reads the files; the error names the setting and what would be right.
+    /// Loads the files. An error names the flag and the file that is at fault.
     pub(super) fn new(files: TlsFiles, paths: Paths) -> Result<Self, String> {
         let seen = stamps(&files, &paths);
         let state = State {
@@ -58,13 +58,15 @@ impl Tls {
         })
     }
 
-    /// Whether clients need a certificate.
+    /// Returns whether clients must present a certificate.
     pub(super) fn verifies(&self) -> bool {
         self.files.authority.is_some()
     }
 
-    /// Returns the TLS acceptor for the next client. Files that have changed are read again; while they cannot be used,
-    /// as in the middle of a renewal, the former certificates stay in use.
+    /// Returns the acceptor for the next client, reloading the files if they have changed.
+    ///
+    /// If the new files are invalid, for example during a renewal, the previous certificates stay
+    /// in use.
     pub(super) fn acceptor(&self) -> TlsAcceptor {
         let mut state = self.state.lock();
         let seen = stamps(&self.files, &self.paths);
@@ -72,12 +74,12 @@ impl Tls {
             state.seen = seen;
             match acceptor(&self.files, &self.paths) {
                 Ok(acceptor) => {
-                    tracing::info!("the certificates of the Docker API proxy have changed");
+                    tracing::info!("reloaded the proxy's TLS certificates");
                     state.acceptor = acceptor;
                     state.stale = None;
                 }
                 Err(error) => {
-                    tracing::warn!(error, "the proxy's new certificates cannot be used");
+                    tracing::warn!(error, "failed to reload the proxy's TLS certificates");
                     state.stale = Some(error);
                 }
             }
@@ -85,16 +87,16 @@ impl Tls {
         state.acceptor.clone()
     }
 
-    /// Why the current content of the files is not used, if so.
+    /// Returns the error from the last reload, if it failed.
     pub(super) fn stale(&self) -> Option<String> {
         let state = self.state.lock();
         state.stale.clone()
     }
 }
 
-fn stamps(files: &TlsFiles, paths: &Paths) -> Vec<Option<Stamp>> {
+fn stamps(files: &TlsFiles, paths: &Paths) -> Vec<Option<FileStamp>> {
     let stamp = |path: &PathBuf| {
-        let found = fs::metadata(paths.of_operator(path)).ok()?;
+        let found = fs::metadata(paths.resolve(path)).ok()?;
         let inode = found.ino();
         Some((inode, found.size(), found.mtime(), found.mtime_nsec()))
     };
@@ -102,19 +104,19 @@ fn stamps(files: &TlsFiles, paths: &Paths) -> Vec<Option<Stamp>> {
 }
 
 fn acceptor(files: &TlsFiles, paths: &Paths) -> Result<TlsAcceptor, String> {
-    let wrong = |(flag, path): (&str, &PathBuf), error: &dyn fmt::Display| {
+    let file_error = |(flag, path): (&str, &PathBuf), error: &dyn fmt::Display| {
         format!("{flag}={}: {error}", path.display())
     };
     let read = |(flag, path): (&'static str, &PathBuf)| {
-        let bytes = read_small(&paths.of_operator(path), MAX_FILE);
-        bytes.map_err(|error| wrong((flag, path), &error))
+        let bytes = read_small(&paths.resolve(path), MAX_FILE_SIZE);
+        bytes.map_err(|error| file_error((flag, path), &error))
     };
     let certificates = |file: (&'static str, &PathBuf)| {
         let all = CertificateDer::pem_slice_iter(&read(file)?).collect::<Result<Vec<_>, _>>();
         match all {
             Ok(all) if !all.is_empty() => Ok(all),
-            Ok(_) => Err(wrong(file, &"expected a certificate in PEM")),
-            Err(error) => Err(wrong(file, &format_args!("expected PEM: {error}"))),
+            Ok(_) => Err(file_error(file, &"expected a certificate in PEM format")),
+            Err(error) => Err(file_error(file, &format_args!("invalid PEM: {error}"))),
         }
     };
     let provider = Arc::new(ring::default_provider());
@@ -129,35 +131,39 @@ fn acceptor(files: &TlsFiles, paths: &Paths) -> Result<TlsAcceptor, String> {
             let mut roots = RootCertStore::empty();
             for certificate in &authorities {
                 let added = roots.add(certificate.clone());
-                added.map_err(|error| wrong(file, &error))?;
+                added.map_err(|error| file_error(file, &error))?;
             }
             let verifier = ClientVerifier::new(roots, authorities, Arc::clone(&provider));
-            builder.with_client_cert_verifier(Arc::new(verifier.map_err(|e| wrong(file, &e))?))
+            builder.with_client_cert_verifier(Arc::new(verifier.map_err(|e| file_error(file, &e))?))
         }
     };
     let chain = certificates(("--tlscert", &files.certificate))?;
     let file = ("--tlskey", &files.key);
     let key = PrivateKeyDer::from_pem_slice(&read(file)?).map_err(|error| match error {
-        PemError::NoItemsFound => wrong(file, &"expected a private key in PEM, not encrypted"),
-        error => wrong(file, &format_args!("expected PEM: {error}")),
+        PemError::NoItemsFound => {
+            file_error(file, &"expected an unencrypted private key in PEM format")
+        }
+        error => file_error(file, &format_args!("invalid PEM: {error}")),
     })?;
-    let key = provider.key_provider.load_private_key(key);
-    let key = key.map_err(|error| wrong(file, &error))?;
+    let key = provider
+        .key_provider
+        .load_private_key(key)
+        .map_err(|error| file_error(file, &error))?;
     let certified = CertifiedKey::new(chain, key);
-    // The library compares the two only where the certificate is of version 3.
+    // rustls can only match the key against a v3 certificate.
     if let Err(error) = certified.keys_match()
-        && key_of_version_1(&certified.cert[0]) != certified.key.public_key()
+        && v1_public_key(&certified.cert[0]) != certified.key.public_key()
     {
         let text = format!(
-            "expected the key of {}: {error}",
+            "key does not match the certificate {}: {error}",
             files.certificate.display()
         );
-        return Err(wrong(file, &text));
+        return Err(file_error(file, &text));
     }
     let certified = SingleCertAndKey::from(certified);
     let mut config = builder.with_cert_resolver(Arc::new(certified));
-    config.alpn_protocols = vec![PROTOCOL.to_vec()];
-    // No session can be resumed: the client's certificate would not be checked again.
+    config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
+    // Disable session resumption, which would skip verifying the client's certificate.
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     Ok(TlsAcceptor::from(Arc::new(config)))
@@ -170,7 +176,7 @@ pub(super) mod tests {
 
     use super::*;
 
-    /// Makes a certificate and its key, `NAME.pem` and `NAME.key`.
+    /// Generates a certificate `NAME.pem` and its key `NAME.key`.
     fn make(dir: &Path, name: &str) {
         let made = Command::new("openssl")
             .args(["req", "-x509", "-newkey", "ec", "-nodes", "-subj", "/CN=x"])
@@ -184,7 +190,7 @@ pub(super) mod tests {
         assert!(made.status.success(), "{made:?}");
     }
 
-    /// A server's files in a directory; clients are verified by its own certificate.
+    /// Generates a server's TLS files in `dir`. Its certificate doubles as the client CA.
     pub(in super::super) fn files(dir: &Path) -> TlsFiles {
         make(dir, "own");
         TlsFiles {
@@ -195,45 +201,45 @@ pub(super) mod tests {
     }
 
     #[test]
-    fn what_is_wrong_with_a_file_is_told() {
+    fn errors_name_the_flag_and_the_cause() {
         let dir = tempfile::tempdir().unwrap();
         let good = files(dir.path());
         make(dir.path(), "other");
-        let wrong = |files: TlsFiles| Tls::new(files, Paths::of_host()).err().unwrap();
+        let file_error = |files: TlsFiles| Tls::new(files, Paths::of_host()).err().unwrap();
         let mut files = good.clone();
         files.key = dir.path().join("other.key");
-        let error = wrong(files);
+        let error = file_error(files);
         assert!(
             error.starts_with("--tlskey=") && error.contains("own.pem"),
             "{error}"
         );
-        for (content, said) in [
+        for (content, expected) in [
             ("", "expected a certificate"),
             ("-----BEGIN CERTIFICATE-----\n", "PEM"),
         ] {
             let mut files = good.clone();
             files.authority = Some(dir.path().join("bad.pem"));
             fs::write(dir.path().join("bad.pem"), content).unwrap();
-            let error = wrong(files);
+            let error = file_error(files);
             assert!(
-                error.starts_with("--tlscacert=") && error.contains(said),
+                error.starts_with("--tlscacert=") && error.contains(expected),
                 "{error}"
             );
         }
         let mut files = good.clone();
         files.certificate = "/nonexistent/cert.pem".into();
-        let error = wrong(files);
+        let error = file_error(files);
         assert!(
             error.starts_with("--tlscert=/nonexistent/cert.pem: "),
             "{error}"
         );
         let mut files = good;
         files.key = dir.path().to_owned();
-        assert!(wrong(files).contains("not a regular file"));
+        assert!(file_error(files).contains("not a regular file"));
     }
 
     #[test]
-    fn files_that_change_are_read_again_and_used_once_they_are_good() {
+    fn changed_files_are_reloaded_once_they_are_valid() {
         let dir = tempfile::tempdir().unwrap();
         let tls = Tls::new(files(dir.path()), Paths::of_host()).unwrap();
         tls.acceptor();

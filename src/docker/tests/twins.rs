@@ -1,4 +1,4 @@
-//! The domain with its devices in memory, and an allocator that is alone.
+//! Test doubles: networks with in-memory devices, and a single-peer IPAM.
 
 use tokio::sync::mpsc;
 
@@ -9,19 +9,19 @@ use crate::mesh::MeshEvent;
 use crate::network::Networks;
 use crate::types::PeerId;
 
-/// The drivers of both, on the host of this Engine.
+/// Returns drivers that use both doubles and `engine`, and the guards that keep them alive.
 pub(in crate::docker) fn drivers(engine: Engine) -> (Drivers, (NetworksTwin, IpamTwin)) {
-    let (networks, of_networks) = NetworksTwin::start();
-    let (ipam, of_ipam) = IpamTwin::start();
+    let (networks, networks_guard) = NetworksTwin::start();
+    let (ipam, ipam_guard) = IpamTwin::start();
     let drivers = Drivers {
         networks,
         ipam,
         engine,
     };
-    (drivers, (of_networks, of_ipam))
+    (drivers, (networks_guard, ipam_guard))
 }
 
-/// Holds the state of [`Networks`] whose devices are in memory.
+/// Owns the state directory of a [`Networks`] with in-memory devices.
 pub(in crate::docker) struct NetworksTwin {
     _dir: tempfile::TempDir,
 }
@@ -29,11 +29,11 @@ pub(in crate::docker) struct NetworksTwin {
 impl NetworksTwin {
     pub(in crate::docker) fn start() -> (Networks, Self) {
         let dir = tempfile::tempdir().unwrap();
-        (Networks::twin(dir.path()), Self { _dir: dir })
+        (Networks::in_memory(dir.path()), Self { _dir: dir })
     }
 }
 
-/// Holds the state of an [`Ipam`] that is alone in its mesh.
+/// Owns the state directory and event channel of an [`Ipam`] without other peers.
 pub(in crate::docker) struct IpamTwin {
     _dir: tempfile::TempDir,
     _events: mpsc::Sender<MeshEvent>,
@@ -50,8 +50,8 @@ impl IpamTwin {
             init: Init::Consensus { expected: 1 },
             takeover_after: None,
         };
-        let (events, of_mesh) = mpsc::channel(1);
-        let ipam = Ipam::start(config, dir.path(), drop, of_mesh).unwrap();
+        let (events, mesh_events) = mpsc::channel(1);
+        let ipam = Ipam::start(config, dir.path(), drop, mesh_events).unwrap();
         let twin = Self {
             _dir: dir,
             _events: events,

@@ -1,9 +1,10 @@
-//! Networks that a swarm's managers could not allocate because this plugin was disabled.
+//! Makes the swarm retry network allocations that failed while the plugin was disabled.
 //!
-//! No container gets onto such a network, and nothing in Docker's API shows it. Swarm tries again only after five
-//! minutes, or once it has freed another network that it had allocated (swarmkit, `manager/allocator/network.go`). So a
-//! network is made here and removed, as an operator would do by hand. That is repeated until swarm was seen to allocate
-//! it: an answer that is missing or late decides nothing.
+//! No container can join an unallocated network, and the API does not report the failure. Swarm
+//! retries only after five minutes, or after it has freed another allocated network (swarmkit,
+//! `manager/allocator/network.go`). This module triggers the retry by creating and removing a
+//! temporary network. An attempt counts only if swarm was seen to allocate that network; it is
+//! repeated after an error or a timeout.
 
 use std::time::Duration;
 
@@ -15,90 +16,102 @@ use tokio::time::{Instant, sleep, sleep_until};
 use crate::docker::engine::{Engine, EngineError, Network};
 use crate::docker::mirror::Swarm;
 
-/// The name of the network that is made and removed. It is always the same, so that one which could not be removed
-/// goes with the next attempt.
-const NAME: &str = "weave-allocation";
+/// The name of the temporary network. It is fixed, so that the next attempt can clean up after a
+/// failed removal.
+const TEMPORARY_NETWORK: &str = "weave-allocation";
 
-/// How long each attempt lasts, in seconds: together about as long as swarm waits by itself. Swarm allocates within
-/// milliseconds unless it is busy, but an Engine takes a plugin for disabled during its first half second.
-const ATTEMPTS: [u64; 9] = [1, 1, 2, 4, 8, 16, 32, 64, 128];
+/// The duration of each attempt in seconds. The total is close to swarm's own retry interval.
+///
+/// Swarm allocates within milliseconds unless it is busy, but the Engine considers a plugin
+/// disabled for its first half second.
+const ATTEMPT_SECONDS: [u64; 9] = [1, 1, 2, 4, 8, 16, 32, 64, 128];
 
-/// How often it is looked whether the network is allocated.
-const LOOK: Duration = Duration::from_millis(100);
+/// Interval at which the temporary network is checked for allocation.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Why an attempt may have had no effect.
+/// The reason why an attempt may have had no effect.
 #[derive(Debug, Error)]
 enum AttemptError {
     #[error(transparent)]
     Engine(#[from] EngineError),
-    #[error("swarm did not allocate the network {NAME} in time")]
+    #[error("swarm did not allocate the network {TEMPORARY_NETWORK} in time")]
     NotAllocated,
 }
 
-/// Lets swarm try again, where this engine is the manager that allocates, to allocate what it could not of this driver.
-pub async fn repeat(engine: Engine, driver: String, mut swarm: watch::Receiver<Option<Swarm>>) {
-    for seconds in ATTEMPTS {
-        // A manager that comes to lead later allocates all networks then.
+/// Makes the swarm retry failed allocations for `driver`, if this Engine is the leader.
+pub async fn trigger_retry(
+    engine: Engine,
+    driver: String,
+    mut swarm: watch::Receiver<Option<Swarm>>,
+) {
+    for seconds in ATTEMPT_SECONDS {
+        // A manager that becomes leader later allocates all networks at that point.
         if !leads(&mut swarm).await {
             return;
         }
         let end = Instant::now() + Duration::from_secs(seconds);
         match attempt(&engine, &driver, end).await {
             Ok(()) => return,
-            Err(error) => tracing::debug!(%error, "swarm has yet to allocate again"),
+            Err(error) => tracing::debug!(%error, "failed to trigger swarm network allocation"),
         }
         sleep_until(end).await;
     }
     tracing::warn!(
-        "swarm may need five minutes until containers can join its networks of this plugin"
+        "failed to trigger swarm network allocation; containers may be unable to join this \
+         plugin's swarm networks for up to five minutes"
     );
 }
 
-/// Waits until it is known whether this engine leads its swarm.
+/// Waits until the leader is known, and returns whether it is this Engine.
 async fn leads(swarm: &mut watch::Receiver<Option<Swarm>>) -> bool {
-    let told = |swarm: &Option<Swarm>| swarm.as_ref().and_then(Swarm::leads);
-    let known = swarm.wait_for(|swarm| told(swarm).is_some()).await;
-    known.is_ok_and(|swarm| told(&swarm) == Some(true))
+    let leadership = |swarm: &Option<Swarm>| swarm.as_ref().and_then(Swarm::leads);
+    let known = swarm.wait_for(|swarm| leadership(swarm).is_some()).await;
+    known.is_ok_and(|swarm| leadership(&swarm) == Some(true))
 }
 
-/// Makes the network, waits until `end` at most for swarm to allocate it, and removes it.
+/// Creates the temporary network, waits for its allocation until `end`, and removes it.
 async fn attempt(engine: &Engine, driver: &str, end: Instant) -> Result<(), AttemptError> {
     let networks = engine.all_networks().await?;
-    if networks.iter().any(|network| network.name == NAME) {
-        // It proves nothing: another leader may have allocated it.
-        engine.remove_network(NAME).await?;
+    if networks
+        .iter()
+        .any(|network| network.name == TEMPORARY_NETWORK)
+    {
+        // A leftover network proves nothing, because a previous leader may have allocated it.
+        engine.remove_network(TEMPORARY_NETWORK).await?;
     }
-    if !networks.iter().any(|network| may_wait(network, driver)) {
+    if !networks
+        .iter()
+        .any(|network| may_need_driver(network, driver))
+    {
         return Ok(());
     }
-    // Without the scope, a driver of local scope would get a network that swarm never sees.
-    let definition =
-        json!({ "Name": NAME, "CheckDuplicate": true, "Driver": driver, "Scope": "swarm" });
+    // Without an explicit scope, a local-scope driver would get a network that swarm never sees.
+    let definition = json!({ "Name": TEMPORARY_NETWORK, "CheckDuplicate": true, "Driver": driver, "Scope": "swarm" });
     engine.create_network(&definition).await?;
-    let outcome = allocation(engine, end).await;
-    engine.remove_network(NAME).await?;
+    let outcome = wait_for_allocation(engine, end).await;
+    engine.remove_network(TEMPORARY_NETWORK).await?;
     outcome
 }
 
-/// Whether swarm needs this driver to allocate the network, or may need it.
-fn may_wait(network: &Network, driver: &str) -> bool {
+/// Returns whether allocating `network` may depend on `driver`.
+fn may_need_driver(network: &Network, driver: &str) -> bool {
     network.scope == "swarm"
         && (network.driver == driver || network.ipam.driver == driver || !was_allocated(network))
 }
 
-/// Waits until swarm has allocated the network, until `end` at most.
-async fn allocation(engine: &Engine, end: Instant) -> Result<(), AttemptError> {
-    while !was_allocated(&engine.network(NAME).await?) {
+/// Waits until swarm has allocated the temporary network, or fails at `end`.
+async fn wait_for_allocation(engine: &Engine, end: Instant) -> Result<(), AttemptError> {
+    while !was_allocated(&engine.network(TEMPORARY_NETWORK).await?) {
         if Instant::now() >= end {
             return Err(AttemptError::NotAllocated);
         }
-        sleep(LOOK).await;
+        sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Whether any leader has allocated a swarm's network: only then does the Engine name its driver (moby,
-/// `daemon/cluster/convert/network.go`).
+/// Returns whether any leader has allocated a swarm network. The Engine reports its driver only
+/// after that (moby, `daemon/cluster/convert/network.go`).
 fn was_allocated(network: &Network) -> bool {
     !network.driver.is_empty()
 }
@@ -114,36 +127,43 @@ mod tests {
     const OURS: &str = r#"[{"Name":"web","Scope":"swarm","Driver":"ours"}]"#;
     const ALLOCATED: &str = r#"{"Driver":"ours"}"#;
     const CREATE: &str = "/networks/create";
-    const ITSELF: &str = "/networks/weave-allocation";
+    const TEMPORARY: &str = "/networks/weave-allocation";
 
-    /// The outcome of an attempt on an Engine with these networks, and what it was asked after their list.
-    async fn attempt_with(networks: &str, made: &str) -> (Result<(), AttemptError>, Vec<String>) {
-        let answers = [("/networks", networks), (CREATE, "{}"), (ITSELF, made)];
-        let fake = FakeEngine::start(None, answers);
-        let engine = fake.engine().with_deadline(Duration::from_secs(600));
+    /// Runs one attempt. Returns its outcome and the requests that followed the network list.
+    async fn attempt_with(
+        networks: &str,
+        created: &str,
+    ) -> (Result<(), AttemptError>, Vec<String>) {
+        let responses = [
+            ("/networks", networks),
+            (CREATE, "{}"),
+            (TEMPORARY, created),
+        ];
+        let fake = FakeEngine::start(None, responses);
+        let engine = fake.engine().with_timeout(Duration::from_secs(600));
         let outcome = attempt(&engine, "ours", Instant::now()).await;
-        let mut asked = fake.asked();
-        asked.retain(|path| path.starts_with("/networks/"));
-        (outcome, asked)
+        let mut requests = fake.requests();
+        requests.retain(|path| path.starts_with("/networks/"));
+        (outcome, requests)
     }
 
     #[tokio::test]
     async fn an_attempt_counts_only_if_swarm_has_allocated_its_network() {
-        let (outcome, asked) = attempt_with(OURS, ALLOCATED).await;
+        let (outcome, requests) = attempt_with(OURS, ALLOCATED).await;
         outcome.unwrap();
-        assert_eq!(asked, [CREATE, ITSELF, ITSELF]);
+        assert_eq!(requests, [CREATE, TEMPORARY, TEMPORARY]);
 
-        let (outcome, asked) = attempt_with(OURS, "{}").await;
+        let (outcome, requests) = attempt_with(OURS, "{}").await;
         assert!(matches!(outcome, Err(AttemptError::NotAllocated)));
-        assert_eq!(asked, [CREATE, ITSELF, ITSELF]);
+        assert_eq!(requests, [CREATE, TEMPORARY, TEMPORARY]);
     }
 
     #[tokio::test]
-    async fn a_network_that_an_earlier_attempt_left_is_made_anew() {
-        let left = OURS.replace("web", NAME);
-        let (outcome, asked) = attempt_with(&left, ALLOCATED).await;
+    async fn a_leftover_network_is_recreated() {
+        let left = OURS.replace("web", TEMPORARY_NETWORK);
+        let (outcome, requests) = attempt_with(&left, ALLOCATED).await;
         outcome.unwrap();
-        assert_eq!(asked, [ITSELF, CREATE, ITSELF, ITSELF]);
+        assert_eq!(requests, [TEMPORARY, CREATE, TEMPORARY, TEMPORARY]);
     }
 
     #[tokio::test]
@@ -157,9 +177,9 @@ mod tests {
             (r#""Scope":"swarm","Driver":"overlay""#, false),
             (r#""Scope":"local","Driver":"ours""#, false),
         ] {
-            let (outcome, asked) = attempt_with(&format!("[{{{network}}}]"), ALLOCATED).await;
+            let (outcome, requests) = attempt_with(&format!("[{{{network}}}]"), ALLOCATED).await;
             outcome.unwrap();
-            assert_eq!(!asked.is_empty(), expected, "{network}");
+            assert_eq!(!requests.is_empty(), expected, "{network}");
         }
     }
 
@@ -168,12 +188,12 @@ mod tests {
         let mut manager = Swarm::default();
         manager.info.local_node_state = "active".to_owned();
         manager.info.control_available = true;
-        let (told, mut swarm) = watch::channel(Some(manager.clone()));
+        let (sender, mut swarm) = watch::channel(Some(manager.clone()));
         let mut leads = pin!(leads(&mut swarm));
         let mut poll = || leads.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         assert!(poll().is_pending());
         manager.nodes = serde_json::from_str(r#"[{"ManagerStatus":{"Leader":true}}]"#).unwrap();
-        told.send_replace(Some(manager));
+        sender.send_replace(Some(manager));
         assert_eq!(poll(), true.into());
     }
 }

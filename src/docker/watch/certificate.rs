@@ -1,8 +1,8 @@
-//! What this host has of its swarm: its node's certificate and key, and the swarm's authority.
+//! Reads the node's swarm certificate and key, and the swarm's root CA certificate.
 //!
-//! The Engine keeps them in `swarm/certificates` below its data root, on managers and workers alike. It
-//! replaces them one after the other: when a node is promoted or demoted, when its certificate nears its
-//! end, and with `docker swarm ca --rotate`. When the node leaves the swarm they are deleted.
+//! Managers and workers keep these files in `swarm/certificates` under Docker's data root. The
+//! Engine replaces them one at a time when the node is promoted or demoted, when the certificate is
+//! about to expire, and on `docker swarm ca --rotate`. It deletes them when the node leaves.
 
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
@@ -27,41 +27,41 @@ use crate::linux::dockerd_mounts;
 use crate::mesh::{Mesh, Swarm, SwarmNode};
 use crate::store::Store;
 
-/// How often the files are read: a node that joins a swarm is to have peers at once.
-const INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which the files are read. Short, so that a joining node gets peers quickly.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The node's certificate, its key, and the certificate of the swarm's authority, below the data root.
+/// The node certificate, the node key and the root CA certificate, relative to the data root.
 const FILES: [&str; 3] = [
     "swarm/certificates/swarm-node.crt",
     "swarm/certificates/swarm-node.key",
     "swarm/certificates/swarm-root-ca.crt",
 ];
 
-/// How the node was told to take part in the swarm, below the data root. The Engine itself takes part if this file is there
-/// when it starts (moby, `daemon/cluster/utils.go`).
-const STATE: &str = "swarm/docker-state.json";
+/// The node's swarm configuration, relative to the data root. The Engine rejoins its swarm at
+/// startup if this file exists (moby, `daemon/cluster/utils.go`).
+const STATE_FILE: &str = "swarm/docker-state.json";
 
-/// The largest file of that kind, in bytes; usual ones have some hundred.
-const MAX_FILE: u64 = 64 << 10;
+/// Maximum size of each file in bytes. Typical files are a few hundred bytes long.
+const MAX_FILE_BYTES: u64 = 64 << 10;
 
-/// Where the data root is unless the Engine was told otherwise.
-const USUAL_DATA_ROOT: &str = "/var/lib/docker";
+/// Docker's default data root.
+const DEFAULT_DATA_ROOT: &str = "/var/lib/docker";
 
-/// How long key and certificate may not fit each other while they are replaced.
-const REPLACING: Duration = Duration::from_secs(10);
+/// How long the key and certificate may mismatch while the Engine replaces them.
+const ROTATION_GRACE: Duration = Duration::from_secs(10);
 
-/// How long a replaced authority is accepted: nodes hear of the new one seconds apart.
-const FORMER_ROOT: Duration = Duration::from_secs(600);
+/// How long the previous root CA stays trusted after a rotation, which reaches nodes seconds apart.
+const PREVIOUS_ROOT_LIFETIME: Duration = Duration::from_secs(600);
 
-/// The document that remembers where the files are.
+/// The name of the stored document that records the data root.
 const DOCUMENT: &str = "swarm";
 
-/// What the key of a swarm's managers begins with that are locked (swarmkit, `encryption`).
+/// Prefix of a swarm unlock key (swarmkit, `encryption`).
 const UNLOCK_PREFIX: &str = "SWMKEY-1-";
 
-/// Where the Engine keeps its data, as it told last.
+/// The data root that the Engine last reported.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Place {
+struct DataRoot {
     data_root: PathBuf,
 }
 
@@ -73,66 +73,70 @@ struct Files {
     root: String,
 }
 
-/// Reads what a host has of its swarm.
+/// Tracks this host's swarm credentials.
 pub struct Certificates {
     paths: Paths,
     store: Store,
-    /// `None` until the Engine has told it for the first time.
-    place: Option<Place>,
-    /// What was read last, or why it cannot be, since when, and what was made of it.
+    /// `None` until the Engine has reported its data root for the first time.
+    location: Option<DataRoot>,
+    /// The result of the last read, which has been unchanged since `since`.
     files: Result<Files, String>,
     since: Instant,
     swarm: Swarm,
     roots: Vec<Bytes>,
-    former_roots: Option<(Instant, Vec<Bytes>)>,
+    previous_roots: Option<(Instant, Vec<Bytes>)>,
 }
 
 impl Certificates {
-    /// Reads them as they are now, before the Engine can be asked anything.
+    /// Reads the current credentials. Does not need the Engine API, which may not be available yet.
     pub async fn start(paths: Paths, store: Store) -> Self {
         let mut certificates = Self {
             paths,
-            place: store.load(DOCUMENT).ok().flatten(),
+            location: store.load(DOCUMENT).ok().flatten(),
             store,
             files: Err(String::new()),
             since: Instant::now(),
             swarm: Swarm::None,
             roots: Vec::new(),
-            former_roots: None,
+            previous_roots: None,
         };
         certificates.refresh(None).await;
         certificates
     }
 
-    /// What the host has of its swarm, as it was read last.
+    /// Returns the swarm credentials from the last read.
     pub fn swarm(&self) -> Swarm {
         self.swarm.clone()
     }
 
-    /// Whether the host is in a swarm, as far as the files tell.
+    /// Returns the host's swarm membership according to the files.
     pub fn membership(&self) -> Membership {
         Membership {
             is_member: self.is_member(),
-            // Others may have been left where the Engine's usually are.
-            is_certain: self.place.is_some(),
+            // Files under the default data root may be left over from an earlier configuration.
+            is_certain: self.location.is_some(),
         }
     }
 
     fn is_member(&self) -> bool {
-        // Nobody else may be let in because a disk fails.
-        !matches!(self.path(STATE).try_exists(), Ok(false))
+        // Fail closed: a disk error must not turn off swarm authentication.
+        !matches!(self.path(STATE_FILE).try_exists(), Ok(false))
     }
 
-    /// The address at which this host gets frames, where `docker swarm init` or `join` were told one with
-    /// `--data-path-addr`. The Engine tells it to no client, and to plugins only when it joins.
+    /// Returns the `--data-path-addr` given to `docker swarm init` or `docker swarm join`, if any.
+    ///
+    /// It is read from disk because the API does not expose it, and plugins receive it only when
+    /// the node joins.
     pub fn data_path(&self) -> Option<IpAddr> {
-        let state: Value = serde_json::from_str(&self.read(STATE).ok()?).ok()?;
+        let state: Value = serde_json::from_str(&self.read(STATE_FILE).ok()?).ok()?;
         let address: IpAddr = state.get("DataPathAddr")?.as_str()?.parse().ok()?;
         Some(address).filter(|address| !address.is_unspecified())
     }
 
-    /// Tells the mesh of every change, for ever. Frames come where the Engine was told, unless this host listens at
-    /// one address alone.
+    /// Keeps the mesh's swarm credentials up to date until shutdown.
+    ///
+    /// The data path address is passed on only if `listens_everywhere` is true, that is, if the
+    /// daemon is not restricted to one address.
     pub async fn watch(
         mut self,
         docker: watch::Receiver<Option<mirror::Swarm>>,
@@ -141,23 +145,23 @@ impl Certificates {
         listens_everywhere: bool,
     ) {
         loop {
-            let told = docker.borrow().as_ref().map(|swarm| Place {
+            let reported = docker.borrow().as_ref().map(|swarm| DataRoot {
                 data_root: swarm.data_root.clone(),
             });
-            if told.is_some() && told != self.place {
-                if let Err(error) = self.store.save(DOCUMENT, &told) {
-                    tracing::warn!(%error, "where Docker keeps the swarm's certificate will not be remembered");
+            if reported.is_some() && reported != self.location {
+                if let Err(error) = self.store.save(DOCUMENT, &reported) {
+                    tracing::warn!(%error, "failed to save the location of Docker's data root");
                 }
-                self.place = told;
+                self.location = reported;
             }
             self.refresh(Some(&engine)).await;
             mesh.set_swarm(self.swarm.clone());
             mesh.set_data_path(self.data_path().filter(|_| listens_everywhere));
-            sleep(INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Reads the files again, and makes of them what has changed.
+    /// Rereads the files and updates the credentials if they have changed.
     async fn refresh(&mut self, engine: Option<&Engine>) {
         if !self.is_member() {
             self.swarm = Swarm::None;
@@ -165,47 +169,52 @@ impl Certificates {
         }
         let now = Instant::now();
         let files = self.read_all();
-        let is_former = |(until, _): &mut (Instant, _)| *until <= now;
-        let is_over = self.former_roots.take_if(is_former).is_some();
+        let has_expired = |(until, _): &mut (Instant, _)| *until <= now;
+        let roots_expired = self.previous_roots.take_if(has_expired).is_some();
         if files != self.files {
             self.since = now;
             self.files = files;
-        } else if !is_over
+        } else if !roots_expired
             && self.files.is_ok()
             && matches!(&self.swarm, Swarm::Node(node) if node.key.is_some())
         {
             return;
         }
-        let made = match self.files.clone() {
-            Ok(files) => self.make(engine, &files).await,
+        let parsed = match self.files.clone() {
+            Ok(files) => self.parse_node(engine, &files).await,
             Err(reason) => Err(reason),
         };
-        match made {
+        match parsed {
             Ok(node) => self.swarm = Swarm::Node(Arc::new(node)),
-            Err(reason) if self.since.elapsed() > REPLACING || self.swarm == Swarm::None => {
+            Err(reason) if self.since.elapsed() > ROTATION_GRACE || self.swarm == Swarm::None => {
                 self.swarm = Swarm::Unproven(reason);
             }
-            // The next look finds all replaced, or what is missing.
+            // A rotation may be in progress, so keep the old credentials for now.
             Err(_) => {}
         }
     }
 
-    async fn make(&mut self, engine: Option<&Engine>, files: &Files) -> Result<SwarmNode, String> {
-        let chain = certificates_in(&files.certificate)?;
-        let roots = certificates_in(&files.root)?;
+    async fn parse_node(
+        &mut self,
+        engine: Option<&Engine>,
+        files: &Files,
+    ) -> Result<SwarmNode, String> {
+        let chain = parse_certificates(&files.certificate)?;
+        let roots = parse_certificates(&files.root)?;
         if !self.roots.is_empty() && self.roots != roots {
-            self.former_roots = Some((Instant::now() + FORMER_ROOT, self.roots.clone()));
+            self.previous_roots =
+                Some((Instant::now() + PREVIOUS_ROOT_LIFETIME, self.roots.clone()));
         }
         self.roots.clone_from(&roots);
-        let former = self
-            .former_roots
+        let previous = self
+            .previous_roots
             .iter()
             .flat_map(|(_, roots)| roots)
             .cloned();
         let node = SwarmNode {
             chain,
-            key: key_in(&files.key, engine).await?,
-            roots: roots.into_iter().chain(former).collect(),
+            key: parse_key(&files.key, engine).await?,
+            roots: roots.into_iter().chain(previous).collect(),
         };
         node.validate().map_err(|error| error.to_string())?;
         Ok(node)
@@ -221,15 +230,19 @@ impl Certificates {
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        let place = self.place.as_ref().map(|place| place.data_root.as_path());
-        let data_root = place.unwrap_or(Path::new(USUAL_DATA_ROOT));
-        dockerd_mounts::resolve(&self.paths.of_operator(data_root)).join(name)
+        let data_root = self
+            .location
+            .as_ref()
+            .map_or(Path::new(DEFAULT_DATA_ROOT), |location| {
+                location.data_root.as_path()
+            });
+        dockerd_mounts::resolve(&self.paths.resolve(data_root)).join(name)
     }
 
-    /// Reads a file of the Engine's, which the system has in memory.
+    /// Reads a file under the data root. Blocking is acceptable, as the file is in the page cache.
     fn read(&self, name: &str) -> Result<String, String> {
         let path = self.path(name);
-        let text = read_small(&path, MAX_FILE);
+        let text = read_small(&path, MAX_FILE_BYTES);
         let text = text.and_then(|text| String::from_utf8(text).map_err(|e| e.to_string()));
         text.map_err(|error| {
             format!(
@@ -240,21 +253,27 @@ impl Certificates {
     }
 }
 
-fn certificates_in(text: &str) -> Result<Vec<Bytes>, String> {
-    let sections = pem::parse_many(text).map_err(|error| format!("no certificate: {error}"))?;
-    let certificates = sections.into_iter().filter(|s| s.tag() == "CERTIFICATE");
-    let certificates: Vec<_> = certificates
-        .map(|s| Bytes::from(s.into_contents()))
+fn parse_certificates(text: &str) -> Result<Vec<Bytes>, String> {
+    let certificates: Vec<_> = pem::parse_many(text)
+        .map_err(|error| format!("invalid PEM certificate: {error}"))?
+        .into_iter()
+        .filter(|section| section.tag() == "CERTIFICATE")
+        .map(|section| Bytes::from(section.into_contents()))
         .collect();
-    match certificates.is_empty() {
-        true => Err("expected a certificate, got none".to_owned()),
-        false => Ok(certificates),
+    if certificates.is_empty() {
+        Err("the PEM file contains no certificate".to_owned())
+    } else {
+        Ok(certificates)
     }
 }
 
-/// The key in PKCS #8; `None` where only somebody who unlocks the manager can open it.
-async fn key_in(text: &str, engine: Option<&Engine>) -> Result<Option<Zeroizing<Vec<u8>>>, String> {
-    let section = pem::parse(text).map_err(|error| format!("no key: {error}"))?;
+/// Parses a PKCS #8 key, decrypting it if necessary. Returns `None` while the unlock key is
+/// unavailable.
+async fn parse_key(
+    text: &str,
+    engine: Option<&Engine>,
+) -> Result<Option<Zeroizing<Vec<u8>>>, String> {
+    let section = pem::parse(text).map_err(|error| format!("invalid PEM key: {error}"))?;
     let encrypted = section.tag().starts_with("ENCRYPTED");
     let key = Zeroizing::new(section.into_contents());
     if !encrypted {
@@ -270,13 +289,15 @@ async fn key_in(text: &str, engine: Option<&Engine>) -> Result<Option<Zeroizing<
     let Some(unlock) = unlock else {
         return Ok(None);
     };
-    let unlock = BASE64_STANDARD_NO_PAD.decode(unlock).map(Zeroizing::new);
-    let unlock = unlock.map_err(|error| format!("the swarm's unlock key: {error}"))?;
-    let opened = EncryptedPrivateKeyInfoRef::try_from(key.as_slice());
-    let opened = opened.and_then(|key| key.decrypt(unlock.as_slice()));
-    match opened {
+    let unlock = BASE64_STANDARD_NO_PAD
+        .decode(unlock)
+        .map(Zeroizing::new)
+        .map_err(|error| format!("invalid swarm unlock key: {error}"))?;
+    let decrypted = EncryptedPrivateKeyInfoRef::try_from(key.as_slice())
+        .and_then(|key| key.decrypt(unlock.as_slice()));
+    match decrypted {
         Ok(key) => Ok(Some(Zeroizing::new(key.as_bytes().to_vec()))),
-        Err(error) => Err(format!("the node's key cannot be decrypted: {error}")),
+        Err(error) => Err(format!("cannot decrypt the node's key: {error}")),
     }
 }
 
@@ -287,16 +308,16 @@ mod tests {
     use super::*;
     use crate::docker::engine::tests::FakeEngine;
 
-    /// What a manager answers that is not locked.
+    /// The response of an unlocked manager.
     const UNLOCKED: &str =
         r#"{"UnlockKey": "SWMKEY-1-MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY"}"#;
 
-    /// A file of the swarm that was made for tests.
+    /// Reads a fixture of the test swarm.
     fn file(name: &str) -> Vec<u8> {
         fs::read(format!("{}/tests/swarm/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
     }
 
-    /// A host whose Engine has these files of a swarm that was made for tests.
+    /// A host with a temporary Docker data root.
     struct Host {
         root: tempfile::TempDir,
     }
@@ -329,7 +350,7 @@ mod tests {
                 "swarm-root-ca.crt",
                 pem("CERTIFICATE", file("one-root.der")),
             );
-            // As swarmkit writes it, with a header.
+            // swarmkit adds a PEM header.
             let key = pem("PRIVATE KEY", file(&format!("{node}.key")));
             let header = "PRIVATE KEY-----\nkek-version: 0\n\n";
             let key = key
@@ -346,7 +367,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_certificate_is_followed_from_joining_to_leaving() {
+    async fn credentials_are_tracked_from_join_to_leave() {
         let host = Host::new();
         let mut certificates = host.start().await;
         assert_eq!(certificates.swarm(), Swarm::None);
@@ -359,7 +380,7 @@ mod tests {
         let Swarm::Node(worker) = certificates.swarm() else {
             panic!("the files are there: {:?}", certificates.swarm());
         };
-        // A promotion replaces certificate and key, one after the other.
+        // A promotion replaces the certificate and the key one at a time.
         let key = host.directory().join("swarm-node.key");
         let before = fs::read(&key).unwrap();
         host.join("one-manager");
@@ -380,13 +401,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_data_path_is_what_the_engine_was_told() {
+    async fn data_path_address_is_read_from_the_state_file() {
         let host = Host::new();
         let certificates = host.start().await;
         assert_eq!(certificates.data_path(), None);
         let state = host.directory().join("../docker-state.json");
-        for (told, expected) in [
-            // As Docker 20.10 and 28.5 write it.
+        for (reported, expected) in [
+            // The format of Docker 20.10 and 28.5.
             (
                 r#"{"LocalAddr":"","RemoteAddr":"","ListenAddr":"0.0.0.0:2377","AdvertiseAddr":"192.0.2.1:2377",
                 "DataPathAddr":"198.51.100.1","DefaultAddressPool":null,"SubnetSize":0,"DataPathPort":0}"#,
@@ -398,13 +419,13 @@ mod tests {
             ),
             ("{", None),
         ] {
-            fs::write(&state, told).unwrap();
-            assert_eq!(certificates.data_path(), expected, "{told}");
+            fs::write(&state, reported).unwrap();
+            assert_eq!(certificates.data_path(), expected, "{reported}");
         }
     }
 
     #[tokio::test]
-    async fn a_manager_that_can_be_locked_proves_itself_once_its_engine_answers() {
+    async fn an_autolocked_manager_gets_its_key_once_the_engine_responds() {
         let host = Host::new();
         host.join("one-manager");
         let key = host.directory().join("swarm-node.key");
@@ -421,12 +442,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_key_of_a_manager_that_can_be_locked_is_opened_with_swarms_unlock_key() {
+    async fn an_encrypted_key_is_decrypted_with_the_unlock_key() {
         let text = String::from_utf8(file("one-manager-locked.pem")).unwrap();
         let engine = FakeEngine::start(Some("1.41"), [("/swarm/unlockkey", UNLOCKED)]);
-        let key = key_in(&text, Some(&engine.engine())).await.unwrap();
+        let key = parse_key(&text, Some(&engine.engine())).await.unwrap();
         assert_eq!(key.unwrap().as_slice(), file("one-manager.key"));
         let locked = FakeEngine::start(Some("1.41"), [("/none", "")]);
-        assert_eq!(key_in(&text, Some(&locked.engine())).await, Ok(None));
+        assert_eq!(parse_key(&text, Some(&locked.engine())).await, Ok(None));
     }
 }

@@ -1,7 +1,7 @@
-//! Whether this program and the Engine fit together, now and at the Engine's next start.
+//! Warns about incompatibilities with the Engine, including those that an upgrade would cause.
 //!
-//! An Engine that cannot start an enabled plugin of networks ends itself, at every start (moby, `pkg/plugins`,
-//! `callWithRetry` without a client). So operators hear of the causes before.
+//! An Engine that cannot start an enabled network plugin crashes on every start (moby,
+//! `pkg/plugins`, `callWithRetry` without a client), so operators need to be warned in advance.
 
 use std::net::IpAddr;
 use std::ops::Range;
@@ -9,27 +9,31 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-use crate::docker::engine::{Engine, NEWEST_KNOWN, SwarmInfo, Version, numbers};
+use crate::docker::engine::{Engine, MAX_API_VERSION, SwarmInfo, Version, parse_version};
 use crate::docker::mirror::Swarm;
 use crate::warnings::{Warning, Warnings};
 
-/// How often the Engine is asked, which starts programs for its answer.
-const INTERVAL: Duration = Duration::from_secs(600);
+/// Interval between version checks. Each check makes the Engine execute its components.
+const CHECK_INTERVAL: Duration = Duration::from_secs(600);
 
-/// The pause after a question that was not answered.
-const RETRY: Duration = Duration::from_secs(30);
+/// Delay before a failed check is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
 
-/// The Engines that may be upgraded without their runc to one that gives plugins a time namespace, which begins with
-/// 29.5 (moby#52326). Older ones are replaced together with it, by other packages.
-const BEFORE_TIME: Range<(u16, u16)> = (29, 0)..(29, 5);
+/// Engine versions that can be upgraded to 29.5 or later without upgrading runc.
+///
+/// From 29.5, the Engine runs plugins in a time namespace (moby#52326). Engines older than this
+/// range come from different packages, so runc is replaced along with them.
+const ENGINES_BEFORE_TIME_NS: Range<(u16, u16)> = (29, 0)..(29, 5);
 
-/// The first versions of runc and of Linux that know time namespaces (time_namespaces(7)).
-const RUNC_WITH_TIME: (u16, u16) = (1, 2);
-const LINUX_WITH_TIME: (u16, u16) = (5, 6);
+/// The first versions of runc and Linux that support time namespaces (time_namespaces(7)).
+const MIN_RUNC_FOR_TIME_NS: (u16, u16) = (1, 2);
+const MIN_LINUX_FOR_TIME_NS: (u16, u16) = (5, 6);
 
-/// Warns, for ever, of what does not fit together. As a managed plugin this program is also what the Engine must be able
-/// to start. `listens_at` is the one address where other hosts find this one, if there is only one and they were not
-/// told of it.
+/// Maintains the compatibility warnings until shutdown.
+///
+/// `is_managed` enables the check that a newer Engine could still start the plugin. `listens_at` is
+/// the daemon's listen address, if it is restricted to one that other hosts have not been
+/// configured with.
 pub async fn watch(
     engine: Engine,
     mut swarm: watch::Receiver<Option<Swarm>>,
@@ -37,89 +41,95 @@ pub async fn watch(
     listens_at: Option<IpAddr>,
     warnings: Warnings,
 ) {
-    // Its API is up once it has told of its swarm.
+    // The API is available once the mirror has received the swarm state.
     while swarm.wait_for(Option::is_some).await.is_ok() {
         match engine.version().await {
             Ok(version) => {
-                warnings.note("api version", too_new(&version));
-                warnings.note("runc", too_old(&version).filter(|_| is_managed));
+                warnings.note("api version", check_api_version(&version));
+                warnings.note(
+                    "runc",
+                    check_time_namespaces(&version).filter(|_| is_managed),
+                );
             }
             Err(error) => {
-                tracing::debug!(%error, "the engine's version is not known");
-                tokio::time::sleep(RETRY).await;
+                tracing::debug!(%error, "failed to get the Engine version");
+                tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
         }
         if let Some(address) = listens_at {
             let swarm = swarm.borrow().clone().unwrap_or_default();
-            warnings.note("host", elsewhere(&swarm.info, address));
+            warnings.note("host", check_listen_address(&swarm.info, address));
         }
-        tokio::time::sleep(INTERVAL).await;
+        tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
 
-/// Whether the nodes of the swarm look for this host where it does not listen.
-fn elsewhere(swarm: &SwarmInfo, listens_at: IpAddr) -> Option<Warning> {
+/// Returns a warning if the daemon does not listen on the node's advertised swarm address.
+fn check_listen_address(swarm: &SwarmInfo, listens_at: IpAddr) -> Option<Warning> {
     let address: IpAddr = swarm.node_addr.parse().ok()?;
     (swarm.is_member() == Some(true) && address != listens_at).then(|| {
         Warning::new(
             format!(
-                "the swarm's other nodes look for this host at {address}, and WEAVE_HOST lets it listen at \
-                 {listens_at} alone: they find it only if they know that address already"
+                "WEAVE_HOST restricts the daemon to {listens_at}, but this node's swarm address is \
+                 {address}: other nodes can only connect if they already know {listens_at}"
             ),
-            "set WEAVE_HOST to nothing, as frames go by swarm's --data-path-addr anyway; or name all hosts in \
-             WEAVE_PEERS",
+            "unset WEAVE_HOST, since container traffic uses the swarm's --data-path-addr anyway; \
+             or list all hosts in WEAVE_PEERS",
         )
     })
 }
 
-/// Whether the Engine takes only versions of its API that this program does not know.
-fn too_new(version: &Version) -> Option<Warning> {
-    let (known, lowest) = (NEWEST_KNOWN, numbers(&version.min_api_version)?);
+/// Returns a warning if the Engine's minimum API version is newer than any that we support.
+fn check_api_version(version: &Version) -> Option<Warning> {
+    let (known, lowest) = (MAX_API_VERSION, parse_version(&version.min_api_version)?);
     (lowest > known).then(|| {
         Warning::new(
             format!(
-                "this engine takes only calls of version {} and later of its API, and this program knows none after \
-                 {}.{}: it may misread answers",
+                "the Engine requires API version {} or later, but Weave Net supports up to {}.{} \
+                 and may misinterpret its responses",
                 version.min_api_version, known.0, known.1
             ),
             format!(
-                "set min-api-version in the engine's daemon.json to {}.{} at most, or update Weave Net",
+                "set min-api-version to {}.{} or lower in daemon.json, or upgrade Weave Net",
                 known.0, known.1
             ),
         )
     })
 }
 
-/// Whether the next version of the Engine cannot start the plugin with this host's runc and kernel.
-fn too_old(version: &Version) -> Option<Warning> {
-    if !BEFORE_TIME.contains(&numbers(&version.version)?) {
+/// Returns a warning if an upgraded Engine could not start the plugin with this runc and kernel.
+fn check_time_namespaces(version: &Version) -> Option<Warning> {
+    if !ENGINES_BEFORE_TIME_NS.contains(&parse_version(&version.version)?) {
         return None;
     }
-    let runc = version.components.iter().find(|part| part.name == "runc");
+    let runc = version
+        .components
+        .iter()
+        .find(|component| component.name == "runc");
     let programs = [
         (
             "runc",
-            runc.map(|part| part.version.as_str()),
-            RUNC_WITH_TIME,
+            runc.map(|component| component.version.as_str()),
+            MIN_RUNC_FOR_TIME_NS,
         ),
         (
             "Linux",
             Some(version.kernel_version.as_str()),
-            LINUX_WITH_TIME,
+            MIN_LINUX_FOR_TIME_NS,
         ),
     ];
-    let old = programs.into_iter().find_map(|(name, there, needed)| {
-        let there = there?;
-        (numbers(there)? < needed).then_some((name, there, needed))
+    let old = programs.into_iter().find_map(|(name, installed, needed)| {
+        let installed = installed?;
+        (parse_version(installed)? < needed).then_some((name, installed, needed))
     });
-    let (name, there, (major, minor)) = old?;
+    let (name, installed, (major, minor)) = old?;
     Some(Warning::new(
         format!(
-            "Docker Engine 29.5 and later do not start on this host while this plugin is enabled: they need {name} \
-             {major}.{minor} or newer, and it has {there}"
+            "Docker Engine 29.5 and later will not start on this host while the plugin is enabled: \
+             they require {name} {major}.{minor} or newer, but {installed} is installed"
         ),
-        format!("update {name} before the engine"),
+        format!("upgrade {name} before upgrading the Engine"),
     ))
 }
 
@@ -128,19 +138,19 @@ mod tests {
     use super::*;
 
     fn of_engine(engine: &str, runc: &str, kernel: &str) -> Option<String> {
-        let answer = format!(
+        let response = format!(
             r#"{{"Version":"{engine}","KernelVersion":"{kernel}","Components":[
                 {{"Name":"Engine","Version":"{engine}"}},{{"Name":"runc","Version":"{runc}"}}]}}"#
         );
-        let warning = too_old(&serde_json::from_str(&answer).unwrap());
+        let warning = check_time_namespaces(&serde_json::from_str(&response).unwrap());
         warning.map(|warning| warning.to_string())
     }
 
     #[test]
-    fn an_old_runc_is_named_before_the_engine_that_needs_another() {
+    fn warns_of_old_runc_or_kernel_before_an_upgrade() {
         let warning = of_engine("29.4.1", "1.1.15+ds1", "6.12.0-amd64").unwrap();
         assert!(
-            warning.contains("runc 1.2 or newer, and it has 1.1.15"),
+            warning.contains("runc 1.2 or newer, but 1.1.15"),
             "{warning}"
         );
         let warning = of_engine("29.0.0-rc.1", "1.3.0", "5.4.0-90-generic").unwrap();
@@ -148,9 +158,9 @@ mod tests {
         for (engine, runc) in [
             ("29.4.1", "1.2.0"),
             ("29.4.1", "unknown"),
-            // These are upgraded together with their runc.
+            // This Engine is upgraded together with runc.
             ("28.5.2", "1.1.15"),
-            // It runs the plugin, so it can.
+            // This Engine has already started the plugin.
             ("29.5.0", "1.1.15"),
         ] {
             assert_eq!(of_engine(engine, runc, "6.1.0"), None, "{engine} {runc}");
@@ -158,13 +168,13 @@ mod tests {
     }
 
     #[test]
-    fn an_engine_that_takes_no_version_known_here_is_named() {
+    fn warns_of_an_unsupported_minimum_api_version() {
         let lowest = |version: &str| {
-            let answer = format!(r#"{{"ApiVersion":"1.60","MinAPIVersion":"{version}"}}"#);
-            too_new(&serde_json::from_str(&answer).unwrap())
+            let response = format!(r#"{{"ApiVersion":"1.60","MinAPIVersion":"{version}"}}"#);
+            check_api_version(&serde_json::from_str(&response).unwrap())
         };
         let warning = lowest("1.53").unwrap().to_string();
-        assert!(warning.contains("version 1.53 and later"), "{warning}");
+        assert!(warning.contains("version 1.53 or later"), "{warning}");
         assert!(warning.contains("min-api-version"), "{warning}");
         assert_eq!(
             [lowest("1.24"), lowest("1.51"), lowest("")],
@@ -173,21 +183,21 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_does_not_listen_where_others_look_is_told() {
+    fn warns_if_the_listen_address_is_not_the_swarm_address() {
         let swarm = |state: &str, address: &str| SwarmInfo {
             local_node_state: state.to_owned(),
             node_addr: address.to_owned(),
             ..SwarmInfo::default()
         };
         let data = [198, 51, 100, 1].into();
-        let warning = elsewhere(&swarm("active", "192.0.2.1"), data).unwrap();
-        assert!(warning.what.contains("192.0.2.1"), "{warning}");
+        let warning = check_listen_address(&swarm("active", "192.0.2.1"), data).unwrap();
+        assert!(warning.message.contains("192.0.2.1"), "{warning}");
         for fine in [
             swarm("active", "198.51.100.1"),
             swarm("inactive", ""),
             swarm("inactive", "192.0.2.1"),
         ] {
-            assert_eq!(elsewhere(&fine, data), None, "{fine:?}");
+            assert_eq!(check_listen_address(&fine, data), None, "{fine:?}");
         }
     }
 }

@@ -6,14 +6,14 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use crate::docker::engine::{
-    Engine, EngineError, IpamConfig, Network, NetworkContainer, address_in, found,
+    Engine, EngineError, IpamConfig, Network, NetworkContainer, found, parse_address,
 };
 use crate::docker::mirror::{Container, Containers, Swarm};
 use crate::ipam::pools::NAME_OPTION;
 use crate::ipam::{AddressSpace, InUse, Pool, SwarmUsage};
 
-/// How many characters of an identifier `docker ps` shows.
-const SHORT_ID: usize = 12;
+/// Length of a short container ID, as shown by `docker ps`.
+const SHORT_ID_LEN: usize = 12;
 
 /// The names of Docker's own IPAM drivers.
 const BUILT_IN_IPAM: [&str; 3] = ["", "default", "null"];
@@ -30,7 +30,10 @@ pub async fn snapshot(
     drivers: &BTreeSet<String>,
 ) -> Result<InUse, EngineError> {
     let mut in_use = InUse {
-        containers: containers.running().flat_map(|c| called(c)).collect(),
+        containers: containers
+            .running()
+            .flat_map(|c| container_names(c))
+            .collect(),
         ..InUse::default()
     };
     let mut ours = Vec::new();
@@ -93,8 +96,8 @@ fn add_network(in_use: &mut InUse, network: &Network) {
     in_use.networks.push(pools.collect());
     let reserved = configs
         .iter()
-        .flat_map(kept_from_use)
-        .filter_map(|text| with_subnet(network, address_in(text)?))
+        .flat_map(reserved_addresses)
+        .filter_map(|text| with_subnet(network, parse_address(text)?))
         .map(|(subnet, address)| (subnet, address, space));
     in_use.reserved.extend(reserved);
     // On an overlay network the swarm also allocates a load balancer address for each node. The API
@@ -145,7 +148,7 @@ async fn swarm_usage(
     }
     let addresses = allocated.iter().filter_map(|(id, address)| {
         let network = networks.iter().find(|network| network.id == *id)?;
-        with_subnet(network, address_in(address)?)
+        with_subnet(network, parse_address(address)?)
     });
     Ok(SwarmUsage::Listed {
         addresses: addresses.collect(),
@@ -166,23 +169,29 @@ fn with_subnet(network: &Network, address: IpAddr) -> Option<(IpNet, IpAddr)> {
     Some((subnet, address))
 }
 
-/// All that an operator may have called a container when its address was allocated.
-fn called(container: &Container) -> impl Iterator<Item = String> {
+/// Returns the names under which an operator may have allocated an address for the container.
+fn container_names(container: &Container) -> impl Iterator<Item = String> {
     let Container { id, name, .. } = container;
-    let all = [id.as_str(), id.get(..SHORT_ID).unwrap_or(id), name.as_str()];
-    let all = all.into_iter().filter(|word| !word.is_empty());
-    all.map(str::to_owned)
+    [
+        id.as_str(),
+        id.get(..SHORT_ID_LEN).unwrap_or(id),
+        name.as_str(),
+    ]
+    .into_iter()
+    .filter(|name| !name.is_empty())
+    .map(str::to_owned)
 }
 
-/// The pool that Docker has for a subnet of a network.
+/// Returns the pool that corresponds to one subnet of a network.
 fn pool(config: &IpamConfig, space: AddressSpace) -> Option<Pool> {
     let (subnet, range) = (config.subnet.parse().ok()?, config.ip_range.parse().ok());
     Pool::new(space, subnet, range).ok()
 }
 
-/// Gateways and auxiliary addresses. A gateway that is the subnet's own address uses none up.
-fn kept_from_use(config: &IpamConfig) -> impl Iterator<Item = &String> {
-    let is_address = |gateway: &&String| address_in(gateway) != address_in(&config.subnet);
+/// Returns the gateway and auxiliary addresses. A gateway equal to the network address is skipped,
+/// because it does not occupy a host address.
+fn reserved_addresses(config: &IpamConfig) -> impl Iterator<Item = &String> {
+    let is_address = |gateway: &&String| parse_address(gateway) != parse_address(&config.subnet);
     let gateway = Some(&config.gateway).filter(is_address);
     gateway
         .into_iter()
@@ -231,7 +240,7 @@ mod tests {
         ];
         let responses = responses.into_iter().filter(|(path, _)| *path != failing);
         let fake = FakeEngine::start(None, responses);
-        let engine = fake.engine().with_deadline(std::time::Duration::MAX);
+        let engine = fake.engine().with_timeout(std::time::Duration::MAX);
         let swarm = Swarm {
             info: serde_json::from_str(swarm).unwrap(),
             ..Swarm::default()

@@ -1,4 +1,4 @@
-//! The tasks of swarm services among this host's containers.
+//! Finds the swarm service tasks among this host's containers.
 
 use std::collections::BTreeMap;
 
@@ -7,20 +7,21 @@ use crate::gather::Gather;
 use crate::network::services::{Backend, ServiceId, TaskState};
 use crate::types::EndpointId;
 
-/// The labels by which swarm marks a task's container with its service, its node and its own name.
-pub(super) const SERVICE: &str = "com.docker.swarm.service.id";
-const NODE: &str = "com.docker.swarm.node.id";
-const TASK: &str = "com.docker.swarm.task.name";
+/// The labels in which swarm records a task's service ID, node ID and name.
+pub(super) const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
+const NODE_LABEL: &str = "com.docker.swarm.node.id";
+const TASK_LABEL: &str = "com.docker.swarm.task.name";
 
-/// All tasks that run, by each of their endpoints.
+/// Returns the running tasks by endpoint ID, with one entry for each of a task's endpoints.
 pub fn tasks(containers: &Containers) -> BTreeMap<EndpointId, Backend> {
     let tasks = containers.running().flat_map(|container| {
-        let service = container.labels.get(SERVICE);
+        let service = container.labels.get(SERVICE_LABEL);
         let label = |name| container.labels.get(name).map_or("", String::as_str);
-        let (node, slot) = (label(NODE), slot(label(TASK)));
-        let state = match containers.is_stopping(container) {
-            true => TaskState::Stopping,
-            false => container.state,
+        let (node, slot) = (label(NODE_LABEL), slot(label(TASK_LABEL)));
+        let state = if containers.is_stopping(container) {
+            TaskState::Stopping
+        } else {
+            container.state
         };
         container
             .endpoints()
@@ -39,7 +40,8 @@ pub fn tasks(containers: &Containers) -> BTreeMap<EndpointId, Backend> {
     tasks.gather()
 }
 
-/// The slot in the name of a task, which is `SERVICE.SLOT.TASK`: the slot is a number, or for a global service the node.
+/// Returns the `SERVICE.SLOT` prefix of a task name `SERVICE.SLOT.TASK`. The slot is the replica
+/// number, or the node ID for a global service.
 fn slot(task: &str) -> &str {
     task.rsplit_once('.').map_or(task, |(slot, _)| slot)
 }
@@ -49,22 +51,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tasks_are_told_with_their_state_on_each_network() {
+    fn tasks_are_listed_with_their_state_per_endpoint() {
         let container = |id: &str, label: &str, status: &str| {
             format!(
                 r#"{{"Id":"{id}","State":"running","Status":"{status}","Labels":{{"{label}":"s1",
-                "{NODE}":"n1","{TASK}":"web.site.3.{id}"}},
+                "{NODE_LABEL}":"n1","{TASK_LABEL}":"web.site.3.{id}"}},
                 "NetworkSettings":{{"Networks":{{
                 "a":{{"NetworkID":"n1","EndpointID":"{id}1","IPAddress":"10.0.1.2"}},
                 "b":{{"NetworkID":"n2","EndpointID":"{id}2","IPAddress":""}}}}}}}}"#
             )
         };
         let containers = [
-            container("a", SERVICE, "Up 2 seconds"),
-            container("b", SERVICE, "Up 2 seconds (healthy)"),
-            container("c", SERVICE, "Up 2 seconds (health: starting)"),
-            container("d", SERVICE, "Up 2 seconds (unhealthy)"),
-            container("e", SERVICE, "Up 2 seconds"),
+            container("a", SERVICE_LABEL, "Up 2 seconds"),
+            container("b", SERVICE_LABEL, "Up 2 seconds (healthy)"),
+            container("c", SERVICE_LABEL, "Up 2 seconds (health: starting)"),
+            container("d", SERVICE_LABEL, "Up 2 seconds (unhealthy)"),
+            container("e", SERVICE_LABEL, "Up 2 seconds"),
             container("f", "other", "Up 2 seconds"),
         ];
         let mut containers = Containers::of_list(&format!("[{}]", containers.join(",")));

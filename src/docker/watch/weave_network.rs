@@ -1,4 +1,4 @@
-//! The network `weave`, made through the Engine for users who do not want to make one themselves.
+//! Creates and maintains the default `weave` network and the per-subnet networks for `WEAVE_CIDR`.
 
 use std::time::Duration;
 
@@ -12,7 +12,8 @@ use crate::docker::plugin::network_spec::MULTICAST_OPTION;
 use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
 use crate::warnings::{Warning, Warnings};
 
-/// The driver of the network: a legacy one, as only these have networks of this engine alone beside a swarm's.
+/// The driver of the `weave` network. It is a legacy plugin, because only those can provide local
+/// networks while the managed plugin provides swarm networks.
 pub const LEGACY_DRIVER: &str = "weavemesh";
 
 /// The names of our legacy drivers, which always have local scope.
@@ -25,21 +26,23 @@ const RECREATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval at which a waiting request checks for the network.
 const RECREATE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The first pause after the network could not be made; it doubles up to [`LONGEST_PAUSE`]. The
-/// Engine's API comes up within seconds of the plugin.
-const FIRST_PAUSE: Duration = Duration::from_millis(250);
-const LONGEST_PAUSE: Duration = Duration::from_secs(10);
+/// Initial delay before a failed creation is retried. It doubles up to [`MAX_BACKOFF`]. The
+/// Engine API becomes available within seconds of the plugin starting.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(10);
 
 /// Prefix of the warning that the network is missing or misconfigured. The cause follows it.
-pub const WARNING_PREFIX: &str = "docker's network `weave` is not as it should be: ";
+pub const WARNING_PREFIX: &str = "Docker network `weave` is missing or misconfigured: ";
 
 /// The topic of the warning about the network.
 const TOPIC: &str = "network weave";
 
-/// Sees to it, while `wanted`, that the network is there, also after somebody has removed it, as
-/// `docker system prune` does while no container runs on it; warns of what keeps it from being. An
-/// Engine that does not answer is told of when it should have come up. `networks` are those that Docker has.
-pub async fn keep(
+/// Ensures that the `weave` network exists while `wanted` is true, and warns if that fails.
+///
+/// The network is recreated after removal, for example by `docker system prune` while it has no
+/// running containers. Transient Engine errors produce a warning only once the backoff has reached
+/// its maximum. `networks` is the Engine's current network list.
+pub async fn reconcile(
     engine: Engine,
     subnet: IpNet,
     mut wanted: watch::Receiver<bool>,
@@ -48,35 +51,37 @@ pub async fn keep(
 ) {
     let warn = |reason: String| {
         let remedy = format!(
-            "it is tried again; `docker network create -d {LEGACY_DRIVER}` makes others, under other names"
+            "the daemon keeps retrying; meanwhile, create a network with a different name using \
+             `docker network create -d {LEGACY_DRIVER}`"
         );
         let what = format!("{WARNING_PREFIX}{reason}");
         warnings.set(TOPIC, Warning::new(what, remedy));
     };
-    let mut pause = FIRST_PAUSE;
+    let mut backoff = INITIAL_BACKOFF;
     loop {
-        let there = {
-            let networks = networks.borrow_and_update();
-            let mut networks = networks.iter().flatten();
-            networks.find(|n| n.name == DEFAULT_NETWORK).cloned()
-        };
+        let existing = networks
+            .borrow_and_update()
+            .iter()
+            .flatten()
+            .find(|network| network.name == DEFAULT_NETWORK)
+            .cloned();
         let is_wanted = *wanted.borrow_and_update();
-        // One that was just made may be gone again before Docker has listed it.
-        let is_settled = !is_wanted || there.is_some();
-        let made = match there {
+        // Keep polling after a creation: the network may be removed before Docker ever lists it.
+        let is_settled = !is_wanted || existing.is_some();
+        let outcome = match existing {
             _ if !is_wanted => Ok(Ok(())),
-            Some(there) => Ok(check(&there, subnet)),
+            Some(existing) => Ok(check(&existing, subnet)),
             None => create(&engine, subnet).await,
         };
-        let is_done = is_settled && matches!(made, Ok(Ok(())));
-        match made {
+        let is_done = is_settled && matches!(outcome, Ok(Ok(())));
+        match outcome {
             Ok(Ok(())) => {
                 warnings.clear(TOPIC);
-                pause = FIRST_PAUSE;
+                backoff = INITIAL_BACKOFF;
             }
             Ok(Err(reason)) => warn(reason),
-            Err(error) if pause < LONGEST_PAUSE => {
-                tracing::debug!(%error, "the network {DEFAULT_NETWORK} has to wait");
+            Err(error) if backoff < MAX_BACKOFF => {
+                tracing::debug!(%error, "failed to create network {DEFAULT_NETWORK}; retrying");
             }
             Err(error) => warn(error.to_string()),
         }
@@ -85,50 +90,53 @@ pub async fn keep(
                 return;
             },
             Ok(()) = networks.changed() => {}
-            () = sleep(pause), if !is_done => pause = (pause * 2).min(LONGEST_PAUSE),
+            () = sleep(backoff), if !is_done => backoff = (backoff * 2).min(MAX_BACKOFF),
         }
     }
 }
 
-/// Makes the network. The outer error is one that passes by itself, the inner one what the Engine refuses.
+/// Creates the `weave` network. The outer error is transient; the inner one is a rejection by the
+/// Engine.
 async fn create(engine: &Engine, subnet: IpNet) -> Result<Result<(), String>, EngineError> {
     let network = definition(DEFAULT_NETWORK, LEGACY_DRIVER, subnet);
     match engine.create_network(&network).await {
         Ok(()) => {
-            tracing::info!(%subnet, "made the network {DEFAULT_NETWORK}");
+            tracing::info!(%subnet, "created network {DEFAULT_NETWORK}");
             Ok(Ok(()))
         }
-        // The Engine has yet to list it.
+        // The network exists, but the cached list does not include it yet.
         Err(error) if error.is_conflict() && error.to_string().contains("already exists") => {
             Ok(Ok(()))
         }
-        // The Engine does not take calls for this driver yet: it has a plugin disabled until its socket answers.
+        // The Engine considers a plugin disabled until its socket responds.
         Err(error) if error.is_conflict() => Err(error),
         Err(error @ EngineError::Refused { .. }) => Ok(Err(error.to_string())),
         Err(error) => Err(error),
     }
 }
 
-/// Whether the network of this name is ours, and has the subnet that the settings want: Docker keeps that of the settings
-/// with which it was made.
-pub fn check(there: &Network, wanted: IpNet) -> Result<(), String> {
-    if there.driver != LEGACY_DRIVER {
+/// Checks that an existing `weave` network uses our driver and the configured subnet.
+///
+/// Docker keeps a network's original subnet when our settings change. The error describes the
+/// mismatch.
+pub fn check(existing: &Network, wanted: IpNet) -> Result<(), String> {
+    if existing.driver != LEGACY_DRIVER {
         return Err(format!(
-            "there is a network {DEFAULT_NETWORK} of driver {} already",
-            there.driver
+            "a network named {DEFAULT_NETWORK} already exists with driver {}",
+            existing.driver
         ));
     }
-    let mut subnets = there.subnets().peekable();
+    let mut subnets = existing.subnets().peekable();
     if subnets.peek().is_none() || subnets.any(|subnet| subnet == wanted.trunc()) {
         return Ok(());
     }
     Err(format!(
-        "it has another subnet than {wanted}, which the settings want: remove its containers, then `docker network rm \
-         {DEFAULT_NETWORK}`; it comes back by itself"
+        "its subnet differs from the configured {wanted}: remove its containers and run `docker \
+         network rm {DEFAULT_NETWORK}`; the daemon then recreates it"
     ))
 }
 
-/// What the network of a subnet is called that nobody has given a name.
+/// Returns the name of the automatically created network for `subnet`.
 pub(crate) fn name_of_subnet(subnet: IpNet) -> String {
     format!(
         "{DEFAULT_NETWORK}-{}-{}",
@@ -215,22 +223,23 @@ async fn is_startable(engine: &Engine, container: &str) -> Result<bool, EngineEr
     Ok(true)
 }
 
-/// Whether a network of our driver was made without a user's asking for it.
+/// Returns whether a network of our driver has the name of an automatically created network.
 pub fn made_by_us(network: &Network) -> bool {
     let mut subnets = network.subnets();
     network.name == DEFAULT_NETWORK || subnets.any(|subnet| network.name == name_of_subnet(subnet))
 }
 
-/// The definition of a network on the segment of its subnet, where operators attach containers too.
+/// Returns the creation request for a network on the segment of `subnet`, which it shares with
+/// containers attached by `weave attach`.
 fn definition(name: &str, driver: &str, subnet: IpNet) -> Value {
     let options = match driver {
-        // Weave Net's network `weave` had multicast.
+        // The original Weave Net enabled multicast on its `weave` network.
         LEGACY_DRIVER => json!({ MULTICAST_OPTION: "true" }),
         _ => json!({}),
     };
     let mut network = json!({
         "Name": name,
-        // Newer Engines always refuse a second network of this name.
+        // Newer Engines always reject duplicate names.
         "CheckDuplicate": true,
         "Driver": driver,
         // `docker run` needs the flag on swarm networks only. On a local network it would make
@@ -252,25 +261,25 @@ mod tests {
     use super::*;
     use crate::docker::engine::tests::FakeEngine;
 
-    fn check(there: &str) -> Result<(), String> {
-        let there = serde_json::from_str(there).unwrap();
-        super::check(&there, "10.32.0.0/12".parse().unwrap())
+    fn check(existing: &str) -> Result<(), String> {
+        let existing = serde_json::from_str(existing).unwrap();
+        super::check(&existing, "10.32.0.0/12".parse().unwrap())
     }
 
-    async fn create(answer: (&str, &str)) -> Result<Result<(), String>, EngineError> {
-        let fake = FakeEngine::start(Some("1.41"), [answer]);
+    async fn create(response: (&str, &str)) -> Result<Result<(), String>, EngineError> {
+        let fake = FakeEngine::start(Some("1.41"), [response]);
         super::create(&fake.engine(), "10.32.0.0/12".parse().unwrap()).await
     }
 
     #[test]
-    fn a_network_of_the_same_name_that_is_not_ours_is_told_of() {
+    fn a_foreign_driver_is_reported() {
         assert_eq!(check(r#"{"Driver":"weavemesh"}"#), Ok(()));
         let other = check(r#"{"Driver":"bridge"}"#).unwrap_err();
         assert!(other.contains("driver bridge"), "{other}");
     }
 
     #[test]
-    fn a_network_with_the_subnet_of_former_settings_is_told_of() {
+    fn an_outdated_subnet_is_reported() {
         let with = |subnets: &[&str]| {
             let subnets = subnets.iter().map(|s| format!(r#"{{"Subnet":"{s}"}}"#));
             let config = subnets.collect::<Vec<_>>().join(",");
@@ -278,8 +287,8 @@ mod tests {
                 r#"{{"Driver":"{LEGACY_DRIVER}","IPAM":{{"Config":[{config}]}}}}"#
             ))
         };
-        let told = with(&["10.50.0.0/16"]).unwrap_err();
-        assert!(told.contains("another subnet than 10.32.0.0/12"), "{told}");
+        let error = with(&["10.50.0.0/16"]).unwrap_err();
+        assert!(error.contains("configured 10.32.0.0/12"), "{error}");
         assert_eq!(with(&["fd00::/64", "10.32.0.0/12"]), Ok(()));
     }
 
@@ -302,7 +311,7 @@ mod tests {
     }
 
     #[test]
-    fn networks_that_users_made_are_told_apart() {
+    fn user_networks_are_distinguished_from_automatic_ones() {
         let ours = |name: &str| {
             let ipam = r#"{"Config":[{"Subnet":"10.9.0.0/16"}]}"#;
             let network = format!(r#"{{"Name":"{name}","IPAM":{ipam}}}"#);
@@ -313,7 +322,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_plugin_that_is_not_enabled_yet_is_no_reason_to_give_up() {
+    async fn a_disabled_plugin_is_a_transient_error() {
         assert_eq!(create(("/networks/create", "{}")).await.unwrap(), Ok(()));
         let refused = create(("/none", "")).await.unwrap().unwrap_err();
         assert!(refused.contains("/networks/create"), "{refused}");
@@ -324,34 +333,34 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_network_that_somebody_removes_is_made_again() {
+    async fn a_removed_network_is_recreated() {
         let fake = FakeEngine::start(Some("1.41"), [("/networks/create", "{}")]);
         let (_always, wanted) = watch::channel(true);
         let (docker, networks) = watch::channel(None);
         let subnet = "10.32.0.0/12".parse().unwrap();
-        let keeper = keep(fake.engine(), subnet, wanted, networks, Warnings::default());
-        let keeper = tokio::spawn(keeper);
-        let there = Network {
+        let reconciler = reconcile(fake.engine(), subnet, wanted, networks, Warnings::default());
+        let reconciler = tokio::spawn(reconciler);
+        let existing = Network {
             name: DEFAULT_NETWORK.to_owned(),
             ..Network::default()
         };
-        let made = || {
-            let asked = fake.asked().into_iter();
-            asked.filter(|path| path.ends_with("/create")).count()
+        let created = || {
+            let requests = fake.requests().into_iter();
+            requests.filter(|path| path.ends_with("/create")).count()
         };
         for times in 1..4 {
-            while made() < times {
-                for networks in [vec![there.clone()], Vec::new()] {
+            while created() < times {
+                for networks in [vec![existing.clone()], Vec::new()] {
                     docker.send_replace(Some(networks));
                     sleep(Duration::from_millis(1)).await;
                 }
             }
         }
-        keeper.abort();
+        reconciler.abort();
     }
 
     #[tokio::test]
-    async fn what_keeps_the_network_from_being_is_told_while_it_is_wanted() {
+    async fn warns_only_while_the_network_is_wanted() {
         let other = Network {
             name: DEFAULT_NETWORK.to_owned(),
             driver: "bridge".to_owned(),
@@ -361,16 +370,16 @@ mod tests {
         let (warnings, networks) = (Warnings::default(), watch::channel(Some(vec![other])).1);
         let subnet = "10.32.0.0/12".parse().unwrap();
         let engine = Engine::new("/nonexistent/docker.sock");
-        let keeper = keep(engine, subnet, wanted, networks, warnings.clone());
-        let keeper = tokio::spawn(keeper);
+        let reconciler = reconcile(engine, subnet, wanted, networks, warnings.clone());
+        let reconciler = tokio::spawn(reconciler);
         for is_wanted in [true, false] {
             want.send_replace(is_wanted);
             while warnings.all().is_empty() == is_wanted {
                 sleep(Duration::from_millis(1)).await;
             }
-            let of_driver = |warning: &Warning| warning.what.contains("driver bridge");
+            let of_driver = |warning: &Warning| warning.message.contains("driver bridge");
             assert!(warnings.all().iter().all(of_driver));
         }
-        keeper.abort();
+        reconciler.abort();
     }
 }

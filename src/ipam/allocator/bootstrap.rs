@@ -1,9 +1,10 @@
-//! The birth of the ring: single-decree Paxos over replicated records.
+//! Ring bootstrap: single-decree Paxos over replicated records.
 //!
-//! Every elector keeps one record: the ballot it promised and the value it accepted last. Both
-//! only ever grow, so whatever mixture of older records a peer sees, what it concludes from them
-//! was true at some time; and Paxos needs no more. Records are durable before they are published.
-//! The value is the list of founders, each of which gets one slot of every space.
+//! Each elector publishes one record with its highest promised ballot and its last accepted value.
+//! Both are monotonic, so any conclusion drawn from a mix of stale records was true at some point,
+//! which is all that Paxos requires. Records are persisted before they are published.
+//!
+//! The value is the list of founders. Each founder receives one slot of every ring subnet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,52 +12,54 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::gather::Gather;
-use crate::ipam::ring::Life;
+use crate::ipam::ring::Incarnation;
 use crate::types::PeerId;
 
-/// The most founders a ring can have; the others get their space from them.
+/// Maximum number of founders. Other peers obtain their ranges by transfer.
 pub const MAX_FOUNDERS: usize = 32;
 
-/// Orders proposals; the proposer's name makes it unique.
+/// A Paxos ballot number. The proposer's ID makes it unique.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Ballot {
-    /// Grows with every attempt, and is never below the incarnation of whose attempt it is.
+    /// Increases with each attempt. Never less than the generation number of the proposer's
+    /// incarnation.
     pub round: u64,
     /// The peer that made the proposal.
     pub proposer: [u8; 16],
 }
 
-/// What one peer has said in the election of the first ring.
+/// The Paxos state that one peer publishes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ballots {
-    /// The number of the peer's life: a founder that lost its state is not that founder any more.
-    pub incarnation: u64,
-    /// The range it is to be about; those for another range are not counted.
+pub struct PaxosRecord {
+    /// The generation number of the peer's incarnation. A founder that loses its state also loses
+    /// its slot.
+    pub generation: u64,
+    /// The peer's main range. Votes for a different range are ignored.
     pub range: IpNet,
     /// Whether the peer votes; observers do not.
     pub elector: bool,
     /// The number of voting peers that this peer expects.
     pub expected: u16,
-    /// Whether the peer needs the ring now.
+    /// Whether a request on the peer is waiting for the ring.
     pub wanted: bool,
-    /// The highest ballot it has promised.
+    /// The highest ballot promised.
     pub promised: Ballot,
-    /// The last value it accepted, and in which ballot.
-    pub accepted: Option<(Ballot, Vec<Life>)>,
+    /// The last ballot and value accepted.
+    pub accepted: Option<(Ballot, Vec<Incarnation>)>,
 }
 
-/// The vote as a peer sees it.
+/// This peer's view of the Paxos round.
 #[derive(Debug)]
-pub struct Birth {
+pub struct PaxosState {
     me: PeerId,
-    /// What this peer has said; it is durable.
-    pub own: Ballots,
-    others: BTreeMap<PeerId, Ballots>,
+    /// This peer's own record. Its votes have been persisted.
+    pub own: PaxosRecord,
+    others: BTreeMap<PeerId, PaxosRecord>,
 }
 
-impl Birth {
-    /// The vote as it stands for this peer alone.
-    pub fn new(me: PeerId, own: Ballots) -> Self {
+impl PaxosState {
+    /// Creates a view that contains only this peer's record.
+    pub fn new(me: PeerId, own: PaxosRecord) -> Self {
         Self {
             me,
             own,
@@ -64,18 +67,20 @@ impl Birth {
         }
     }
 
-    /// Takes note of what another peer says, or that it is gone.
-    pub fn observe(&mut self, peer: PeerId, ballots: Option<Ballots>) {
-        match ballots {
-            // What an observer says matters only while it waits.
-            Some(ballots) if peer != self.me && (ballots.elector || ballots.wanted) => {
-                self.others.insert(peer, ballots)
+    /// Updates another peer's record, or removes it if `paxos_record` is `None`.
+    pub fn observe(&mut self, peer: PeerId, paxos_record: Option<PaxosRecord>) {
+        match paxos_record {
+            // An observer's record only matters while it is waiting for the ring.
+            Some(paxos_record)
+                if peer != self.me && (paxos_record.elector || paxos_record.wanted) =>
+            {
+                self.others.insert(peer, paxos_record)
             }
             _ => self.others.remove(&peer),
         };
     }
 
-    /// The electors known so far.
+    /// Returns the electors known so far.
     pub fn electors(&self) -> BTreeSet<PeerId> {
         let others = self.relevant().map(|(peer, _)| peer);
         others.chain(self.own.elector.then_some(self.me)).gather()
@@ -85,40 +90,46 @@ impl Birth {
     pub fn electors_with_other_range(&self) -> impl Iterator<Item = (PeerId, IpNet)> {
         self.others
             .iter()
-            .filter(|(_, ballots)| ballots.elector && ballots.range != self.own.range)
-            .map(|(peer, ballots)| (*peer, ballots.range))
+            .filter(|(_, paxos_record)| {
+                paxos_record.elector && paxos_record.range != self.own.range
+            })
+            .map(|(peer, paxos_record)| (*peer, paxos_record.range))
     }
 
-    /// The founders of a ring for which this holds, as far as any known vote names them.
-    pub fn founders_where(&self, fits: impl Fn(&[Life]) -> bool) -> Option<Vec<Life>> {
+    /// Returns the first list of founders that any elector has accepted and that matches `fits`.
+    pub fn founders_where(
+        &self,
+        fits: impl Fn(&[Incarnation]) -> bool,
+    ) -> Option<Vec<Incarnation>> {
         self.voters()
-            .filter_map(|(_, ballots)| ballots.accepted.as_ref())
+            .filter_map(|(_, paxos_record)| paxos_record.accepted.as_ref())
             .find(|(_, value)| fits(value))
             .map(|(_, value)| value.clone())
     }
 
-    /// How many votes decide: more than half of the electors expected, or known if they are more.
+    /// Returns the quorum size: a majority of the expected or the known electors, whichever is
+    /// larger.
     pub fn quorum(&self) -> usize {
         let expected = usize::from(self.own.expected).max(self.electors().len());
         expected / 2 + 1
     }
 
-    /// Whether anybody has made a proposal.
-    pub fn is_begun(&self) -> bool {
+    /// Returns whether any elector has made a proposal.
+    pub fn has_proposal(&self) -> bool {
         let mut voters = self.voters();
-        voters.any(|(_, ballots)| ballots.promised != Ballot::default())
+        voters.any(|(_, paxos_record)| paxos_record.promised != Ballot::default())
     }
 
-    /// Whether a request waits for the ring.
+    /// Returns whether a request on any peer is waiting for the ring.
     pub fn wanted(&self) -> bool {
-        self.own.wanted || self.others.values().any(|ballots| ballots.wanted)
+        self.own.wanted || self.others.values().any(|paxos_record| paxos_record.wanted)
     }
 
-    /// The peers of the first ring, once the election has ended.
-    pub fn decided(&self) -> Option<Vec<Life>> {
-        let mut votes: BTreeMap<&(Ballot, Vec<Life>), usize> = BTreeMap::new();
-        for (_, ballots) in self.voters() {
-            if let Some(accepted) = &ballots.accepted {
+    /// Returns the founders, once a quorum has accepted them in the same ballot.
+    pub fn decided(&self) -> Option<Vec<Incarnation>> {
+        let mut votes: BTreeMap<&(Ballot, Vec<Incarnation>), usize> = BTreeMap::new();
+        for (_, paxos_record) in self.voters() {
+            if let Some(accepted) = &paxos_record.accepted {
                 *votes.entry(accepted).or_default() += 1;
             }
         }
@@ -128,8 +139,9 @@ impl Birth {
             .map(|((_, value), _)| value.clone())
     }
 
-    /// What this elector should say now that it knows the others' votes; `None` when nothing new.
-    pub fn respond(&self) -> Option<Ballots> {
+    /// Returns this elector's next record in response to the others' votes, or `None` if it is
+    /// unchanged.
+    pub fn respond(&self) -> Option<PaxosRecord> {
         if !self.own.elector {
             return None;
         }
@@ -150,12 +162,12 @@ impl Birth {
             && ours != Some(next.promised)
             && next.promised == self.own.promised
         {
-            let promised = |ballots: &Ballots| ballots.promised == next.promised;
+            let promised = |paxos_record: &PaxosRecord| paxos_record.promised == next.promised;
             let voters: Vec<_> = self.voters().filter(|(_, b)| promised(b)).collect();
             if voters.len() >= self.quorum() {
                 let value = voters
                     .iter()
-                    .filter_map(|(_, ballots)| ballots.accepted.as_ref())
+                    .filter_map(|(_, paxos_record)| paxos_record.accepted.as_ref())
                     .max_by_key(|(ballot, _)| *ballot)
                     .map_or_else(|| self.founders(), |(_, value)| value.clone());
                 next.accepted = Some((next.promised, value));
@@ -164,51 +176,56 @@ impl Birth {
         (next != self.own).then_some(next)
     }
 
-    /// A new attempt of this peer, above all ballots it has seen.
-    pub fn propose(&self) -> Option<Ballots> {
+    /// Starts a proposal with a ballot above all known ones. Returns `None` if this peer is not an
+    /// elector or knows too few electors for a quorum.
+    pub fn propose(&self) -> Option<PaxosRecord> {
         if !self.own.elector || self.electors().len() < self.quorum() {
             return None;
         }
         let highest = self
             .voters()
-            .map(|(_, ballots)| ballots.promised.round)
+            .map(|(_, paxos_record)| paxos_record.promised.round)
             .max()
             .unwrap_or_default();
         let mut next = self.own.clone();
         next.promised = Ballot {
-            round: highest.checked_add(1)?.max(self.own.incarnation),
+            round: highest.checked_add(1)?.max(self.own.generation),
             proposer: *self.me.as_bytes(),
         };
         Some(next)
     }
 
-    /// Whether this life made the proposal: what a former one was promised, others still say, and
-    /// what came of it is forgotten.
+    /// Returns whether the current incarnation proposed `ballot`.
+    ///
+    /// Other peers may still advertise promises to an earlier incarnation, whose use of them has
+    /// been lost.
     fn is_own(&self, ballot: &Ballot) -> bool {
-        ballot.proposer == *self.me.as_bytes() && ballot.round >= self.own.incarnation
+        ballot.proposer == *self.me.as_bytes() && ballot.round >= self.own.generation
     }
 
-    fn founders(&self) -> Vec<Life> {
+    fn founders(&self) -> Vec<Incarnation> {
         let others = self.relevant().take(MAX_FOUNDERS - 1);
-        let founders: BTreeSet<Life> = others
+        let founders: BTreeSet<Incarnation> = others
             .chain([(self.me, &self.own)])
-            .map(|(peer, ballots)| Life {
+            .map(|(peer, paxos_record)| Incarnation {
                 peer,
-                incarnation: ballots.incarnation,
+                generation: paxos_record.generation,
             })
             .gather();
         founders.into_iter().collect()
     }
 
-    fn relevant(&self) -> impl Iterator<Item = (PeerId, &Ballots)> {
-        let fits = |ballots: &Ballots| ballots.elector && ballots.range == self.own.range;
+    fn relevant(&self) -> impl Iterator<Item = (PeerId, &PaxosRecord)> {
+        let fits = |paxos_record: &PaxosRecord| {
+            paxos_record.elector && paxos_record.range == self.own.range
+        };
         self.others
             .iter()
-            .filter(move |(_, ballots)| fits(ballots))
-            .map(|(&peer, ballots)| (peer, ballots))
+            .filter(move |(_, paxos_record)| fits(paxos_record))
+            .map(|(&peer, paxos_record)| (peer, paxos_record))
     }
 
-    fn voters(&self) -> impl Iterator<Item = (PeerId, &Ballots)> {
+    fn voters(&self) -> impl Iterator<Item = (PeerId, &PaxosRecord)> {
         self.relevant()
             .chain(self.own.elector.then_some((self.me, &self.own)))
     }

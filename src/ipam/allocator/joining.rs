@@ -1,5 +1,4 @@
-//! How this peer comes by a ring: by voting on its birth, by being named as a founder, or by hearing
-//! of one.
+//! Joins a ring: by Paxos, as a member of the seed list, or by discovering an existing ring.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -8,69 +7,69 @@ use std::time::Duration;
 use rand::RngExt;
 
 use crate::gather::Gather;
-use crate::ipam::allocator::Core;
-use crate::ipam::allocator::bootstrap::Ballots;
-use crate::ipam::ring::{Epoch, Life, Lineage, Part, count_slots};
-use crate::ipam::state::{Born, Entry, State};
+use crate::ipam::allocator::Allocator;
+use crate::ipam::allocator::bootstrap::PaxosRecord;
+use crate::ipam::ring::{Epoch, Incarnation, PeerRingState, RingId, count_slots};
+use crate::ipam::state::{Entry, RingInfo, State};
 use crate::ipam::{Config, Init};
 
-/// How long a peer named as a founder listens for a former life of its own before it takes its
-/// slot: the others may know what was given away of it.
+/// How long a seed peer waits before taking its slot. Other peers may know an earlier incarnation
+/// of it, which may have transferred parts of the slot.
 const SEED_GRACE: Duration = Duration::from_secs(2);
 
-/// The pause before a peer proposes how the ring is to be born, so that the others can turn up.
-const PROPOSE_AFTER: Duration = Duration::from_millis(500);
+/// Delay before the first proposal, which gives other electors time to connect.
+const PROPOSAL_DELAY: Duration = Duration::from_millis(500);
 
-/// How long an attempt takes, and how much longer for each elector: each answers, and all hear of it. Attempts
-/// at the same time end each other.
-const ATTEMPT: Duration = Duration::from_secs(1);
-const ATTEMPT_PER_ELECTOR: Duration = Duration::from_millis(20);
+/// Time allowed for one proposal: a base duration plus an increment per elector, since each vote is
+/// gossiped to all peers. Concurrent proposals pre-empt each other.
+const PROPOSAL_TIME: Duration = Duration::from_secs(1);
+const PROPOSAL_TIME_PER_ELECTOR: Duration = Duration::from_millis(20);
 
-/// How many electors propose one after the other at first; the others wait for a random time.
-const TURNS: usize = 8;
+/// Number of electors that initially propose in order of peer ID. The rest use a random delay.
+const ORDERED_PROPOSERS: usize = 8;
 
-impl Core {
-    pub(crate) fn settle_birth(&mut self) {
-        self.birth.own = ballots(&self.config, &self.state);
-        if let Some(born) = &self.state.born {
+impl Allocator {
+    pub(crate) fn advance_bootstrap(&mut self) {
+        self.paxos.own = paxos_record(&self.config, &self.state);
+        if let Some(ring_info) = &self.state.ring_info {
             self.propose_at = None;
-            if !born.settled {
+            if !ring_info.settled {
                 self.find_slot();
             }
             return;
         }
-        self.birth.own.wanted = !self.pending.is_empty();
-        if let Some((lineage, total, epoch)) = self.heard_of() {
-            return self.join(lineage, total, epoch);
+        self.paxos.own.wanted = !self.pending.is_empty();
+        if let Some((ring_id, total, epoch)) = self.discovered_ring() {
+            return self.join(ring_id, total, epoch);
         }
         match self.config.init.clone() {
-            Init::Seed(names) => self.settle_seed(&names),
-            // It does not know how many votes decide, and hears of the ring from its members.
+            Init::Seed(names) => self.advance_seed(&names),
+            // An observer does not know the quorum size, so it learns of the ring from its members.
             Init::Observer => {}
-            Init::Consensus { .. } => self.settle_votes(),
+            Init::Consensus { .. } => self.advance_paxos(),
         }
     }
 
-    fn settle_votes(&mut self) {
-        let mut decided = self.birth.decided();
-        // Once others have decided, one more vote is of no use, and all would hear of it.
+    fn advance_paxos(&mut self) {
+        let mut decided = self.paxos.decided();
+        // Once a value is chosen, another vote would only cause needless gossip.
         if decided.is_none()
-            && let Some(next) = self.birth.respond()
+            && let Some(next) = self.paxos.respond()
         {
             self.vote(next);
             self.propose_at = None;
-            decided = self.birth.decided();
+            decided = self.paxos.decided();
         }
         if let Some(founders) = decided {
-            let lineage = Lineage::of(&self.state.range, &names_of(&founders));
-            return self.join(lineage, founders.len() as u16, Epoch::default());
+            let ring_id = RingId::of(&self.state.range, &names_of(&founders));
+            return self.join(ring_id, founders.len() as u16, Epoch::default());
         }
         match self.propose_at {
             Some(at) if at <= self.now => {
                 self.propose_at = None;
-                if let Some(next) = self.birth.propose() {
+                if let Some(next) = self.paxos.propose() {
                     self.vote(next);
-                    while let Some(next) = self.birth.respond() {
+                    while let Some(next) = self.paxos.respond() {
                         self.vote(next);
                     }
                 }
@@ -85,48 +84,50 @@ impl Core {
     }
 
     fn plan_proposal(&mut self) {
-        let alone = self.birth.own.expected == 1 && self.birth.electors().len() == 1;
+        let alone = self.paxos.own.expected == 1 && self.paxos.electors().len() == 1;
         if alone {
-            // Nobody else is expected, but somebody may turn up before anything is asked for.
-            self.propose_at = self.birth.wanted().then_some(self.now);
-        } else if self.birth.electors().len() >= self.birth.quorum() {
-            self.propose_at = Some(self.now + PROPOSE_AFTER + self.turn());
+            // No other peer is expected, but one may still connect before the first request.
+            self.propose_at = self.paxos.wanted().then_some(self.now);
+        } else if self.paxos.electors().len() >= self.paxos.quorum() {
+            self.propose_at = Some(self.now + PROPOSAL_DELAY + self.proposal_backoff());
         }
     }
 
-    /// How long to leave it to other electors to propose. At first they take turns; once an attempt was made,
-    /// chance decides, because whoever is first may not be able to bring it to its end.
-    fn turn(&mut self) -> Duration {
-        let electors = self.birth.electors();
+    /// Returns how long to defer to other proposers.
+    ///
+    /// Electors initially take turns. After the first proposal the delay is random, because the
+    /// first elector may be unable to complete a round.
+    fn proposal_backoff(&mut self) -> Duration {
+        let electors = self.paxos.electors();
         let count = electors.len().max(1);
-        let attempt = ATTEMPT + ATTEMPT_PER_ELECTOR * count as u32;
+        let attempt = PROPOSAL_TIME + PROPOSAL_TIME_PER_ELECTOR * count as u32;
         let me = self.config.me;
         let before = electors.iter().take_while(|peer| **peer < me).count();
-        if before < TURNS && !self.birth.is_begun() {
+        if before < ORDERED_PROPOSERS && !self.paxos.has_proposal() {
             return attempt * before as u32;
         }
         self.rng
             .random_range(Duration::ZERO..attempt * count as u32)
     }
 
-    fn vote(&mut self, next: Ballots) {
+    fn vote(&mut self, next: PaxosRecord) {
         self.persist(Entry::Vote(next.promised, next.accepted.clone()));
-        self.birth.own = next;
+        self.paxos.own = next;
         self.dirty = true;
     }
 
-    fn settle_seed(&mut self, names: &[String]) {
+    fn advance_seed(&mut self, names: &[String]) {
         if self.now < self.started + SEED_GRACE {
             return;
         }
-        let lineage = Lineage::of(&self.state.range, names);
+        let ring_id = RingId::of(&self.state.range, names);
         let slot = self.slot_of_seed(names);
         let taken = self
             .view
             .iter()
-            .any(|(_, part)| slot.is_some_and(|slot| part.slots.contains(&slot)));
-        self.begin(Born {
-            lineage,
+            .any(|(_, peer_state)| slot.is_some_and(|slot| peer_state.slots.contains(&slot)));
+        self.begin(RingInfo {
+            ring_id,
             epoch: Epoch::default(),
             total: names.len() as u16,
             slots: slot.filter(|_| !taken).into_iter().gather(),
@@ -134,20 +135,26 @@ impl Core {
         });
     }
 
-    /// The ring that others are in already, with its number of slots and its epoch.
-    fn heard_of(&self) -> Option<(Lineage, u16, Epoch)> {
-        let fits = |part: &&Part| part.range == self.state.range && part.slots_total > 0;
-        let parts = self.view.latest().map(|(_, part)| part).filter(fits);
-        let part = parts.min_by_key(|part| Reverse(part.epoch))?;
+    /// Returns the ID, slot count and epoch of an existing ring that this peer can join.
+    fn discovered_ring(&self) -> Option<(RingId, u16, Epoch)> {
+        let fits = |peer_state: &&PeerRingState| {
+            peer_state.range == self.state.range && peer_state.slots_total > 0
+        };
+        let peer_state = self
+            .view
+            .latest()
+            .map(|(_, peer_state)| peer_state)
+            .filter(fits)
+            .min_by_key(|peer_state| Reverse(peer_state.epoch))?;
         if let Init::Seed(names) = &self.config.init {
-            // Its own ring was named; what others have is another one.
-            let is_other = part.lineage != Lineage::of(&self.state.range, names);
+            // The seed list determines the ring ID, so any other ring is ignored.
+            let is_other = peer_state.ring_id != RingId::of(&self.state.range, names);
             let listens = self.now < self.started + SEED_GRACE;
             if is_other || listens || self.slot_of_seed(names).is_some() {
                 return None;
             }
         }
-        Some((part.lineage, part.slots_total, part.epoch))
+        Some((peer_state.ring_id, peer_state.slots_total, peer_state.epoch))
     }
 
     fn slot_of_seed(&self, names: &[String]) -> Option<u16> {
@@ -158,9 +165,9 @@ impl Core {
         slot.map(|slot| slot as u16)
     }
 
-    fn join(&mut self, lineage: Lineage, total: u16, epoch: Epoch) {
-        self.begin(Born {
-            lineage,
+    fn join(&mut self, ring_id: RingId, total: u16, epoch: Epoch) {
+        self.begin(RingInfo {
+            ring_id,
             epoch,
             total,
             slots: BTreeSet::new(),
@@ -169,69 +176,75 @@ impl Core {
         self.find_slot();
     }
 
-    fn begin(&mut self, born: Born) {
-        self.note_contact();
-        self.persist(Entry::Born(born));
-        // Parts that were heard before there was a ring have not been followed.
-        self.follow_all();
-        self.wait_for_space();
+    fn begin(&mut self, ring_info: RingInfo) {
+        self.record_contact();
+        self.persist(Entry::JoinRing(ring_info));
+        // Process the ring states that arrived before this peer had a ring.
+        self.reprocess_all();
+        self.restart_transfer_timeouts();
     }
 
-    /// Looks for this peer among the ring's founders, who may become known after the ring.
+    /// Takes this peer's slot if it is a founder. The list of founders may arrive after the ring is
+    /// joined.
     fn find_slot(&mut self) {
-        let Some(born) = self.state.born.clone() else {
+        let Some(ring_info) = self.state.ring_info.clone() else {
             return;
         };
-        let (range, life) = (self.state.range, self.life());
-        let founders = self
-            .birth
-            .founders_where(|founders| Lineage::of(&range, &names_of(founders)) == born.lineage);
-        if founders.is_none() && !self.has_heard_of_all(&born) {
+        let (range, incarnation) = (self.state.range, self.incarnation());
+        let founders = self.paxos.founders_where(|founders| {
+            RingId::of(&range, &names_of(founders)) == ring_info.ring_id
+        });
+        if founders.is_none() && !self.knows_all_slot_owners(&ring_info) {
             return;
         }
         let mut founders = founders.iter().flatten();
-        let slot = founders.position(|founder| *founder == life);
-        let slots = born
+        let slot = founders.position(|founder| *founder == incarnation);
+        let slots = ring_info
             .slots
             .iter()
             .copied()
             .chain(slot.map(|slot| slot as u16));
-        self.persist(Entry::Born(Born {
+        self.persist(Entry::JoinRing(RingInfo {
             slots: slots.gather(),
             settled: true,
-            ..born
+            ..ring_info
         }));
     }
 
-    /// The votes to publish. The founders' names are part of them until every founder has taken its slot.
-    pub(crate) fn votes_to_publish(&self) -> Ballots {
-        let mut votes = self.birth.own.clone();
-        let born = self.state.born.as_ref();
-        if votes.accepted.is_some() && born.is_some_and(|born| self.has_heard_of_all(born)) {
+    /// Returns the Paxos record to publish. It includes the list of founders until every founder
+    /// has taken its slot.
+    pub(crate) fn votes_to_publish(&self) -> PaxosRecord {
+        let mut votes = self.paxos.own.clone();
+        let ring_info = self.state.ring_info.as_ref();
+        if votes.accepted.is_some()
+            && ring_info.is_some_and(|ring_info| self.knows_all_slot_owners(ring_info))
+        {
             votes.accepted = None;
         }
         votes
     }
 
-    /// Whether the owners of all slots are known.
-    fn has_heard_of_all(&self, born: &Born) -> bool {
-        let slots = self.members().map(|(_, part)| &part.slots);
-        count_slots(born.total, slots.chain([&born.slots])) == usize::from(born.total)
+    /// Returns whether the owners of all slots are known.
+    fn knows_all_slot_owners(&self, ring_info: &RingInfo) -> bool {
+        let slots = self.members().map(|(_, peer_state)| &peer_state.slots);
+        count_slots(ring_info.total, slots.chain([&ring_info.slots]))
+            == usize::from(ring_info.total)
     }
 }
 
-fn names_of(founders: &[Life]) -> Vec<String> {
-    let name = |life: &Life| format!("{}/{}", life.peer, life.incarnation);
+fn names_of(founders: &[Incarnation]) -> Vec<String> {
+    let name =
+        |incarnation: &Incarnation| format!("{}/{}", incarnation.peer, incarnation.generation);
     founders.iter().map(name).collect()
 }
 
-pub(crate) fn ballots(config: &Config, state: &State) -> Ballots {
+pub(crate) fn paxos_record(config: &Config, state: &State) -> PaxosRecord {
     let expected = match config.init {
         Init::Consensus { expected } => Some(expected),
         Init::Seed(_) | Init::Observer => None,
     };
-    Ballots {
-        incarnation: state.incarnation,
+    PaxosRecord {
+        generation: state.generation,
         range: state.range,
         elector: expected.is_some(),
         expected: expected.unwrap_or(1).max(1),

@@ -1,7 +1,7 @@
-//! Space changes hands: asking for it, giving and taking it.
+//! Range transfers between peers: requesting, donating and accepting.
 //!
-//! A gift is made in one durable step: from then on the giver does not own the space, and its part
-//! says to whose life it went until that one's part says that it has it.
+//! A transfer is one durable step, after which the donor no longer owns the range. The donor
+//! advertises the transfer in its ring state until the recipient's ring state acknowledges it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -9,149 +9,160 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 
 use crate::ipam::AddressSpace;
-use crate::ipam::allocator::Core;
+use crate::ipam::allocator::Allocator;
 use crate::ipam::holder::Holder;
 use crate::ipam::range::Range;
-use crate::ipam::ring::{Gift, Life, Part};
+use crate::ipam::ring::{Incarnation, PeerRingState, Transfer};
 use crate::ipam::state::Entry;
-use crate::ipam::wire::{Message, Need, Question, Refusal};
+use crate::ipam::wire::{Message, RangeQuery, RangeRequest, Refusal};
 use crate::types::PeerId;
 
-/// How long one peer has to answer before the next is asked.
-const ANSWER: Duration = Duration::from_millis(400);
+/// How long to wait for one peer's response before trying the next peer.
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(400);
 
-/// How long before a peer that refused is asked once more.
-const AGAIN: Duration = Duration::from_millis(700);
+/// Delay before starting another round after all peers have been tried.
+const RETRY_DELAY: Duration = Duration::from_millis(700);
 
-/// A gift is at most half of an equal share among the members, who are taken to be at least so
-/// many: halving alone would leave the tenth to ask with next to nothing.
-const FEW_MEMBERS: u128 = 4;
+/// Minimum ring size assumed when sizing a transfer, which is limited to half of an equal share.
+/// With halving alone, the tenth requester would receive almost nothing.
+const MIN_ASSUMED_MEMBERS: u128 = 4;
 
-/// The most gifts on their way to one peer; more would be a peer that never answers.
-const MAX_UNDERWAY: usize = 256;
+/// Maximum number of unacknowledged transfers to one peer. Only an unresponsive peer reaches it.
+const MAX_UNACKNOWLEDGED: usize = 256;
 
-/// A search for free addresses at other peers.
+/// The state of a search for free addresses among the other peers.
 #[derive(Debug, Default)]
-pub(crate) struct Ask {
-    /// The same in all its questions: an answer counts also when it comes late.
+pub(crate) struct RangeSearch {
+    /// The request ID. Reused for retries, so that late responses are still accepted.
     id: u64,
-    pub(crate) asked: Option<(PeerId, Instant)>,
-    /// What each peer that was asked has answered last. Who has a key here may answer late.
-    pub(crate) answers: BTreeMap<PeerId, Option<Refusal>>,
-    /// Who need not be asked again in this round.
+    /// The peer whose response is awaited, and when the request was sent.
+    pub(crate) outstanding: Option<(PeerId, Instant)>,
+    /// The last response from each queried peer. Any peer listed here may still respond.
+    pub(crate) responses: BTreeMap<PeerId, Option<Refusal>>,
+    /// The peers already tried in this round.
     tried: BTreeSet<PeerId>,
-    again: Option<Instant>,
+    retry_at: Option<Instant>,
 }
 
-impl Core {
-    pub(crate) fn next_ask_timeout(&self) -> Option<Instant> {
-        let asks = self.asks.values();
-        asks.filter_map(|ask| match ask.asked {
-            Some((_, at)) => Some(at + ANSWER),
-            None => ask.again,
-        })
-        .min()
+impl Allocator {
+    pub(crate) fn next_search_timeout(&self) -> Option<Instant> {
+        let searches = self.searches.values();
+        searches
+            .filter_map(|search| match search.outstanding {
+                Some((_, at)) => Some(at + RESPONSE_TIMEOUT),
+                None => search.retry_at,
+            })
+            .min()
     }
 
-    /// Goes on with the search for space of this kind.
-    pub(crate) fn ask_for(&mut self, need: Need) {
+    /// Starts or advances the search for the given addresses.
+    pub(crate) fn advance_search(&mut self, need: RangeQuery) {
         let Some(ring) = self.ring() else {
             return;
         };
-        let mut ask = self.asks.remove(&need).unwrap_or_else(|| {
-            self.next_ask += 1;
-            Ask {
-                id: self.next_ask,
-                ..Ask::default()
+        let mut search = self.searches.remove(&need).unwrap_or_else(|| {
+            self.next_search_id += 1;
+            RangeSearch {
+                id: self.next_search_id,
+                ..RangeSearch::default()
             }
         });
-        if let Some((peer, at)) = ask.asked {
-            if self.now < at + ANSWER && self.reachable.contains(&peer) {
-                self.asks.insert(need, ask);
+        if let Some((peer, at)) = search.outstanding {
+            if self.now < at + RESPONSE_TIMEOUT && self.reachable.contains(&peer) {
+                self.searches.insert(need, search);
                 return;
             }
-            ask.asked = None;
+            search.outstanding = None;
         }
-        if ask.again.is_some_and(|at| at <= self.now) {
-            ask.again = None;
-            ask.tried.clear();
+        if search.retry_at.is_some_and(|at| at <= self.now) {
+            search.retry_at = None;
+            search.tried.clear();
         }
-        let (universe, range, _) = need;
-        let owners = self.view.owners(ring.0, &universe, range);
+        let (ring_subnet, range, _) = need;
+        let owners = self.view.owners(ring.0, &ring_subnet, range);
         let next = owners.into_iter().map(|(peer, _)| peer).find(|peer| {
-            *peer != self.config.me && self.reachable.contains(peer) && !ask.tried.contains(peer)
+            *peer != self.config.me && self.reachable.contains(peer) && !search.tried.contains(peer)
         });
         if let Some(peer) = next {
-            ask.asked = Some((peer, self.now));
-            ask.tried.insert(peer);
-            ask.answers.entry(peer).or_default();
-            let question = Question {
-                id: ask.id,
+            search.outstanding = Some((peer, self.now));
+            search.tried.insert(peer);
+            search.responses.entry(peer).or_default();
+            let request = RangeRequest {
+                id: search.id,
                 ring,
                 need,
                 taken: self.state.taken.get(&peer).copied(),
             };
-            self.send(peer, &Message::Ask(question));
-        } else if ask.again.is_none() {
-            ask.again = Some(self.now + AGAIN);
+            self.send(peer, &Message::RangeRequest(request));
+        } else if search.retry_at.is_none() {
+            search.retry_at = Some(self.now + RETRY_DELAY);
         }
-        self.asks.insert(need, ask);
+        self.searches.insert(need, search);
     }
 
     pub(crate) fn handle_refusal(&mut self, from: PeerId, id: u64, reason: Refusal) {
-        let ask = self.asks.values_mut().find(|ask| ask.id == id);
-        let Some(ask) = ask.filter(|ask| ask.answers.contains_key(&from)) else {
+        let search = self.searches.values_mut().find(|search| search.id == id);
+        let Some(search) = search.filter(|search| search.responses.contains_key(&from)) else {
             return;
         };
-        ask.answers.insert(from, Some(reason));
-        ask.tried.insert(from);
-        ask.asked.take_if(|(peer, _)| *peer == from);
+        search.responses.insert(from, Some(reason));
+        search.tried.insert(from);
+        search.outstanding.take_if(|(peer, _)| *peer == from);
     }
 
-    pub(crate) fn handle_ask(&mut self, asker: Life, question: &Question) {
-        if let Err(reason) = self.give(asker, question) {
-            let id = question.id;
-            self.send(asker.peer, &Message::Refusal { id, reason });
+    pub(crate) fn handle_range_request(&mut self, requester: Incarnation, request: &RangeRequest) {
+        if let Err(reason) = self.donate(requester, request) {
+            let id = request.id;
+            self.send(requester.peer, &Message::Refusal { id, reason });
         }
     }
 
-    fn give(&mut self, asker: Life, question: &Question) -> Result<(), Refusal> {
-        let (lineage, epoch) = question.ring;
-        let (universe, range, space) = question.need;
-        let refuse = |why: &str| Err(Refusal::Nothing(why.to_owned()));
-        if self.lineage() != Some(lineage) {
-            return refuse("is in another ring");
+    fn donate(&mut self, requester: Incarnation, request: &RangeRequest) -> Result<(), Refusal> {
+        let (ring_id, epoch) = request.ring;
+        let (ring_subnet, range, space) = request.need;
+        let refuse = |why: &str| Err(Refusal::Unavailable(why.to_owned()));
+        if self.ring_id() != Some(ring_id) {
+            return refuse("belongs to a different ring");
         }
         if self.state.epoch() != epoch {
-            return refuse("waits until both hosts know of the last takeover");
+            return refuse(
+                "cannot transfer addresses until both hosts have seen the last takeover",
+            );
         }
-        if !range.is_valid() || !Range::of_net(&universe).covers(range) {
-            return refuse("has nothing left");
+        if !range.is_valid() || !Range::of_net(&ring_subnet).covers(range) {
+            return refuse("has no free addresses");
         }
-        let underway = self.state.gifts.iter().filter(|gift| gift.to == asker);
-        if underway.clone().count() >= MAX_UNDERWAY {
-            return refuse("has sent much already");
+        let unacknowledged = self
+            .state
+            .transfers
+            .iter()
+            .filter(|transfer| transfer.to == requester);
+        if unacknowledged.clone().count() >= MAX_UNACKNOWLEDGED {
+            return refuse("has too many unacknowledged transfers");
         }
-        // A repeated question is answered by what was given to the first; what the asker has taken
-        // since was not enough, though its part may not say yet that it has it.
-        let on_its_way = |gift: &Gift| question.taken.is_none_or(|taken| gift.number > taken);
-        if underway.clone().any(|gift| {
-            let helps = gift.universe == universe && gift.range.intersection(range).is_some();
-            helps && on_its_way(gift)
+        // A retransmitted request is satisfied by the transfer already in flight. Transfers that
+        // the requester has accepted were evidently not enough, even if its ring state does not
+        // acknowledge them yet.
+        let is_in_flight =
+            |transfer: &Transfer| request.taken.is_none_or(|taken| transfer.number > taken);
+        if unacknowledged.clone().any(|transfer| {
+            let helps =
+                transfer.ring_subnet == ring_subnet && transfer.range.intersection(range).is_some();
+            helps && is_in_flight(transfer)
         }) {
             return Ok(());
         }
-        self.may_give(asker)?;
-        let members = (self.members().count() as u128 + 1).max(FEW_MEMBERS);
+        self.check_can_donate(requester)?;
+        let members = (self.members().count() as u128 + 1).max(MIN_ASSUMED_MEMBERS);
         let mut in_use = false;
         let given = if range.len() > 1 {
             let most = range.len() / (2 * members);
-            self.state.spare(&universe, range, most)
+            self.state.spare(&ring_subnet, range, most)
         } else {
-            let place = (universe, range.first);
-            let holders = self.state.holders(&place);
+            let key = (ring_subnet, range.first);
+            let holders = self.state.holders(&key);
             in_use = !holders.is_empty();
-            let is_owned = self.state.owns(&place);
+            let is_owned = self.state.owns(&key);
             let for_swarm = space == AddressSpace::Global && holders.iter().all(Holder::is_global);
             if is_owned && in_use && !for_swarm {
                 return Err(self.refuse_used(holders, space));
@@ -159,9 +170,9 @@ impl Core {
             is_owned.then_some(range)
         };
         let Some(given) = given else {
-            return refuse("has nothing left");
+            return refuse("has no free addresses");
         };
-        self.make_gift(asker, universe, given, in_use);
+        self.start_transfer(requester, ring_subnet, given, in_use);
         Ok(())
     }
 
@@ -169,126 +180,138 @@ impl Core {
         if space == AddressSpace::Local && holders.iter().any(Holder::is_global) {
             return Refusal::SwarmOwned;
         }
-        let holder = holders.first().map(ToString::to_string);
-        let holder = holder.unwrap_or_default();
+        let holder = holders.first().map(ToString::to_string).unwrap_or_default();
         Refusal::InUse(format!("{holder} on host {}", self.config.nickname))
     }
 
-    fn may_give(&self, to: Life) -> Result<(), Refusal> {
+    fn check_can_donate(&self, to: Incarnation) -> Result<(), Refusal> {
         let why = if self.is_fenced() {
-            "was cut off from most peers for too long"
+            "has been cut off from the majority of its peers for too long"
         } else if self.is_frozen() {
-            "waits until a dead peer's space is taken over"
+            "is waiting for the takeover of a dead peer's ranges"
         } else if self.state.removed.contains(&to) {
-            "the asker's space was taken over"
+            "has evicted this host"
         } else {
             return Ok(());
         };
-        Err(Refusal::Nothing(why.to_owned()))
+        Err(Refusal::Unavailable(why.to_owned()))
     }
 
-    fn make_gift(&mut self, to: Life, universe: IpNet, range: Range, in_use: bool) {
-        self.persist(Entry::Give(Gift {
+    fn start_transfer(&mut self, to: Incarnation, ring_subnet: IpNet, range: Range, in_use: bool) {
+        self.persist(Entry::Donate(Transfer {
             to,
-            number: self.state.next_gift,
-            universe,
+            number: self.state.next_transfer,
+            ring_subnet,
             range,
             in_use,
         }));
     }
 
-    /// Gives all space that anybody has opened to the member with the fewest ranges, if one can be reached: this peer leaves.
-    /// Its slots in the spaces that nobody has opened are taken over once it is gone.
-    pub(crate) fn give_everything(&mut self) {
+    /// Transfers this peer's ranges in all opened ring subnets to the reachable member with the
+    /// fewest ranges, if there is one.
+    ///
+    /// Its slots in unopened subnets are taken over after it has left.
+    pub(crate) fn transfer_all(&mut self) {
         let epoch = self.state.epoch();
-        let heirs = self
-            .members()
-            .filter(|(peer, part)| self.reachable.contains(peer) && part.epoch == epoch);
-        let ranges = |part: &Part| {
-            part.spaces
+        let recipients = self.members().filter(|(peer, peer_state)| {
+            self.reachable.contains(peer) && peer_state.epoch == epoch
+        });
+        let ranges = |peer_state: &PeerRingState| {
+            peer_state
+                .owned_ranges
                 .values()
                 .map(|ranges| ranges.len())
                 .sum::<usize>()
         };
-        let heir = heirs.min_by_key(|(_, part)| ranges(part));
-        let Some(to) = heir.map(|(peer, part)| part.life(peer)) else {
+        let recipient = recipients.min_by_key(|(_, peer_state)| ranges(peer_state));
+        let Some(to) = recipient.map(|(peer, peer_state)| peer_state.incarnation(peer)) else {
             return;
         };
-        if self.may_give(to).is_err() {
+        if self.check_can_donate(to).is_err() {
             return;
         }
-        let mut universes = self.universes();
-        universes.insert(self.state.range);
-        for universe in universes {
-            let owned = self.state.owned(&universe).into_owned();
+        let mut ring_subnets = self.ring_subnets();
+        ring_subnets.insert(self.state.range);
+        for ring_subnet in ring_subnets {
+            let owned = self.state.owned(&ring_subnet).into_owned();
             for range in owned.iter() {
-                self.make_gift(to, universe, range, false);
+                self.start_transfer(to, ring_subnet, range, false);
             }
         }
     }
 
-    fn take_gifts(&mut self, giver: Life, gifts: &[Gift]) {
-        let is_gone = self.state.removed.contains(&giver);
-        if is_gone || self.state.agreed.is_some_and(|agreed| agreed.life == giver) {
+    fn accept_transfers(&mut self, donor: Incarnation, transfers: &[Transfer]) {
+        let is_gone = self.state.removed.contains(&donor);
+        if is_gone
+            || self
+                .state
+                .agreed
+                .is_some_and(|agreed| agreed.incarnation == donor)
+        {
             return;
         }
-        let last = self.state.taken.get(&giver.peer).copied();
-        let me = self.life();
-        let mut new: Vec<Gift> = gifts
+        let last = self.state.taken.get(&donor.peer).copied();
+        let me = self.incarnation();
+        let mut new: Vec<Transfer> = transfers
             .iter()
-            .filter(|gift| gift.to == me && last.is_none_or(|last| gift.number > last))
-            .filter(|gift| {
-                gift.range.is_valid() && Range::of_net(&gift.universe).covers(gift.range)
+            .filter(|transfer| transfer.to == me && last.is_none_or(|last| transfer.number > last))
+            .filter(|transfer| {
+                transfer.range.is_valid()
+                    && Range::of_net(&transfer.ring_subnet).covers(transfer.range)
             })
             .cloned()
             .collect();
         if new.is_empty() {
             return;
         }
-        new.sort_by_key(|gift| gift.number);
-        for gift in &new {
-            for ask in self.asks.values_mut() {
-                if ask.asked.is_some_and(|(peer, _)| peer == giver.peer) {
-                    ask.asked = None;
+        new.sort_by_key(|transfer| transfer.number);
+        for transfer in &new {
+            for search in self.searches.values_mut() {
+                if search
+                    .outstanding
+                    .is_some_and(|(peer, _)| peer == donor.peer)
+                {
+                    search.outstanding = None;
                 }
             }
-            let need = (gift.universe, gift.range);
-            self.asks.retain(|ask, _| (ask.0, ask.1) != need);
+            let need = (transfer.ring_subnet, transfer.range);
+            self.searches
+                .retain(|search, _| (search.0, search.1) != need);
         }
-        self.persist(Entry::Take(giver.peer, new));
+        self.persist(Entry::Accept(donor.peer, new));
     }
 
-    /// Takes what another peer's part says it gave, notes what it has taken, and gives it the
-    /// addresses that its containers use already.
-    pub(crate) fn follow_gifts(&mut self, peer: PeerId, part: &Part) {
-        let giver = part.life(peer);
-        if let Some(&number) = part.taken.get(&self.config.me)
+    /// Processes a peer's ring state: applies its acknowledgements, accepts its transfers, and
+    /// serves its claims.
+    pub(crate) fn process_transfers(&mut self, peer: PeerId, peer_state: &PeerRingState) {
+        let donor = peer_state.incarnation(peer);
+        if let Some(&number) = peer_state.taken.get(&self.config.me)
             && !self.is_frozen()
             && self
                 .state
-                .gifts
+                .transfers
                 .iter()
-                .any(|gift| gift.to == giver && gift.number <= number)
+                .any(|transfer| transfer.to == donor && transfer.number <= number)
         {
-            self.note_members();
-            self.persist(Entry::Received(giver, number));
+            self.persist_members();
+            self.persist(Entry::Acknowledged(donor, number));
         }
-        self.take_gifts(giver, &part.gifts);
-        self.settle_held(giver, part);
+        self.accept_transfers(donor, &peer_state.transfers);
+        self.serve_claims(donor, peer_state);
     }
 
-    pub(crate) fn settle_held(&mut self, life: Life, part: &Part) {
-        for held in &part.held {
-            let place = (held.universe, held.address);
-            if !self.state.owns(&place) {
+    pub(crate) fn serve_claims(&mut self, incarnation: Incarnation, peer_state: &PeerRingState) {
+        for held in &peer_state.held {
+            let key = (held.ring_subnet, held.address);
+            if !self.state.owns(&key) {
                 continue;
             }
-            let holders = self.state.holders(&place);
+            let holders = self.state.holders(&key);
             let (in_use, for_swarm) = (!holders.is_empty(), holders.iter().all(Holder::is_global));
-            // What a container here uses is told to operators.
-            if (!in_use || held.global && for_swarm) && self.may_give(life).is_ok() {
+            // If a local container also uses the address, the status reports the conflict.
+            if (!in_use || held.global && for_swarm) && self.check_can_donate(incarnation).is_ok() {
                 let range = Range::new(held.address, held.address);
-                self.make_gift(life, held.universe, range, in_use);
+                self.start_transfer(incarnation, held.ring_subnet, range, in_use);
             }
         }
     }

@@ -49,10 +49,10 @@ impl Host {
             address,
             gateway,
         };
-        let core = self.peer.core.at(self.now);
-        core.request_address(self.requests, &request);
+        let allocator = self.peer.allocator.at(self.now);
+        allocator.request_address(self.requests, &request);
         self.peer.settle();
-        match self.peer.answer(self.requests) {
+        match self.peer.response(self.requests) {
             Some(Ok(Some(granted))) => (self.subnet, granted.net.addr()),
             other => panic!("{other:?}"),
         }
@@ -65,11 +65,11 @@ impl Host {
     /// Applies a snapshot `times` times and returns the addresses that are allocated afterwards.
     fn reconcile(&mut self, in_use: &InUse, times: u8) -> Vec<IpAddr> {
         for _ in 0..times {
-            self.peer.core.at(self.now).reconcile(in_use);
+            self.peer.allocator.at(self.now).reconcile(in_use);
             self.peer.settle();
         }
-        let held = self.peer.core.state().in_use();
-        held.map(|((universe, n), _)| range::address(&universe, n))
+        let held = self.peer.allocator.state().in_use();
+        held.map(|((ring_subnet, n), _)| range::address(&ring_subnet, n))
             .collect()
     }
 
@@ -123,7 +123,7 @@ fn snapshot_does_not_undo_a_concurrent_release() {
     let mut host = Host::new(SUBNETS[0]);
     let ended = host.allocate(AddressSpace::Local);
     let pool = host.pool(AddressSpace::Local);
-    host.peer.core.release_address(pool, ended.1);
+    host.peer.allocator.release_address(pool, ended.1);
     assert!(host.reconcile(&local(&[ended]), 1).is_empty());
     // A later snapshot that lists it shows that the release was meant for an earlier user.
     assert_eq!(host.reconcile(&local(&[ended]), 1), [ended.1]);
@@ -160,7 +160,7 @@ fn only_inherited_and_unlisted_addresses_are_released_early() {
     host.reconcile(&local(&[running]), 1);
     let pool = host.pool(AddressSpace::Local);
     for (_, address) in [running, stopped, starting] {
-        host.peer.core.release_abandoned(pool, address);
+        host.peer.allocator.release_abandoned(pool, address);
     }
     assert_eq!(host.reconcile(&local(&[]), 0), [running.1, starting.1]);
 }
@@ -189,7 +189,7 @@ fn swarm_addresses_stay_while_they_cannot_be_listed() {
         ..manager(&[], true)
     };
     assert_eq!(host.collect(&overlay), [task]);
-    assert_eq!(host.peer.core.state().swarm_pools, [subnet].into());
+    assert_eq!(host.peer.allocator.state().swarm_pools, [subnet].into());
 }
 
 #[test]
@@ -202,9 +202,9 @@ fn demoted_leader_frees_addresses_once_every_peer_is_reachable() {
         swarm: SwarmUsage::Worker,
         ..InUse::default()
     };
-    host.peer.core.handle_unreachable(id(2), host.now);
+    host.peer.allocator.handle_unreachable(id(2), host.now);
     assert_eq!(host.collect(&worker), [task]);
-    host.peer.core.handle_reachable(id(2), host.now);
+    host.peer.allocator.handle_reachable(id(2), host.now);
     assert!(host.collect(&worker).is_empty());
 }
 
@@ -226,15 +226,12 @@ fn local_task_does_not_pin_its_address_to_a_former_leader() {
         ..manager(&[task], false)
     };
     host.reconcile(&running, 1);
-    let state = host.peer.core.state();
-    let place = state.place(&task.0, task.1);
-    assert_eq!(
-        state.holders(&place),
-        [Holder::Docker(AddressSpace::Global)]
-    );
-    assert_eq!(state.borrowed, [place].into());
+    let state = host.peer.allocator.state();
+    let key = state.address_key(&task.0, task.1);
+    assert_eq!(state.holders(&key), [Holder::Docker(AddressSpace::Global)]);
+    assert_eq!(state.borrowed, [key].into());
     host.collect(&manager(&[], false));
-    assert!(host.peer.core.state().borrowed.is_empty());
+    assert!(host.peer.allocator.state().borrowed.is_empty());
 }
 
 #[test]
@@ -250,11 +247,11 @@ fn removed_network_leaves_no_gateway_and_no_pool() {
             ..manager(&[], false)
         };
         assert_eq!(host.collect(&exists), [gateway]);
-        assert_eq!(host.peer.core.networks.iter().count(), 1);
+        assert_eq!(host.peer.allocator.networks.iter().count(), 1);
 
         assert!(host.collect(&manager(&[], false)).is_empty());
-        assert_eq!(host.peer.core.networks.iter().count(), 0);
-        let state = host.peer.core.state();
+        assert_eq!(host.peer.allocator.networks.iter().count(), 0);
+        let state = host.peer.allocator.state();
         assert!(state.swarm_pools.is_empty() && state.subnets.is_empty());
     }
 }

@@ -249,7 +249,7 @@ mod tests {
         Identity::load(Some(&store), &warnings);
         assert!(
             warnings.all()[0]
-                .what
+                .message
                 .contains("failed to store the peer identity")
         );
     }

@@ -1,8 +1,8 @@
-//! What is still to be done on the devices, and what of it failed.
+//! A sans-IO queue of pending device changes, with linear backoff on failure.
 //!
-//! Pure: goals, results and the time go in; [`Work::next`] tells what to do. There is one goal for each subject, the
-//! latest. Whoever works on one takes it out, and puts it back if that failed, unless there is a newer one by then. So
-//! no retry ever undoes something newer.
+//! The queue holds only the latest desired state for each subject. [`Work::next`] removes a job,
+//! and a failed job is requeued only if no newer one has arrived. A retry therefore never undoes a
+//! newer change.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -10,14 +10,16 @@ use std::time::{Duration, Instant};
 use crate::datapath::{DatapathError, DesiredState, port_name};
 use crate::types::{Mac, SegmentId};
 
-/// The pause after a first failure. Each further one makes it longer by as much.
-const RETRY: Duration = Duration::from_secs(1);
+/// Delay before the first retry, and the increment for each further failure.
+const RETRY_STEP: Duration = Duration::from_secs(1);
 
-/// The longest pause: who has removed the cause of a warning sees it end soon.
-const LONGEST_RETRY: Duration = Duration::from_secs(5);
+/// Maximum retry delay. It is short so that a warning clears soon after its cause is fixed.
+const MAX_RETRY_DELAY: Duration = Duration::from_secs(5);
 
-/// What a goal is about. Forwarding comes first: running containers wait for it, and announcements are to reach the hosts
-/// that it names.
+/// The object that a job changes, in order of priority.
+///
+/// Forwarding comes first because running containers depend on it, and because announcements must
+/// reach the hosts on the new flood list.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Subject {
     Forwarding(SegmentId),
@@ -27,31 +29,31 @@ pub(super) enum Subject {
     Port(String),
 }
 
-/// A goal, and how often it was missed.
+/// A desired state and its retry schedule.
 #[derive(Debug)]
 pub(super) struct Job {
-    pub(super) goal: DesiredState,
+    pub(super) desired: DesiredState,
     due: Instant,
     failures: u32,
 }
 
-/// Why a goal was missed, for as long as it is.
+/// The latest failure of a job that has not succeeded yet.
 #[derive(Debug, PartialEq, Eq)]
 struct Problem {
-    goal: String,
+    desired: String,
     reason: String,
 }
 
-/// What a result changes in the list of problems.
+/// A change in a job's error state that should be logged.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// A change failed, or fails for another reason than before.
+    /// The job failed for the first time, or for a different reason.
     Failed(String),
-    /// A change succeeded that had failed before.
+    /// The job succeeded after an earlier failure.
     Recovered,
 }
 
-/// The goals that are not met yet.
+/// The device changes that have not been applied yet.
 #[derive(Debug, Default)]
 pub(super) struct Work {
     jobs: BTreeMap<Subject, Job>,
@@ -59,60 +61,60 @@ pub(super) struct Work {
 }
 
 impl Work {
-    /// Takes a goal; an earlier one for the same subject is void.
-    pub(super) fn add(&mut self, goal: DesiredState, now: Instant) {
-        if let DesiredState::NoSegment(tag) = goal {
+    /// Queues a desired state, replacing any pending one for the same subject.
+    pub(super) fn add(&mut self, desired: DesiredState, now: Instant) {
+        if let DesiredState::NoSegment(tag) = desired {
             let is_left =
                 |subject: &Subject| !matches!(subject, Subject::Forwarding(id) if id.tag() == tag);
             self.jobs.retain(|subject, _| is_left(subject));
             self.problems.retain(|subject, _| is_left(subject));
         }
         let job = Job {
-            goal,
+            desired,
             due: now,
             failures: 0,
         };
-        self.jobs.insert(job.goal.subject(), job);
+        self.jobs.insert(job.desired.subject(), job);
     }
 
-    /// Removes the goal for this subject, if there is one.
+    /// Removes the pending job for `subject`, if any.
     pub(super) fn cancel(&mut self, subject: &Subject) {
         self.jobs.remove(subject);
         self.problems.remove(subject);
     }
 
-    /// Takes the next goal to work on out.
+    /// Removes and returns the highest-priority job that is due.
     pub(super) fn next(&mut self, now: Instant) -> Option<Job> {
         let (subject, _) = self.jobs.iter().find(|(_, job)| job.due <= now)?;
         let subject = subject.clone();
         self.jobs.remove(&subject)
     }
 
-    /// Whether there are segments whose devices nobody has tried to make yet.
+    /// Returns whether any segment is still waiting for its first setup attempt.
     pub(super) fn has_new_segments(&self) -> bool {
         let mut jobs = self.jobs.values();
-        jobs.any(|job| matches!(job.goal, DesiredState::Segment(_)) && job.failures == 0)
+        jobs.any(|job| matches!(job.desired, DesiredState::Segment(_)) && job.failures == 0)
     }
 
-    /// When [`next`](Self::next) will have something that it has not now.
+    /// Returns the earliest time at which [`next`](Self::next) will return a job.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         self.jobs.values().map(|job| job.due).min()
     }
 
-    /// Takes note of what became of a goal.
+    /// Records the result of a job, and requeues it if it failed.
     pub(super) fn finish(
         &mut self,
         job: Job,
         result: Result<(), DatapathError>,
         now: Instant,
     ) -> Option<Outcome> {
-        let subject = job.goal.subject();
+        let subject = job.desired.subject();
         if self.jobs.contains_key(&subject) {
             return None;
         }
-        let reason = match (result, &job.goal) {
-            (Ok(()), goal) => {
-                if let DesiredState::Segment(spec) = goal
+        let reason = match (result, &job.desired) {
+            (Ok(()), desired) => {
+                if let DesiredState::Segment(spec) = desired
                     && let Some(waiting) = self.jobs.get_mut(&Subject::Forwarding(spec.id.clone()))
                 {
                     waiting.due = now;
@@ -123,7 +125,7 @@ impl Work {
                 Err(DatapathError::UnknownSegment(_)),
                 DesiredState::Forwarding(segment, _) | DesiredState::Announced(segment, ..),
             ) => {
-                // Its devices were removed meanwhile, or are still to be made.
+                // The segment's devices have been removed, or have not been created yet.
                 if !self.jobs.contains_key(&Subject::Segment(segment.tag())) {
                     self.problems.remove(&subject);
                     return None;
@@ -133,12 +135,12 @@ impl Work {
             (Err(error), _) => Some(error.to_string()),
         };
         let problem = reason.map(|reason| Problem {
-            goal: job.goal.to_string(),
+            desired: job.desired.to_string(),
             reason,
         });
         let failures = job.failures + 1;
         let job = Job {
-            due: now + LONGEST_RETRY.min(RETRY * failures),
+            due: now + MAX_RETRY_DELAY.min(RETRY_STEP * failures),
             failures,
             ..job
         };
@@ -150,19 +152,19 @@ impl Work {
         is_new.then_some(Outcome::Failed(reason))
     }
 
-    /// The changes that failed and will be tried again.
+    /// Describes the failed changes that are being retried.
     pub(super) fn problems(&self) -> Vec<String> {
-        let told = |(subject, problem): (&Subject, &Problem)| {
-            // Devices that cannot be made keep the forwarding from being complete: told once.
+        let message = |(subject, problem): (&Subject, &Problem)| {
+            // If a segment's setup fails, its forwarding fails for the same reason. Report it once.
             if let Subject::Forwarding(segment) = subject
                 && let Some(devices) = self.problems.get(&Subject::Segment(segment.tag()))
                 && devices.reason == problem.reason
             {
                 return None;
             }
-            Some(format!("{}: {}", problem.goal, problem.reason))
+            Some(format!("{}: {}", problem.desired, problem.reason))
         };
-        self.problems.iter().filter_map(told).collect()
+        self.problems.iter().filter_map(message).collect()
     }
 }
 
@@ -214,30 +216,30 @@ mod tests {
         })
     }
 
-    /// All that is handed out at this time, each done at once.
+    /// Completes all jobs that are due, and returns their desired states in order.
     fn drain(work: &mut Work, now: Instant) -> Vec<DesiredState> {
         let mut done = Vec::new();
         while let Some(job) = work.next(now) {
-            done.push(job.goal.clone());
+            done.push(job.desired.clone());
             work.finish(job, Ok(()), now);
         }
         done
     }
 
     #[test]
-    fn a_retry_never_brings_back_what_a_newer_wish_replaced() {
+    fn a_retry_never_undoes_a_newer_change() {
         let (mut work, now) = (Work::default(), Instant::now());
         work.add(forwarding(1), now);
         let first = work.next(now).unwrap();
         work.finish(first, failure(), now);
         work.add(forwarding(2), now);
         assert_eq!(drain(&mut work, now), [forwarding(2)]);
-        assert_eq!(drain(&mut work, now + LONGEST_RETRY), []);
+        assert_eq!(drain(&mut work, now + MAX_RETRY_DELAY), []);
         assert_eq!(work.poll_timeout(), None);
     }
 
     #[test]
-    fn a_failure_says_nothing_about_a_wish_that_came_meanwhile() {
+    fn the_failure_of_a_superseded_job_is_ignored() {
         let (mut work, now) = (Work::default(), Instant::now());
         work.add(forwarding(1), now);
         let first = work.next(now).unwrap();
@@ -252,10 +254,10 @@ mod tests {
         let (mut work, now) = (Work::default(), Instant::now());
         work.add(DesiredState::NoPort("vpe1".to_owned()), now);
         let removal = work.next(now).unwrap();
-        let port = removal.goal.subject();
+        let port = removal.desired.subject();
         work.finish(removal, failure(), now);
         work.cancel(&port);
-        assert_eq!(drain(&mut work, now + LONGEST_RETRY), []);
+        assert_eq!(drain(&mut work, now + MAX_RETRY_DELAY), []);
         assert_eq!(work.problems(), Vec::<String>::new());
     }
 
@@ -267,11 +269,11 @@ mod tests {
         work.add(devices(), now);
         work.finish(removal, failure(), now);
         assert_eq!(drain(&mut work, now), [devices()]);
-        assert_eq!(drain(&mut work, now + LONGEST_RETRY), []);
+        assert_eq!(drain(&mut work, now + MAX_RETRY_DELAY), []);
     }
 
     #[test]
-    fn what_failed_is_told_until_it_is_done() {
+    fn a_failure_is_reported_until_the_job_succeeds() {
         let (mut work, now) = (Work::default(), Instant::now());
         work.add(devices(), now);
         assert!(work.has_new_segments());
@@ -282,12 +284,12 @@ mod tests {
         assert!(work.next(now).is_none() && !work.has_new_segments());
         let later = work.poll_timeout().unwrap();
         let job = work.next(later).unwrap();
-        assert_eq!(job.goal, devices());
-        let told = format!("setting up segment {}: {reason}", segment());
-        assert_eq!(work.problems(), [told.as_str()]);
-        // The same again is no outcome, and still so.
+        assert_eq!(job.desired, devices());
+        let message = format!("setting up segment {}: {reason}", segment());
+        assert_eq!(work.problems(), [message.as_str()]);
+        // A repeated failure is not logged again, but remains listed.
         assert_eq!(work.finish(job, failure(), later), None);
-        assert_eq!(work.problems(), [told]);
+        assert_eq!(work.problems(), [message]);
         let later = work.poll_timeout().unwrap();
         let job = work.next(later).unwrap();
         assert_eq!(work.finish(job, Ok(()), later), Some(Outcome::Recovered));
@@ -307,7 +309,7 @@ mod tests {
         assert_eq!(work.problems().len(), 1);
         work.add(devices(), now);
         assert_eq!(drain(&mut work, now), [devices(), forwarding(1)]);
-        // With the segment gone, nobody has to be told.
+        // Without a pending segment, the forwarding job is dropped.
         work.add(forwarding(2), now);
         let job = work.next(now).unwrap();
         work.finish(job, unknown(), now);
@@ -315,13 +317,13 @@ mod tests {
     }
 
     #[test]
-    fn a_removed_segment_takes_its_forwarding_with_it() {
+    fn removing_a_segment_cancels_its_forwarding_job() {
         let (mut work, now) = (Work::default(), Instant::now());
         work.add(forwarding(1), now);
         let job = work.next(now).unwrap();
         work.finish(job, failure(), now);
         work.add(DesiredState::NoSegment(segment().tag()), now);
-        assert_eq!(drain(&mut work, now + LONGEST_RETRY).len(), 1);
+        assert_eq!(drain(&mut work, now + MAX_RETRY_DELAY).len(), 1);
         assert_eq!(work.problems(), Vec::<String>::new());
         assert_eq!(work.poll_timeout(), None);
     }

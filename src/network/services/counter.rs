@@ -1,4 +1,4 @@
-//! When connections to services' tasks are counted, for those who ask for status.
+//! A cache for the per-task connection counts in the status report.
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
@@ -10,23 +10,25 @@ use tokio::sync::Mutex;
 use crate::task::spawn_blocking;
 use crate::types::NetworkId;
 
-/// How many connections containers have open, by network, virtual address and task.
+/// Number of open connections by network, VIP and task address.
 pub(super) type Connections = BTreeMap<(NetworkId, Ipv4Addr, Ipv4Addr), usize>;
 
-/// How many times as long as it took to count connections the result serves: counting takes at most a tenth
-/// of a processor then, however often somebody asks.
-const REST: u32 = 9;
+/// How long a result is cached, as a multiple of the time that counting took. This limits counting
+/// to a tenth of a CPU at any request rate.
+const CACHE_FACTOR: u32 = 9;
 
-/// Counts connections once for all who ask at the same time. The kernel's table can be so large that counting
-/// takes longer than anybody waits: a count for each question would pile up.
+/// Coalesces concurrent requests into a single count.
+///
+/// Dumping a large conntrack table can take longer than clients wait, so separate counts would pile
+/// up.
 #[derive(Debug, Default)]
 pub(super) struct Counter {
-    /// The last count, and until when it serves. Locked while somebody counts.
+    /// The last result and its expiry time. Locked while a count is in progress.
     last: Arc<Mutex<Option<(Connections, Instant)>>>,
 }
 
 impl Counter {
-    /// What `count` finds, or found lately.
+    /// Returns the cached result, or runs `count` if it has expired.
     pub(super) async fn get(
         &self,
         count: impl FnOnce() -> Connections + Send + 'static,
@@ -37,11 +39,11 @@ impl Counter {
         {
             return connections.clone();
         }
-        // This goes on, and keeps the lock, also when the one who asked has stopped waiting.
+        // The task keeps running, and holds the lock, even if the caller is cancelled.
         let counting = spawn_blocking(move || {
             let begin = Instant::now();
             let connections = count();
-            let fresh_until = Instant::now() + begin.elapsed() * REST;
+            let fresh_until = Instant::now() + begin.elapsed() * CACHE_FACTOR;
             *last = Some((connections.clone(), fresh_until));
             connections
         });
@@ -59,7 +61,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn one_count_serves_all_who_ask_and_counting_rests() {
+    async fn concurrent_requests_share_one_cached_count() {
         let counter = Counter::default();
         let counted = |count| {
             move || {
@@ -69,7 +71,7 @@ mod tests {
                 Connections::from([(task, count)])
             }
         };
-        // Who does not wait has counted for the others all the same.
+        // A cancelled request still fills the cache.
         assert!(counter.get(counted(1)).now_or_never().is_none());
         let (one, two) = tokio::join!(counter.get(counted(2)), counter.get(counted(3)));
         assert!(one.values().eq(&[1]) && one == two);

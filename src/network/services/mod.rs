@@ -1,17 +1,18 @@
-//! Virtual addresses of swarm services.
+//! Load balancing for the virtual IP addresses (VIPs) of swarm services.
 //!
-//! Docker gives each service an address on each of its networks, and makes load balancers behind
-//! these addresses for its own overlay networks alone. Here the client's own network namespace
-//! translates them: managers tell all peers which address is whose, each node which tasks run.
+//! Docker assigns each service a VIP on each of its networks, but only sets up load balancers for
+//! its own overlay driver. This module balances on the client side instead, with DNAT rules in each
+//! container's network namespace. Managers gossip the VIPs of each service, and every node gossips
+//! its running tasks.
 
-mod core;
+mod balancer;
 mod counter;
-mod keeper;
+mod reconciler;
 mod record;
 mod sandbox;
 mod status;
 mod support;
 
-pub use self::keeper::Services;
+pub use self::reconciler::Services;
 pub use self::record::{Backend, Service, ServiceId, TaskState};
 pub use self::status::{BackendStatus, Certainty, ServiceStatus, ServicesStatus};

@@ -1,4 +1,4 @@
-//! What managers tell of services, and nodes of the tasks that back them.
+//! The gossip records for services, published by managers, and for tasks, published by every node.
 
 use std::net::Ipv4Addr;
 
@@ -11,7 +11,7 @@ use crate::types::{EndpointId, NetworkId};
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct ServiceId(pub String);
 
-/// A service and its virtual addresses, as a manager knows them. Named after the service.
+/// A service and its VIPs, as advertised by a manager. Keyed by service ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
     /// The service's name.
@@ -20,7 +20,7 @@ pub struct Service {
     pub vips: Vec<(NetworkId, Ipv4Addr)>,
 }
 
-/// A task that runs, on one network. Named after its endpoint.
+/// A running task on one network. Keyed by the short endpoint ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Backend {
     /// The service it belongs to.
@@ -29,44 +29,45 @@ pub struct Backend {
     pub network: NetworkId,
     /// The task's address on the network.
     pub address: Ipv4Addr,
-    /// Whether the task takes connections.
+    /// Whether the task accepts connections.
     pub state: TaskState,
     /// Swarm's identifier of the node that the task runs on.
     pub node: String,
-    /// The place that the task fills in its service, as swarm names it: another task that fills it replaces this one.
+    /// The task's swarm slot. A new task in the same slot replaces this one.
     pub slot: String,
 }
 
-/// Whether a running task takes connections.
+/// Whether a running task accepts connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum TaskState {
-    /// The task takes connections.
+    /// The task accepts connections.
     Ready,
     /// The task's health check has not succeeded yet.
     Starting,
-    /// The task's health check fails.
+    /// The task's health check is failing.
     Unhealthy,
-    /// The task was told to stop.
+    /// The task is shutting down.
     Stopping,
     /// The task was ready and is paused. Its kernel queues new connections until it resumes.
     Paused,
 }
 
-/// What a node tells of a task, and in which start of its daemon. Until it is said again after the next start,
-/// nobody knows whether the task still runs.
+/// A task, tagged with the daemon instance that advertised it. After a restart, the task is
+/// unconfirmed until the new instance advertises it again.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Told {
+pub(super) struct BackendRecord {
     pub(super) instance: u64,
     pub(super) backend: Backend,
 }
 
-/// The name of the record by which a manager says that it is one, and how many services it lists. Once so many are
-/// known, what it says of services, and what it leaves out, counts before what managers said that cannot be reached
-/// any more.
+/// ID of the record that identifies a manager and holds the number of services it lists.
+///
+/// Once that many service records have arrived, the list is complete. It then overrides the lists
+/// of unreachable managers, including by omission.
 pub(super) const MANAGER: &str = "manager";
 
-/// The name of the record by which a manager says which of the swarm's nodes are down. There is none while all are up.
+/// ID of the record in which a manager lists the nodes that are down. Absent if all nodes are up.
 pub(super) const DOWN: &str = "down";
 
 pub(super) fn down_key() -> Key {
@@ -100,7 +101,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn records_survive_the_wire(
+        fn records_round_trip(
             name: String,
             network in "[a-z0-9]{25}",
             address: Ipv4Addr,
@@ -112,14 +113,14 @@ mod tests {
             prop_assert_eq!(Service::decode(&service.encode()), Ok(service));
             let (node, slot) = (name.clone(), name.clone());
             let backend = Backend { service: ServiceId(name), network, address, state, node, slot };
-            let told = Told { instance, backend };
-            prop_assert_eq!(Told::decode(&told.encode()), Ok(told));
+            let record = BackendRecord { instance, backend };
+            prop_assert_eq!(BackendRecord::decode(&record.encode()), Ok(record));
         }
 
         #[test]
         fn no_value_makes_decoding_panic(value: Vec<u8>) {
             let _ = Service::decode(&value);
-            let _ = Told::decode(&value);
+            let _ = BackendRecord::decode(&value);
             let _ = usize::decode(&value);
             let _ = BTreeSet::<String>::decode(&value);
         }

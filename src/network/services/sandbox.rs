@@ -1,19 +1,19 @@
-//! The translation of virtual addresses inside one container's network namespace.
+//! The nftables rules that load-balance VIPs inside one container's network namespace.
 //!
-//! What the container's own processes send to a virtual address goes to a task that is chosen at
-//! random for each connection; connection tracking there undoes it on the way back. So does what the
-//! container forwards for others: clients of a VPN, containers of an engine inside it. Since the
-//! client itself translates, tasks see its own address. Deciding costs two lookups in maps, so it
-//! does not grow with the number of services or tasks; nor does a change.
+//! Each new connection to a VIP is DNATed to a random task, and conntrack reverses the translation
+//! for replies. This also covers traffic that the container forwards, such as that of VPN clients
+//! or nested containers. No SNAT is needed, so tasks see the client's real address. Selecting a
+//! task takes two map lookups regardless of the number of services and tasks, and updates are
+//! incremental.
 //!
-//! When swarm gives a task up whose host is dead, the connections to it are forgotten. Their next packet is
-//! in the middle of a connection that nobody knows any more, and is answered with a reset.
+//! When swarm abandons a task on a dead host, its conntrack entries are deleted. The next packet of
+//! each connection then matches no entry and triggers a TCP reset.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use super::core::{Balance, Balances};
+use super::balancer::{BackendSet, VipTable};
 use crate::gather::Gather;
 use crate::linux::conntrack::{self, Flow};
 use crate::linux::nftables::{
@@ -25,50 +25,50 @@ const TABLE: &str = "weave";
 const OUTPUT: &str = "output";
 const PREROUTING: &str = "prerouting";
 const VIRTUAL: &str = "virtual";
-/// The set of the virtual addresses: what `virtual` has as keys.
+/// The set of all VIPs. It mirrors the keys of the `virtual` map.
 const ADDRESSES: &str = "addresses";
 const TRACKING: &str = "tracking";
 
-/// Where the destination address is in an IPv4 header (RFC 791, section 3.1).
+/// The destination address field of the IPv4 header (RFC 791, section 3.1).
 const DESTINATION: Expr = Expr::NetworkHeader {
     offset: 16,
     length: 4,
 };
 
-/// Where the flags are in a TCP header, and the one that only the first packet of a connection has (RFC 9293, section
-/// 3.1).
+/// The flags field of the TCP header, and its SYN bit (RFC 9293, section 3.1).
 const TCP_FLAGS: Expr = Expr::TransportHeader {
     offset: 13,
     length: 1,
 };
 const TCP_SYN: u8 = 2;
 
-/// What was put into the namespace of one container.
+/// The rules installed in one container's namespace.
 #[derive(Debug, Default)]
 pub(super) struct Sandbox {
-    /// The rules in force; `None` until this start of the daemon has made the table, which replaces an earlier one.
-    applied: Option<BTreeMap<Ipv4Addr, Placed>>,
-    /// Whether a table may be there that is not remembered.
+    /// The installed rules, or `None` until this run of the daemon has created or replaced the
+    /// table.
+    applied: Option<BTreeMap<Ipv4Addr, InstalledVip>>,
+    /// Whether the namespace may contain a table with unknown contents.
     inherited: bool,
 }
 
-/// The tasks behind a virtual address, and where in its map each is that takes connections.
+/// The backends of a VIP, and the map slot of each ready task.
 #[derive(Debug, Clone)]
-struct Placed {
-    balance: Arc<Balance>,
+struct InstalledVip {
+    balance: Arc<BackendSet>,
     slots: Vec<Ipv4Addr>,
 }
 
-/// The changes that a container's rules need.
+/// The changes needed to bring a container's rules up to date.
 #[derive(Debug)]
 struct Plan {
     batch: Batch,
-    changed: BTreeMap<Ipv4Addr, Placed>,
+    changed: BTreeMap<Ipv4Addr, InstalledVip>,
     gone: BTreeSet<Ipv4Addr>,
 }
 
 impl Sandbox {
-    /// Makes the state of a namespace in which an earlier start of the daemon may have left rules.
+    /// Creates the state for a namespace that may contain rules from a previous run.
     pub(super) fn inherited() -> Self {
         Self {
             inherited: true,
@@ -76,13 +76,13 @@ impl Sandbox {
         }
     }
 
-    /// Whether the container may have a table of rules.
+    /// Returns whether the namespace may contain our table.
     pub(super) fn has_table(&self) -> bool {
         self.applied.is_some() || self.inherited
     }
 
-    /// Whether nothing has to change for these balances to be in force.
-    pub(super) fn is_in_force(&self, wanted: &Balances) -> bool {
+    /// Returns whether the installed rules already match `wanted`.
+    pub(super) fn is_up_to_date(&self, wanted: &VipTable) -> bool {
         match &self.applied {
             Some(applied) => {
                 let unchanged = |vip, of_vip| applied.get(vip).is_some_and(|was| was.is(of_vip));
@@ -93,13 +93,14 @@ impl Sandbox {
         }
     }
 
-    /// Brings the balances into force in the namespace of the calling thread, and makes the table
-    /// anew when what is there is not what was remembered.
+    /// Installs `wanted` in the calling thread's namespace.
+    ///
+    /// If the incremental update fails, the table is recreated from scratch.
     ///
     /// # Errors
-    /// When the kernel refuses both; then the next try makes the table anew.
-    pub(super) fn apply(&mut self, wanted: &Balances) -> Result<(), NftError> {
-        if self.is_in_force(wanted) {
+    /// Fails if the kernel also rejects the new table. The next call then recreates it again.
+    pub(super) fn apply(&mut self, wanted: &VipTable) -> Result<(), NftError> {
+        if self.is_up_to_date(wanted) {
             return Ok(());
         }
         let mut plan = self.plan(wanted);
@@ -111,19 +112,25 @@ impl Sandbox {
         }
         self.inherited = false;
         let applied = self.applied.get_or_insert_default();
-        let lost = |(vip, placed): &(&Ipv4Addr, &Placed)| {
+        let lost = |(vip, installed): &(&Ipv4Addr, &InstalledVip)| {
             let before = applied.get(vip);
-            before.is_none_or(|before| before.balance.loses(&placed.balance))
+            before.is_none_or(|before| before.balance.loses(&installed.balance))
         };
-        let lost = plan.changed.iter().filter(lost).map(|(vip, _)| vip);
-        let lost = lost.chain(&plan.gone).copied().gather();
+        let lost = plan
+            .changed
+            .iter()
+            .filter(lost)
+            .map(|(vip, _)| vip)
+            .chain(&plan.gone)
+            .copied()
+            .gather();
         applied.extend(plan.changed);
         applied.retain(|vip, _| !plan.gone.contains(vip));
-        self.end_flows(&lost);
+        self.delete_stale_flows(&lost);
         Ok(())
     }
 
-    fn plan(&self, wanted: &Balances) -> Plan {
+    fn plan(&self, wanted: &VipTable) -> Plan {
         let mut plan = Plan {
             batch: Batch::new(Family::Ipv4, TABLE),
             changed: BTreeMap::new(),
@@ -131,7 +138,7 @@ impl Sandbox {
         };
         let nothing = BTreeMap::new();
         let applied = self.applied.as_ref().unwrap_or_else(|| {
-            make_table(&mut plan.batch);
+            create_table(&mut plan.batch);
             &nothing
         });
         for (vip, balance) in wanted {
@@ -140,9 +147,9 @@ impl Sandbox {
                 continue;
             }
             let balance = Arc::clone(balance);
-            let slots = place(before.map(|b| &b.slots[..]).unwrap_or_default(), &balance);
+            let slots = assign_slots(before.map(|b| &b.slots[..]).unwrap_or_default(), &balance);
             change(&mut plan.batch, *vip, before, &slots);
-            plan.changed.insert(*vip, Placed { balance, slots });
+            plan.changed.insert(*vip, InstalledVip { balance, slots });
         }
         for vip in applied.keys().filter(|vip| !wanted.contains_key(vip)) {
             forget(&mut plan.batch, *vip);
@@ -151,59 +158,64 @@ impl Sandbox {
         plan
     }
 
-    /// Ends flows to these addresses that go on to where no task answers any more: a flow without
-    /// connections would never notice, and one that has not been answered yet is given to another
-    /// task when it tries again. Connections end where swarm has given their task up: otherwise it may only be out
-    /// of reach for a while.
-    fn end_flows(&self, vips: &BTreeSet<Ipv4Addr>) {
+    /// Deletes the conntrack entries that lead from `vips` to tasks that are gone.
+    ///
+    /// Connectionless flows would otherwise never recover, and unanswered connection attempts move
+    /// to another task on retransmission. Established connections are only dropped once swarm has
+    /// abandoned the task, because it may just be temporarily unreachable.
+    fn delete_stale_flows(&self, vips: &BTreeSet<Ipv4Addr>) {
         if vips.is_empty() {
             return;
         }
         let applied = self.applied.as_ref();
         let is_dead = |flow: &&Flow| {
             let to = flow.reply_source;
-            let placed = applied.and_then(|applied| applied.get(&flow.destination));
-            let lives = placed.is_some_and(|placed| placed.balance.has(to));
-            // One to the address itself was begun before it was translated.
+            let installed = applied.and_then(|applied| applied.get(&flow.destination));
+            let lives = installed.is_some_and(|installed| installed.balance.has(to));
+            // A flow to the VIP itself started before the rules were installed.
             let untranslated = to == flow.destination;
             let unanswered = !flow.answered || !flow.is_connection();
-            let given_up = placed.is_some_and(|placed| placed.balance.given_up.contains(&to));
+            let given_up =
+                installed.is_some_and(|installed| installed.balance.given_up.contains(&to));
             let ends = untranslated || unanswered || given_up;
             vips.contains(&flow.destination) && !lives && ends
         };
-        // Where the kernel cannot tell, flows end when they have been idle for long enough.
+        // If conntrack cannot be listed, flows expire after their idle timeout.
         let Ok(flows) = conntrack::flows() else {
             return;
         };
         if let Err(error) = conntrack::forget(flows.iter().filter(is_dead)) {
-            tracing::debug!(%error, "flows to tasks that are gone stay");
+            tracing::debug!(%error, "failed to delete conntrack entries of removed tasks");
         }
     }
 }
 
-impl Balance {
+impl BackendSet {
     fn has(&self, task: Ipv4Addr) -> bool {
         self.ready.contains(&task) || self.stopping.contains(&task)
     }
 
-    /// Whether a task of this balance is missing in the other one, or given up only there.
+    /// Returns whether `other` drops one of these tasks, or gives up an additional one.
     fn loses(&self, other: &Self) -> bool {
         let mut tasks = self.ready.iter().chain(&self.stopping);
         tasks.any(|task| !other.has(*task)) || !other.given_up.is_subset(&self.given_up)
     }
 }
 
-impl Placed {
-    fn is(&self, balance: &Arc<Balance>) -> bool {
+impl InstalledVip {
+    fn is(&self, balance: &Arc<BackendSet>) -> bool {
         Arc::ptr_eq(&self.balance, balance) || self.balance == *balance
     }
 }
 
-/// The slots of those that take connections. Who has one keeps it, unless that would leave a gap.
-fn place(before: &[Ipv4Addr], balance: &Balance) -> Vec<Ipv4Addr> {
+/// Assigns map slots to the ready tasks. A task keeps its slot unless that would leave a gap.
+fn assign_slots(before: &[Ipv4Addr], balance: &BackendSet) -> Vec<Ipv4Addr> {
     let count = balance.ready.len();
-    let kept = before.iter().take(count);
-    let kept: BTreeSet<_> = kept.filter(|task| balance.ready.contains(*task)).gather();
+    let kept: BTreeSet<_> = before
+        .iter()
+        .take(count)
+        .filter(|task| balance.ready.contains(*task))
+        .gather();
     let mut others = balance.ready.iter().filter(|task| !kept.contains(task));
     (0..count)
         .filter_map(|slot| {
@@ -213,12 +225,12 @@ fn place(before: &[Ipv4Addr], balance: &Balance) -> Vec<Ipv4Addr> {
         .collect()
 }
 
-fn make_table(batch: &mut Batch) {
+fn create_table(batch: &mut Batch) {
     batch.replace_table();
     batch.add_verdict_map(VIRTUAL, KeyType::Ipv4);
     batch.add_set(ADDRESSES, KeyType::Ipv4);
-    // With its last rule that translates, a namespace loses its connection tracking, and with that
-    // the way of all connections that were translated. This one, which nothing jumps to, stays.
+    // Removing the last NAT rule disables conntrack in the namespace, which would break all
+    // translated connections. This unreachable rule keeps it enabled.
     batch.add_chain(TRACKING);
     let keep = [DESTINATION, Expr::DestinationNat(Family::Ipv4)];
     batch.add_rule(TRACKING, &keep);
@@ -226,9 +238,10 @@ fn make_table(batch: &mut Batch) {
         let (kind, priority) = (ChainKind::Nat, PRIORITY_DESTINATION_NAT);
         batch.add_base_chain(chain, kind, hook, priority);
     }
-    // These chains see only packets of which connection tracking knows no connection. One that does not begin any
-    // belongs to a connection that was forgotten: this namespace's own TCP, which does not know it either, resets it.
-    // What is forwarded cannot go there, and is reset by the task that it gets to.
+    // NAT chains only see packets without a conntrack entry, so a TCP packet without SYN belongs to
+    // a connection whose entry was deleted. Redirect it to the local stack, which resets it.
+    // Forwarded packets cannot be redirected to loopback; the task that receives them resets them
+    // instead.
     let reset = [
         Expr::Protocol,
         Expr::Equals(vec![libc::IPPROTO_TCP as u8]),
@@ -250,9 +263,10 @@ fn make_table(batch: &mut Batch) {
     }
 }
 
-/// Spreads what is sent to `vip` over the slots. Each address has a chain and a map of its own, so
-/// that a change of one touches no other, and of the map what changed.
-fn change(batch: &mut Batch, vip: Ipv4Addr, before: Option<&Placed>, slots: &[Ipv4Addr]) {
+/// Adds the commands that balance `vip` across `slots`.
+///
+/// Each VIP has its own chain and map, so an update only touches the changed elements of one map.
+fn change(batch: &mut Batch, vip: Ipv4Addr, before: Option<&InstalledVip>, slots: &[Ipv4Addr]) {
     let (chain, map) = (chain_of(vip), map_of(vip));
     if before.is_none() {
         batch.add_address_map(&map);
@@ -287,8 +301,8 @@ fn change(batch: &mut Batch, vip: Ipv4Addr, before: Option<&Placed>, slots: &[Ip
         ];
         batch.add_rule(&chain, &steps);
     }
-    // Nobody has the address itself. A flow that went there untranslated would stay so; what is
-    // dropped is tried again by its sender, and reaches a task as soon as there is one.
+    // Drop packets while there is no task. An untranslated flow would stay untranslated, whereas a
+    // retransmission reaches a task as soon as one exists.
     batch.add_rule(&chain, &[Expr::Verdict(Verdict::Drop)]);
 }
 
@@ -323,14 +337,14 @@ mod tests {
     use crate::linux::netns::NetNs;
     use crate::linux::netns::tests::in_namespace;
 
-    /// How long to wait for what must come.
-    const SOON: Duration = Duration::from_secs(30);
+    /// Timeout for events that are expected to happen.
+    const TIMEOUT: Duration = Duration::from_secs(30);
 
     #[test]
     fn rules_follow_the_balances() {
         in_namespace(|| {
             let mut sandbox = Sandbox::default();
-            sandbox.apply(&Balances::new()).unwrap();
+            sandbox.apply(&VipTable::new()).unwrap();
             assert_eq!(nft("list ruleset"), "");
 
             let wanted = balances(&[(2, &[3, 4]), (5, &[])]);
@@ -339,32 +353,32 @@ mod tests {
             assert_eq!(tasks(5), [0; 0]);
             let shown = nft("list ruleset");
             assert!(shown.contains("10.0.0.5 : goto vip-10.0.0.5"), "{shown}");
-            assert!(sandbox.is_in_force(&wanted));
+            assert!(sandbox.is_up_to_date(&wanted));
 
             sandbox.apply(&balances(&[(2, &[6])])).unwrap();
             assert_eq!(tasks(2), [6]);
             assert!(!nft("list ruleset").contains("10.0.0.5"));
 
-            // Somebody flushes the rules behind our back.
+            // Another program flushes the rules.
             nft("flush ruleset");
             sandbox.apply(&balances(&[(2, &[7])])).unwrap();
             assert_eq!(tasks(2), [7]);
 
-            // A new start of the daemon knows nothing of the rules that are there.
+            // A restarted daemon does not know the existing rules.
             let mut again = Sandbox::inherited();
             again.apply(&balances(&[(2, &[8])])).unwrap();
             assert_eq!(tasks(2), [8]);
-            Sandbox::inherited().apply(&Balances::new()).unwrap();
+            Sandbox::inherited().apply(&VipTable::new()).unwrap();
             assert!(!nft("list ruleset").contains("10.0.0.2"));
         });
     }
 
     #[test]
-    fn a_change_costs_what_changed() {
+    fn update_size_is_independent_of_the_service_count() {
         let many: Vec<u8> = (100..200).collect();
         let mut sizes = Vec::new();
         for services in [1, 90] {
-            let mut wanted: Balances = (2..=services)
+            let mut wanted: VipTable = (2..=services)
                 .map(|vip| (ip(&vip), balance(&[100, 101])))
                 .collect();
             wanted.insert(ip(&1), balance(&many));
@@ -391,27 +405,27 @@ mod tests {
             let server = TcpListener::bind("10.0.0.3:80").unwrap();
             let mut client = TcpStream::connect("10.0.0.2:80").unwrap();
             let (mut accepted, _) = server.accept().unwrap();
-            client.set_read_timeout(Some(SOON)).unwrap();
-            accepted.set_read_timeout(Some(SOON)).unwrap();
+            client.set_read_timeout(Some(TIMEOUT)).unwrap();
+            accepted.set_read_timeout(Some(TIMEOUT)).unwrap();
             for wanted in [balances(&[(2, &[])]), balances(&[])] {
                 sandbox.apply(&wanted).unwrap();
-                say(&mut client, &mut accepted).unwrap();
-                say(&mut accepted, &mut client).unwrap();
+                send_and_receive(&mut client, &mut accepted).unwrap();
+                send_and_receive(&mut accepted, &mut client).unwrap();
             }
-            // There may be another task or none.
+            // Test both with and without a replacement task.
             for ready in [&[4][..], &[]] {
                 sandbox.apply(&balances(&[(2, &[3])])).unwrap();
                 let mut client = TcpStream::connect("10.0.0.2:80").unwrap();
                 let (mut accepted, _) = server.accept().unwrap();
-                client.set_read_timeout(Some(SOON)).unwrap();
-                accepted.set_read_timeout(Some(SOON)).unwrap();
-                say(&mut client, &mut accepted).unwrap();
-                let given_up = Balance {
+                client.set_read_timeout(Some(TIMEOUT)).unwrap();
+                accepted.set_read_timeout(Some(TIMEOUT)).unwrap();
+                send_and_receive(&mut client, &mut accepted).unwrap();
+                let given_up = BackendSet {
                     ready: ready.iter().map(ip).collect(),
                     given_up: [ip(&3)].into(),
-                    ..Balance::default()
+                    ..BackendSet::default()
                 };
-                let wanted = Balances::from([(ip(&2), Arc::new(given_up))]);
+                let wanted = VipTable::from([(ip(&2), Arc::new(given_up))]);
                 sandbox.apply(&wanted).unwrap();
                 client.write_all(b"still").unwrap();
                 let error = client.read(&mut [0]).unwrap_err();
@@ -421,9 +435,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_behind_the_container_reaches_the_tasks() {
+    fn forwarded_traffic_is_balanced() {
         in_namespace(|| {
-            // The thread that is in the namespace stands for it.
+            // `ip` identifies the namespace by the ID of a thread inside it.
             let behind = nix::unistd::gettid();
             let container = NetNs::anonymous().unwrap();
             let server = container.run(|| {
@@ -443,11 +457,11 @@ mod tests {
                 "route add default via 10.9.0.1",
             ]);
             let address = "10.0.0.2:80".parse().unwrap();
-            let mut client = TcpStream::connect_timeout(&address, SOON).unwrap();
+            let mut client = TcpStream::connect_timeout(&address, TIMEOUT).unwrap();
             let (mut accepted, from) = server.unwrap().accept().unwrap();
             assert_eq!(from.ip(), Ipv4Addr::new(10, 9, 0, 2));
-            say(&mut client, &mut accepted).unwrap();
-            say(&mut accepted, &mut client).unwrap();
+            send_and_receive(&mut client, &mut accepted).unwrap();
+            send_and_receive(&mut accepted, &mut client).unwrap();
         });
     }
 
@@ -475,18 +489,18 @@ mod tests {
             sandbox.apply(&balances(&[(2, &[3])])).unwrap();
             send();
             assert!(received(&three));
-            // One that was told to stop keeps what it has.
-            let mut stopping = Balance::default();
+            // A stopping task keeps its existing flows.
+            let mut stopping = BackendSet::default();
             stopping.stopping.insert(ip(&3));
             stopping.ready.insert(ip(&4));
-            let stopping = Balances::from([(ip(&2), Arc::new(stopping))]);
+            let stopping = VipTable::from([(ip(&2), Arc::new(stopping))]);
             sandbox.apply(&stopping).unwrap();
             send();
             assert!(received(&three) && !received(&four));
             sandbox.apply(&balances(&[(2, &[4])])).unwrap();
             send();
             assert!(!received(&three) && received(&four));
-            // What is sent while there is none is not kept from one that comes.
+            // A flow that starts while there is no task reaches one that appears later.
             sandbox.apply(&balances(&[(2, &[])])).unwrap();
             send();
             assert!(!received(&three) && !received(&four));
@@ -496,19 +510,19 @@ mod tests {
         });
     }
 
-    /// Prints what hundreds of services cost.
+    /// Also prints the time taken to install and update the rules.
     #[test]
-    fn hundreds_of_services_are_brought_into_force_at_once() {
+    fn hundreds_of_services_are_installed_in_one_batch() {
         in_namespace(|| {
             let ip = |n: u32| Ipv4Addr::from(0x0a00_0000 + n);
             let balance = |n: u32| {
                 let ready = (0..10).map(|task| ip(n * 16 + 1 + task)).collect();
-                Arc::new(Balance {
+                Arc::new(BackendSet {
                     ready,
-                    ..Balance::default()
+                    ..BackendSet::default()
                 })
             };
-            let mut wanted: Balances = (1..=500).map(|n| (ip(n * 16), balance(n))).collect();
+            let mut wanted: VipTable = (1..=500).map(|n| (ip(n * 16), balance(n))).collect();
             let mut sandbox = Sandbox::default();
             let begin = Instant::now();
             sandbox.apply(&wanted).unwrap();
@@ -534,9 +548,9 @@ mod tests {
         ) {
             let before: BTreeSet<_> = before.into_iter().collect();
             let after: BTreeSet<_> = after.into_iter().collect();
-            let of = |ready: &BTreeSet<Ipv4Addr>| Balance { ready: ready.clone(), ..Balance::default() };
-            let old = place(&[], &of(&before));
-            let new = place(&old, &of(&after));
+            let of = |ready: &BTreeSet<Ipv4Addr>| BackendSet { ready: ready.clone(), ..BackendSet::default() };
+            let old = assign_slots(&[], &of(&before));
+            let new = assign_slots(&old, &of(&after));
             prop_assert_eq!(&new.iter().copied().collect::<BTreeSet<_>>(), &after);
             prop_assert_eq!(new.len(), after.len());
             let moved = new.iter().zip(&old).filter(|(new, old)| new != old).count();
@@ -546,7 +560,7 @@ mod tests {
     }
 
     impl Sandbox {
-        fn note(&mut self, balances: &Balances) {
+        fn note(&mut self, balances: &VipTable) {
             let plan = self.plan(balances);
             self.applied = Some(plan.changed);
         }
@@ -559,8 +573,8 @@ mod tests {
         }
     }
 
-    /// Sends something over a connection and waits until it is there.
-    fn say(from: &mut TcpStream, to: &mut TcpStream) -> io::Result<()> {
+    /// Sends data over a connection and waits for it to arrive.
+    fn send_and_receive(from: &mut TcpStream, to: &mut TcpStream) -> io::Result<()> {
         from.write_all(b"hello")?;
         to.read_exact(&mut [0; 5])
     }
@@ -570,7 +584,7 @@ mod tests {
         String::from_utf8(output.unwrap().stdout).unwrap()
     }
 
-    /// The last numbers of the addresses in a map, as the kernel has them.
+    /// Returns the last octet of each task address in the kernel's map for a VIP.
     fn tasks(vip: u8) -> Vec<u8> {
         let shown = nft(&format!("list map ip weave tasks-10.0.0.{vip}"));
         let found = shown.split(" : 10.0.0.").skip(1);
@@ -584,15 +598,15 @@ mod tests {
         Ipv4Addr::from([10, 0, 0, *last])
     }
 
-    fn balance(ready: &[u8]) -> Arc<Balance> {
+    fn balance(ready: &[u8]) -> Arc<BackendSet> {
         let ready = ready.iter().map(ip).collect();
-        Arc::new(Balance {
+        Arc::new(BackendSet {
             ready,
-            ..Balance::default()
+            ..BackendSet::default()
         })
     }
 
-    fn balances(of: &[(u8, &[u8])]) -> Balances {
+    fn balances(of: &[(u8, &[u8])]) -> VipTable {
         let of = of.iter();
         of.map(|(vip, ready)| (ip(vip), balance(ready))).collect()
     }

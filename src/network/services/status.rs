@@ -1,4 +1,4 @@
-//! What is known of services.
+//! Status types for services.
 
 use std::net::Ipv4Addr;
 
@@ -7,16 +7,16 @@ use serde::{Deserialize, Serialize};
 use super::record::TaskState;
 use crate::types::{NetworkId, PeerId};
 
-/// All services, and what keeps them from working.
+/// The status of all services, and any problems that affect them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ServicesStatus {
     /// Every service on every network.
     pub services: Vec<ServiceStatus>,
-    /// Why the kernel cannot translate virtual addresses at all, if so.
+    /// Why the kernel cannot translate VIPs, if it cannot.
     pub unsupported: Option<String>,
-    /// Why flows of datagrams stay with tasks that are gone, if so.
+    /// Why conntrack entries cannot be listed, in which case UDP flows stick to removed tasks.
     pub no_flows: Option<String>,
-    /// The changes that failed and are tried again.
+    /// Failed rule changes that are being retried.
     pub problems: Vec<String>,
 }
 
@@ -27,11 +27,11 @@ pub struct ServiceStatus {
     pub service: String,
     /// The network.
     pub network: NetworkId,
-    /// What the user called the network, where Docker could be asked. The services leave it for others to fill in.
+    /// The network's name, if Docker is available. Filled in by the caller.
     pub network_name: Option<String>,
     /// The service's virtual address on the network.
     pub vip: Ipv4Addr,
-    /// The tasks that run.
+    /// The running tasks.
     #[serde(rename = "tasks")]
     pub backends: Vec<BackendStatus>,
 }
@@ -43,36 +43,36 @@ pub struct BackendStatus {
     pub address: Ipv4Addr,
     /// The peer on whose host the task runs.
     pub peer: PeerId,
-    /// The peer's nickname. The services leave it for others to fill in.
+    /// The peer's nickname. Filled in by the caller.
     pub host: String,
-    /// How sure this host is that the task runs.
+    /// How certain this host is that the task is running.
     pub certainty: Certainty,
-    /// Whether the task takes connections.
+    /// Whether the task accepts connections.
     pub state: TaskState,
-    /// How many connections this host's containers have to it through the virtual address.
+    /// Number of connections from local containers to the task through the VIP.
     pub connections: usize,
 }
 
 impl BackendStatus {
-    /// Whether it is among those that take new connections.
+    /// Returns whether the task is confirmed and ready for new connections.
     pub fn is_ready(&self) -> bool {
         self.certainty == Certainty::Confirmed && self.state == TaskState::Ready
     }
 }
 
-/// How sure it is that a task runs, the surest first.
+/// How certain it is that a task is running, from most to least certain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Certainty {
-    /// The task's host has said that the task runs.
+    /// The task's host reports it as running.
     Confirmed,
-    /// The task's host said so before its daemon started anew, and not since; or its node is down, although its daemon
-    /// can be reached.
+    /// The task's host has not confirmed it since its daemon restarted, or the swarm node is down
+    /// while its daemon is still reachable.
     Remembered,
-    /// The task's host cannot be reached.
+    /// The task's host is unreachable.
     Unreachable,
-    /// The task's host has not confirmed it, and swarm does without the task: the node is down, or another task
-    /// replaces this one.
+    /// The task is unconfirmed and swarm has abandoned it: its node is down, or another task has
+    /// taken its slot.
     #[serde(rename = "given up")]
     GivenUp,
 }

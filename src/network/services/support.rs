@@ -1,45 +1,46 @@
-//! Whether the kernel can translate virtual addresses.
+//! Probes the kernel for the features that service VIPs need.
 
 use std::io;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use super::core::{Balance, Balances};
+use super::balancer::{BackendSet, VipTable};
 use super::sandbox::Sandbox;
 use crate::gather::Gather;
 use crate::linux::conntrack;
 use crate::linux::netns::NetNs;
 
-/// Addresses that no network has (RFC 5737): a virtual one, and that of its task.
+/// A VIP and a task address for the probe, from the documentation range (RFC 5737).
 const VIP: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 const TASK: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 
-/// The missing features of the kernel, and their consequences.
+/// The kernel features that are missing.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Support {
-    /// Why virtual addresses do not work, if so.
+    /// Why VIPs cannot be translated, if they cannot.
     pub(super) unsupported: Option<String>,
-    /// Without this flows stay with tasks that are gone until they are idle for long enough.
+    /// Why conntrack entries cannot be listed. Flows then stick to removed tasks until they time
+    /// out.
     pub(super) no_flows: Option<String>,
 }
 
-/// Tries the rules of a container in a namespace apart.
+/// Installs sample rules in a temporary network namespace.
 ///
 /// # Errors
-/// When there is no namespace to try it in.
+/// Fails if the namespace cannot be created or entered.
 pub(super) fn probe() -> io::Result<Support> {
-    let balance = Balance {
+    let balance = BackendSet {
         ready: [TASK].into_iter().gather(),
-        ..Balance::default()
+        ..BackendSet::default()
     };
-    let balances: Balances = [(VIP, Arc::new(balance))].into_iter().gather();
+    let balances: VipTable = [(VIP, Arc::new(balance))].into_iter().gather();
     NetNs::anonymous()?.run(|| {
         let refused = Sandbox::default().apply(&balances).err();
         let no_flows = conntrack::flows().err();
         Support {
-            // Without rules nothing is translated.
+            // Conntrack is irrelevant if the rules cannot be installed.
             no_flows: no_flows.filter(|_| refused.is_none()).map(|error| {
-                format!("the kernel lacks the table of flows (CONFIG_NF_CT_NETLINK): {error}")
+                format!("cannot list conntrack entries (requires CONFIG_NF_CT_NETLINK): {error}")
             }),
             unsupported: refused.map(|error| {
                 let needed = "CONFIG_NF_TABLES, CONFIG_NFT_NAT and CONFIG_NFT_NUMGEN";
@@ -54,7 +55,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn this_kernel_has_all() {
+    fn this_kernel_supports_service_vips() {
         if nix::unistd::geteuid().is_root() {
             assert_eq!(probe().unwrap(), Support::default());
         }

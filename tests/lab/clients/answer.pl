@@ -1,8 +1,7 @@
 #!/usr/bin/perl
-# Tells whoever asks at port 80 its own address and the asker's, over TCP and UDP, one line each. When
-# told to stop it goes on for WAIT seconds, as a server does that ends gracefully; longer on a busy machine,
-# by the clock for time limits (limit_ms in hosts.sh). Builtins alone, without even strict: the test image has
-# no modules of Perl.
+# Responds on TCP and UDP port 80 with its own identity and the client's address. After SIGTERM it
+# keeps serving for WAIT seconds, on the same clock as limit_ms in hosts.sh. Uses only builtins,
+# because the test image has no Perl modules, not even strict.
 
 my $wait = $ARGV[0] // 2;
 my ($inet, $stream, $datagram, $level, $reuse) = (2, 1, 2, 1, 2);
@@ -33,7 +32,7 @@ until (defined $end and now() > $end) {
     my $peer = accept my $connection, $tcp or next;
     my $me = address(getsockname $connection);
     syswrite $connection, "$me " . address($peer) . "\n";
-    # With HOLD the connection stays open, and a process of its own answers each further line.
+    # With HOLD, a child process keeps the connection open and responds to each further line.
     if ($ENV{HOLD} and !fork) {
       while (sysread $connection, my $line, 1000) { syswrite $connection, "$me\n" }
       exit;
@@ -43,7 +42,7 @@ until (defined $end and now() > $end) {
   if (vec $ready, fileno $udp, 1) {
     my $peer = recv $udp, my $question, 2000, 0;
     next unless defined $peer;
-    # Which of its addresses was asked, a socket for all of them cannot tell.
+    # A wildcard socket does not know the destination address, so send the hostname.
     send $udp, "$ENV{HOSTNAME} " . address($peer) . "\n", 0, $peer;
   }
 }

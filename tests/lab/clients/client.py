@@ -1,16 +1,16 @@
 #!/usr/bin/env python3
-"""Asks servers that answer with their own name and their client's address, and tells who answered how
-often. Run it inside a container's network namespace.
+"""Load balancing test client for servers that respond with their identity and the client's
+address. Run it inside a container's network namespace.
 
     client.py count ADDRESS PORT N       N connections, one after another; lines `N SERVER CLIENT`
-    client.py udp ADDRESS PORT N         the same by UDP, each flow asking twice and answered by one
-    client.py sctp ADDRESS PORT N        the same by SCTP's first messages (raw: the kernel's own SCTP
+    client.py udp ADDRESS PORT N         the same by UDP, two requests per flow, both to one server
+    client.py sctp ADDRESS PORT N        the same by SCTP INIT (raw sockets, so kernel SCTP support
                                          is not needed); answers must come from ADDRESS
-    client.py sctp-server ADDRESS PORT -  what answers them, until it is killed
+    client.py sctp-server ADDRESS PORT -  responds to SCTP INIT until it is killed
     client.py load ADDRESS PORT RATE     RATE connections per second until SIGINT or SIGTERM; lines
                                          `TIME SERVER MILLISECONDS` or `TIME failed REASON`
-    client.py flow ADDRESS PORT RATE     one flow of datagrams, until SIGTERM; lines `TIME SERVER`. Who has
-                                         not answered within ANSWER_TIME (0.2) seconds has `failed`
+    client.py flow ADDRESS PORT RATE     one flow of datagrams, until SIGTERM; lines `TIME SERVER`. No
+                                         response within ANSWER_TIME (0.2) seconds counts as `failed`
     client.py hold ADDRESS PORT RATE     one connection that is used RATE times per second, likewise
     client.py rate ADDRESS PORT N        N connections, one after another: how many per second, and
                                          their median, 99th percentile and least latency in microseconds
@@ -29,7 +29,7 @@ import time
 
 
 def limit_time():
-    """The clock for time limits, as limit_ms in hosts.sh: at most four times as slow on a busy machine."""
+    """The timeout clock (see limit_ms in hosts.sh), up to four times slower under load."""
     try:
         with open("/proc/pressure/cpu") as pressure:
             stalled = int(pressure.readline().rpartition("=")[2]) / 1e6

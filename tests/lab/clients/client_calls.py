@@ -1,6 +1,6 @@
 #!/usr/bin/env python3
-"""Calls of Docker's API through docker's library for Python, and what comes of each, without what
-differs from one time to the next: a line for each call, to compare two ways to the same engine."""
+"""Exercises the Docker API through the Docker SDK for Python and prints one normalised line per
+call, for comparing direct and proxied access."""
 import io
 import re
 import sys
@@ -38,7 +38,7 @@ def everything(socket):
 
 
 def attached(words, data, tty):
-    """What a container answers to input that ends."""
+    """Runs a container with the given input; returns its output and exit code."""
     container = client.containers.create("lab", words, stdin_open=True, tty=tty, network_mode="none")
     socket = container.attach_socket(params={"stdin": 1, "stdout": 1, "stderr": 1, "stream": 1})
     container.start()
@@ -52,12 +52,12 @@ def attached(words, data, tty):
 
 
 def lingering(script, code=0):
-    """Words that run a script and then stay: engines lose the output of what has ended before they listen."""
+    """Wraps a script with a delay: engines lose the output of commands that exit too early."""
     return ["sh", "-c", f"{script}; sleep 0.3; exit {code}"]
 
 
 def executed(container, words, data):
-    """What a command answers to input that ends, and its code."""
+    """Runs a command with the given input; returns its output and exit code."""
     command = api.exec_create(container.id, words, stdin=True)["Id"]
     socket = api.exec_start(command, socket=True)
     socket._sock.sendall(data)
@@ -75,7 +75,7 @@ def executed_on_terminal(container, words, data):
 
 
 def restarted():
-    """How often a container was started again that its policy starts again once."""
+    """Returns the restart count of a failing container whose policy allows one restart."""
     again = client.containers.run(
         "lab", ["sh", "-c", "exit 5"], detach=True, network_mode="none",
         restart_policy={"Name": "on-failure", "MaximumRetryCount": 1},
@@ -88,7 +88,7 @@ def restarted():
 
 
 def large():
-    """200 MB that do not compress, saved and loaded by pieces; whether they are the same."""
+    """Saves and loads 200 MB of incompressible data in chunks, and verifies it."""
     container = client.containers.run("lab", detach=True, network_mode="none")
     container.exec_run(["sh", "-c", "head -c 200000000 /dev/urandom >/big; md5sum </big >/sum"])
     container.commit("large", "1")

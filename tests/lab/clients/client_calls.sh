@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Calls of Docker's API through the docker command, and what comes of each, without what differs from one
-# time to the next: to compare two ways to the same engine. Run it on a host, with DOCKER_HOST.
+# Exercises the Docker API through the CLI and prints normalised results, for comparing direct and
+# proxied access. Run on a host with DOCKER_HOST set.
 set -uo pipefail
 
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
-# What a command says, on both ways out, and its code.
+# Prints a command's exit code, stdout and stderr.
 told() { # NAME CMD...
   local name=$1 output code
   shift
@@ -15,7 +15,7 @@ told() { # NAME CMD...
   show "$name" "$code" "$output"
 }
 
-fed() { # NAME INPUT CMD...: with input that ends
+fed() { # NAME INPUT CMD...: with the output of INPUT on stdin
   local name=$1 output code
   output=$(bash -c "$2" | "${@:3}" 2>&1)
   code=$?
@@ -69,7 +69,7 @@ none='--network none'
 told ps docker ps --filter label=a=b --format '{{.Names}} {{.Image}} {{.Labels}}'
 told inspect docker inspect -f '{{.Name}} {{.State.Status}} {{.HostConfig.NetworkMode}}' calls
 told nobody docker inspect nobody
-# Engines lose the output of what has ended before they listen: short commands stay for a moment.
+# Engines lose the output of commands that exit before they attach, so short commands sleep briefly.
 told exec docker exec calls sh -c 'echo out; sleep 0.3; exit 3'
 told 'exec errors' docker exec calls sh -c 'echo err >&2; sleep 0.3'
 fed 'exec input' 'seq 200000' docker exec -i calls sh -c 'sleep 0.2; md5sum'
@@ -142,7 +142,7 @@ told 'network in use' sh -c 'docker network rm calls 2>&1 | grep -o "has active 
 quietly docker rm -f member
 told 'remove network' docker network rm calls
 
-# 200 MB that do not compress, out and in again, as a file and as a stream.
+# Save and load 200 MB of incompressible data, then stream an image.
 quietly docker run -d --name large --network none lab
 quietly docker exec large sh -c 'head -c 200000000 /dev/urandom >/big; md5sum </big >/sum'
 quietly docker commit large large:1
@@ -162,7 +162,7 @@ mv "$work/big" "$work/context/"
 printf 'FROM lab\nCOPY big /\nRUN md5sum /big >/sum\n' >"$work/context/Dockerfile"
 printf 'FROM lab\nRUN exit 3\n' >"$work/context/broken"
 for kit in 0 1; do
-  # Clients of later versions build with a part of their own, which may not be there.
+  # Newer clients need the buildx plugin, which may not be installed.
   docker=docker
   [[ $kit == 0 || $(docker buildx version 2>/dev/null) ]] || docker=/usr/bin/docker
   if [[ $kit == 1 && ! $($docker buildx version 2>/dev/null) && $($docker version -f '{{.Client.Version}}') != 20.* ]]; then

@@ -1,12 +1,12 @@
 #!/usr/bin/env python3
-"""A DNS client and a DNS server for tests; neither interprets more than it must.
+"""A minimal DNS client and server for tests.
 
-dns.py ask SERVER NAME [TYPE] [tcp|udp] [EDNS-SIZE]   prints the code, `tc` if cut off, the answers;
+dns.py ask SERVER NAME [TYPE] [tcp|udp] [EDNS-SIZE]   prints the code, `tc` if truncated, and the answers;
                                                       gives up after TIMEOUT (5) seconds
-dns.py ttl SERVER NAME                                prints how long the answers may be remembered
-dns.py nonsense SERVER COUNT                          sends datagrams that are not or hardly queries
+dns.py ttl SERVER NAME                                prints the TTLs of the answers
+dns.py nonsense SERVER COUNT                          sends malformed queries
 dns.py watch SERVER NAME RATE SECONDS                 prints `MILLISECONDS CODE ANSWERS...` for each query
-dns.py serve ADDRESS                                  answers all names, in a form that must arrive as it is
+dns.py serve ADDRESS                                  answers every query, for testing forwarding
 """
 import os
 import random
@@ -47,7 +47,7 @@ def read_name(message, at):
 
 
 def read(message):
-    """The code, with tc if cut off, the data of the answers, and how long they may be remembered."""
+    """Returns the response code (with tc if truncated), the answer data and the TTLs."""
     _, flags, questions, answers, _, _ = struct.unpack(">6H", message[:12])
     at = 12
     for _ in range(questions):
@@ -89,7 +89,7 @@ def ask(server, name, kind="A", over="udp", edns=0):
 
 
 def watch(server, name, rate, seconds):
-    """Asks at a steady pace, whether answers come or not."""
+    """Sends queries at a constant rate, regardless of responses."""
     sock = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
     sock.connect((server, 53))
     sock.setblocking(False)
@@ -106,7 +106,7 @@ def watch(server, name, rate, seconds):
 
 
 def nonsense(server, count):
-    """Noise, and queries with some bytes changed, cut short or repeated; nobody waits for answers."""
+    """Sends random data and corrupted or truncated queries, without waiting for responses."""
     chance = random.Random(1)
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as sock:
         for number in range(int(count)):
@@ -120,7 +120,7 @@ def nonsense(server, count):
 
 
 def answer(asked):
-    """Mixed case, an authority, an extra record of an unknown type: all of it is to arrive."""
+    """Builds an authoritative response with mixed case and an unknown additional record."""
     end = read_name(asked, 12)[1] + 4
     name, kind = asked[12:end - 4], struct.unpack(">H", asked[end - 4:end - 2])[0]
     data = {1: bytes([203, 0, 113, 7]), 15: b"\0\x05" + encode("Mail.Example.org")}.get(kind, b"\x04test")

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Puts docker's own library for Python, as the package index has it, into target/ and prints the
-# interpreter that knows it. The machine's own packages are never touched.
+# Installs the Docker SDK for Python into a virtual environment in target/, and prints the path of
+# its interpreter. Does not modify the machine's packages.
 set -euo pipefail
 
 HERE=$(cd "$(dirname "${BASH_SOURCE[0]}")" && pwd)
@@ -11,7 +11,7 @@ into=$TARGET/lab-python
 mkdir -p "$TARGET"
 exec 9>"$into.lock"
 flock 9
-# What is there was made from the same list, and whole.
+# Reuse the environment if it was completely installed from the same requirements.
 if ! cmp -s "$WANTED" "$into/requirements.txt"; then
   python3 -c 'import ensurepip' 2>/dev/null || { echo "python3-venv is missing on this machine: run 'make test-deps'" >&2; exit 1; }
   rm -rf "$into"

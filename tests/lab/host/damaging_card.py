@@ -1,13 +1,13 @@
 #!/usr/bin/env python3
-"""A cable between two network interfaces whose sending side computes checksums, and gets some wrong.
+"""Forwards frames between two interfaces, emulating a NIC with broken checksum offload.
 
 usage: damaging_card.py IF1 IF2
 
-The kernel leaves the checksum of what a container sends to the network card. Many cards and drivers fill in a wrong one
-where the packet is inside VXLAN (VMware's vmxnet3, Intel's ice, some virtio hosts): pings arrive, TCP does not.
-This one does that for UDP port 6784. Everything else arrives as it was sent.
+The kernel offloads the checksums of container traffic to the NIC. Many NICs and drivers get them
+wrong inside VXLAN (VMware's vmxnet3, Intel's ice, some virtio hosts), so ping works but TCP does
+not. This script reproduces the fault for UDP port 6784 and forwards everything else intact.
 
-Run it in the namespace that holds the far ends of two hosts' veth pairs. On the hosts' ends, segmentation has to be off:
+Run it in the namespace that holds the far ends of two hosts' veth pairs. Disable segmentation offload on the hosts:
     ethtool -K eth0 tso off gso off tx-udp-segmentation off tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off
 """
 import select

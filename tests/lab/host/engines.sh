@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Puts a Docker Engine of another version beside the machine's own and prints the folders of its
-# programs, as they belong on PATH. The machine's packages and apt lists are never touched.
+# Unpacks another Docker Engine version and prints its directories in PATH format. Does not modify
+# the machine's packages or apt lists.
 set -euo pipefail
 
 ENGINE=${1:?usage: engines.sh native|20.10|26|28|FOLDER}
@@ -8,7 +8,7 @@ CACHE=${WEAVE_LAB_CACHE:-/var/cache/weave-lab}
 
 native_version() { dockerd --version 2>/dev/null | sed -n 's/^Docker version \([0-9.]*\).*/\1/p'; }
 
-# Debian releases differ in the engine they carry.
+# Each Debian release ships a different engine version.
 suite_of() {
   case $1 in
     20.10) echo bookworm ;;
@@ -35,7 +35,7 @@ fetch() {
   mkdir -p "$into.new"
   local deb
   for deb in "$apt"/debs/*.deb; do dpkg -x "$deb" "$into.new"; done
-  # Their runc wants a newer libc than bookworm's; the machine's own serves every engine.
+  # Their runc needs a newer libc than bookworm has. The installed runc works with every engine.
   rm -rf "$apt" "$into"
   mv "$into.new" "$into"
 }

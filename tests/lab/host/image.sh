@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Builds the test image out of this machine's own files, without any registry: busybox, and dynamic
-# programs with the libraries they need. `docker load` takes the result.
+# Builds the test image for `docker load` from local files, without a registry: busybox, plus some
+# dynamically linked programs and their libraries.
 set -euo pipefail
 
 out=${1:?usage: image.sh FILE.tar}
@@ -22,15 +22,15 @@ add() { # a program and the libraries it is linked with
 busybox=$(command -v busybox) || { echo "image: busybox is missing on this machine: run 'make test-deps'" >&2; exit 1; }
 install "$busybox" "$root/bin/busybox"
 for applet in $("$busybox" --list | grep -vx busybox); do ln -s busybox "$root/bin/$applet"; done
-# Debian's static busybox crashes when it looks up a name through libc, so what takes names in tests is
-# getent, socat and iperf3.
+# Debian's static busybox crashes on libc name lookups, so tests use getent, socat or iperf3 for
+# names.
 for program in iperf3 socat tcpdump getent ip perl; do add $program; done
 rm -f "$root/bin/ip"
 install "$(dirname "$0")/../clients/answer.pl" "$root/usr/bin/answer"
 printf 'root:x:0:0:root:/root:/bin/sh\nnobody:x:65534:65534:nobody:/:/bin/false\n' >"$root/etc/passwd"
 printf 'root:x:0:\nnogroup:x:65534:\n' >"$root/etc/group"
 printf 'hosts: files dns\n' >"$root/etc/nsswitch.conf"
-# Ends at once when told to, as pid 1 otherwise would not.
+# PID 1 ignores SIGTERM unless it installs a handler.
 cat >"$root/bin/idle" <<'SH'
 #!/bin/sh
 trap 'exit 0' TERM INT

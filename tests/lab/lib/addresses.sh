@@ -1,7 +1,7 @@
-# What the tests of address allocation share. Source it after hosts.sh.
+# Helpers for the IPAM cases. Source after hosts.sh.
 # shellcheck shell=bash
 
-# A network with addresses from the plugin's IPAM, on hosts 1 to N.
+# Creates a network that uses the plugin's IPAM on hosts 1 to N.
 ipam_network() { # N NAME [ARGS...]
   local number
   for ((number = 1; number <= $1; number++)); do
@@ -11,7 +11,7 @@ ipam_network() { # N NAME [ARGS...]
 
 ipam() { report "$1" | jq -c "$2 // empty" --raw-output; } # N JQ: of host N's report
 
-# How many addresses of the main range host N's peer has, by nickname, as host M sees it.
+# Prints how many addresses of the main range host N owns, according to host M.
 owned() { # M N
   ipam "$1" ".ipam.spaces[0].peers[] | select(.nickname == \"host$2\") | .addresses"
 }
@@ -22,7 +22,7 @@ owns_nothing() { local has; has=$(owned "$1" "$2"); [[ ${has:-0} == 0 ]]; }
 ring() { ipam "$1" .ipam.ring; }
 has_ring() { [[ -n $(ring "$1") ]]; }
 
-# Nothing of the main range is out of reach, as host N sees it, and all of it is somebody's.
+# Succeeds if, according to host N, the whole main range has reachable owners.
 nothing_lost() { # N
   [[ $(report "$1" | jq '.ipam.spaces[0] | .unreachable + .unaccounted') == 0 ]]
 }
@@ -33,7 +33,7 @@ conflicts_contain() { # N WORDS
 
 no_conflicts() { [[ -z $(ipam "$1" '.ipam.conflicts[]') ]]; }
 
-# The container's own view, with prefix length.
+# Prints the address and prefix length as seen inside the container.
 own_address() { # N CONTAINER
   d "$1" exec "$2" /usr/bin/ip -o -4 addr show | awk '$2 == "eth0" {print $4}'
 }
@@ -42,7 +42,7 @@ subnet() { # N NETWORK [INDEX]
   d "$1" network inspect -f "{{(index .IPAM.Config ${3:-0}).Subnet}}" "$2"
 }
 
-# Several containers on one network of one host, one after the other; prints HOST ADDRESS of each.
+# Starts COUNT containers in sequence, and prints HOST ADDRESS for each.
 run_many() { # N PREFIX NETWORK COUNT
   local nth
   for ((nth = 1; nth <= $4; nth++)); do
@@ -51,7 +51,7 @@ run_many() { # N PREFIX NETWORK COUNT
   done
 }
 
-# HOST ADDRESS of each container on a network, on hosts 1 to N.
+# Prints HOST ADDRESS for each container on a network, on hosts 1 to N.
 all_addresses() { # N NETWORK
   local number id
   for ((number = 1; number <= $1; number++)); do
@@ -59,15 +59,15 @@ all_addresses() { # N NETWORK
   done
 }
 
-# Lines of HOST ADDRESS: no address twice, none missing.
+# Asserts that FILE has COUNT lines of HOST ADDRESS, all with distinct addresses.
 assert_unique() { # FILE COUNT
   assert_eq "$(awk 'NF == 2 {print $2}' "$1" | wc -l)" "$2" "addresses granted"
   local twice
   twice=$(awk '{print $2}' "$1" | sort | uniq -d)
-  [[ -z $twice ]] || fail "$(wc -l <<<"$twice") addresses given twice, as $(awk -v one="${twice%%$'\n'*}" '$2 == one' "$1" | paste -sd ' ')"
+  [[ -z $twice ]] || fail "$(wc -l <<<"$twice") addresses allocated twice, for example $(awk -v one="${twice%%$'\n'*}" '$2 == one' "$1" | paste -sd ' ')"
 }
 
-# One of the IPAM driver's calls, over the socket that the engine uses.
+# Calls an IPAM driver method on the plugin socket.
 call() { # N METHOD JSON
   # shellcheck disable=SC2016
   on "$1" sh -c 'curl -s --max-time 10 --unix-socket /run/docker/plugins/*/weave.sock -d "$2" "http://plugin/IpamDriver.$1"' - "$2" "$3"
@@ -79,5 +79,5 @@ pool_id() { # N SUBNET
 
 kill_daemon() { on "$1" kill -9 "$(daemon_pid "$1")"; }
 
-# The engine starts a plugin that has died again.
-daemon_answers() { status "$1" >/dev/null; }
+# The plugin's supervisor restarts a daemon that has crashed.
+daemon_responds() { status "$1" >/dev/null; }

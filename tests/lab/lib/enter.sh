@@ -1,5 +1,5 @@
-# How the lab and its cases run commands on a host, and wait. They do it thousands of times, so no process is
-# started but the command itself.
+# Helpers for running commands on a host and for sleeping. They are called thousands of times, so
+# they avoid spawning extra processes.
 # shellcheck shell=bash
 
 RUN=/run/weave-lab/$LAB
@@ -17,6 +17,6 @@ on() { # N CMD...
   PATH=$path nsenter -t "$pid" -m -u -n -p $CGROUP_NS -- "${@:2}"
 }
 
-# Waits for a part of a second, by reading what nobody writes.
+# Sleeps without forking, by reading from a pipe that never has data.
 exec {nobody}<> <(:)
 pause() { read -r -t "$1" -u "$nobody" || true; } # SECONDS

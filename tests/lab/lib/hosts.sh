@@ -1,5 +1,5 @@
-# What all cases share: hosts, the daemon, networks and containers, waiting and asserting. Source it, then
-# bring up what the case needs with mesh_up or swarm_up.
+# Helpers for all cases: hosts, the daemon, networks, containers, polling and assertions. Source
+# this file, then call mesh_up or swarm_up.
 # shellcheck shell=bash
 set -euo pipefail
 
@@ -9,7 +9,7 @@ REPO=$(cd "$LIB/../../.." && pwd)
 export LAB=${LAB:-test} PLUGIN=${PLUGIN:-weaveworks/net-plugin:latest}
 BUNDLE=${BUNDLE:-$REPO/plugin}
 UNDERLAY=192.168.77
-# What tests keep for a while; run.sh has its logs here as well.
+# Scratch directory. run.sh also stores its logs here.
 WORK=/tmp/weave-lab-tests/$LAB
 mkdir -p "$WORK"
 
@@ -19,8 +19,8 @@ set -o errtrace
 fail() { echo "failed: $*" >&2; exit 1; }
 . "$LIB/enter.sh"
 
-# `grep -q` ends with the first match, and with `pipefail` whoever still writes to it then fails the pipe. This one
-# reads all.
+# `grep -q` exits at the first match, which fails the pipeline under `pipefail` if the writer gets
+# SIGPIPE. This wrapper reads all input.
 grep() {
   local flags=$1
   if [[ $flags != -[a-zA-Z]* || $flags != *q* ]]; then command grep "$@"; return; fi
@@ -35,8 +35,8 @@ d() { on "$1" docker "${@:2}"; } # docker on host N
 
 host_numbers() { lab ps | sed -n 's/^host\([0-9]*\) .*/\1/p'; }
 
-# What the engines of lab_up have from the start where run.sh made templates: `plugin`, created and not yet
-# enabled, and the test image, or `image` alone.
+# The run.sh template that lab_up starts from: `image` has the test image, and `plugin` also has the
+# plugin, created but disabled.
 template=plugin
 
 lab_up() { # N: hosts with the test image
@@ -44,7 +44,7 @@ lab_up() { # N: hosts with the test image
   lab image
 }
 
-# Hosts with the plugin, connected to one another. Settings follow as K=V.
+# Starts N connected hosts with the plugin and the given settings.
 mesh_up() { # N [K=V...]
   lab_up "$1"
   plugin_up "$1" "${@:2}"
@@ -55,7 +55,7 @@ plugin_up() { # N [K=V...]
   mesh_ready "$1"
 }
 
-# A swarm of N hosts, host 1 its manager, with the plugin on all of them.
+# Starts a swarm of N hosts with the plugin. Host 1 is the manager.
 swarm_up() { # N [K=V...]
   lab_up "$1"
   swarm_make "$1"
@@ -76,7 +76,7 @@ swarm_join() { # N
   d "$1" swarm join --token "$(d 1 swarm join-token -q worker)" $UNDERLAY.1:2377 >/dev/null
 }
 
-# The scheduler places tasks only where it knows the plugin to be; a node reports it every 20 seconds.
+# Tasks are only scheduled on nodes known to have the plugin. Nodes report it every 20 seconds.
 plugin_known_to_swarm() { # N
   d 1 node inspect -f '{{range .Description.Engine.Plugins}}{{.Type}} {{.Name}}{{"\n"}}{{end}}' "host$1" | grep -qi "^network.*$PLUGIN"
 }
@@ -93,48 +93,48 @@ weave() { on "$1" timeout 60 "$BUNDLE/rootfs/weave" "${@:2}"; } # N ARGS...: the
 report() { on "$1" curl -sf --max-time 60 http://127.0.0.1:6782/report; }
 status() { on "$1" curl -sf --max-time 60 http://127.0.0.1:6782/status; }
 
-# What a template of Go makes of host N's report. Whatever is polled asks like this: jq takes ten times as long
-# to start.
+# Formats host N's report with a Go template. Use this for polling: jq takes ten times longer to
+# start.
 value() { weave "$1" report -f "$2"; } # N TEMPLATE
 
 # Whether a warning of host N contains the text. Both fail while the daemon does not respond.
-warning_lines() { value "$1" '{{range .warnings}}{{.what}}; {{.remedy}}{{"\n"}}{{end}}'; }
+warning_lines() { value "$1" '{{range .warnings}}{{.message}}; {{.remedy}}{{"\n"}}{{end}}'; }
 has_warning() { warning_lines "$1" | grep -qF -- "$2"; } # N TEXT
 has_no_warning() { local all; all=$(warning_lines "$1") && [[ $all != *"$2"* ]]; } # N TEXT
 
-# How many peers host N has an established connection to; nothing while its daemon does not answer.
+# Prints the number of peers connected to host N, or nothing if its daemon does not respond.
 connections() {
   value "$1" '{{range .mesh.connections}}{{if eq .state "established"}}{{.peer}}{{"\n"}}{{end}}{{end}}' |
     awk '$0 && !seen[$0]++ {count++} END {if (NR) print count + 0}'
 }
 has_connections() { [[ $(connections "$1") == "$2" ]]; }
 
-mesh_ready() { # N: everybody is connected to everybody else
+mesh_ready() { # N: waits for a full mesh
   local number
   for ((number = 1; number <= $1; number++)); do wait_for 15 has_connections "$number" $(($1 - 1)); done
 }
 
-# Which transport host N has to host M, and why.
+# Prints the transport from host N to host M, and the reason for it.
 transport() { value "$1" "{{range .transports}}{{if eq .nickname \"host$2\"}}{{.transport}} {{.reason}}{{end}}{{end}}"; }
-goes_by() { [[ $(transport "$1" "$2") == "$3"* ]]; } # N M TRANSPORT [REASON...]
+uses_transport() { [[ $(transport "$1" "$2") == "$3"* ]]; } # N M TRANSPORT [REASON...]
 
-# Host N reaches all others as it does while everything works.
-goes_best_ways() { # N
+# Succeeds if host N uses the preferred transport to every peer.
+uses_preferred_transports() { # N
   local ways
   ways=$(value "$1" '{{range .transports}}{{.transport}} {{.reason}}{{"\n"}}{{end}}')
   [[ -n $ways ]] && ! grep -vqE '^(vxlan|tunnel a password)' <<<"$ways"
 }
 
-# Waits until all hosts do. One that is busy at first is reached by the tunnel, which ends with its daemon, until VXLAN
-# answers.
-all_go_best_ways() {
+# Waits for the preferred transports on all hosts. A busy peer is reached through the tunnel until
+# VXLAN probes succeed, and the tunnel would not survive a daemon restart.
+wait_for_preferred_transports() {
   local number
-  for number in $(host_numbers); do wait_for 20 goes_best_ways "$number"; done
+  for number in $(host_numbers); do wait_for 20 uses_preferred_transports "$number"; done
 }
 
 plugin_enabled() { [[ $(d "$1" plugin inspect -f '{{.Enabled}}' "$PLUGIN") == true ]]; }
 
-# The daemon's pid as host N sees it. The process that started it has no more words.
+# Prints the daemon's PID on host N. The supervisor does not match, as it has no further arguments.
 daemon_pid() { on "$1" pgrep -f '^/weave plugin .'; }
 
 # ---- networks and containers ------------------------------------------------------------------------
@@ -143,8 +143,8 @@ network() { # N NAME [ARGS...]
   d "$1" network create -d "$PLUGIN" "${@:3}" "$2" >/dev/null
 }
 
-# A local-scope network on hosts 1 to N, with a range of addresses for each host, as two engines' own
-# IPAMs know nothing of each other.
+# Creates a local-scope network on hosts 1 to N. Each host gets its own IP range, because the
+# engines' built-in IPAM drivers do not coordinate.
 local_network() { # N NAME SUBNET-PREFIX(a.b) [ARGS...]
   local number
   for ((number = 1; number <= $1; number++)); do
@@ -152,11 +152,11 @@ local_network() { # N NAME SUBNET-PREFIX(a.b) [ARGS...]
   done
 }
 
-run() { # N NAME NETWORK [ARGS...]: a container that stays
+run() { # N NAME NETWORK [ARGS...]: a long-running container
   d "$1" run -d --name "$2" --network "$3" "${@:4}" lab >/dev/null
 }
 
-# With `--runtime slow` containers of host N take SECONDS longer to start, as on a busy machine.
+# Adds `--runtime slow` to host N, which delays container starts by SECONDS.
 slow_runtime() { # N SECONDS
   local program=$WORK/slow-runc-$1
   printf '#!/bin/sh\ncase " $* " in *" create "*) sleep %s ;; esac\nexec runc "$@"\n' "$2" >"$program"
@@ -176,7 +176,7 @@ interface() { # N CONTAINER ADDRESS: the interface that has the address
   d "$1" exec "$2" /usr/bin/ip -o -4 addr show | awk -v a="$3" 'index($4, a "/") == 1 {print $2}'
 }
 
-reaches() { # N CONTAINER ADDRESS: one of five pings is answered, as single ones may come too late on a busy machine
+reaches() { # N CONTAINER ADDRESS: tries five pings, as replies may be late
   # shellcheck disable=SC2016
   d "$1" exec "$2" sh -c 'for try in 1 2 3 4 5; do ping -c 1 -W 2 "$0" && exit; done; exit 1' "$3" >/dev/null
 }
@@ -185,20 +185,20 @@ reaches_not() { # N CONTAINER ADDRESS
   ! d "$1" exec "$2" ping -c 1 -W 2 "$3" >/dev/null
 }
 
-# Ping of the largest packet that an MTU allows, not to be fragmented on its way.
+# Pings with the largest packet that the MTU allows, with fragmentation prohibited.
 reaches_with_mtu() { # N CONTAINER ADDRESS MTU
   on "$1" nsenter -t "$(container_pid "$1" "$2")" -n ping -c 1 -w 10 -M 'do' -s $(($4 - 28)) "$3" >/dev/null
 }
 
-# Sends bytes to the iperf3 server at an address, or has them sent with -R as the first argument. It takes as long as it
-# takes on a busy machine, and ends when nothing has moved for 30 s.
+# Sends data to an iperf3 server, or receives it with -R. There is no overall timeout, but the
+# transfer fails after 30 s without progress.
 transfer() { # N CONTAINER ADDRESS [-R] [ARGS...]
   local idle=--snd-timeout tries begin output code
   [[ ${4:-} != -R ]] || idle=--rcv-timeout
   for ((tries = 0; tries < 60; tries++)); do
     begin=$(now_ms) code=0
     output=$(d "$1" exec "$2" iperf3 -c "$3" "${@:4}" $idle 30000) || code=$?
-    # The server may still be busy with the client before: then it refuses at once.
+    # Retry immediate failures: the server may still be busy with the previous client.
     ((code != 0 && $(now_ms) - begin < 1000)) || break
     pause 0.5
   done
@@ -206,7 +206,7 @@ transfer() { # N CONTAINER ADDRESS [-R] [ARGS...]
   return $code
 }
 
-# Every container of the list reaches every other: N:CONTAINER:ADDRESS ...
+# Asserts that all containers, given as N:CONTAINER:ADDRESS, reach each other.
 all_reach_all() {
   local from to
   for from in "$@"; do
@@ -219,8 +219,8 @@ all_reach_all() {
 
 container_pid() { d "$1" inspect -f '{{.State.Pid}}' "$2"; }
 
-# A ping of 20 packets per second inside a container's namespace, which Docker has no part in: it goes
-# on while engines and plugins restart. `ping_stop FILE` prints how many replies were lost.
+# Starts 20 pings per second in a container's network namespace. This bypasses Docker, so it
+# survives engine and plugin restarts. `ping_stop N FILE` prints the number of lost replies.
 ping_start() { # N CONTAINER ADDRESS FILE
   local pid
   pid=$(container_pid "$1" "$2")
@@ -231,7 +231,7 @@ ping_start() { # N CONTAINER ADDRESS FILE
 ping_stop() { # N FILE
   on "$1" pkill -INT -x ping
   wait_for 5 grep -q 'packets transmitted' "$2"
-  # What was sent in the last second may still be on its way.
+  # Packets sent in the last second may still be in flight.
   awk '/bytes from/ && match($0, /icmp_seq=[0-9]+/) {seq = substr($0, RSTART + 9, RLENGTH - 9) + 0
       if (!seen[seq]++) answered++
       if (seq > last) last = seq}
@@ -244,39 +244,38 @@ running_tasks() { # SERVICE
 
 has_running_tasks() { [[ $(running_tasks "$1") == "$2" ]]; }
 
-# docker's client waits five seconds more than needed for a service to be stable.
+# Polls for the tasks, because the Docker CLI waits five extra seconds for a service to converge.
 service() { # NAME NETWORK REPLICAS [ARGS...]
   d 1 service create -d --no-resolve-image --endpoint-mode dnsrr --name "$1" --network "$2" --replicas "$3" "${@:4}" lab >/dev/null
   wait_for 60 has_running_tasks "$1" "$3"
 }
 
-# The container on host N that runs a task of the service.
+# Prints the ID of a container on host N that runs a task of the service.
 task_container() { d "$1" ps -q -f "label=com.docker.swarm.service.name=$2" | head -n 1; }
 
 lookup() { # N CONTAINER NAME: all addresses, sorted
   d "$1" exec "$2" getent ahostsv4 "$3" | awk '$2 == "STREAM" {print $1}' | sort -u
 }
 
-# ---- figures -------------------------------------------------------------------------------------------
+# ---- measurements --------------------------------------------------------------------------------
 
-# Milliseconds of `docker run --rm` on host N, as seen there.
+# Prints the duration of `docker run --rm` in milliseconds, measured on host N.
 run_milliseconds() { # N NETWORK
   on "$1" bash -c 'begin=$EPOCHREALTIME; docker run --rm --network "$1" lab true || exit; end=$EPOCHREALTIME
     echo $(((${end/[.,]/} - ${begin/[.,]/}) / 1000))' - "$2"
 }
 
-# Prints the median of numbers, one in a line.
+# Prints the median of the input, which has one number per line.
 median() { sort -n | awk '{v[NR] = $1} END {print NR % 2 ? v[(NR + 1) / 2] : (v[NR / 2] + v[NR / 2 + 1]) / 2}'; }
 
 # ---- waiting and asserting ----------------------------------------------------------------------------
 
-# What an operation may take that needs so many seconds on a quiet machine: a disk may take ten seconds alone, and a
-# program may be stopped for as long. In milliseconds, by the clock for time limits.
+# Prints the timeout, in milliseconds on the limit_ms clock, for an operation that takes SECONDS on
+# an idle machine: 3 * SECONDS + 20 s. Disk I/O and scheduling can each add ten seconds.
 patience_ms() { echo $(($1 * 3000 + 20000)); } # SECONDS
 
-# Polls until the command succeeds; its output is shown only when its time is up, see patience_ms.
-# What takes long is asked for less often, by a tenth of the time waited: a lane that waits leaves the
-# processor to others.
+# Polls until the command succeeds. On timeout (see patience_ms), prints its output and fails. The
+# interval backs off to a tenth of the elapsed time, which leaves the CPU to other lanes.
 wait_for() { # SECONDS CMD...
   local seconds=$1 begin waited rest limit
   limit=$(patience_ms "$1")
@@ -286,7 +285,7 @@ wait_for() { # SECONDS CMD...
     waited=$(($(limit_ms) - begin))
     if ((waited > limit)); then
       cat "$WORK/wait" >&2
-      fail "not within $waited ms, expected $seconds s: $*"
+      fail "timed out after $waited ms (nominal limit $seconds s): $*"
     fi
     rest=$((waited < 500 ? 50 : waited > 9990 ? 999 : waited / 10))
     printf -v rest 0.%03d $rest
@@ -294,77 +293,78 @@ wait_for() { # SECONDS CMD...
   done
 }
 
-# Holds for as long as said: for what must not happen.
+# Asserts that the command keeps succeeding for SECONDS.
 stays() { # SECONDS CMD...
   local seconds=$1 deadline
   shift
   deadline=$(($(now_ms) + seconds * 1000))
   while (($(now_ms) < deadline)); do
-    "$@" || fail "no longer: $*"
+    "$@" || fail "condition stopped holding: $*"
     pause 0.2
   done
 }
 
 now_ms() { echo $((${EPOCHREALTIME/[.,]/} / 1000)); }
 
-# The clock for time limits. It runs at a quarter of the speed while any program of this machine waits for a
-# processor (Linux, Documentation/accounting/psi.rst): a limit that is right on a quiet machine holds on a busy one.
+# The clock for timeouts. It runs at a quarter speed while any process is waiting for a CPU (Linux,
+# Documentation/accounting/psi.rst), so timeouts stretch on a busy machine.
 limit_ms() {
   local stalled=total=0
   [[ ! -r /proc/pressure/cpu ]] || read -r _ _ _ _ stalled </proc/pressure/cpu
   echo $(((${EPOCHREALTIME/[.,]/} - ${stalled#total=} * 3 / 4) / 1000))
 }
 
-# Runs a command and fails when it takes much longer, see patience_ms.
+# Runs a command and fails if it took longer than patience_ms allows.
 within() { # SECONDS CMD...
   local seconds=$1 begin took
   shift
   begin=$(limit_ms)
   "$@"
   took=$(($(limit_ms) - begin))
-  ((took <= $(patience_ms "$seconds"))) || fail "took $took ms, expected $seconds s: $*"
+  ((took <= $(patience_ms "$seconds"))) || fail "took $took ms (nominal limit $seconds s): $*"
 }
 
 assert_eq() { [[ $1 == "$2" ]] || fail "${3:-values}: expected '$2', got '$1'"; }
 assert_at_most() { (($1 <= $2)) || fail "${3:-value}: expected at most $2, got $1"; }
 assert_contains() { grep -qiF -- "$2" <<<"$1" || fail "expected '$2' in: $1"; }
 
-# The command fails, and says why in these words.
+# Asserts that the command fails and that its output contains WORDS.
 assert_refused() { # WORDS CMD...
   local words=$1 output
   shift
-  if output=$("$@" 2>&1); then fail "expected to be refused: $*"; fi
+  if output=$("$@" 2>&1); then fail "expected the command to fail: $*"; fi
   assert_contains "$output" "$words"
 }
 
-# ---- what must be left when a test is over --------------------------------------------------------------
+# ---- leak checks after each case -----------------------------------------------------------------
 
 links_in_weave_namespace() { # N
   on "$1" sh -c '[ ! -e /run/netns/weave ] || ip -n weave -o link show' | awk -F': ' '$2 !~ /^lo(@|$)/ {print $2}'
 }
 
-# A namespace that cannot be entered is a failure: nobody knows what is left in it.
+# Fails if the namespace cannot be entered, since its contents are then unknown.
 no_links_left() {
   local links
   links=$(links_in_weave_namespace "$1") || return 1
   [[ -z $links ]]
 }
 
-# Outside that namespace. A veth on one of Docker's own bridges is Docker's, which adds it there a moment after it was made.
+# Checks the host namespace. A veth on a Docker bridge belongs to Docker, which attaches it shortly
+# after creating it.
 no_veths_left() { # N
   local links
   links=$(on "$1" ip -o link show type veth) || return 1
   ! grep -vE ' eth0@| master docker' <<<"$links"
 }
 
-# While its networks are there, a host keeps their bridges.
+# Checks only ports, since bridges remain as long as their networks exist.
 no_ports_left() {
   local links
   links=$(links_in_weave_namespace "$1") || return 1
   ! grep -q '^vp' <<<"$links"
 }
 
-# An engine takes a moment to ask for the end of its own processes.
+# An engine takes a moment to reap its child processes.
 no_zombies_left() { # N
   ! on "$1" ps -eo pid=,stat=,comm= | grep -E '^ *[0-9]+ +Z'
 }
@@ -377,8 +377,8 @@ clean_host() { # N: no containers, no networks of ours
   remove_networks "$1" -f scope=local
 }
 
-# Removes the networks of our driver. They are listed anew for each try: a plugin that has just started makes a network and
-# removes it itself.
+# Removes the plugin's networks. Each attempt lists them again, because a plugin that has just
+# started creates and removes a temporary network.
 remove_networks() { # N [FILTERS...]
   local ids
   ids=$(d "$1" network ls -q -f "driver=$PLUGIN" "${@:2}") || return 1
@@ -414,8 +414,8 @@ no_tasks_left() {
 
 # ---- restarts -------------------------------------------------------------------------------------------
 
-# Three hosts, a network, a container with a known address on each, and a ping that goes on between
-# hosts 1 and 2 (`$ping12`) and between hosts 3 and 2 (`$ping32`).
+# Sets up three hosts with one container each, and continuous pings between hosts 1 and 2
+# (`$ping12`) and hosts 3 and 2 (`$ping32`).
 restart_setup() { # [K=V...]
   mesh_up 3 "$@"
   local number
@@ -428,7 +428,7 @@ restart_setup() { # [K=V...]
 }
 
 restart_pings() {
-  all_go_best_ways
+  wait_for_preferred_transports
   ping12=$WORK/ping12 ping32=$WORK/ping32
   ping_start 2 c2 10.40.0.10 "$ping12"
   ping_start 3 c3 10.40.0.20 "$ping32"
@@ -441,8 +441,8 @@ assert_nothing_lost() { # N FILE WHO
   assert_at_most "$lost" 1 "replies lost $3"
 }
 
-# Host N's peers are back within ten seconds of its engine answering, and its container is reachable.
-back_soon() { # N
+# Waits until host N has reconnected to its peers and its container is reachable.
+wait_for_recovery() { # N
   local begin peers
   begin=$(now_ms)
   wait_for 10 has_connections "$1" 2

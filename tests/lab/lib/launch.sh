@@ -1,13 +1,13 @@
-# What the tests of `weave launch` share. Source it after hosts.sh.
+# Helpers for the `weave launch` cases. Source after hosts.sh.
 # shellcheck shell=bash
 
 template=image
 WEAVE=$BUNDLE/rootfs/weave
 
-# Making the plugin takes its time on a busy machine.
+# Creating the plugin is slow on a busy machine.
 launch() { on "$1" timeout 300 "${PROGRAM:-$WEAVE}" launch "${@:2}"; } # N ARGS...
 
-# Hosts 1 to N, each launched with all as its peers.
+# Launches hosts 1 to N, with all of them as peers.
 launch_up() { # N [ARGS...]
   local number
   lab_up "$1"
@@ -19,7 +19,7 @@ launch_up() { # N [ARGS...]
   for ((number = 1; number <= $1; number++)); do wait_for 15 has_weave_network $number; done
 }
 
-# Restarts the plugin of host N, as an operator does.
+# Restarts the plugin on host N by disabling and enabling it.
 restart_plugin() {
   d "$1" plugin disable -f "$PLUGIN" >/dev/null
   d "$1" plugin enable "$PLUGIN" >/dev/null
@@ -38,11 +38,11 @@ assert_exit() { # CODE TEXT CMD...
   assert_contains "$output" "$2"
 }
 
-log_says() { on "$1" grep -qF -- "$2" /run/weave/log; } # N WORDS
+log_contains() { on "$1" grep -qF -- "$2" /run/weave/log; } # N WORDS
 
 has_weave_network() { [[ $(d "$1" network inspect -f '{{.Driver}}' weave) == weavemesh ]]; }
 
-# A container on the network `weave`, with no network of Docker's beside it.
+# Starts a container without a Docker network, for use with `weave attach`.
 plain() { # N NAME
   d "$1" run -d --name "$2" --network none lab >/dev/null
 }
@@ -51,7 +51,7 @@ attached() { # N CONTAINER: its addresses as `weave ps` shows them
   weave "$1" ps "$(d "$1" inspect -f '{{.Id}}' "$2")" | cut -d' ' -f3- -s
 }
 
-# Leaves the hosts as they were before: what residue_check looks for must be gone.
+# Resets all hosts, so that residue_check passes.
 launch_down() {
   local number ids
   for number in $(host_numbers); do

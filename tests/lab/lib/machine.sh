@@ -1,12 +1,12 @@
-# A machine inside a container, with an address of its own on the network, that moves from host to host, as
-# virtual machines and virtual routers do. Source it after hosts.sh.
+# Simulates a VM or virtual router that is nested in a container, has its own MAC and IP address,
+# and moves between hosts. Source after hosts.sh.
 # shellcheck shell=bash
 
 MACHINE=52:54:00:12:34:56 MACHINE_IP=10.40.200.7
 
 in_machine() { on "$1" nsenter --net=/run/netns/machine -- "${@:2}"; } # N CMD...
 
-# Inside container cN on host N, on the network `web`.
+# Starts the machine inside container cN on host N, on the network `web`.
 machine_starts() { # N
   local container device
   container=(on "$1" nsenter -t "$(container_pid "$1" "c$1")" -n -- ip link)
@@ -16,7 +16,7 @@ machine_starts() { # N
   "${container[@]}" set machine netns machine
   in_machine "$1" ip addr add $MACHINE_IP/16 dev machine
   in_machine "$1" ip link set machine up
-  # What it asks for goes to all hosts, as a gratuitous ARP does.
+  # The ARP request is flooded to all hosts, like a gratuitous ARP.
   in_machine "$1" ping -c 1 -W 1 10.40.255.254 >/dev/null || true
 }
 
@@ -25,7 +25,7 @@ machine_stops() { # N
   on "$1" ip netns del machine
 }
 
-# Host N's containers see nothing of what container cM sends to the machine.
+# Succeeds if host N's container sees none of the traffic from container cM to the machine.
 spared() { # N M
   local frames=$WORK/frames pid
   : >"$frames"
@@ -35,7 +35,7 @@ spared() { # N M
   pid=$!
   wait_for 20 grep -q 'listening on' "$frames.log"
   d "$2" exec "c$2" ping -c 5 -i 0.2 -W 2 $MACHINE_IP >/dev/null
-  # It comes after the others, and is for the listener.
+  # This ping to the listener marks the end of the capture.
   reaches "$2" "c$2" "$(address "$1" "c$1" web)"
   wait_for 20 grep -q "> $(address "$1" "c$1" web)" "$frames"
   on "$1" pkill -x tcpdump
@@ -43,8 +43,8 @@ spared() { # N M
   ! grep -F "$MACHINE_IP" "$frames"
 }
 
-# The machine moves from host 1 to host 2; host 3 is a third. Each time all reach it, soon, and nobody else
-# gets its frames.
+# Moves the machine from host 1 to host 2 and back. It must be reachable after each move, and its
+# frames must not be flooded to other hosts.
 machine_moves() {
   local number
   for number in 1 2 3; do run $number c$number web; done

@@ -1,12 +1,12 @@
-# What the tests of weaveDNS share.
+# Helpers for the weaveDNS cases.
 # shellcheck shell=bash
 . "$(dirname "${BASH_SOURCE[0]}")/hosts.sh"
 
-# Where host N serves names.
+# Prints the listen address of host N's DNS server.
 dns_server() { report "$1" | jq -r '.dns.listening.Ok // empty' | cut -d: -f1; }
 dns_serves() { [[ -n $(dns_server "$1") ]]; }
 
-dns_up() { # N [K=V...]: hosts that serve names
+dns_up() { # N [K=V...]: hosts with weaveDNS
   mesh_up "$1" WEAVE_DNS=true "${@:2}"
   local number
   for ((number = 1; number <= $1; number++)); do wait_for 10 dns_serves "$number"; done
@@ -23,7 +23,7 @@ dns_ask() { # N NAME [TYPE...]: as host N itself
   on "$1" timeout 60 python3 "$CLIENTS/dns.py" ask "$(dns_server "$1")" "${@:2}"
 }
 
-dns_ask_in() { # N CONTAINER NAME [TYPE...]: from the container's namespace, past Docker's own DNS
+dns_ask_in() { # N CONTAINER NAME [TYPE...]: from the container, bypassing Docker's DNS
   on "$1" nsenter -t "$(container_pid "$1" "$2")" -n timeout 60 python3 "$CLIENTS/dns.py" ask "$(dns_server "$1")" "${@:3}"
 }
 
@@ -33,7 +33,7 @@ says() { # EXPECTED CMD...
   [[ $said == "$1" ]] || { echo "expected '$1', got '$said'"; return 1; }
 }
 
-# What the container's own resolver makes of a name: all addresses in a line.
+# Resolves a name inside the container, and prints all addresses on one line.
 resolves() { # N CONTAINER NAME
   lookup "$@" | paste -sd' '
 }

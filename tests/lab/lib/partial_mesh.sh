@@ -1,14 +1,14 @@
-# What the tests of partial meshes share. Source it after hosts.sh.
+# Helpers for the partial mesh cases. Source after hosts.sh.
 # shellcheck shell=bash
 
-# On hosts 1 to N at the same time.
+# Runs a command for hosts 1 to N in parallel.
 on_all() { # N CMD...: the command gets the host's number as well
   local number pids=()
   for ((number = 1; number <= $1; number++)); do "${@:2}" $number & pids+=($!); done
   for number in "${pids[@]}"; do wait "$number"; done
 }
 
-# Hosts of which each hears its neighbours alone. NEIGHBOURS has an entry for each host.
+# Starts hosts that can only reach their neighbours. NEIGHBOURS has one entry per host.
 partial_mesh() { # NEIGHBOURS [K=V...]
   local -n neighbours=$1
   local number count=${#neighbours[@]}
@@ -29,23 +29,23 @@ partial_host() { # N
   lab plugin "$1" install "WEAVE_PEERS=${peers[*]}" WEAVE_NO_DISCOVERY=true "${settings[@]}"
 }
 
-# Nothing of these protocols gets from one of the two to the other any more.
+# Blocks the given protocols between two hosts.
 sever() { # N M PROTOCOLS
   on "$1" nft "add rule inet apart in ip saddr $UNDERLAY.$2 meta l4proto $3 th dport 6783 drop"
   on "$2" nft "add rule inet apart in ip saddr $UNDERLAY.$1 meta l4proto $3 th dport 6783 drop"
-  # The answers of a session in place.
+  # Also block replies on established sessions.
   on "$1" nft "add rule inet apart in ip saddr $UNDERLAY.$2 meta l4proto $3 th sport 6783 drop"
   on "$2" nft "add rule inet apart in ip saddr $UNDERLAY.$1 meta l4proto $3 th sport 6783 drop"
 }
 
-# By its identifier: the way to a peer may be known before its nickname is.
+# Matches by peer ID, because a transport may be chosen before the nickname is known.
 last_logged() { # N M WORDS
   local peer
   peer=$(report "$1" | jq -r ".transports[] | select(.nickname == \"host$2\") | .peer")
   lab log "$1" | grep "transport chosen peer=[^=]*${peer::10}" | tail -n 1 | grep -q "$3"
 }
 
-# A network for multicast on hosts 1 to N, a container on each that listens; their addresses in `there`.
+# Starts a multicast listener on hosts 1 to N, and stores their addresses in `there`.
 listeners() { # N
   local number
   on_all "$1" listener
@@ -65,15 +65,15 @@ listener() { # N
   d "$1" exec -d "c$1" sh -c "socat -u UDP4-RECV:7001,ip-add-membership=239.1.2.3:$dev OPEN:/tmp/heard,creat,append"
 }
 
-# Ten broadcasts and ten multicasts of each of N arrive at all others, once.
-all_hear_all_once() { # N
+# Asserts that ten broadcasts and ten multicasts from each host reach all others exactly once.
+assert_delivered_once() { # N
   local number
   on_all "$1" forget
   on_all "$1" say
   for ((number = 1; number <= $1; number++)); do wait_for 5 complete $number "$1"; done
   stays 1 complete "$1" "$1"
   for ((number = 1; number <= $1; number++)); do
-    [[ -z $(heard_by $number | uniq -d) ]] || fail "c$number heard something twice"
+    [[ -z $(heard_by $number | uniq -d) ]] || fail "c$number received a duplicate"
   done
 }
 
@@ -82,6 +82,6 @@ say() { # N
   d "$1" exec "c$1" sh -c "for i in 0 1 2 3 4 5 6 7 8 9; do echo c$1 \$i | socat -u - UDP4-DATAGRAM:10.40.255.255:7001,broadcast
     echo c$1 m\$i | socat -u - UDP4-DATAGRAM:239.1.2.3:7001,ip-multicast-ttl=4,ip-multicast-loop=0; done"
 }
-# What others said; a broadcast of its own may come back to it.
+# Prints the messages from other containers. A container may also receive its own broadcasts.
 heard_by() { d "$1" exec "c$1" sort /tmp/heard | grep -v "^c$1 "; }
 complete() { [[ $(heard_by "$1" | sort -u | wc -l) == $((20 * ($2 - 1))) ]]; } # N OF

@@ -1,7 +1,7 @@
-# What the tests of the path MTU share. Source it after hosts.sh.
+# Helpers for the path MTU cases. Source after hosts.sh.
 # shellcheck shell=bash
 
-# Two hosts with a container each that has an IPv4 and an IPv6 address, and servers in both.
+# Sets up two hosts, each with a dual-stack container that runs the test servers.
 path_setup() {
   mesh_up 2 WEAVE_PASSWORD=correct-horse
   path_network
@@ -26,7 +26,7 @@ inside() { on "$1" nsenter -t "${inside[$1]}" -n "${@:2}"; } # N CMD...: in the 
 
 path_mtu() { report "$1" | jq '.tunnel.peers[0].mtu // 0'; } # 0: not known yet
 
-fits() { # BYTES: what the tunnel found for an underlay of so many
+fits() { # BYTES: the tunnel's path MTU matches this underlay MTU
   local number found
   for number in 1 2; do
     found=$(path_mtu $number)
@@ -34,17 +34,17 @@ fits() { # BYTES: what the tunnel found for an underlay of so many
   done
 }
 
-# What a transfer says of itself: its error, if any, and the bytes of every interval.
+# Prints an iperf3 run's error, if any, and its bytes per interval.
 course() { # FILE
   jq -c '[.error // empty, (.intervals[] | .sum.bytes, .sum_bidir_reverse.bytes // empty)]' "$1" || cat "$1"
 }
 
-# In the last five seconds bytes arrived, in both directions. A transfer that ended early has an error.
-still_moves() { # FILE
+# Succeeds if the transfer has no error and made progress both ways in its last five seconds.
+is_progressing() { # FILE
   jq -e '.error == null and (.intervals[-5:] | any(.sum.bytes > 0) and any(.sum_bidir_reverse.bytes > 0))' "$1" >/dev/null
 }
 
-empty_seconds() { # FILE: in how many, of the worse direction, nothing arrived
+empty_seconds() { # FILE: seconds without data, in the worse direction
   jq '[[.intervals[].sum], [.intervals[].sum_bidir_reverse] | map(select(.seconds > 0.5 and .bytes == 0)) | length] | max' "$1"
 }
 
@@ -62,10 +62,10 @@ transfers() { # WHAT: 1 GB and a large datagram each way
 
 datagram() { wait_for 5 datagram_arrives "$@"; } # FROM TO
 
-datagram_arrives() { # FROM TO: one of 60000 bytes, within a second
+datagram_arrives() { # FROM TO: a datagram of 60000 bytes
   local tries
   d "$2" exec "c$2" truncate -s 0 /tmp/heard
-  # From a file, as a pipe may be read in parts: datagrams that fit the interface and must not be fragmented.
+  # Read from a file: short reads from a pipe would produce small, unfragmented datagrams.
   d "$1" exec "c$1" sh -c "truncate -s 60000 /tmp/large; socat -u -b 65000 OPEN:/tmp/large,rdonly UDP4-SENDTO:${there[$2]}:7002"
   for ((tries = 0; tries < 10; tries++)); do
     [[ $(d "$2" exec "c$2" stat -c %s /tmp/heard) != 60000 ]] || return 0
@@ -74,38 +74,39 @@ datagram_arrives() { # FROM TO: one of 60000 bytes, within a second
   return 1
 }
 
-# While a transfer runs both ways the underlay changes, in its second second; bytes go on arriving.
-changes_meanwhile() { # WHAT CMD...
-  # Written by a process of its own, as the change must not wait for it.
+# Changes the underlay 1.5 s into a bidirectional transfer, and asserts that the transfer continues.
+change_during_transfer() { # WHAT CMD...
+  # Run in the background, so that the change does not wait for it.
   d 1 exec c1 timeout 120 iperf3 -c "${there[2]}" --bidir -t 15 -i 1 --json >"$WORK/iperf" &
   local transfer=$!
   sleep 1.5 # into the transfer
   "${@:2}"
   wait $transfer || fail "a transfer while $1: $(course "$WORK/iperf")"
   echo "$1: $(empty_seconds "$WORK/iperf") s without bytes"
-  still_moves "$WORK/iperf" || fail "stalled while $1: $(course "$WORK/iperf")"
+  is_progressing "$WORK/iperf" || fail "stalled while $1: $(course "$WORK/iperf")"
 }
 
-ping_whole() { # FROM TO 4|6 BYTES: an IP packet of so many bytes that nobody may fragment
+ping_unfragmented() { # FROM TO 4|6 BYTES: pings with fragmentation prohibited
   local target=${there[$2]} headers=28
   if [[ $3 == 6 ]]; then target=${there6[$2]} headers=48; fi
   inside "$1" ping "-$3" -n -c 1 -W 5 -M 'do' -s $(($4 - headers)) "$target" 2>&1
 }
 
-# Packets that must not be fragmented: as large as fits they arrive; one more byte is answered with
-# what fits, once it is known that no more does.
-answers_too_large() { # FROM TO
-  wait_for 20 answers_exactly "$@" 4
-  # What takes IPv6 has to carry 1280 bytes, and nobody may be told less: the tunnel cuts it then.
-  if (($(path_mtu "$1") >= 1280)); then wait_for 5 answers_exactly "$@" 6; else
-    ping_whole "$@" 6 1290 >/dev/null || fail "c$1: IPv6 of 1290 bytes does not arrive"
+# With fragmentation prohibited, a packet of the path MTU must arrive, and one byte more must
+# produce an ICMP error with that MTU.
+assert_mtu_reported() { # FROM TO
+  wait_for 20 reports_exact_mtu "$@" 4
+  # IPv6 requires an MTU of 1280. Below that, the tunnel fragments instead of reporting a smaller
+  # one.
+  if (($(path_mtu "$1") >= 1280)); then wait_for 5 reports_exact_mtu "$@" 6; else
+    ping_unfragmented "$@" 6 1290 >/dev/null || fail "c$1: IPv6 of 1290 bytes does not arrive"
   fi
 }
 
-answers_exactly() { # FROM TO 4|6
+reports_exact_mtu() { # FROM TO 4|6
   local mtu answer
   mtu=$(path_mtu "$1")
-  if answer=$(ping_whole "$@" $((mtu + 1))); then echo "too large for $mtu, and arrived: $answer"; return 1; fi
-  echo "told, where $mtu fit: $answer"
-  grep -qE "mtu ?[=:] ?$mtu\b" <<<"$answer" && ping_whole "$@" "$mtu"
+  if answer=$(ping_unfragmented "$@" $((mtu + 1))); then echo "too large for $mtu, and arrived: $answer"; return 1; fi
+  echo "response with path MTU $mtu: $answer"
+  grep -qE "mtu ?[=:] ?$mtu\b" <<<"$answer" && ping_unfragmented "$@" "$mtu"
 }

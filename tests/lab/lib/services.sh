@@ -1,20 +1,20 @@
-# What the tests of services' virtual addresses share. Source it after hosts.sh.
+# Helpers for the service load balancing cases. Source after hosts.sh.
 # shellcheck shell=bash
 
-# In the default mode. Tasks tell whoever asks who they are; told to stop, they go on for two seconds (or
-# $linger), as a server does that ends gracefully.
+# Creates a service in VIP mode. Tasks respond with their identity, and keep serving for $linger
+# seconds (default 2) after SIGTERM, like a server that shuts down gracefully.
 vip_service() { # NAME NETWORK REPLICAS [ARGS...]
   d 1 service create -d --no-resolve-image --name "$1" --network "$2" --replicas "$3" "${@:4}" lab answer "${linger:-2}" >/dev/null
 }
 
-# What asks a task whether it listens.
+# A health check that tests whether the task is listening.
 health=(--health-cmd 'socat -u OPEN:/dev/null TCP:127.0.0.1:80' --health-interval 3s --health-start-period 0s)
 
 vip() { # SERVICE [INDEX]
   d 1 service inspect -f '{{range .Endpoint.VirtualIPs}}{{.Addr}} {{end}}' "$1" | cut -d' ' -f"${2:-1}" | cut -d/ -f1
 }
 
-# Runs a program of this machine inside a container's network namespace.
+# Runs a host program in a container's network namespace.
 inside() { # N CONTAINER CMD...
   on "$1" nsenter -t "$(container_pid "$1" "$2")" -n "${@:3}"
 }
@@ -29,13 +29,13 @@ answers() { # N CONTAINER ADDRESS CONNECTIONS: how many servers answer
 
 has_answers() { [[ $(answers "$1" "$2" "$3" "$4") == "$5" ]]; }
 
-# Shows how far from the mean the counts of a file of lines `N SERVER` are at most, in per cent.
+# Prints the largest deviation from the mean, in per cent, for a file of `N SERVER` lines.
 spread() { # FILE
   awk '{n[NR] = $1; sum += $1} END {for (i in n) {d = n[i] * NR / sum - 1; if (d < 0) d = -d; if (d > max) max = d}
     printf "%.1f\n", max * 100}' "$1"
 }
 
-# How many tasks of a service take connections, as host N knows it.
+# Prints the number of ready tasks of a service, according to host N.
 ready_tasks() { # N SERVICE
   value "$1" "{{range .services}}{{if eq .service \"$2\"}}{{range .tasks}}{{.certainty}} {{.state}}{{\"\\n\"}}{{end}}{{end}}{{end}}" |
     awk '/^confirmed ready$/ {count++} END {if (NR) print count + 0}'
@@ -43,7 +43,7 @@ ready_tasks() { # N SERVICE
 
 has_ready_tasks() { [[ $(ready_tasks "$1" "$2") == "$3" ]]; }
 
-# The addresses behind a virtual address in a container's namespace.
+# Prints the backends of a virtual IP in a container's namespace.
 rules() { # N CONTAINER VIP
   inside "$1" "$2" nft list map ip weave "tasks-$3" | grep -oE ' : [0-9.]+' | cut -d' ' -f3
 }
@@ -51,7 +51,7 @@ rules() { # N CONTAINER VIP
 rules_with() { rules "$1" "$2" "$3" | grep -qxF "$4"; }
 rules_without() { ! rules_with "$@"; }
 
-# Milliseconds until a container's rules have a task, or have it no longer.
+# Prints the milliseconds until a task is added to or removed from a container's rules.
 until_rules() { # with|without N CONTAINER VIP TASK
   local begin
   begin=$(limit_ms)
@@ -59,16 +59,15 @@ until_rules() { # with|without N CONTAINER VIP TASK
   echo $(($(limit_ms) - begin))
 }
 
-# As until_rules; a second from the moment that the engine, or the mesh, knows, on a quiet machine.
-rules_soon() { # WHAT with|without N CONTAINER VIP TASK
+# Like until_rules, but asserts the limit of patience_ms 1. An idle machine needs at most a second.
+wait_for_rules() { # WHAT with|without N CONTAINER VIP TASK
   local took
   took=$(until_rules "${@:2}")
   echo "figure: $1 to rules on host $3: $took ms"
-  assert_at_most "$took" "$(patience_ms 1)" "milliseconds from what follows to rules: $1"
+  assert_at_most "$took" "$(patience_ms 1)" "milliseconds until the rules changed after: $1"
 }
 
-# A client in host N's container that goes on until it is stopped. The file that gets its lines is named
-# after its mode.
+# Starts a background client in a container on host N. The output file's name selects the mode.
 declare -A client_pids
 client_start() { # N CONTAINER FILE VIP RATE
   # The file may still have lines of an earlier client.
@@ -80,21 +79,21 @@ client_start() { # N CONTAINER FILE VIP RATE
 
 client_stop() { # N FILE
   on "$1" pkill -TERM -f "client.py $(basename "$2") "
-  wait "${client_pids[$2]}" || fail "the client ended: $(tail -n 3 "$2")"
+  wait "${client_pids[$2]}" || fail "the client exited: $(tail -n 3 "$2")"
 }
 
-# Connections to $vip from host 2's container `probe`, RATE per second, until load_stop.
+# Opens RATE connections per second from `probe` on host 2 to $vip, until load_stop.
 load=$WORK/load
 load_start() { client_start 2 probe "$load" "$vip" "$1"; }
-load_stop() { # WHAT: stops, and shows how many failed, and how long the slowest took
+load_stop() { # WHAT: stops the load, and prints failures and the maximum latency
   client_stop 2 "$load"
   lost=$(grep -c failed "$load" || true)
   echo "figure: $1: $(wc -l <"$load") connections, $lost failed, $(awk '$2 != "failed" {if ($3 > max) max = $3} END {print max + 0}' "$load") ms the slowest"
-  # What was slow at the same time tells whether one server, one host or everything stood still.
+  # Concurrent slow connections show whether one server, one host or everything stalled.
   ((lost == 0)) || awk '$2 == "failed" || $3 > 900' "$load" | sort -n | sed -n 1,40p
 }
 
-# Services without tasks, which have their virtual addresses all the same.
+# Creates services that have virtual IPs but no tasks.
 many_services() { # N NETWORK-ID COUNT
   # shellcheck disable=SC2016
   on "$1" bash -c 'for ((n = 1; n <= $2; n++)); do

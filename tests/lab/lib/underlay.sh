@@ -1,5 +1,5 @@
-# Daemons without Docker, each in a namespace of its own, joined by links with faults. Source it after hosts.sh. Hosts
-# have letters; a namespace `middle` stands for what is between them.
+# Runs daemons without Docker in network namespaces joined by faulty links. Source after hosts.sh.
+# Hosts are named by letter, and the `middle` namespace is the network between them.
 # shellcheck shell=bash
 
 STATE=$(mktemp -d)
@@ -36,7 +36,7 @@ cable() { # HOST INTERFACE ADDRESS/BITS HOST INTERFACE [ADDRESS/BITS]
   inside "$4" ip link set dev "$5" up
 }
 
-# Hosts a and b at 100.64.0.1 and .2, with their ends of the way, called a and b, in `middle`.
+# Creates hosts a and b at 100.64.0.1 and .2. Their veth peers in `middle` are named a and b.
 two_hosts() {
   place middle
   place a
@@ -52,7 +52,7 @@ bridged() { # INTERFACE...: in `middle`
   for interface in "$@"; do inside middle ip link set dev "$interface" master way; done
 }
 
-# A daemon on each host, all of them told of the addresses; settings follow as K=V.
+# Starts a daemon on each host, with ADDRESSES as peers and the given settings.
 daemons() { # HOSTS ADDRESSES [K=V...]
   local host
   for host in $1; do
@@ -70,17 +70,17 @@ expose() { # HOST ADDRESS/BITS: on the network
   wait_for 20 daemon "$1" expose "$2"
 }
 
-# How host a reaches another, and why.
-way_to() { inside a curl -sf --max-time 5 http://127.0.0.1:6782/report | jq -r ".transports[] | select(.nickname == \"$1\") | .transport + \" \" + .reason"; }
-takes() { [[ $(way_to "$1") == "$2"* ]]; } # HOST TRANSPORT REASON
+# Prints the transport from host a to another host, and the reason for it.
+transport_to() { inside a curl -sf --max-time 5 http://127.0.0.1:6782/report | jq -r ".transports[] | select(.nickname == \"$1\") | .transport + \" \" + .reason"; }
+takes() { [[ $(transport_to "$1") == "$2"* ]]; } # HOST TRANSPORT REASON
 
 pings() { inside a ping -n -c 1 -W 2 "$@" >/dev/null; }
 
-# What users do on the network of hosts a and b: packets of all sizes, and streams both ways.
-all_passes() { # ADDRESS-OF-B
+# Checks small packets, large packets and streams in both directions between hosts a and b.
+assert_traffic_passes() { # ADDRESS-OF-B
   local way
   wait_for 30 pings "$1"
-  # The first may be answered with "packet too big", and is then sent in pieces.
+  # The first attempt may get "packet too big". Later ones are fragmented.
   wait_for 20 pings -s 8000 "$1"
   wait_for 20 pings -s 8000 -M dont "$1"
   background b iperf3 -s

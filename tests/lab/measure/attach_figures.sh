@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# How long `docker run --rm` takes on each kind of network, measured in turns: prints `NETWORK<TAB>MS` with the
-# medians of RUNS. `make bench` puts them into its report.
+# Measures `docker run --rm` on each kind of network, interleaved, for `make bench`. Prints
+# `NETWORK<TAB>MS` with the median of RUNS runs.
 export LAB=${LAB:-figures}
 . "$(dirname "$0")/../lib/hosts.sh"
 RUNS=${RUNS:-20}
 work=$(mktemp -d)
 trap 'rm -rf "$work"; lab down >&2' EXIT
 
-# The name of each network, and what the report calls it.
+# Each network's name and its label in the report.
 networks=(none:none bridge:"Docker's bridge" own:"a bridge network of one's own" overlay:"Docker's overlay" weave:"ours, swarm scope" local:"ours, local scope")
 
 prepare() {
@@ -16,7 +16,7 @@ prepare() {
   d 1 network create -d overlay --attachable overlay
   d 1 network create -d "$PLUGIN" --attachable weave
   d 2 network create own
-  # Docker makes no local network of a driver that serves a swarm, but by a socket of another name.
+  # A driver with swarm scope can only create local networks through a second socket name.
   wait_for 5 on 2 test -S /run/docker/plugins/weavemesh.sock
   d 2 network create -d weavemesh local
 }
@@ -24,10 +24,10 @@ prepare() {
 prepare >&2
 order=("${networks[@]%%:*}")
 for ((round = 0; round <= RUNS; round++)); do
-  # Each begins in its turn: what the one before leaves behind burdens all alike.
+  # Rotate the order, so that cleanup from the previous run affects all networks equally.
   order=("${order[@]:1}" "${order[0]}")
   for network in "${order[@]}"; do
-    # The first round finds nothing in any cache.
+    # Discard the first round, which runs with cold caches.
     run_milliseconds 2 "$network" | if ((round == 0)); then cat >/dev/null; else cat >>"$work/$network"; fi
   done
 done

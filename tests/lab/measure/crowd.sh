@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# Measures what one host pays for many containers elsewhere: a real daemon and engine in a lab of its own, and a crowd
-# of hosts that are only played (benches/crowd). All containers are on one network, which the host has, too.
-# usage: crowd.sh BINARY...      static `weave`s, measured one after the other
-#   CONTAINERS="0 1000 10000 100000"   how many containers there are elsewhere
-#   HOSTS=1000       on how many hosts they are
-#   NAMES=1          with weaveDNS on all hosts
-#   CHANGES=30       how many containers start or stop, one each second
-#   ENCRYPTED=1      the network is encrypted, so that its frames go by the tunnel
-#   PROFILES=DIR     where the processor time goes, for `perf report -i DIR/FILE --symfs DIR`; needs perf and symbols
+# Measures the cost of many remote containers to one host. A real daemon and engine connect to
+# simulated hosts (benches/crowd), and all containers share one network with the real host.
+# usage: crowd.sh BINARY...      static `weave` binaries, measured in sequence
+#   CONTAINERS="0 1000 10000 100000"   numbers of remote containers
+#   HOSTS=1000       number of simulated hosts
+#   NAMES=1          enable weaveDNS on all hosts
+#   CHANGES=30       number of container starts and stops, one per second
+#   ENCRYPTED=1      encrypt the network, so that frames use the tunnel
+#   PROFILES=DIR     record for `perf report -i DIR/FILE --symfs DIR`; needs perf and symbols
 set -euo pipefail
 (($# > 0)) || { sed -n '2,11s/^# //p' "$0" >&2; exit 2; }
 cd "$(dirname "$0")/../../.."
@@ -47,7 +47,7 @@ clean() {
 trap clean EXIT
 trap 'exit 1' INT TERM
 
-# ---- the host, and the crowd beside it -------------------------------------------------------------------
+# ---- the real and the simulated hosts ------------------------------------------------------------
 
 mkdir -p "$BUNDLE"
 cp -a plugin/. "$BUNDLE"
@@ -62,7 +62,7 @@ ip -n "$switch" link add peers type veth peer name eth0 netns "$peers"
 ip -n "$switch" link set peers master br0 up
 ip -n "$peers" link set lo up
 ip -n "$peers" link set eth0 up
-# All hosts of the crowd are behind one router.
+# All simulated hosts are behind one router.
 ip -n "$peers" addr add 192.168.77.20/24 dev eth0
 ip -n "$peers" route add local 192.168.80.0/20 dev lo
 on 1 ip route add 192.168.80.0/20 via 192.168.77.20
@@ -79,7 +79,7 @@ ask() { echo "$*" >&"$to"; read -r answer <&"$from"; }
 calc() { awk "BEGIN {printf \"%.${2:-0}f\", $1}"; }
 median() { sort -n | awk '{v[NR] = $1} END {print NR ? v[int((NR + 1) / 2)] : "?"}'; }
 
-# Waits until the daemon has been at rest for three seconds.
+# Waits until the daemon has been idle for three seconds.
 rest() {
   local before quiet=0
   ask cpu "$daemon"
@@ -93,7 +93,7 @@ rest() {
 
 begin() { ask cpu "$daemon"; since=$EPOCHREALTIME spent=$answer; }
 
-# Processor time of the daemon since `begin`, in milliseconds; with IDLE milliseconds of each second left out.
+# Prints the daemon's CPU milliseconds since `begin`, minus IDLE milliseconds per second.
 spent() { # [IDLE]
   ask cpu "$daemon"
   calc "($answer - $spent) / 1000000 - ($EPOCHREALTIME - $since) * ${1:-0}" 1
@@ -111,7 +111,7 @@ profile() { # FILE CMD...
 
 idle() { begin; sleep 30; idle=$(calc "$(spent) / 30" 2); }
 
-# `each` is the processor time for each of so many changes, in milliseconds.
+# Sets `each` to the CPU milliseconds per change.
 change() { # PAUSE CHANGES
   begin
   ask change "$1" "$2"
@@ -120,7 +120,7 @@ change() { # PAUSE CHANGES
   each=$(calc "$(spent "$idle") / $2" 2)
 }
 
-# How many seconds after a host of the crowd told of them containers were in the bridge: median and longest.
+# Prints the median and maximum delay, in seconds, from a container's announcement to its FDB entry.
 delays() {
   awk -v starts="$starts" 'BEGIN {n = split(starts, s, " "); for (i = 1; i < n; i += 2) at[s[i]] = s[i + 1]}
     /^Timestamp:/ {split($5, t, ":"); now = t[1] * 3600 + t[2] * 60 + t[3] + $7 / 1000000}
@@ -137,7 +137,7 @@ took() { # CMD...: milliseconds
 run() { took on 1 docker run --rm --network "$1" lab true; }
 weave() { took on 1 "$BUNDLE/rootfs/weave" "$@"; }
 
-# Whether the bridge has every 97th container, and so one of each host. Listing all would hold the daemon up for seconds.
+# Checks the FDB for every 97th container. A full dump would block the daemon for seconds.
 in_bridge() {
   local bridge
   bridge=$(nsenter --net="$namespace" ip -br link show type bridge | cut -d' ' -f1)
@@ -179,7 +179,7 @@ begin
 run crowd >/dev/null
 rest
 echo "docker run --rm: $(median <"$work/run") ms, without a network $(median <"$work/none") ms; $(spent "$idle") ms of the daemon's processor time"
-# The crowd takes processor time from all containers, also from those without a network.
+# The simulation also slows down containers without a network.
 echo "change 100 150" >&"$to"
 rm "$work/none" "$work/run"
 for ((i = 0; i < 10; i++)); do run none >>"$work/none"; run crowd >>"$work/run"; done

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Measures our network against Docker's overlay, side by side in one run, and prints a table.
-# OVERLAY_ONLY=1 measures the overlay alone; ROUNDS, RUNS and SECONDS_EACH make it shorter or longer.
+# Compares this network with Docker's overlay driver in one run, and prints a table.
+# OVERLAY_ONLY=1 measures only the overlay. ROUNDS, RUNS and SECONDS_EACH set the duration.
 export LAB=${LAB:-figures}
 . "$(dirname "$0")/../lib/hosts.sh"
 RUNS=${RUNS:-20}
@@ -19,7 +19,7 @@ for network in "${networks[@]}"; do
   d 1 network create -d "$driver" --attachable "fig-$network" >/dev/null
 done
 
-run_times() { # FILE-SUFFIX: networks take turns, so that a busy machine burdens them alike
+run_times() { # FILE-SUFFIX: interleaves the networks, so that load affects them equally
   local round network
   for ((round = 0; round < RUNS; round++)); do
     for network in "${networks[@]}"; do run_milliseconds 2 "fig-$network" >>"$work/run-$1-$network"; done
@@ -64,7 +64,7 @@ for ((round = 0; round < ROUNDS; round++)); do
   done
 done
 
-# The driver's own share of a `docker run --rm`: what Docker would ask, asked by ourselves.
+# Measures the driver's share of `docker run --rm` by replaying Docker's calls.
 share_once() { # ENDPOINT-ID
   local call
   for call in CreateEndpoint Join Leave DeleteEndpoint; do
@@ -86,8 +86,7 @@ fi
 printf '\nengine %s, %s runs, %s rounds of %s s\n' "$(d 1 version -f '{{.Server.Version}}')" "$RUNS" "$ROUNDS" "$SECONDS_EACH"
 [[ -n ${OVERLAY_ONLY:-} ]] || printf '%-44s %10s %10s %-5s %6s\n' median overlay weave '' ratio
 row 'docker run --rm' ms run-first most 0.75
-# An overlay network that has a container on the host already costs next to nothing beyond the
-# engine's own time, so there is nothing to win there.
+# No bound here: an overlay network that is already active on the host adds almost no overhead.
 row 'docker run --rm, others on the network' ms run-next
 row 'TCP, 1 stream' Mb/s tcp-1 least 0.95
 row 'TCP, 4 streams' Mb/s tcp-4

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Measures how much it costs that many daemons form a mesh and keep it: real daemons without containers, each in
-# a network namespace of its own on one bridge, each told of the first alone. Prints a table.
-# usage: mesh.sh BINARY [OTHER-BINARY]   two builds are measured in turns
-# DAEMONS="10 50 100" says how many there are, IDLE how many seconds they are watched at rest. With SHARED=1 each then
-# has a container on one network that all share.
+# Measures the cost of forming and maintaining a mesh, and prints a table. Each daemon runs in its
+# own network namespace on one bridge, with the first daemon as its only configured peer.
+# usage: mesh.sh BINARY [OTHER-BINARY]   (two builds are measured alternately)
+# DAEMONS="10 50 100" sets the mesh sizes, and IDLE the seconds of idle measurement.
+# With SHARED=1, every daemon has a container on one shared network.
 set -uo pipefail
 read -ra counts <<<"${DAEMONS:-10 50 100 200}"
 IDLE=${IDLE:-30}
@@ -29,7 +29,7 @@ clean() {
 }
 trap clean EXIT
 
-hosts() { # COUNT: a switch, and so many hosts at it
+hosts() { # COUNT: creates a switch with COUNT hosts
   local i
   work=$(mktemp -d)
   ip netns add "$name"
@@ -45,13 +45,13 @@ hosts() { # COUNT: a switch, and so many hosts at it
   done
 }
 
-reached() { # HOST: how many peers its daemon reaches, itself among them
+reached() { # HOST: the number of reachable peers, including itself
   ip netns exec "$name-$1" curl -s --max-time 5 127.0.0.1:6782/report |
     jq '[.mesh.peers[]? | select(.reachable)] | length' 2>/dev/null
 }
 
-# Whether daemons reach all others. Ten of them are asked, spread evenly: answering costs processor time too,
-# and more the more peers there are.
+# Succeeds if the mesh is complete. Samples only ten daemons, because reports cost CPU time that
+# grows with the number of peers.
 formed() { # COUNT
   local i
   for i in $(seq "$1" "-$((($1 + 9) / 10))" 1); do
@@ -99,7 +99,7 @@ measure() { # BINARY COUNT: one line of the table
     sleep 0.3
   done
   cpu=$(spent)
-  # Ways to all others are looked for, five each second.
+  # Peers are probed at five per second.
   [[ -z ${SHARED:-} ]] || { share "$2"; sleep $((10 + $2 / 5)); }
   sleep 5
   first=$(spent)
@@ -113,8 +113,8 @@ measure() { # BINARY COUNT: one line of the table
   clean
 }
 
-printf '%-32s %7s %12s %11s %9s %8s\n' build daemons 'formed after' 'for that' 'at rest' 'RSS each'
+printf '%-32s %7s %12s %11s %9s %8s\n' build daemons 'formed after' 'setup CPU' 'idle CPU' 'RSS each'
 for count in "${counts[@]}"; do
   for build in "${builds[@]}"; do measure "$build" "$count"; done
 done
-echo "'for that' is the processor time of all daemons together until each reached all, 'at rest' their share of one processor."
+echo "'setup CPU' is the total CPU time until the mesh formed; 'idle CPU' is the total share of one core afterwards."

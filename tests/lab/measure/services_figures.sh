@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Measures virtual addresses on our network against Docker's overlay with services in mode dnsrr, in turns,
-# and prints a table. It fails when a row is out of bounds. ROUNDS, RUNS and SERVICES make it shorter or longer.
+# Compares virtual IPs on this network with dnsrr services on Docker's overlay, interleaved, and
+# prints a table. Fails if a row is out of bounds. ROUNDS, RUNS and SERVICES set the duration.
 export LAB=${LAB:-figures}
 . "$(dirname "$0")/../lib/hosts.sh"
 . "$LIB/services.sh"
 ROUNDS=${ROUNDS:-10}
-# A client has 28,000 ports to one server, and a port that was used rests for a minute: twice ten rounds of
-# so many must do.
+# A client has 28,000 ephemeral ports per server, each in TIME_WAIT for a minute after use. They
+# must last for twenty rounds.
 CONNECTIONS=1200
 RUNS=${RUNS:-30}
 SERVICES=${SERVICES:-300}
@@ -14,7 +14,7 @@ failed=0
 work=$(mktemp -d)
 trap 'rm -rf "$work"; lab down' EXIT
 
-# What is measured, as NAME:NETWORK:MODE; the task is on host 1, the client on host 2.
+# Scenarios as NAME:NETWORK:MODE. The task runs on host 1 and the client on host 2.
 cases=(overlay-dnsrr:overlay:dnsrr weave-dnsrr:weave:dnsrr weave-vip:weave:vip)
 
 lab down
@@ -48,20 +48,20 @@ rounds() { # SUFFIX
 }
 rounds few
 
-# Hundreds of services, and what a container's start takes beside a network that has none.
+# Add hundreds of services, and compare container start times with a network that has none.
 id=$(d 1 network inspect -f '{{.Id}}' weave)
 many_services 1 "$id" "$SERVICES"
 has_rules() { [[ $(inside 2 probe-weave nft list map ip weave virtual | grep -o goto | wc -l) == $((SERVICES + 1)) ]]; }
 wait_for 60 has_rules
 rounds many
-start_once() { # NETWORK: milliseconds until a container has been started and has ended
+start_once() { # NETWORK: milliseconds from container start to exit
   # shellcheck disable=SC2016
   on 2 bash -c 'docker create --name starts --network "$1" lab true >/dev/null
     begin=$EPOCHREALTIME; docker start -a starts; end=$EPOCHREALTIME
     docker rm starts >/dev/null
     echo $(((${end/[.,]/} - ${begin/[.,]/}) / 100))' - "$1" | awk '{print $1 / 10}'
 }
-# The first start after a change of services finds colder caches, and who comes second warmer ones.
+# Warm up and alternate the order, so that caching favours neither network.
 for network in bare weave; do start_once $network >/dev/null; done
 for ((round = 0; round < RUNS; round++)); do
   order=(bare weave)

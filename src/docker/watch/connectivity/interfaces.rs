@@ -19,7 +19,7 @@ use crate::warnings::Warning;
 /// The interval between checks. Each one lists the devices of the `weave` namespace.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The container that Docker says has an endpoint.
+/// The container that owns an endpoint, according to Docker.
 #[derive(Debug, Clone)]
 struct Owner {
     id: String,
@@ -131,7 +131,7 @@ mod tests {
             ("/containers/restarted/json", inspect(true, "e9")),
         ];
         let fake = FakeEngine::start(Some("1.41"), responses);
-        let engine = fake.engine().with_deadline(Duration::from_secs(600));
+        let engine = fake.engine().with_timeout(Duration::from_secs(600));
         let broken = [
             ("e1", "broken"),
             ("e2", "stopped"),

@@ -163,7 +163,7 @@ async fn repair(
     let (id, network) = (&reference.container.id, reference.network);
     let mut needs_start = false;
     if !reference.network_id.is_empty() {
-        let Some(container) = found(engine.everything_of(id).await)? else {
+        let Some(container) = found(engine.container_json(id).await)? else {
             return Ok(true);
         };
         let state = &container["State"];

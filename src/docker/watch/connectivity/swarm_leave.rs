@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use super::{Context, arguments, endpoint};
 use crate::docker::engine::{Engine, EngineError, SwarmInfo, found};
-use crate::docker::watch::tasks::SERVICE;
+use crate::docker::watch::tasks::SERVICE_LABEL;
 use crate::gather::Gather;
 use crate::store::Store;
 use crate::warnings::Warning;
@@ -93,7 +93,7 @@ async fn record(context: &Context, records: &mut Records) -> Result<(), EngineEr
     let mut new = Vec::new();
     for container in context.docker.containers.borrow().running() {
         // Docker removes the containers of services when it leaves.
-        if container.labels.contains_key(SERVICE) {
+        if container.labels.contains_key(SERVICE_LABEL) {
             continue;
         }
         for attachment in &container.attachments {
@@ -113,7 +113,7 @@ async fn record(context: &Context, records: &mut Records) -> Result<(), EngineEr
         return Ok(());
     }
     for (container, attachment, network) in new {
-        let Some(inspected) = found(context.engine.everything_of(&container).await)? else {
+        let Some(inspected) = found(context.engine.container_json(&container).await)? else {
             continue;
         };
         let is_local = network.scope != "swarm";
@@ -296,9 +296,9 @@ mod tests {
             (CONNECT, String::new()),
         ];
         let fake = FakeEngine::start(None, responses);
-        let engine = fake.engine().with_deadline(Duration::from_secs(600));
+        let engine = fake.engine().with_timeout(Duration::from_secs(600));
         let outcome = reconnect(&engine, "e1", record).await.unwrap();
-        (outcome, fake.asked().iter().any(|path| path == CONNECT))
+        (outcome, fake.requests().iter().any(|path| path == CONNECT))
     }
 
     #[tokio::test]

@@ -1,4 +1,4 @@
-//! What the containers of this host are called, and by which addresses they ask for names.
+//! Derives the DNS names of local containers, and the source addresses of their DNS queries.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -8,42 +8,43 @@ use tokio::sync::watch;
 
 use crate::dns::{Binding, Dns, LocalChanges, LocalContainer};
 use crate::docker::mirror::{
-    Container, ContainerChanges, Containers, Detail, Gateway, Mirror, Question,
+    Container, ContainerChanges, Containers, Detail, Gateway, Mirror, Query,
 };
 use crate::gather::Gather;
 use crate::network::JoinedEndpoints;
 use crate::types::{DnsName, EndpointId, SegmentId};
 
-/// What was attached beside Docker, as far as names depend on it.
+/// The DNS-related properties of an endpoint created by `weave attach` or `weave expose`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Attached {
-    /// The identifier of the container; `None` for this host.
+    /// The container ID; `None` for the host.
     pub container: Option<String>,
     /// The container's name.
     pub name: String,
-    /// The segment it is on.
+    /// The endpoint's segment.
     pub segment: SegmentId,
     /// The address of the endpoint.
     pub address: IpAddr,
-    /// Whether the container's names do not stand for the address.
+    /// Whether to omit the container's own names for this address.
     pub without_dns: bool,
-    /// What else the address is called; within the domain.
+    /// Additional names for this address, all within the weaveDNS domain.
     pub names: BTreeSet<DnsName>,
 }
 
 impl Attached {
-    /// The identifier of the container that the endpoint is attached to; for this host, its name.
-    fn holder(&self) -> &str {
+    /// Returns the container ID, or `name` for an endpoint of the host.
+    fn owner(&self) -> &str {
         self.container.as_ref().unwrap_or(&self.name)
     }
 }
 
-/// The endpoints that were attached beside Docker.
+/// The endpoints that are not managed by Docker, by ID.
 pub type AttachedEndpoints = BTreeMap<EndpointId, Attached>;
 
-/// Tells weaveDNS for ever what this host's containers, and this host itself, are called in a domain, whenever that
-/// changes: at first all of them, then those that have changed. `joined` are the endpoints of Docker's containers,
-/// which tell the segments of networks.
+/// Publishes the names of local containers and of the host to weaveDNS, until shutdown.
+///
+/// The first update contains all containers, and later ones only those that have changed. `joined`
+/// holds Docker's endpoints, which map network IDs to segments.
 pub async fn watch(
     mut docker: Mirror,
     mut joined: watch::Receiver<JoinedEndpoints>,
@@ -58,9 +59,9 @@ pub async fn watch(
     names.handle_attached(&attached.borrow_and_update());
     while is_open {
         names.handle_containers(docker.take_changes());
-        // What is certain already is told without waiting for the Engine.
+        // Publish what is already known without waiting for the Engine.
         dns.containers(names.poll_changes());
-        docker.ask(names.poll_questions());
+        docker.request(names.poll_queries());
         let changed = tokio::select! {
             changed = docker.containers.changed() => changed,
             changed = docker.gateway.changed() => {
@@ -80,20 +81,20 @@ pub async fn watch(
     }
 }
 
-/// The names of all containers, put together from all that is known of them. A change costs what has changed.
+/// A sans-IO state machine that computes container names incrementally.
 ///
-/// It is a state machine without input and output of its own.
+/// The cost of an update is proportional to the size of the change.
 #[derive(Debug)]
 struct Names {
     domain: DnsName,
     containers: BTreeMap<String, Arc<Container>>,
-    /// The segments of our networks. A network never changes its segment.
+    /// The segments of our networks, by network ID. A network never changes its segment.
     segments: BTreeMap<String, SegmentId>,
     attached: AttachedEndpoints,
     gateway: Gateway,
-    /// The containers of which something has changed since that was told.
+    /// The containers that have changed since the last call to `poll_changes`.
     changed: BTreeSet<String>,
-    questions: BTreeSet<Question>,
+    queries: BTreeSet<Query>,
 }
 
 impl Names {
@@ -105,22 +106,22 @@ impl Names {
             attached: AttachedEndpoints::new(),
             gateway: Gateway::new(),
             changed: BTreeSet::new(),
-            questions: BTreeSet::new(),
+            queries: BTreeSet::new(),
         }
     }
 
-    /// Takes changes of containers.
+    /// Applies container changes.
     fn handle_containers(&mut self, changes: ContainerChanges) {
         for (id, container) in changes {
             match container {
                 Some(container) => self.containers.insert(id.clone(), container),
                 None => self.containers.remove(&id),
             };
-            self.note_change(id);
+            self.mark_changed(id);
         }
     }
 
-    /// Takes the endpoints that containers use: they tell which networks are ours.
+    /// Learns our networks and their segments from the joined endpoints.
     fn handle_joined(&mut self, joined: &JoinedEndpoints) {
         for joined in joined.values() {
             let network = joined.network.as_str();
@@ -133,35 +134,37 @@ impl Names {
                 |c: &&Arc<Container>| c.attachments.iter().any(|a| a.network_id == network);
             let containers = self.containers.values().filter(is_on_it);
             let ids: Vec<_> = containers.map(|container| container.id.clone()).collect();
-            ids.into_iter().for_each(|id| self.note_change(id));
-        }
-    }
-
-    /// Takes the endpoints that `weave attach` made.
-    fn handle_attached(&mut self, attached: &AttachedEndpoints) {
-        let old = std::mem::replace(&mut self.attached, attached.clone());
-        for endpoint in differing(&old, attached) {
-            for attached in [&old, attached]
-                .into_iter()
-                .filter_map(|all| all.get(&endpoint))
-            {
-                self.note_change(attached.holder().to_owned());
+            for id in ids {
+                self.mark_changed(id);
             }
         }
     }
 
-    /// Takes the containers' addresses on the gateway bridge.
+    /// Replaces the endpoints created by `weave attach` and `weave expose`.
+    fn handle_attached(&mut self, attached: &AttachedEndpoints) {
+        let old = std::mem::replace(&mut self.attached, attached.clone());
+        for endpoint in changed_keys(&old, attached) {
+            for attached in [&old, attached]
+                .into_iter()
+                .filter_map(|all| all.get(&endpoint))
+            {
+                self.mark_changed(attached.owner().to_owned());
+            }
+        }
+    }
+
+    /// Replaces the containers' addresses on the gateway bridge.
     fn handle_gateway(&mut self, gateway: &Gateway) {
-        self.changed.extend(differing(&self.gateway, gateway));
+        self.changed.extend(changed_keys(&self.gateway, gateway));
         self.gateway.clone_from(gateway);
     }
 
-    /// What the Engine is to be asked.
-    fn poll_questions(&mut self) -> BTreeSet<Question> {
-        std::mem::take(&mut self.questions)
+    /// Takes the pending Engine queries.
+    fn poll_queries(&mut self) -> BTreeSet<Query> {
+        std::mem::take(&mut self.queries)
     }
 
-    /// The containers of which something has changed, as they are now.
+    /// Returns the current state of the containers that have changed since the previous call.
     fn poll_changes(&mut self) -> LocalChanges {
         let changed = std::mem::take(&mut self.changed);
         let now = |id: String| {
@@ -171,7 +174,7 @@ impl Names {
         changed.into_iter().map(now).gather()
     }
 
-    fn note_change(&mut self, id: String) {
+    fn mark_changed(&mut self, id: String) {
         let container = self.containers.get(&id);
         let mut networks = container.iter().flat_map(|c| &c.attachments);
         let is_ours = networks.any(|a| self.segments.contains_key(&a.network_id))
@@ -179,15 +182,15 @@ impl Names {
         if let Some(container) = container
             && is_ours
         {
-            self.questions.insert(Question::Gateway);
+            self.queries.insert(Query::Gateway);
             if container.detail.is_none() {
-                self.questions.insert(Question::Container(id.clone()));
+                self.queries.insert(Query::Container(id.clone()));
             }
         }
         self.changed.insert(id);
     }
 
-    /// What a container, or this host, is called now; `None` of what is not there.
+    /// Computes the DNS state of a container or the host. Returns `None` if it no longer exists.
     fn local_container(&self, id: &str) -> Option<LocalContainer> {
         let mut attached = self.attached_to(id).peekable();
         let container = self.containers.get(id);
@@ -202,24 +205,26 @@ impl Names {
         };
         let mut own_names = Vec::new();
         if container.is_some() {
-            own_names.extend(name_below(name, &self.domain));
+            own_names.extend(qualify(name, &self.domain));
             own_names.extend(detail.and_then(|detail| hostname_in(detail, &self.domain)));
             local
-                .asks_from
+                .source_addresses
                 .extend(self.gateway.get(id).into_iter().flatten());
         }
         for attachment in container.iter().flat_map(|c| &c.attachments) {
-            local.asks_from.extend(attachment.addresses());
+            local.source_addresses.extend(attachment.addresses());
             let Some(segment) = self.segments.get(&attachment.network_id) else {
                 continue;
             };
             local.segments.insert(segment.clone());
             let mut names = own_names.clone();
-            let aliases = detail.and_then(|d| d.aliases.get(&attachment.endpoint_id));
-            let aliases = aliases.into_iter().flatten();
-            // Docker itself adds the beginning of the identifier.
-            let aliases = aliases.filter(|alias| !id.starts_with(*alias));
-            names.extend(aliases.filter_map(|alias| name_below(alias, &self.domain)));
+            let aliases = detail
+                .and_then(|detail| detail.aliases.get(&attachment.endpoint_id))
+                .into_iter()
+                .flatten()
+                // Docker adds the short container ID as an alias.
+                .filter(|alias| !id.starts_with(*alias));
+            names.extend(aliases.filter_map(|alias| qualify(alias, &self.domain)));
             let binding = binding(segment, attachment.addresses(), names);
             local.bindings.extend(binding);
         }
@@ -227,7 +232,7 @@ impl Names {
             let mut names: Vec<_> = attached.names.iter().cloned().collect();
             if container.is_some() {
                 local.segments.insert(attached.segment.clone());
-                local.asks_from.insert(attached.address);
+                local.source_addresses.insert(attached.address);
                 if !attached.without_dns {
                     names.extend(own_names.iter().cloned());
                 }
@@ -240,27 +245,30 @@ impl Names {
         Some(local)
     }
 
-    /// What was attached to this container, or to this host.
+    /// Returns the endpoints attached to a container or to the host.
     fn attached_to(&self, id: &str) -> impl Iterator<Item = &Attached> {
         let all = self.attached.values();
-        all.filter(move |attached| attached.holder() == id)
+        all.filter(move |attached| attached.owner() == id)
     }
 }
 
-/// The keys that only one of two maps has, and those with values that are not the same.
-fn differing<K: Ord + Clone, V: Ord>(one: &BTreeMap<K, V>, other: &BTreeMap<K, V>) -> BTreeSet<K> {
+/// Returns the keys that are missing from one map or have different values in the two.
+fn changed_keys<K: Ord + Clone, V: Ord>(
+    one: &BTreeMap<K, V>,
+    other: &BTreeMap<K, V>,
+) -> BTreeSet<K> {
     let [one, other] = [one, other].map(|map| map.iter().gather::<BTreeSet<_>>());
-    let differing = one.symmetric_difference(&other);
-    differing.map(|(key, _)| (*key).clone()).gather()
+    let changed_keys = one.symmetric_difference(&other);
+    changed_keys.map(|(key, _)| (*key).clone()).gather()
 }
 
-/// The host name that a container was given, if it lies in the domain.
+/// Returns the container's hostname if it is a subdomain of `domain`.
 fn hostname_in(detail: &Detail, domain: &DnsName) -> Option<DnsName> {
     let hostname: DnsName = detail.hostname.parse().ok()?;
     (hostname.is_within(domain) && hostname != *domain).then_some(hostname)
 }
 
-/// These names for these addresses; nothing where there are none of either.
+/// Binds `names` to `addresses`. Returns `None` if either is empty.
 fn binding(
     segment: &SegmentId,
     addresses: Vec<IpAddr>,
@@ -276,12 +284,13 @@ fn binding(
     })
 }
 
-/// A container's name in the domain, whether it came with it or not.
-fn name_below(name: &str, domain: &DnsName) -> Option<DnsName> {
+/// Qualifies a container name with `domain`, unless it already ends in it.
+fn qualify(name: &str, domain: &DnsName) -> Option<DnsName> {
     let name: DnsName = name.parse().ok()?;
-    match name.is_within(domain) {
-        true => (name != *domain).then_some(name),
-        false => name.below(domain),
+    if name.is_within(domain) {
+        (name != *domain).then_some(name)
+    } else {
+        name.below(domain)
     }
 }
 

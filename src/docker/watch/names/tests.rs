@@ -37,10 +37,10 @@ fn names_of(joined: &JoinedEndpoints, attached: &AttachedEndpoints) -> Names {
     names
 }
 
-/// Answers all that there is to be asked.
-fn learn(names: &mut Names) {
-    for question in names.poll_questions() {
-        let Question::Container(id) = question else {
+/// Responds to all pending queries.
+fn answer_queries(names: &mut Names) {
+    for query in names.poll_queries() {
+        let Query::Container(id) = query else {
             names.handle_gateway(&[("c1c1c1".to_owned(), vec![[172, 18, 0, 2].into()])].into());
             continue;
         };
@@ -62,11 +62,11 @@ fn learn(names: &mut Names) {
         }
         names.handle_containers([(id, Some(Arc::new(container)))].into());
     }
-    names.poll_questions();
+    names.poll_queries();
 }
 
-/// What is told, each change on top of what was told before.
-fn told(names: &mut Names, known: &mut BTreeMap<String, LocalContainer>) {
+/// Applies the pending changes to `known`.
+fn apply_changes(names: &mut Names, known: &mut BTreeMap<String, LocalContainer>) {
     for (id, container) in names.poll_changes() {
         match container {
             Some(container) => drop(known.insert(id, container)),
@@ -75,10 +75,10 @@ fn told(names: &mut Names, known: &mut BTreeMap<String, LocalContainer>) {
     }
 }
 
-/// Who asks from where, with the segments that they are on.
-fn askers(known: &BTreeMap<String, LocalContainer>) -> BTreeMap<IpAddr, BTreeSet<SegmentId>> {
+/// Returns the segments that are visible from each client address.
+fn clients(known: &BTreeMap<String, LocalContainer>) -> BTreeMap<IpAddr, BTreeSet<SegmentId>> {
     let all = known.values();
-    let all = all.flat_map(|c| c.asks_from.iter().map(|a| (*a, c.segments.clone())));
+    let all = all.flat_map(|c| c.source_addresses.iter().map(|a| (*a, c.segments.clone())));
     all.collect()
 }
 
@@ -87,13 +87,13 @@ fn shown(binding: &Binding) -> Vec<&str> {
 }
 
 #[test]
-fn containers_are_called_by_name_hostname_and_aliases_on_our_networks() {
+fn name_hostname_and_aliases_are_bound_on_our_networks() {
     let mut names = names_of(&joined(), &AttachedEndpoints::new());
     let mut known = BTreeMap::new();
-    told(&mut names, &mut known);
+    apply_changes(&mut names, &mut known);
     assert_eq!(known["c1c1c1"].bindings[0].names.len(), 1);
-    learn(&mut names);
-    told(&mut names, &mut known);
+    answer_queries(&mut names);
+    apply_changes(&mut names, &mut known);
     let [binding] = &known["c1c1c1"].bindings[..] else {
         panic!("{known:?}");
     };
@@ -102,7 +102,7 @@ fn containers_are_called_by_name_hostname_and_aliases_on_our_networks() {
     assert_eq!(binding.addresses.len(), 2);
     assert!(known["d2d2d2"].bindings.is_empty());
     let web = [SegmentId::of_name("web")];
-    let askers = askers(&known);
+    let clients = clients(&known);
     for (address, segments) in [
         ("10.1.0.2", &web[..]),
         ("172.17.0.2", &web[..]),
@@ -111,16 +111,16 @@ fn containers_are_called_by_name_hostname_and_aliases_on_our_networks() {
     ] {
         let address: IpAddr = address.parse().unwrap();
         let expected = segments.iter().cloned().collect();
-        assert_eq!(askers.get(&address), Some(&expected), "{address}");
+        assert_eq!(clients.get(&address), Some(&expected), "{address}");
     }
 }
 
 #[test]
-fn what_was_attached_beside_docker_is_called_as_its_container_or_as_was_asked() {
+fn attached_endpoints_get_container_names_and_explicit_names() {
     let mut names = names_of(&JoinedEndpoints::new(), &attached());
-    learn(&mut names);
+    answer_queries(&mut names);
     let mut known = BTreeMap::new();
-    told(&mut names, &mut known);
+    apply_changes(&mut names, &mut known);
     let red = SegmentId::of_name("red");
     let [shop] = &known["c1c1c1"].bindings[..] else {
         panic!("{known:?}");
@@ -132,10 +132,10 @@ fn what_was_attached_beside_docker_is_called_as_its_container_or_as_was_asked() 
         panic!("{known:?}");
     };
     assert_eq!(shown(host), ["host.weave.local"]);
-    // Whoever was attached is told what is on the segment, from whichever address it asks.
-    let askers = askers(&known);
+    // An attached container can resolve the segment's names from any of its addresses.
+    let clients = clients(&known);
     for address in ["172.17.0.3", "10.9.0.2"] {
-        let segments = &askers[&address.parse().unwrap()];
+        let segments = &clients[&address.parse().unwrap()];
         assert!(segments.contains(&red), "{address}");
     }
 }
@@ -159,14 +159,14 @@ fn attached() -> AttachedEndpoints {
     all.into()
 }
 
-/// In whichever order updates come, one by one, the names are those of all of them at once, and only
-/// what has changed is told.
+/// Incremental updates in any order give the same result as a single batch, and only changes are
+/// published.
 #[test]
-fn increments_end_in_the_names_of_the_whole() {
+fn incremental_updates_converge_in_any_order() {
     let mut at_once = names_of(&joined(), &attached());
-    learn(&mut at_once);
+    answer_queries(&mut at_once);
     let mut expected = BTreeMap::new();
-    told(&mut at_once, &mut expected);
+    apply_changes(&mut at_once, &mut expected);
     for order in [
         [0, 1, 2],
         [0, 2, 1],
@@ -183,13 +183,13 @@ fn increments_end_in_the_names_of_the_whole() {
                 1 => names.handle_attached(&attached()),
                 _ => names.handle_containers(all()),
             }
-            told(&mut names, &mut known);
-            learn(&mut names);
-            told(&mut names, &mut known);
+            apply_changes(&mut names, &mut known);
+            answer_queries(&mut names);
+            apply_changes(&mut names, &mut known);
         }
         assert_eq!(known, expected, "{order:?}");
         assert!(names.poll_changes().is_empty());
-        // The same once more, and all taken back.
+        // Repeat the same input, then remove everything.
         names.handle_joined(&joined());
         names.handle_attached(&attached());
         assert!(names.poll_changes().is_empty());
@@ -199,13 +199,13 @@ fn increments_end_in_the_names_of_the_whole() {
         assert_eq!(changes, [("d2d2d2".to_owned(), None)].into());
         names.handle_attached(&AttachedEndpoints::new());
         names.handle_containers([("c1c1c1".to_owned(), None)].into());
-        told(&mut names, &mut known);
+        apply_changes(&mut names, &mut known);
         assert_eq!(known, BTreeMap::new());
     }
 }
 
-/// What one change costs where many containers run: `cargo test --lib -- --ignored --nocapture`
-/// with this test's name.
+/// Measures the cost of one change on a host with many containers. Run with `cargo test --lib --
+/// --ignored --nocapture` and this test's name.
 #[test]
 #[ignore = "measures"]
 fn one_change_among_fifty_thousand_containers() {
@@ -233,7 +233,7 @@ fn one_change_among_fifty_thousand_containers() {
         })
         .collect();
     let dir = tempfile::tempdir().unwrap();
-    let config = DnsConfig::of_test(dir.path());
+    let config = DnsConfig::for_test(dir.path());
     let dns = Dns::start(&config, Store::at(dir.path()), |_, _| ());
     let mut names = Names::new(config.domain);
     let timed = |what: &str, step: &mut dyn FnMut()| {

@@ -1,29 +1,29 @@
 #!/usr/bin/env bash
-# How the ring comes into being: by the expected peers, whom a host waits for only so long; by seed;
-# with observers. Two rings that were born apart meet.
+# IPAM ring bootstrap: by consensus (requests time out without a quorum), with observers, and from
+# seed peers. Also covers two separately bootstrapped rings meeting.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 
 lab_up 3
 plugin() { lab plugin "$1" install "${@:2}"; }
 
-# One of two expected: it says who is missing, soon; and goes on by itself when they come.
+# Without a quorum, requests fail and name the missing peer. Bootstrap resumes once peers join.
 plugin 1 "EXTRA_ARGS=--ipalloc-init=consensus=3" WEAVE_PEERS=$UNDERLAY.2
 network 1 web --ipam-driver "$PLUGIN" --subnet 10.40.0.0/16
 begin=$(limit_ms)
-refusal=$(d 1 run --rm --network web lab true 2>&1) && fail "an address of a ring that was not born"
+refusal=$(d 1 run --rm --network web lab true 2>&1) && fail "an address was allocated before the ring was bootstrapped"
 echo "refused after $(($(limit_ms) - begin)) ms: $refusal"
-assert_at_most $(($(limit_ms) - begin)) "$(patience_ms 8)" "time to refuse, with docker's own"
+assert_at_most $(($(limit_ms) - begin)) "$(patience_ms 8)" "ms until the request failed, including Docker's overhead"
 assert_contains "$refusal" "waiting for 2 of 3 expected peers"
 assert_contains "$refusal" "missing: $UNDERLAY.2:6783 ("
 assert_contains "$(weave 1 status ipam)" "waiting for 2 of 3 expected peers"
 assert_refused "waiting for 2 of 3 expected peers" weave 1 prime
 assert_refused "waiting for 2 of 3 expected peers" weave 1 ipam claim near 10.40.0.9/16
-# What lies outside of all that is shared out waits for nobody.
+# Addresses outside the managed subnets do not need the ring.
 within 2 weave 1 ipam claim far 10.99.0.9/24
 weave 1 ipam release far
 
-# An observer has no vote, and gets its share all the same.
+# An observer does not vote, but can still allocate addresses.
 plugin 2 "EXTRA_ARGS=--ipalloc-init=observer" WEAVE_PEERS=$UNDERLAY.1
 wait_for 15 has_connections 1 1
 refusal=$(weave 1 prime 2>&1) && fail "an observer completed the quorum"
@@ -35,14 +35,14 @@ for number in 2 3; do network $number web --ipam-driver "$PLUGIN" --subnet 10.40
 for number in 1 2 3; do run_many $number c web 2; done >"$WORK/addresses"
 assert_unique "$WORK/addresses" 6
 
-# A range that is changed while addresses are in use.
+# Changing the range while addresses are in use is reported as a conflict.
 d 1 plugin disable -f "$PLUGIN" >/dev/null
 d 1 plugin set "$PLUGIN" IPALLOC_RANGE=10.64.0.0/16
 d 1 plugin enable "$PLUGIN" >/dev/null
 wait_for 15 conflicts_contain 1 "IPALLOC_RANGE was changed from 10.32.0.0/12 to 10.64.0.0/16"
 assert_contains "$(ipam 1 '.ipam.conflicts[]')" "weave reset"
 
-# Named founders need not see each other to begin.
+# Seed peers can allocate before they are connected.
 for number in 1 2 3; do
   d $number rm -f c1 c2 >/dev/null
   d $number network rm web >/dev/null
@@ -51,7 +51,7 @@ for number in 1 2 3; do
 done
 for number in 1 2; do
   plugin $number "EXTRA_ARGS=--ipalloc-init=seed=host1,host2"
-  # Outside IPALLOC_RANGE: every founder has a part of every subnet there.
+  # Outside IPALLOC_RANGE, every seed peer owns a share of each subnet.
   network $number web --ipam-driver "$PLUGIN" --subnet 10.60.0.0/16
   run_many $number c web 3
 done >"$WORK/addresses"
@@ -61,14 +61,15 @@ wait_for 15 has_connections 1 1
 wait_for 10 reaches 1 c1 "$(address 2 c2 web)"
 assert_eq "$(ring 1)" "$(ring 2)" ring
 
-# A ring of another birth comes along: both go on, and say what is to be done.
+# A separately bootstrapped ring connects. Both keep working, and report the conflict and its
+# remedy.
 plugin 3
 network 3 other --ipam-driver "$PLUGIN" --subnet 10.61.0.0/16
 run 3 c1 other
 weave 3 connect $UNDERLAY.1
-wait_for 15 conflicts_contain 3 "were born apart"
+wait_for 15 conflicts_contain 3 "were bootstrapped separately"
 wait_for 15 conflicts_contain 1 "weave reset"
-assert_contains "$(weave 1 status)" "born apart"
+assert_contains "$(weave 1 status)" "bootstrapped separately"
 run 1 c9 web
 run 3 c9 other
 [[ $(ring 1) != "$(ring 3)" ]] || fail "a ring was overwritten"

@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# A machine that is a clone of another one, or has another identity than before, owns nothing of what
-# its former self owned.
+# A cloned host, or one with a new identity, does not inherit the previous identity's IP ranges.
 . "$(dirname "$0")/../../lib/names.sh"
 . "$LIB/addresses.sh"
 
@@ -15,16 +14,16 @@ for number in 1 2; do run_many $number c web 3; done >"$WORK/addresses"
 identity() { on "$1" jq -r .secret_key /var/lib/weave/identity.json; }
 original=$(identity 1)
 
-# Host 3 starts as who host 1 is, with all that it owns.
+# Host 3 starts with host 1's identity and IPAM state.
 on 1 tar -C /var/lib/weave -c identity.json ipam | on 3 sh -c 'mkdir -p /var/lib/weave && tar -C /var/lib/weave -x'
 assert_eq "$(identity 3)" "$original" "identity of the clone"
 lab plugin 3 install "WEAVE_PEERS=$(peer_list 3)" WEAVE_DNS=true
-# The clone has sessions before it becomes another, and then needs new ones.
+# The clone opens sessions, regenerates its identity and then has to reconnect.
 is_another() { [[ $(identity 3) != "$original" ]]; }
 wait_for 20 is_another
 for number in 1 2 3; do wait_for 20 has_connections $number 2; done
 wait_for 20 has_ring 3
-assert_eq "$(identity 1)" "$original" "identity of the host that was there first"
+assert_eq "$(identity 1)" "$original" "identity of the original host"
 network 3 web --ipam-driver "$PLUGIN" --subnet 10.40.0.0/24
 run_many 3 c web 3 >>"$WORK/addresses"
 run_many 1 late web 3 >>"$WORK/addresses"
@@ -34,10 +33,10 @@ for number in 1 2 3; do
   wait_for 15 nothing_lost $number
 done
 wait_for 10 reaches 3 c1 "$(address 1 c1 web)"
-# It hears of the names that the host with its former identity tells.
+# The clone receives DNS records from the host whose identity it used to share.
 wait_for 10 says "$(address 1 late1 web)" weave 3 dns-lookup late1
 
-# Host 2 becomes another: its containers go on, and keep their addresses.
+# Host 2 gets a new identity. Its containers keep running with the same addresses.
 kept=$(address 2 c1 web)
 d 2 plugin disable -f "$PLUGIN" >/dev/null
 on 2 rm /var/lib/weave/identity.json

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The network `weave` is there when it is wanted, with the default subnet, on every host; a route of the
-# host that lies in the range is warned of and stops nothing.
+# With WEAVE_DEFAULT_NETWORK, every host creates the `weave` network on the default subnet. A host
+# route that overlaps the range only causes a warning.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 
@@ -16,13 +16,13 @@ done >"$WORK/addresses"
 assert_unique "$WORK/addresses" 4
 reaches 1 c1 "$(address 2 c2 weave)"
 assert_contains "$(weave 2 status)" "IPALLOC_RANGE 10.32.0.0/12 overlaps routes of this host: 10.45.3.0/24 dev eth0"
-if weave 1 status | grep -q overlaps; then fail "a warning without a reason"; fi
-# Once more is as good as once.
+if weave 1 status | grep -q overlaps; then fail "unexpected overlap warning"; fi
+# Creating the network is idempotent.
 kill_daemon 1
-wait_for 15 daemon_answers 1
+wait_for 15 daemon_responds 1
 assert_eq "$(d 1 network ls -q -f name=weave | wc -l)" 1 "networks called weave"
 
-# It comes back when somebody removes it, for as long as the setting is on.
+# A removed network is recreated as long as the setting is enabled.
 for number in 1 2; do
   d $number rm -f c1 c2 >/dev/null
   d $number network rm weave >/dev/null

@@ -1,20 +1,19 @@
 #!/usr/bin/env bash
-# Daemons are killed while three hosts allocate for all they are worth: no address is given twice.
-# An answer that a dying daemon did not get out is nobody's address. A daemon that starts frees what no
-# container has, so what the clients got may be given again once everything else was: the subnet is so
-# large that this takes longer than the test.
+# No address is allocated twice when daemons are killed while three hosts allocate at full speed.
+# A restarted daemon frees addresses that no container uses, so the test clients' addresses could be
+# reused once allocation wraps around. The subnet is too large for that to happen during the test.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 
 mesh_up 3 IPALLOC_RANGE=10.128.0.0/9
 for number in 1 2 3; do wait_for 8 weave $number prime; done
-# Of these 4,194,304 addresses one host has 2,796,202 at first, another the rest; the third is given
-# 524,288 whenever it has none.
+# Of these 4,194,304 addresses, one host initially owns 2,796,202 and another the rest. The third
+# receives 524,288 whenever it runs out.
 ipam_network 3 web --subnet 10.128.0.0/10
 AT_MOST=500000
 
-# Clients of the plugin's socket that ask for addresses until a file is gone; now and then for one of
-# their own choice, which its owner has to give to all hosts but itself.
+# These clients request addresses on the plugin socket until a file is removed. Some requests are
+# for a specific address, which may have to be transferred from its owner.
 cat >"$WORK/clients.py" <<'PY'
 import glob, http.client, json, os, socket, sys, threading
 until, out, host = sys.argv[1:]
@@ -51,7 +50,7 @@ pids=()
 for number in 1 2 3; do
   on $number python3 "$WORK/clients.py" "$WORK/until" "$WORK/granted$number" "host$number" & pids+=($!)
 done
-containers() { # N: as users do it
+containers() { # N: starts containers in a loop
   local nth=0
   while [[ -e $WORK/until ]]; do
     nth=$((nth + 1))
@@ -65,9 +64,9 @@ containers 2 & pids+=($!)
 for ((round = 1; round <= 6; round++)); do
   sleep 1
   kill_daemon $((round % 3 + 1))
-  wait_for 20 daemon_answers $((round % 3 + 1))
+  wait_for 20 daemon_responds $((round % 3 + 1))
 done
-# Only every hundredth request is for such an address.
+# Only every hundredth request is for a specific address.
 has_chosen() { grep -q "10\.$((187 + $1))\." "$WORK/granted$1"; }
 for number in 1 2 3; do wait_for 20 has_chosen $number; done
 rm "$WORK/until"
@@ -78,8 +77,8 @@ assert_unique "$WORK/granted" "$(wc -l <"$WORK/granted")"
 for number in 1 2 3; do
   assert_at_most "$(wc -l <"$WORK/granted$number")" $AT_MOST "addresses granted on host$number"
 done
-# A container's address is free again after it; but no address that a client holds was a container's.
+# Containers may reuse each other's addresses, but never one that a client holds.
 sort -u "$WORK/containers" | while read -r host given; do
-  if grep -qw "$given" "$WORK/granted"; then fail "$given was a container's on $host and a client's"; fi
+  if grep -qw "$given" "$WORK/granted"; then fail "$given was allocated to both a container on $host and a client"; fi
 done
 for number in 1 2 3; do no_conflicts $number || fail "$(ipam $number .ipam.conflicts)"; done

@@ -13,7 +13,7 @@ wait_for 30 all_manage
 wait_for 30 d 3 node ls
 
 network 1 web --ipam-driver "$PLUGIN" --subnet 10.102.0.0/24 --attachable
-# Tasks that no node can run have addresses all the same.
+# Swarm allocates addresses even for tasks that cannot be scheduled.
 pending() { # NAME REPLICAS
   d 1 service create -d --no-resolve-image --name "$1" --network web --replicas "$2" \
     --constraint node.role==worker lab >/dev/null
@@ -35,6 +35,6 @@ lab poweron 1
 mesh_ready 3
 wait_for 30 all_manage
 wait_for 70 has_active 3
-# Anything that was freed by mistake is not allocated again before the next snapshot.
+# An address freed by mistake would stay free until the next snapshot.
 stays 3 has_active 3
 for number in 1 2 3; do no_conflicts $number || fail "$(ipam $number .ipam.conflicts)"; done

@@ -15,7 +15,7 @@ run 1 slow web --runtime slow &
 wait_for 10 has_ports 1
 wait_for 10 on 1 grep -q /netns/ /run/weave/endpoints.json
 kill_daemon 1
-wait_for 15 daemon_answers 1
+wait_for 15 daemon_responds 1
 stays 3 has_active 2
 wait $!
 
@@ -24,7 +24,7 @@ run 1 leaver web
 lab plugin 1 disable -f
 d 1 network disconnect web leaver
 lab plugin 1 enable
-wait_for 15 daemon_answers 1
+wait_for 15 daemon_responds 1
 # Docker never receives this address, and the daemon is not restarted afterwards.
 assert_contains "$(call 1 RequestAddress '{"PoolID":"weave-local-10.102.0.0/24"}')" 10.102.0.
 wait_for 70 has_ports 1

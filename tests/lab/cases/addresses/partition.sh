@@ -1,10 +1,10 @@
 #!/usr/bin/env bash
-# A host that is cut off goes on allocating from what it has; a host without space gets some from the
-# others in time, or hears who was asked; a host that leaves hands its space over.
+# A partitioned host keeps allocating from its own ranges. A host without ranges obtains one from a
+# peer, or reports the unreachable owner. A leaving host transfers its ranges.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 
-# Two found the ring; the third has nothing of it.
+# Two hosts bootstrap the ring. The third joins later and owns no range.
 lab_up 3
 lab plugin 1 install "WEAVE_PEERS=$(peer_list 2)"
 lab plugin 2 install "WEAVE_PEERS=$(peer_list 2)"
@@ -16,14 +16,14 @@ wait_for 10 has_ring 3
 assert_eq "$(owned 3 3)" 0 "addresses of a host that joined later"
 assert_eq "$(ring 3)" "$(ring 1)" ring
 
-# A donation, within Docker's patience.
+# A range is transferred before Docker times out.
 ipam_network 3 web --subnet 10.33.0.0/16
 within 3 run 3 c3 web
-owns_something 3 3 || fail "nothing was donated"
+owns_something 3 3 || fail "no range was transferred"
 run 1 c1 web
 wait_for 5 reaches 1 c1 "$(address 3 c3 web)"
 
-# Cut off, each side goes on.
+# Both sides of a partition keep allocating.
 lab cut 1
 run_many 1 alone web 5 >"$WORK/addresses"
 run_many 2 rest web 5 >>"$WORK/addresses"
@@ -35,21 +35,21 @@ run_many 1 healed web 2 >>"$WORK/addresses"
 assert_unique "$WORK/addresses" 19
 no_conflicts 1 || fail "$(ipam 1 .ipam.conflicts)"
 
-# An address that somebody else owns who cannot be reached: refused in time, with the reason.
+# A request for an address whose owner is unreachable fails with the reason instead of hanging.
 lab cut 3
 gone() { [[ $(ipam 1 '.mesh.peers[] | select(.nickname == "host3").reachable') != true ]]; }
 wait_for 15 gone
 third=$(address 3 c3 web)
 begin=$(limit_ms)
-refusal=$(d 1 run --rm --network web --ip "$third" lab true 2>&1) && fail "an address of a host that is cut off is given"
+refusal=$(d 1 run --rm --network web --ip "$third" lab true 2>&1) && fail "an address owned by an unreachable host was allocated"
 took=$(($(limit_ms) - begin))
 assert_contains "$refusal" "host3 cannot be reached"
 echo "refused after $took ms"
-assert_at_most $took "$(patience_ms 4)" "time to refuse, with docker's own"
+assert_at_most $took "$(patience_ms 4)" "ms until the request failed, including Docker's overhead"
 lab heal 3
 wait_for 30 has_connections 3 2
 
-# A host that leaves.
+# A leaving host transfers its ranges.
 d 2 rm -f rest1 rest2 rest3 rest4 rest5 >/dev/null
 d 2 network rm web >/dev/null
 owns_something 1 2 || fail "host2 had nothing to hand over"

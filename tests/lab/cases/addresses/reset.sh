@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# All hosts leave and come back as others, one after the other: nothing of the range is lost, and each
-# can allocate.
+# Each host in turn is reset and rejoins with a new identity. No range is lost, and all hosts can
+# still allocate.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Addresses survive restarts of the plugin, the engine and the host; those of containers that died
-# meanwhile are freed; chosen and auxiliary addresses stay whose they are.
+# Allocations, including static and auxiliary addresses, survive restarts of the plugin, the engine
+# and the host. Addresses of containers that exited in the meantime are freed.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 
@@ -17,12 +17,12 @@ ring=$(ring 1)
 active() { ipam "$1" ".ipam.spaces[] | select(.subnet == \"10.40.0.0/24\").peers[] | select(.nickname == \"host$1\").active"; }
 has_active() { [[ $(active "$1") == "$2" ]]; }
 
-# The plugin is killed: containers run on, and nobody else gets their addresses.
+# The daemon is killed. Containers keep running and their addresses stay allocated.
 was=$(active 1)
 kill_daemon 1
-wait_for 15 daemon_answers 1
+wait_for 15 daemon_responds 1
 wait_for 10 has_connections 1 2
-assert_eq "$(everybody)" "$before" "addresses after the plugin's death"
+assert_eq "$(everybody)" "$before" "addresses after the daemon was killed"
 assert_refused "used by" d 2 run --rm --network web --ip 10.40.0.201 lab true
 assert_refused "used by" d 1 run --rm --network web --ip 10.40.0.250 lab true
 assert_eq "$(ring 1)" "$ring" ring
@@ -32,7 +32,7 @@ assert_unique "$WORK/new" 9
 d 1 rm -f new1 new2 new3 >/dev/null
 wait_for 10 has_active 1 "$was"
 
-# Containers that are stopped while the plugin is away leave nothing in use.
+# Addresses of containers removed while the plugin is disabled are freed.
 d 2 plugin disable -f "$PLUGIN" >/dev/null
 d 2 rm -f stays >/dev/null
 d 2 plugin enable "$PLUGIN" >/dev/null
@@ -41,7 +41,7 @@ freed=$(awk 'NR == 2 {print $2}' <<<"$before")
 free() { d 2 run --rm --network web --ip "$freed" lab true; }
 wait_for 10 free
 
-# The engine is killed and starts again; then the whole host.
+# One engine is killed and restarted, then another host reboots.
 lab dockerd 3 kill9
 lab dockerd 3 start
 wait_for 15 has_connections 3 2
@@ -55,15 +55,15 @@ for number in 1 2 3; do
   no_conflicts $number || fail "$(ipam $number .ipam.conflicts)"
 done
 
-# The allocator's state is lost, not the containers: their addresses are asked for again.
+# After IPAM state is lost, the addresses of running containers are reclaimed.
 d 1 plugin disable -f "$PLUGIN" >/dev/null
 on 1 rm -rf /var/lib/weave/ipam
 d 1 plugin enable "$PLUGIN" >/dev/null
 wait_for 15 has_connections 1 2
 wait_for 30 nothing_lost 2
-# Host 2 may still have what host 1 said before, and be refused for another reason.
+# Host 2 may still have stale state from host 1, so the request may fail for a different reason.
 is_refused() {
-  if d 2 run --rm --network web --ip 10.40.0.201 lab true 2>"$WORK/refusal"; then fail 'an address in use is given'; fi
+  if d 2 run --rm --network web --ip 10.40.0.201 lab true 2>"$WORK/refusal"; then fail 'an address in use was allocated again'; fi
   grep -q 'used by' "$WORK/refusal"
 }
 wait_for 30 is_refused

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A swarm whose networks get their addresses from the plugin: services and containers on all nodes, over
-# restarts of manager and worker; with one subnet and with several, of which the first is soon full.
+# The plugin's IPAM in a swarm: services and containers on all nodes, across restarts, on networks
+# with one subnet and with several (the first of which fills up).
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 . "$LIB/services.sh"
@@ -24,8 +24,8 @@ reach_all_tasks() {
 }
 wait_for 20 reach_all_tasks
 
-# Swarm asks the subnets of a network in random order, and a name leads to IPv4 addresses alone: for others Docker asks
-# outside servers, which the lab has not.
+# Swarm tries a network's subnets in random order. Only IPv4 names are looked up: Docker forwards
+# other queries to external servers, which the lab does not have.
 network 1 several --ipam-driver "$PLUGIN" --attachable --ipv6 \
   --subnet 10.41.0.0/28 --subnet 10.42.0.0/24 --subnet fd00:41::/64
 run 3 client several
@@ -37,13 +37,13 @@ answers_by_name() { # SERVICE
 vips() { for name in "${names[@]}"; do vip "$name"; done; }
 for name in "${names[@]}"; do wait_for 60 answers_by_name "$name"; done
 vips >"$WORK/vips"
-grep -vE '^10[.]4[12][.]0[.]' "$WORK/vips" && fail "addresses of services"
-grep -q '^10[.]42[.]' "$WORK/vips" || fail "the first subnet has room for 14 addresses, and all services got theirs there"
+grep -vE '^10[.]4[12][.]0[.]' "$WORK/vips" && fail "virtual IPs outside the configured subnets"
+grep -q '^10[.]42[.]' "$WORK/vips" || fail "no service got an address from the second subnet"
 
-# Plugins die, the manager's engine restarts: nobody's address is given to another.
+# No address is allocated twice after the daemons are killed and the manager's engine restarts.
 for number in 1 2 3; do
   kill_daemon $number
-  wait_for 20 daemon_answers $number
+  wait_for 20 daemon_responds $number
 done
 lab dockerd 1 kill9
 lab dockerd 1 start
@@ -56,11 +56,11 @@ all_addresses 3 web >"$WORK/addresses"
 assert_unique "$WORK/addresses" "$(wc -l <"$WORK/addresses")"
 for number in 1 2 3; do no_conflicts $number || fail "$(ipam $number .ipam.conflicts)"; done
 
-# Services keep their addresses, and answer.
-vips | diff "$WORK/vips" - || fail "services have other addresses after the restart"
+# Services keep their virtual IPs and still respond.
+vips | diff "$WORK/vips" - || fail "virtual IPs changed after the restart"
 for name in "${names[@]}"; do wait_for 60 answers_by_name "$name"; done
 
-# Another network, without a subnet.
+# A network without an explicit subnet.
 network 1 app --ipam-driver "$PLUGIN" --ipam-opt works.weave.network=app --attachable
 run 3 a3 app
 [[ -n $(address 3 a3 app) ]] || fail "no address"

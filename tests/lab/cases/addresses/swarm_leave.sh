@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# A node is removed from the swarm: ten seconds later nothing is out of reach.
+# When a node is removed from the swarm, the remaining peers take over its IP ranges.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 
-# All three have a share: two found the ring, and the third gets one at the latest when it needs an address.
+# Give every host a range: two bootstrap the ring, and the third gets one when it needs an address.
 swarm_up 3 WEAVE_LEGACY_SOCKETS=weavemesh
 for number in 1 2 3; do
   wait_for 8 weave $number prime

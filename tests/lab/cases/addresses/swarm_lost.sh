@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# The manager of a swarm, which allocates for all its nodes, loses what its allocator had stored, alone
-# and together with its engine: no address that a task has is given to another.
-# Long: it starts before the others.
+# The swarm manager, which allocates for all nodes, loses its IPAM state, with and without an engine
+# restart. No task's address is allocated twice.
+# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 
 swarm_up 3
-# Few enough that space has to come from the other nodes.
+# A small subnet forces transfers from the other nodes.
 network 1 web --ipam-driver "$PLUGIN" --subnet 10.40.0.0/27 --attachable
 service site web 6
 have_addresses() { # COUNT
@@ -14,7 +14,8 @@ have_addresses() { # COUNT
   [[ $(awk 'NF == 2' "$WORK/addresses" | wc -l) == "$1" ]]
 }
 assert_tasks_unique() { # COUNT
-  # Soon after its manager's engine has started, swarm takes tasks for running that ended with the engine.
+  # Right after the manager restarts, swarm still lists tasks that exited with the engine as
+  # running.
   wait_for 30 have_addresses "$1"
   assert_unique "$WORK/addresses" "$1"
 }
@@ -30,7 +31,7 @@ wait_for 60 has_running_tasks site 9
 assert_tasks_unique 9
 wait_for 10 nothing_lost 2
 
-# Swarm asks for all it knows once more when its engine starts.
+# Swarm requests all known addresses again when its engine starts.
 lab dockerd 1 stop
 lose
 lab dockerd 1 start
@@ -42,7 +43,7 @@ assert_tasks_unique 12
 wait_for 10 nothing_lost 2
 for number in 1 2 3; do no_conflicts $number || fail "$(ipam $number '.ipam.conflicts[]')"; done
 
-# What the tasks had is free once they are gone.
+# Addresses of removed tasks are freed.
 d 1 service rm site >/dev/null
 for number in 1 2 3; do
   gone() { [[ -z $(d $number ps -q -f network=web) ]]; }

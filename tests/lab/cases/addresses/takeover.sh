@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# A host is dead for good: an operator has its space taken over at once, a majority takes it over after
-# some time by itself. One that comes back learns it, and keeps its containers' addresses. Two hosts that
-# removed each other settle it when they meet.
+# The ranges of a dead host are taken over, by a majority after a timeout or by `weave rmpeer`. An
+# evicted host that returns detects the eviction and keeps its containers' addresses. Two hosts that
+# removed each other reconcile when they reconnect.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/addresses.sh"
 
@@ -11,7 +11,7 @@ ipam_network 3 web --subnet 10.33.0.0/16
 run 3 c3 web --ip 10.33.0.77 --restart always
 owns_something 1 3 || fail "host3 owns nothing"
 
-# By itself, after the time that was set; no earlier than that.
+# Automatic takeover happens no earlier than the configured timeout.
 lab cut 3
 begin=$(now_ms)
 has_lost_all() { owns_nothing 1 3 && owns_nothing 2 3; }
@@ -21,19 +21,19 @@ assert_at_most 12000 $(($(now_ms) - begin)) "time before the takeover"
 wait_for 10 nothing_lost 1
 wait_for 10 nothing_lost 2
 
-# Cut off for so long, it hands out nothing that may be somebody else's by now.
+# The partitioned host stops allocating, since its ranges may have been taken over.
 assert_refused "cut off" d 3 run --rm --network web lab true
 
-# It comes back: it hears of it, its container keeps its address, and it can allocate again.
+# On return, the host detects the eviction, keeps its container's address and can allocate again.
 lab heal 3
 wait_for 40 has_connections 3 2
-wait_for 20 conflicts_contain 3 "taken this host for dead"
+wait_for 20 conflicts_contain 3 "evicted this host"
 wait_for 20 d 3 run --rm --network web lab true
 assert_refused "used by" d 1 run --rm --network web --ip "$(address 3 c3 web)" lab true
 wait_for 10 reaches 3 c3 "$(run 1 c1 web; address 1 c1 web)"
 
-# An operator does not want to wait.
-assert_refused "can be reached" weave 1 rmpeer host3
+# Manual takeover.
+assert_refused "is still reachable" weave 1 rmpeer host3
 lab poweroff 3
 unreachable() { [[ $(report 1 | jq '.ipam.spaces[0].unreachable') -gt 0 ]]; }
 wait_for 15 unreachable
@@ -42,7 +42,7 @@ wait_for 5 nothing_lost 1
 wait_for 5 nothing_lost 2
 assert_contains "$(weave 1 status ipam)" host2
 
-# Operators on both sides of a partition remove the other side, so both hand out the same addresses.
+# Each side of a partition removes the other, so both allocate the same address.
 lab cut 2
 for pair in "1 2" "2 1"; do
   read -r here there <<<"$pair"

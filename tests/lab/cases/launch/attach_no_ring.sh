@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# Addresses of one's own choice wait for nobody, also where the hosts have not agreed on how to share
-# theirs out.
+# Static addresses can be attached before the IPAM ring is bootstrapped.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
 
@@ -15,6 +14,6 @@ within 2 weave 1 detach 10.99.1.1/24 c1
 within 2 weave 1 hide 10.99.1.2/24
 assert_eq "$(attached 1 c1)" '' 'addresses of c1'
 
-# Any other waits, for a bounded time, and says for whom.
+# Dynamic allocation times out, and the error mentions the missing peers.
 assert_refused 'expected peers' on 1 timeout 20 "$WEAVE" attach net:default c1
 launch_down

@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# `weave launch` succeeds while Docker still makes or enables the plugin for an earlier command, and beside other launches.
+# `weave launch` succeeds while Docker is still creating or enabling the plugin for an earlier
+# command, and concurrently with other launches.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
 
@@ -18,7 +19,7 @@ wait $earlier || true
 plugin_enabled 1
 assert_contains "$(plugin_settings 1)" WEAVE_NICKNAME=first
 
-# The daemon runs before Docker says that the plugin is enabled.
+# The daemon starts before Docker reports the plugin as enabled.
 weave 1 stop
 d 1 plugin enable "$PLUGIN" >/dev/null &
 earlier=$!
@@ -26,7 +27,7 @@ earlier=$!
 on 1 timeout 300 sh -c 'until "$0" status >/dev/null 2>&1; do sleep 0.01; done; exec "$0" launch' "$WEAVE" >/dev/null
 wait $earlier
 
-# No launch loses what another one has set.
+# Concurrent launches keep each other's settings.
 launch 1 --nickname=second >/dev/null &
 other=$!
 launch 1 --mtu=1300 >/dev/null

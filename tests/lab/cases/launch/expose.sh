@@ -1,10 +1,9 @@
 #!/usr/bin/env bash
-# This host on the containers' networks: expose and hide, again and again, with and without translation
-# of addresses, after restarts.
+# `weave expose` and `weave hide`: idempotency, masquerading on and off, and restarts.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
 
-# Tells whoever connects what address it has.
+# A server that responds with the client's address.
 answer='socat -t 10 TCP-LISTEN:80,fork,reuseaddr SYSTEM:"echo \$SOCAT_PEERADDR"'
 
 launch_up 2
@@ -18,7 +17,7 @@ wait_for 5 reaches 2 c2 "$host"
 assert_contains "$(on 1 ip -o -4 addr show weave)" "$host/16"
 assert_contains "$(weave 1 ps weave:expose)" "$host/16"
 
-# A container says that it is the router of all: the host does not believe it. The ping comes after, on the same way.
+# The host ignores a container's router advertisement. The ping follows it on the same path.
 on 2 nsenter -t "$(container_pid 2 c2)" -n python3 - "$(interface 2 c2 "${two%/*}")" <<'PY'
 import socket, struct, sys
 everybody, router = socket.inet_pton(socket.AF_INET6, "ff02::1"), socket.inet_pton(socket.AF_INET6, "fe80::bad")
@@ -35,9 +34,9 @@ link.send(b"\x33\x33\0\0\0\1" + link.getsockname()[4] + b"\x86\xdd" +
           struct.pack("!IHBB", 6 << 28, len(message), 58, 255) + router + everybody + message)
 PY
 wait_for 5 on 1 ping -c 1 -W 5 "$two"
-assert_eq "$(on 1 ip -6 route show dev weave | grep -v ^fe80)" '' 'routes that a container made for the host'
+assert_eq "$(on 1 ip -6 route show dev weave | grep -v ^fe80)" '' 'host routes from a router advertisement'
 
-# What other programs do to the interface and to the firewall does not last.
+# External changes to the interface and the firewall are reverted.
 translates() { on 1 nft list table ip weave-expose; }
 for taken in 'ip addr flush dev weave' 'ip link del weave' 'nft delete table ip weave-expose'; do
   # shellcheck disable=SC2086
@@ -45,18 +44,18 @@ for taken in 'ip addr flush dev weave' 'ip link del weave' 'nft delete table ip 
   wait_for 10 on 1 ping -c 1 -W 1 "$two"
   wait_for 10 translates
 done
-log_says 1 'another program had removed'
-# The command repairs it as well, at once.
+log_contains 1 'restored `weave expose` configuration'
+# Running the command again also repairs the interface.
 on 1 ip link set weave down
 assert_eq "$(weave 1 expose net:10.41.0.0/16)" "$host" 'the address exposed again'
 wait_for 5 on 1 ping -c 1 -W 5 "$two"
 
-# Containers of another subnet are none of the host's business.
-if on 1 ping -c 1 -W 1 "$other" >/dev/null; then fail 'another subnet is reached'; fi
+# The host cannot reach containers in other subnets.
+if on 1 ping -c 1 -W 1 "$other" >/dev/null; then fail 'another subnet is reachable'; fi
 reaches_not 2 c3 "$host"
 
-# Routed from elsewhere: Docker's firewall forwards nothing unless told to, and answers find their way
-# because the host's address takes the place of the other's.
+# Traffic routed from another host. Docker's firewall needs explicit forwarding rules, and replies
+# depend on masquerading.
 on 1 iptables -I DOCKER-USER -o weave -j ACCEPT
 on 1 iptables -I DOCKER-USER -i weave -j ACCEPT
 on 2 ip route add 10.41.0.0/16 via $UNDERLAY.1
@@ -64,12 +63,12 @@ far() { on 2 socat -t 10 - "TCP:$two:80,connect-timeout=3" </dev/null; }
 sees_host() { [[ $(far) == "$host" ]]; }
 wait_for 5 sees_host
 weave 1 expose --without-masquerade net:10.41.0.0/16
-assert_eq "$(on 1 nft list tables | grep -c weave-expose || true)" 0 'tables of translation'
-if far; then fail 'answered without a way back'; fi
+assert_eq "$(on 1 nft list tables | grep -c weave-expose || true)" 0 'NAT tables'
+if far; then fail 'got a response without a return route'; fi
 weave 1 expose net:10.41.0.0/16
 wait_for 5 sees_host
 
-# After a restart of the daemon, and of the host.
+# The exposed address survives a daemon restart and a reboot.
 restart_plugin 1
 wait_for 15 has_connections 1 1
 wait_for 5 sees_host
@@ -78,18 +77,18 @@ wait_for 60 has_connections 1 1
 exposed() { on 1 ping -c 1 -W 1 "$two" && [[ $(on 1 ip -o -4 addr show weave) == *"$host/16"* ]]; }
 wait_for 10 exposed
 
-# Hidden, again and again, and by an address that waits for nobody.
+# Hiding is idempotent, and also works with a static address.
 within 2 weave 1 hide "$host/16"
 within 2 weave 1 hide
-if on 1 ping -c 1 -W 1 "$two" >/dev/null; then fail 'reached although hidden'; fi
+if on 1 ping -c 1 -W 1 "$two" >/dev/null; then fail 'still reachable after weave hide'; fi
 weave 1 expose 10.99.7.1/24 10.99.8.1/24
-assert_eq "$(weave 1 ps weave:expose | wc -w)" 4 'words of weave:expose'
+assert_eq "$(weave 1 ps weave:expose | wc -w)" 4 'fields in the weave:expose line'
 weave 1 expose net:10.43.0.0/16 net:default >/dev/null
-assert_eq "$(weave 1 ps weave:expose | wc -w)" 6 'words of weave:expose'
+assert_eq "$(weave 1 ps weave:expose | wc -w)" 6 'fields in the weave:expose line'
 weave 1 hide 10.99.7.1/24 net:10.43.0.0/16
-assert_eq "$(weave 1 ps weave:expose | wc -w)" 4 'words of weave:expose'
+assert_eq "$(weave 1 ps weave:expose | wc -w)" 4 'fields in the weave:expose line'
 assert_refused 'address of a host' weave 1 expose 10.41.0.0/16
 assert_refused '/30 or larger' weave 1 expose net:10.41.0.0/31
 weave 1 hide
-[[ $(on 1 ip -o link show type veth) != *' weave'* ]] || fail 'an interface is left'
+[[ $(on 1 ip -o link show type veth) != *' weave'* ]] || fail 'an interface was left behind'
 launch_down

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The classic session on hosts with Docker and one file: launch, containers on the network `weave`, status, ps,
-# stop, launch again, reset.
+# The classic workflow on hosts with only Docker and the binary: launch, run containers on the
+# `weave` network, status, ps, stop, relaunch and reset.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
 
@@ -11,9 +11,9 @@ assert_contains "$said" 'no password is set'
 assert_contains "$said" 'docker run --net=weave'
 launch 2 $UNDERLAY.1 >/dev/null
 mesh_ready 2
-# All is there when the command is done.
+# The network exists when the command returns.
 has_weave_network 1 || fail 'there is no network `weave`'
-# Clean-up jobs remove networks on which no container runs; this one comes back by itself.
+# Cleanup jobs prune unused networks. The default network is recreated automatically.
 first=$(d 1 network inspect -f '{{.Id}}' weave)
 assert_contains "$(d 1 system prune -f)" weave
 is_another() { has_weave_network 1 && [[ $(d 1 network inspect -f '{{.Id}}' weave) != "$first" ]]; }
@@ -25,37 +25,37 @@ one=$(address 1 c1 weave) two=$(address 2 c2 weave)
 all_reach_all "1:c1:$one" "2:c2:$two"
 plugin_enabled 1
 
-# A second one disturbs nothing.
+# Launching again does not restart the daemon.
 daemon=$(daemon_pid 1)
 launch 1 >/dev/null
 assert_eq "$(daemon_pid 1)" "$daemon" 'pid of the daemon'
 
-# The commands that show the state.
+# Status commands.
 assert_contains "$(weave 1 version)" 'daemon  3.'
 assert_contains "$(weave 1 status)" host1
 assert_contains "$(weave 1 status)" 'no password is set'
 assert_contains "$(weave 1 status connections)" established
 assert_contains "$(weave 1 ps)" "$one/12"
 assert_contains "$(weave 1 ps --json c1)" "$one/12"
-assert_eq "$(weave 1 ps nobody)" '' 'containers called nobody'
+assert_eq "$(weave 1 ps nobody)" '' 'output for an unknown container'
 for section in targets connections peers networks endpoints services ipam dns tunnel plugin settings; do
   weave 1 status $section --json | jq -e . >/dev/null
   weave 1 status $section | grep -q .
 done
 assert_contains "$(weave 1 status peers)" 1450
 assert_contains "$(weave 1 status connections)" 1450
-weave 1 status plugin | grep -qE '^/run/docker/plugins/weavemesh.sock +served' || fail 'the driver is not served'
-[[ $(weave 1 status plugin) != */host/run* ]] || fail 'paths are shown that the host does not have'
-# Networks by their names.
+weave 1 status plugin | grep -qE '^/run/docker/plugins/weavemesh.sock +listening' || fail 'the driver socket is not listening'
+[[ $(weave 1 status plugin) != */host/run* ]] || fail 'status shows paths that do not exist on the host'
+# Networks are shown by name.
 assert_eq "$(weave 1 status networks --json | jq -r '.[].networks[].name')" weave
-weave 1 status endpoints | grep -qE "^c1 +weave +$one " || fail 'c1 is not on a network by the name weave'
+weave 1 status endpoints | grep -qE "^c1 +weave +$one " || fail 'c1 is not listed on the network weave'
 assert_eq "$(weave 1 report -f '{{.DNS.Domain}}{{range .mesh.peers}} {{.nickname}}{{end}}' | tr ' ' '\n' | sort | paste -sd' ')" 'host1 host2 weave.local'
 assert_eq "$(weave 1 report -f '{{json .version}}')" '"3.0.0"'
-assert_refused 'template: expected' weave 1 report -f '{{'
+assert_refused 'invalid template: expected' weave 1 report -f '{{'
 shown=$(on 1 timeout 60 "$WEAVE" status --watch | command grep -m 2 -c 'Version:' || true)
-assert_eq "$shown" 2 'times that the status is shown'
-log_says 1 'peer="host2 ('
-all_go_best_ways
+assert_eq "$shown" 2 'status refreshes'
+log_contains 1 'peer="host2 ('
+wait_for_preferred_transports
 assert_contains "$(on 1 curl -sf http://127.0.0.1:6782/metrics)" 'weave_connections{state="established",type="fastdp",encryption=""} 1'
 for metric in weave_dns_entries weave_mesh_sessions_total 'weave_tunnel_sent_bytes_total{peer="host2"' weave_ips; do
   assert_contains "$(on 1 curl -sf http://127.0.0.1:6782/metrics)" "$metric"
@@ -63,7 +63,7 @@ done
 assert_contains "$(on 1 curl -sf http://127.0.0.1:6782/)" '<!doctype html>'
 assert_contains "$(on 1 curl -s -X POST -d '{}' http://127.0.0.1:6782/connect)" 'read-only'
 
-# Stopped and launched again: containers talk all the time, and have their addresses.
+# Containers keep their connectivity and addresses across stop and relaunch.
 ping=$WORK/ping
 ping_start 2 c2 "$one" "$ping"
 weave 1 stop
@@ -74,17 +74,17 @@ assert_eq "$(address 1 c1 weave)" "$one"
 assert_nothing_lost 2 "$ping" 'while the daemon was stopped and launched'
 assert_contains "$(weave 1 ps)" "$one/12"
 
-# Commands of old that are no more say what to do.
+# Removed commands point to their replacements.
 assert_refused 'docker run --net=weave' weave 1 run 10.2.1.1/24 -ti lab
 assert_refused 'weave status dns' weave 1 --local status dns
-# Not for others than root.
+# The commands require root.
 nobody() { on 1 setpriv --reuid 65534 --clear-groups "$WORK/weave" "$@"; }
 install -m 755 "$WEAVE" "$WORK/weave"
 assert_refused 'sudo weave' nobody status
 assert_refused 'sudo weave daemon' nobody daemon
 assert_refused 'sudo weave launch' nobody launch
 
-# Parts are switched, and that is remembered.
+# Components can be toggled, and the choice persists across restarts.
 weave 1 stop-plugin
 wait_for 5 on 1 test ! -e /run/docker/plugins/weavemesh.sock
 restart_plugin 1
@@ -97,12 +97,12 @@ wait_for 5 on 1 test -S /run/docker/plugins/weavemesh.sock
 run 1 c3 weave
 reaches 1 c3 "$two"
 
-# The plugin alone.
+# `weave setup` only installs the plugin.
 assert_contains "$(on 1 timeout 60 "$WEAVE" setup)" 'is ready'
 
 mesh_ready 2
 
-# A password is not to be seen, neither by users of the host nor by those of Docker.
+# The password is hidden from users of the host and of Docker.
 launch 1 --password=hunter2 >/dev/null
 assert_eq "$(report 1 | jq .mesh.password)" true 'whether a password is set'
 d 1 plugin inspect "$PLUGIN" | grep hunter2 && fail 'docker shows the password'
@@ -110,17 +110,17 @@ on 1 sh -c 'cat /proc/[0-9]*/cmdline' | grep -a hunter[2] && fail 'a process sho
 assert_eq "$(on 1 stat -c %a /var/lib/weave/password)" 600 'mode of the password file'
 launch 1 >/dev/null
 assert_eq "$(report 1 | jq .mesh.password)" true 'whether a password is still set'
-# The daemon reads a new one when it starts.
+# Changing the password restarts the daemon.
 daemon=$(daemon_pid 1)
 WEAVE_PASSWORD=hunter3 WEAVE_PASSWORD_OLD=hunter2 launch 1 >/dev/null
-[[ $(daemon_pid 1) != "$daemon" ]] || fail 'the new password is not in force'
+[[ $(daemon_pid 1) != "$daemon" ]] || fail 'the daemon was not restarted for the new password'
 assert_refused 'must not be empty' launch 1 --password=
 d 1 plugin disable -f "$PLUGIN" >/dev/null
 d 1 plugin set "$PLUGIN" WEAVE_PASSWORD_FILE=
 launch 1 >/dev/null
 mesh_ready 2
 
-# Nothing stays.
+# Reset leaves nothing behind.
 launch_down
 for number in 1 2; do
   assert_eq "$(d $number plugin ls -q)" '' plugins

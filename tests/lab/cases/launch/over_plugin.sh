@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# A plugin that was installed by Docker's own command and one that was launched are the same: `weave launch` keeps its
-# settings, and all commands work with both. Where the plugin cannot start, `launch` says why and leaves nothing.
+# Installing with `docker plugin` and with `weave launch` is equivalent: launch keeps existing
+# settings, and all commands work with both. If the plugin cannot start, launch reports why and
+# cleans up.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
 
@@ -28,9 +29,9 @@ run 1 c3 weave
 wait_for 5 reaches 2 c2 "$(address 1 c3 weave)"
 launch_down
 
-# Something is in the place of the plugin's control socket, and of its log.
+# A file blocks the directory for the plugin's control socket and log.
 on 1 sh -c 'rm -rf /run/weave && touch /run/weave'
-assert_refused 'the plugin does not start' launch 1
+assert_refused 'the plugin failed to start' launch 1
 assert_eq "$(d 1 plugin ls -q)" '' plugins
 on 1 rm /run/weave
 launch 1 >/dev/null

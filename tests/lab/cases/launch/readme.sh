@@ -1,12 +1,11 @@
 #!/usr/bin/env bash
-# The commands of README.md, as they are printed there, with nothing but one file.
-# Long: it starts before the others.
+# Runs the commands in README.md verbatim, starting with only the binary.
+# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
 . "$LIB/readme.sh"
 
-# What the commands need of the world: the file of a release; images of a registry; names of hosts; a /usr/local that is
-# this host's alone.
+# The commands need a release binary, registry images, host names and a private /usr/local.
 FOLDER=$WORK/folder
 mkdir -p "$FOLDER"
 cp "$WEAVE" "$FOLDER/weave-amd64"
@@ -16,7 +15,7 @@ prepare() { # N
   for other in 1 2; do
     [[ $other == "$1" ]] || on "$1" sh -c "echo $UNDERLAY.$other host$other >>/etc/hosts"
   done
-  # Debian's static busybox cannot look up names, so another program does what its wget is told.
+  # Debian's static busybox cannot resolve names, so wget is replaced with a script.
   d "$1" run --name made lab sh -c '
     mkdir /www; echo hello >/www/index.html; rm /bin/wget
     printf "%s\n" "#!/bin/sh" "for url; do :; done" \
@@ -31,15 +30,15 @@ typed() { on "$1" env PATH="$PATH:/usr/local/bin" bash -c "cd '$FOLDER'; $2"; } 
 
 lab_up 2
 for number in 1 2; do prepare $number; done
-assert_eq "$(readme_follow Start)" hello
+assert_eq "$(readme_follow 'Install from a binary')" hello
 clean_host 1
 clean_host 2
-assert_eq "$(readme_follow 'More networks on single engines')" hello
+assert_eq "$(readme_follow 'Create networks on standalone hosts')" hello
 for number in 1 2; do clean_host $number; done
 launch_down
 
 swarm_make 2
-assert_eq "$(readme_follow 'In a swarm')" hello
+assert_eq "$(readme_follow 'Use Weave Net in a swarm')" hello
 d 1 service rm shop >/dev/null
 wait_for 30 no_tasks_left
 wait_for 20 d 1 network rm web

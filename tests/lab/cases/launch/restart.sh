@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The launched plugin comes back after a crash, knows its containers again, is replaced by another build without a frame
-# lost, and keeps the settings that are not said again.
+# The launched plugin recovers from a crash, restores its endpoints, is upgraded without
+# interrupting traffic, and keeps settings that are not specified again.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
 
@@ -9,8 +9,8 @@ for number in 1 2; do run $number c$number weave; done
 one=$(address 1 c1 weave) two=$(address 2 c2 weave)
 all_reach_all "1:c1:$one" "2:c2:$two"
 
-# Killed, and killed again at once: Docker would disable a plugin over that.
-all_go_best_ways
+# Kill the daemon repeatedly. Our supervisor restarts it, whereas Docker would disable the plugin.
+wait_for_preferred_transports
 ping=$WORK/ping
 ping_start 2 c2 "$one" "$ping"
 before=$(daemon_pid 1)
@@ -24,25 +24,26 @@ knows() { weave 1 status endpoints | grep -q "c1.*$one"; }
 wait_for 10 knows
 named() { [[ "$(weave 1 dns-lookup c1) $(weave 2 dns-lookup c1)" == "$one $one" ]]; }
 wait_for 10 named
-# Its address is not given to another.
+# The container's address is not allocated twice.
 run 1 c3 weave
-[[ $(address 1 c3 weave) != "$one" ]] || fail 'an address was given twice'
+[[ $(address 1 c3 weave) != "$one" ]] || fail 'an address was allocated twice'
 
-# Another build: the same program with other bytes at its end.
+# Simulate another build by appending bytes to the binary.
 other=$WORK/weave-other
 cp "$WEAVE" "$other"
 echo other >>"$other"
-all_go_best_ways
+wait_for_preferred_transports
 ping_start 2 c2 "$one" "$ping"
 id=$(d 1 plugin inspect -f '{{.Id}}' "$PLUGIN")
 PROGRAM=$other launch 1 >/dev/null
 [[ $(d 1 plugin inspect -f '{{.Id}}' "$PLUGIN") != "$id" ]] || fail 'the plugin was not replaced'
 mesh_ready 2
 assert_nothing_lost 2 "$ping" 'while the plugin was replaced'
-# With the peers it had before.
+# The configured peers are preserved.
 assert_contains "$(d 1 plugin inspect -f '{{.Settings.Env}}' "$PLUGIN")" "WEAVE_PEERS=$UNDERLAY.1 $UNDERLAY.2"
 
-# Killed when the old plugin is gone and the new one not yet there: the next launch has all settings.
+# Kill launch between removing the old plugin and creating the new one. The next launch restores the
+# settings.
 echo again >>"$other"
 # shellcheck disable=SC2016
 on 1 timeout 60 bash -c 'id=$(docker plugin ls -q --no-trunc)
@@ -53,7 +54,7 @@ PROGRAM=$other launch 1 >/dev/null
 mesh_ready 2
 assert_contains "$(d 1 plugin inspect -f '{{.Settings.Env}}' "$PLUGIN")" "WEAVE_PEERS=$UNDERLAY.1 $UNDERLAY.2"
 
-# Other settings hold, and what was there before as well. What Docker's own command sets is as good.
+# New settings are merged with existing ones, including those from `docker plugin set`.
 name=$(report 1 | jq -r .mesh.id)
 WEAVE_PASSWORD=new PROGRAM=$other launch 1 --ipalloc-takeover-after=never >/dev/null
 settings=$(weave 1 status settings)
@@ -68,10 +69,10 @@ mesh_ready 2
 assert_contains "$(weave 2 status peers)" one
 assert_eq "$(report 1 | jq -r .mesh.id)" "$name" 'the peer'
 
-# After a reset it is another peer.
+# A reset gives the host a new identity.
 d 1 rm -f c1 c3 >/dev/null
 on 1 timeout 30 "$WEAVE" reset >/dev/null
 launch 1 $UNDERLAY.2 >/dev/null
 mesh_ready 2
-[[ $(report 1 | jq -r .mesh.id) != "$name" ]] || fail 'after a reset it is the same peer'
+[[ $(report 1 | jq -r .mesh.id) != "$name" ]] || fail 'the peer ID did not change after a reset'
 launch_down

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# The daemon as a service of the host, with the rights that docs/weave.service leaves it: there before
-# Docker, so that containers come back with it; restarted without a frame lost; left alone by `launch`.
+# The daemon as a system service, with the capabilities from docs/weave.service. It starts before
+# Docker so that containers can restart, restarts without interrupting traffic, and is left alone by
+# `weave launch`.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
 
@@ -26,24 +27,24 @@ for number in 1 2; do
 done
 one=$(address 1 c1 weave) two=$(address 2 c2 weave)
 all_reach_all "1:c1:$one" "2:c2:$two"
-[[ $(weave 1 status) != *lacks* ]] || fail 'rights are missing'
+[[ $(weave 1 status) != *lacks* ]] || fail 'capabilities are missing'
 manual=$(weave 1 attach 10.99.1.1/24 c1) other=$(weave 2 attach 10.99.1.2/24 c2)
 wait_for 5 reaches 1 c1 "$other"
 weave 1 expose >/dev/null
 weave 1 hide
-# The proxy's socket is for those who may talk to Docker.
+# The proxy socket has the same group as Docker's.
 on 1 chgrp 5 /run/docker.sock
 weave 1 launch-proxy >/dev/null
 served() { [[ $(on 1 stat -c %g /run/weave/weave.sock) == 5 ]] && on 1 docker -H unix:///run/weave/weave.sock version; }
 wait_for 10 served
 weave 1 stop-proxy >/dev/null
 
-# Others keep away from it, and say what to do.
+# `weave launch` and `weave stop` refuse, and point to systemctl.
 assert_refused 'systemctl disable --now weave' launch 1
 assert_refused 'systemctl stop weave' weave 1 stop
 
-# Restarted, as systemd does.
-all_go_best_ways
+# Restart the service as systemd would.
+wait_for_preferred_transports
 ping=$WORK/ping
 ping_start 2 c2 "$one" "$ping"
 stop 1
@@ -54,7 +55,7 @@ assert_nothing_lost 2 "$ping" 'while the service restarted'
 assert_contains "$(weave 1 ps)" "$one/12"
 reaches 2 c2 "$manual"
 
-# Docker comes after it, and finds the driver of its containers.
+# Docker starts after the daemon and finds its containers' network driver.
 lab dockerd 1 restart
 back() { [[ $(d 1 inspect -f '{{.State.Running}}' c1) == true ]] && reaches 1 c1 "$two"; }
 wait_for 20 back

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# In a swarm, `weave launch` on each node is all: the nodes prove that they are nodes of one swarm, services use networks
-# of the plugin, and other containers the network `weave`, through the proxy too, on managers and workers.
+# In a swarm, `weave launch` on each node is sufficient. Nodes authenticate as swarm members,
+# services use the plugin's networks, and other containers use the `weave` network through the
+# proxy, on managers and workers.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 

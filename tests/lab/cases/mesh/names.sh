@@ -1,15 +1,15 @@
 #!/usr/bin/env bash
-# Names of hosts, and name servers, are those that the host has now: also where its files were replaced
-# after the daemon started, and while no name server answers.
+# The daemon follows the host's /etc/hosts and resolv.conf, even if they are replaced at run time or
+# no name server responds.
 . "$(dirname "$0")/../../lib/names.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
 
-# The lab mounts single files on a host's /etc, which nobody can replace; on a machine everybody does.
+# The lab bind-mounts individual files in /etc, which prevents replacing them as on a real host.
 files_of_its_own() { # N
   on "$1" sh -c "cp -a /etc /run/etc && mount --bind /run/etc /etc
     echo 'nameserver $UNDERLAY.98' >/etc/resolv.conf"
 }
-# As editors, `sed -i` and DHCP clients do it.
+# Replaces the file by renaming, like editors and DHCP clients.
 replace() { on "$1" sed -i "$2" "/etc/$3"; } # N SCRIPT FILE
 
 target_is() { # N NAME WORDS
@@ -31,7 +31,7 @@ for number in 1 2; do
   replace $number "\$a $UNDERLAY.2 alpha" hosts
 done
 
-# The container of `weave launch` finds the other host by its hosts file, without a name server.
+# After `weave launch`, the daemon resolves its peer from /etc/hosts, without a name server.
 launch 2 >/dev/null
 launch 1 alpha >/dev/null
 mesh_ready 2
@@ -39,7 +39,7 @@ weave 1 connect beta
 wait_for 30 target_is 1 beta 'no DNS server responded'
 follows_the_files 1
 
-# The managed plugin does as well.
+# The same holds after installing with `docker plugin`.
 launch_down
 replace 1 '/beta/d' hosts
 replace 1 's/99/98/' resolv.conf

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Peers with different passwords, or one without, do not connect, carry nothing, and both say why.
-# A peer with a password sends no container's frame in the clear.
+# Peers with different passwords, or with and without one, do not connect or exchange traffic, and
+# both report why. A peer with a password never sends container frames in plaintext.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 lab_up 3
@@ -13,7 +13,7 @@ stays 3 has_connections 1 0
 
 local_network 3 web 10.40
 for number in 1 2 3; do run $number c$number web; done
-# Sniffed where it would pass, in the clear.
+# Capture any plaintext VXLAN traffic.
 on 1 timeout 8 tcpdump -lni eth0 -c 1 'udp port 6784' >"$WORK/sniffed" 2>&1 &
 sniffer=$!
 wait_for 5 grep -q listening "$WORK/sniffed"
@@ -21,17 +21,17 @@ reaches_not 1 c1 "$(address 2 c2 web)"
 reaches_not 3 c3 "$(address 1 c1 web)"
 wait $sniffer && fail "VXLAN in the clear from a host with a password: $(cat "$WORK/sniffed")"
 
-# The right password, from a file of the host.
+# Set the correct password from a file on the host.
 on 2 sh -c 'umask 077; printf correct-horse >/var/lib/weave/password'
 lab plugin 2 disable -f
 lab plugin 2 set WEAVE_PASSWORD= WEAVE_PASSWORD_FILE=/var/lib/weave/password
 lab plugin 2 enable
 wait_for 15 has_connections 1 1
 wait_for 15 has_connections 2 1
-# What they carry is encrypted.
+# Traffic uses the encrypted tunnel.
 wait_for 10 reaches 1 c1 "$(address 2 c2 web)"
 assert_contains "$(weave 1 status connections)" tunnel
-# The password is nowhere to be read.
+# The password does not appear in any output.
 for number in 1 2; do
   weave $number status | grep -q correct-horse && fail "status shows the password"
   report $number | grep -q correct-horse && fail "the report shows the password"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The password is changed on one host after the other, as docs/encryption.md says: at each step all containers reach each
-# other, and in the end the old password lets nobody in.
+# Rolling password change as described in docs/encryption.md. All containers can reach each other
+# after every step, and the old password is rejected at the end.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 mesh_up 3 WEAVE_PASSWORD=old

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A host told of one peer finds all; a peer that ends is gone from all within a second, one that is cut
-# off silently within five; both come back by themselves.
+# A host configured with one peer discovers all others. Peers that stop, lose power or are
+# partitioned are disconnected, and reconnect automatically.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 lab_up 4
@@ -12,8 +12,8 @@ for number in 1 2 3; do wait_for 6 has_connections $number 2; done
 lab poweron 4
 mesh_ready 4
 
-# Killed and not started again, as far as Docker lets us: its restart of the plugin is faster than we
-# are, so the plugin is disabled.
+# Disable the plugin, because the supervisor would restart a killed daemon before we could observe
+# it.
 lab plugin 4 disable -f
 for number in 1 2 3; do wait_for 1 has_connections $number 2; done
 lab plugin 4 enable

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A chain of four hosts, each of which reaches its neighbours alone: the others pass on what is for the
-# rest, broadcasts and multicasts included, and nothing arrives twice.
+# A chain of four hosts that can only reach their neighbours. Intermediate hosts relay unicast,
+# broadcast and multicast traffic without duplicates.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/partial_mesh.sh"
 
@@ -15,16 +15,16 @@ wait_for 15 reaches 2 c2 "${there[4]}"
 echo "relayed after $(($(now_ms) - begin)) ms"
 for way in '1 4' '4 1' '1 3' '2 4'; do
   # shellcheck disable=SC2086
-  wait_for 10 goes_by $way 'tunnel traffic is relayed via'
+  wait_for 10 uses_transport $way 'tunnel traffic is relayed via'
 done
 for way in '1 2' '2 1' '2 3' '3 2' '3 4' '4 3'; do
   # shellcheck disable=SC2086
-  wait_for 20 goes_by $way vxlan
+  wait_for 20 uses_transport $way vxlan
 done
 all_reach_all 1:c1:"${there[1]}" 2:c2:"${there[2]}" 3:c3:"${there[3]}" 4:c4:"${there[4]}"
 
-all_hear_all_once 4
-# Large transfers end.
+assert_delivered_once 4
+# Large transfers complete.
 d 4 exec -d c4 iperf3 -s
 wait_for 5 d 1 exec c1 iperf3 -c "${there[4]}" -n 1K
 transfer 1 c1 "${there[4]}" -n 50M >/dev/null

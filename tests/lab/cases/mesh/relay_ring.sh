@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# A ring of six hosts with a password, each of which reaches its two neighbours alone: there are two ways
-# to everybody, and still nothing goes round or arrives twice, also when the ring is cut.
+# A ring of six hosts with a password, each of which can only reach its two neighbours. Although
+# there are two paths to every host, frames neither loop nor arrive twice, even after the ring is
+# cut.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/partial_mesh.sh"
 
@@ -9,14 +10,14 @@ ring=([1]='6 2' [2]='1 3' [3]='2 4' [4]='3 5' [5]='4 6' [6]='5 1')
 partial_mesh ring WEAVE_PASSWORD=correct-horse
 listeners 6
 
-# Neighbours directly, the others by way of a neighbour: so say status and the last line of the log.
+# Status and log must show direct paths to neighbours and relayed paths to all other hosts.
 ways() {
   local number other
   for number in 1 2 3 4 5 6; do
     for other in 1 2 3 4 5 6; do
       [[ $number != "$other" ]] || continue
-      if [[ " ${ring[number]} " == *" $other "* ]]; then goes_by $number $other 'tunnel a password is set' || return 1; continue; fi
-      goes_by $number $other 'tunnel traffic is relayed via' || return 1
+      if [[ " ${ring[number]} " == *" $other "* ]]; then uses_transport $number $other 'tunnel a password is set' || return 1; continue; fi
+      uses_transport $number $other 'tunnel traffic is relayed via' || return 1
       last_logged $number $other 'tunnel.*relayed via' || return 1
     done
   done
@@ -26,11 +27,11 @@ everybody() {
   all_reach_all 1:c1:"${there[1]}" 2:c2:"${there[2]}" 3:c3:"${there[3]}" 4:c4:"${there[4]}" 5:c5:"${there[5]}" 6:c6:"${there[6]}"
 }
 
-underlay_packets() { # all that the hosts got
+underlay_packets() { # total packets received by the hosts
   local number
   for number in 1 2 3 4 5 6; do on $number cat /sys/class/net/eth0/statistics/rx_packets; done | awk '{sum += $1} END {print sum}'
 }
-idle_packets() { # in three seconds in which nobody says anything
+idle_packets() { # packets in three idle seconds
   local before begin
   begin=$(now_ms) before=$(underlay_packets)
   sleep 3
@@ -38,17 +39,17 @@ idle_packets() { # in three seconds in which nobody says anything
 }
 quiet=$(idle_packets)
 everybody
-all_hear_all_once 6
-# A frame that is passed on round the ring would go on for ever, thousands of times a second.
+assert_delivered_once 6
+# A looping frame would circulate thousands of times per second.
 nothing_goes_round() {
   local now
   now=$(idle_packets)
-  echo "idle: $now packets on the underlay in 3 s, $quiet before anybody said anything"
+  echo "idle: $now packets on the underlay in 3 s, $quiet before any traffic"
   assert_at_most "$now" $((quiet * 2 + 200)) "packets on the idle underlay"
 }
 nothing_goes_round
 
-# Cut between hosts 1 and 6 the ring is a chain of six, five passes from end to end.
+# Cutting the link between hosts 1 and 6 leaves a chain of five hops.
 sever 1 6 '{ tcp, udp }'
 begin=$(now_ms)
 wait_for 30 reaches 1 c1 "${there[6]}"
@@ -57,12 +58,12 @@ ends_relayed() {
   local way
   for way in '1 6 2' '6 1 5'; do
     read -r number other via <<<"$way"
-    goes_by $number $other 'tunnel traffic is relayed via' || return 1
+    uses_transport $number $other 'tunnel traffic is relayed via' || return 1
     [[ $(report $number | jq -r ".tunnel.peers[] | select(.nickname == \"host$other\").via") == "host$via" ]] || return 1
     last_logged $number $other 'tunnel.*relayed via' || return 1
   done
 }
 wait_for 10 ends_relayed
-echo "cut: the ends talk after $took ms"
-all_hear_all_once 6
+echo "link cut: connectivity restored after $took ms"
+assert_delivered_once 6
 nothing_goes_round

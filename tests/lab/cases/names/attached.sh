@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# Names of what is attached beside Docker: containers by their own names, this host by the one it is
-# exposed with; on their segment alone, for as long as they are attached, also after restarts. Nobody
-# but containers and the host is answered.
+# DNS records for `weave attach` and `weave expose`. They are visible only on their segment, last as
+# long as the attachment and survive restarts. Only containers and the host may query them.
 . "$(dirname "$0")/../../lib/names.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
 
@@ -9,7 +8,7 @@ launch_up 2
 for number in 1 2; do wait_for 10 dns_serves $number; done
 answered() { dns_ask "$1" "$2.weave.local"; }
 
-# On Docker's own bridge, so that it can ask, and on no network of ours until it is attached.
+# The containers start on Docker's default bridge, so they can send queries before being attached.
 for number in 1 2; do
   # shellcheck disable=SC2046
   d $number run -d --name c$number $(weave $number dns-args -h foo$number.weave.local) lab >/dev/null
@@ -30,7 +29,7 @@ wait_for 3 says "NOERROR $(address 1 n1 weave)" answered 2 n1
 d 1 rm -f n1 >/dev/null
 wait_for 3 says NXDOMAIN answered 2 n1
 
-# A second address of the same container; one that is to have no name; a segment that is not the asker's.
+# A second address, an attachment without DNS, and a segment that the client is not on.
 more=$(weave 1 attach net:10.61.0.0/16 c1)
 wait_for 3 says "NOERROR $(printf '%s\n' "$one" "$more" | sort | paste -sd' ')" answered 1 c1
 says "NOERROR $one" dns_ask_in 2 c2 c1.weave.local
@@ -41,7 +40,7 @@ wait_for 3 says "NOERROR 10.60.9.9" answered 2 marker
 says NXDOMAIN answered 2 c3
 assert_refused 'docker run --add-host' weave 1 attach --rewrite-hosts c3
 
-# This host by name.
+# A name for the exposed host.
 host=$(weave 1 expose net:10.60.0.0/16 -h gate)
 wait_for 3 says "NOERROR $host" dns_ask_in 2 c2 gate.weave.local
 wait_for 5 reaches 2 c2 "$(resolves 2 c2 gate)"
@@ -52,7 +51,7 @@ assert_refused 'in the domain' weave 1 expose -h weave.local
 reverse=$(awk -F. '{print $4 "." $3 "." $2 "." $1 ".in-addr.arpa"}' <<<"$host")
 says "NOERROR door.weave.local. gate.weave.local." dns_ask 2 "$reverse" PTR
 
-# After a crash of the daemon, and after a restart of the host.
+# Records survive a daemon crash and a reboot.
 on 1 kill -9 "$(daemon_pid 1)"
 wait_for 15 has_connections 1 1
 wait_for 10 says "NOERROR $one" dns_ask_in 2 c2 c1.weave.local
@@ -62,7 +61,7 @@ wait_for 60 has_connections 1 1
 wait_for 10 says "NOERROR $host" answered 2 gate
 wait_for 10 says NXDOMAIN answered 2 c1
 
-# Detached, hidden.
+# Detach and hide remove the records.
 d 1 start c1 >/dev/null
 assert_eq "$(weave 1 attach net:10.60.0.0/16 c1)" "$one"
 wait_for 3 says "NOERROR $one" answered 2 c1
@@ -71,12 +70,12 @@ wait_for 3 says NXDOMAIN answered 2 c1
 weave 1 hide
 for name in gate door; do wait_for 3 says NXDOMAIN answered 2 $name; done
 
-# Another host gets no answer, though it reaches the address.
+# Queries from another host are ignored, although it can reach the listen address.
 weave 1 stop
 launch 1 --dns-listen-address $UNDERLAY.1 $UNDERLAY.2 >/dev/null
 wait_for 10 dns_serves 1
 says "NOERROR 10.60.9.9" answered 1 marker
-if on 2 timeout 8 python3 "$CLIENTS/dns.py" ask $UNDERLAY.1 marker.weave.local 2>/dev/null; then fail 'a stranger was answered'; fi
-if on 2 timeout 8 python3 "$CLIENTS/dns.py" ask $UNDERLAY.1 marker.weave.local A tcp 2>/dev/null; then fail 'a stranger was answered'; fi
+if on 2 timeout 8 python3 "$CLIENTS/dns.py" ask $UNDERLAY.1 marker.weave.local 2>/dev/null; then fail 'a query from another host was answered'; fi
+if on 2 timeout 8 python3 "$CLIENTS/dns.py" ask $UNDERLAY.1 marker.weave.local A tcp 2>/dev/null; then fail 'a query from another host was answered'; fi
 weave 1 dns-remove 10.60.9.9 -h marker
 launch_down

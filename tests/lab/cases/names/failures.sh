@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Hosts are cut off, killed and restarted under 200 queries per second: once the mesh knows, no name
-# stands for what cannot be reached, and what returns is answered again.
+# Hosts are partitioned, killed and restarted under 200 queries per second. Once the mesh detects a
+# failure, answers omit the unreachable addresses until the host returns.
 . "$(dirname "$0")/../../lib/names.sh"
 
 dns_up 3
@@ -17,7 +17,7 @@ on 1 python3 "$CLIENTS/dns.py" watch "$(dns_server 1)" all.weave.local 200 1700 
 watcher=$!
 trap 'kill $watcher 2>/dev/null || true' EXIT
 
-# Every answer between two times is this one.
+# Asserts that every response in the time range equals EXPECTED.
 only() { # FROM TO EXPECTED
   awk -v from="$1" -v to="$2" -v want="$3" '
     $1 >= from && $1 < to { time = $1; $1 = ""; sub(/^ /, ""); n++; if ($0 != want) { bad++; print time ": " $0 } }
@@ -26,11 +26,11 @@ only() { # FROM TO EXPECTED
   tail -n 1 "$WORK/only"
 }
 
-# Host 1 soon answers with the others' addresses, and then with nothing else.
+# Waits until host 1 omits host 3's address, then checks that it keeps doing so.
 answers_without_host3() {
   local knows
   wait_for 2 says "$nobody3" dns_ask 1 all.weave.local
-  # On a busy machine answers from before may be written down after that.
+  # On a busy machine, older responses may be logged late.
   wait_for 2 has_written "$nobody3"
   knows=$(now_ms)
   sleep 3
@@ -47,7 +47,7 @@ wait_for 5 says "NOERROR $three" dns_ask 3 all.weave.local
 lab heal 3
 for number in 1 2 3; do wait_for 15 answers_all $number; done
 
-echo "-- a name ends and another begins while their hosts cannot tell"
+echo "-- records are added and removed during a partition"
 dns_run 3 old web
 wait_for 5 says "NOERROR $(address 3 old web)" dns_ask 1 old.weave.local
 lab cut 3
@@ -90,7 +90,7 @@ two=$(address 2 c2 web)
 everybody="NOERROR $(printf '%s\n' "$one" "$two" "$three" | sort | paste -sd' ')"
 for number in 1 2 3; do wait_for 20 answers_all $number; done
 
-kill -0 $watcher || fail "the queries ended: $(cat "$WORK/dns-watch")"
+kill -0 $watcher || fail "the query generator exited: $(cat "$WORK/dns-watch")"
 kill $watcher
 echo "$(wc -l <"$answers") answers on host 1"
 if grep -v NOERROR "$answers" | head -n 3 | grep .; then fail "host 1 did not always answer"; fi

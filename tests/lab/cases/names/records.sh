@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# The classic session on three hosts: names of containers started anywhere resolve everywhere, by
-# container name, host name and alias, in any case, forward and back, on their segment alone; they end
-# with their container; `dns-add` names what is no container of ours.
+# weaveDNS on three hosts. Container names, hostnames and aliases resolve on every host,
+# case-insensitively, forward and reverse, and only within their segment. Records are removed with
+# their container. `weave dns-add` adds records for arbitrary addresses.
 . "$(dirname "$0")/../../lib/names.sh"
 
 dns_up 3
@@ -20,28 +20,28 @@ for name in foo.weave.local foo c1.weave.local c1 shop.weave.local FOO.Weave.Loc
 done
 echo "all names after $(($(now_ms) - begin)) ms"
 reaches 2 asker "$(resolves 2 asker foo)"
-# A name that containers of two hosts share, where Docker's own DNS knows one of them.
+# An alias shared by containers on two hosts. Docker's embedded DNS only knows the local one.
 dns_run 3 c3 web --network-alias shop
 both=$(printf '%s\n' "$foo" "$(address 3 c3 web)" | sort | paste -sd' ')
 for number in 1 3; do wait_for 3 says "$both" resolves $number c$number shop; done
 d 3 rm -f c3 >/dev/null
-# Its own name, as it finds it itself.
+# A container resolves its own name.
 wait_for 2 says "$foo" resolves 1 c1 foo.weave.local
 assert_contains "$(d 2 exec asker getent hosts "$foo")" weave.local
 says "NOERROR $foo" dns_ask_in 2 asker fOO.weave.local A
 for kind in AAAA MX; do says NOERROR dns_ask_in 2 asker fOO.weave.local $kind; done
 says NXDOMAIN dns_ask_in 2 asker nobody.weave.local
-assert_eq "$(on 2 python3 "$CLIENTS/dns.py" ttl "$(dns_server 2)" foo.weave.local)" 1 'seconds to remember'
+assert_eq "$(on 2 python3 "$CLIENTS/dns.py" ttl "$(dns_server 2)" foo.weave.local)" 1 'TTL'
 reverse=$(awk -F. '{print $4 "." $3 "." $2 "." $1 ".in-addr.arpa"}' <<<"$foo")
-assert_eq "$(resolves 2 asker added)" 203.0.113.9 "a name of the container's own"
+assert_eq "$(resolves 2 asker added)" 203.0.113.9 "address from --add-host"
 for name in "$reverse" "${reverse^^}"; do
   says "NOERROR c1.weave.local. foo.weave.local. shop.weave.local." dns_ask 3 "$name" PTR
 done
 
-# The very first query of a container that has only just started.
+# The first query of a newly started container succeeds.
 assert_eq "$(d 3 run --rm --network web $(weave 3 dns-args) lab getent ahostsv4 foo.weave.local | awk '{print $1; exit}')" "$foo" "first query"
 
-# Another segment sees nothing of it, the host everything, strangers nothing at all.
+# Containers only see records of their own segments. The host sees all records.
 local_network 3 db 10.41
 dns_run 3 other db
 says NXDOMAIN dns_ask_in 3 other foo.weave.local
@@ -52,7 +52,7 @@ wait_for 3 says "NOERROR $(address 3 other db)" dns_ask_in 2 asker other.weave.l
 d 2 network disconnect db asker
 wait_for 3 says NXDOMAIN dns_ask_in 2 asker other.weave.local
 
-# Added names: for a container, for a container's address, for addresses of nobody.
+# Manual records for a container, for a container's address and for external addresses.
 weave 1 dns-add c1 -h www
 weave 1 dns-add "$foo" c1 -h one.weave.local
 weave 1 dns-add 203.0.113.1 203.0.113.2 -h out
@@ -70,7 +70,7 @@ wait_for 2 says NXDOMAIN dns_ask 3 www.weave.local
 assert_refused "weave.local" weave 1 dns-add c1 -h weave.local
 assert_refused "no container" weave 1 dns-add nobody
 assert_contains "$(weave 2 status dns)" foo.weave.local
-[[ $(weave 2 status dns) =~ 'tombstones of names that are gone: '[1-9] ]] || fail 'no tombstone is counted'
+[[ $(weave 2 status dns) =~ 'tombstones: '[1-9] ]] || fail 'no tombstone is counted'
 assert_eq "$(weave 3 dns-lookup --json foo)" "[\"$foo\"]"
 metrics=$(on 2 curl -sf http://127.0.0.1:6782/metrics)
 for metric in 'queries_total{type="A",outcome="found"} [1-9]' 'queries_total{type="A",outcome="unknown"} [1-9]' \
@@ -78,11 +78,11 @@ for metric in 'queries_total{type="A",outcome="found"} [1-9]' 'queries_total{typ
   grep -q "^weave_dns_$metric" <<<"$metrics" || fail "expected $metric in: $(grep dns <<<"$metrics")"
 done
 
-# Malformed queries get a valid answer or none, and the server goes on.
+# The server survives malformed queries.
 on 2 python3 "$CLIENTS/dns.py" nonsense "$(dns_server 2)" 20000
 wait_for 3 says "NOERROR $foo" dns_ask_in 2 asker foo.weave.local
 
-# Killed and started, again and again: never the address of a dead container.
+# When a container is repeatedly replaced, the old records are removed each time.
 for round in 1 2 3 4 5; do
   d 1 rm -f c1 >/dev/null
   wait_for 2 says NXDOMAIN dns_ask 2 c1.weave.local
@@ -92,7 +92,7 @@ for round in 1 2 3 4 5; do
   wait_for 2 says "NOERROR 10.40.1.$((100 + round))" dns_ask 2 c1.weave.local
 done
 
-# A restarted daemon's names are those that its engine tells; what was added for addresses stays.
+# A restarted daemon rebuilds container records from the engine and keeps manual address records.
 dns_run 1 gone web
 wait_for 2 says "NOERROR $(address 1 gone web)" dns_ask 2 gone.weave.local
 lab plugin 1 disable -f

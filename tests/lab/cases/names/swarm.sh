@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# In a swarm, weaveDNS of the managed plugin is off until it is switched on; then it works beside
-# Docker's own DNS: tasks and attached containers are found by both, on all hosts.
+# In a swarm, weaveDNS is disabled by default. Once enabled, it works alongside Docker's embedded
+# DNS, and both resolve tasks and attached containers on all hosts.
 . "$(dirname "$0")/../../lib/names.sh"
 
 swarm_up 2
@@ -21,7 +21,7 @@ mesh_ready 2
 for number in 1 2; do wait_for 10 dns_serves $number; done
 assert_eq "$(weave 1 dns-args)" "--dns=172.17.0.1 --dns=$UNDERLAY.254 --dns-search=weave.local --dns-option=ndots:1"
 
-# A container that was there before, and one that uses weaveDNS.
+# One container predates weaveDNS, and the other uses it.
 dns_run 2 asker web
 one=$(address 1 c1 web)
 wait_for 10 says "NOERROR $one" dns_ask_in 2 asker c1.weave.local
@@ -29,7 +29,7 @@ wait_for 3 says "$one" resolves 2 asker c1.weave.local
 wait_for 5 says "$one" resolves 2 asker c1
 reaches 2 asker "$one"
 
-# A service: its virtual address by Docker's DNS, its tasks by both.
+# Docker's DNS resolves a service's virtual IP. Both servers resolve its tasks.
 d 1 service create -d --no-resolve-image --name shop --network web --mode global lab >/dev/null
 wait_for 60 has_running_tasks shop 2
 tasks() { lookup 2 asker tasks.shop | paste -sd' '; }
@@ -42,7 +42,8 @@ wait_for 5 says "NOERROR $(address 1 "$(task_container 1 shop)" web)" dns_ask_in
 d 1 service rm shop >/dev/null
 wait_for 20 says NXDOMAIN dns_ask_in 2 asker "${task#/}.weave.local"
 
-# Another network's containers are told nothing. (Docker may take a name of hexadecimal digits for an identifier.)
+# Containers on another network cannot resolve these names. (Docker may mistake a name consisting of
+# hexadecimal digits for an ID.)
 network 1 store --attachable
 dns_run 2 other store
 wait_for 5 says "NOERROR $(address 2 other store)" dns_ask_in 2 other other.weave.local

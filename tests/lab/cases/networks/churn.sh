@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# Containers come and go in numbers, side by side on all hosts: nothing is left, nothing hangs, no
-# address is in use twice.
+# Containers are created and removed concurrently on all hosts, without failures, hangs or leaks.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 mesh_up 3
@@ -17,10 +16,10 @@ for number in 1 2 3; do
 done
 for pid in "${pids[@]}"; do wait "$pid" || fail "docker run failed"; done
 all_reach_all "1:c1:$(address 1 c1 web)" "2:c2:$(address 2 c2 web)" "3:c3:$(address 3 c3 web)"
-# One end for the container that is left; the other is inside it.
+# Only the remaining container's veth should be left.
 has_one_veth() { [[ $(on "$1" ip -n weave -o link show type veth | wc -l) == 1 ]]; }
 for number in 1 2 3; do wait_for 5 has_one_veth $number; done
-# Networks as well.
+# Create and remove networks too.
 for round in {1..5}; do
   network 1 "gone$round" --subnet "10.5$round.0.0/16"
   d 1 run --rm --network "gone$round" lab true

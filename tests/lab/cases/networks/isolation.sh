@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Containers of two networks cannot reach each other, on one host or two, not even with forged
-# addresses and neighbours. No container reaches the ports by which the hosts talk, and VXLAN is taken from
-# peers alone.
+# Containers on different networks are isolated, on one host and across hosts, even with spoofed
+# addresses and neighbour entries. Containers cannot reach the mesh ports, and VXLAN is accepted
+# only from peers.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 mesh_up 2
@@ -17,24 +17,24 @@ reaches 1 blue1 "$blue2"
 reaches_not 1 red1 "$blue1"
 reaches_not 1 red1 "$blue2"
 
-# An address of the other subnet, on the interface of our own network.
+# Spoof an address from the other subnet.
 dev=$(interface 1 red1 "$(address 1 red1 red)")
 d 1 exec red1 /usr/bin/ip addr add 10.41.99.99/16 dev "$dev"
 mac_of() { d "$1" exec "$2" cat "/sys/class/net/$(interface "$1" "$2" "$3")/address"; }
 for target in "1 blue1 $blue1" "2 blue2 $blue2"; do
   read -r number container address <<<"$target"
   d 1 exec red1 /usr/bin/ip neigh replace "$address" lladdr "$(mac_of "$number" "$container" "$address")" dev "$dev"
-  d 1 exec red1 ping -c 2 -W 1 -I "$dev" "$address" >/dev/null && fail "a forged frame is answered by $container"
+  d 1 exec red1 ping -c 2 -W 1 -I "$dev" "$address" >/dev/null && fail "$container responded to a spoofed frame"
 done
 
-# The other's own address and MAC, to draw its traffic.
+# Spoof the other container's address to attract its traffic.
 d 1 exec red1 /usr/bin/ip addr add "$blue2/16" dev "$dev"
 reaches 1 blue1 "$blue2"
-d 1 exec red1 ping -c 2 -W 1 -I "$blue2" "$blue1" >/dev/null && fail "a forged sender is answered"
+d 1 exec red1 ping -c 2 -W 1 -I "$blue2" "$blue1" >/dev/null && fail "a spoofed source address got a response"
 reaches 1 red1 "$red2"
 
-# From Docker's own bridges other ports are open, and those of the mesh are not: on this host and on the other,
-# which takes what a container sends for the host's own.
+# Docker's bridges can reach other ports but not the mesh port, on this host or on the peer, which
+# sees container traffic as coming from this host.
 d 1 network create -o com.docker.network.bridge.name=shop shop >/dev/null
 run 1 plain bridge -p 8080:80
 run 1 named shop
@@ -52,9 +52,9 @@ for container in plain named; do
 done
 wait_for 5 on 2 socat -u OPEN:/dev/null "TCP:$UNDERLAY.1:8080"
 for number in 1 2; do on $number pkill -f TCP-LISTEN:6785; done
-on 1 socat -u OPEN:/dev/null "TCP:$UNDERLAY.2:6783" || fail 'the hosts themselves are kept out'
+on 1 socat -u OPEN:/dev/null "TCP:$UNDERLAY.2:6783" || fail 'the mesh port is blocked for the hosts too'
 
-# A frame for red2 in VXLAN, from a container by way of its host, and from a machine that is no peer.
+# Inject a VXLAN frame for red2 from a container (via its host) and from a non-peer.
 there=$(interface 2 red2 "$red2")
 vni=$(report 2 | jq ".segments[] | select(.networks[].name == \"red\") | .vni")
 on 2 nsenter -t "$(container_pid 2 red2)" -n tcpdump -Uni "$there" -w "$WORK/inside.pcap" ether proto 0x88b6 >/dev/null 2>"$WORK/dump" &
@@ -74,10 +74,10 @@ inject peer on 1
 wait_for 5 grep -qa peer "$WORK/inside.pcap"
 on 2 pkill -INT -f inside.pcap
 wait $dump || true
-grep -qaE 'stranger|container' "$WORK/inside.pcap" && fail 'a frame from outside is in the network'
+grep -qaE 'stranger|container' "$WORK/inside.pcap" && fail 'an injected frame reached the container'
 
-# The hosts' cards are ports of bridges that Docker uses as well, so that containers have addresses of the underlay: the
-# hosts stay connected, and these containers are kept out.
+# The hosts' NICs join bridges that Docker also uses, so containers get underlay addresses. The
+# hosts stay connected, and these containers are still blocked.
 for number in 1 2; do
   on $number sh -c "ip link add br1 type bridge && ip link set br1 up && ip link set eth0 master br1 &&
     ip addr flush dev eth0 && ip addr add $UNDERLAY.$number/24 dev br1"
@@ -87,7 +87,7 @@ done
 run 2 near lan
 on 1 kill "$(daemon_pid 1)"
 wait_for 60 has_connections 1 1
-wait_for 30 goes_by 1 2 vxlan
+wait_for 30 uses_transport 1 2 vxlan
 reaches 1 red1 "$red2"
 for number in 1 2; do
   on $number socat -u TCP-LISTEN:6785,fork,reuseaddr OPEN:/dev/null >/dev/null 2>&1 &
@@ -98,7 +98,7 @@ for address in "$UNDERLAY.1" "$UNDERLAY.2"; do
 done
 for number in 1 2; do on $number pkill -f TCP-LISTEN:6785; done
 
-# Other programs remove all rules of the firewall; these are back soon.
+# The rules are restored after another program flushes the firewall.
 on 1 nft flush ruleset
 are_back() { is_closed 1 plain "$UNDERLAY.1" 6783 && [[ $(on 1 nft list table ip weave-vxlan) == *"$UNDERLAY.2"* ]]; }
 wait_for 10 are_back

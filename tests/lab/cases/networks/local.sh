@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Networks of the same subnet on lone engines are one network: everybody reaches everybody, also from one
-# subnet of a network to another.
+# Networks with the same subnet on standalone hosts form one network with full connectivity,
+# including between the subnets of one network.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 mesh_up 3
@@ -10,7 +10,7 @@ for number in 1 2 3; do run $number c$number web; done
 one=$(address 1 c1 web) two=$(address 2 c2 web) three=$(address 3 c3 web)
 all_reach_all "1:c1:$one" "2:c2:$two" "3:c3:$three"
 
-# Two containers of one host as well.
+# Two containers on the same host.
 run 1 c4 web
 all_reach_all "1:c1:$one" "1:c4:$(address 1 c4 web)"
 
@@ -21,11 +21,11 @@ d 1 start c1 >/dev/null
 reaches 2 c2 "$(address 1 c1 web)"
 reaches 1 c1 "$two"
 
-# Likely mistakes are named, with the way out: another prefix length, the subnet of a bridge, and a subnet
-# that each engine chose by itself.
+# Common mistakes are reported with a remedy: a wrong prefix length, a bridge's subnet, and subnets
+# that each engine chose independently.
 assert_refused 'did you mean 10.40.9.1/16?' weave 1 expose 10.40.9.1/24
 assert_refused '--aux-address' weave 1 expose 10.32.7.7/12 10.40.1.200/16
-# Nothing is left of it: somebody else may have the first address.
+# The failed command was rolled back, so its first address is available.
 weave 1 attach 10.32.7.7/12 c1 >/dev/null
 weave 1 detach 10.32.7.7/12 c1 >/dev/null
 weave 1 expose 10.40.9.1/16 >/dev/null
@@ -40,13 +40,13 @@ bridge=$(d 1 network inspect -f '{{(index .IPAM.Config 0).Subnet}}' docker_gwbri
 assert_refused 'bridge docker_gwbridge' network 1 clash --ipam-driver "$PLUGIN" --subnet "$bridge"
 network 1 other
 for number in 1 2; do network $number plain; done
-warns() { report "$1" | jq -r '.warnings[].what' | grep -F "the network plain has the subnet" | grep "host$2"; }
+warns() { report "$1" | jq -r '.warnings[].message' | grep -F "network plain has subnet" | grep "host$2"; }
 wait_for 10 warns 1 2
 wait_for 10 warns 2 1
 d 2 network rm plain >/dev/null
 warns_not() { ! warns "$@"; }
 wait_for 10 warns_not 1 2
-# A network of two subnets, whose interfaces have a name of the user's choice.
+# A network with two subnets and a custom interface prefix.
 for number in 1 2; do
   network $number wide --subnet 192.168.10.0/25 --subnet 192.168.20.0/25 --opt com.docker.network.container_iface_prefix=wide
 done
@@ -54,5 +54,5 @@ run 1 near wide --ip 192.168.10.11
 run 2 far wide --ip 192.168.20.12
 wait_for 5 reaches 1 near 192.168.20.12
 assert_eq "$(interface 1 near 192.168.10.11)" wide0
-# Else the network comes first, as on Docker's own networks: programs announce the address of eth0.
+# By default the interface is eth0, as on Docker's networks, since programs advertise its address.
 assert_eq "$(interface 2 c2 "$two")" eth0

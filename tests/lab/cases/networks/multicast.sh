@@ -1,6 +1,5 @@
 #!/usr/bin/env bash
-# Multicast: off unless asked for, per network or for all; crosses hosts; a container may be on two
-# such networks.
+# Multicast is opt-in, crosses hosts, and works for a container on two multicast networks.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 mesh_up 2
@@ -9,13 +8,13 @@ local_network 2 plain 10.42
 
 multicast_route() { d "$1" exec "$2" /usr/bin/ip route show | grep -E '^(multicast )?224\.0\.0\.0/4'; }
 run 1 plain1 plain
-multicast_route 1 plain1 && fail "a multicast route nobody asked for"
+multicast_route 1 plain1 && fail "unexpected multicast route"
 
 run 1 sender one
 run 2 receiver one
 multicast_route 1 sender >/dev/null || fail "no multicast route"
 
-hears() { # a datagram of BYTES bytes to the group arrives
+hears() { # BYTES: a multicast datagram of this size must arrive
   local address dev
   address=$(address 2 receiver one)
   dev=$(interface 2 receiver "$address")
@@ -28,10 +27,10 @@ hears() { # a datagram of BYTES bytes to the group arrives
   d 2 exec receiver killall socat
 }
 hears 100
-# Larger than one packet: in fragments.
+# A fragmented datagram.
 hears 5000
 
-# What is for everybody on the wire.
+# Limited broadcast.
 d 2 exec -d receiver sh -c 'rm -f /tmp/heard; socat -u UDP4-RECV:5001 CREATE:/tmp/heard'
 all_hear() {
   d 1 exec sender sh -c 'echo all | socat -u - UDP4-DATAGRAM:255.255.255.255:5001,broadcast'
@@ -39,7 +38,7 @@ all_hear() {
 }
 wait_for 5 all_hear
 
-# Two such networks.
+# Two multicast networks.
 d 1 network connect two sender
 d 2 run --rm --network one lab true
 d 1 run -d --name both --network one lab >/dev/null

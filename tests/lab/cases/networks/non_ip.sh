@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Frames that are not IP cross hosts too, to all and to one, and stay in their network.
+# Non-IP frames cross hosts, as broadcast and unicast, and stay within their network.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 mesh_up 2
@@ -17,7 +17,7 @@ listen() { # CONTAINER NETWORK
 }
 has_heard() { d 2 exec "$1" grep -q "$2" /tmp/frames; } # CONTAINER WORD
 
-send() { # MAC WORD: in a frame of the type for local experiments (IEEE 802, 0x88b5)
+send() { # MAC WORD: in a frame with the local experimental EtherType (IEEE 802, 0x88b5)
   local from
   from=$(mac 1 sender red)
   d 1 exec sender sh -c "printf '\\x${1//:/\\x}\\x${from//:/\\x}\\x88\\xb5%-50s' $2 | socat -u - INTERFACE:$(device 1 sender red)"
@@ -30,7 +30,7 @@ wait_for 5 has_heard receiver to-all
 send "$(mac 2 receiver red)" to-one
 wait_for 5 has_heard receiver to-one
 send "$(mac 2 stranger blue)" to-other
-# Frames keep their order: what came later tells that the former did not come.
+# Frames are delivered in order, so this one proves that the previous one was dropped.
 send "$(mac 2 receiver red)" the-last
 wait_for 5 has_heard receiver the-last
 ! has_heard stranger to- || fail "a frame left its network"

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# An address belongs to one container: another host's container cannot have it, and a new container
-# that has it, with another MAC, is reachable at once although neighbours remember the old one.
+# An address in use is refused on other hosts. A new container that reuses an address with a
+# different MAC is reachable although its neighbours cached the old one.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 mesh_up 3
@@ -9,7 +9,7 @@ run 1 c1 web --ip 10.40.0.10
 run 2 c2 web --ip 10.40.0.20
 reaches 2 c2 10.40.0.10
 
-refusal=$(d 3 run -d --name c3 --network web --ip 10.40.0.10 lab 2>&1) && fail "an address is given twice"
+refusal=$(d 3 run -d --name c3 --network web --ip 10.40.0.10 lab 2>&1) && fail "an address was allocated twice"
 assert_contains "$refusal" host1
 assert_contains "$refusal" --ip-range
 d 3 rm -f c3 >/dev/null 2>&1 || true
@@ -24,10 +24,10 @@ for round in 1 2 3; do
   [[ $(mac 1 c1) != "$old_mac" ]] || fail "the MAC address $old_mac was reused"
   # Without traffic, only an announcement can update the neighbour's cache.
   wait_for 5 has_cached 2 c2 "$(mac 1 c1)"
-  reaches 2 c2 10.40.0.10 || fail "not reachable at once, round $round"
+  reaches 2 c2 10.40.0.10 || fail "not reachable after the address was reused, round $round"
 done
 
-# An address that another host's engine has given away is passed over where the plugin hands out addresses.
+# The plugin's IPAM skips addresses that another host's engine has allocated.
 network 1 mixed --subnet 10.41.0.0/16
 network 2 mixed --subnet 10.41.0.0/16 --ipam-driver "$PLUGIN"
 run 2 m1 mixed
@@ -37,7 +37,7 @@ reaches 2 m1 "$(address 1 m2 mixed)"
 run 2 m3 mixed
 reaches 1 m2 "$(address 2 m3 mixed)"
 
-# Two containers with one MAC address are warned of. Newer versions of docker's command give none to older engines.
+# Duplicate MAC addresses cause a warning. Newer Docker clients cannot set one on older engines.
 for number in 1 2; do
   on $number curl -sf --unix-socket /run/docker.sock -H 'Content-Type: application/json' \
     -d '{"Image": "lab", "MacAddress": "02:00:00:00:00:07", "HostConfig": {"NetworkMode": "web"}, "NetworkingConfig":
@@ -45,13 +45,13 @@ for number in 1 2; do
     "http://docker/v1.41/containers/create?name=twin$number" >/dev/null
   d $number start "twin$number" >/dev/null
 done
-warns() { report "$1" | jq -r '.warnings[].what' | grep -F '02:00:00:00:00:07' | grep "host$2"; }
+warns() { report "$1" | jq -r '.warnings[].message' | grep -F '02:00:00:00:00:07' | grep "host$2"; }
 wait_for 5 warns 1 2
 wait_for 5 warns 2 1
 
-# The same address on another host.
+# The address moves to another host.
 d 1 rm -f c1 >/dev/null
-# News of the removal may still be on its way; a refused container keeps its name.
+# Retry until the removal has propagated. A container that failed to start still holds its name.
 take_over() { d 3 rm -f c3 >/dev/null 2>&1; run 3 c3 web --ip 10.40.0.10; }
 wait_for 2 take_over
 reaches 2 c2 10.40.0.10 || fail "not reachable after a move"

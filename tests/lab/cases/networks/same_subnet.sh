@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Two networks of one subnet are two networks when they are named apart.
+# Networks with the same subnet but different works.weave.network names are isolated.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 mesh_up 3
@@ -13,7 +13,7 @@ reaches 2 red2 10.40.0.10
 run 3 other blue --ip 10.40.0.30
 reaches 3 other 10.40.0.10
 reaches_not 2 red2 10.40.0.30
-# Whom red2 reaches is red1.
+# Confirm that red2 was reaching red1.
 d 1 stop red1 >/dev/null
 reaches_not 2 red2 10.40.0.10
 reaches 3 other 10.40.0.10

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# The bundle installs with Docker's own command; `make install` and `make uninstall` do what they say. The
-# plugin has the privileges that docs/settings.md names and no others; enabling takes no longer than Docker's own part
-# of it.
+# The bundle installs with `docker plugin`, and `make install`, `uninstall` and `release` work. The
+# plugin has exactly the privileges listed in docs/settings.md, and enabling it does not block.
 . "$(dirname "$0")/../../lib/hosts.sh"
 template=image
 
@@ -12,7 +11,7 @@ assert_eq "$privileges" '[["CAP_NET_ADMIN","CAP_SYS_ADMIN","CAP_SYS_PTRACE"],tru
 d 1 plugin disable "$PLUGIN" >/dev/null
 within 2 d 1 plugin enable "$PLUGIN"
 
-# The machine's own /usr/local is out of bounds, and so is its build.
+# Do not touch the real /usr/local or the build directory.
 sources=$WORK/sources
 rm -rf "$sources" "$WORK/bundle"
 mkdir -p "$sources/tests"
@@ -30,7 +29,7 @@ on 1 test -x /usr/local/bin/weave
 on 1 test -s /usr/local/share/man/man1/weave-status.1
 d 1 network rm weave >/dev/null
 
-# As with trusted subnets and after `weave expose`; the last one is not ours.
+# Tables as left by trusted subnets and `weave expose`, plus a foreign one.
 for table in 'ip weave-vxlan' 'ip6 weave-vxlan' 'ip weave-expose' 'ip others'; do on 1 nft "add table $table"; done
 made uninstall
 made uninstall
@@ -38,7 +37,7 @@ assert_eq "$(d 1 plugin ls -q)" "" "plugins left"
 assert_eq "$(on 1 find /usr/local -type f)" "" "files left"
 assert_eq "$(on 1 nft list tables | grep -E 'weave|others')" "table ip others" "firewall tables left"
 
-# What people download: the same program in a file of its own and in a bundle, with checksums.
+# Release artifacts: the binary, a bundle containing the same binary, and checksums.
 ARCH=$(dpkg --print-architecture) BINARY=$BUNDLE/rootfs/weave make -s -C "$sources" release
 (cd "$sources/release" && sha256sum --quiet -c SHA256SUMS)
 mkdir "$WORK/bundle"

@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# Whatever is missing when it starts, the plugin is enabled at once, says what is wrong, and mends it
-# by itself when it can.
+# The plugin can be enabled despite missing resources. It reports each problem and recovers
+# automatically when possible.
 . "$(dirname "$0")/../../lib/hosts.sh"
 template=image
 
 lab_up 3
-# Nobody there, a name that cannot be found, and the ports taken.
+# An unreachable peer, an unresolvable name, and ports in use.
 on 1 socat -u UDP4-RECV:6784 - >/dev/null 2>&1 &
 on 1 socat TCP4-LISTEN:6783,fork - >/dev/null 2>&1 &
 on 1 socat TCP4-LISTEN:6782,bind=127.0.0.1,fork - >/dev/null 2>&1 &
@@ -18,12 +18,12 @@ wait_for 5 weave 1 status
 shown=$(weave 1 status)
 assert_contains "$shown" 6782
 assert_contains "$shown" 6783
-# UDP 6784 stays taken.
+# UDP 6784 remains in use.
 on 1 pkill -f TCP4-LISTEN
 lab plugin 2 install WEAVE_PEERS=$UNDERLAY.1
 wait_for 20 has_connections 1 1
 
-# Docker's API does not answer.
+# The Docker API is unavailable.
 on 3 mv /run/docker.sock /run/moved.sock
 on 3 docker -H unix:///run/moved.sock plugin create "$PLUGIN" "$BUNDLE" >/dev/null
 within 3 on 3 docker -H unix:///run/moved.sock plugin enable "$PLUGIN"
@@ -36,11 +36,11 @@ run 2 c2 web
 # Without VXLAN the tunnel carries everything.
 there=$(address 2 c2 web)
 wait_for 30 reaches 1 c1 "$there"
-wait_for 30 goes_by 1 2 tunnel
+wait_for 30 uses_transport 1 2 tunnel
 assert_contains "$(weave 1 status)" 'is using UDP port 6784'
 # Status no longer shows problems that have ended.
 on 1 pkill -x socat
-nothing_said() { ! weave 1 status | grep -e 'UDP port 6784' -e 'cannot set up'; }
+nothing_said() { ! weave 1 status | grep -e 'UDP port 6784' -e 'setting up segment'; }
 wait_for 30 nothing_said
-wait_for 60 goes_by 1 2 vxlan
+wait_for 60 uses_transport 1 2 vxlan
 reaches 1 c1 "$there"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The lab itself: what later tests rest on, seen with Docker's own overlay network.
+# Self-test of the lab, using Docker's overlay driver.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 lab_up 3
@@ -29,5 +29,5 @@ on 3 test ! -e /run/lost || fail "a host's /run survives a reboot"
 
 d 1 rm -f one >/dev/null
 d 2 rm -f two >/dev/null
-# The swarm learns a moment later that nobody uses it.
+# The swarm takes a moment to notice that the network is unused.
 wait_for 20 d 1 network rm over

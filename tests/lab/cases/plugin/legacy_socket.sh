@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A swarm node has networks of its own as well, through the legacy driver name.
+# A swarm node can create local networks through the legacy driver name.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 swarm_up 2 WEAVE_LEGACY_SOCKETS=weavemesh

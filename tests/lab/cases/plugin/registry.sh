@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# The plugin goes to a registry and is installed from there, with settings, on every host.
+# The plugin is pushed to a registry and installed from it on every host, with settings.
 . "$(dirname "$0")/../../lib/hosts.sh"
 template=image
 
@@ -16,5 +16,5 @@ assert_contains "$(weave 2 status)" peer2
 local_network 3 web 10.40
 for number in 1 2 3; do run $number c$number web; done
 all_reach_all "1:c1:$(address 1 c1 web)" "2:c2:$(address 2 c2 web)" "3:c3:$(address 3 c3 web)"
-# Here, as the networks' driver has another name than in other tests.
+# Check here, because the driver name differs from the one that run.sh uses.
 residue_check

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A bad value never stops the plugin: it is named, with what would be right, in status.
+# Invalid settings never stop the plugin. They are reported in the status.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 lab_up 2
@@ -16,7 +16,7 @@ for word in WEAVE_PEERS bad:host:name WEAVE_MTU 12 WEAVE_PORT 70000 WEAVE_SCOPE 
   WEAVE_CONN_LIMIT LOG_LEVEL loud WEAVE_HOST nowhere --no-such-flag; do
   assert_contains "$shown" "$word"
 done
-# What was good is in force.
+# Valid settings take effect.
 wait_for 15 has_connections 1 1
 assert_contains "$(weave 2 status)" one
 local_network 2 web 10.40
@@ -24,7 +24,7 @@ run 1 c1 web
 run 2 c2 web
 reaches 1 c1 "$(address 2 c2 web)"
 
-# Another port, on both.
+# A custom port on both hosts.
 for number in 1 2; do
   d $number rm -f c$number >/dev/null
   lab plugin $number disable -f

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Long: it starts before the others.
-# Engine 20.10 closes connections on which nothing was asked for five minutes. The daemon does not take that for the
-# engine's end: after that time it still asks the engine about containers.
+# Long: scheduled first.
+# Engine 20.10 closes API connections after five idle minutes. The daemon must not mistake that for
+# an engine shutdown, and must still be able to inspect containers afterwards.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
 

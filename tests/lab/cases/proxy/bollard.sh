@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# bollard, Rust's library for Docker's API, sees the same through the proxy as past it. It is built here,
-# where there is a cargo.
-# Long: it starts before the others.
+# bollard, a Rust Docker client, gets the same results through the proxy as directly. The client is
+# built here if cargo is available.
+# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
@@ -13,7 +13,7 @@ fi
 cargo build --quiet --locked --manifest-path "$CLIENTS/bollard/Cargo.toml" --target-dir "$CLIENTS/bollard/target"
 launch_up 1
 library_calls() { on 1 "$CLIENTS/bollard/target/debug/weave-lab-bollard" "${1#unix://}"; }
-same_both_ways library_calls
+assert_same_through_proxy library_calls
 input=$(head -c 300000 /dev/zero | tr '\0' x | md5sum)
 said 'run: "hi\n"' "attach: (\"$input\\n\", 0)" 'attach tty: ("hello\r\nhello\r\n", 0)' \
   'exec: (Some(3), "err\nout\n")' 'exec tty: (Some(4), "/dev/pts/0\r\n")' "exec input: (Some(0), \"$input\\n\")" \

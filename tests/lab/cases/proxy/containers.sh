@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Containers made through the proxy are what their users asked for in all but the network; they know their
-# address, users other than root as well; a few addresses are enough for many containers, one after the
-# other; while no daemon is there, none is started half attached.
-# Long: it starts before the others.
+# The proxy changes only a container's network configuration. Containers can resolve their own
+# address, even as non-root users. Addresses are reused, and no container starts partially attached
+# while the daemon is down.
+# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
@@ -11,7 +11,7 @@ launch 1 --ipalloc-range 10.32.0.0/28 >/dev/null
 wait_for 15 has_weave_network 1
 wait_for 5 p 1 version
 
-# The same program, arguments, mounts and image, made either way.
+# Command, arguments, mounts and image are the same with and without the proxy.
 made() { # WHERE(p|d) ARGS...
   "$1" 1 create --name made "${@:2}" >/dev/null
   d 1 inspect -f '{{.Path}} {{.Args}} {{.Config.Entrypoint}} {{.Config.Cmd}} {{.Mounts}} {{.HostConfig.Binds}} {{.Config.User}} {{.Config.Env}} {{.HostConfig.RestartPolicy}}' made
@@ -32,23 +32,23 @@ alike entry 'exit 8'
 alike --entrypoint true entry
 code=0
 p 1 run --rm entry || code=$?
-assert_eq "$code" 9 'the code of the entry point'
+assert_eq "$code" 9 'exit code of the entry point'
 assert_refused 'nonsense' p 1 run --rm lab /nonsense
 assert_refused 'No such image' p 1 create --pull never nobody
 
-# Its address is in /etc/hosts, for whoever looks.
+# The container's address is in /etc/hosts.
 p 1 run -d --name hosts -u 1000 lab >/dev/null
 assert_eq "$(d 1 exec hosts getent ahostsv4 hosts.weave.local | awk '$2 == "STREAM" {print $1}')" "$(address 1 hosts weave)"
 assert_contains "$(d 1 exec hosts cat /etc/hosts)" "$(address 1 hosts weave)"
 p 1 rm -f hosts >/dev/null
 
-# Without a version in the path, in chunks, and with fields that nobody knows.
+# A chunked request with unknown fields and no API version.
 id=$(echo '{"Image": "lab", "Unknown": {"deep": [1, null]}, "hostconfig": null}' |
   on 1 curl -sf --unix-socket /run/weave/weave.sock -H 'Content-Type: application/json' -H 'Transfer-Encoding: chunked' \
     -d @- http://d/containers/create | jq -r .Id)
 assert_eq "$(d 1 inspect -f '{{.HostConfig.NetworkMode}}' "$id")" weave
 
-# What is said when it is started is the engine's to judge: the same answer either way.
+# The engine validates start bodies, so responses match with and without the proxy.
 answer() { # SOCKET BODY
   on 1 curl -s -o - -w ' %{http_code}' --unix-socket "$1" -H 'Content-Type: application/json' -d "$2" "http://d/containers/$id/start"
   d 1 stop -t 0 "$id" >/dev/null
@@ -59,10 +59,10 @@ for body in '' '{}' 'null' '{"HostConfig": null}' '{"HostConfig": {}}' '{"HostCo
 done
 d 1 rm -f "$id" >/dev/null
 
-# Engines that still speak API 1.23 take there what clients of that time do not say in `create`, and
-# forget what it made: the container stays where it was put all the same.
+# With API 1.23, old clients send HostConfig on start, replacing the one from create. The container
+# must stay on its network regardless.
 old() { on 1 curl -s -w ' %{http_code}' --unix-socket "$1" -H 'Content-Type: application/json' "${@:3}" "http://d/v1.23$2"; }
-started() { # BODY: the answer, then where the container is and what it knows
+started() { # BODY: prints the response and the container's network settings
   old /run/weave/weave.sock '/containers/create?name=old' -d '{"Image": "lab", "Env": ["WEAVE_CIDR=10.32.0.9/28"]}' >/dev/null
   old /run/weave/weave.sock /containers/old/start -d "$1"
   d 1 inspect -f ' {{.HostConfig.NetworkMode}} {{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}} {{json .HostConfig.Dns}} {{json .HostConfig.DnsSearch}} {{json .HostConfig.Binds}}' old
@@ -74,9 +74,9 @@ if [[ $(old /run/docker.sock /_ping -o /dev/null) == ' 200' ]]; then
     assert_eq "$(started "$body")" " 204 weave 10.32.0.9 [\"$dns\",\"$UNDERLAY.254\"] [\"weave.local\"] null" "start with $body"
   done
   assert_eq "$(started '{"Binds": ["/tmp:/there"], "Dns": ["192.0.2.1"]}')" \
-    " 204 weave 10.32.0.9 [\"192.0.2.1\",\"$dns\"] [\"weave.local\"] [\"/tmp:/there\"]" 'start with settings of its own'
+    " 204 weave 10.32.0.9 [\"192.0.2.1\",\"$dns\"] [\"weave.local\"] [\"/tmp:/there\"]" 'start with a HostConfig'
   for mode in none host; do assert_contains "$(started "{\"NetworkMode\": \"$mode\"}")" " 204 $mode"; done
-  assert_contains "$(started '{"Links": ["weave:x"]}')" 'expected links to be said when the container is created'
+  assert_contains "$(started '{"Links": ["weave:x"]}')" 'links on a user-defined network must be set when the container is created'
 fi
 
 # Fourteen addresses for fifty containers, ten at a time.
@@ -102,12 +102,12 @@ wait_for 15 d 1 start stays
 assert_contains "$(address 1 stays weave)" 10.32.0.
 wait_for 5 running 1 stays
 
-# Without names, containers are left with what Docker gives them.
+# Without weaveDNS, containers keep Docker's DNS configuration.
 weave 1 stop >/dev/null
 launch 1 --ipalloc-range 10.32.0.0/28 --without-dns >/dev/null
 wait_for 15 p 1 version
 p 1 run -d --name nameless lab >/dev/null
-# Clients from 29 on send no list where they have nothing to say.
+# Docker 29 and later clients omit empty lists.
 assert_eq "$(d 1 inspect nameless | jq -c '.[0].HostConfig | [.NetworkMode, .Dns // [], .DnsSearch // []]')" '["weave",[],[]]'
 [[ $(d 1 exec nameless hostname -f) != *weave.local ]] || fail 'it has a name in weaveDNS'
 launch_down

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Containers made and removed through the proxy again and again leave nothing: no address, no name, no
-# interface, no memory.
+# Repeatedly creating and removing containers through the proxy leaks no addresses, names,
+# interfaces or memory.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
@@ -8,7 +8,7 @@
 CYCLES=${CYCLES:-100}
 launch_up 1
 memory() { on 1 awk '/^VmRSS/ {print $2}' "/proc/$(daemon_pid 1)/status"; }
-lane() { # NAME N: one after the other
+lane() { # NAME N: runs N containers in sequence
   local number
   for ((number = 1; number <= $2; number++)); do
     p 1 run --rm --name "cycle$1-$number" lab true
@@ -34,6 +34,6 @@ nothing_left() {
     [[ $(weave 1 status dns) != *cycle* ]]
 }
 wait_for 5 nothing_left
-assert_eq "$(report 1 | jq .proxy.placed)" $((CYCLES + warm)) 'containers placed'
+assert_eq "$(report 1 | jq .proxy.attached)" $((CYCLES + warm)) 'containers attached'
 wait_for 5 no_ports_left 1
 launch_down

@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
-# The docker command sees the same through the proxy as past it, building with BuildKit too where it can.
-# Long: it starts before the others.
+# The Docker CLI gets the same results through the proxy as directly, including BuildKit builds
+# where available.
+# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
 launch_up 1
 command_calls() { on 1 env DOCKER_HOST="$1" "$CLIENTS/client_calls.sh"; }
-same_both_ways command_calls
+assert_same_through_proxy command_calls
 input=$(seq 200000 | md5sum) zeros=$(head -c 20000000 /dev/zero | md5sum | cut -d' ' -f1)
 said 'run: 0 hi' 'run fails: 7 err' "run input: 0 $input" 'run terminal: 0 /dev/pts/0' \
   'inspect: 0 /calls running none' 'exec: 3 out' "exec input: 0 $input" 'exec terminal: 4 /dev/pts/0' \

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Other clients of Docker's API: a compose project of three services on two hosts, whose services reach
-# each other by name, and docker's own library for Python, which sees the same through the proxy as past it.
-# Long: it starts before the others.
+# Through the proxy, three Compose services on two hosts reach each other by name, and the Docker
+# SDK for Python gets the same results as directly.
+# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
@@ -31,7 +31,7 @@ compose 2 down >/dev/null
 assert_eq "$(d 1 ps -aq -f name=db -f name=shop)$(d 2 ps -aq -f name=front)" ''
 
 library_calls() { on 1 "$python" "$CLIENTS/client_calls.py" "$1"; }
-same_both_ways library_calls
+assert_same_through_proxy library_calls
 input=$(head -c 300000 /dev/zero | tr '\0' x | md5sum)
 said "run tty=False: b'hi\\n'" "run tty=True: b'hi\\r\\n'" "attach: (44, b'\\x01\\x00\\x00\\x00\\x00\\x00\\x00\$$input\\n', 0)" \
   "attach tty: (14, b'hello\\r\\nhello\\r\\n', 0)" "get: 'running'" "exec: ExecResult(exit_code=3, output=b'out\\n')" \

@@ -1,17 +1,17 @@
 #!/usr/bin/env bash
-# Docker's own API elsewhere than usual: `weave launch` takes it from where the launching client reaches
-# Docker, or as told, and the whole daemon goes there.
+# A non-default Docker socket: `weave launch` takes it from DOCKER_HOST or --docker-socket, and all
+# components use it.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
 lab_up 1
 elsewhere=/etc/docker/engine/docker.sock
 on 1 mkdir -p /etc/docker/engine /var/lib/engine
-engine_at() { # SOCKET: host 1's engine listens there alone
+engine_at() { # SOCKET: makes this the engine's only socket
   lab dockerd 1 restart --host unix:///run/docker.sock --host "unix://$1"
   on 1 rm /run/docker.sock
 }
-e() { on 1 env DOCKER_HOST=unix://$elsewhere "$@"; } # a command whose Docker is elsewhere
+e() { on 1 env DOCKER_HOST=unix://$elsewhere "$@"; } # runs a command with the non-default DOCKER_HOST
 joins() { # NAME: a container through the proxy
   assert_contains "$(p 1 run --rm --name "$1" lab sh -c 'ip -o -4 addr; hostname -f')" "$1.weave.local"
 }
@@ -30,13 +30,13 @@ assert_contains "$(weave 1 attach net:10.2.1.0/24 c1)" 10.2.1.
 assert_contains "$(weave 1 ps)" 10.2.1.
 assert_eq "$(on 1 stat -L -c '%a %u %g' /run/weave/weave.sock)" "$(on 1 stat -c '%a %u %g' $elsewhere)"
 
-# The engine makes its socket anew, and the daemon with it.
+# The daemon reconnects when the engine recreates its socket.
 engine_at $elsewhere
 wait_for 20 has_network
 wait_for 20 p 1 version
 joins again
 
-# A client that was led to the proxy means Docker itself, and comes back to it.
+# If DOCKER_HOST points at the proxy, the commands use the original Docker socket.
 environment=$(e "$WEAVE" env)
 assert_eq "$environment" "export DOCKER_HOST=unix:///var/run/weave/weave.sock ORIG_DOCKER_HOST=unix://$elsewhere"
 daemon=$(daemon_pid 1)
@@ -50,7 +50,7 @@ joins led
 e docker rm -f c1 >/dev/null
 e "$WEAVE" stop >/dev/null
 
-# As told, also through a link.
+# An explicit socket, given as a symlink.
 on 1 ln -s $elsewhere /run/link.sock
 launch 1 --docker-socket=/run/link.sock >/dev/null
 wait_for 10 p 1 version

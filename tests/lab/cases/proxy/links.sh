@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Links through the proxy: to containers of the network `weave`, to one that is on Docker's own bridge alone, and to both at
-# once; one is removed and the others stay.
+# Links through the proxy: to containers on the `weave` network, on the default bridge, and both.
+# Removing one link keeps the others.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
@@ -14,9 +14,9 @@ p 1 run -d --name shop --link db:sql --link db:other lab >/dev/null
 assert_eq "$(networks shop)" 'weave '
 names 1 shop sql "$db"
 reaches 1 shop "$db"
-[[ $(d 1 exec shop env) != *SQL_* ]] || fail 'a link is more than a name'
+[[ $(d 1 exec shop env) != *SQL_* ]] || fail 'a link set environment variables'
 
-# Docker's bridge knows `old`, and nobody else does.
+# `old` is only on Docker's default bridge.
 p 1 run -d --name both --link old --link db:sql lab >/dev/null
 assert_eq "$(networks both)" 'bridge weave '
 names 1 both old "$old"
@@ -24,10 +24,10 @@ names 1 both sql "$db"
 for address in $old $db; do reaches 1 both "$address"; done
 
 p 1 rm --link shop/sql >/dev/null
-if d 1 exec shop getent hosts sql; then fail 'a removed link is still known'; fi
+if d 1 exec shop getent hosts sql; then fail 'a removed link still resolves'; fi
 names 1 shop other "$db"
 reaches 1 shop "$db"
-# One on Docker's bridge is Docker's to remove.
+# Docker itself removes links on the default bridge.
 p 1 rm --link both/old >/dev/null
 [[ $(d 1 inspect -f '{{json .HostConfig.Links}}' both) != *old* ]] || fail 'a link on the bridge is still there'
 launch_down

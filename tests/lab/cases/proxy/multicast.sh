@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Who has the route of multicast: containers on the network `weave`, unless the proxy or they themselves
-# say otherwise; on other networks as those say. It stays so when they are started again.
+# Containers on the `weave` network get the multicast route unless the proxy or the endpoint
+# disables it. Other networks follow their own option. The choice survives container restarts.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
@@ -36,7 +36,7 @@ wait_for 15 p 1 version
 assert_contains "$(weave 1 status)" 'Docker itself writes'
 p 1 run -d --name without lab >/dev/null
 assert_eq "$(route without)" ''
-# With several networks as well, and as they were made when the daemon says otherwise.
+# Also with several networks. Existing containers keep the setting they were created with.
 p 1 run -d --name several -e 'WEAVE_CIDR=net:default net:10.61.0.0/16' lab >/dev/null
 assert_eq "$(route several)" ''
 d 1 restart -t 1 without with >/dev/null

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# The Docker API proxy: containers that name no network are on `weave`, with address and names, before
-# their first process runs, and stay so through restarts; those that name one are left alone.
-# Long: it starts before the others.
+# The API proxy puts containers without an explicit network on `weave`. Their address and names are
+# ready before the first process runs, and survive restarts. Other containers are left unchanged.
+# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
@@ -19,17 +19,17 @@ wait_for 5 reaches 1 c1 "$two"
 wait_for 5 reaches 2 c2 "$one"
 for name in c2 c2.weave.local; do wait_for 3 names 1 c1 $name "$two"; done
 assert_eq "$(d 2 exec c2 hostname -f)" c2.weave.local
-# A name that both hosts have, though each engine's own DNS knows one container of it.
+# A name used on both hosts. Each engine's embedded DNS only knows the local container.
 for number in 1 2; do p $number run -d --name same lab >/dev/null; done
 both=$(printf '%s\n' "$(address 1 same weave)" "$(address 2 same weave)" | sort)
 for number in 1 2; do wait_for 3 names $number c$number same "$both"; done
 for number in 1 2; do d $number rm -f same >/dev/null; done
 
-# All is there for the first process.
+# Networking is ready when the first process starts.
 first=$(p 1 run --rm --name first lab sh -c 'ip -o -4 addr; ip route; cat /etc/hosts; getent ahostsv4 c2')
 for words in 'eth0    inet 10.' '224.0.0.0/4' "first.weave.local" "$two"; do assert_contains "$first" "$words"; done
 
-# Addresses of one's own choice, of other subnets, several; none.
+# WEAVE_CIDR with a static address, another subnet, several addresses, and none.
 p 1 run -d --name exact -e WEAVE_CIDR=10.32.200.1/12 lab >/dev/null
 assert_eq "$(address 1 exact weave)" 10.32.200.1
 p 1 run -d --name other -e WEAVE_CIDR=net:10.60.0.0/16 lab >/dev/null
@@ -44,7 +44,7 @@ p 1 run -d --name blank -e WEAVE_CIDR= lab >/dev/null
 assert_contains "$(address 1 blank weave)" .
 assert_contains 'bridge default' "$(mode 1 none -e WEAVE_CIDR=none)"
 
-# What cannot be had leaves nothing behind.
+# Failed requests leave nothing behind.
 assert_refused 'prefix length' p 1 run -d --name bad -e WEAVE_CIDR=10.2.1.5 lab
 assert_refused 'one address in each subnet' p 1 run -d --name bad -e 'WEAVE_CIDR=10.2.1.5/24 10.2.1.6/24' lab
 assert_refused 'IPv4' p 1 run -d --name bad -e WEAVE_CIDR=fd00::5/64 lab
@@ -55,14 +55,14 @@ holder() { weave 2 ipam lookup "$(d 2 inspect -f '{{.Id}}' taken)"; }
 assert_eq "$(holder)" ''
 d 2 rm taken >/dev/null
 
-# Containers with a network of their own.
+# Containers with an explicit network.
 d 1 network create web >/dev/null
 for network in host none web; do assert_eq "$(mode 1 left --network $network)" $network; done
 assert_contains "$(mode 1 left --network container:c1)" container:
 d 1 network rm web >/dev/null
 assert_contains "$(weave 1 status proxy)" 'serving unix://'
 
-# Back again by Docker alone: without the proxy, after restarts of container, daemon and engine.
+# Docker restores the attachment without the proxy after container, daemon and engine restarts.
 p 1 update --restart always c1 >/dev/null
 weave 1 stop-proxy
 assert_refused 'connect' p 1 ps
@@ -77,7 +77,7 @@ weave 1 launch-proxy >/dev/null
 wait_for 5 p 1 version
 restart_plugin 1
 wait_for 15 p 1 version
-# The engine does not wait for a driver that it has stopped before the containers.
+# Engine shutdown must not block on a driver that was stopped before the containers.
 within 10 lab dockerd 1 stop
 lab dockerd 1 start
 wait_for 30 running 1 c1

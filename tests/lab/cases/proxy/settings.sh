@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The proxy's settings: where it listens, which containers it takes, what they are called, what inspect
-# tells; in the managed plugin it is there when asked for.
+# Proxy settings: listeners, container selection, hostnames and inspect output. After installing
+# with `docker plugin`, the proxy is disabled until it is launched.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
@@ -16,7 +16,7 @@ assert_eq "$(weave 1 config)" '-H=unix:///run/weave/other.sock'
 on 1 docker -H unix:///run/weave/other.sock version >/dev/null
 assert_contains "$(weave 1 status)" 'root on this host'
 assert_refused 'Failed to connect' on 1 curl -sS http://127.0.0.1:12376/_ping
-[[ ! $(on 1 ls /run/weave) == *weave.sock* ]] || fail 'the usual socket is there too'
+[[ ! $(on 1 ls /run/weave) == *weave.sock* ]] || fail 'the default socket also exists'
 
 tcp run -d --name alone lab >/dev/null
 assert_contains 'bridge default' "$(d 1 inspect -f '{{.HostConfig.NetworkMode}}' alone)"
@@ -24,14 +24,14 @@ tcp run -d --name c1 -e WEAVE_CIDR= --label host=aws-12798186823-foo lab >/dev/n
 assert_eq "$(d 1 exec c1 hostname -f)" my-app-foo.weave.local
 assert_eq "$(tcp inspect -f '{{.NetworkSettings.IPAddress}}' c1)" "$(address 1 c1 weave)"
 assert_eq "$(d 1 inspect c1 | jq -r '.[0].NetworkSettings.IPAddress // ""')" ''
-# Docker tells no gateway there, and programs look for the host's address.
+# Docker reports no gateway for this network, but programs use it to find the host's address.
 gateway=$(on 1 ip -o -4 addr show docker_gwbridge | awk '{sub("/.*", "", $4); print $4}')
 assert_eq "$(tcp inspect -f '{{.NetworkSettings.Networks.weave.Gateway}}' c1)" "$gateway" 'gateway of one container'
 listed=$(on 1 curl -sf http://127.0.0.1:12375/containers/json)
 assert_eq "$(jq -r '.[].NetworkSettings.Networks.weave.Gateway // empty' <<<"$listed")" "$gateway" 'gateway in the list'
 launch_down
 
-# Installed by Docker's own command, on another host's worth of a fresh start.
+# Start again with a plugin installed by `docker plugin`.
 lab plugin all install WEAVE_PEERS=
 wait_for 15 weave 1 status
 assert_refused 'the proxy is off' weave 1 env

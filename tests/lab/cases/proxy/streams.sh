@@ -1,32 +1,32 @@
 #!/usr/bin/env bash
-# What Docker's clients do with streams is the same through the proxy as past it: attach and exec with
-# input that ends, logs, events, copies, builds, images of some size; clients that are cut off.
+# Streams behave the same through the proxy as directly: half-closed attach and exec, logs, events,
+# copies, builds, large images and disconnecting clients.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
 launch_up 1
 p 1 run -d --name c1 lab >/dev/null
 
-# Input that ends while output is still to come.
+# Stdin closes while output is still pending.
 count=$(seq 200000 | p 1 run -i --rm lab sh -c 'sleep 0.2; md5sum')
 assert_eq "$count" "$(seq 200000 | md5sum)" 'input of run -i'
 assert_eq "$(seq 100000 | p 1 exec -i c1 md5sum)" "$(seq 100000 | md5sum)" 'input of exec -i'
 assert_eq "$(p 1 exec c1 sh -c 'head -c 30000000 /dev/zero | tr "\0" x' | md5sum)" \
   "$(head -c 30000000 /dev/zero | tr '\0' x | md5sum)" 'output of exec'
-assert_eq "$(p 1 exec c1 sh -c 'echo out; echo err >&2; sleep 0.3' 2>/dev/null)" out 'output without errors'
+assert_eq "$(p 1 exec c1 sh -c 'echo out; echo err >&2; sleep 0.3' 2>/dev/null)" out 'stdout without stderr'
 code=0
 p 1 exec c1 sh -c 'exit 7' || code=$?
-assert_eq "$code" 7 'the code of exec'
+assert_eq "$code" 7 'exit code of exec'
 assert_contains "$(on 1 script -qec 'docker -H unix:///var/run/weave/weave.sock exec -t c1 sh -c "tty; sleep 0.3"' /dev/null)" /dev/pts/
 
-# With nothing but HTTP, without an upgrade: as the oldest clients attach.
+# Hijacking without an Upgrade header, as the oldest clients do.
 hijacked=$(on 1 bash -c 'id=$(curl -s --unix-socket /run/weave/weave.sock -H "Content-Type: application/json" \
   -d "{\"AttachStdin\":true,\"AttachStdout\":true,\"Cmd\":[\"cat\"]}" http://d/containers/c1/exec | jq -r .Id)
   { printf "POST /exec/$id/start HTTP/1.1\r\nHost: d\r\nContent-Type: application/json\r\nContent-Length: 16\r\n\r\n{\"Detach\":false}"
     sleep 0.5; echo hello; } | timeout 10 socat -t 5 - UNIX-CONNECT:/run/weave/weave.sock')
 assert_contains "$hijacked" hello
 
-# What goes on and on, and ends when its reader does.
+# Endless streams close when the client disconnects.
 p 1 run -d --name ticks lab sh -c 'while :; do date; sleep 0.1; done' >/dev/null
 assert_eq "$(on 1 timeout 30 bash -c 'docker -H unix:///var/run/weave/weave.sock logs -f ticks | head -n 20' | wc -l)" 20
 on 1 timeout 300 docker -H unix:///var/run/weave/weave.sock events --since "$(date +%s)" --filter container=ticks >"$WORK/events" &
@@ -38,7 +38,7 @@ wait $events || true
 no_clients() { weave 1 status proxy | grep -qx 'clients: 0'; }
 wait_for 5 no_clients
 
-# Copies both ways, images of some size, a build.
+# Copies in both directions, large images and a build.
 on 1 bash -c "head -c 100000000 /dev/urandom >/tmp/big"
 sum=$(on 1 md5sum /tmp/big | cut -d' ' -f1)
 p 1 cp /tmp/big c1:/tmp/big
@@ -53,22 +53,23 @@ on 1 bash -c 'mkdir -p /tmp/build && printf "FROM lab\nCOPY big /\nRUN md5sum /b
 assert_contains "$(on 1 env DOCKER_BUILDKIT=0 docker -H unix:///var/run/weave/weave.sock build /tmp/build 2>&1)" "$sum"
 on 1 rm -rf /tmp/build /tmp/large.tar
 
-# The same answers, byte for byte but for what tells the time, how long they are, as an answer that may be changed comes in
-# one piece, and that the connection ends. A container on the network `weave` has its address in one more place, and a gateway.
+# Responses are identical except for time-dependent fields, framing headers (rewritten responses are
+# buffered) and the Connection header. Containers on the `weave` network also get an extra address
+# field and a gateway.
 d 1 create --name past lab >/dev/null
 answer() { # SOCKET PATH
   on 1 curl -si --unix-socket "$1" "http://d$2" |
     sed -e '/^Date:/d' -e '/^Transfer-Encoding:/d' -e '/^Connection:/d' -e '/^Content-Length:/d' -e 's/"NFd":.*"SystemTime":[^,]*,//' -e 's/"Status":"Up[^"]*"//' \
       -e 's/"Gateway":"[^"]*"//'
 }
-# One container without mounts: the engine lists those in any order.
+# List one container without mounts, since the engine returns those in arbitrary order.
 list='/containers/json?all=1&filters=%7B%22name%22%3A%5B%22c1%22%5D%7D'
 for path in /_ping /version /v1.24/info "$list" /v1.41/containers/past/json /images/json /networks/weave /nonsense /containers/nobody/json; do
   past=$(answer /run/docker.sock "$path") through=$(answer /run/weave/weave.sock "$path")
   assert_eq "$through" "$past" "$path"
 done
 
-# What the proxy costs: a call's median time, and how long a stream of some size takes.
+# Proxy overhead: median request latency and the duration of a large stream.
 on 1 python3 - <<'PY'
 import socket, statistics, time
 def call(path, request, size=0):
@@ -91,7 +92,7 @@ times = medians(5, "GET /containers/c1/export HTTP/1.1", 20000000)
 print(f"export: {times[0]:.0f} ms past the proxy, {times[1]:.0f} ms through it")
 PY
 
-# Clients who mean no good get a clear answer, and the others are served.
+# Malicious clients get a clear error and do not block other clients.
 on 1 python3 - <<'PY'
 import socket, time
 def client():

@@ -1,8 +1,7 @@
 #!/usr/bin/env bash
-# The proxy speaks TLS where the Docker daemon does: found from the daemon's command line, its environment
-# and its configuration file, or as given; only clients with a certificate are let in, and certificates that are
-# renewed on disk are used.
-# Long: it starts before the others.
+# The proxy inherits TLS settings from dockerd's command line, environment or configuration file, or
+# takes them explicitly. It requires client certificates and reloads renewed certificates.
+# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
@@ -28,7 +27,7 @@ socket=unix:///var/run/weave/weave.sock
 t() { # ARGS...: docker with the client's certificate, through the proxy
   on 1 env DOCKER_CERT_PATH=/etc/docker/tls/client docker --tlsverify -H tcp://$UNDERLAY.1:12375 "$@"
 }
-as() { # DIR ARGS...: with another
+as() { # DIR ARGS...: the same with the certificate in DIR
   on 1 env DOCKER_CERT_PATH=/etc/docker/tls/"$1" docker --tlsverify -H tcp://$UNDERLAY.1:12375 "${@:2}"
 }
 only_clients_with_certificates() {
@@ -37,10 +36,10 @@ only_clients_with_certificates() {
   assert_eq "$(seq 100000 | t run -i --rm lab sh -c 'sleep 0.2; md5sum')" "$(seq 100000 | md5sum)" 'input of run -i'
   assert_refused 'certificate' as stranger version
   assert_refused 'certificate' on 1 curl -sS --cacert /etc/docker/tls/ca.pem https://$UNDERLAY.1:12375/_ping
-  assert_contains "$(on 1 curl -s http://$UNDERLAY.1:12375/_ping)" 'expected TLS here'
+  assert_contains "$(on 1 curl -s http://$UNDERLAY.1:12375/_ping)" 'this port requires TLS'
 }
 
-# Found from the command line, and listening as this client reaches Docker.
+# Settings from the command line. The listener type follows the launching client's DOCKER_HOST.
 # shellcheck disable=SC2086
 lab dockerd 1 restart --host unix:///run/docker.sock --host tcp://0.0.0.0:2376 --tlsverify $files
 on 1 env DOCKER_HOST=tcp://host1:2376 timeout 300 "$WEAVE" launch >/dev/null
@@ -48,8 +47,8 @@ wait_for 15 has_weave_network 1
 wait_for 10 t version
 only_clients_with_certificates
 
-# Whom Docker lets in, the proxy lets in: also clients with certificates of version 1, which `openssl x509` makes
-# when nothing else is said, and with the authority's own.
+# The proxy accepts the same clients as Docker, including X.509 v1 certificates (the default of
+# `openssl x509`) and the CA's own certificate.
 on 1 bash -ec 'cd /etc/docker/tls; mkdir version1 authority; cp ca.pem authority/cert.pem; cp ca.key authority/key.pem
   openssl req -newkey rsa:2048 -nodes -subj /CN=version1 -keyout version1/key.pem 2>/dev/null |
     openssl x509 -req -CA ca.pem -CAkey ca.key -CAcreateserial -days 2 -out version1/cert.pem 2>/dev/null'
@@ -62,7 +61,7 @@ for tls in 1.2 1.3; do
     done
   done
 done
-log_says 1 "no TLS with a client of Docker's API"
+log_contains 1 "TLS handshake with a Docker API client failed"
 
 # Through TLS, input can end before output, errors keep their text, and large bodies pass both ways.
 t run -d --name c1 lab >/dev/null
@@ -73,7 +72,7 @@ t cp "$WORK/big" c1:/tmp/big
 assert_eq "$(t cp c1:/tmp/big - | tar -xO | md5sum | cut -d' ' -f1)" "$sum" 'copied in and out'
 assert_refused 'No such container' t start nobody
 
-# Clients are led there with TLS and back.
+# `weave env` and `weave config` set and restore the TLS options.
 environment=$(on 1 env DOCKER_HOST=tcp://host1:2376 "$WEAVE" env)
 assert_contains "$environment" 'DOCKER_HOST=tcp://host1:12375'
 assert_contains "$environment" DOCKER_TLS_VERIFY=1
@@ -83,20 +82,20 @@ assert_eq "$(on 1 env DOCKER_HOST=tcp://host1:2376 DOCKER_CERT_PATH=/etc/docker/
   'c1 tcp://host1:2376'
 assert_contains "$(on 1 env DOCKER_TLS_VERIFY=1 DOCKER_CERT_PATH=/etc/docker/tls/client bash -c "eval \"\$($WEAVE env)\"; docker ps")" c1
 
-# Renewed while the daemon runs: first the key alone, then with its certificate, then by another authority.
+# Renewal at run time: first only the key, then key and certificate, then the CA.
 serial() { on 1 bash -c "openssl s_client -connect $UNDERLAY.1:12375 </dev/null 2>/dev/null | openssl x509 -noout -serial"; }
 stream() { t exec c1 sh -c 'sleep 4; echo still here'; }
 stream >"$WORK/stream" &
 former=$(serial)
 on 1 cp /etc/docker/tls/key.pem /etc/docker/tls/key.former
 on 1 sh -c 'openssl ecparam -name prime256v1 -genkey -noout >/etc/docker/tls/key.pem'
-assert_eq "$(serial)" "$former" 'while the key is that of no certificate'
-assert_contains "$(weave 1 status proxy)" 'former certificates: --tlskey=/etc/docker/tls/key.pem'
-assert_contains "$(weave 1 status)" 'goes on with former certificates'
+assert_eq "$(serial)" "$former" 'serial while the key does not match the certificate'
+assert_contains "$(weave 1 status proxy)" 'previous certificates: --tlskey=/etc/docker/tls/key.pem'
+assert_contains "$(weave 1 status)" 'is still using its previous certificates'
 certificate . host1 serverAuth ca
 [[ $(serial) != "$former" ]] || fail 'the renewed certificate is not used'
 t version >/dev/null
-[[ $(weave 1 status proxy) != *former* ]] || fail 'former certificates are spoken of'
+[[ $(weave 1 status proxy) != *previous* ]] || fail 'status still mentions the previous certificates'
 wait $!
 assert_eq "$(<"$WORK/stream")" 'still here'
 on 1 sh -c 'cp /etc/docker/tls/ca.pem /tmp/ca.pem; cp /etc/docker/tls/other.pem /etc/docker/tls/ca.pem'
@@ -105,7 +104,7 @@ on 1 cp /etc/docker/tls/ca.pem /etc/docker/tls/stranger/ca.pem
 assert_contains "$(on 1 curl -sS -k --cert /etc/docker/tls/stranger/cert.pem --key /etc/docker/tls/stranger/key.pem https://$UNDERLAY.1:12375/_ping)" OK
 on 1 cp /tmp/ca.pem /etc/docker/tls/ca.pem
 
-# Clients that never complete TLS do not keep others from being served.
+# Stalled TLS handshakes do not block other clients.
 on 1 python3 - <<PY
 import socket, ssl, time
 def client():
@@ -134,7 +133,7 @@ PY
 d 1 rm -f c1 >/dev/null
 weave 1 stop >/dev/null
 
-# Found from the configuration file. TLS alone verifies clients, as with Docker itself.
+# Settings from the configuration file. As in Docker, `tls` alone enables client verification.
 lab dockerd 1 stop
 on 1 sh -c 'cat >/etc/docker/daemon.json' <<'JSON'
 {"tls": true, "tlscacert": "/etc/docker/tls/ca.pem", "tlscert": "/etc/docker/tls/cert.pem", "tlskey": "/etc/docker/tls/key.pem"}
@@ -144,7 +143,7 @@ launch 1 -H $socket -H tcp://127.0.0.1:12375 >/dev/null
 with_certificate() {
   on 1 curl -sf --cacert /etc/docker/tls/ca.pem --cert /etc/docker/tls/client/cert.pem --key /etc/docker/tls/client/key.pem "$1"
 }
-both_verify() { # Docker and the proxy alike
+both_verify() { # Docker and the proxy both require a client certificate
   local port
   for port in 2376 12375; do
     wait_for 10 with_certificate "https://127.0.0.1:$port/_ping"
@@ -156,8 +155,8 @@ both_verify() { # Docker and the proxy alike
 both_verify
 weave 1 stop >/dev/null
 
-# Found from the daemon's environment: where the files are, and that clients are verified where TLS is
-# spoken of at all.
+# Settings from dockerd's environment: the certificate path, and verification whenever a TLS flag is
+# present.
 lab dockerd 1 stop
 on 1 rm /etc/docker/daemon.json
 for flag in --tls --tls=false; do
@@ -174,7 +173,7 @@ launch 1 -H $socket -H tcp://127.0.0.1:12375 >/dev/null
 for port in 2376 12375; do wait_for 10 on 1 curl -sf "http://127.0.0.1:$port/_ping"; done
 weave 1 stop >/dev/null
 
-# Without verifying, only this host is let in, or who is named.
+# Without verification, only loopback listeners are allowed unless --proxy-insecure is set.
 lab dockerd 1 stop
 on 1 sh -c 'cat >/etc/docker/daemon.json' <<'JSON'
 {"tlsverify": false, "tlscert": "/etc/docker/tls/cert.pem", "tlskey": "/etc/docker/tls/key.pem"}
@@ -182,7 +181,7 @@ JSON
 lab dockerd 1 start --host unix:///run/docker.sock --host tcp://0.0.0.0:2376
 assert_refused "API proxy on tcp://$UNDERLAY.1:12376" launch 1 -H $socket -H tcp://127.0.0.1:12375 -H tcp://$UNDERLAY.1:12376
 wait_for 10 on 1 curl -sf --cacert /etc/docker/tls/ca.pem https://127.0.0.1:12375/_ping
-assert_contains "$(weave 1 status proxy)" "not serving tcp://$UNDERLAY.1:12376: whoever reaches it would be root"
+assert_contains "$(weave 1 status proxy)" "not serving tcp://$UNDERLAY.1:12376: any client could become root"
 weave 1 stop >/dev/null
 launch 1 -H tcp://$UNDERLAY.1:12376 --proxy-insecure >/dev/null
 wait_for 10 on 1 curl -sf --cacert /etc/docker/tls/ca.pem https://$UNDERLAY.1:12376/_ping
@@ -191,7 +190,7 @@ launch 1 -H tcp://127.0.0.1:12375 --no-detect-tls >/dev/null
 wait_for 10 on 1 curl -sf http://127.0.0.1:12375/_ping
 weave 1 stop >/dev/null
 
-# Given: links lead where they do on the host; what is wrong is told, and other listeners go on.
+# Explicit settings. Symlinks are resolved on the host, and an error only affects its own listener.
 on 1 sh -c 'mkdir -p /root/live && ln -sf /etc/docker/tls/cert.pem /root/live/cert.pem'
 launch 1 -H $socket -H tcp://127.0.0.1:12375 --tlsverify --tlscacert=/etc/docker/tls/ca.pem --tlscert=/root/live/cert.pem \
   --tlskey=/etc/docker/tls/key.pem >/dev/null
@@ -201,11 +200,11 @@ weave 1 stop >/dev/null
 assert_refused nothing.pem \
   launch 1 -H $socket -H tcp://127.0.0.1:12375 --tls --tlscert=/etc/docker/tls/nothing.pem --tlskey=/etc/docker/tls/key.pem
 wait_for 10 p 1 version
-assert_contains "$(weave 1 status proxy)" 'not serving tcp://127.0.0.1:12375: --tlscert=/etc/docker/tls/nothing.pem: it cannot be read'
+assert_contains "$(weave 1 status proxy)" 'not serving tcp://127.0.0.1:12375: --tlscert=/etc/docker/tls/nothing.pem: cannot read the file'
 on 1 rm -rf /root/live
 launch_down
 
-# The same for a plugin that Docker's own command set.
+# The same for a plugin configured with `docker plugin set`.
 given() { # DIR
   echo "-H $socket -H tcp://$UNDERLAY.1:12375 --tlsverify --tlscacert=$1/ca.pem --tlscert=$1/cert.pem --tlskey=$1/key.pem"
 }
@@ -213,7 +212,7 @@ lab plugin all install WEAVE_PEERS= "EXTRA_ARGS=$(given /srv/tls)"
 wait_for 15 weave 1 status
 assert_refused /srv/tls/ca.pem weave 1 launch-proxy
 wait_for 5 p 1 version
-assert_contains "$(weave 1 status proxy)" '--tlscacert=/srv/tls/ca.pem: it cannot be read'
+assert_contains "$(weave 1 status proxy)" '--tlscacert=/srv/tls/ca.pem: cannot read the file'
 lab plugin 1 disable -f
 lab plugin 1 set "EXTRA_ARGS=$(given /etc/docker/tls)"
 lab plugin 1 enable

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# With live-restore containers outlive their engine, stopped or killed; nothing is lost, and what was
-# attached before is detached after.
+# With live-restore, containers keep their connectivity when the engine is stopped or killed, and
+# their endpoints can be removed afterwards.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 lab_up 3
@@ -14,11 +14,11 @@ reaches 2 c2 10.40.0.10
 restart_pings
 lab dockerd 1 stop
 within 15 lab dockerd 1 start
-back_soon 1
+wait_for_recovery 1
 lab dockerd 1 kill9
 within 15 lab dockerd 1 start
-back_soon 1
-assert_nothing_lost 2 "$ping12" "over an engine's stop and kill"
+wait_for_recovery 1
+assert_nothing_lost 2 "$ping12" "while the engine was stopped and killed"
 assert_nothing_lost 3 "$ping32" "between other hosts"
 within 5 d 1 rm -f c1
 wait_for 5 no_ports_left 1

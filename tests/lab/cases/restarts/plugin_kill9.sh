@@ -3,7 +3,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 restart_setup
-# Scripts that clean up delete all that `ip netns` lists.
+# Cleanup scripts delete every namespace that `ip netns` lists.
 on 1 ip -all netns delete
 wait_for 20 on 1 ip -n weave link show lo
 for round in 1 2 3; do
@@ -11,14 +11,15 @@ for round in 1 2 3; do
   on 1 kill -9 "$old"
   renewed() { local new; new=$(daemon_pid 1) && [[ -n $new && $new != "$old" ]]; }
   wait_for 10 renewed
-  back_soon 1
+  wait_for_recovery 1
   within 5 d 1 run --rm --network web lab true
 done
 assert_eq "$(on 1 grep -c 'daemon exited unexpectedly' /run/weave/log)" 3 "crashes in the plugin's log"
-assert_nothing_lost 2 "$ping12" "over the daemon's death"
+assert_nothing_lost 2 "$ping12" "during daemon crashes"
 assert_nothing_lost 3 "$ping32" "between other hosts"
 
-# While the daemon is down, nobody can keep the network devices: then status says what to restart.
+# With the daemon down, deleting the namespace destroys the devices. Status names the containers to
+# restart.
 lab plugin 1 disable -f
 on 1 ip -all netns delete
 lab plugin 1 enable

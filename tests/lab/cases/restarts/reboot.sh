@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# A host loses power and comes back; then all of them at once.
+# One host recovers from a power loss, then all hosts do.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 restart_setup
 run 1 gone web --ip 10.40.0.11
 lab reboot 1
-back_soon 1
-# A container that the reboot ended has no address any more.
+wait_for_recovery 1
+# The address of a container that did not survive the reboot is freed.
 take_over() { d 3 rm -f heir >/dev/null 2>&1; run 3 heir web --ip 10.40.0.11; }
 wait_for 5 take_over
 reaches 2 c2 10.40.0.11

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # An upgrade keeps settings, state and the traffic of running containers.
 . "$(dirname "$0")/../../lib/hosts.sh"
-# An engine that was restarted does not know any more what a created plugin is called, and refuses the upgrade.
+# A restarted engine forgets the reference of a locally created plugin and refuses to upgrade it.
 template=image
 
 restart_setup WEAVE_NICKNAME=kept
@@ -20,8 +20,8 @@ before=$(identity)
 lab plugin 1 disable -f
 d 1 plugin upgrade --skip-remote-check --grant-all-permissions "$PLUGIN" $UNDERLAY.1:5000/weaveworks/net-plugin:next >/dev/null
 lab plugin 1 enable
-back_soon 1
-assert_nothing_lost 2 "$ping12" "over an upgrade"
+wait_for_recovery 1
+assert_nothing_lost 2 "$ping12" "during an upgrade"
 assert_nothing_lost 3 "$ping32" "between other hosts"
 assert_contains "$(d 1 plugin inspect -f '{{.Config.Description}}' "$PLUGIN")" "the next one"
 assert_contains "$(weave 1 status)" kept

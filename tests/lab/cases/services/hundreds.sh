@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Hundreds of services on one network: connecting costs the same as with one, and so does a change.
-# Long: it starts before the others.
+# With hundreds of services on one network, connection latency stays low and updates still apply.
+# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/services.sh"
 SERVICES=${SERVICES:-300}
@@ -21,20 +21,20 @@ has_rules() { [[ $(inside 2 probe nft list map ip weave virtual | grep -o goto |
 wait_for 30 has_rules $((SERVICES + 1))
 many=$(rate)
 echo "figure: connections/s, median, 99th percentile and least latency in microseconds with 1 service: $few; with $((SERVICES + 1)): $many"
-# On a busy machine most connections wait for a processor, but among so many there is one that does not.
-assert_at_most "$(cut -d' ' -f4 <<<"$many")" $((5 * $(cut -d' ' -f4 <<<"$few"))) "least latency among $((SERVICES + 1)) services"
+# Compare minimum latency: on a busy machine, most connections wait for a CPU.
+assert_at_most "$(cut -d' ' -f4 <<<"$many")" $((5 * $(cut -d' ' -f4 <<<"$few"))) "minimum latency among $((SERVICES + 1)) services"
 
-# A new container has them all, in its first instruction.
+# A new container can use virtual IPs as soon as it starts.
 assert_contains "$(d 1 run --rm --network web lab socat -t 10 - "TCP:$vip:80" </dev/null)" "10.80."
 
-# A change of one is in force within a second of its engine knowing.
+# A change to one service reaches the rules.
 container=$(task_container 1 site)
 if [[ -n $container ]]; then number=1; else number=2 container=$(task_container 2 site); fi
 dead=$(address "$number" "$container" web)
 d "$number" kill -s KILL "$container" >/dev/null
-rules_soon "death of a task among $((SERVICES + 1)) services" without 2 probe "$vip" "$dead"
+wait_for_rules "death of a task among $((SERVICES + 1)) services" without 2 probe "$vip" "$dead"
 wait_for 60 has_ready_tasks 2 site 2
-# The daemon rests when nothing changes.
+# Measure the daemon's idle CPU time.
 ticks() { on 2 cut -d' ' -f14,15 "/proc/$(daemon_pid 2)/stat" | awk '{print $1 + $2}'; }
 before=$(ticks)
 sleep 10

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Services on several networks, attached containers, services without a virtual address, published ports,
-# and what is left when a service or a container goes.
-# Long: it starts before the others.
+# Services on several networks, attached containers, dnsrr services, published ports, and cleanup
+# after a service or container is removed.
+# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/services.sh"
 
@@ -16,7 +16,7 @@ d 1 service create -d --no-resolve-image --endpoint-mode dnsrr --name plain --ne
 for service in both:4 site:2; do wait_for 60 has_ready_tasks 3 "${service%:*}" "${service#*:}"; done
 wait_for 60 has_running_tasks plain 2
 
-# A service on two networks has an address on each, and each network's containers reach its own.
+# A service on two networks has one virtual IP on each, reachable only from that network.
 first=$(vip both 1) second=$(vip both 2) site=$(vip site)
 if [[ ${first%.*} != "${site%.*}" ]]; then read -r first second <<<"$second $first"; fi
 wait_for 10 has_answers 2 probe "$first" 40 2
@@ -24,7 +24,7 @@ wait_for 10 has_answers 2 probe "$site" 40 2
 wait_for 10 has_answers 3 elsewhere "$second" 40 2
 inside 3 elsewhere nft list table ip weave | grep -qF "$first" && fail "a container translates another network's address"
 
-# A container on both, attached while it runs; and detached again, it keeps nothing.
+# Connecting a running container adds the network's rules, and disconnecting removes them.
 d 3 network connect web elsewhere
 for address in "$first" "$second" "$site"; do wait_for 10 has_answers 3 elsewhere "$address" 40 2; done
 d 3 network disconnect web elsewhere
@@ -35,7 +35,7 @@ d 3 network disconnect other elsewhere
 without_any() { ! inside 3 elsewhere nft list table ip weave | grep -qF "$second"; }
 wait_for 10 without_any
 
-# Without a virtual address: the names stand for the tasks, and nothing is translated.
+# In dnsrr mode, names resolve to task addresses and there is no NAT.
 has_addresses() { [[ $(lookup 2 probe "$1" | wc -l) == "$2" ]]; }
 for name in plain tasks.plain tasks.site; do wait_for 10 has_addresses $name 2; done
 assert_eq "$(lookup 2 probe tasks.plain)" "$(lookup 2 probe plain)" "tasks.plain"
@@ -44,7 +44,7 @@ for address in $(lookup 2 probe plain) $(lookup 2 probe tasks.site); do
 done
 assert_eq "$(report 2 | jq '[.services[] | select(.service == "plain")] | length')" 0 "services without an address in status"
 
-# Ports published by the hosts of the tasks, and the virtual address beside them.
+# Host-mode published ports work alongside the virtual IP.
 vip_service ported web 3 --mode replicated --publish mode=host,target=80,published=8080
 wait_for 60 has_ready_tasks 2 ported 3
 wait_for 10 has_answers 2 probe "$(vip ported)" 60 3
@@ -53,11 +53,11 @@ for number in 1 2 3; do
   assert_contains "$answer" .
 done
 
-# A service that is gone leaves nothing; connections to others go on.
+# Removing a service deletes its rules and does not affect flows to other services.
 ANSWER_TIME=30 client_start 2 probe "$WORK/flow" "$site" 20
 d 1 service rm both >/dev/null
 gone() { ! inside 2 probe nft list table ip weave | grep -qF "$first"; }
 wait_for 10 gone
 client_stop 2 "$WORK/flow"
-assert_eq "$(grep -c failed "$WORK/flow" || true)" 0 "answers lost by the end of another service"
+assert_eq "$(grep -c failed "$WORK/flow" || true)" 0 "responses lost when another service was removed"
 assert_eq "$(cut -d' ' -f2 "$WORK/flow" | sort -u | wc -l)" 1 "tasks that answered one flow"

@@ -1,20 +1,20 @@
 #!/usr/bin/env bash
-# Virtual addresses go on working while plugins restart, while no manager can be reached, when managers
-# change, and when all of them restart.
-# Long: it starts before the others.
+# Virtual IPs keep working across daemon restarts, manager outages, manager changes and a restart of
+# all managers.
+# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/services.sh"
 
 swarm_up 3
 network 1 web --attachable
 run 2 probe web
-# Without a check of health, a new task is refused connections until it listens.
+# Without a health check, a new task refuses connections until it listens.
 vip_service site web 6 --constraint node.hostname!=host1 "${health[@]}"
 wait_for 60 has_ready_tasks 2 site 6
 vip=$(vip site)
 wait_for 10 has_answers 2 probe "$vip" 80 6
 
-kill_daemon() { # N, and waits for the next
+kill_daemon() { # N: also waits for the supervisor to restart it
   local old
   old=$(daemon_pid "$1")
   on "$1" kill -9 "$old"
@@ -27,9 +27,9 @@ kill_daemon 2
 wait_for 20 has_ready_tasks 2 site 6
 sleep 4
 load_stop "the client's plugin killed"
-assert_eq "$lost" 0 "connections lost by the death of the plugin"
+assert_eq "$lost" 0 "connections lost during a daemon crash"
 
-# No manager can be reached: the client's plugin restarts all the same, and tasks that die are noticed.
+# Without a manager, the client's daemon can still restart and detect dead tasks.
 load_start 200
 lab dockerd 1 stop
 alone() { has_connections 2 1; }
@@ -43,20 +43,20 @@ assert_eq "$lost" 0 "connections lost without a manager"
 gone=$(task_container 3 site)
 dead=$(address 3 "$gone" web)
 d 3 kill -s KILL "$gone" >/dev/null
-rules_soon "death of a task without a manager" without 2 probe "$vip" "$dead"
+wait_for_rules "death of a task without a manager" without 2 probe "$vip" "$dead"
 
-# The manager comes back, and all managers restart at once.
+# The manager returns, then all managers restart at once.
 lab dockerd 1 start
 wait_for 30 has_ready_tasks 2 site 6
 manages() { d "$1" node ls >/dev/null; }
 wait_for 30 manages 1
-# Nodes register anew, and Docker refuses a change of what has just changed.
+# Retry: nodes are re-registering, and Docker rejects updates to an object that has just changed.
 promotes() { d 1 node promote host3 >/dev/null; }
 wait_for 30 promotes
 two_managers() { manages 3; }
 wait_for 30 two_managers
-# The tasks of host 3 go on without their engine; the next one ends them, after its plugin has come back
-# and long before it answers anybody.
+# Host 3's tasks outlive their engine. The restarted engine stops them after the plugin is back, but
+# long before its API responds.
 tasks_of_3() { d 3 ps -q -f label=com.docker.swarm.service.name=site | sort; }
 tasks_of_3 >"$WORK/before"
 [[ -s $WORK/before ]] || fail "no tasks on host 3"
@@ -71,12 +71,12 @@ wait_for 60 has_connections 2 2
 wait_for 60 has_running_tasks site 6
 wait_for 60 has_ready_tasks 2 site 6
 load_stop "all managers killed and started again, tasks on one of them"
-assert_eq "$(tasks_of_3 | comm -12 - "$WORK/before")" "" "tasks of host 3 that outlive its next engine"
-assert_eq "$lost" 0 "connections lost by the end of all managers, and of the tasks on one of them"
+assert_eq "$(tasks_of_3 | comm -12 - "$WORK/before")" "" "tasks on host 3 that survived the engine restart"
+assert_eq "$lost" 0 "connections lost while all managers, and the tasks on one, restarted"
 
-# Another manager: what it says counts.
+# Updates from a different manager are applied.
 d 3 node demote host1 >/dev/null
-# Docker takes its time to make one manager out of two.
+# Demotion takes a while.
 works_for_another() { [[ $(d 1 info -f '{{.Swarm.ControlAvailable}}') == false ]]; }
 wait_for 60 works_for_another
 wait_for 60 manages 3

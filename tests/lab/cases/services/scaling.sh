@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
-# Scaling, a rolling update and a drain under 500 connections per second lose none.
-# Long: it starts before the others.
+# No connections are lost during scaling, a rolling update or a drain, at 500 connections per
+# second.
+# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/services.sh"
 
 swarm_up 3
 network 1 web --attachable
 run 2 probe web
-# What is told to stop goes on for most of its grace period: the other hosts know by then, also when all are busy.
+# Stopping tasks linger for most of the grace period, so that even busy hosts update their rules
+# first.
 linger=8 vip_service site web 3 --stop-grace-period 10s --update-parallelism 1 --update-order start-first "${health[@]}"
 wait_for 60 has_ready_tasks 2 site 3
 vip=$(vip site)
@@ -29,7 +31,7 @@ sleep 3
 load_stop "scaling 3, 9, 1, 3 under 500 connections/s"
 assert_eq "$lost" 0 "connections lost while scaling"
 
-# A drained node's tasks go elsewhere, and established connections to others are not disturbed.
+# Draining a node moves its tasks without losing connections.
 load_start 500
 d 1 node update --availability drain host3 >/dev/null
 drained() { [[ -z $(d 3 ps -q -f label=com.docker.swarm.service.name=site) ]]; }

@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# From one task to many and back, under load: no connection is lost, and each task gets its share. SCALE
-# says how many, RATE how many connections each second; engines start and stop few containers per
-# second, so more take longer.
-# Long: it starts before the others.
+# Scales from one task to SCALE tasks and back under RATE connections per second. No connection is
+# lost, and every task receives traffic. Engines start only a few containers per second, so a larger
+# SCALE takes longer.
+# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/services.sh"
 SCALE=${SCALE:-30}
@@ -11,8 +11,8 @@ RATE=${RATE:-100}
 swarm_up 3
 network 1 web --attachable
 run 2 probe web
-# Health checks are what burdens the machine most: two each second in all. And what is told to stop goes on
-# for most of its grace period, as a server does that loses none of its clients.
+# Health checks dominate the load, so limit them to two per second in total. Stopping tasks linger
+# for most of the grace period, like a server that shuts down gracefully.
 linger=8 vip_service site web 1 --stop-grace-period 10s "${health[@]}" --health-interval $((SCALE / 2))s
 wait_for 120 has_ready_tasks 2 site 1
 vip=$(vip site)

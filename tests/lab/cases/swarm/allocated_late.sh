@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# A swarm's manager that starts while the plugin is disabled does not allocate the plugin's networks, and would try
-# again only after five minutes. They are usable seconds after the plugin is enabled, and nothing is left of what that took.
-# That holds as well where the engine is too busy to answer the plugin's first questions.
+# A manager that starts while the plugin is disabled fails to allocate its networks, and would only
+# retry after five minutes. The plugin triggers an earlier retry and cleans up afterwards, even if
+# the engine is too busy to respond to its first requests.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 swarm_up 1
@@ -15,12 +15,12 @@ nothing_left() {
   ids=$(d 1 network ls -q -f name=weave-allocation) && [[ -z $ids ]]
 }
 
-# Stops the engine as soon as the plugin has begun, for longer than the plugin waits for an answer.
+# Suspends the engine as soon as the plugin starts, for longer than the plugin's request timeout.
 stall_engine() {
   # shellcheck disable=SC2016
   on 1 timeout 300 bash -c 'until pgrep -f "^/weave plugin" >/dev/null; do sleep 0.005; done
     engine=$(</run/docker.pid); kill -STOP "$engine"; sleep 8; kill -CONT "$engine"'
-  # The engine's parent, nsenter, has stopped itself with it.
+  # The engine's parent, nsenter, was suspended with it.
   kill -CONT "$(<"$RUN/host1/dockerd.outer")"
 }
 

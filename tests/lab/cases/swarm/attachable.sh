@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Containers of `docker run` on a swarm's network, on managers and workers: by address and by name.
+# Standalone containers on an attachable swarm network reach each other by address and by name, on
+# managers and workers.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 swarm_up 3
@@ -9,20 +10,20 @@ all_reach_all "1:c1:$(address 1 c1 web)" "2:c2:$(address 2 c2 web)" "3:c3:$(addr
 finds() { [[ $(lookup 3 c3 c1) == "$(address 1 c1 web)" ]]; }
 wait_for 20 finds
 
-# One that takes longer to start than the others.
+# A slow-starting container.
 slow_runtime 3 6
 run 3 slow web --runtime slow &
 starting=$!
 
-# Docker tells a node to remove the network with its last container, and to make it again.
+# Docker removes the network from a node with its last container, and recreates it on demand.
 d 2 rm -f c2 >/dev/null
 wait_for 10 no_links_left 2
 run 2 c2 web
 all_reach_all "1:c1:$(address 1 c1 web)" "2:c2:$(address 2 c2 web)"
-wait "$starting" || fail "the container that took long did not start"
+wait "$starting" || fail "the slow container did not start"
 reaches 2 c2 "$(address 3 slow web)"
 
-# Beside Docker's overlay.
+# Coexistence with Docker's overlay driver.
 d 1 network create -d overlay --attachable over >/dev/null
 run 1 both over
 d 1 network connect web both

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# A swarm's mesh is open to its nodes alone, with nothing to configure: not to a host outside, and not to a
-# node that was removed, which still has a valid certificate and does not know of its removal.
+# Without any configuration, a swarm's mesh admits only swarm nodes. It rejects outside hosts, and
+# removed nodes that still have a valid certificate and are unaware of their removal.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
-refused() { # N TEXT: host N is told why it is not let in
+refused() { # N TEXT: host N reports this rejection reason
   weave "$1" status connections | grep -qF "$2"
 }
 is_alone() { has_connections "$1" 0; }
@@ -33,8 +33,8 @@ done
 all_reach_all "1:c1:$(address 1 c1 web)" "2:c2:$(address 2 c2 web)" "3:c3:$(address 3 c3 web)"
 all_reach_all "1:s1:$(address 1 s1 secret)" "2:s2:$(address 2 s2 secret)" "3:s3:$(address 3 s3 secret)"
 
-# The same text on both networks; the wire shows it once.
-all_go_best_ways
+# Send text on both networks. Only the unencrypted network's text appears on the wire.
+wait_for_preferred_transports
 on 2 timeout 300 tcpdump -n -i any -A -s 0 -l udp >"$WORK/wire" 2>"$WORK/dump" &
 wait_for 5 grep -q 'listening on' "$WORK/dump"
 say() { # CONTAINER ADDRESS TEXT
@@ -47,7 +47,7 @@ sleep 1
 on 2 pkill -x tcpdump || true
 ! grep -q unreadable "$WORK/wire" || fail "a frame of the encrypted network is readable"
 
-# Certificates are replaced, and a worker becomes a manager: no session ends.
+# Sessions survive certificate rotation and the promotion of a worker.
 before=$(ended_sessions)
 d 1 node promote host3 >/dev/null
 d 1 swarm ca --rotate --quiet >/dev/null
@@ -55,7 +55,7 @@ sleep 5
 mesh_ready 3
 assert_eq "$(ended_sessions)" "$before" "sessions that ended"
 
-# Removed by force: host 2 goes on believing that it is a node.
+# After a forced removal, host 2 still considers itself a member.
 from_host_2=$(address 2 c2 web)
 d 1 node rm --force host2 >/dev/null
 wait_for 60 has_connections 1 1
@@ -64,13 +64,13 @@ wait_for 30 reaches_not 1 c1 "$from_host_2"
 wait_for 30 refused 2 "this host was removed from the swarm"
 reaches 1 c1 "$(address 3 c3 web)"
 
-# It stays out, whoever starts anew.
+# The host stays excluded after all daemons restart.
 for number in 1 2 3; do on "$number" pkill -9 -f '^/weave plugin'; done
 for number in 1 3; do wait_for 40 has_connections "$number" 1; done
 wait_for 30 refused 2 "this host was removed from the swarm"
 is_alone 2 || fail "the removed host has a peer again"
 
-# Its way back is to leave and to join again.
+# The host is readmitted after leaving and rejoining the swarm.
 d 2 rm -f c2 s2 >/dev/null
 d 2 swarm leave --force >/dev/null
 swarm_join 2

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# In a swarm nobody needs to name peers: the engines know them, and where their frames are to go.
+# In a swarm, peers and their data path addresses are discovered from the engines.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 data=10.77.0
 joins() { # N
   d "$1" swarm join --data-path-addr "$data.$1" --token "$(d 1 swarm join-token -q worker)" $UNDERLAY.1:2377 >/dev/null
 }
-# Where host N sends frames for the others.
+# Checks the data path addresses that host N uses for its peers.
 frames_go_to() { # N ADDRESS...
   [[ $(value "$1" '{{range .transports}}{{.address}}{{"\n"}}{{end}}' | awk NF | sort | paste -sd' ') == "${*:2}" ]]
 }
@@ -20,13 +20,13 @@ mesh_ready 3
 wait_for 10 frames_go_to 1 $data.2 $data.3
 wait_for 10 frames_go_to 2 $data.1 $data.3
 
-# A host outside the swarm's knowledge of us at start: it joins with its plugin already running.
+# A host joins the swarm while its plugin is already running.
 d 3 swarm leave >/dev/null
 lab dockerd 3 restart
 joins 3
 mesh_ready 3
 wait_for 10 frames_go_to 1 $data.2 $data.3
-# After a restart of the plugin alone, of which the engine tells it nothing.
+# Restart only the plugin. The engine does not repeat its discovery notifications.
 on 2 pkill -KILL -f '^/weave plugin'
 wait_for 15 has_connections 2 2
 wait_for 10 frames_go_to 1 $data.2 $data.3

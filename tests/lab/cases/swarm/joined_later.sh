@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
-# Engines that join a swarm after the plugin was installed: the plugin follows, networks made from then
-# on are the swarm's, and containers on the engines' own networks go on talking.
+# Engines join a swarm after the plugin was installed. New networks get swarm scope, and containers
+# on existing local networks stay connected.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
-# Docker asks for the scope a moment after the plugin is there again.
+# Docker queries the scope shortly after the plugin is back.
 makes_network() { # N SCOPE NAME [ARGS...]
   network "$1" "${@:3}" || return 1
   [[ $(d "$1" network inspect -f '{{.Scope}}' "$3") == "$2" ]] || { d "$1" network rm "$3"; return 1; }
 }
-has_scope() { [[ $(report "$1" | jq -r .scope.in_force) == "$2" ]]; } # N SCOPE
+has_scope() { [[ $(report "$1" | jq -r .scope.effective) == "$2" ]]; } # N SCOPE
 
 mesh_up 2
 local_network 2 own 10.41
 for number in 1 2; do run $number "own$number" own; done
-all_go_best_ways
+wait_for_preferred_transports
 ping=$WORK/ping
 ping_start 1 own1 "$(address 2 own2 own)" "$ping"
 
@@ -25,10 +25,10 @@ wait_for 20 makes_network 1 swarm web --attachable
 for number in 1 2; do run $number "c$number" web; done
 wait_for 10 reaches 1 c1 "$(address 2 c2 web)"
 assert_nothing_lost 1 "$ping" 'while the engines joined the swarm'
-assert_eq "$(report 1 | jq -c '[.warnings[].what | select(contains("swarm"))]')" '[]' warnings
+assert_eq "$(report 1 | jq -c '[.warnings[].message | select(contains("swarm"))]')" '[]' warnings
 
-# A node that leaves has networks of its own again. It is outside the swarm's mesh then; its containers go on
-# talking for a while.
+# A node that leaves creates local networks again. It is then outside the swarm's mesh, but its
+# containers stay connected for a while.
 d 2 rm -f c2 >/dev/null
 d 2 swarm leave >/dev/null
 wait_for 40 has_scope 2 local

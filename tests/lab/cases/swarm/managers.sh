@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Nodes prove that they belong to the swarm also where Docker's data root is on a disk of its own, while the only
-# manager is locked, and when all daemons start anew meanwhile.
+# Swarm authentication works with Docker's data root on a separate mount, while the only manager is
+# locked, and when all daemons restart during that time.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 state_is() { [[ $(d "$1" info -f '{{.Swarm.LocalNodeState}}') == "$2" ]]; } # N STATE
 
 lab_up 3
-# What the template brought is in the former data root.
+# The template's plugin is in the previous data root.
 lab plugin 3 create
 on 3 sh -c 'mkdir /var/lib/disk && mount --bind /var/lib/disk /srv'
 lab dockerd 3 restart --data-root /srv/docker
@@ -31,7 +31,7 @@ state_is 1 locked || fail 'the manager is not locked any more'
 
 echo "$key" | on 1 docker swarm unlock
 wait_for 40 plugin_known_to_swarm 1
-# Swarm loses what a node asks for while it registers anew, and the engine then gives up after 20 s.
+# Swarm drops requests from a node that is re-registering, and the engine gives up after 20 s.
 joins() { d 1 rm -f c1; run 1 c1 web; }
 wait_for 60 joins
 wait_for 20 reaches 1 c1 "$(address 2 c2 web)"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Multicast of a swarm's network, and of all networks by the plugin's setting.
+# Multicast on a swarm network, enabled per network or for all networks with WEAVE_MULTICAST.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 swarm_up 2
@@ -9,7 +9,7 @@ multicast_route() { d "$1" exec "$2" /usr/bin/ip route show | grep -qE '^(multic
 run 2 c2 cast
 multicast_route 2 c2
 run 2 p2 plain
-multicast_route 2 p2 && fail "a multicast route nobody asked for"
+multicast_route 2 p2 && fail "unexpected multicast route"
 d 2 rm -f c2 p2 >/dev/null
 
 lab plugin 2 disable -f

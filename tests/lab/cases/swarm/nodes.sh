@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Nodes join, are drained and leave; peers follow, and tasks that move stay reachable.
+# The mesh follows nodes that join, drain and leave, and rescheduled tasks stay reachable.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 lab_up 3
@@ -10,7 +10,7 @@ for number in 1 2; do wait_for 40 plugin_known_to_swarm $number; done
 network 1 web --attachable
 run 1 probe web
 
-# A node joins that is told of one peer only, and finds all.
+# A new node configured with one peer discovers the rest.
 swarm_join 3
 lab plugin 3 install WEAVE_PEERS=$UNDERLAY.1
 mesh_ready 3
@@ -30,7 +30,7 @@ wait_for 60 only_on_host2
 wait_for 60 has_running_tasks site 2
 wait_for 20 reach_all_tasks
 
-# A node leaves for good, and takes its plugin with it.
+# A node disables its plugin and leaves permanently.
 lab plugin 3 disable -f
 d 3 swarm leave >/dev/null
 wait_for 10 has_connections 1 1

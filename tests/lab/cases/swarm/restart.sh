@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# In a swarm: a worker's and the manager's engine restart, stopped and killed; tasks come back, the
-# scope stays global although Docker's API is not up when plugins start.
-# Long: it starts before the others.
+# A worker's and the manager's engines are stopped and killed. Tasks recover, and the scope stays
+# global although the Docker API is unavailable when plugins start.
+# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 swarm_up 3
@@ -34,8 +34,8 @@ for number in 2 1; do
     wait_for 30 reach_all_tasks
   done
 done
-# Names are the engines' own: they look once a minute for one that has left their gossip
-# (libnetwork, networkdb, rejoinClusterDuration and rejoinInterval).
+# Names depend on the engines' gossip, which retries lost nodes once a minute (libnetwork,
+# networkdb, rejoinClusterDuration and rejoinInterval).
 wait_for 90 names_all_tasks
 assert_eq "$(d 1 network inspect -f '{{.Scope}}' web)" swarm scope
 network 1 after --attachable

@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
-# With a password, what others send is dropped and counted, and harms nobody: VXLAN in the clear, and
-# packets of the tunnel that are forged, repeated, cut short or changed, from an address of their own or
-# from that of a peer.
+# With a password, injected traffic is dropped and counted: plaintext VXLAN and forged, replayed,
+# truncated or modified tunnel packets, from the attacker's address or a spoofed peer address.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 lab_up 3
@@ -21,7 +20,7 @@ wait $dump
 dev=$(interface 2 c2 "$there")
 mac=$(d 2 exec c2 cat "/sys/class/net/$dev/address")
 vni=$(report 2 | jq '.segments[0].vni')
-# All that has the type of the injected frames, as the container gets it.
+# Capture frames with the injected EtherType inside the container.
 on 2 nsenter -t "$(container_pid 2 c2)" -n tcpdump -Uni "$dev" -w "$WORK/inside.pcap" ether proto 0x88b6 >/dev/null 2>"$WORK/dump2" &
 dump=$!
 wait_for 5 grep -q listening "$WORK/dump2"
@@ -34,12 +33,12 @@ raw = socket.socket(socket.AF_INET, socket.SOCK_RAW, socket.IPPROTO_RAW)
 sent = collections.Counter()
 def send(cause, port, data):
     sent[cause] += 1
-    # Every second one as if the peer had sent it.
+    # Spoof the peer as the source of every second packet.
     if sent[cause] % 2:
         ip = struct.pack("!BBHHHBBH4s4s", 0x45, 0, 0, 0, 0, 64, 17, 0, socket.inet_aton(peer), socket.inet_aton(target))
         raw.sendto(ip + struct.pack("!HHHH", port, port, 8 + len(data), 0) + data, (target, 0))
         return
-    # A closed port is told of by the next call.
+    # A closed port is reported by the next send.
     for _ in range(2):
         try: return udp.sendto(data, (target, port))
         except ConnectionRefusedError: pass
@@ -57,7 +56,7 @@ random.seed(1)
 for packet in packets:
     for _ in range(20):
         send("replayed", 6783, packet)
-        # A new number, so that it is not taken for a repetition.
+        # Use a new sequence number to pass the replay check.
         fresh = bytearray(packet)
         fresh[8:16] = struct.pack("!Q", 1 << 40 | random.getrandbits(30))
         flipped = bytearray(fresh)
@@ -71,13 +70,13 @@ for packet in packets:
         unknown = bytearray(packet)
         unknown[4:8] = random.getrandbits(32).to_bytes(4, "big")
         send("unknown_key", 6783, bytes(unknown))
-    # The receiver's buffer shall lose none of them, as it is to count them.
+    # Pace the packets so that the receive buffer does not overflow and all are counted.
     time.sleep(0.005)
 for cause, count in sent.items():
     print(cause, count)
 PY
 drops() { report 2 | jq -r ".tunnel.drops.$1 // .tunnel.peers[0].drops.$1 // 0"; }
-# Of VXLAN the filter counts what it drops; without one the kernel counts what nobody listens to.
+# VXLAN drops are counted by the filter or, without one, by the kernel's NoPorts counter.
 vxlan_drops() {
   local filtered
   filtered=$(on 2 nft -j list table ip weave-vxlan 2>/dev/null | jq '[.. | .counter? // empty | .packets] | add') || filtered=0
@@ -88,16 +87,16 @@ declare -A before
 for cause in vxlan replayed forged garbage unknown_key; do before[$cause]=$(counted $cause); done
 daemon=$(daemon_pid 2)
 
-# Captured on its way to host 2, so good for nobody else; sent from host 3.
+# Host 3 sends the captured packets to host 2, the only host for which they are valid.
 on 3 python3 "$WORK/inject.py" "$UNDERLAY.2" "$UNDERLAY.1" "$mac" "$vni" "$WORK/tunnel.pcap" >"$WORK/sent"
-assert_eq "$(wc -l <"$WORK/sent")" 5 "kinds of what was sent"
+assert_eq "$(wc -l <"$WORK/sent")" 5 "kinds of injected packets"
 while read -r cause count; do
   all_counted() { (($(counted "$cause") - before[$cause] >= count)); }
   wait_for 5 all_counted
   echo "$cause: $count sent, $(($(counted "$cause") - before[$cause])) counted"
 done <"$WORK/sent"
 
-# After them one from a container, which is to show that they would have been seen.
+# Positive control: a real frame from a container must be captured.
 on 1 nsenter -t "$(container_pid 1 c1)" -n python3 -c '
 import socket, sys
 link = socket.socket(socket.AF_PACKET, socket.SOCK_RAW)
@@ -107,13 +106,13 @@ link.send(bytes.fromhex(sys.argv[2].replace(":", "")) + link.getsockname()[4] + 
 wait_for 5 grep -qa genuine "$WORK/inside.pcap"
 on 2 pkill -INT -f inside.pcap
 wait $dump || true
-# Lines of bytes are set in.
+# Skip the indented hex dump lines.
 assert_eq "$(tcpdump -nr "$WORK/inside.pcap" 2>/dev/null | grep -c '^[^[:space:]]')" 1 "frames of that type in the container"
 [[ -z $(links_in_weave_namespace 2 | grep -E '^v[xy]-') ]] || fail "host2 has a VXLAN device"
 
 assert_eq "$(report 2 | jq -r '.tunnel.peers[0].path')" direct "path"
-# A repeated packet moves nobody's address to where it came from.
-[[ $(report 2 | jq -r '.tunnel.peers[0].address') == *"$UNDERLAY.1:6783" ]] || fail "host1 is looked for elsewhere"
+# A replayed packet must not change the peer's address.
+[[ $(report 2 | jq -r '.tunnel.peers[0].address') == *"$UNDERLAY.1:6783" ]] || fail "the tunnel address of host1 changed"
 assert_eq "$(daemon_pid 2)" "$daemon" "pid of the daemon"
 assert_at_most "$(ping_stop 1 "$WORK/ping12")" 1 "replies lost meanwhile"
 grep -q DUP "$WORK/ping12" && fail "a packet arrived twice"

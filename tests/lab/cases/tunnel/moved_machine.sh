@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A machine with an address of its own inside a container is where it spoke last, and its frames go to no other
-# host, through the tunnel.
+# A machine nested in a container moves between hosts. The tunnel delivers its frames only to the
+# host where its MAC address was last seen.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/machine.sh"
 

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# With a password all that containers say travels through the tunnel: over a busy time, with bulk data,
-# a change to another way and a daemon killed within it, the underlay shows no VXLAN, no container's
-# bytes, addresses or network name; nor does it to the host that passes things on.
-# Long: it starts before the others.
+# With a password, all container traffic is encrypted. Through a bulk transfer, a path change and a
+# daemon crash, neither the underlay nor the relay sees VXLAN, payloads, container addresses or the
+# network name.
+# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 mesh_up 3 WEAVE_PASSWORD=correct-horse
-# Everything that hosts 1 and 3 send and receive; who passes what on sees no more.
+# Capture all traffic of hosts 1 and 3. That includes everything the relay sees.
 for number in 1 3; do
   on $number tcpdump -Uni eth0 -s 0 -B 65536 -w "$WORK/wire$number.pcap" >/dev/null 2>"$WORK/dump$number" &
   dumps[number]=$!
@@ -23,12 +23,12 @@ for number in 1 2 3; do
   assert_contains "$(weave $number status connections)" 'a password is set'
   [[ -z $(links_in_weave_namespace $number | grep -E '^v[xy]-') ]] || fail "host$number has a VXLAN device"
 done
-# The largest packet gets through without fragments: 1500 less 20 + 8 + 40 + 14.
+# The largest packet passes unfragmented: 1500 - (20 + 8 + 40 + 14).
 mtu=$(d 1 exec c1 cat "/sys/class/net/$(interface 1 c1 "${there[1]}")/mtu")
 assert_eq "$mtu" 1418 "MTU"
 reaches_with_mtu 1 c1 "${there[2]}" "$mtu"
 
-# What must not be seen: text in TCP both ways, a broadcast, the largest datagrams.
+# Send the secret text over TCP and by broadcast.
 secret=the-quick-brown-fox-jumps-over-the-lazy-dog
 d 2 exec -d c2 sh -c "while :; do yes $secret | head -c 300000 | socat -u - TCP-LISTEN:7000,reuseaddr; done"
 fetch() { d 1 exec c1 sh -c "socat -u TCP:${there[2]}:7000,connect-timeout=2 - | grep -c ." >"$WORK/lines"; }
@@ -38,26 +38,26 @@ d 1 exec -d c1 sh -c "socat -u UDP-RECV:7001 - >/tmp/heard"
 heard() { shout "$1" && d 1 exec c1 grep -q "$secret by c$1" /tmp/heard; }
 wait_for 10 heard 3
 
-# Bulk data, and meanwhile UDP between hosts 1 and 2 stops: host 3 passes on. Not at full speed, as no
-# packet may be missing in what is captured.
+# Block UDP between hosts 1 and 2 during a bulk transfer, so that host 3 relays. The rate is limited
+# because the capture must not drop packets.
 d 2 exec -d c2 iperf3 -s
 wait_for 5 d 1 exec c1 iperf3 -c "${there[2]}" -n 1K
 transfer 1 c1 "${there[2]}" --bidir -b 20M -t 20 >"$WORK/iperf" 2>&1 &
 bulk=$!
 on 1 nft "add table inet block; add chain inet block in { type filter hook input priority -300; }; add chain inet block out { type filter hook output priority -300; }"
 on 1 nft "add rule inet block in ip saddr $UNDERLAY.2 udp dport 6783 drop; add rule inet block out ip daddr $UNDERLAY.2 udp dport 6783 drop"
-passed_on() { for way in '1 2' '2 1'; do goes_by $way 'tunnel traffic is relayed via' || return 1; done; }
+passed_on() { for way in '1 2' '2 1'; do uses_transport $way 'tunnel traffic is relayed via' || return 1; done; }
 wait_for 15 passed_on
 wait_for 10 fetch
 wait_for 10 heard 2
 all_reach_all 1:c1:"${there[1]}" 2:c2:"${there[2]}" 3:c3:"${there[3]}"
 on 1 nft delete table inet block
-direct() { for way in '1 2' '2 1'; do goes_by $way 'tunnel a password is set' || return 1; done; }
+direct() { for way in '1 2' '2 1'; do uses_transport $way 'tunnel a password is set' || return 1; done; }
 wait_for 15 direct
 wait_for 10 fetch
 wait $bulk || fail "bulk data: $(<"$WORK/iperf")"
 
-# Somebody deletes the way into the tunnel: it is there again when the next joins on another host.
+# A deleted tunnel device is recreated when the next container joins on another host.
 on 3 ip -n weave link delete "$(links_in_weave_namespace 3 | grep '^vt-')"
 reaches_not 1 c1 "${there[3]}"
 run 1 d1 secretnet
@@ -76,7 +76,7 @@ wait_for 20 has_connections 2 2
 meshed=$(limit_ms)
 wait_for 10 answers_all
 took=$(($(limit_ms) - meshed))
-echo "killed daemon: sessions after $((meshed - begin)) ms, containers talk $took ms later"
+echo "killed daemon: sessions after $((meshed - begin)) ms, connectivity $took ms later"
 assert_at_most $took "$(patience_ms 2)" "milliseconds from the mesh session to the first answer"
 ping_stop 1 "$WORK/ping12" >/dev/null
 wait_for 10 fetch
@@ -85,7 +85,7 @@ all_reach_all 1:c1:"${there[1]}" 2:c2:"${there[2]}" 3:c3:"${there[3]}"
 for number in 1 3; do on $number pkill -INT -x tcpdump; done
 wait "${dumps[@]}" || true
 finds() { tcpdump -nr "$wire" -c 1 "$1" 2>/dev/null; } # FILTER: the first packet
-# What a packet has of addresses, one after the other. Not with grep, for which byte 10 ends a line.
+# Searches the capture for consecutive binary addresses. grep would treat byte 10 as a newline.
 holds() { # ADDRESS...
   python3 -c '
 import sys
@@ -95,13 +95,13 @@ sys.exit(b"".join(raw) not in open(sys.argv[1], "rb").read())' "$wire" "$@"
 for number in 1 2 3; do mac[number]=$(d $number exec c$number cat "/sys/class/net/$(interface $number c$number "${there[number]}")/address"); done
 for number in 1 3; do
   wire=$WORK/wire$number.pcap
-  grep -qx '0 packets dropped by kernel' "$WORK/dump$number" || fail "the capture at host$number is not whole: $(<"$WORK/dump$number")"
+  grep -qx '0 packets dropped by kernel' "$WORK/dump$number" || fail "the capture at host$number is incomplete: $(<"$WORK/dump$number")"
   [[ -n $(finds 'udp port 6783 and udp[8] = 0x11') ]] || fail "nothing went through host$number's tunnel"
-  [[ -n $(finds 'udp port 6783 and udp[8] = 0x12') ]] || fail "nothing was passed on at host$number"
+  [[ -n $(finds 'udp port 6783 and udp[8] = 0x12') ]] || fail "nothing was relayed at host$number"
   [[ -z $(finds 'udp port 6784') ]] || fail "VXLAN from or to host$number"
   open='udp port 6783 and udp[8] != 0x11 and udp[8] != 0x12'
-  [[ -z $(finds "$open") ]] || fail "not sealed at host$number: $(finds "$open")"
-  # Errors and group memberships are the hosts' own.
+  [[ -z $(finds "$open") ]] || fail "unencrypted packet at host$number: $(finds "$open")"
+  # ICMP and IGMP are the hosts' own traffic.
   others='ip and not port 6783 and not icmp and not igmp'
   [[ -z $(finds "$others") ]] || fail "neither tunnel nor mesh at host$number: $(finds "$others")"
   ! grep -qaF brown-fox "$wire" || fail "a container's bytes in the clear at host$number"
@@ -109,8 +109,8 @@ for number in 1 3; do
   for peer in 1 2 3; do
     ! holds "${mac[peer]}" || fail "the MAC address of c$peer in the clear at host$number"
     ! grep -qaF "${there[peer]}" "$wire" || fail "the address of c$peer as text at host$number"
-    # Four bytes are found in so much that looks random; who sends and who receives, which every packet
-    # has in this order, are not.
+    # Four bytes occur by chance in this much ciphertext, so search for source and destination
+    # pairs.
     for to in 1 2 3; do
       ! holds "${there[peer]}" "${there[to]}" || fail "a packet from c$peer to c$to in the clear at host$number"
     done

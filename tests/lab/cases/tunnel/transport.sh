@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Without a password VXLAN carries frames while it gets through; blocked, the tunnel; that blocked as
-# well, another host. Each change is in the status and in the log, and ends with the block.
+# Without a password, the transport falls back from VXLAN to the tunnel and then to a relay as ports
+# are blocked, and recovers afterwards. Each change appears in the status and the log.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 mesh_up 3
@@ -8,7 +8,7 @@ local_network 3 web 10.40
 for number in 1 2 3; do run $number c$number web; done
 there=$(address 2 c2 web)
 
-block_in() { # N PORT: from host 2 alone
+block_in() { # N PORT: only inbound from host 2
   on "$1" nft "add table inet block; add chain inet block in { type filter hook input priority -300; }"
   on "$1" nft "add rule inet block in ip saddr $UNDERLAY.2 udp dport $2 drop"
 }
@@ -17,16 +17,16 @@ block() { # N PORT: to and from host 2
   on "$1" nft "add chain inet block out { type filter hook output priority -300; }; add rule inet block out ip daddr $UNDERLAY.2 udp dport $2 drop"
 }
 unblock() { on "$1" nft delete table inet block; }
-both_go_by() { goes_by 1 2 "$1" && goes_by 2 1 "$1"; }
-# Which way frames really go.
-device_of() { # N MAC: the port behind which the bridge has it
+both_use_transport() { uses_transport 1 2 "$1" && uses_transport 2 1 "$1"; }
+# Check which device actually carries the frames.
+device_of() { # N MAC: prints the kind of bridge port for this MAC
   on "$1" bridge -n weave fdb show | awk -v mac="$2" '$1 == mac && /master/ && !/self/ {print substr($3, 1, 2)}' | sort -u
 }
 mac=$(d 2 exec c2 cat "/sys/class/net/$(interface 2 c2 "$there")/address")
-# Each step reads what the log says since it began.
+# Each step only considers the log lines written since it began.
 choices() { lab log "$1" | grep 'transport chosen.*host'"$2" || true; } # N M
 begins() { for number in 1 2; do seen[number]=$(choices $number $((3 - number)) | wc -l); done; }
-logged() { # TRANSPORT REASON: both hosts said so as the last thing since the step began
+logged() { # TRANSPORT REASON: the latest choice that both hosts logged in this step
   local number lines
   for number in 1 2; do
     lines=$(choices $number $((3 - number)) | tail -n "+$((seen[number] + 1))")
@@ -35,7 +35,7 @@ logged() { # TRANSPORT REASON: both hosts said so as the last thing since the st
 }
 seen=([1]=0 [2]=0)
 
-wait_for 10 both_go_by vxlan
+wait_for 10 both_use_transport vxlan
 wait_for 5 reaches 1 c1 "$there"
 wait_for 5 logged vxlan 'no password is set and UDP 6784 is open'
 assert_eq "$(device_of 1 "$mac")" vx "port of c2 on host1"
@@ -45,7 +45,7 @@ changes() { # SECONDS TRANSPORT REASON CMD...: after the command, on both hosts
   begins
   "${@:4}"
   begin=$(limit_ms)
-  wait_for "$1" both_go_by "$2 $3"
+  wait_for "$1" both_use_transport "$2 $3"
   wait_for "$1" reaches 1 c1 "$there"
   took=$(($(limit_ms) - begin))
   echo "$2 after $took ms: $(transport 1 2)"
@@ -58,7 +58,7 @@ changes() { # SECONDS TRANSPORT REASON CMD...: after the command, on both hosts
 
 changes 8 tunnel 'UDP 6784 is blocked' block 1 6784
 assert_eq "$(device_of 1 "$mac")" vt "port of c2 on host1"
-wait_for 5 goes_by 1 3 vxlan
+wait_for 5 uses_transport 1 3 vxlan
 changes 15 tunnel 'traffic is relayed via' block 1 6783
 reaches 2 c2 "$(address 1 c1 web)"
 d 2 exec -d c2 iperf3 -s
@@ -68,10 +68,10 @@ transfer 1 c1 "$there" -n 20M >/dev/null
 changes 15 vxlan 'no password is set and UDP 6784 is open' unblock 1
 assert_eq "$(device_of 1 "$mac")" vx "port of c2 on host1"
 
-# Where one host alone hears nothing both go another way.
+# If only one direction is blocked, both hosts switch.
 changes 8 tunnel 'UDP 6784 is blocked' block_in 1 6784
 assert_eq "$(device_of 1 "$mac")" vt "port of c2 on host1"
 reaches 2 c2 "$(address 1 c1 web)"
 changes 15 vxlan 'no password is set and UDP 6784 is open' unblock 1
-# Host 3 reaches the others by VXLAN, as before.
-for number in 1 2; do wait_for 5 goes_by 3 $number vxlan; done
+# Host 3 still uses VXLAN.
+for number in 1 2; do wait_for 5 uses_transport 3 $number vxlan; done

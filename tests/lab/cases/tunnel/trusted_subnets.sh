@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# With a password, hosts that trust the subnet between them on both sides use VXLAN and say so; a host
-# that is not trusted back gets its traffic encrypted, and its VXLAN is not let in.
+# With a password, hosts use VXLAN if both trust the subnet. With one-sided trust, traffic is
+# encrypted and VXLAN is rejected.
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 lab_up 3
@@ -11,28 +11,28 @@ lab plugin 3 install "WEAVE_PEERS=$(peer_list 3)" WEAVE_PASSWORD=x
 mesh_ready 3
 local_network 3 web 10.40
 for number in 1 2 3; do run $number c$number web; done
-wait_for 10 goes_by 1 2 'vxlan both hosts trust the subnet'
-wait_for 10 goes_by 2 1 'vxlan both hosts trust the subnet'
-wait_for 10 goes_by 1 3 'tunnel a password is set and the other host does not trust the subnet'
-wait_for 10 goes_by 3 1 'tunnel a password is set and only the other host trusts the subnet'
+wait_for 10 uses_transport 1 2 'vxlan both hosts trust the subnet'
+wait_for 10 uses_transport 2 1 'vxlan both hosts trust the subnet'
+wait_for 10 uses_transport 1 3 'tunnel a password is set and the other host does not trust the subnet'
+wait_for 10 uses_transport 3 1 'tunnel a password is set and only the other host trusts the subnet'
 for number in 1 2 3; do there[number]=$(address $number c$number web); done
 wait_for 5 reaches 1 c1 "${there[2]}"
 all_reach_all 1:c1:"${there[1]}" 2:c2:"${there[2]}" 3:c3:"${there[3]}"
 
-# VXLAN goes on while a daemon starts again and its tunnel has no keys yet.
+# VXLAN keeps working while a daemon restarts and has no tunnel keys yet.
 ping_start 1 c1 "${there[2]}" "$WORK/ping"
 on 2 kill -9 "$(daemon_pid 2)"
-wait_for 30 goes_by 2 1 'vxlan both hosts trust the subnet'
-assert_nothing_lost 1 "$WORK/ping" "over the death of a daemon"
+wait_for 30 uses_transport 2 1 'vxlan both hosts trust the subnet'
+assert_nothing_lost 1 "$WORK/ping" "during a daemon crash"
 
-# VXLAN from the host that is not trusted is dropped before the device.
+# VXLAN from the untrusted host is dropped before it reaches the device.
 dropped() { on 1 nft -j list chain ip weave-vxlan input | jq '[.. | .counter? // empty | .packets] | add'; }
 before=$(dropped)
 on 3 sh -c "echo x | socat -u - UDP-SENDTO:$UNDERLAY.1:6784"
 counted() { (($(dropped) > before)); }
 wait_for 5 counted
 
-# Other programs remove all rules of the firewall; the filter is back within seconds.
+# The filter is restored after another program flushes the firewall.
 on 1 nft flush ruleset
 is_filtered() { on 1 nft list table ip weave-vxlan | grep -q "$UNDERLAY.2" && on 1 nft list table ip6 weave-vxlan; }
 wait_for 10 is_filtered

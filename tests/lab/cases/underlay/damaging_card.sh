@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# A network card that damages packets inside VXLAN, as many do: it is noticed, and the tunnel carries the traffic.
+# A NIC that corrupts VXLAN packets, as many do, is detected, and traffic moves to the tunnel.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/underlay.sh"
 
@@ -12,4 +12,4 @@ daemons 'a b' '100.64.0.1 100.64.0.2'
 expose a 10.40.0.1/16
 expose b 10.40.0.2/16
 wait_for 20 takes b 'tunnel eth0 corrupts VXLAN packets'
-all_passes 10.40.0.2
+assert_traffic_passes 10.40.0.2

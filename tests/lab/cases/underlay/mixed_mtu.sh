@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# A host with jumbo frames and one without, a router between them whose ICMP is lost: what is too large for the
-# other host arrives in pieces, or its sender is told.
+# One host has jumbo frames and the other does not, and the router between them drops ICMP errors.
+# Oversized packets are either fragmented or reported to the sender.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/underlay.sh"
 
@@ -20,6 +20,6 @@ for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
   mtu=$(inside a cat /sys/class/net/weave/mtu)
   ((mtu > 8900)) || fail "host a has an MTU of $mtu on the network"
   expose b 10.40.0.2/16
-  all_passes 10.40.0.2
+  assert_traffic_passes 10.40.0.2
   underlay_down
 done

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Two hosts behind NATs that know only a third, public one: they find each other and talk directly. Where a NAT
-# gives another port for each destination, the third relays.
+# Two hosts behind NATs discover each other through a public host and connect directly. With
+# symmetric NAT, the public host relays.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/underlay.sh"
 
@@ -14,7 +14,7 @@ behind_nats() { # KIND-OF-MASQUERADING
     cable $host eth0 10.0.$number.2/24 router-$host lan 10.0.$number.1/24
     inside $host ip route add default via 10.0.$number.1
     inside router-$host sysctl -qw net.ipv4.ip_forward=1
-    # As routers for the home do, it drops what nobody inside has asked for.
+    # Drop unsolicited packets, like a home router.
     inside router-$host nft "add table ip n; add chain ip n p { type nat hook postrouting priority 100; }
       add rule ip n p oif wan masquerade $1
       add chain ip n i { type filter hook input priority 0; }; add rule ip n i iif wan ct state new drop"
@@ -28,9 +28,9 @@ behind_nats() { # KIND-OF-MASQUERADING
 
 behind_nats ''
 wait_for 60 takes b 'tunnel the peer is behind a NAT'
-all_passes 10.40.0.2
+assert_traffic_passes 10.40.0.2
 underlay_down
 
 behind_nats fully-random
 wait_for 60 takes b 'tunnel traffic is relayed via c'
-all_passes 10.40.0.2
+assert_traffic_passes 10.40.0.2

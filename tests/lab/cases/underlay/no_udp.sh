@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Where no UDP passes, a TCP connection carries the tunnel, with and without a password, until some passes again.
-# Long: it starts before the others.
+# While UDP is blocked, the tunnel falls back to TCP, with and without a password.
+# Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/underlay.sh"
 
@@ -15,16 +15,16 @@ for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
   expose a 10.40.0.1/16
   expose b 10.40.0.2/16
   wait_for 20 takes b 'tunnel UDP is blocked; the tunnel uses TCP 6783'
-  all_passes 10.40.0.2
+  assert_traffic_passes 10.40.0.2
   inside middle nft delete table bridge t
   if [[ -z $settings ]]; then wait_for 20 takes b vxlan; else wait_for 20 takes b 'tunnel a password is set'; fi
-  # A stream goes on when UDP stops passing again.
+  # A stream survives UDP being blocked again.
   inside a timeout 180 iperf3 -c 10.40.0.2 -t 40 --json >"$STATE/stream" &
   stream=$!
   sleep 2 # into the stream
   drop_udp
   wait_for 20 takes b 'tunnel UDP is blocked'
   wait $stream || fail "the stream: $(jq -r .error "$STATE/stream")"
-  jq -e '.intervals[-5:] | any(.sum.bytes > 0)' "$STATE/stream" >/dev/null || fail 'the stream stands still'
+  jq -e '.intervals[-5:] | any(.sum.bytes > 0)' "$STATE/stream" >/dev/null || fail 'the stream stalled'
   underlay_down
 done

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# An underlay of 1280 bytes, as Tailscale has it, carries networks with IPv6, which needs 1280 inside.
+# A 1280-byte underlay, such as Tailscale, can carry IPv6 networks, which need an inner MTU of 1280.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/underlay.sh"
 
@@ -14,6 +14,6 @@ for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
   daemons 'a b' '100.64.0.1 100.64.0.2' $settings
   expose a fd00:40::1/64
   expose b fd00:40::2/64
-  all_passes fd00:40::2
+  assert_traffic_passes fd00:40::2
   underlay_down
 done

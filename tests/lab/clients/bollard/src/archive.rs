@@ -2,7 +2,7 @@
 
 const BLOCK: usize = 512;
 
-/// An archive with one file in it.
+/// Returns an archive containing one file.
 pub(crate) fn of_file(name: &str, content: &[u8]) -> Vec<u8> {
     let mut header = [0; BLOCK];
     let mut put =

@@ -1,4 +1,4 @@
-//! Containers: made, looked at, changed, copied to and from, ended.
+//! Container calls: create, inspect, update, copy and remove.
 
 use bollard::errors::Error;
 use bollard::exec::{StartExecOptions, StartExecResults};
@@ -220,7 +220,7 @@ pub(crate) async fn created(
     created.expect("the image is there").id
 }
 
-/// A container that stays, on a network.
+/// Starts a long-running container on a network.
 pub(crate) async fn started(docker: &Docker, named: Option<&str>, network: &str) -> String {
     let mut config = config("lab", &[], false);
     config.host_config.get_or_insert_default().network_mode = Some(network.to_owned());
@@ -241,7 +241,7 @@ pub(crate) async fn removed(docker: &Docker, id: &str) {
         .expect("it is there");
 }
 
-/// The code with which a container ended; bollard has an error for every other than zero.
+/// Returns a container's exit code. bollard reports non-zero codes as errors.
 pub(crate) async fn waited(docker: &Docker, id: &str) -> i64 {
     match docker.wait_container(id, None).next().await {
         Some(Ok(ended)) => ended.status_code,
@@ -250,7 +250,7 @@ pub(crate) async fn waited(docker: &Docker, id: &str) -> i64 {
     }
 }
 
-/// What a container says until it ends.
+/// Runs a container to completion and returns its output.
 pub(crate) async fn output(docker: &Docker, image: &str, words: &[&str]) -> String {
     let id = created(docker, None, image, words, false).await;
     docker.start_container(&id, None).await.expect("it starts");
@@ -274,7 +274,7 @@ async fn state(
         .and_then(|state| state.status))
 }
 
-/// Runs a command with input that ends: its code, and what it said.
+/// Runs a command with the given input, and returns its exit code and output.
 pub(crate) async fn exec(
     docker: &Docker,
     id: &str,
@@ -292,7 +292,7 @@ pub(crate) async fn exec(
         return Ok((None, String::new()));
     };
     let write = async {
-        // A command that does not read may be gone by then.
+        // A command that does not read its input may already have exited.
         let _ = input.write_all(data).await;
         if !tty {
             let _ = input.shutdown().await;
@@ -300,7 +300,7 @@ pub(crate) async fn exec(
     };
     let (lines, ()) = tokio::join!(all(output), write);
     let mut lines: Vec<_> = lines?.iter().map(|line| format!("{line}")).collect();
-    // The engine reads output and errors apart; a long output is one of them.
+    // stdout and stderr arrive in arbitrary order. Long outputs use only one of them.
     if lines.len() < 4 {
         lines.sort();
     }

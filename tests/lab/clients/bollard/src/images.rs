@@ -1,4 +1,4 @@
-//! Images: listed, tagged, built, saved and loaded.
+//! Image calls: list, tag, build, save and load.
 
 use bollard::models::ContainerConfig;
 use bollard::query_parameters::{
@@ -88,7 +88,7 @@ pub(crate) async fn builds(docker: &Docker) {
     })
     .await;
 
-    // 200 MB, as layers that do not compress, out and in again by pieces.
+    // Save and load 200 MB of incompressible layers in chunks.
     let id = containers::started(docker, None, "none").await;
     let script = "head -c 200000000 /dev/urandom >/big; md5sum </big >/sum";
     told(

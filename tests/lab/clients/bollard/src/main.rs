@@ -1,5 +1,5 @@
-//! Calls of Docker's API through bollard, and what comes of each, without what differs from one time to
-//! the next: a line for each call, to compare two ways to the same engine. Takes the engine's socket.
+//! Exercises the Docker API through bollard and prints one normalised line per call, for comparing
+//! direct and proxied access. Takes the socket path as its argument.
 
 mod archive;
 mod containers;
@@ -14,7 +14,7 @@ use bollard::Docker;
 use bollard::errors::Error;
 use futures_util::{Stream, StreamExt};
 
-/// How long a call may take, in seconds.
+/// Request timeout in seconds.
 const TIMEOUT: u64 = 100;
 
 #[tokio::main(flavor = "current_thread")]
@@ -31,7 +31,7 @@ async fn main() -> Result<(), Error> {
     Ok(())
 }
 
-/// Makes a call and prints what came of it.
+/// Awaits a call and prints its result.
 async fn told<T: Debug>(name: &str, call: impl Future<Output = Result<T, Error>>) {
     let text = match call.await {
         Ok(result) => format!("{result:?}"),
@@ -40,13 +40,13 @@ async fn told<T: Debug>(name: &str, call: impl Future<Output = Result<T, Error>>
     println!("{name}: {}", without_ids(&text));
 }
 
-/// All that a stream has to say, or its first error.
+/// Collects a stream, or returns its first error.
 async fn all<T>(stream: impl Stream<Item = Result<T, Error>>) -> Result<Vec<T>, Error> {
     let items: Vec<_> = stream.collect().await;
     items.into_iter().collect()
 }
 
-/// Identifiers of containers, images and such are 12 or 64 hexadecimal digits.
+/// Replaces Docker IDs (12 or 64 hexadecimal digits) with `ID`.
 fn without_ids(text: &str) -> String {
     let is_part = |c: char| c.is_ascii_alphanumeric();
     let mut rest = text;

@@ -1,4 +1,4 @@
-//! The engine as a whole, volumes, networks, plugins.
+//! System, volume, network and plugin calls.
 
 use bollard::Docker;
 use bollard::errors::Error;
@@ -18,7 +18,7 @@ pub(crate) async fn system(docker: &Docker) {
     told("version", async { Ok(docker.version().await?.api_version) }).await;
     told("info", async { Ok(docker.info().await?.name) }).await;
     told("df", async {
-        // The form of what older engines answer is not the crate's.
+        // bollard cannot parse the response of older engines.
         Ok(docker.df(None).await.is_ok())
     })
     .await;
@@ -39,7 +39,7 @@ pub(crate) async fn system(docker: &Docker) {
 pub(crate) async fn volumes_and_networks(docker: &Docker) {
     let filters = [("type", vec!["volume"])].into();
     let mut events = docker.events(Some(EventsOptionsBuilder::new().filters(&filters).build()));
-    // The stream begins when it is first polled; the engine has answered by the time something came.
+    // The stream only starts when it is first polled.
     let watch = async {
         let mut seen = Vec::new();
         while let Some(event) = events.next().await {
@@ -151,7 +151,7 @@ pub(crate) async fn volumes_and_networks(docker: &Docker) {
     told("network in use", docker.remove_network("calls")).await;
     containers::removed(docker, &id).await;
     told("remove network", docker.remove_network("calls")).await;
-    // That of the lab is not to be among them.
+    // Filter by label, so that the lab's network is not pruned.
     let labels = [("label", vec!["calls"])].into();
     let labelled = PruneNetworksOptionsBuilder::new().filters(&labels).build();
     told("prune networks", async {

@@ -1,4 +1,4 @@
-//! What goes on: input and output of containers and commands, logs, statistics.
+//! Streaming calls: attach, exec, logs and statistics.
 
 use bollard::Docker;
 use bollard::errors::Error;
@@ -89,7 +89,7 @@ pub(crate) async fn calls(docker: &Docker) {
             .tail(tail)
             .build();
         let mut lines = all(docker.logs(&id, Some(options))).await?;
-        // The engine reads the two apart.
+        // stdout and stderr arrive in arbitrary order.
         lines.sort_by_key(|line| line.to_string());
         Ok(lines)
     };
@@ -104,7 +104,7 @@ pub(crate) async fn calls(docker: &Docker) {
     containers::removed(docker, &id).await;
 }
 
-/// What a container answers to input that ends, and its code.
+/// Runs a container with the given input, and returns its output and exit code.
 async fn attached(
     docker: &Docker,
     words: &[&str],

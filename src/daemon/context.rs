@@ -1,5 +1,6 @@
-//! What is there from the daemon's first moment on: what answers Docker, and what all parts need. Docker's calls wait for the
-//! parts that are built meanwhile.
+//! The state that exists from the start of the daemon: settings, shared clients and plugin sockets.
+//!
+//! The sockets accept requests immediately. Those that need a driver wait until it has been built.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -9,40 +10,40 @@ use tokio::sync::watch;
 
 use super::readiness;
 use super::report::Sockets;
-use super::switched_parts::{self, Parts};
+use super::toggles::{self, Toggles};
 use crate::config::{LegacySocket, Paths, Rejected, Scope, Settings};
 use crate::control::{Warning, Warnings};
 use crate::docker::engine::Engine;
 use crate::docker::mirror::Mirror;
 use crate::docker::plugin::calls::{Calls, Drivers};
-use crate::docker::plugin::scope::{Membership, ScopeKeeper};
+use crate::docker::plugin::scope::{Membership, ScopeSelector};
 use crate::store::Store;
 use crate::task::Tasks;
 
-/// The plugin's sockets, what their answers depend on, and what all parts need.
+/// The plugin sockets and the dependencies that all subsystems share.
 #[derive(Debug)]
-pub(super) struct Front {
+pub(super) struct DaemonContext {
     pub(super) settings: Settings,
     pub(super) rejected: Vec<Rejected>,
     pub(super) paths: Paths,
-    /// The identifier of the managed plugin, if the daemon is one.
+    /// The ID of the managed plugin, if the daemon runs as one.
     pub(super) plugin: Option<String>,
     pub(super) started: Instant,
     pub(super) store: Store,
     pub(super) engine: Engine,
     pub(super) docker: Mirror,
     pub(super) warnings: Warnings,
-    pub(super) scope: ScopeKeeper,
+    pub(super) scope: ScopeSelector,
     /// The drivers, once they are built.
     pub(super) drivers: watch::Sender<Option<Drivers>>,
     pub(super) sockets: Arc<Sockets>,
-    pub(super) parts: Parts,
-    /// Keeps the socket of the managed plugin wanted.
+    pub(super) toggles: Toggles,
+    /// Keeps the managed plugin's socket enabled. Dropping the sender would close it.
     _always: watch::Sender<bool>,
 }
 
-impl Front {
-    /// Listens on the plugin's sockets until `stopped`.
+impl DaemonContext {
+    /// Creates the context and serves the plugin sockets until `stopped` fires.
     pub(super) fn open(
         (settings, rejected): (Settings, Vec<Rejected>),
         paths: Paths,
@@ -55,14 +56,14 @@ impl Front {
         let engine = Engine::new(paths.docker_socket());
         let docker = Mirror::start(engine.clone(), tasks);
         let warnings = Warnings::default();
-        let scope = ScopeKeeper::new(settings.scope, store.clone(), docker.swarm.clone());
+        let scope = ScopeSelector::new(settings.scope, store.clone(), docker.swarm.clone());
         let (drivers, drivers_ready) = watch::channel(None);
         let sockets = Arc::new(Sockets::default());
-        let parts = load_parts(&settings, &store, &warnings);
+        let toggles = load_toggles(&settings, &store, &warnings);
         let (always, is_wanted) = watch::channel(true);
         let mut listen = |path: PathBuf, calls, wanted| {
             let sockets = Arc::clone(&sockets);
-            tasks.spawn(switched_parts::serve(
+            tasks.spawn(toggles::serve(
                 path,
                 calls,
                 sockets,
@@ -74,10 +75,10 @@ impl Front {
             let calls = Calls::managed(scope.clone(), drivers_ready.clone());
             listen(paths.managed_socket(plugin), calls, is_wanted);
         }
-        for legacy in parts.sockets() {
+        for legacy in toggles.sockets() {
             let local = watch::channel(Some(Scope::Local)).1;
             let calls = Calls::new(local, drivers_ready.clone());
-            listen(legacy_socket(&paths, *legacy), calls, parts.plugin());
+            listen(legacy_socket(&paths, *legacy), calls, toggles.plugin());
         }
         let deciding = scope.clone();
         tasks.spawn(async move { deciding.decide(membership).await });
@@ -94,38 +95,39 @@ impl Front {
             scope,
             drivers,
             sockets,
-            parts,
+            toggles,
             _always: always,
         }
     }
 
-    /// Tells the service manager when all wanted sockets are served, or cannot be.
-    pub(super) fn tell_ready(&self) -> impl Future<Output = ()> + Send + use<> {
-        let legacy = match *self.parts.plugin().borrow() {
-            true => self.parts.sockets().len(),
-            false => 0,
+    /// Notifies the service manager once every enabled socket is bound or has failed to bind.
+    pub(super) fn notify_when_ready(&self) -> impl Future<Output = ()> + Send + use<> {
+        let legacy = if *self.toggles.plugin().borrow() {
+            self.toggles.sockets().len()
+        } else {
+            0
         };
         let wanted = legacy + usize::from(self.plugin.is_some());
         let sockets = Arc::clone(&self.sockets);
         async move {
             sockets.known(wanted).await;
-            readiness::tell();
+            readiness::notify_ready();
         }
     }
 }
 
-fn load_parts(settings: &Settings, store: &Store, warnings: &Warnings) -> Parts {
+fn load_toggles(settings: &Settings, store: &Store, warnings: &Warnings) -> Toggles {
     let mut sockets = settings.legacy_sockets.clone();
     if settings.default_network && !sockets.contains(&LegacySocket::Weavemesh) {
-        // Its driver.
+        // The default network uses the `weavemesh` driver.
         sockets.push(LegacySocket::Weavemesh);
     }
-    let (parts, lost) = Parts::load(store.clone(), &sockets);
-    if let Some(error) = lost {
+    let (toggles, load_error) = Toggles::load(store.clone(), &sockets);
+    if let Some(error) = load_error {
         let remedy = "remove the file and repeat `weave launch-plugin` or `weave stop-plugin`";
         warnings.set("parts", Warning::new(error.to_string(), remedy));
     }
-    parts
+    toggles
 }
 
 fn legacy_socket(paths: &Paths, legacy: LegacySocket) -> PathBuf {

@@ -1,4 +1,4 @@
-//! What `docker run` needs for a container to use weaveDNS.
+//! `weave dns-args`: prints the `docker run` flags that configure a container to use weaveDNS.
 
 use clap::Args;
 
@@ -12,14 +12,14 @@ use crate::resolver::DNS_PORT;
 use crate::types::DnsName;
 
 #[derive(Debug, Default, Args)]
-pub(super) struct RunArguments {
-    /// The container's host name, which is its name in weaveDNS when it lies in the domain
+pub(super) struct DnsArgs {
+    /// Container hostname; registered in weaveDNS if it is within the weaveDNS domain
     #[arg(short = 'h', long, value_name = "HOSTNAME")]
     hostname: Option<String>,
-    /// The container's name, to make a host name of
+    /// Container name to derive the hostname from
     #[arg(long, value_name = "NAME", conflicts_with = "hostname")]
     name: Option<String>,
-    /// Domain in which the container looks for short names, in place of the one of weaveDNS
+    /// DNS search domain to use instead of the weaveDNS domain
     #[arg(long, value_name = "DOMAIN")]
     dns_search: Vec<String>,
     /// Print nothing, so that the container does not use weaveDNS
@@ -27,40 +27,44 @@ pub(super) struct RunArguments {
     without_dns: bool,
 }
 
-impl RunArguments {
+impl DnsArgs {
     pub(super) async fn run(self, client: &Client) -> Result<(), CommandError> {
         if self.without_dns {
             return Ok(());
         }
-        // Where names are served is in every report.
+        // Every report includes the DNS listen address, so request a small one.
         let report = client.report(Section::Settings).await?;
-        let words = self.words(&report).map_err(CommandError::Refused)?;
-        match words.is_empty() {
-            true => Ok(()),
-            false => Ok(terminal::print(&format!("{}\n", words.join(" ")))?),
+        let flags = self.flags(&report).map_err(CommandError::Failed)?;
+        if !flags.is_empty() {
+            terminal::print(&format!("{}\n", flags.join(" ")))?;
         }
+        Ok(())
     }
 
-    /// The words for `docker run`; none where no names are served.
-    fn words(&self, report: &Report) -> Result<Vec<String>, String> {
+    /// Returns the flags for `docker run`, or none if weaveDNS is disabled.
+    fn flags(&self, report: &Report) -> Result<Vec<String>, String> {
         let Some(dns) = &report.dns else {
             return Ok(Vec::new());
         };
-        let address = dns.listening.as_ref();
-        let address = address.map_err(|reason| format!("names are not served: {reason}"))?;
+        let address = dns
+            .listening
+            .as_ref()
+            .map_err(|reason| format!("weaveDNS is not listening: {reason}"))?;
         if address.port() != DNS_PORT {
             return Err(format!(
-                "docker needs port {DNS_PORT}, and {address} is another"
+                "weaveDNS listens on {address}, but Docker requires port {DNS_PORT}; \
+                 change --dns-listen-address"
             ));
         }
-        let mut words = vec![format!("--dns={}", address.ip())];
-        words.extend(dns.fallbacks.iter().map(|server| format!("--dns={server}")));
+        let mut flags = vec![format!("--dns={}", address.ip())];
+        flags.extend(dns.fallbacks.iter().map(|server| format!("--dns={server}")));
         let hostname = match (&self.hostname, &self.name) {
             (Some(hostname), _) => Some(hostname.clone()),
             (None, Some(name)) => Some(format!("{name}.{}", dns.domain)),
             (None, None) => None,
         };
-        // Docker's own DNS answers a full host name as well, with the containers of its host alone.
+        // Pass the domain separately. Docker's embedded DNS server would otherwise answer for the
+        // fully qualified name itself, with only the containers on its own host.
         let in_domain = |(_, domain): &(&str, &str)| {
             let parsed = domain.parse::<DnsName>();
             parsed.is_ok_and(|parsed| parsed.is_within(&dns.domain))
@@ -68,18 +72,18 @@ impl RunArguments {
         let parts = hostname.as_deref().and_then(|name| name.split_once('.'));
         match parts.filter(in_domain) {
             Some((host, domain)) => {
-                words.push(format!("--hostname={host}"));
-                words.push(format!("--domainname={domain}"));
+                flags.push(format!("--hostname={host}"));
+                flags.push(format!("--domainname={domain}"));
             }
-            None => words.extend(hostname.iter().map(|name| format!("--hostname={name}"))),
+            None => flags.extend(hostname.iter().map(|name| format!("--hostname={name}"))),
         }
         let mut search = self.dns_search.clone();
         if search.is_empty() {
             search = search_domains(hostname.as_deref(), &dns.domain);
         }
-        words.extend(search.iter().map(|domain| format!("--dns-search={domain}")));
-        words.push(format!("--dns-option={SEARCH_FIRST}"));
-        Ok(words)
+        flags.extend(search.iter().map(|domain| format!("--dns-search={domain}")));
+        flags.push(format!("--dns-option={SEARCH_FIRST}"));
+        Ok(flags)
     }
 }
 
@@ -88,39 +92,39 @@ mod tests {
     use super::*;
     use crate::control::report::examples;
 
-    fn words(change: impl FnOnce(&mut RunArguments)) -> String {
-        let mut arguments = RunArguments::default();
+    fn flags(change: impl FnOnce(&mut DnsArgs)) -> String {
+        let mut arguments = DnsArgs::default();
         change(&mut arguments);
-        arguments.words(&examples::report()).unwrap().join(" ")
+        arguments.flags(&examples::report()).unwrap().join(" ")
     }
 
     #[test]
-    fn docker_is_told_server_host_name_and_search_domain() {
+    fn flags_set_the_server_hostname_and_search_domain() {
         assert_eq!(
-            words(|_| ()),
+            flags(|_| ()),
             "--dns=172.17.0.1 --dns=192.0.2.53 --dns-search=weave.local --dns-option=ndots:1"
         );
         assert_eq!(
-            words(|a| a.name = Some("foo".to_owned())),
+            flags(|a| a.name = Some("foo".to_owned())),
             "--dns=172.17.0.1 --dns=192.0.2.53 --hostname=foo --domainname=weave.local \
              --dns-search=weave.local --dns-option=ndots:1"
         );
         assert_eq!(
-            words(|a| a.hostname = Some("foo.sub.weave.local".to_owned())),
+            flags(|a| a.hostname = Some("foo.sub.weave.local".to_owned())),
             "--dns=172.17.0.1 --dns=192.0.2.53 --hostname=foo --domainname=sub.weave.local \
              --dns-search=sub.weave.local --dns-search=weave.local --dns-option=ndots:1"
         );
         assert_eq!(
-            words(|a| a.hostname = Some("foo.x.y".to_owned())),
+            flags(|a| a.hostname = Some("foo.x.y".to_owned())),
             "--dns=172.17.0.1 --dns=192.0.2.53 --hostname=foo.x.y --dns-search=weave.local \
              --dns-option=ndots:1"
         );
         assert_eq!(
-            words(|a| a.dns_search = vec!["x.y".to_owned()]),
+            flags(|a| a.dns_search = vec!["x.y".to_owned()]),
             "--dns=172.17.0.1 --dns=192.0.2.53 --dns-search=x.y --dns-option=ndots:1"
         );
         let mut report = examples::report();
         report.dns = None;
-        assert!(RunArguments::default().words(&report).unwrap().is_empty());
+        assert!(DnsArgs::default().flags(&report).unwrap().is_empty());
     }
 }

@@ -1,4 +1,4 @@
-//! Hosts that hear each other.
+//! Tests in which simulated hosts exchange their records directly.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,7 +26,7 @@ fn a_vni_is_allocated_once_and_options_come_back() {
     let first = host.core.handle_allocate(&id, options.clone()).unwrap();
     assert_eq!(first["foo"], "bar");
     assert_eq!(host.core.handle_allocate(&id, options).unwrap(), first);
-    // Another manager is told what the first one answered.
+    // Another manager is called with the first manager's response.
     let mut other = Host::new(2);
     assert_eq!(
         other.core.handle_allocate(&id, first.clone()).unwrap(),
@@ -117,7 +117,7 @@ fn an_encrypted_network_uses_the_tunnel_alone_on_all_its_hosts() {
     };
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     one.add("swarm0", "10.9.0.0/16", encrypted(Some(77)));
-    // A manager may not have told the option to a node of an earlier version.
+    // A node that runs an older version may not have received the option.
     two.swarm_network(77);
     one.endpoint("swarm0", "e1", "10.9.0.2/16").unwrap();
     two.endpoint("swarm0", "e2", "10.9.0.3/16").unwrap();
@@ -140,7 +140,7 @@ fn an_encrypted_network_uses_the_tunnel_alone_on_all_its_hosts() {
 }
 
 #[test]
-fn an_address_in_use_elsewhere_is_refused_with_its_holder() {
+fn an_address_in_add_remote_endpoint_is_refused_with_its_holder() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     one.network("n1", "10.5.0.0/16");
     two.network("n2", "10.5.0.0/16");
@@ -154,11 +154,11 @@ fn an_address_in_use_elsewhere_is_refused_with_its_holder() {
     assert!(text.contains("--ip-range"), "{text}");
     one.endpoint("n1", "e1", "10.5.0.4/16").unwrap();
 
-    // Whoever hands addresses out can know it before.
+    // An allocator can detect the conflict in advance.
     let uses = |text: &str| one.core.is_used(text.parse().unwrap());
     assert!(uses("10.5.0.3/16"));
     assert!(!uses("10.5.0.5/16") && !uses("10.5.0.3/24"));
-    // An allocator that has begun anew does not know what this host's own containers have.
+    // Local addresses count too, because an allocator that lost its state does not know them.
     assert!(uses("10.5.0.4/16"));
 }
 
@@ -203,7 +203,7 @@ fn a_mac_address_that_two_containers_have_is_warned_of() {
 }
 
 #[test]
-fn an_address_that_the_engine_gives_away_again_was_free() {
+fn a_reused_address_replaces_the_stale_endpoint() {
     let mut host = Host::new(1);
     host.network("n1", "10.5.0.0/16");
     host.endpoint("n1", "e1", "10.5.0.3/16").unwrap();
@@ -243,7 +243,7 @@ fn hosts_have_the_same_vni_and_refuse_a_network_that_would_share_one() {
     let refused = one.core.handle_create_network(named(second)).unwrap_err();
     let text = refused.to_string();
     assert!(text.contains("works.weave.network"), "{text}");
-    // Another network of the same segment shares everything.
+    // A second network on the same segment may share the VNI.
     let again = NetworkSpec {
         id: "again".parse().unwrap(),
         ..named(first)
@@ -301,13 +301,13 @@ fn frames_wait_until_it_is_known_whether_a_peer_wants_encryption() {
     let flood = [(first, None), (last, Some(Via::Tunnel(two.id)))];
     for (records, expected) in flood {
         two.published = records;
-        one.hear(&mut two);
+        one.receive_from(&mut two);
         assert_eq!(one.forwarding().flood.first().copied(), expected);
     }
 }
 
 #[test]
-fn nothing_follows_a_peer_in_the_clear_to_where_the_settings_forbid_it() {
+fn a_peer_that_leaves_a_trusted_subnet_gets_no_plaintext() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     one.core.config.policy = Policy {
         encrypt: true,
@@ -329,7 +329,7 @@ fn nothing_follows_a_peer_in_the_clear_to_where_the_settings_forbid_it() {
 }
 
 #[test]
-fn the_transport_that_was_chosen_is_taken_and_outlives_the_daemon() {
+fn the_selected_transport_is_used_and_survives_a_restart() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     one.network("n1", "10.5.0.0/16");
     two.network("n2", "10.5.0.0/16");
@@ -349,7 +349,7 @@ fn the_transport_that_was_chosen_is_taken_and_outlives_the_daemon() {
 }
 
 #[test]
-fn with_a_password_vxlan_goes_on_after_a_restart_where_it_is_still_allowed() {
+fn vxlan_resumes_after_a_restart_only_if_still_trusted() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     let trusted = |subnet: &str| Policy {
         encrypt: true,
@@ -367,9 +367,9 @@ fn with_a_password_vxlan_goes_on_after_a_restart_where_it_is_still_allowed() {
     one.core.config.policy = trusted("192.168.77.0/24");
     let mut again = one.restarted();
     assert_eq!(*again.forwarding().flood, BTreeSet::from([two.via()]));
-    again.hear(&mut two);
+    again.receive_from(&mut two);
     assert_eq!(*again.forwarding().flood, BTreeSet::from([two.via()]));
-    // It is somewhere else now, and nothing is known of that network.
+    // The peer moves to an untrusted network.
     let moved = MeshEvent::Reachable {
         peer: two.id,
         address: Some([198, 51, 100, 2].into()),
@@ -379,7 +379,7 @@ fn with_a_password_vxlan_goes_on_after_a_restart_where_it_is_still_allowed() {
 }
 
 #[test]
-fn peers_that_share_a_segment_are_told_and_no_others() {
+fn only_peers_on_a_common_segment_are_reported() {
     let (mut one, mut two, mut three) = (Host::new(1), Host::new(2), Host::new(3));
     one.network("n1", "10.5.0.0/16");
     two.network("n2", "10.5.0.0/16");
@@ -411,7 +411,7 @@ fn the_mtu_is_the_smallest_of_similar_hosts_less_the_overhead() {
     two.network("n2", "10.5.0.0/16");
     exchange(&mut one, &mut two);
     assert_eq!(one.segment_spec("10.5.0.0/16").mtu, 1350);
-    // A container that was there before goes on sending larger packets, until it ends.
+    // An existing container keeps its larger MTU until it is removed.
     two.endpoint("n2", "e2", "10.5.0.3/16").unwrap();
     exchange(&mut one, &mut two);
     let tunnel = BTreeSet::from([Via::Tunnel(two.id)]);
@@ -433,10 +433,10 @@ fn values_that_no_host_can_have_are_ignored() {
     let mut record = EndpointRecord::decode(&two.published[&key]).unwrap();
     record.claim = u64::MAX;
     two.published.insert(key, record.encode());
-    one.hear(&mut two);
+    one.receive_from(&mut two);
     let segments = one.core.status().segments;
     assert_eq!(segments[0].mtu, 1450);
-    // The address is handed out again, and the claim to it is as good as there can be.
+    // The address is reused, and the new claim number saturates.
     one.endpoint("swarm0", "e1", "10.9.0.3/16").unwrap();
     one.actions();
     let key = EndpointRecord::key(&"e1".parse().unwrap());
@@ -445,7 +445,7 @@ fn values_that_no_host_can_have_are_ignored() {
 }
 
 #[test]
-fn hosts_with_jumbo_frames_keep_them_and_know_what_others_take() {
+fn jumbo_hosts_keep_their_mtu_and_respect_smaller_peers() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     one.core.handle_underlay_mtu(9000);
     one.network("n1", "10.5.0.0/16");
@@ -454,18 +454,18 @@ fn hosts_with_jumbo_frames_keep_them_and_know_what_others_take() {
     exchange(&mut one, &mut two);
     assert_eq!(one.segment_spec("10.5.0.0/16").mtu, 8950);
     assert_eq!(two.segment_spec("10.5.0.0/16").mtu, 1450);
-    // Only the tunnel obeys the limit.
+    // Only the tunnel enforces the limit.
     let forwarding = one.forwarding();
     assert_eq!(*forwarding.flood, BTreeSet::from([Via::Tunnel(two.id)]));
     assert_eq!(*forwarding.limits, BTreeMap::from([(two.id, 1450)]));
     assert_eq!(*two.forwarding().limits, BTreeMap::new());
-    // VXLAN is still tried, with what it may carry.
+    // VXLAN is still probed, at the size that it would have to carry.
     assert_eq!(one.core.shared_peers()[&two.id], 1450);
     assert_eq!(two.core.shared_peers()[&one.id], 1450);
 }
 
 #[test]
-fn an_mtu_that_does_not_fit_is_lowered_and_a_smaller_one_is_obeyed() {
+fn a_configured_mtu_is_capped_by_the_underlay() {
     let with_mtu = |mtu| NetworkOptions {
         mtu: Some(mtu),
         ..NetworkOptions::default()
@@ -488,7 +488,7 @@ fn an_mtu_that_does_not_fit_is_lowered_and_a_smaller_one_is_obeyed() {
 }
 
 #[test]
-fn a_segment_whose_packets_are_too_large_leaves_the_others_their_transport() {
+fn tunnel_fallback_for_a_large_mtu_is_per_segment() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     for (host, last) in [(&mut one, 2), (&mut two, 3)] {
         host.network("n1", "10.5.0.0/16");
@@ -498,7 +498,7 @@ fn a_segment_whose_packets_are_too_large_leaves_the_others_their_transport() {
             let address = format!("10.{subnet}.0.{last}/16");
             host.endpoint(network, endpoint, &address).unwrap();
         }
-        // It keeps its MTU when the underlay's shrinks.
+        // This container keeps its MTU when the underlay MTU shrinks.
         host.join("n1", "e1", "/ns/a");
         host.core.handle_underlay_mtu(1400);
     }
@@ -516,7 +516,7 @@ fn a_segment_whose_packets_are_too_large_leaves_the_others_their_transport() {
 }
 
 #[test]
-fn containers_from_before_the_underlay_shrank_take_what_they_took() {
+fn existing_containers_keep_their_mtu_when_the_underlay_shrinks() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     for (host, network, endpoint, address) in [
         (&mut one, "n1", "e1", "10.5.0.2/16"),
@@ -529,7 +529,7 @@ fn containers_from_before_the_underlay_shrank_take_what_they_took() {
     }
     exchange(&mut one, &mut two);
     assert_eq!(two.segment_spec("10.5.0.0/16").mtu, 1230);
-    // The tunnel carries what they exchange, and does not refuse it.
+    // The tunnel carries their packets without imposing a limit.
     assert_eq!(
         *one.forwarding().flood,
         BTreeSet::from([Via::Tunnel(two.id)])
@@ -549,7 +549,7 @@ fn a_network_with_ipv6_has_the_mtu_that_ipv6_needs() {
     host.network("n2", "fd00:5::/64");
     assert_eq!(host.segment_spec("10.5.0.0/16").mtu, 1230);
     assert_eq!(host.segment_spec("fd00:5::/64").mtu, 1280);
-    // The kernel's VXLAN does not cut packets of IPv6.
+    // The kernel's VXLAN does not fragment IPv6 packets.
     let mut other = Host::new(2);
     other.network("n2", "fd00:5::/64");
     exchange(&mut host, &mut other);
@@ -624,7 +624,7 @@ fn an_attachment_does_not_take_over_the_multicast_route() {
 }
 
 #[test]
-fn the_other_subnets_of_a_network_are_on_the_wire() {
+fn the_other_subnets_of_a_network_are_on_link() {
     let mut host = Host::new(1);
     let subnets = ["10.5.0.0/25", "10.6.0.0/25", "fd00::/64", "fd01::/64"];
     let pools = subnets.map(|subnet| Pool {
@@ -648,7 +648,7 @@ fn the_other_subnets_of_a_network_are_on_the_wire() {
     let joined = host.join("n1", "e2", "/ns/b").connected_routes;
     assert_eq!(joined, [route("10.5.0.0/25"), route("fd00::/64")]);
 
-    // Another network of the first container has the subnet itself.
+    // The first container is directly attached to that subnet through another network.
     host.network("n2", "10.6.0.0/25");
     host.endpoint("n2", "e3", "10.6.0.9/25").unwrap();
     host.join("n2", "e3", "/ns/a");
@@ -656,7 +656,7 @@ fn the_other_subnets_of_a_network_are_on_the_wire() {
 }
 
 #[test]
-fn an_endpoint_may_have_multicast_as_its_network_has_not() {
+fn an_endpoint_can_override_the_multicast_default() {
     let mut host = Host::new(1);
     host.core.config.multicast = true;
     host.network("n1", "10.5.0.0/16");
@@ -669,7 +669,7 @@ fn an_endpoint_may_have_multicast_as_its_network_has_not() {
 }
 
 #[test]
-fn a_restart_keeps_networks_endpoints_and_what_was_heard() {
+fn a_restart_keeps_networks_endpoints_and_forwarding() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     one.network("n1", "10.5.0.0/16");
     two.network("n2", "10.5.0.0/16");
@@ -685,7 +685,7 @@ fn a_restart_keeps_networks_endpoints_and_what_was_heard() {
 
 /// The kernel still has the entries from before the restart.
 #[test]
-fn devices_are_left_as_they_are_until_all_is_known_that_the_mesh_knows() {
+fn forwarding_is_untouched_until_the_mesh_has_synced() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     one.network("n1", "10.5.0.0/16");
     two.network("n2", "10.5.0.0/16");
@@ -694,14 +694,14 @@ fn devices_are_left_as_they_are_until_all_is_known_that_the_mesh_knows() {
     let is_forwarding =
         |action: &Action| matches!(action, Action::Devices(DesiredState::Forwarding(..)));
     let mut again = one.restarted();
-    again.core.is_current = false;
+    again.core.is_synced = false;
     assert!(!again.actions().iter().any(is_forwarding));
     again.core.handle_mesh_event(MeshEvent::Current);
     assert!(again.actions().iter().any(is_forwarding));
 }
 
 #[test]
-fn one_more_endpoint_elsewhere_changes_one_way() {
+fn a_new_remote_endpoint_changes_one_entry() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     one.network("n1", "10.5.0.0/16");
     two.network("n2", "10.5.0.0/16");
@@ -725,25 +725,25 @@ fn one_more_endpoint_elsewhere_changes_one_way() {
 }
 
 #[test]
-fn the_ways_to_other_hosts_are_written_when_they_have_changed() {
+fn changed_peer_paths_are_persisted() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     one.network("n1", "10.5.0.0/16");
     two.network("n2", "10.5.0.0/16");
-    // Its first endpoint may come later, and changes no way.
+    // The path is persisted even though the peer has no endpoints yet.
     exchange(&mut one, &mut two);
-    let remembers = |host: &mut Host| host.actions().contains(&Action::Remember);
-    assert!(one.other_actions.contains(&Action::Remember));
-    // Until they are written, nobody has to be told again.
+    let remembers = |host: &mut Host| host.actions().contains(&Action::SavePaths);
+    assert!(one.other_actions.contains(&Action::SavePaths));
+    // No second write is scheduled while one is pending.
     one.core
         .handle_mesh_event(MeshEvent::Unreachable { peer: two.id });
     assert!(!remembers(&mut one));
-    assert!(one.core.take_ways().contains_key(&two.id));
+    assert!(one.core.take_paths().contains_key(&two.id));
     one.core.handle_route(two.id, route(Transport::Tunnel));
     assert!(remembers(&mut one));
 }
 
 #[test]
-fn what_the_kernel_has_and_nobody_owns_is_removed() {
+fn orphaned_devices_are_removed() {
     let mut host = Host::new(1);
     host.network("n1", "10.5.0.0/16");
     host.endpoint("n1", "e1", "10.5.0.2/16").unwrap();
@@ -763,7 +763,7 @@ fn what_the_kernel_has_and_nobody_owns_is_removed() {
     assert!(host.core.status().endpoints.is_empty());
 }
 
-/// The daemon ended after the container had left, and before the port was removed.
+/// The daemon exited between a container's leave and the removal of its port.
 #[test]
 fn the_port_of_a_container_that_left_is_removed_at_the_start() {
     let mut host = Host::new(1);
@@ -797,7 +797,7 @@ fn the_port_of_a_container_that_left_is_removed_at_the_start() {
 }
 
 #[test]
-fn a_swarm_network_that_was_taken_away_unheard_goes_at_the_start() {
+fn an_unused_swarm_network_is_removed_at_startup() {
     let mut host = Host::new(1);
     host.swarm_network(77);
     host.network("n1", "10.5.0.0/16");
@@ -809,19 +809,19 @@ fn a_swarm_network_that_was_taken_away_unheard_goes_at_the_start() {
 }
 
 #[test]
-fn an_endpoint_goes_only_when_the_engine_does_not_know_it() {
+fn an_endpoint_is_only_collected_once_docker_no_longer_has_it() {
     let mut host = Host::new(1);
     host.network("n1", "10.5.0.0/16");
     host.endpoint("n1", "e1", "10.5.0.2/16").unwrap();
     host.join("n1", "e1", "/ns/a");
     host.actions();
-    // However often a container is missing among those that run: it may be about to start.
+    // A container that is not listed as running may be about to start.
     for _ in 0..3 {
         host.core.handle_containers(&BTreeMap::new());
     }
     assert!(host.actions().is_empty());
     host.core
-        .handle_forgotten(&BTreeSet::from(["e1".parse().unwrap()]));
+        .handle_stale_endpoints(&BTreeSet::from(["e1".parse().unwrap()]));
     assert!(host.core.status().endpoints.is_empty());
     assert!(
         host.actions()
@@ -830,7 +830,7 @@ fn an_endpoint_goes_only_when_the_engine_does_not_know_it() {
 }
 
 #[test]
-fn a_swarm_network_goes_with_its_last_endpoint_and_others_stay() {
+fn a_swarm_network_is_removed_with_its_last_endpoint() {
     let mut host = Host::new(1);
     host.swarm_network(77);
     host.endpoint("swarm0", "e1", "10.9.0.2/16").unwrap();
@@ -838,10 +838,10 @@ fn a_swarm_network_goes_with_its_last_endpoint_and_others_stay() {
         vni: Some(78.try_into().unwrap()),
         ..NetworkOptions::default()
     };
-    // Just made: its first endpoint is on its way.
+    // This network was just created, and its first endpoint has not arrived yet.
     host.add("swarm1", "10.8.0.0/16", options);
     host.core
-        .handle_forgotten(&BTreeSet::from(["e1".parse().unwrap()]));
+        .handle_stale_endpoints(&BTreeSet::from(["e1".parse().unwrap()]));
     let left = host.core.status().segments;
     let left: Vec<_> = left.iter().flat_map(|segment| &segment.networks).collect();
     assert_eq!(left, [&"swarm1".parse().unwrap()]);
@@ -862,9 +862,9 @@ fn a_port_that_is_made_after_its_endpoint_has_gone_is_removed() {
     assert_eq!(host.actions(), [removal]);
 }
 
-/// Plugging a container in makes the devices of its segment as well, if they are not there.
+/// A join also creates the segment's devices if they are missing.
 #[test]
-fn devices_that_a_join_made_as_they_were_to_be_before_are_mended() {
+fn devices_created_from_an_outdated_spec_are_corrected() {
     let mut host = Host::new(1);
     host.network("n1", "10.5.0.0/16");
     host.endpoint("n1", "e1", "10.5.0.2/16").unwrap();
@@ -909,11 +909,11 @@ fn deleting_a_network_leaves_nothing() {
 pub(super) struct Host {
     pub(super) id: PeerId,
     number: u8,
-    pub(super) core: Core,
+    pub(super) core: NetworkState,
     published: BTreeMap<Key, Bytes>,
     withdrawn: BTreeSet<Key>,
-    /// What the mesh knows of others.
-    heard: BTreeMap<(PeerId, Key), Bytes>,
+    /// The records that the simulated mesh has received from other peers.
+    received: BTreeMap<(PeerId, Key), Bytes>,
     other_actions: Vec<Action>,
 }
 
@@ -931,7 +931,7 @@ impl Host {
             multicast: false,
         };
         let (definitions, attachments) = (Definitions::default(), Attachments::default());
-        let mut core = Core::new(config, 1500, definitions, attachments, LastWays::new());
+        let mut core = NetworkState::new(config, 1500, definitions, attachments, SavedPaths::new());
         core.handle_mesh_event(MeshEvent::Current);
         Self {
             id,
@@ -939,27 +939,27 @@ impl Host {
             core,
             published: BTreeMap::new(),
             withdrawn: BTreeSet::new(),
-            heard: BTreeMap::new(),
+            received: BTreeMap::new(),
             other_actions: Vec::new(),
         }
     }
 
     fn restarted(&mut self) -> Self {
-        let mut core = Core::new(
+        let mut core = NetworkState::new(
             self.core.config.clone(),
             1500,
             self.core.definitions(),
             self.core.attachments(),
-            self.core.take_ways(),
+            self.core.take_paths(),
         );
-        for ((owner, key), value) in self.heard.clone() {
+        for ((owner, key), value) in self.received.clone() {
             let value = Some(value);
             core.handle_mesh_event(MeshEvent::Record { owner, key, value });
         }
         core.handle_mesh_event(MeshEvent::Current);
         Self {
             core,
-            heard: self.heard.clone(),
+            received: self.received.clone(),
             ..Self::new(self.number)
         }
     }
@@ -1007,14 +1007,14 @@ impl Host {
         self.core.handle_create_endpoint(spec)
     }
 
-    fn join(&mut self, network: &str, id: &str, sandbox: &str) -> Plug {
+    fn join(&mut self, network: &str, id: &str, sandbox: &str) -> JoinInfo {
         let (network, id) = (network.parse().unwrap(), id.parse().unwrap());
         self.core
             .handle_join(&network, &id, Some(sandbox.into()))
             .unwrap()
     }
 
-    /// Where frames of a segment go that are for all hosts.
+    /// Returns the flood list of a segment.
     fn flood(&mut self, subnet: &str) -> BTreeSet<Via> {
         let name = SegmentId::of_subnets([subnet.parse().unwrap()]);
         self.forwarding_of(|other| *other == name)
@@ -1028,7 +1028,7 @@ impl Host {
         self.core.segment_spec(&name).unwrap()
     }
 
-    /// Draws what is to be done, playing the mesh.
+    /// Drains the pending actions and applies published records to the simulated mesh.
     fn actions(&mut self) -> Vec<Action> {
         let mut actions = Vec::new();
         while let Some(action) = self.core.poll_action() {
@@ -1050,7 +1050,7 @@ impl Host {
         actions
     }
 
-    /// The latest forwarding of the only segment that matters to the test.
+    /// Returns the most recent forwarding of any segment.
     pub(super) fn forwarding(&mut self) -> Forwarding {
         self.forwarding_of(|_| true)
     }
@@ -1066,7 +1066,7 @@ impl Host {
         last.unwrap_or_default()
     }
 
-    fn hear(&mut self, other: &mut Self) {
+    fn receive_from(&mut self, other: &mut Self) {
         other.actions();
         let reachable = MeshEvent::Reachable {
             peer: other.id,
@@ -1078,8 +1078,8 @@ impl Host {
         for (key, value) in updates.chain(ends) {
             let name = (other.id, key.clone());
             match value {
-                Some(value) => drop(self.heard.insert(name, value.clone())),
-                None => drop(self.heard.remove(&name)),
+                Some(value) => drop(self.received.insert(name, value.clone())),
+                None => drop(self.received.remove(&name)),
             }
             let event = MeshEvent::Record {
                 owner: other.id,
@@ -1092,8 +1092,8 @@ impl Host {
 }
 
 pub(super) fn exchange(one: &mut Host, two: &mut Host) {
-    one.hear(two);
-    two.hear(one);
+    one.receive_from(two);
+    two.receive_from(one);
     one.actions();
     two.actions();
 }

@@ -1,24 +1,25 @@
-//! The status of the networks.
+//! Builds the network status, including warnings about address conflicts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 
-use super::elsewhere::{Address, Elsewhere};
-use super::{Core, Peer, segment_of};
+use super::remote::{Address, RemoteIndex};
+use super::{NetworkState, Peer, segment_of};
 use crate::gather::Gather;
 use crate::network::status::{EndpointStatus, NetworkStatus, RouteStatus, SegmentStatus};
 use crate::network::transport::{Route, Transport};
 use crate::types::{PeerId, SegmentId};
 
-/// How many endpoints of other hosts are told at once, about: a millisecond's work.
-const PART: usize = 1000;
+/// Approximate number of remote endpoints listed per batch, which takes about a millisecond.
+const BATCH_SIZE: usize = 1000;
 
-impl Core {
-    /// The state of the networks. Docker's calls wait meanwhile, so endpoints of other hosts are only counted.
+impl NetworkState {
+    /// Returns the network status. Remote endpoints are only counted, since this blocks Docker's
+    /// calls.
     pub(in crate::network) fn status(&self) -> NetworkStatus {
         let sent = self.sent();
-        let count = |name| self.elsewhere.get(name).map_or(0, Elsewhere::count);
+        let count = |name| self.remote.get(name).map_or(0, RemoteIndex::count);
         let peers = self.peers.values();
         let elsewhere: BTreeSet<_> = peers.flat_map(|peer| peer.segments.keys()).gather();
         NetworkStatus {
@@ -27,7 +28,7 @@ impl Core {
                 .keys()
                 .filter_map(|name| self.segment_status(name))
                 .collect(),
-            endpoints: self.endpoints_here(),
+            endpoints: self.local_endpoints(),
             endpoints_elsewhere: self
                 .segments
                 .keys()
@@ -60,16 +61,17 @@ impl Core {
         let policy = &self.config.policy;
         let route = peer.allowed_route(policy).cloned();
         let mut route = route.unwrap_or_else(|| policy.first_route());
-        let too_large = sent
+        let too_large: Vec<_> = sent
             .iter()
             .filter(|(name, sent)| self.is_too_large(**sent, name, peer))
-            .flat_map(|(name, _)| self.subnets(name));
-        let too_large: Vec<_> = too_large.map(|subnet| subnet.to_string()).collect();
+            .flat_map(|(name, _)| self.subnets(name))
+            .map(|subnet| subnet.to_string())
+            .collect();
         if route.transport == Transport::Vxlan && !too_large.is_empty() {
             let subnets = too_large.join(", ");
             route.reason = format!(
-                "{}; the tunnel carries {subnets}, where containers send larger packets than VXLAN carries or the \
-                 other host takes",
+                "{}; the tunnel carries {subnets}, where the container MTU exceeds what VXLAN or \
+                 the other host supports",
                 route.reason
             );
         }
@@ -77,17 +79,20 @@ impl Core {
     }
 
     fn subnets(&self, name: &SegmentId) -> BTreeSet<IpNet> {
-        let segments = self.segments.get(name).into_iter();
-        let networks = segments.flat_map(|segment| &segment.networks);
-        let networks = networks.filter_map(|id| self.networks.get(id));
-        let pools = networks.flat_map(|spec| &spec.pools);
-        pools.map(|pool| pool.subnet).gather()
+        self.segments
+            .get(name)
+            .into_iter()
+            .flat_map(|segment| &segment.networks)
+            .filter_map(|id| self.networks.get(id))
+            .flat_map(|spec| &spec.pools)
+            .map(|pool| pool.subnet)
+            .gather()
     }
 
     fn segment_status(&self, name: &SegmentId) -> Option<SegmentStatus> {
         let spec = self.segment_spec(name)?;
         let networks = &self.segments.get(name)?.networks;
-        let elsewhere = self.elsewhere.get(name).into_iter();
+        let remote = self.remote.get(name).into_iter();
         Some(SegmentStatus {
             segment: name.clone(),
             vni: spec.vni,
@@ -95,11 +100,11 @@ impl Core {
             encrypted: !spec.vxlan,
             networks: networks.iter().cloned().collect(),
             subnets: self.subnets(name).into_iter().collect(),
-            peers: elsewhere.flat_map(|elsewhere| elsewhere.peers()).collect(),
+            peers: remote.flat_map(|index| index.peers()).collect(),
         })
     }
 
-    fn endpoints_here(&self) -> Vec<EndpointStatus> {
+    fn local_endpoints(&self) -> Vec<EndpointStatus> {
         let here = self.endpoints.iter().filter_map(|(id, endpoint)| {
             let network = &endpoint.spec.network;
             Some(EndpointStatus {
@@ -116,15 +121,15 @@ impl Core {
         here.collect()
     }
 
-    /// The endpoints that other peers have on segments of this host: those of as many peers as make a part, from this
-    /// peer on; and the peer with which the next part begins.
-    pub(in crate::network) fn endpoints_elsewhere(
+    /// Returns a batch of the remote endpoints on this host's segments, starting at peer `from`,
+    /// and the peer at which the next batch starts.
+    pub(in crate::network) fn remote_endpoints(
         &self,
         from: PeerId,
     ) -> (Vec<EndpointStatus>, Option<PeerId>) {
         let mut part = Vec::new();
         for (peer_id, peer) in self.peers.range(from..) {
-            if part.len() >= PART {
+            if part.len() >= BATCH_SIZE {
                 return (part, Some(*peer_id));
             }
             part.extend(peer.endpoints.iter().filter_map(|(id, record)| {
@@ -145,7 +150,7 @@ impl Core {
         (part, None)
     }
 
-    /// Addresses that endpoints of this host share with others.
+    /// Returns a warning for each IP or MAC address conflict that involves a local endpoint.
     fn conflicts(&self) -> Vec<String> {
         let mut conflicts = Vec::new();
         let mut here = BTreeMap::new();
@@ -155,8 +160,8 @@ impl Core {
             };
             let same_mac = |other: String, host: &str| {
                 format!(
-                    "MAC address {} of {} is also that of {other} on host {host}, and frames for it reach only one of \
-                     them: give each container its own, or leave the choice to the plugin",
+                    "MAC address {} of {} is also used by {other} on host {host}, so frames reach \
+                     only one of them: give each container its own, or let the plugin assign them",
                     endpoint.assigned_mac,
                     endpoint.holder(),
                 )
@@ -168,8 +173,8 @@ impl Core {
             for address in &addresses {
                 for (other, host, _) in self.holders(&name, Address::Ip(*address)) {
                     conflicts.push(format!(
-                        "address {address} of {} is also used by {other} on host {host}: restart one of them, and give each \
-                         host its own part of the subnet (`--ip-range`)",
+                        "address {address} of {} is also used by {other} on host {host}: restart \
+                         one of them, and give each host its own part of the subnet (`--ip-range`)",
                         endpoint.holder(),
                     ));
                 }
@@ -200,7 +205,7 @@ mod tests {
     use crate::types::Mac;
 
     #[test]
-    fn endpoints_of_other_hosts_are_counted_and_listed_in_parts() {
+    fn remote_endpoints_are_counted_and_listed_in_batches() {
         let mut host = Host::new(9);
         host.network("n1", "10.5.0.0/16");
         let core = &mut host.core;
@@ -209,7 +214,7 @@ mod tests {
         for (peer, number) in (1..=3).flat_map(|peer| (0..600_u16).map(move |n| (peer, n))) {
             let [high, low] = number.to_be_bytes();
             let address = [10, 5, high * 4 + peer, low].into();
-            // One in six is on a segment that is not here.
+            // Every sixth endpoint is on a segment that this host has not joined.
             let record = EndpointRecord {
                 segment: match number % 6 {
                     0 => SegmentId::of_name("other"),
@@ -234,12 +239,12 @@ mod tests {
             (status.endpoints.len(), status.segments[0].peers.len()),
             (0, 3)
         );
-        let (first, next) = core.endpoints_elsewhere(PeerId::from_bytes([0; 16]));
+        let (first, next) = core.remote_endpoints(PeerId::from_bytes([0; 16]));
         assert_eq!(
             (first.len(), next),
             (1000, Some(PeerId::from_bytes([3; 16])))
         );
-        let (second, next) = core.endpoints_elsewhere(next.unwrap());
+        let (second, next) = core.remote_endpoints(next.unwrap());
         assert_eq!((second.len(), next), (500, None));
     }
 }

@@ -11,7 +11,7 @@ use std::net::Ipv4Addr;
 
 use ipnet::{IpNet, Ipv4Net};
 
-use super::{Core, Endpoint};
+use super::{Endpoint, NetworkState};
 use crate::gather::Gather;
 use crate::types::EndpointId;
 
@@ -24,7 +24,7 @@ const MULTICAST: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4);
 /// leave room. The addresses that it covers in addition are reserved (RFC 1112, section 4).
 const MAX_OVERRIDES: u8 = 8;
 
-impl Core {
+impl NetworkState {
     /// Returns the destinations that an endpoint reaches directly, apart from its own subnet: the
     /// other subnets of its network, and multicast and broadcast if they are routed through it.
     pub(super) fn connected_routes(&self, id: &EndpointId) -> BTreeSet<IpNet> {
@@ -110,7 +110,7 @@ fn multicast_level(endpoint: &Endpoint, siblings: &[&Endpoint], may_override: bo
     (may_override && outranks && level < MAX_OVERRIDES).then_some(level + 1)
 }
 
-/// Returns the routes for multicast and limited broadcast, `level` bits more specific than at first.
+/// Returns the multicast and limited broadcast routes, `level` bits more specific than level 0.
 fn multicast_routes(level: u8) -> impl Iterator<Item = IpNet> {
     let multicast = MULTICAST.subnets(MULTICAST.prefix_len() + level);
     let broadcast = Ipv4Net::new(Ipv4Addr::BROADCAST, 32 - MAX_OVERRIDES + level);

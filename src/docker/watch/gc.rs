@@ -1,9 +1,11 @@
-//! Endpoints and networks whose end the Engine never told: it gave them up while nobody listened here, or forgot them,
-//! as may happen to a container that is removed while it starts; or the daemon ended while it was told.
+//! Garbage collection of endpoints and networks whose deletion the plugin missed.
 //!
-//! Between the making of an endpoint and the start of its container any time may pass, on a busy
-//! host minutes. So the Engine is asked whether it still knows an endpoint, and one that it cannot
-//! be asked about is kept.
+//! This happens if the Engine deletes one while the daemon is down, if the daemon exits during the
+//! call, or if the Engine loses track of one, as it can when a starting container is removed.
+//!
+//! Age alone proves nothing: on a busy host, minutes can pass between the creation of an endpoint
+//! and the start of its container. An object is therefore removed only after the Engine has
+//! confirmed that it no longer exists.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -19,17 +21,19 @@ use crate::linux::netns::NetNs;
 use crate::network::{EndpointsByNetwork, JoinedEndpoints, Networks};
 use crate::types::{EndpointId, NetworkId};
 
-/// How often it is looked for endpoints without a container. Each look costs the Engine at most one
-/// question for each network on which a container is just being started.
-const LOOK: Duration = Duration::from_secs(2);
+/// Interval between scans. A scan costs at most one Engine request for each network on which a
+/// container is starting.
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
-/// After how long without use the Engine is asked about an endpoint or a network, and asked again. The Engine itself
-/// notes them only after they were made here, which waits for its disk.
-const UNUSED: Duration = Duration::from_secs(60);
+/// How long an endpoint or network must be unused before it is checked, and between checks. The
+/// Engine records an object only after the driver has created it, and that requires a disk write.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Removes, for ever, the endpoints and networks that the Engine does not know any more; networks for
-/// which `foreign` holds are none of the Engine's. The host's `/run` is seen at `run_dir`.
-pub async fn remove(
+/// Removes the endpoints and networks that the Engine no longer knows, until shutdown.
+///
+/// Networks for which `foreign` returns true are not managed by Docker and are skipped. `run_dir`
+/// is the host's `/run`.
+pub async fn run(
     engine: Engine,
     networks: Networks,
     containers: watch::Receiver<Containers>,
@@ -37,10 +41,11 @@ pub async fn remove(
     foreign: impl Fn(&NetworkId) -> bool,
 ) {
     let joined = networks.joined();
-    let (mut idle_endpoints, mut idle_networks) = (Idle(BTreeMap::new()), Idle(BTreeMap::new()));
+    let (mut idle_endpoints, mut idle_networks) =
+        (IdleTracker(BTreeMap::new()), IdleTracker(BTreeMap::new()));
     loop {
-        sleep(LOOK).await;
-        let mut endpoints = unclaimed(&joined.borrow(), &run_dir);
+        sleep(SCAN_INTERVAL).await;
+        let mut endpoints = without_sandbox(&joined.borrow(), &run_dir);
         let mut all = networks.endpoints_by_network();
         all.retain(|network, _| !foreign(network));
         endpoints.retain(|_, network| !foreign(network));
@@ -51,14 +56,14 @@ pub async fn remove(
         let empty = idle_networks.due(empty, now).into_keys().collect();
         let (endpoints, gone) = forgotten(&engine, endpoints, empty).await;
         if !endpoints.is_empty() {
-            tracing::info!(?endpoints, "removing endpoints that docker does not know");
-            networks.forgotten(endpoints).await;
+            tracing::info!(?endpoints, "removing endpoints unknown to Docker");
+            networks.remove_stale_endpoints(endpoints).await;
         }
-        // The engine may have taken its time: what has come into use meanwhile stays.
+        // The requests may have been slow. Keep networks that have gained an endpoint meanwhile.
         let all = networks.endpoints_by_network();
         let is_empty = |id: &NetworkId| all.get(id).is_some_and(BTreeSet::is_empty);
         for network in gone.into_iter().filter(is_empty) {
-            tracing::info!(%network, "removing a network that docker does not know");
+            tracing::info!(%network, "removing network unknown to Docker");
             networks.delete(network).await;
         }
     }
@@ -84,18 +89,18 @@ fn without_container(
         .collect()
 }
 
-/// Since when something is not in use, or was last asked about.
+/// Tracks when each unused object became unused or was last checked.
 #[derive(Debug)]
-struct Idle<K>(BTreeMap<K, Instant>);
+struct IdleTracker<K>(BTreeMap<K, Instant>);
 
-impl<K: Ord + Clone> Idle<K> {
-    /// Takes all that is not in use now. Returns what of it is to be asked about.
+impl<K: Ord + Clone> IdleTracker<K> {
+    /// Records the objects that are currently unused, and returns those that are due for a check.
     fn due<V>(&mut self, unused: impl IntoIterator<Item = (K, V)>, now: Instant) -> BTreeMap<K, V> {
         let mut unused: BTreeMap<K, V> = unused.into_iter().gather();
         self.0.retain(|key, _| unused.contains_key(key));
         unused.retain(|key, _| {
             let since = self.0.entry(key.clone()).or_insert(now);
-            let is_due = now - *since >= UNUSED;
+            let is_due = now - *since >= IDLE_TIMEOUT;
             if is_due {
                 *since = now;
             }
@@ -105,13 +110,12 @@ impl<K: Ord + Clone> Idle<K> {
     }
 }
 
-/// The endpoints whose container has no network namespace, with their networks: either the container is being
-/// started, which may take any time, or it is gone.
-fn unclaimed(joined: &JoinedEndpoints, run_dir: &Path) -> BTreeMap<EndpointId, NetworkId> {
-    let of_nobody = joined
+/// Returns the endpoints whose sandbox does not exist, with their networks. Their container is
+/// either gone or still starting, which can take arbitrarily long.
+fn without_sandbox(joined: &JoinedEndpoints, run_dir: &Path) -> BTreeMap<EndpointId, NetworkId> {
+    joined
         .iter()
-        .filter(|(_, joined)| !NetNs::is_sandbox(run_dir, &joined.sandbox));
-    of_nobody
+        .filter(|(_, joined)| !NetNs::is_sandbox(run_dir, &joined.sandbox))
         .map(|(id, joined)| (id.clone(), joined.network.clone()))
         .gather()
 }
@@ -126,16 +130,19 @@ async fn forgotten(
     networks.extend(endpoints.values().cloned());
     for network in networks.clone() {
         match engine.network(network.as_str()).await {
-            Ok(answer) => {
+            Ok(inspected) => {
                 networks.remove(&network);
-                // Endpoints of containers in any state are listed, also of those not yet started.
-                let known = answer.containers.into_values();
-                let known: BTreeSet<_> = known.map(|container| container.endpoint_id).gather();
+                // This includes the endpoints of containers that have not started yet.
+                let known: BTreeSet<_> = inspected
+                    .containers
+                    .into_values()
+                    .map(|container| container.endpoint_id)
+                    .gather();
                 endpoints.retain(|id, _| !known.contains(id.as_str()));
             }
             Err(error) if error.is_not_found() => {}
             Err(error) => {
-                tracing::debug!(%error, %network, "endpoints are kept, as docker does not tell");
+                tracing::debug!(%error, %network, "failed to inspect network; keeping its endpoints");
                 networks.remove(&network);
                 endpoints.retain(|_, on| *on != network);
             }
@@ -157,7 +164,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_endpoint_goes_when_its_network_is_gone_or_does_not_list_it() {
+    async fn an_endpoint_is_collected_if_its_network_is_gone_or_omits_it() {
         let network = r#"{"Id":"n1","Containers":{"c1":{"EndpointID":"e1"}}}"#;
         let fake = FakeEngine::start(Some("1.41"), [("/networks/n1", network)]);
         let (gone, without) = forgotten(&fake.engine(), endpoints(), BTreeSet::new()).await;
@@ -166,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn an_endpoint_is_asked_about_when_its_container_has_no_namespace() {
+    fn an_endpoint_without_a_sandbox_is_a_candidate() {
         let endpoint = |id: &str, sandbox: &str| {
             let joined = Joined {
                 network: "n1".parse().unwrap(),
@@ -178,7 +185,7 @@ mod tests {
         };
         let running = endpoint("e1", "/proc/self/ns/net");
         let ended = endpoint("e2", "/run/docker/netns/nobody");
-        let found = unclaimed(&[running, ended].into(), Path::new("/run"));
+        let found = without_sandbox(&[running, ended].into(), Path::new("/run"));
         let expected = ("e2".parse().unwrap(), "n1".parse().unwrap());
         assert_eq!(found, [expected].into());
     }
@@ -193,20 +200,26 @@ mod tests {
     }
 
     #[test]
-    fn what_nobody_uses_is_asked_about_every_minute() {
-        let (mut idle, begin) = (Idle(BTreeMap::new()), Instant::now());
+    fn unused_objects_are_checked_every_minute() {
+        let (mut idle, begin) = (IdleTracker(BTreeMap::new()), Instant::now());
         assert!(idle.due(endpoints(), begin).is_empty());
         let mut unused = endpoints();
         unused.pop_first();
-        assert!(idle.due(unused.clone(), begin + UNUSED / 2).is_empty());
-        // The first one was in use meanwhile.
-        assert_eq!(idle.due(endpoints(), begin + UNUSED), unused);
-        assert!(idle.due(unused.clone(), begin + UNUSED * 3 / 2).is_empty());
-        assert_eq!(idle.due(unused.clone(), begin + UNUSED * 2), unused);
+        assert!(
+            idle.due(unused.clone(), begin + IDLE_TIMEOUT / 2)
+                .is_empty()
+        );
+        // The first endpoint was in use in the meantime.
+        assert_eq!(idle.due(endpoints(), begin + IDLE_TIMEOUT), unused);
+        assert!(
+            idle.due(unused.clone(), begin + IDLE_TIMEOUT * 3 / 2)
+                .is_empty()
+        );
+        assert_eq!(idle.due(unused.clone(), begin + IDLE_TIMEOUT * 2), unused);
     }
 
     #[tokio::test]
-    async fn all_stays_while_the_engine_does_not_answer() {
+    async fn nothing_is_collected_while_the_engine_is_unreachable() {
         let engine = Engine::new("/nonexistent/docker.sock");
         let networks = endpoints().into_values().gather();
         let gone = forgotten(&engine, endpoints(), networks).await;

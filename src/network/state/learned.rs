@@ -1,45 +1,49 @@
-//! Addresses that containers use beside those of their endpoints: of virtual machines, virtual routers,
-//! nested networks. Such an address is where it was heard last, as behind a switch.
+//! MAC learning across hosts.
+//!
+//! Virtual machines, virtual routers and nested networks inside a container use MAC addresses that
+//! belong to no endpoint. As on a switch, such an address is located where it was last seen. A host
+//! that sees an address move to it advertises a higher claim number, and the previous owner
+//! withdraws its claim.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::elsewhere::Address;
-use super::{Core, segment_named};
+use super::remote::Address;
+use super::{NetworkState, parse_segment_id};
 use crate::datapath::{Arrival, Learned};
 use crate::gather::Gather;
 use crate::mesh::{Key, Kind};
 use crate::network::record::{LearnedRecord, Record};
 use crate::types::{Mac, PeerId, SegmentId};
 
-/// Orders the claims of several peers to one address: the greatest has it.
-type Standing = (bool, u64, PeerId);
+/// Reachability, claim number and peer ID. The highest tuple owns the address.
+type ClaimRank = (bool, u64, PeerId);
 
-impl Core {
-    /// Takes the addresses that the bridges of this host have learned from its containers.
+impl NetworkState {
+    /// Updates the addresses that the local bridges have learned from containers.
     pub(in crate::network) fn handle_learned(&mut self, learned: &Learned) {
         let names: Vec<_> = self.segments.keys().cloned().collect();
         for name in names {
-            let heard = learned.get(&name.tag());
+            let seen = learned.get(&name.tag());
             let before = self.segments.get(&name).map(|segment| &segment.learned);
-            if heard.is_none() && before.is_none_or(BTreeMap::is_empty) {
+            if seen.is_none() && before.is_none_or(BTreeMap::is_empty) {
                 continue;
             }
-            let ours = self.claim_learned(&name, heard.unwrap_or(&BTreeMap::new()));
+            let ours = self.claim_learned(&name, seen.unwrap_or(&BTreeMap::new()));
             self.set_learned(&name, ours);
         }
-        self.tell_complete(Kind::LEARNED);
+        self.publish_complete(Kind::LEARNED);
     }
 
-    /// Takes note of what another peer has learned.
+    /// Applies a peer's record of learned addresses.
     pub(super) fn handle_learned_record(
         &mut self,
         owner: PeerId,
         key: &Key,
         value: Option<&Bytes>,
     ) {
-        let Some(name) = segment_named(&key.id) else {
+        let Some(name) = parse_segment_id(&key.id) else {
             return;
         };
         let record = match value.map(|value| LearnedRecord::decode(value)) {
@@ -47,12 +51,15 @@ impl Core {
             Some(Err(_)) => return,
             None => LearnedRecord::default(),
         };
-        let taken = record.addresses.into_iter().take(LearnedRecord::MOST);
-        self.set_learned_elsewhere(owner, &name, &taken.gather());
+        let taken = record
+            .addresses
+            .into_iter()
+            .take(LearnedRecord::MAX_ADDRESSES);
+        self.set_remote_learned(owner, &name, &taken.gather());
     }
 
-    /// Gives up the addresses that another peer has heard later than this one.
-    pub(super) fn settle_learned(&mut self, name: &SegmentId) {
+    /// Withdraws the local claims that another peer has superseded.
+    pub(super) fn withdraw_superseded(&mut self, name: &SegmentId) {
         let Some(segment) = self.segments.get(name) else {
             return;
         };
@@ -67,30 +74,28 @@ impl Core {
         self.set_learned(name, ours);
     }
 
-    /// What of all that was heard here is this host's, with the claims to it.
-    fn claim_learned(
-        &self,
-        name: &SegmentId,
-        heard: &BTreeMap<Mac, Arrival>,
-    ) -> BTreeMap<Mac, u64> {
+    /// Returns the locally seen addresses that this host claims, with their claim numbers.
+    fn claim_learned(&self, name: &SegmentId, seen: &BTreeMap<Mac, Arrival>) -> BTreeMap<Mac, u64> {
         let mut ours = BTreeMap::new();
         if let Some(segment) = self.segments.get(name) {
-            let kept = segment.learned.iter();
-            let kept = kept.filter(|(mac, _)| heard.contains_key(mac));
+            let kept = segment
+                .learned
+                .iter()
+                .filter(|(mac, _)| seen.contains_key(mac));
             ours.extend(kept.map(|(mac, claim)| (*mac, *claim)));
         }
-        for (mac, arrival) in heard {
-            if ours.len() >= LearnedRecord::MOST {
+        for (mac, arrival) in seen {
+            if ours.len() >= LearnedRecord::MAX_ADDRESSES {
                 break;
             }
             if ours.contains_key(mac) {
                 continue;
             }
-            let elsewhere = self.best_learned(name, *mac).map(|(_, claim, _)| claim);
-            let claim = match (elsewhere, arrival) {
+            let remote = self.best_learned(name, *mac).map(|(_, claim, _)| claim);
+            let claim = match (remote, arrival) {
                 (None, _) => 1,
                 (Some(claim), Arrival::Moved) => claim.saturating_add(1),
-                // The bridge knows it from before it went there.
+                // A stale bridge entry from before the address moved to the other host.
                 (Some(_), Arrival::New) => continue,
             };
             if !self.has_endpoint(name, *mac) {
@@ -115,17 +120,17 @@ impl Core {
         self.publish(LearnedRecord::key(name), value);
     }
 
-    fn best_learned(&self, name: &SegmentId, mac: Mac) -> Option<Standing> {
-        let claims = self.elsewhere.get(name)?.learners(mac);
-        let standing = |(id, claim)| Some((self.peers.get(&id)?.reachable, claim, id));
-        claims.filter_map(standing).max()
+    fn best_learned(&self, name: &SegmentId, mac: Mac) -> Option<ClaimRank> {
+        let claims = self.remote.get(name)?.learners(mac);
+        let rank = |(id, claim)| Some((self.peers.get(&id)?.reachable, claim, id));
+        claims.filter_map(rank).max()
     }
 
     fn has_endpoint(&self, name: &SegmentId, mac: Mac) -> bool {
         let mut here = self.endpoints_on(name);
-        let elsewhere = self.elsewhere.get(name);
+        let remote = self.remote.get(name);
         here.any(|endpoint| endpoint.assigned_mac == mac)
-            || elsewhere.is_some_and(|e| e.holders(Address::Mac(mac)).next().is_some())
+            || remote.is_some_and(|e| e.holders(Address::Mac(mac)).next().is_some())
     }
 }
 
@@ -137,9 +142,9 @@ mod tests {
     use crate::datapath::{MacTable, Via};
     use crate::mesh::MeshEvent;
 
-    const MACHINE: Mac = Mac::new([0x52, 0x54, 0, 0x12, 0x34, 0x56]);
+    const VM_MAC: Mac = Mac::new([0x52, 0x54, 0, 0x12, 0x34, 0x56]);
 
-    /// Hosts with an endpoint each on one segment.
+    /// Creates three hosts with one endpoint each on the same segment.
     fn hosts() -> [Host; 3] {
         let mut hosts = [1, 2, 3].map(Host::new);
         for (number, host) in (1..).zip(&mut hosts) {
@@ -147,12 +152,12 @@ mod tests {
             let address = format!("10.5.{number}.2/16");
             host.endpoint("n", &format!("e{number}"), &address).unwrap();
         }
-        all_hear(&mut hosts);
+        exchange_all(&mut hosts);
         hosts
     }
 
-    fn all_hear(hosts: &mut [Host; 3]) {
-        // Twice: what is heard may make them say something.
+    fn exchange_all(hosts: &mut [Host; 3]) {
+        // Two rounds, because a received record can trigger a new one.
         for _ in 0..2 {
             let [one, two, three] = hosts;
             exchange(one, two);
@@ -161,60 +166,60 @@ mod tests {
         }
     }
 
-    fn hear_speak(host: &mut Host, arrival: Option<Arrival>) {
+    fn observe_mac(host: &mut Host, arrival: Option<Arrival>) {
         let name = SegmentId::of_subnets(["10.5.0.0/16".parse().unwrap()]);
-        let heard = arrival.map(|arrival| (MACHINE, arrival));
-        let learned = Learned::from([(name.tag(), heard.into_iter().collect())]);
+        let seen = arrival.map(|arrival| (VM_MAC, arrival));
+        let learned = Learned::from([(name.tag(), seen.into_iter().collect())]);
         host.core.handle_learned(&learned);
     }
 
-    fn ways(hosts: &mut [Host; 3]) -> [Option<Via>; 3] {
+    fn next_hops(hosts: &mut [Host; 3]) -> [Option<Via>; 3] {
         hosts
             .each_mut()
-            .map(|host| host.forwarding().learned.get(MACHINE))
+            .map(|host| host.forwarding().learned.get(VM_MAC))
     }
 
     #[test]
-    fn an_address_is_where_it_was_heard_last() {
+    fn a_learned_address_follows_its_latest_location() {
         let mut hosts = hosts();
-        hear_speak(&mut hosts[0], Some(Arrival::New));
-        all_hear(&mut hosts);
+        observe_mac(&mut hosts[0], Some(Arrival::New));
+        exchange_all(&mut hosts);
         let one = Some(hosts[0].via());
-        assert_eq!(ways(&mut hosts), [None, one, one]);
+        assert_eq!(next_hops(&mut hosts), [None, one, one]);
 
-        hear_speak(&mut hosts[1], Some(Arrival::Moved));
-        all_hear(&mut hosts);
+        observe_mac(&mut hosts[1], Some(Arrival::Moved));
+        exchange_all(&mut hosts);
         let two = Some(hosts[1].via());
-        assert_eq!(ways(&mut hosts), [two, None, two]);
-        // The old host's bridge may tell of it once more before it has the new forwarding.
-        hear_speak(&mut hosts[0], Some(Arrival::New));
-        all_hear(&mut hosts);
-        assert_eq!(ways(&mut hosts), [two, None, two]);
+        assert_eq!(next_hops(&mut hosts), [two, None, two]);
+        // The old host's bridge may report the address again before its forwarding is updated.
+        observe_mac(&mut hosts[0], Some(Arrival::New));
+        exchange_all(&mut hosts);
+        assert_eq!(next_hops(&mut hosts), [two, None, two]);
 
-        hear_speak(&mut hosts[0], Some(Arrival::Moved));
-        all_hear(&mut hosts);
-        assert_eq!(ways(&mut hosts), [None, one, one]);
-        // It has been silent for long.
-        hear_speak(&mut hosts[0], None);
-        all_hear(&mut hosts);
-        assert_eq!(ways(&mut hosts), [None; 3]);
+        observe_mac(&mut hosts[0], Some(Arrival::Moved));
+        exchange_all(&mut hosts);
+        assert_eq!(next_hops(&mut hosts), [None, one, one]);
+        // The bridge entry ages out.
+        observe_mac(&mut hosts[0], None);
+        exchange_all(&mut hosts);
+        assert_eq!(next_hops(&mut hosts), [None; 3]);
     }
 
     #[test]
-    fn what_an_unreachable_host_had_is_taken_over() {
+    fn addresses_of_an_unreachable_host_can_be_claimed() {
         let mut hosts = hosts();
-        hear_speak(&mut hosts[0], Some(Arrival::New));
-        all_hear(&mut hosts);
+        observe_mac(&mut hosts[0], Some(Arrival::New));
+        exchange_all(&mut hosts);
         let peer = hosts[0].id;
         for host in &mut hosts[1..] {
             host.core.handle_mesh_event(MeshEvent::Unreachable { peer });
         }
-        hear_speak(&mut hosts[1], Some(Arrival::Moved));
+        observe_mac(&mut hosts[1], Some(Arrival::Moved));
         let [_, two, three] = &mut hosts;
         exchange(two, three);
         let via = two.via();
-        assert_eq!(three.forwarding().learned.get(MACHINE), Some(via));
-        assert_eq!(two.forwarding().learned.get(MACHINE), None);
+        assert_eq!(three.forwarding().learned.get(VM_MAC), Some(via));
+        assert_eq!(two.forwarding().learned.get(VM_MAC), None);
     }
 
     #[test]
@@ -241,7 +246,7 @@ mod tests {
     }
 
     #[test]
-    fn a_container_that_makes_up_addresses_fills_no_other_host() {
+    fn learned_addresses_are_capped() {
         let mut hosts = hosts();
         let name = SegmentId::of_subnets(["10.5.0.0/16".parse().unwrap()]);
         let made_up = (0..5000_u16).map(|number| {
@@ -250,18 +255,18 @@ mod tests {
         });
         let learned = Learned::from([(name.tag(), made_up.collect())]);
         hosts[0].core.handle_learned(&learned);
-        all_hear(&mut hosts);
+        exchange_all(&mut hosts);
         let known = hosts[2].forwarding().learned.iter().count();
-        assert_eq!(known, LearnedRecord::MOST);
+        assert_eq!(known, LearnedRecord::MAX_ADDRESSES);
     }
 
     #[test]
-    fn a_network_takes_what_was_learned_with_it() {
+    fn deleting_a_network_withdraws_learned_addresses() {
         let mut hosts = hosts();
-        hear_speak(&mut hosts[0], Some(Arrival::New));
-        all_hear(&mut hosts);
+        observe_mac(&mut hosts[0], Some(Arrival::New));
+        exchange_all(&mut hosts);
         hosts[0].core.handle_delete_network(&"n".parse().unwrap());
-        all_hear(&mut hosts);
-        assert_eq!(ways(&mut hosts)[2], None);
+        exchange_all(&mut hosts);
+        assert_eq!(next_hops(&mut hosts)[2], None);
     }
 }

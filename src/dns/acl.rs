@@ -1,4 +1,7 @@
-//! Who asks: the host sees all names, a container those of its segments, others none.
+//! Access control by source address.
+//!
+//! The host can resolve all names, and a container can resolve the names on its own segments. Other
+//! clients get no response.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -9,49 +12,49 @@ use ipnet::IpNet;
 
 use super::local::LocalContainer;
 
-/// Who asks, as far as answers depend on it.
+/// An identified client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Asker<'a> {
-    /// A process of this host.
+pub(super) enum Client<'a> {
+    /// A process on this host.
     Host,
-    /// A container, or several with the same address.
+    /// A container, or several containers that share the source address.
     Container(&'a [Arc<LocalContainer>]),
 }
 
-/// Who sent a query.
+/// The classification of a query's source address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Origin<'a> {
-    /// The sender may ask.
-    Known(Asker<'a>),
-    /// The sender is a container that Docker has not told of yet.
+    /// An identified client.
+    Known(Client<'a>),
+    /// An address on a Docker bridge, presumably of a container that Docker has not reported yet.
     Unknown,
-    /// The sender is a stranger.
+    /// An external address.
     Foreign,
 }
 
-/// The addresses that queries come from.
+/// Maps source addresses to clients.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Askers {
+pub(super) struct Acl {
     /// This host's own addresses.
     pub(super) own: BTreeSet<IpAddr>,
     /// The subnets of this host's bridges.
     pub(super) bridges: Vec<IpNet>,
-    /// The containers by the addresses from which they ask, on bridges and on our networks.
+    /// The containers by source address, on Docker's bridges and on our networks.
     pub(super) containers: BTreeMap<IpAddr, Vec<Arc<LocalContainer>>>,
 }
 
-impl Askers {
-    /// Takes a container that runs.
+impl Acl {
+    /// Adds a running container.
     pub(super) fn insert(&mut self, container: &Arc<LocalContainer>) {
-        for address in &container.asks_from {
+        for address in &container.source_addresses {
             let there = self.containers.entry(*address).or_default();
             there.push(Arc::clone(container));
         }
     }
 
-    /// Removes a container that was inserted.
+    /// Removes a container. `container` must be the same `Arc` that was inserted.
     pub(super) fn remove(&mut self, container: &Arc<LocalContainer>) {
-        for address in &container.asks_from {
+        for address in &container.source_addresses {
             if let Entry::Occupied(mut there) = self.containers.entry(*address) {
                 there.get_mut().retain(|c| !Arc::ptr_eq(c, container));
                 if there.get().is_empty() {
@@ -61,18 +64,19 @@ impl Askers {
         }
     }
 
-    /// Finds out who has the source address of a query.
+    /// Classifies the source address of a query.
     pub(super) fn origin(&self, source: IpAddr) -> Origin<'_> {
         let source = source.to_canonical();
         if source.is_loopback() || self.own.contains(&source) {
-            return Origin::Known(Asker::Host);
+            return Origin::Known(Client::Host);
         }
         if let Some(containers) = self.containers.get(&source) {
-            return Origin::Known(Asker::Container(containers));
+            return Origin::Known(Client::Container(containers));
         }
-        match self.bridges.iter().any(|bridge| bridge.contains(&source)) {
-            true => Origin::Unknown,
-            false => Origin::Foreign,
+        if self.bridges.iter().any(|bridge| bridge.contains(&source)) {
+            Origin::Unknown
+        } else {
+            Origin::Foreign
         }
     }
 }
@@ -82,31 +86,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn askers_are_known_by_their_addresses() {
+    fn clients_are_identified_by_source_address() {
         let address = |text: &str| text.parse::<IpAddr>().unwrap();
         let container = Arc::new(LocalContainer {
-            asks_from: [address("172.17.0.2")].into(),
+            source_addresses: [address("172.17.0.2")].into(),
             ..LocalContainer::default()
         });
-        let mut askers = Askers {
+        let mut acl = Acl {
             own: [address("172.17.0.1")].into(),
             bridges: vec!["172.17.0.0/16".parse().unwrap()],
             containers: BTreeMap::new(),
         };
-        askers.insert(&container);
+        acl.insert(&container);
         let containers = [container];
         for (source, expected) in [
-            ("172.17.0.1", Origin::Known(Asker::Host)),
-            ("127.0.0.1", Origin::Known(Asker::Host)),
-            ("172.17.0.2", Origin::Known(Asker::Container(&containers))),
+            ("172.17.0.1", Origin::Known(Client::Host)),
+            ("127.0.0.1", Origin::Known(Client::Host)),
+            ("172.17.0.2", Origin::Known(Client::Container(&containers))),
             (
                 "::ffff:172.17.0.2",
-                Origin::Known(Asker::Container(&containers)),
+                Origin::Known(Client::Container(&containers)),
             ),
             ("172.17.0.3", Origin::Unknown),
             ("192.0.2.1", Origin::Foreign),
         ] {
-            assert_eq!(askers.origin(address(source)), expected, "{source}");
+            assert_eq!(acl.origin(address(source)), expected, "{source}");
         }
     }
 
@@ -115,17 +119,17 @@ mod tests {
         let address = IpAddr::from([172, 18, 0, 2]);
         let container = || {
             Arc::new(LocalContainer {
-                asks_from: [address].into(),
+                source_addresses: [address].into(),
                 ..LocalContainer::default()
             })
         };
         let (one, two) = (container(), container());
-        let mut askers = Askers::default();
-        askers.insert(&one);
-        askers.insert(&two);
-        askers.remove(&one);
-        assert!(Arc::ptr_eq(&askers.containers[&address][0], &two));
-        askers.remove(&two);
-        assert_eq!(askers, Askers::default());
+        let mut acl = Acl::default();
+        acl.insert(&one);
+        acl.insert(&two);
+        acl.remove(&one);
+        assert!(Arc::ptr_eq(&acl.containers[&address][0], &two));
+        acl.remove(&two);
+        assert_eq!(acl, Acl::default());
     }
 }

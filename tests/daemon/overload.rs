@@ -1,4 +1,4 @@
-//! Docker is answered however many ask for the status, or keep connections and say nothing.
+//! Docker's requests are served while clients flood the status server or hold idle connections.
 
 use std::os::unix::net::UnixStream;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
@@ -8,14 +8,14 @@ use std::time::Duration;
 use crate::process::{Daemon, connect, get, post};
 use crate::stopwatch::Stopwatch;
 
-/// What a call of Docker's may take here; Docker itself waits for many times as long.
-const SOON: Duration = Duration::from_secs(10);
+/// Maximum latency of a plugin request. Docker's own timeout is several times longer.
+const MAX_LATENCY: Duration = Duration::from_secs(10);
 
-/// More than are served at a time.
-const SILENT: usize = 100;
+/// Number of idle connections, which exceeds the servers' connection limit.
+const IDLE_CONNECTIONS: usize = 100;
 
 #[test]
-fn docker_is_answered_whoever_asks_for_the_status() {
+fn docker_is_served_under_status_load() {
     let sockets = [("WEAVE_LEGACY_SOCKETS", "weavemesh")];
     let Some(daemon) = Daemon::start(&[], &sockets) else {
         return;
@@ -33,32 +33,32 @@ fn docker_is_answered_whoever_asks_for_the_status() {
                 }
             });
         }
-        // Also when a call fails.
-        let _end = End(&ended);
+        // Stops the threads even if an assertion fails.
+        let _end = SetOnDrop(&ended);
         while answered.load(Ordering::Relaxed) < 4 {
             thread::yield_now();
         }
-        calls(&docker);
+        attach_and_detach(&docker);
     });
-    // Connections that say nothing take all the places that there are.
-    let _silent: Vec<_> = (0..SILENT).map(|_| connect()).collect();
-    let _quiet: Vec<_> = (0..SILENT)
+    // Idle connections occupy every connection slot.
+    let _silent: Vec<_> = (0..IDLE_CONNECTIONS).map(|_| connect()).collect();
+    let _quiet: Vec<_> = (0..IDLE_CONNECTIONS)
         .map(|_| UnixStream::connect(&control).unwrap())
         .collect();
-    calls(&docker);
+    attach_and_detach(&docker);
 }
 
-/// Sets a flag when it goes.
-struct End<'a>(&'a AtomicBool);
+/// Sets a flag when dropped.
+struct SetOnDrop<'a>(&'a AtomicBool);
 
-impl Drop for End<'_> {
+impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
-/// All calls that attach a container, and detach it.
-fn calls(docker: &std::path::Path) {
+/// Makes the plugin requests that attach and detach a container, and checks their latency.
+fn attach_and_detach(docker: &std::path::Path) {
     let network = r#""NetworkID":"6e6574776f726b""#;
     let endpoint = format!(r#"{network},"EndpointID":"656e64706f696e74""#);
     let pool = r#"[{"AddressSpace":"","Pool":"10.77.0.0/24","Gateway":"10.77.0.1/24"}]"#;
@@ -81,10 +81,10 @@ fn calls(docker: &std::path::Path) {
         ("DeleteNetwork", format!("{{{network}}}")),
     ] {
         let begin = Stopwatch::start();
-        let answer = post(docker, &format!("/NetworkDriver.{call}"), &body);
+        let response = post(docker, &format!("/NetworkDriver.{call}"), &body);
         let took = begin.elapsed();
         println!("{call}: {took:?}");
-        assert!(answer.starts_with("HTTP/1.1 200"), "{call}: {answer}");
-        assert!(took < SOON, "{call}: {took:?}");
+        assert!(response.starts_with("HTTP/1.1 200"), "{call}: {response}");
+        assert!(took < MAX_LATENCY, "{call}: {took:?}");
     }
 }

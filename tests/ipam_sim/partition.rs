@@ -1,4 +1,4 @@
-//! Hosts that were apart for long, and operators who removed hosts that were alive.
+//! Scenarios with long partitions, departures, and operators who remove live hosts.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -7,20 +7,20 @@ use weave_net::ipam::range::Range;
 
 use super::*;
 
-/// What the hosts do that operators removed each other's sides of.
+/// What else happens when two sides of a partition have evicted each other.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Meanwhile {
-    /// They go on.
+    /// The hosts keep running.
     Nothing,
-    /// Those of one side are restarted.
+    /// The hosts on one side restart.
     Restart,
-    /// The mesh forgets those that cannot be reached.
+    /// The mesh expires the records of unreachable peers.
     Forget,
-    /// One of them leaves just after they have met.
+    /// One host leaves just after the partition heals.
     Reset,
 }
 
-/// Cuts the hosts into two sides, none of which is empty.
+/// Partitions the hosts into two non-empty groups.
 fn cut(world: &mut World) {
     let count = world.peers.len();
     let size = world.rng.random_range(1..count);
@@ -31,12 +31,12 @@ fn cut(world: &mut World) {
     world.reconnect();
 }
 
-fn meet(world: &mut World) {
+fn heal(world: &mut World) {
     world.peers.iter_mut().for_each(|peer| peer.group = 0);
     world.reconnect();
 }
 
-/// An operator on one host of this side removes all hosts of the other one, which are alive.
+/// Simulates an operator on one side removing all hosts of the other side, which are alive.
 fn remove_other_side(world: &mut World, side: u8) {
     let on = |world: &World, side| {
         let here = |at: &usize| world.peers[*at].group == side;
@@ -44,16 +44,17 @@ fn remove_other_side(world: &mut World, side: u8) {
     };
     let (here, there) = (on(world, side), on(world, 1 - side));
     let operator = here[world.rng.random_range(0..here.len())];
-    world.has_wrong_orders = true;
+    world.removed_live_host = true;
     for other in there {
         world.remove(operator, other);
         world.pump(operator);
     }
 }
 
-/// The mesh forgets hosts because of time alone: their addresses stay theirs, as there is nobody who may take them over.
+/// The mesh expires records based on time alone. With automatic takeover disabled, their owners
+/// must keep their ranges.
 #[test]
-fn whom_the_mesh_forgets_keeps_its_addresses() {
+fn peer_keeps_its_ranges_when_its_records_expire() {
     for seed in 0..100 {
         let mut world = settled(seed);
         world.takeover_after = None;
@@ -63,27 +64,27 @@ fn whom_the_mesh_forgets_keeps_its_addresses() {
         }
         world.run(Duration::from_secs(20));
         cut(&mut world);
-        live_on(&mut world, 5);
+        run_workload(&mut world, 5);
         world.forget_absent();
-        live_on(&mut world, 60);
-        meet(&mut world);
-        live_on(&mut world, 20);
+        run_workload(&mut world, 60);
+        heal(&mut world);
+        run_workload(&mut world, 20);
         for peer in &world.peers {
             let removed = &peer.durable.removed;
             assert!(removed.is_empty(), "seed {seed}: {removed:?}");
         }
         world.assert_one_owner();
-        assert_eq!(world.doubles(), BTreeMap::new(), "seed {seed}");
+        assert_eq!(world.duplicates(), BTreeMap::new(), "seed {seed}");
     }
 }
 
-/// Also of the subnets from which nobody has allocated yet.
+/// This includes subnets from which no peer has allocated yet.
 #[test]
-fn who_leaves_takes_no_addresses_along() {
+fn departing_peer_hands_over_all_ranges() {
     for seed in 0..100 {
         let mut world = settled(seed);
         let leaves = world.rng.random_range(0..world.peers.len());
-        world.ask(leaves, String::new(), Core::reset);
+        world.request(leaves, String::new(), Allocator::reset);
         world.pump(leaves);
         world.run(Duration::from_secs(10));
         world.kill(leaves);
@@ -97,15 +98,17 @@ fn who_leaves_takes_no_addresses_along() {
     }
 }
 
-/// One host after the other leaves, and a new one takes its place a moment later. The new one may hear first what the others
-/// said before the takeover. It needs no second life for that: all others would have to agree to take the first one over,
-/// and operators would be told that it was taken for dead.
+/// Hosts are replaced one at a time. A new host may first receive ring states from before the last
+/// takeover.
+///
+/// That must not make it start a second incarnation: all members would have to consent to evicting
+/// the first, and the status would report a spurious eviction.
 #[test]
-fn who_joins_after_a_takeover_has_one_life() {
+fn joining_after_a_takeover_needs_one_incarnation() {
     for seed in 0..100 {
         let mut world = settled(seed);
         for leaves in world.live() {
-            world.ask(leaves, String::new(), Core::reset);
+            world.request(leaves, String::new(), Allocator::reset);
             world.pump(leaves);
             let until_stopped = MILLISECOND * world.rng.random_range(100..3000);
             world.run(until_stopped);
@@ -121,41 +124,46 @@ fn who_joins_after_a_takeover_has_one_life() {
         }
         world.run(Duration::from_secs(40));
         for at in world.live() {
-            let conflicts = world.core(at).status().conflicts;
+            let conflicts = world.allocator(at).status().conflicts;
             assert!(conflicts.is_empty(), "seed {seed}: host{at}: {conflicts:?}");
-            let life = world.core(at).life();
-            assert_eq!(life.incarnation, Peer::FIRST_LIFE, "seed {seed}: host{at}");
+            let incarnation = world.allocator(at).incarnation();
+            assert_eq!(
+                incarnation.generation,
+                Peer::FIRST_GENERATION,
+                "seed {seed}: host{at}"
+            );
         }
         world.assert_one_owner();
     }
 }
 
-/// A host without containers may be off for so long that it is taken for dead. That costs it nothing.
+/// A host without containers may be evicted after a long downtime. It loses nothing, so there is
+/// nothing to report.
 #[test]
-fn who_never_had_an_address_is_not_told_that_others_took_its_space() {
+fn eviction_without_ranges_is_not_reported() {
     for seed in 0..20 {
         let mut world = settled(seed);
         let joined = world.add();
         world.run(Duration::from_secs(10));
         world.crash(joined);
         world.run(Duration::from_secs(1));
-        world.has_wrong_orders = true;
+        world.removed_live_host = true;
         world.remove(0, joined);
         world.pump(0);
         world.run(Duration::from_secs(10));
         world.start(joined);
         world.run(Duration::from_secs(20));
-        let conflicts = world.core(joined).status().conflicts;
+        let conflicts = world.allocator(joined).status().conflicts;
         assert!(conflicts.is_empty(), "seed {seed}: {conflicts:?}");
     }
 }
 
-/// Nobody can keep the two sides from handing out the same addresses while they are apart. When they meet, one side gives
-/// in, and operators are told what is in use twice.
+/// Both sides may allocate the same addresses during the partition. When it heals, one side yields
+/// and the status reports the duplicates.
 #[test]
-fn sides_that_removed_each_other_settle_it() {
+fn mutual_eviction_converges() {
     use Meanwhile::{Forget, Nothing, Reset, Restart};
-    let mut doubles = 0;
+    let mut duplicates = 0;
     for seed in 0..200 {
         let meanwhile = [Nothing, Restart, Forget, Reset][seed as usize % 4];
         let mut world = settled(seed);
@@ -165,7 +173,7 @@ fn sides_that_removed_each_other_settle_it() {
             let pause = Duration::from_secs(world.rng.random_range(0..3));
             world.run(pause);
         }
-        live_on(&mut world, 30);
+        run_workload(&mut world, 30);
         match meanwhile {
             Restart => {
                 for at in world.live() {
@@ -178,21 +186,21 @@ fn sides_that_removed_each_other_settle_it() {
             Forget => world.forget_absent(),
             Nothing | Reset => {}
         }
-        meet(&mut world);
+        heal(&mut world);
         if meanwhile == Reset {
             let pause = MILLISECOND * world.rng.random_range(0..200);
             world.run(pause);
             let leaves = world.rng.random_range(0..world.peers.len());
-            world.ask(leaves, String::new(), Core::reset);
+            world.request(leaves, String::new(), Allocator::reset);
             world.pump(leaves);
             world.run(Duration::from_secs(10));
             world.kill(leaves);
         }
         world.run(Duration::from_secs(60));
         world.assert_one_owner();
-        world.assert_doubles_are_told();
-        doubles += world.doubles().len();
+        world.assert_duplicates_are_reported();
+        duplicates += world.duplicates().len();
         world.assert_new_addresses_are_free();
     }
-    assert!(doubles > 0, "no address was ever in use twice");
+    assert!(duplicates > 0, "no address was ever in use twice");
 }

@@ -1,54 +1,55 @@
-//! What an operator has told a daemon, as text, so that it can be told again.
+//! Unparsed settings, which `weave launch` merges, saves and passes to the plugin.
 
 use std::collections::BTreeMap;
 
 use super::settings::{self, EXTRA_ARGS, MAY_BE_EMPTY, Setting, Shape};
-use super::{Paths, Rejected, Settings, retired, values, words};
+use super::{Paths, Rejected, Settings, argv, retired, values};
 
-/// The password, the file that it is in, and the password before it.
+/// The password variables, which are always replaced as a group.
 const PASSWORD: [&str; 3] = [
     "WEAVE_PASSWORD",
     "WEAVE_PASSWORD_FILE",
     "WEAVE_PASSWORD_OLD",
 ];
 
-/// Settings as they were written, by the names of their variables; those that have none, by their flags.
+/// Settings as strings, keyed by environment variable, or by flag if a setting has no variable.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Told(BTreeMap<String, String>);
+pub struct RawSettings(BTreeMap<String, String>);
 
-impl Told {
-    /// What variables say, and the words of a command line. Words win; lists are joined.
+impl RawSettings {
+    /// Collects settings from environment variables and arguments. Arguments take precedence,
+    /// except that lists are concatenated.
     pub fn new(
         variables: impl IntoIterator<Item = (String, String)>,
         arguments: &[String],
     ) -> Self {
-        let mut told = Self::default();
+        let mut raw = Self::default();
         let mut extra = Vec::new();
         for (name, value) in variables {
             match settings::by_name(&name) {
                 Some(setting) if !value.is_empty() || name == MAY_BE_EMPTY => {
-                    told.set(setting, &value);
+                    raw.set(setting, &value);
                 }
-                None if name == EXTRA_ARGS => extra = words::split(&value).0,
+                None if name == EXTRA_ARGS => extra = argv::split(&value).0,
                 _ => {}
             }
         }
-        for words in [&extra, arguments] {
-            told.add_words(words);
+        for args in [&extra, arguments] {
+            raw.add_args(args);
         }
-        told
+        raw
     }
 
-    /// Adds what was told before, where this says nothing else. A new password takes the place of a file too, and of
-    /// the password before it.
+    /// Fills in unspecified settings from `previous`. A new password or password file replaces all
+    /// of the previous password settings.
     #[must_use]
-    pub fn or(mut self, mut former: Self) -> Self {
+    pub fn or(mut self, mut previous: Self) -> Self {
         if PASSWORD[..2].iter().any(|name| self.0.contains_key(*name)) {
-            former
+            previous
                 .0
                 .retain(|name, _| !PASSWORD.contains(&name.as_str()));
         }
-        for (name, value) in former.0 {
+        for (name, value) in previous.0 {
             self.0.entry(name).or_insert(value);
         }
         self
@@ -59,18 +60,18 @@ impl Told {
         self.0.contains_key(name)
     }
 
-    /// Names the file with the password in place of the password itself.
+    /// Replaces the password settings with a reference to `file`.
     #[must_use]
-    pub fn with_password_in(mut self, file: &str) -> Self {
+    pub fn with_password_file(mut self, file: &str) -> Self {
         for (name, value) in PASSWORD.into_iter().zip(["", file, ""]) {
             self.0.insert(name.to_owned(), value.to_owned());
         }
         self
     }
 
-    /// Switches these on, unless they were spoken of.
+    /// Enables each of `variables` that is unset or empty.
     #[must_use]
-    pub fn with_on(mut self, variables: &[&str]) -> Self {
+    pub fn with_enabled(mut self, variables: &[&str]) -> Self {
         for name in variables {
             let value = self.0.entry((*name).to_owned()).or_default();
             if value.is_empty() {
@@ -80,18 +81,18 @@ impl Told {
         self
     }
 
-    /// The variables for a daemon that is told all this, `EXTRA_ARGS` with the flags among them.
+    /// Returns the daemon's environment. Settings that have only a flag are passed in `EXTRA_ARGS`.
     pub fn variables(&self) -> BTreeMap<String, String> {
         let (flags, mut variables): (BTreeMap<_, _>, BTreeMap<_, _>) = self
             .0
             .clone()
             .into_iter()
             .partition(|(name, _)| name.starts_with('-'));
-        let flags = flags
+        let flags: Vec<String> = flags
             .into_iter()
-            .map(|(flag, value)| format!("{flag}={value}"));
-        let flags: Vec<String> = flags.collect();
-        variables.insert(EXTRA_ARGS.to_owned(), words::join(&flags));
+            .map(|(flag, value)| format!("{flag}={value}"))
+            .collect();
+        variables.insert(EXTRA_ARGS.to_owned(), argv::join(&flags));
         variables
     }
 
@@ -102,15 +103,15 @@ impl Told {
         Settings::load(environment, &[], paths)
     }
 
-    fn add_words(&mut self, words: &[String]) {
-        // `--` alone names no peer.
-        let flags = words::flags(words).into_iter();
+    fn add_args(&mut self, args: &[String]) {
+        // The `--` separator is parsed as an empty peer; skip it.
+        let flags = argv::flags(args).into_iter();
         for flag in flags.filter(|flag| flag.name != "peer" || flag.value != Some("")) {
             let value = flag.value.unwrap_or_default();
             match flag.setting {
                 Some(setting) => self.set(setting, value),
                 None if retired::by_name(&flag.name).is_some() => {}
-                // The daemon says what is wrong with it.
+                // Pass unknown flags through, so that the daemon reports them.
                 None => drop(self.0.insert(flag.name, value.to_owned())),
             }
         }
@@ -122,11 +123,11 @@ impl Told {
             self.0.insert("WEAVE_DNS".to_owned(), is_on.to_string());
             return;
         }
-        let there = self.0.entry(setting.name().to_owned()).or_default();
-        if setting.shape == Shape::List && !there.is_empty() {
-            *there += &format!(" {value}");
+        let current = self.0.entry(setting.name().to_owned()).or_default();
+        if setting.shape == Shape::List && !current.is_empty() {
+            *current += &format!(" {value}");
         } else {
-            value.clone_into(there);
+            value.clone_into(current);
         }
     }
 }
@@ -135,23 +136,23 @@ impl Told {
 mod tests {
     use super::*;
 
-    fn told(variables: &[(&str, &str)], line: &str) -> Told {
+    fn raw(variables: &[(&str, &str)], line: &str) -> RawSettings {
         let variables = variables
             .iter()
             .map(|(name, value)| ((*name).to_owned(), (*value).to_owned()));
-        let words: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
-        Told::new(variables, &words)
+        let args: Vec<String> = line.split_whitespace().map(str::to_owned).collect();
+        RawSettings::new(variables, &args)
     }
 
-    fn shown(told: &Told) -> String {
-        let variables = told.variables().into_iter();
+    fn display(raw: &RawSettings) -> String {
+        let variables = raw.variables().into_iter();
         variables
             .map(|(name, value)| format!("{name}={value}\n"))
             .collect()
     }
 
     #[test]
-    fn flags_become_variables_where_there_are_some() {
+    fn flags_are_converted_to_variables() {
         let environment = [
             ("WEAVE_MTU", "1000"),
             ("WEAVE_PEERS", "a"),
@@ -171,22 +172,22 @@ WEAVE_PEERS=a b c d e
 WEAVE_PORT=7000
 WEAVE_STATUS_ADDR=
 ";
-        let told = told(&environment, line);
-        assert_eq!(shown(&told), expected);
-        assert_eq!(Told::new(told.variables(), &[]), told);
+        let raw = raw(&environment, line);
+        assert_eq!(display(&raw), expected);
+        assert_eq!(RawSettings::new(raw.variables(), &[]), raw);
     }
 
     #[test]
-    fn what_is_not_said_again_stays_as_it_was() {
-        let former = || {
-            told(
+    fn unspecified_settings_keep_their_previous_values() {
+        let previous = || {
+            raw(
                 &[("WEAVE_PASSWORD_FILE", "/run/p"), ("WEAVE_PORT", "7000")],
                 "h1 h2 -H=unix:///x",
             )
         };
-        let kept = shown(&told(&[], "").or(former()));
-        assert_eq!(kept, shown(&former()));
-        let changed = shown(&told(&[("WEAVE_PASSWORD", "new")], "h3 --port=7001").or(former()));
+        let kept = display(&raw(&[], "").or(previous()));
+        assert_eq!(kept, display(&previous()));
+        let changed = display(&raw(&[("WEAVE_PASSWORD", "new")], "h3 --port=7001").or(previous()));
         let expected = "\
 EXTRA_ARGS='-H=unix:///x'
 WEAVE_PASSWORD=new
@@ -197,21 +198,21 @@ WEAVE_PORT=7001
     }
 
     #[test]
-    fn a_password_is_named_by_its_file() {
-        let told = told(&[("EXTRA_ARGS", "--password 'x y' h1")], "--password-old=z")
-            .with_password_in("/run/p");
+    fn a_password_file_replaces_the_password() {
+        let raw = raw(&[("EXTRA_ARGS", "--password 'x y' h1")], "--password-old=z")
+            .with_password_file("/run/p");
         assert_eq!(
-            shown(&told),
+            display(&raw),
             "EXTRA_ARGS=\nWEAVE_PASSWORD=\nWEAVE_PASSWORD_FILE=/run/p\nWEAVE_PASSWORD_OLD=\nWEAVE_PEERS=h1\n"
         );
     }
 
     #[test]
-    fn what_was_switched_off_stays_off() {
-        let told = told(&[("WEAVE_DEFAULT_NETWORK", "off")], "--without-dns");
-        let told = told.with_on(&["WEAVE_DNS", "WEAVE_DEFAULT_NETWORK", "WEAVE_MULTICAST"]);
+    fn disabled_settings_stay_disabled() {
+        let raw = raw(&[("WEAVE_DEFAULT_NETWORK", "off")], "--without-dns");
+        let raw = raw.with_enabled(&["WEAVE_DNS", "WEAVE_DEFAULT_NETWORK", "WEAVE_MULTICAST"]);
         assert_eq!(
-            shown(&told),
+            display(&raw),
             "EXTRA_ARGS=\nWEAVE_DEFAULT_NETWORK=off\nWEAVE_DNS=false\nWEAVE_MULTICAST=true\n"
         );
     }

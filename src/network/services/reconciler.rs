@@ -1,4 +1,7 @@
-//! Keeps the virtual addresses in all containers' namespaces up to date.
+//! Reconciles the VIP rules in every local container's network namespace.
+//!
+//! Rule changes run on blocking threads, with at most one job per namespace at a time. Failed
+//! changes are retried.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -10,7 +13,7 @@ use bytes::Bytes;
 use tokio::sync::{Notify, Semaphore, watch};
 use tracing::{debug, warn};
 
-use super::core::{Balances, Core};
+use super::balancer::{LoadBalancer, VipTable};
 use super::counter::{Connections, Counter};
 use super::record::{Backend, Service, ServiceId};
 use super::sandbox::Sandbox;
@@ -25,33 +28,35 @@ use crate::network::JoinedEndpoints;
 use crate::task;
 use crate::types::{EndpointId, NetworkId, PeerId};
 
-/// How many namespaces are worked on at a time: the kernel takes one change of rules after the
-/// other.
-const JOBS: usize = 2;
+/// Maximum number of namespaces updated concurrently. The kernel serialises rule changes anyway.
+const MAX_CONCURRENT_JOBS: usize = 2;
 
-/// How long a namespace in which rules could not be changed waits for the next try.
-const RETRY: Duration = Duration::from_secs(1);
+/// Delay before retrying a failed rule change.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How long a namespace waits for its next try where the kernel lacks a feature that the rules need.
-const RETRY_UNSUPPORTED: Duration = Duration::from_secs(60);
+/// Retry delay if the kernel lacks a feature that the rules need.
+const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(60);
 
-/// How long an engine takes at most from attaching a container to starting it, as a rule; and how
-/// often its namespace is looked for in that time and later. Docker tells nobody when it is there,
-/// and the container's first instruction follows some milliseconds after.
-const STARTING: Duration = Duration::from_secs(3);
-const SOON: Duration = Duration::from_millis(2);
-const LATER: Duration = Duration::from_millis(100);
+/// Usual upper bound on the time between a container's join and its start.
+const STARTUP_WINDOW: Duration = Duration::from_secs(3);
 
-/// How long the rules of a container that has left all our networks stay: most leave because they
-/// end, and their namespace goes with them.
-const LEAVING: Duration = Duration::from_secs(1);
+/// Interval at which a container's namespace is polled for during [`STARTUP_WINDOW`]. Docker sends
+/// no event when it mounts the namespace, and the container runs a few milliseconds later.
+const STARTUP_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// How long rules from an earlier start of the daemon are left alone: until the other peers are heard again, and this
-/// host's engine has told of its tasks.
-const HOLD: Duration = Duration::from_secs(3);
-const HOLD_LONGEST: Duration = Duration::from_secs(15);
+/// Interval at which a container's namespace is polled for after [`STARTUP_WINDOW`].
+const SLOW_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The services' virtual addresses on this host; cloning gives another handle.
+/// Delay before removing the rules of a container that has left all our networks. Most such
+/// containers are exiting, and their namespace disappears anyway.
+const CLEANUP_DELAY: Duration = Duration::from_secs(1);
+
+/// How long rules from a previous run are kept after startup, to give peers time to reconnect. The
+/// longer period applies until the local engine has reported its tasks.
+const GRACE_PERIOD: Duration = Duration::from_secs(3);
+const MAX_GRACE_PERIOD: Duration = Duration::from_secs(15);
+
+/// A cloneable handle to this host's service load balancing.
 #[derive(Debug, Clone)]
 pub struct Services {
     inner: Arc<Inner>,
@@ -60,50 +65,52 @@ pub struct Services {
 struct Inner {
     run_dir: PathBuf,
     state: Mutex<State>,
-    /// Tells that something may be due earlier than before.
+    /// Wakes the main loop when the next deadline may have moved earlier.
     changed: Notify,
-    /// One permit for each namespace that may be worked on.
+    /// Limits the number of concurrent namespace updates.
     jobs: Arc<Semaphore>,
     counter: Counter,
     publish: Box<dyn Fn(Key, Option<Bytes>) + Send + Sync>,
 }
 
 struct State {
-    core: Core,
+    core: LoadBalancer,
     started: Instant,
     joined: JoinedEndpoints,
-    /// `None` until the engine has told.
+    /// `None` until the engine has reported its tasks.
     tasks: Option<BTreeMap<EndpointId, Backend>>,
     clients: BTreeMap<PathBuf, Client>,
     support: Support,
-    /// Whether all rules stay as they are from now on.
+    /// Whether rule changes are disabled for shutdown.
     stopped: bool,
 }
 
-/// A container, by the file of its namespace.
+/// A local container, identified by the path of its namespace.
 #[derive(Debug)]
 struct Client {
     networks: BTreeSet<NetworkId>,
     joined: Instant,
-    /// Whether the container was known when the daemon started, so that its namespace may have rules already.
+    /// Whether the container predates this run of the daemon, and so may already have rules.
     inherited: bool,
-    /// The container's namespace; `None` while somebody works on it.
+    /// The namespace's rule state, or `None` while a job holds it.
     sandbox: Option<Sandbox>,
-    /// When to bring its rules up to date; `None` when they are.
+    /// When to update the rules, or `None` if they are up to date.
     due: Option<Instant>,
     problem: Option<String>,
 }
 
-/// A namespace, and what is to be balanced there.
+/// A namespace and the backend sets to install in it.
 struct Job {
     path: PathBuf,
     sandbox: Sandbox,
-    wanted: Balances,
+    wanted: VipTable,
 }
 
 impl Services {
-    /// Begins with the containers of an earlier start of the daemon, where the host's `/run` is seen at `run_dir`.
-    /// `instance` is the mesh's number for this start.
+    /// Starts the reconciler and adopts the containers that are already joined.
+    ///
+    /// `run_dir` is where the host's `/run` is mounted. `instance` is the mesh's instance number
+    /// for this run of the daemon.
     pub fn start(
         id: PeerId,
         instance: u64,
@@ -113,7 +120,7 @@ impl Services {
         publish: impl Fn(Key, Option<Bytes>) + Send + Sync + 'static,
     ) -> Self {
         let mut state = State {
-            core: Core::new(id, instance),
+            core: LoadBalancer::new(id, instance),
             started: Instant::now(),
             joined: JoinedEndpoints::new(),
             tasks: None,
@@ -126,7 +133,7 @@ impl Services {
             run_dir,
             state: Mutex::new(state),
             changed: Notify::new(),
-            jobs: Arc::new(Semaphore::new(JOBS)),
+            jobs: Arc::new(Semaphore::new(MAX_CONCURRENT_JOBS)),
             counter: Counter::default(),
             publish: Box::new(publish),
         };
@@ -136,33 +143,32 @@ impl Services {
         let probing = services.clone();
         task::spawn_blocking(move || match support::probe() {
             Ok(support) => probing.update(|state| state.handle_support(support)),
-            Err(error) => warn!(%error, "what the kernel can do for services is not known"),
+            Err(error) => warn!(%error, "failed to probe kernel support for service VIPs"),
         });
         task::spawn(services.clone().run(joined, mesh_events));
         services
     }
 
-    /// Tells which tasks run on this host: all of them, by endpoint. Those on networks of other
-    /// drivers are passed over.
+    /// Replaces the set of local tasks, keyed by endpoint. Tasks on networks of other drivers are
+    /// ignored.
     pub fn tasks(&self, tasks: BTreeMap<EndpointId, Backend>) {
         self.update(|state| {
             state.tasks = Some(tasks);
-            state.tell_tasks();
+            state.sync_tasks();
         });
     }
 
-    /// Tells the services that this host's engine knows: all of them, or `None` when it is no
-    /// manager.
+    /// Replaces the services known to the local engine. `None` means that it is not a manager.
     pub fn services(&self, services: Option<BTreeMap<ServiceId, Service>>) {
         self.update(|state| state.core.handle_services(services));
     }
 
-    /// Tells which nodes of the swarm are down, as this host's engine knows them: all of them.
+    /// Replaces the set of swarm nodes that the local engine reports as down.
     pub fn down(&self, nodes: BTreeSet<String>) {
         self.update(|state| state.core.handle_down(nodes));
     }
 
-    /// The state of the services, with connections that were counted a moment ago at most.
+    /// Returns the status of all services. Connection counts may come from a cache.
     pub async fn status(&self) -> ServicesStatus {
         let services = self.clone();
         let count = move || {
@@ -173,13 +179,13 @@ impl Services {
         self.state().status(&connections)
     }
 
-    /// Leaves all rules as they are from now on. To be called before the mesh ends: that other hosts are no longer heard
-    /// then does not mean that they are gone.
+    /// Freezes all rules. Call this before stopping the mesh, so that the resulting disconnects are
+    /// not mistaken for failed hosts.
     pub fn stop(&self) {
         self.state().stopped = true;
     }
 
-    /// Follows the networks and the mesh, and does what is due.
+    /// Processes endpoint changes, mesh events and timers.
     async fn run(self, mut joined: watch::Receiver<JoinedEndpoints>, mut mesh_events: MeshEvents) {
         let (mut networks_live, mut mesh_lives) = (true, true);
         loop {
@@ -193,7 +199,7 @@ impl Services {
             tokio::select! {
                 event = mesh_events.recv(), if mesh_lives => {
                     mesh_lives = event.is_some();
-                    // Rules are worked out once for all the updates that have come.
+                    // Drain the queue, so that rules are recomputed once per batch.
                     self.update(|state| {
                         let mut next = event;
                         while let Some(event) = next {
@@ -202,12 +208,12 @@ impl Services {
                         }
                     });
                 }
-                told = joined.changed(), if networks_live => {
-                    networks_live = told.is_ok();
+                result = joined.changed(), if networks_live => {
+                    networks_live = result.is_ok();
                     let joined = joined.borrow_and_update().clone();
                     self.update(|state| {
                         state.handle_joined(joined, false);
-                        state.tell_tasks();
+                        state.sync_tasks();
                     });
                 }
                 () = self.inner.changed.notified() => {}
@@ -216,15 +222,15 @@ impl Services {
         }
     }
 
-    /// Changes the state, tells the others what follows, and begins to change rules that have to be others.
+    /// Applies `change`, publishes the resulting records and starts any rule updates that are due.
     fn update(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.state();
         change(&mut state);
-        self.carry_out(state);
+        self.run_actions(state);
         self.inner.changed.notify_one();
     }
 
-    fn carry_out(&self, mut state: MutexGuard<'_, State>) {
+    fn run_actions(&self, mut state: MutexGuard<'_, State>) {
         state.rebalance();
         while let Some((key, value)) = state.core.poll_publish() {
             (self.inner.publish)(key, value);
@@ -241,7 +247,8 @@ impl Services {
         }
     }
 
-    /// When something is due. While all jobs are under way, the end of one is what comes next.
+    /// Returns the next deadline, or `None` if all job slots are busy. A finishing job wakes the
+    /// loop.
     fn deadline(&self) -> Option<Instant> {
         match self.inner.jobs.available_permits() {
             0 => None,
@@ -275,7 +282,7 @@ impl State {
         for (path, client) in &mut self.clients {
             if !client.networks.is_empty() && !networks.contains_key(path.as_path()) {
                 client.networks.clear();
-                client.due = Some(now + LEAVING);
+                client.due = Some(now + CLEANUP_DELAY);
             }
         }
         for (path, networks) in networks {
@@ -294,16 +301,17 @@ impl State {
         self.joined = joined;
     }
 
-    fn tell_tasks(&mut self) {
+    fn sync_tasks(&mut self) {
         if let Some(tasks) = &self.tasks {
-            let ours = |(id, _): &(&EndpointId, &Backend)| self.joined.contains_key(*id);
-            let ours = tasks.iter().filter(ours);
-            let ours = ours.map(|(id, task)| (id.clone(), task.clone()));
+            let ours = tasks
+                .iter()
+                .filter(|(id, _)| self.joined.contains_key(*id))
+                .map(|(id, task)| (id.clone(), task.clone()));
             self.core.handle_tasks(ours.gather());
         }
     }
 
-    /// Works out what is to be balanced, and which containers it concerns.
+    /// Recomputes the backend sets and schedules an update for each affected container.
     fn rebalance(&mut self) {
         let changed = self.core.poll_changed();
         if changed.is_empty() {
@@ -317,8 +325,8 @@ impl State {
         }
     }
 
-    /// At most this many of the namespaces whose rules have to be others now.
-    fn next_jobs(&mut self, most: usize, run_dir: &Path, now: Instant) -> Vec<Job> {
+    /// Returns up to `limit` jobs for namespaces whose rules are due for an update.
+    fn next_jobs(&mut self, limit: usize, run_dir: &Path, now: Instant) -> Vec<Job> {
         let mut jobs = Vec::new();
         if self.stopped {
             return jobs;
@@ -328,11 +336,11 @@ impl State {
         self.clients.retain(|path, client| {
             let due = client.due.is_some_and(|due| due <= now);
             let left = client.networks.is_empty() && client.sandbox.is_some();
-            let cleared = client.is_in_force(&Balances::new());
+            let cleared = client.is_up_to_date(&VipTable::new());
             !(left && (!client.has_table() || due && (cleared || !is_sandbox(path))))
         });
         for (path, client) in &mut self.clients {
-            if jobs.len() >= most {
+            if jobs.len() >= limit {
                 break;
             }
             let due = client.due.is_some_and(|due| due <= now);
@@ -340,16 +348,22 @@ impl State {
                 continue;
             }
             let wanted = client.wanted(self.core.balances());
-            if client.is_in_force(&wanted) {
+            if client.is_up_to_date(&wanted) {
                 client.due = None;
                 continue;
             }
             if !is_sandbox(path) {
-                let young = now.saturating_duration_since(client.joined) < STARTING;
-                client.due = Some(now + if young { SOON } else { LATER });
+                let young = now.saturating_duration_since(client.joined) < STARTUP_WINDOW;
+                client.due = Some(
+                    now + if young {
+                        STARTUP_POLL_INTERVAL
+                    } else {
+                        SLOW_POLL_INTERVAL
+                    },
+                );
                 continue;
             }
-            // While somebody works on it, the end of that is waited for.
+            // Skip the namespace if a job for it is still running.
             let Some(sandbox) = client.sandbox.take() else {
                 continue;
             };
@@ -366,22 +380,27 @@ impl State {
     fn deadline(&self) -> Option<Instant> {
         let held = self.held_until();
         let waiting = self.clients.values().filter(|c| c.sandbox.is_some());
-        let due = waiting.filter_map(|client| match client.inherited {
-            true => client.due.and_then(|due| Some(due.max(held?))),
-            false => client.due,
+        let due = waiting.filter_map(|client| {
+            if client.inherited {
+                Some(client.due?.max(held?))
+            } else {
+                client.due
+            }
         });
         due.min().filter(|_| !self.stopped)
     }
 
-    /// Until when rules from an earlier start of the daemon are left alone; `None` until somebody tells of services:
-    /// while no manager can be reached, these rules are all that is known.
+    /// Returns the time until which inherited rules are kept.
+    ///
+    /// `None` means indefinitely: until a manager advertises its services, the inherited rules are
+    /// the only information available.
     fn held_until(&self) -> Option<Instant> {
         if !self.core.knows_services() {
             return None;
         }
         let hold = match self.tasks {
-            Some(_) => HOLD,
-            None => HOLD_LONGEST,
+            Some(_) => GRACE_PERIOD,
+            None => MAX_GRACE_PERIOD,
         };
         self.started.checked_add(hold)
     }
@@ -389,12 +408,12 @@ impl State {
     fn handle_support(&mut self, support: Support) {
         let missing = [&support.unsupported, &support.no_flows];
         for reason in missing.into_iter().flatten() {
-            warn!(reason, "virtual addresses of services will not work fully");
+            warn!(reason, "kernel support for service VIPs is incomplete");
         }
         self.support = support;
     }
 
-    /// Takes a namespace back after its rules were changed, or could not be.
+    /// Records the result of a job and returns the rule state to its container.
     fn handle_applied(&mut self, path: &Path, sandbox: Sandbox, result: Result<(), String>) {
         let now = Instant::now();
         let Some(client) = self.clients.get_mut(path) else {
@@ -407,20 +426,22 @@ impl State {
             client.due = Some(now);
         }
         if let Some(problem) = &client.problem {
-            debug!(problem, path = %path.display(), "cannot change the rules for services");
+            debug!(problem, path = %path.display(), "failed to update service rules");
             let pause = match self.support.unsupported {
-                Some(_) => RETRY_UNSUPPORTED,
-                None => RETRY,
+                Some(_) => UNSUPPORTED_RETRY_DELAY,
+                None => RETRY_DELAY,
             };
             client.due = Some(now + pause);
         }
     }
 
-    /// The containers that may have rules, with their networks.
+    /// Returns the containers that may have rules, with their networks.
     fn with_tables(&self) -> Vec<(PathBuf, BTreeSet<NetworkId>)> {
-        let clients = self.clients.iter().filter(|(_, client)| client.has_table());
-        let clients = clients.map(|(path, client)| (path.clone(), client.networks.clone()));
-        clients.collect()
+        self.clients
+            .iter()
+            .filter(|(_, client)| client.has_table())
+            .map(|(path, client)| (path.clone(), client.networks.clone()))
+            .collect()
     }
 
     fn status(&self, connections: &Connections) -> ServicesStatus {
@@ -428,7 +449,7 @@ impl State {
             let problem = client.problem.as_ref()?;
             let path = path.display();
             Some(format!(
-                "services' virtual addresses in namespace {path}: {problem}"
+                "failed to update service VIPs in namespace {path}: {problem}"
             ))
         });
         let mut services = self.core.status();
@@ -442,7 +463,7 @@ impl State {
             services,
             unsupported: self.support.unsupported.clone(),
             no_flows: self.support.no_flows.clone(),
-            // Each of them says the same then.
+            // Without kernel support, every namespace would report the same error.
             problems: match self.support.unsupported {
                 Some(_) => Vec::new(),
                 None => problems.collect(),
@@ -457,30 +478,31 @@ impl Client {
             networks,
             joined: now,
             inherited,
-            sandbox: Some(match inherited {
-                true => Sandbox::inherited(),
-                false => Sandbox::default(),
+            sandbox: Some(if inherited {
+                Sandbox::inherited()
+            } else {
+                Sandbox::default()
             }),
             due: Some(now),
             problem: None,
         }
     }
 
-    fn wanted(&self, balances: &BTreeMap<NetworkId, Balances>) -> Balances {
+    fn wanted(&self, balances: &BTreeMap<NetworkId, VipTable>) -> VipTable {
         let mine = self.networks.iter().filter_map(|id| balances.get(id));
         mine.flatten()
             .map(|(vip, backends)| (*vip, Arc::clone(backends)))
             .gather()
     }
 
-    /// Whether there may be rules in its namespace, as far as nobody is changing them.
+    /// Returns whether the namespace may have rules. Always true while a job is running.
     fn has_table(&self) -> bool {
         self.sandbox.as_ref().is_none_or(Sandbox::has_table)
     }
 
-    fn is_in_force(&self, wanted: &Balances) -> bool {
+    fn is_up_to_date(&self, wanted: &VipTable) -> bool {
         let sandbox = self.sandbox.as_ref();
-        sandbox.is_some_and(|sandbox| sandbox.is_in_force(wanted))
+        sandbox.is_some_and(|sandbox| sandbox.is_up_to_date(wanted))
     }
 }
 
@@ -490,19 +512,19 @@ fn apply(run_dir: &Path, job: Job) -> (PathBuf, Sandbox, Result<(), String>) {
         mut sandbox,
         wanted,
     } = job;
-    // Held open no longer than needed: an open namespace outlives its container.
+    // Close the namespace promptly, since an open handle keeps it alive after the container exits.
     let result = NetNs::open_sandbox(run_dir, &path)
         .and_then(|namespace| namespace.run(|| sandbox.apply(&wanted)))
-        .map_err(|error| format!("its namespace cannot be entered: {error}"))
+        .map_err(|error| format!("cannot enter the namespace: {error}"))
         .and_then(|applied| applied.map_err(|error| error.to_string()));
     (path, sandbox, result)
 }
 
-/// How many connections these containers have open, by network, virtual address and task.
+/// Counts the containers' open connections by network, VIP and task address.
 fn count(run_dir: &Path, clients: &[(PathBuf, BTreeSet<NetworkId>)]) -> Connections {
     let mut connections = Connections::new();
     for (path, networks) in clients {
-        // One that has ended meanwhile has none.
+        // Skip containers that have exited in the meantime.
         let flows = NetNs::open_sandbox(run_dir, path)
             .and_then(|namespace| namespace.run(conntrack::flows))
             .flatten();
@@ -534,42 +556,42 @@ mod tests {
     use crate::network::services::TaskState;
     use crate::types::SegmentId;
 
-    /// A namespace of its own, kept by a thread that runs `nft` when it is asked to.
+    /// A network namespace, held by a thread that lists its `nft` rules on request.
     struct Container {
         path: PathBuf,
-        ask: std_mpsc::Sender<oneshot::Sender<String>>,
+        requests: std_mpsc::Sender<oneshot::Sender<String>>,
     }
 
     impl Container {
         fn start() -> Self {
-            let (ask, asked) = std_mpsc::channel::<oneshot::Sender<String>>();
-            let (told, path) = std_mpsc::channel();
+            let (requests, receiver) = std_mpsc::channel::<oneshot::Sender<String>>();
+            let (path_sender, path) = std_mpsc::channel();
             std::thread::spawn(move || {
                 unshare(CloneFlags::CLONE_NEWNET).unwrap();
                 let path = format!("/proc/self/task/{}/ns/net", nix::unistd::gettid());
-                told.send(PathBuf::from(path)).unwrap();
-                for reply in asked {
+                path_sender.send(PathBuf::from(path)).unwrap();
+                for reply in receiver {
                     let listed = Command::new("nft").args(["list", "ruleset"]).output();
                     let _ = reply.send(String::from_utf8(listed.unwrap().stdout).unwrap());
                 }
             });
             let path = path.recv().unwrap();
-            Self { path, ask }
+            Self { path, requests }
         }
 
-        /// Waits until the rules are as they should be.
-        async fn until(&self, is_so: impl Fn(&str) -> bool) {
-            let asking = async {
+        /// Waits until the rule listing satisfies `condition`.
+        async fn until(&self, condition: impl Fn(&str) -> bool) {
+            let poll = async {
                 loop {
                     let (reply, rules) = oneshot::channel();
-                    self.ask.send(reply).unwrap();
-                    if is_so(&rules.await.unwrap()) {
+                    self.requests.send(reply).unwrap();
+                    if condition(&rules.await.unwrap()) {
                         return;
                     }
                 }
             };
             let time_limit = Duration::from_secs(60);
-            tokio::time::timeout(time_limit, asking).await.unwrap();
+            tokio::time::timeout(time_limit, poll).await.unwrap();
         }
     }
 
@@ -579,7 +601,7 @@ mod tests {
             return;
         }
         let (one, two) = (Container::start(), Container::start());
-        let (tell, joined) = watch::channel(JoinedEndpoints::new());
+        let (joined_sender, joined) = watch::channel(JoinedEndpoints::new());
         let (_mesh, mesh_events) = mpsc::channel(1);
         let id = PeerId::from_bytes([1; 16]);
         let services = Services::start(id, 1, "/run".into(), joined, mesh_events, |_, _| ());
@@ -588,7 +610,7 @@ mod tests {
             service("s2", "n2", [10, 0, 2, 2]),
         ])));
         services.tasks(BTreeMap::from([task("e1", "s1", "n1", [10, 0, 1, 3])]));
-        tell.send_replace(JoinedEndpoints::from([
+        joined_sender.send_replace(JoinedEndpoints::from([
             endpoint("e1", "n1", &one.path),
             endpoint("e2", "n2", &two.path),
         ]));
@@ -597,8 +619,8 @@ mod tests {
         two.until(|rules| rules.contains("10.0.2.2") && !rules.contains("10.0.1.2"))
             .await;
 
-        // Another network, and a service that is gone.
-        tell.send_replace(JoinedEndpoints::from([
+        // Join a second network, then remove a service.
+        joined_sender.send_replace(JoinedEndpoints::from([
             endpoint("e1", "n1", &one.path),
             endpoint("e3", "n2", &one.path),
         ]));
@@ -607,7 +629,7 @@ mod tests {
         services.services(Some([service("s2", "n2", [10, 0, 2, 2])].into()));
         one.until(|rules| !rules.contains("10.0.1.2") && rules.contains("10.0.2.2"))
             .await;
-        // The container that has left the network goes on without its addresses.
+        // The container that left the network loses its rules.
         two.until(|rules| !rules.contains("10.0.2.2")).await;
         assert_eq!(services.status().await.problems, [""; 0]);
         services.stop();

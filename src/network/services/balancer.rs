@@ -1,8 +1,8 @@
-//! Which virtual address stands for which tasks.
+//! The sans-IO state machine that maps service VIPs to backend tasks.
 //!
-//! Pure: what the engine, the managers and the mesh say goes in; records to publish and the
-//! addresses to balance come out. An update of one service costs what that service has, however many
-//! others there are.
+//! Its inputs are the local tasks, the services known to a local manager, and mesh events. Its
+//! outputs are the records to publish and the backend set of each VIP. Updates are incremental:
+//! changing one service does not recompute the others.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr};
@@ -12,7 +12,7 @@ use bytes::Bytes;
 use ipnet::IpNet;
 
 use super::record::{
-    Backend, DOWN, MANAGER, Service, ServiceId, TaskState, Told, down_key, manager_key,
+    Backend, BackendRecord, DOWN, MANAGER, Service, ServiceId, TaskState, down_key, manager_key,
 };
 use super::status::{BackendStatus, Certainty, ServiceStatus};
 use crate::gather::Gather;
@@ -21,66 +21,66 @@ use crate::mesh::{Key, Kind, MeshEvent};
 use crate::network::record::Record;
 use crate::types::{EndpointId, NetworkId, PeerId};
 
-/// The addresses of the tasks behind a virtual address.
+/// The addresses of the tasks behind a VIP.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Balance {
-    /// The tasks that take connections.
+pub(super) struct BackendSet {
+    /// Tasks that receive new connections.
     pub(super) ready: BTreeSet<Ipv4Addr>,
-    /// Tasks that were told to stop, and finish what they have begun.
+    /// Tasks that are shutting down. They keep their existing connections.
     pub(super) stopping: BTreeSet<Ipv4Addr>,
-    /// Tasks that swarm has given up, whose connections end.
+    /// Tasks that swarm has abandoned. Their connections are reset.
     pub(super) given_up: BTreeSet<Ipv4Addr>,
 }
 
-/// The addresses that stand for others on one network, each with those behind it.
-pub(super) type Balances = BTreeMap<Ipv4Addr, Arc<Balance>>;
+/// The backends of each VIP on one network.
+pub(super) type VipTable = BTreeMap<Ipv4Addr, Arc<BackendSet>>;
 
 #[derive(Debug, Default)]
 struct Peer {
     reachable: bool,
-    /// How many services the peer lists; `None` where it is no manager.
+    /// Number of services that the peer lists, or `None` if it is not a manager.
     listed: Option<usize>,
     services: BTreeMap<ServiceId, Service>,
-    /// The services that the peer has removed since its list was last complete. They count while there is no complete
-    /// list, because a manager that restarts removes all of them at first.
+    /// Services that the peer has withdrawn since its list was last complete. They stay in use
+    /// while no complete list exists, because a restarting manager first withdraws them all.
     retired: BTreeMap<ServiceId, Service>,
-    /// The nodes of the swarm that the peer, as a manager, says are down.
+    /// The swarm nodes that this manager reports as down.
     down: BTreeSet<String>,
-    /// The number of the current start of the node's daemon, as soon as the daemon has told it.
+    /// The instance number of the peer's running daemon, once advertised.
     instance: Option<u64>,
-    backends: BTreeMap<Bytes, Told>,
+    backends: BTreeMap<Bytes, BackendRecord>,
 }
 
-/// What has to be worked out anew.
+/// The services whose backend sets must be recomputed.
 #[derive(Debug, Default)]
 struct Dirty {
     all: bool,
     services: BTreeSet<ServiceId>,
 }
 
-/// The services and their tasks. It is a state machine without input and output of its own.
+/// The services and tasks known to this host.
 #[derive(Debug)]
-pub(super) struct Core {
+pub(super) struct LoadBalancer {
     id: PeerId,
     instance: u64,
     peers: BTreeMap<PeerId, Peer>,
-    /// The subnets of the networks that containers of this host are on.
+    /// The subnets of each network that has local containers.
     subnets: BTreeMap<NetworkId, Vec<IpNet>>,
-    /// Where each service's tasks are to be found.
-    placed: BTreeMap<ServiceId, BTreeSet<(PeerId, Bytes)>>,
-    balances: BTreeMap<NetworkId, Balances>,
-    /// The service that has each address in `balances`.
+    /// The peer and record ID of each service's tasks.
+    task_index: BTreeMap<ServiceId, BTreeSet<(PeerId, Bytes)>>,
+    balances: BTreeMap<NetworkId, VipTable>,
+    /// The service that owns each VIP in `balances`.
     owners: BTreeMap<(NetworkId, Ipv4Addr), ServiceId>,
-    /// The addresses in `balances` of each service.
+    /// The VIPs assigned to each service.
     assigned: BTreeMap<ServiceId, Vec<(NetworkId, Ipv4Addr)>>,
     dirty: Dirty,
-    /// Whether there was a complete list of services when the balances were worked out.
+    /// Whether a complete service list existed at the last recomputation.
     current: bool,
     outbox: VecDeque<(Key, Option<Bytes>)>,
 }
 
-impl Core {
-    /// Makes the state of the peer `id`. `instance` is the number of this start of its daemon.
+impl LoadBalancer {
+    /// Creates the state for peer `id`. `instance` identifies this run of its daemon.
     pub(super) fn new(id: PeerId, instance: u64) -> Self {
         let here = Peer {
             reachable: true,
@@ -92,7 +92,7 @@ impl Core {
             instance,
             peers: [(id, here)].into_iter().gather(),
             subnets: BTreeMap::new(),
-            placed: BTreeMap::new(),
+            task_index: BTreeMap::new(),
             balances: BTreeMap::new(),
             owners: BTreeMap::new(),
             assigned: BTreeMap::new(),
@@ -102,9 +102,11 @@ impl Core {
         }
     }
 
-    /// Takes the subnets of the networks that containers of this host are on, as this host's own engine has them. What
-    /// others say of services counts only within these subnets: no peer can redirect what containers send to other
-    /// addresses.
+    /// Sets the subnets of the networks that have local containers, as reported by the local
+    /// engine.
+    ///
+    /// VIPs and backends outside these subnets are ignored, so that a peer cannot redirect traffic
+    /// from or to arbitrary addresses.
     pub(super) fn handle_subnets(&mut self, subnets: BTreeMap<NetworkId, Vec<IpNet>>) {
         if self.subnets != subnets {
             self.subnets = subnets;
@@ -112,36 +114,40 @@ impl Core {
         }
     }
 
-    /// Takes the tasks that run on this host: all of them, by endpoint.
+    /// Replaces the set of local tasks, keyed by endpoint.
     pub(super) fn handle_tasks(&mut self, tasks: BTreeMap<EndpointId, Backend>) {
         let instance = self.instance;
-        let tasks: BTreeMap<Bytes, Told> = tasks
+        let tasks: BTreeMap<Bytes, BackendRecord> = tasks
             .into_iter()
             .map(|(endpoint, backend)| {
-                let told = Told { instance, backend };
-                (Backend::key(&endpoint).id, told)
+                let record = BackendRecord { instance, backend };
+                (Backend::key(&endpoint).id, record)
             })
             .gather();
         let here = self.peers.entry(self.id).or_default();
-        let gone = here.backends.keys().filter(|id| !tasks.contains_key(*id));
-        let gone: Vec<_> = gone.cloned().collect();
-        let new = tasks.into_iter();
-        let new: Vec<_> = new
-            .filter(|(id, told)| here.backends.get(id) != Some(told))
+        let gone: Vec<_> = here
+            .backends
+            .keys()
+            .filter(|id| !tasks.contains_key(*id))
+            .cloned()
+            .collect();
+        let new: Vec<_> = tasks
+            .into_iter()
+            .filter(|(id, record)| here.backends.get(id) != Some(record))
             .collect();
         for id in gone {
             self.outbox
                 .push_back((Key::new(Kind::BACKEND, id.clone()), None));
             self.set_backend(self.id, id, None);
         }
-        for (id, told) in new {
+        for (id, record) in new {
             let key = Key::new(Kind::BACKEND, id.clone());
-            self.outbox.push_back((key, Some(told.encode())));
-            self.set_backend(self.id, id, Some(told));
+            self.outbox.push_back((key, Some(record.encode())));
+            self.set_backend(self.id, id, Some(record));
         }
     }
 
-    /// Takes the services that this host's engine knows as a manager: all of them. `None` when it is no manager.
+    /// Replaces the services known to the local engine. `None` means that it is not a manager.
     pub(super) fn handle_services(&mut self, services: Option<BTreeMap<ServiceId, Service>>) {
         let here = self.peers.entry(self.id).or_default();
         let listed = services.as_ref().map(BTreeMap::len);
@@ -156,7 +162,8 @@ impl Core {
             .into_iter()
             .filter(|(id, service)| here.services.get(id) != Some(service))
             .collect();
-        // Others take in one record after the other. In this order the list is complete for them all the time.
+        // Peers apply records one at a time. Publishing additions, then the count, then removals
+        // keeps the list complete at every step.
         for (id, service) in new {
             self.outbox
                 .push_back((Service::key(&id), Some(service.encode())));
@@ -173,7 +180,7 @@ impl Core {
         }
     }
 
-    /// Takes the nodes of the swarm that are down, as this host's engine knows them as a manager: all of them.
+    /// Replaces the set of swarm nodes that the local manager reports as down.
     pub(super) fn handle_down(&mut self, nodes: BTreeSet<String>) {
         let known = self.peers.get(&self.id).map(|here| &here.down);
         if known != Some(&nodes) {
@@ -183,7 +190,7 @@ impl Core {
         }
     }
 
-    /// Handles an event of the mesh.
+    /// Applies a mesh event.
     pub(super) fn handle_mesh_event(&mut self, event: MeshEvent) {
         match event {
             MeshEvent::Record { owner, key, value } if owner != self.id => match key.kind {
@@ -202,31 +209,33 @@ impl Core {
         }
     }
 
-    /// The next record to publish.
+    /// Returns the next record to publish.
     #[must_use]
     pub(super) fn poll_publish(&mut self) -> Option<(Key, Option<Bytes>)> {
         self.outbox.pop_front()
     }
 
-    /// Works out what the updates amount to, and tells on which networks something has changed.
+    /// Recomputes the affected backend sets and returns the networks on which any changed.
     #[must_use]
     pub(super) fn poll_changed(&mut self) -> BTreeSet<NetworkId> {
         let current = self.current();
         let dirty = std::mem::take(&mut self.dirty);
         let all = dirty.all || std::mem::replace(&mut self.current, current) != current;
-        let dirty = match all {
-            true => {
-                let peers = self.peers.values();
-                let known = peers.flat_map(|peer| peer.services.keys().chain(peer.retired.keys()));
-                known.chain(self.assigned.keys()).cloned().gather()
-            }
-            false => dirty.services,
+        let dirty = if all {
+            self.peers
+                .values()
+                .flat_map(|peer| peer.services.keys().chain(peer.retired.keys()))
+                .chain(self.assigned.keys())
+                .cloned()
+                .gather()
+        } else {
+            dirty.services
         };
         let mut changed = BTreeSet::new();
         let mut before = BTreeMap::new();
         for id in &dirty {
             for place in self.assigned.remove(id).unwrap_or_default() {
-                // Another service may have it by now.
+                // The VIP may have been reassigned to another service.
                 if self.owners.get(&place) != Some(id) {
                     continue;
                 }
@@ -243,12 +252,12 @@ impl Core {
             };
             for place in &vips {
                 let (network, vip) = place;
-                if !self.is_of_network(network, *vip) {
+                if !self.is_in_subnets(network, *vip) {
                     continue;
                 }
                 let balance = self.balance(network, &id);
                 let balance = match before.remove(place) {
-                    // What has stayed the same is told by being the same.
+                    // Reuse the `Arc`, so that consumers can detect an unchanged set by pointer.
                     Some(before) if *before == balance => before,
                     _ => {
                         changed.insert(network.clone());
@@ -266,12 +275,12 @@ impl Core {
         changed
     }
 
-    /// What is to be balanced on each network, as of the last [`Core::poll_changed`].
-    pub(super) fn balances(&self) -> &BTreeMap<NetworkId, Balances> {
+    /// Returns the backend sets of each network as of the last [`LoadBalancer::poll_changed`].
+    pub(super) fn balances(&self) -> &BTreeMap<NetworkId, VipTable> {
         &self.balances
     }
 
-    /// Whether a manager has listed the services yet.
+    /// Returns whether any manager has advertised its services.
     pub(super) fn knows_services(&self) -> bool {
         let mut peers = self.peers.values();
         peers.any(|peer| peer.listed.is_some() || !peer.services.is_empty())
@@ -312,25 +321,25 @@ impl Core {
             return;
         };
         if id == MANAGER {
-            // How many a later version lists may not be readable.
+            // A count from a newer version may fail to decode.
             let listed = value.map(|value| usize::decode(value).unwrap_or(0));
             return self.set_listed(owner, listed);
         }
         if id == DOWN {
-            // What a later version says may not be readable.
+            // A list from a newer version may fail to decode.
             let down = value.and_then(|value| BTreeSet::decode(value).ok());
             return self.set_down(owner, down.unwrap_or_default());
         }
-        // One that cannot be read is a later version's.
+        // Ignore records from a newer version that fail to decode.
         if let Ok(service) = value.map(Service::decode).transpose() {
             self.set_service(owner, ServiceId(id.to_owned()), service);
         }
     }
 
     fn handle_backend_record(&mut self, owner: PeerId, id: Bytes, value: Option<&[u8]>) {
-        // One that cannot be read is a later version's.
-        if let Ok(told) = value.map(Told::decode).transpose() {
-            self.set_backend(owner, id, told);
+        // Ignore records from a newer version that fail to decode.
+        if let Ok(record) = value.map(BackendRecord::decode).transpose() {
+            self.set_backend(owner, id, record);
         }
     }
 
@@ -360,7 +369,7 @@ impl Core {
         self.forget_retired(peer);
     }
 
-    /// What a complete list leaves out is gone.
+    /// Drops a peer's retired services once its list is complete again.
     fn forget_retired(&mut self, peer: PeerId) {
         let known = self.peers.entry(peer).or_default();
         if known.is_complete() {
@@ -369,28 +378,28 @@ impl Core {
         }
     }
 
-    fn set_backend(&mut self, peer: PeerId, id: Bytes, told: Option<Told>) {
+    fn set_backend(&mut self, peer: PeerId, id: Bytes, record: Option<BackendRecord>) {
         let known = self.peers.entry(peer).or_default();
         let place = (peer, id.clone());
-        let service = told.as_ref().map(|told| told.backend.service.clone());
+        let service = record.as_ref().map(|record| record.backend.service.clone());
         if let Some(service) = &service {
-            let tasks = self.placed.entry(service.clone()).or_default();
+            let tasks = self.task_index.entry(service.clone()).or_default();
             tasks.insert(place.clone());
             self.dirty.services.insert(service.clone());
         }
-        let before = match told {
-            Some(told) => known.backends.insert(id, told),
+        let before = match record {
+            Some(record) => known.backends.insert(id, record),
             None => known.backends.remove(&id),
         };
         let Some(before) = before.map(|before| before.backend.service) else {
             return;
         };
         if Some(&before) != service.as_ref()
-            && let Some(tasks) = self.placed.get_mut(&before)
+            && let Some(tasks) = self.task_index.get_mut(&before)
         {
             tasks.remove(&place);
             if tasks.is_empty() {
-                self.placed.remove(&before);
+                self.task_index.remove(&before);
             }
         }
         self.dirty.services.insert(before);
@@ -425,14 +434,16 @@ impl Core {
         self.dirty.all = true;
     }
 
-    /// Whether a manager can be reached whose list of services is complete.
+    /// Returns whether a reachable manager has a complete service list.
     fn current(&self) -> bool {
         let mut peers = self.peers.values();
         peers.any(|peer| peer.reachable && peer.is_complete())
     }
 
-    /// What is known of a service. As long as there is a complete list of a manager that can be reached, only those
-    /// that are count: the others may not have heard of the end of a service whose address is another's by now.
+    /// Looks up a service.
+    ///
+    /// If `current` is set, only reachable managers are consulted. An unreachable one may still
+    /// list a deleted service whose VIP has since been reassigned.
     fn service(&self, id: &ServiceId, current: bool) -> Option<&Service> {
         let peers = || self.peers.values().rev();
         if current {
@@ -443,16 +454,17 @@ impl Core {
         known.or_else(|| peers().find_map(|peer| peer.retired.get(id)))
     }
 
-    /// The addresses of a service's tasks on one network: those that are surest to run. A host that
-    /// cannot be reached, or has not told of its tasks again, may only be restarting its daemon; but
-    /// as long as there are others, nothing is risked.
-    fn balance(&self, network: &NetworkId, service: &ServiceId) -> Balance {
+    /// Computes a service's backend set on one network from the tasks with the highest certainty.
+    ///
+    /// A host that is unreachable or has not confirmed its tasks may only be restarting its daemon,
+    /// so its tasks are used as a last resort.
+    fn balance(&self, network: &NetworkId, service: &ServiceId) -> BackendSet {
         let mut ready: BTreeMap<Certainty, BTreeSet<Ipv4Addr>> = BTreeMap::new();
         let mut paused = BTreeSet::new();
         let mut stopping = BTreeSet::new();
         let mut given_up = BTreeSet::new();
         for (_, certainty, backend) in self.tasks(service) {
-            if backend.network != *network || !self.is_of_network(network, backend.address) {
+            if backend.network != *network || !self.is_in_subnets(network, backend.address) {
                 continue;
             }
             match (backend.state, certainty) {
@@ -465,7 +477,7 @@ impl Core {
                 _ => false,
             };
         }
-        Balance {
+        BackendSet {
             // Most pauses are short (`docker commit`, backups), so waiting beats being refused.
             ready: ready.pop_first().map_or(paused, |(_, surest)| surest),
             stopping,
@@ -473,7 +485,7 @@ impl Core {
         }
     }
 
-    fn is_of_network(&self, network: &NetworkId, address: Ipv4Addr) -> bool {
+    fn is_in_subnets(&self, network: &NetworkId, address: Ipv4Addr) -> bool {
         let mut subnets = self.subnets.get(network).into_iter().flatten();
         !address.is_loopback() && subnets.any(|subnet| subnet.contains(&IpAddr::V4(address)))
     }
@@ -485,26 +497,29 @@ impl Core {
             .filter(|nodes| !nodes.is_empty())
             .collect();
         let is_down = |task: &Backend| down.iter().any(|nodes| nodes.contains(&task.node));
-        let places = self.placed.get(service).into_iter().flatten();
+        let places = self.task_index.get(service).into_iter().flatten();
         let tasks = places.filter_map(|(id, task)| {
             let peer = self.peers.get(id)?;
-            let told = peer.backends.get(task)?;
-            let certainty = match peer.certainty(told) {
-                // The host's daemon goes on without its engine, and tells what that said last.
-                Certainty::Confirmed if is_down(&told.backend) => Certainty::Remembered,
+            let record = peer.backends.get(task)?;
+            let certainty = match peer.certainty(record) {
+                // The host's daemon outlives its engine and keeps advertising stale tasks.
+                Certainty::Confirmed if is_down(&record.backend) => Certainty::Remembered,
                 certainty => certainty,
             };
-            Some((*id, certainty, &told.backend))
+            Some((*id, certainty, &record.backend))
         });
         let mut tasks: Vec<_> = tasks.collect();
         let confirmed = |certainty| certainty == Certainty::Confirmed;
         if tasks.iter().all(|(_, certainty, _)| confirmed(*certainty)) {
             return tasks;
         }
-        let filled = tasks.iter().filter(|(_, certainty, task)| {
-            confirmed(*certainty) && task.state != TaskState::Stopping
-        });
-        let filled: BTreeSet<_> = filled.map(|(_, _, task)| task.slot.as_str()).gather();
+        let filled: BTreeSet<_> = tasks
+            .iter()
+            .filter(|(_, certainty, task)| {
+                confirmed(*certainty) && task.state != TaskState::Stopping
+            })
+            .map(|(_, _, task)| task.slot.as_str())
+            .gather();
         for (_, certainty, task) in &mut tasks {
             let is_dead = *certainty == Certainty::Unreachable && is_down(task);
             if is_dead || !confirmed(*certainty) && filled.contains(task.slot.as_str()) {
@@ -516,24 +531,26 @@ impl Core {
 }
 
 impl Peer {
-    /// Whether it is a manager all of whose services are known.
+    /// Returns whether the peer is a manager and all its service records have arrived.
     fn is_complete(&self) -> bool {
         self.listed
             .is_some_and(|listed| self.services.len() >= listed)
     }
 
-    fn certainty(&self, told: &Told) -> Certainty {
-        match self.instance == Some(told.instance) {
-            _ if !self.reachable => Certainty::Unreachable,
-            true => Certainty::Confirmed,
-            false => Certainty::Remembered,
+    fn certainty(&self, record: &BackendRecord) -> Certainty {
+        if !self.reachable {
+            Certainty::Unreachable
+        } else if self.instance == Some(record.instance) {
+            Certainty::Confirmed
+        } else {
+            Certainty::Remembered
         }
     }
 
-    /// The services that its tasks back.
+    /// Returns the services that have tasks on this peer.
     fn backed(&self) -> impl Iterator<Item = ServiceId> {
         let tasks = self.backends.values();
-        tasks.map(|told| told.backend.service.clone())
+        tasks.map(|record| record.backend.service.clone())
     }
 }
 
@@ -553,21 +570,21 @@ mod tests {
     }
 
     #[test]
-    fn only_addresses_of_the_network_stand_for_others_or_are_stood_for() {
-        let (mut stranger, mut host) = (core(1), core(2));
+    fn addresses_outside_the_network_are_ignored() {
+        let (mut rogue, mut host) = (core(1), core(2));
         let mut services = web();
         let service = services.values_mut().next().unwrap();
         for outside in [[8, 8, 8, 8], [127, 0, 0, 11], [10, 0, 2, 2]] {
             service.vips.push((network(), outside.into()));
         }
-        stranger.handle_services(Some(services));
+        rogue.handle_services(Some(services));
         let mut tasks = tasks(&[("e1", 3), ("e2", 4)]);
         let redirected = tasks.values_mut().next_back().unwrap();
         redirected.address = [203, 0, 113, 66].into();
-        stranger.handle_tasks(tasks);
-        exchange(&mut stranger, &mut host);
+        rogue.handle_tasks(tasks);
+        exchange(&mut rogue, &mut host);
         assert_eq!(addresses(&mut host), [3]);
-        let translated = |core: &Core| -> Vec<_> {
+        let translated = |core: &LoadBalancer| -> Vec<_> {
             let of_network = core.balances().get(&network()).into_iter().flatten();
             of_network.map(|(vip, _)| *vip).collect()
         };
@@ -581,7 +598,7 @@ mod tests {
     }
 
     #[test]
-    fn tasks_that_end_and_hosts_that_die_get_nothing_any_more() {
+    fn stopped_tasks_and_dead_hosts_are_removed() {
         let (mut manager, mut worker) = (core(1), core(2));
         manager.handle_services(Some(web()));
         manager.handle_tasks(tasks(&[("e1", 3), ("e3", 5)]));
@@ -592,7 +609,7 @@ mod tests {
         manager.handle_mesh_event(MeshEvent::Unreachable { peer: worker.id });
         assert_eq!(addresses(&mut manager), [5]);
         manager.handle_tasks(BTreeMap::new());
-        // The host may only be restarting its daemon, and nobody else is there.
+        // No other task is left, and the host may only be restarting its daemon.
         assert_eq!(addresses(&mut manager), [4]);
     }
 
@@ -600,18 +617,19 @@ mod tests {
     fn a_task_is_given_up_when_its_node_is_down_or_another_one_has_its_slot() {
         let (mut manager, mut worker, mut client) = (core(1), core(2), core(3));
         manager.handle_services(Some(web()));
-        let mut told = tasks(&[("e1", 3), ("e2", 4)]);
-        told.values_mut()
+        let mut record = tasks(&[("e1", 3), ("e2", 4)]);
+        record
+            .values_mut()
             .for_each(|task| task.node = "n2".to_owned());
-        worker.handle_tasks(told);
+        worker.handle_tasks(record);
         exchange(&mut manager, &mut client);
         exchange(&mut worker, &mut client);
-        let given_up = |core: &mut Core| {
+        let given_up = |core: &mut LoadBalancer| {
             let _ = core.poll_changed();
             let balance = &core.balances()[&network()][&ip(2)];
             (balance.ready.len(), balance.given_up.clone())
         };
-        // What a manager says counts where the host cannot be reached either.
+        // A down node's tasks are only given up if its host is also unreachable.
         manager.handle_down(["n2".to_owned()].into());
         exchange(&mut manager, &mut client);
         assert_eq!(given_up(&mut client), (2, [].into()));
@@ -621,7 +639,7 @@ mod tests {
         manager.handle_down(BTreeSet::new());
         exchange(&mut manager, &mut client);
         assert_eq!(given_up(&mut client), (2, [].into()));
-        // Swarm has started one of them again elsewhere.
+        // Swarm has rescheduled one of the tasks.
         let mut renewed = tasks(&[("e3", 5)]);
         renewed
             .values_mut()
@@ -629,11 +647,11 @@ mod tests {
         manager.handle_tasks(renewed);
         exchange(&mut manager, &mut client);
         assert_eq!(given_up(&mut client), (1, [ip(3)].into()));
-        // An update starts the next task of a slot before it stops the last one.
+        // A rolling update starts a slot's new task before it stops the old one.
         exchange(&mut worker, &mut client);
         assert_eq!(given_up(&mut client), (3, [].into()));
-        // A host that has started again does not know the tasks of before.
-        exchange(&mut Core::new(peer, 99), &mut client);
+        // A restarted daemon has not confirmed its previous tasks.
+        exchange(&mut LoadBalancer::new(peer, 99), &mut client);
         assert_eq!(given_up(&mut client), (1, [ip(3)].into()));
     }
 
@@ -641,10 +659,11 @@ mod tests {
     fn tasks_of_a_node_whose_engine_is_dead_are_not_relied_on() {
         let (mut manager, mut worker) = (core(1), core(2));
         manager.handle_services(Some(web()));
-        let mut told = tasks(&[("e1", 3), ("e2", 4)]);
-        told.values_mut()
+        let mut record = tasks(&[("e1", 3), ("e2", 4)]);
+        record
+            .values_mut()
             .for_each(|task| task.node = "n2".to_owned());
-        worker.handle_tasks(told);
+        worker.handle_tasks(record);
         exchange(&mut manager, &mut worker);
         let mut balanced = |down: &[&str], here: &[(&str, u8)]| {
             manager.handle_down(down.iter().map(|node| (*node).to_owned()).collect());
@@ -656,23 +675,23 @@ mod tests {
             let balance = &manager.balances()[&network()][&ip(2)];
             (ready, balance.given_up.clone())
         };
-        // The engine may be away for a moment only, and there are no others.
+        // The engine may only be down briefly, and there are no other tasks.
         assert_eq!(balanced(&["n2"], &[]), (vec![3, 4], [].into()));
-        // Swarm has started one of them again elsewhere.
+        // Swarm has rescheduled one of the tasks.
         assert_eq!(balanced(&["n2"], &[("e3", 5)]), (vec![5], [ip(3)].into()));
         assert_eq!(balanced(&[], &[("e3", 5)]), (vec![3, 4, 5], [].into()));
     }
 
     #[test]
-    fn tasks_that_a_host_has_not_told_of_since_its_start_are_the_last_resort() {
+    fn unconfirmed_tasks_are_the_last_resort() {
         let (mut manager, mut worker) = (core(1), core(2));
         manager.handle_services(Some(web()));
         manager.handle_tasks(tasks(&[("e1", 3)]));
         worker.handle_tasks(tasks(&[("e2", 4), ("e3", 5)]));
         exchange(&mut manager, &mut worker);
         assert_eq!(addresses(&mut manager), [3, 4, 5]);
-        // The mesh still has what it said before its restart.
-        let mut again = Core::new(worker.id, 99);
+        // The mesh still holds the records from before the restart.
+        let mut again = LoadBalancer::new(worker.id, 99);
         exchange(&mut manager, &mut again);
         assert_eq!(addresses(&mut manager), [3]);
         manager.handle_tasks(BTreeMap::new());
@@ -681,12 +700,12 @@ mod tests {
         again.handle_tasks(tasks(&[("e3", 5)]));
         exchange(&mut manager, &mut again);
         assert_eq!(addresses(&mut manager), [5]);
-        // One that only remembers is surer than one that cannot be reached.
+        // Unconfirmed tasks rank above those on unreachable hosts.
         let mut third = core(3);
         third.handle_tasks(tasks(&[("e4", 6)]));
         exchange(&mut manager, &mut third);
         manager.handle_mesh_event(MeshEvent::Unreachable { peer: third.id });
-        exchange(&mut manager, &mut Core::new(worker.id, 100));
+        exchange(&mut manager, &mut LoadBalancer::new(worker.id, 100));
         assert_eq!(addresses(&mut manager), [4, 5]);
     }
 
@@ -724,7 +743,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_known_goes_on_without_managers() {
+    fn services_keep_working_without_managers() {
         let (mut manager, mut worker) = (core(1), core(2));
         manager.handle_services(Some(web()));
         worker.handle_tasks(tasks(&[("e2", 4)]));
@@ -734,7 +753,7 @@ mod tests {
     }
 
     #[test]
-    fn a_manager_that_is_there_counts_before_one_that_is_not() {
+    fn a_reachable_manager_overrides_an_unreachable_one() {
         let (mut old, mut new, mut worker) = (core(1), core(2), core(3));
         old.handle_services(Some(web()));
         exchange(&mut old, &mut worker);
@@ -751,11 +770,11 @@ mod tests {
         manager.handle_services(Some(web()));
         worker.handle_tasks(tasks(&[("e2", 4)]));
         exchange(&mut manager, &mut worker);
-        // After its restart it knows nothing yet, and what it said before times out.
+        // The restarted manager has no services yet, and its old records expire.
         manager.handle_services(None);
         exchange(&mut manager, &mut worker);
         assert_eq!(addresses(&mut worker), [4]);
-        // One that speaks again and leaves the service out means it.
+        // A complete list that omits the service removes it.
         manager.handle_services(Some(BTreeMap::new()));
         exchange(&mut manager, &mut worker);
         let _ = worker.poll_changed();
@@ -766,8 +785,8 @@ mod tests {
     }
 
     #[test]
-    fn no_record_alone_takes_an_address_away() {
-        // The names sort before and after the one by which a manager says that it is one.
+    fn vips_survive_every_intermediate_record() {
+        // These IDs sort before and after the key of the manager record.
         let named = |names: &[&str]| {
             let all = names.iter().zip(2..).map(|(name, last)| {
                 let mut service = web().pop_first().unwrap().1;
@@ -789,7 +808,7 @@ mod tests {
                 assert!(vips.starts_with(&[ip(2), ip(3)]), "{vips:?} after {record}");
             }
         };
-        // Its daemon starts again. What it said before times out, in the order of the names.
+        // The manager's daemon restarts, and its old records expire in key order.
         let kept = named(&["a", "z"]);
         let names = kept.keys().map(Service::key).chain([manager_key()]);
         let names: BTreeSet<_> = names.collect();
@@ -806,7 +825,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_changed_is_worked_out_anew() {
+    fn only_changed_services_are_recomputed() {
         let mut core = core(1);
         let service = |n: u8| Service {
             name: n.to_string(),
@@ -826,7 +845,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_another_service_has_got_stays_its_own() {
+    fn a_reassigned_vip_belongs_to_its_new_service() {
         let mut core = core(1);
         let named = |id: &str| {
             let mut services = web();
@@ -857,9 +876,9 @@ mod tests {
         assert!(gone.iter().all(|(_, value)| value.is_none()) && gone.len() == 3);
     }
 
-    fn core(number: u8) -> Core {
+    fn core(number: u8) -> LoadBalancer {
         let id = PeerId::from_bytes([number; 16]);
-        let mut core = Core::new(id, number.into());
+        let mut core = LoadBalancer::new(id, number.into());
         core.handle_subnets(subnets("10.0.1.0/24"));
         core
     }
@@ -884,7 +903,7 @@ mod tests {
         BTreeMap::from([(ServiceId("s1".to_owned()), service)])
     }
 
-    /// Each fills the slot that has its number.
+    /// Creates tasks that use the last octet of their address as their slot.
     fn tasks(of: &[(&str, u8)]) -> BTreeMap<EndpointId, Backend> {
         let backend = |last: u8| Backend {
             service: ServiceId("s1".to_owned()),
@@ -899,22 +918,23 @@ mod tests {
             .collect()
     }
 
-    fn addresses(core: &mut Core) -> Vec<u8> {
+    fn addresses(core: &mut LoadBalancer) -> Vec<u8> {
         let _ = core.poll_changed();
         let balance = &core.balances()[&network()][&ip(2)];
         let ready = balance.ready.iter();
         ready.map(|address| address.octets()[3]).collect()
     }
 
-    fn published(core: &mut Core) -> Vec<(Key, Option<Bytes>)> {
+    fn published(core: &mut LoadBalancer) -> Vec<(Key, Option<Bytes>)> {
         std::iter::from_fn(|| core.poll_publish()).collect()
     }
 
-    fn exchange(one: &mut Core, two: &mut Core) {
+    fn exchange(one: &mut LoadBalancer, two: &mut LoadBalancer) {
         for (from, to) in [(one.id, two.id), (two.id, one.id)] {
-            let (sender, receiver) = match from == one.id {
-                true => (&mut *one, &mut *two),
-                false => (&mut *two, &mut *one),
+            let (sender, receiver) = if from == one.id {
+                (&mut *one, &mut *two)
+            } else {
+                (&mut *two, &mut *one)
             };
             assert_eq!(receiver.id, to);
             let address = None;

@@ -1,16 +1,18 @@
-//! The MTU that a container gets, and what follows where containers of one segment got different ones.
+//! Container MTU selection. Containers keep their MTU, so one segment can have several.
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use super::Core;
+use super::NetworkState;
 use crate::datapath::mtu;
 use crate::network::NetworkSpec;
 use crate::types::SegmentId;
 
-impl Core {
-    /// The MTU of a container that is attached to this network now: the largest packet that fits through the underlay to
-    /// each host with containers on the segment, or less if the network's options or the settings say so. More would not
-    /// fit: many people write the underlay's own MTU there, as Docker's overlay wants it.
+impl NetworkState {
+    /// Returns the MTU for a container that joins this network now.
+    ///
+    /// This is the largest packet that fits through the underlay shared with the segment's other
+    /// hosts. The network's option or `WEAVE_MTU` can lower it but not raise it, because many users
+    /// set them to the underlay MTU, as Docker's overlay driver expects.
     pub(super) fn mtu_of(&self, spec: &NetworkSpec, name: &SegmentId) -> u16 {
         let others = self
             .peers
@@ -20,34 +22,35 @@ impl Core {
             .map(|record| record.underlay_mtu)
             .filter(|underlay_mtu| *underlay_mtu >= mtu::MIN_IPV6);
         let underlay = mtu::common(self.underlay_mtu, others);
-        // Some peer's being reached over IPv6 decides for all: they share the segment.
+        // If any peer is reached over IPv6, its larger header applies to the whole segment.
         let to = self
             .peers
             .values()
             .filter_map(|peer| peer.address)
             .find(IpAddr::is_ipv6)
             .unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-        let fits = match self.config.policy.encrypt || spec.options.encrypted {
-            true => mtu::through_tunnel(underlay.into(), to),
-            false => mtu::through_vxlan(underlay.into(), to),
+        let fits = if self.config.policy.encrypt || spec.options.encrypted {
+            mtu::through_tunnel(underlay.into(), to)
+        } else {
+            mtu::through_vxlan(underlay.into(), to)
         };
-        // What is then too large for the underlay travels in pieces.
+        // IPv6 has a minimum MTU. Packets that then exceed the underlay MTU are fragmented.
         let has_ipv6 = spec.pools.iter().any(|pool| pool.subnet.addr().is_ipv6());
         let largest = fits.max(if has_ipv6 { mtu::MIN_IPV6 } else { 0 });
         let wanted = spec.options.mtu.or(self.config.mtu);
         wanted.map_or(largest, |wanted| wanted.min(largest))
     }
 
-    /// The largest packet that containers of this host may send on a segment. Those that were there before its
-    /// MTU became smaller keep theirs.
-    pub(super) fn largest_sent(&self, name: &SegmentId) -> u16 {
+    /// Returns the largest packet that local containers may send on a segment. Containers that
+    /// joined before the segment's MTU shrank keep their larger MTU.
+    pub(super) fn max_local_mtu(&self, name: &SegmentId) -> u16 {
         let now = self.segment_spec(name).map_or(0, |spec| spec.mtu);
         let endpoints = self.endpoints_on(name).filter_map(|endpoint| endpoint.mtu);
         endpoints.fold(now, u16::max)
     }
 
-    /// The largest packet that all containers of this host take on a segment, if there are any.
-    pub(super) fn smallest_taken(&self, name: &SegmentId) -> Option<u16> {
+    /// Returns the smallest MTU among the local containers on a segment, if there are any.
+    pub(super) fn min_local_mtu(&self, name: &SegmentId) -> Option<u16> {
         let endpoints = self.endpoints_on(name);
         endpoints.filter_map(|endpoint| endpoint.mtu).min()
     }

@@ -1,44 +1,45 @@
-//! Addresses that Docker gives to containers itself, sooner or later.
+//! Detects addresses that Docker's built-in IPAM driver may later assign to a container.
 
 use ipnet::IpNet;
 
-use crate::docker::engine::{IpamConfig, Network, address_in};
+use crate::docker::engine::{IpamConfig, Network, parse_address};
 use crate::network::NetworkStatus;
 use crate::types::SegmentId;
 
-/// Docker's own allocator, as an engine calls it.
-const DOCKER_S_OWN: &str = "default";
+/// Name of Docker's built-in IPAM driver.
+const BUILTIN_IPAM_DRIVER: &str = "default";
 
-/// Says why an address cannot be given to anybody beside Docker, where it gives it to containers of this host.
+/// Returns an error message if `address` is in a pool from which Docker allocates on this host.
 pub(super) fn find(address: IpNet, status: &NetworkStatus, networks: &[Network]) -> Option<String> {
     let wanted = SegmentId::of_subnets([address]);
     let segment = status.segments.iter().find(|s| s.segment == wanted)?;
     let on_segment = |network: &&Network| {
-        let mut ids = segment.networks.iter();
-        network.ipam.driver == DOCKER_S_OWN && ids.any(|id| id.as_str() == network.id)
+        network.ipam.driver == BUILTIN_IPAM_DRIVER
+            && segment.networks.iter().any(|id| id.as_str() == network.id)
     };
     networks.iter().filter(on_segment).find_map(|network| {
         let mut subnets = network.ipam.config.iter();
-        let range = subnets.find_map(|subnet| range_with(address, subnet))?;
+        let range = subnets.find_map(|subnet| allocation_range(address, subnet))?;
         let (network, address) = (&network.name, address.addr());
         Some(format!(
-            "docker gives the addresses of {range} to containers of the network {network}, and no container could start \
-             once it came to {address}: choose an address outside of that range; where it is the whole subnet, make the \
-             network anew with `--ip-range` or with `--aux-address host={address}`"
+            "cannot use {address}: Docker assigns {range} to containers on network {network}, and \
+             they would fail to start once it reaches this address; choose an address outside \
+             that range or, if it covers the whole subnet, recreate the network with `--ip-range` \
+             or `--aux-address host={address}`"
         ))
     })
 }
 
-/// The range from which Docker gives away this address, unless the network has set it aside.
-fn range_with(address: IpNet, config: &IpamConfig) -> Option<IpNet> {
+/// Returns Docker's allocation range if it contains `address` and the address is not reserved.
+fn allocation_range(address: IpNet, config: &IpamConfig) -> Option<IpNet> {
     let range = match config.ip_range.as_str() {
         "" => &config.subnet,
         range => range,
     };
     let range = range.parse::<IpNet>().ok()?;
-    let is_meant = |text: &String| address_in(text) == Some(address.addr());
-    let mut set_aside = config.auxiliary_addresses.values().chain([&config.gateway]);
-    (range.contains(&address.addr()) && !set_aside.any(is_meant)).then_some(range)
+    let is_address = |text: &String| parse_address(text) == Some(address.addr());
+    let mut reserved = config.auxiliary_addresses.values().chain([&config.gateway]);
+    (range.contains(&address.addr()) && !reserved.any(is_address)).then_some(range)
 }
 
 #[cfg(test)]
@@ -47,7 +48,7 @@ mod tests {
     use crate::network::SegmentStatus;
 
     #[test]
-    fn an_address_that_docker_gives_away_is_noticed_and_no_other() {
+    fn only_addresses_in_dockers_pool_conflict() {
         let subnet: IpNet = "10.5.0.0/16".parse().unwrap();
         let status = NetworkStatus {
             segments: vec![SegmentStatus {
@@ -80,7 +81,7 @@ mod tests {
         let part = || network("default", "10.5.1.0/24");
         let text = find("10.5.1.1/16", part()).unwrap();
         assert!(
-            text.contains("10.5.1.0/24 to containers of the network web"),
+            text.contains("10.5.1.0/24 to containers on network web"),
             "{text}"
         );
         assert!(find("10.5.3.1/16", network("default", "")).is_some());

@@ -1,4 +1,4 @@
-//! Commands that the daemon carries out, and what is printed of its answers.
+//! Sends commands to the daemon and prints their results.
 
 use std::io;
 
@@ -7,43 +7,44 @@ use super::error::CommandError;
 use super::terminal;
 use crate::control::Command;
 
-/// Has the daemon carry out a command, and prints what it answers: in JSON for programs.
-pub(super) async fn print(
+/// Executes `command` on the daemon and prints the response, as JSON if `json` is set.
+pub(super) async fn run(
     command: &Command,
     json: bool,
     client: &Client,
 ) -> Result<(), CommandError> {
     match command {
-        Command::Rmpeer { .. } => terminal::progress("taking its addresses over"),
-        Command::Prime => terminal::progress("waiting until addresses can be handed out"),
+        Command::Rmpeer { .. } => terminal::progress("reclaiming the peer's IP ranges"),
+        Command::Prime => terminal::progress("waiting for IPAM to become ready"),
         _ => {}
     }
-    let answer = client.command(command).await?;
-    let text = match json {
-        true => serde_json::to_string(&answer).map_err(io::Error::from)? + "\n",
-        false => text(command, &answer),
+    let response = client.command(command).await?;
+    let text = if json {
+        serde_json::to_string(&response).map_err(io::Error::from)? + "\n"
+    } else {
+        format_response(command, &response)
     };
     Ok(terminal::print(&text)?)
 }
 
-fn text(command: &Command, answer: &[String]) -> String {
+fn format_response(command: &Command, response: &[String]) -> String {
     match command {
-        Command::Connect { .. } => "see how it goes with: weave status connections\n".to_owned(),
+        Command::Connect { .. } => "to check progress, run: weave status connections\n".to_owned(),
         Command::Forget { .. } => {
-            for peer in answer {
+            for peer in response {
                 eprintln!(
-                    "weave: {peer} was named by no setting and by no command: `weave status targets` \
-                     shows what is, and by whom"
+                    "weave: {peer} is not a configured peer; to list the configured peers, run \
+                     `weave status targets`"
                 );
             }
             String::new()
         }
-        Command::Attachments(_) if !answer.is_empty() => {
-            // Without the prefix lengths, on one line.
-            let addresses = answer.iter().filter_map(|net| net.split('/').next());
+        Command::Attachments(_) if !response.is_empty() => {
+            // Print the addresses on one line, without prefix lengths.
+            let addresses = response.iter().filter_map(|net| net.split('/').next());
             addresses.collect::<Vec<_>>().join(" ") + "\n"
         }
-        _ => answer.iter().map(|text| format!("{text}\n")).collect(),
+        _ => response.iter().map(|text| format!("{text}\n")).collect(),
     }
 }
 
@@ -76,27 +77,27 @@ mod tests {
             replace: true,
             peers: peers.clone(),
         };
-        print(&connect, false, &client).await.unwrap();
+        run(&connect, false, &client).await.unwrap();
         let forget = Command::Forget { peers };
-        print(&forget, true, &client).await.unwrap();
-        let asked = [
+        run(&forget, true, &client).await.unwrap();
+        let expected = [
             r#"{"connect":{"replace":true,"peers":["h1","[fd00::1]:7"]}}"#,
             r#"{"forget":{"peers":["h1","[fd00::1]:7"]}}"#,
         ];
-        assert_eq!(*fake.asked.lock().unwrap(), asked);
+        assert_eq!(*fake.commands.lock().unwrap(), expected);
         let error = client.get("/nonsense").await.unwrap_err().to_string();
         assert!(error.contains("404 Not Found: this daemon"), "{error}");
     }
 
     #[test]
     fn addresses_are_printed_as_scripts_expect_them() {
-        let answer = ["10.32.0.5/12", "10.2.0.1/16"].map(str::to_owned);
+        let response = ["10.32.0.5/12", "10.2.0.1/16"].map(str::to_owned);
         let addresses = Vec::new();
         let hide = Command::Attachments(AttachCommand::Hide { addresses });
-        assert_eq!(text(&hide, &answer), "10.32.0.5 10.2.0.1\n");
-        assert_eq!(text(&hide, &[]), "");
+        assert_eq!(format_response(&hide, &response), "10.32.0.5 10.2.0.1\n");
+        assert_eq!(format_response(&hide, &[]), "");
         assert_eq!(
-            text(&Command::Prime, &answer),
+            format_response(&Command::Prime, &response),
             "10.32.0.5/12\n10.2.0.1/16\n"
         );
     }

@@ -1,13 +1,16 @@
-//! What is known of networks, segments and endpoints, here and on other hosts, and what follows
-//! from it for the devices and for what the others are told.
+//! The sans-IO state machine for networks, segments and endpoints.
 //!
-//! Pure: calls and mesh events go in; answers come back at once, and what else is to be done is drawn with
-//! [`Core::poll_action`].
+//! It combines Docker's calls with the records that other peers gossip, and derives the desired
+//! state of the kernel devices and the records to publish. A segment is one layer 2 broadcast
+//! domain across hosts; several Docker networks can share it.
+//!
+//! The `handle_*` methods return their results immediately and queue side effects. After each call,
+//! drain [`NetworkState::poll_action`] until it returns `None`.
 
 mod container_mtu;
-mod elsewhere;
 mod forwarding;
 mod learned;
+mod remote;
 mod routes;
 mod segment;
 mod view;
@@ -22,8 +25,8 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use self::elsewhere::{Address, Elsewhere};
-use self::forwarding::{Changes, Told};
+use self::forwarding::{Changes, Installed};
+use self::remote::{Address, RemoteIndex};
 use self::vni::vni_of;
 use super::record::{EndpointRecord, Record, SegmentRecord};
 use super::transport::{Policy, Route, Transport};
@@ -36,22 +39,22 @@ use crate::gather::Gather;
 use crate::mesh::{Key, Kind, MeshEvent};
 use crate::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId, Vni};
 
-/// What the settings say, and who this peer is.
+/// This peer's identity and network settings.
 #[derive(Debug, Clone)]
 pub struct CoreConfig {
-    /// The identifier of this peer.
+    /// This peer's ID.
     pub id: PeerId,
-    /// The name of this host.
+    /// This host's nickname.
     pub nickname: String,
-    /// Which transports may carry frames.
+    /// The transports that may carry frames.
     pub policy: Policy,
-    /// `WEAVE_MTU`, in bytes: the largest packet of containers, where the path allows more.
+    /// Upper limit on the container MTU in bytes (`WEAVE_MTU`).
     pub mtu: Option<u16>,
-    /// `WEAVE_MULTICAST`: for networks that do not say themselves.
+    /// Default for networks without a multicast option (`WEAVE_MULTICAST`).
     pub multicast: bool,
 }
 
-/// What survives the host: networks, and the VNIs that this host chose as the swarm's manager.
+/// State that survives a reboot: the networks, and the VNIs allocated as a swarm manager.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Definitions {
@@ -59,59 +62,59 @@ pub(super) struct Definitions {
     allocated: BTreeMap<NetworkId, Vni>,
 }
 
-/// What lives as long as the kernel's devices: endpoints here, and where those of others are.
+/// State that lasts as long as the kernel devices do: the local endpoints.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Attachments {
     endpoints: Vec<Endpoint>,
 }
 
-/// How frames reached the other peers last: after a restart they go that way until the peers are heard.
-pub(super) type LastWays = BTreeMap<PeerId, LastWay>;
+/// The last known path to each peer, used after a restart until the peer reconnects.
+pub(super) type SavedPaths = BTreeMap<PeerId, SavedPath>;
 
-/// The document with these ways.
-pub(super) const LAST_WAYS: &str = "ways";
+/// Name of the stored [`SavedPaths`] document. Existing state files depend on it.
+pub(super) const PATHS_DOCUMENT: &str = "ways";
 
-/// How frames reached a peer last.
+/// The last known path to a peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LastWay {
+pub(super) struct SavedPath {
     pub(super) address: Option<IpAddr>,
-    /// The transport that was chosen for them.
+    /// The transport that was selected for the peer.
     transport: Option<Transport>,
 }
 
-/// What the shell has to do for the networks.
+/// A side effect for the I/O layer to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Action {
-    /// Publishes a record in the mesh.
+    /// Publish a record in the mesh, or withdraw it if the value is `None`.
     Publish(Key, Option<Bytes>),
-    /// Bring devices into a state.
+    /// Reconcile the kernel devices with a desired state.
     Devices(DesiredState),
-    /// Write down in a moment what [`Core::take_ways`] returns then.
-    Remember,
-    /// Tell who takes part in segments of this host.
+    /// Persist the result of [`NetworkState::take_paths`] after a short delay.
+    SavePaths,
+    /// Report the peers that share a segment with this host.
     Share(SharedPeers),
 }
 
-/// What a join needs from the devices and gives to Docker.
+/// The result of a join: the port to create and the settings to return to Docker.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Plug {
+pub(super) struct JoinInfo {
     /// The container's port.
     pub port: PortSpec,
     /// Destinations that are directly connected.
     pub connected_routes: Vec<IpNet>,
-    /// What the interface's name in the container begins with.
+    /// Prefix of the interface name inside the container.
     pub prefix: Option<String>,
 }
 
 #[derive(Debug, Default)]
 struct Segment {
     networks: BTreeSet<NetworkId>,
-    /// What the devices and the other peers were told last.
-    ensured: Option<SegmentSpec>,
+    /// The spec last sent to the datapath.
+    requested: Option<SegmentSpec>,
     published: Option<SegmentRecord>,
-    told: Option<Told>,
-    /// The addresses that containers here use beside those of their endpoints, with the claims to them.
+    installed: Option<Installed>,
+    /// MAC addresses learned from local containers, with their claim numbers.
     learned: BTreeMap<Mac, u64>,
 }
 
@@ -123,10 +126,10 @@ struct Endpoint {
     sandbox: Option<PathBuf>,
     container: Option<String>,
     claim: u64,
-    /// The largest packet that its container may send, in bytes, once it has an interface.
+    /// The container's MTU in bytes, set when it joins.
     #[serde(default)]
     mtu: Option<u16>,
-    /// The destinations that its container was told are directly connected here.
+    /// The on-link routes that the container was given for this endpoint.
     #[serde(default)]
     routes: BTreeSet<IpNet>,
 }
@@ -135,16 +138,16 @@ struct Endpoint {
 struct Peer {
     reachable: bool,
     address: Option<IpAddr>,
-    /// Boxed, because a map's nodes may be half empty, and all peers together may have 100,000.
+    /// Boxed to save memory: B-tree nodes may be half empty, and a mesh can have 100,000 endpoints.
     endpoints: BTreeMap<Box<[u8]>, Box<EndpointRecord>>,
     segments: BTreeMap<SegmentId, SegmentRecord>,
-    /// How frames reach it, once its probes have found that out.
+    /// The route to the peer, once probing has selected one.
     route: Option<Route>,
 }
 
-/// The networks of this host and their segments. It is a state machine without input and output of its own.
+/// The networks, segments and endpoints known to this host.
 #[derive(Debug)]
-pub(super) struct Core {
+pub(super) struct NetworkState {
     config: CoreConfig,
     underlay_mtu: u16,
     networks: BTreeMap<NetworkId, NetworkSpec>,
@@ -152,29 +155,30 @@ pub(super) struct Core {
     segments: BTreeMap<SegmentId, Segment>,
     endpoints: BTreeMap<EndpointId, Endpoint>,
     peers: BTreeMap<PeerId, Peer>,
-    /// What other hosts have on the segments, on those too that are not here.
-    elsewhere: BTreeMap<SegmentId, Elsewhere>,
-    /// The segments whose forwarding may be another.
+    /// Index of remote addresses by segment, including segments that this host has not joined.
+    remote: BTreeMap<SegmentId, RemoteIndex>,
+    /// Segments whose forwarding must be recomputed.
     changes: BTreeMap<SegmentId, Changes>,
-    /// Whether others may take part in our segments who did not when that was told last.
-    unshared: bool,
-    /// Whether all is known that the mesh knew when the daemon started. Until then the devices are left as they are.
-    is_current: bool,
-    /// Whether the ways to the other peers are about to be written.
-    is_remembering: bool,
+    /// Whether the set of peers that share a segment may have changed since it was last reported.
+    shared_peers_dirty: bool,
+    /// Whether the mesh has replayed all its records since startup. Until then, the forwarding
+    /// entries in the kernel are left untouched.
+    is_synced: bool,
+    /// Whether a write of the peer paths is already scheduled.
+    is_path_save_pending: bool,
     /// See [`Self::path_generation`].
     path_generation: u64,
     actions: VecDeque<Action>,
 }
 
-impl Core {
-    /// Makes the state from what earlier starts of the daemon stored.
+impl NetworkState {
+    /// Restores the state that a previous run of the daemon persisted.
     pub(super) fn new(
         config: CoreConfig,
         underlay_mtu: u16,
         definitions: Definitions,
         attachments: Attachments,
-        last_ways: LastWays,
+        saved_paths: SavedPaths,
     ) -> Self {
         let mut core = Self {
             config,
@@ -184,20 +188,20 @@ impl Core {
             segments: BTreeMap::new(),
             endpoints: BTreeMap::new(),
             peers: BTreeMap::new(),
-            elsewhere: BTreeMap::new(),
+            remote: BTreeMap::new(),
             changes: BTreeMap::new(),
-            unshared: false,
-            is_current: false,
-            is_remembering: false,
+            shared_peers_dirty: false,
+            is_synced: false,
+            is_path_save_pending: false,
             path_generation: 0,
             actions: VecDeque::new(),
         };
-        for (id, way) in last_ways {
+        for (id, path) in saved_paths {
             let known = Peer {
-                address: way.address,
-                route: way.transport.map(|transport| Route {
+                address: path.address,
+                route: path.transport.map(|transport| Route {
                     transport,
-                    reason: "as before the restart; no probe was answered since".to_owned(),
+                    reason: "restored after a restart; no probe has been answered yet".to_owned(),
                 }),
                 ..Peer::default()
             };
@@ -214,35 +218,42 @@ impl Core {
         core
     }
 
-    /// Tells the other peers that they now know all segments and endpoints of this host, so that nothing of what the
-    /// daemon told before its start counts any more. After a reboot that ends all of it.
+    /// Publishes the markers that declare this host's segment and endpoint records complete.
+    ///
+    /// Peers then discard any records from the previous run that were not republished. After a
+    /// reboot, that includes every endpoint.
     pub(super) fn handle_started(&mut self) {
-        self.tell_complete(Kind::SEGMENT);
-        self.tell_complete(Kind::ENDPOINT);
+        self.publish_complete(Kind::SEGMENT);
+        self.publish_complete(Kind::ENDPOINT);
     }
 
     fn publish(&mut self, key: Key, value: Option<Bytes>) {
         self.actions.push_back(Action::Publish(key, value));
     }
 
-    fn want(&mut self, goal: DesiredState) {
-        self.actions.push_back(Action::Devices(goal));
+    fn request_devices(&mut self, desired: DesiredState) {
+        self.actions.push_back(Action::Devices(desired));
     }
 
-    fn tell_complete(&mut self, kind: Kind) {
+    fn publish_complete(&mut self, kind: Kind) {
         self.publish(Key::complete(kind), Some(Bytes::new()));
     }
 
-    /// Compares what is known with what is in the kernel: ports that no container uses and devices
-    /// without networks are removed, endpoints whose ports are gone are forgotten.
+    /// Reconciles the stored state with the devices that exist in the kernel.
+    ///
+    /// Removes unused ports and devices that belong to no network, and drops endpoints whose ports
+    /// have disappeared.
     pub(super) fn handle_inventory(&mut self, inventory: &Inventory) {
-        let endpoints = self.endpoints.iter();
-        // The daemon may have ended after a container had left and before its port was removed.
-        let used = endpoints.filter(|(_, endpoint)| endpoint.sandbox.is_some());
-        let mut used: BTreeMap<_, _> = used.map(|(id, _)| (port_name(id), id.clone())).gather();
+        // The daemon may have exited between a container's leave and the removal of its port.
+        let mut used: BTreeMap<_, _> = self
+            .endpoints
+            .iter()
+            .filter(|(_, endpoint)| endpoint.sandbox.is_some())
+            .map(|(id, _)| (port_name(id), id.clone()))
+            .gather();
         for port in &inventory.ports {
             if used.remove(port).is_none() {
-                self.want(DesiredState::NoPort(port.clone()));
+                self.request_devices(DesiredState::NoPort(port.clone()));
             }
         }
         for gone in used.into_values() {
@@ -251,11 +262,11 @@ impl Core {
         self.drop_unused_global_networks(|_| true);
         let tags: BTreeSet<_> = self.segments.keys().map(SegmentId::tag).gather();
         for tag in inventory.segments.difference(&tags) {
-            self.want(DesiredState::NoSegment(*tag));
+            self.request_devices(DesiredState::NoSegment(*tag));
         }
     }
 
-    /// Chooses a global network's VNI. What it answered before is answered again.
+    /// Allocates a VNI for a swarm network and returns `options` with the VNI added. Idempotent.
     pub(super) fn handle_allocate(
         &mut self,
         id: &NetworkId,
@@ -278,16 +289,16 @@ impl Core {
         Ok(options)
     }
 
-    /// Forgets a global network that is gone, so that its VNI may be used again.
+    /// Releases the VNI of a deleted swarm network.
     pub(super) fn handle_free(&mut self, id: &NetworkId) {
         self.allocated.remove(id);
     }
 
-    /// Takes note of a network. Returns whether anything changed.
+    /// Adds or updates a network, and returns whether anything changed.
     ///
     /// # Errors
-    /// When it is to be encrypted and nothing says who may be a peer: a swarm does, or a password. When it would have
-    /// the VNI of another one.
+    /// Fails if the network requests encryption but neither a swarm nor a password authenticates
+    /// peers, or if another segment already uses its VNI.
     pub(super) fn handle_create_network(
         &mut self,
         spec: NetworkSpec,
@@ -309,7 +320,7 @@ impl Core {
         Ok(true)
     }
 
-    /// Forgets a network and whatever is left on it. Returns whether it was known.
+    /// Removes a network and its remaining endpoints. Returns whether the network existed.
     pub(super) fn handle_delete_network(&mut self, id: &NetworkId) -> bool {
         let Some(spec) = self.networks.remove(id) else {
             return false;
@@ -329,9 +340,9 @@ impl Core {
             if segment.networks.is_empty() {
                 self.set_learned(&name, BTreeMap::new());
                 self.segments.remove(&name);
-                self.unshared = true;
+                self.shared_peers_dirty = true;
                 self.changes.remove(&name);
-                self.want(DesiredState::NoSegment(name.tag()));
+                self.request_devices(DesiredState::NoSegment(name.tag()));
                 self.publish(SegmentRecord::key(&name), None);
             } else {
                 self.refresh_segment(&name);
@@ -340,7 +351,7 @@ impl Core {
         true
     }
 
-    /// Makes an endpoint, replacing one of the same identifier; returns its MAC address.
+    /// Creates an endpoint, replacing any with the same ID, and returns its MAC address.
     pub(super) fn handle_create_endpoint(
         &mut self,
         spec: EndpointSpec,
@@ -354,21 +365,22 @@ impl Core {
         for stale in self.superseded(&spec) {
             self.remove_endpoint(&stale);
         }
-        // A swarm manager hands out the addresses of its networks, and may do so again before
-        // all hosts know that an endpoint has ended.
+        // Swarm networks are exempt: the manager allocates their addresses, and may reuse one
+        // before every host has seen the old endpoint removed.
         if !global {
             self.check_addresses(&name, &spec)?;
         }
         let mac = spec.mac.unwrap_or_else(|| mac_of_endpoint(&spec.endpoint));
-        let addresses = [spec.ipv4, spec.ipv6].into_iter().flatten();
-        let addresses = addresses.map(|address| Address::Ip(address.addr()));
-        let elsewhere = self.elsewhere.get(&name).into_iter();
-        let claims = elsewhere.flat_map(|elsewhere| {
-            let addresses = addresses.clone().chain([Address::Mac(mac)]);
-            addresses.flat_map(|address| elsewhere.holders(address))
-        });
-        let highest = claims.map(|(_, claim)| claim).max();
-        // A broken peer may have claimed with the highest number there is.
+        let highest = [spec.ipv4, spec.ipv6]
+            .into_iter()
+            .flatten()
+            .map(|address| Address::Ip(address.addr()))
+            .chain([Address::Mac(mac)])
+            .filter_map(|address| Some(self.remote.get(&name)?.holders(address)))
+            .flatten()
+            .map(|(_, claim)| claim)
+            .max();
+        // A faulty peer may have claimed `u64::MAX`.
         let claim = highest.unwrap_or(0).saturating_add(1);
         self.add_endpoint(Endpoint {
             spec,
@@ -382,13 +394,13 @@ impl Core {
         Ok(mac)
     }
 
-    /// Prepares an endpoint for the container whose namespace is at `sandbox`; returns what to plug in.
+    /// Joins an endpoint to the network namespace at `sandbox`, and returns the port to create.
     pub(super) fn handle_join(
         &mut self,
         network: &NetworkId,
         id: &EndpointId,
         sandbox: Option<PathBuf>,
-    ) -> Result<Plug, NetworkError> {
+    ) -> Result<JoinInfo, NetworkError> {
         let spec = self
             .networks
             .get(network)
@@ -415,7 +427,7 @@ impl Core {
         if published.is_some_and(|record| record.mtu > mtu) {
             self.refresh_segment(&name);
         }
-        Ok(Plug {
+        Ok(JoinInfo {
             port: PortSpec {
                 endpoint: id.clone(),
                 segment,
@@ -427,9 +439,11 @@ impl Core {
         })
     }
 
-    /// To be called when the port of a join is made, or has failed. If the container has left meanwhile, the port is
-    /// removed: when it left, there may have been none yet. `made` are the segment's devices as they were to be when the join
-    /// began: they may have been made like that.
+    /// Completes a join after the attempt to create its port, whether or not that succeeded.
+    ///
+    /// If the container left in the meantime, the port is removed now, because it may not have
+    /// existed at the time. `made` is the segment spec from the start of the join. The join may
+    /// have created the devices from it, so they are corrected if it is out of date.
     pub(super) fn handle_plugged(
         &mut self,
         id: &EndpointId,
@@ -437,9 +451,9 @@ impl Core {
     ) -> Result<(), NetworkError> {
         let tag = made.id.tag();
         match self.segment_spec(&made.id) {
-            Some(now) if now != *made => self.want(DesiredState::Segment(now)),
+            Some(now) if now != *made => self.request_devices(DesiredState::Segment(now)),
             None if self.segments.keys().all(|name| name.tag() != tag) => {
-                self.want(DesiredState::NoSegment(tag));
+                self.request_devices(DesiredState::NoSegment(tag));
             }
             _ => {}
         }
@@ -447,7 +461,7 @@ impl Core {
         if endpoint.is_some_and(|endpoint| endpoint.sandbox.is_some()) {
             return Ok(());
         }
-        self.want(DesiredState::NoPort(port_name(id)));
+        self.request_devices(DesiredState::NoPort(port_name(id)));
         Err(NetworkError::UnknownEndpoint(id.clone()))
     }
 
@@ -459,7 +473,7 @@ impl Core {
             && let Some(network) = self.networks.get(&endpoint.spec.network)
         {
             let (mac, addresses) = (endpoint.assigned_mac, endpoint.addresses());
-            self.want(DesiredState::Announced(segment_of(network), mac, addresses));
+            self.request_devices(DesiredState::Announced(segment_of(network), mac, addresses));
         }
     }
 
@@ -474,16 +488,16 @@ impl Core {
             && endpoint.sandbox.take().is_some()
         {
             endpoint.routes.clear();
-            self.want(DesiredState::NoPort(port_name(id)));
+            self.request_devices(DesiredState::NoPort(port_name(id)));
         }
     }
 
-    /// Removes an endpoint; one that is not known is as good as removed.
+    /// Removes an endpoint. Does nothing if it is unknown.
     pub(super) fn handle_delete_endpoint(&mut self, id: &EndpointId) {
         self.remove_endpoint(id);
     }
 
-    /// Information about an endpoint, for `EndpointOperInfo`.
+    /// Returns the endpoint details for Docker's `EndpointOperInfo` call.
     pub(super) fn describe(&self, id: &EndpointId) -> BTreeMap<String, String> {
         let Some(endpoint) = self.endpoints.get(id) else {
             return BTreeMap::new();
@@ -501,7 +515,7 @@ impl Core {
         info
     }
 
-    /// Handles an event of the mesh.
+    /// Applies a mesh event.
     pub(super) fn handle_mesh_event(&mut self, event: MeshEvent) {
         match event {
             MeshEvent::Record { owner, key, value } => self.handle_record(owner, &key, value),
@@ -518,17 +532,17 @@ impl Core {
                 self.peer_changed(peer);
             }
             MeshEvent::Forgotten { peer } | MeshEvent::Excluded { peer } => {
-                self.forget_elsewhere(peer);
+                self.remove_remote_peer(peer);
                 self.peers.remove(&peer);
                 self.peer_changed(peer);
-                self.unshared = true;
+                self.shared_peers_dirty = true;
             }
-            MeshEvent::Current => self.is_current = true,
+            MeshEvent::Current => self.is_synced = true,
             MeshEvent::Message { .. } => {}
         }
     }
 
-    /// Takes the endpoints and names of the running containers, as the engine tells them.
+    /// Records the container name of each endpoint, as reported by Docker.
     pub(super) fn handle_containers(&mut self, containers: &BTreeMap<EndpointId, String>) {
         let mut renamed = Vec::new();
         for (id, name) in containers {
@@ -544,8 +558,8 @@ impl Core {
         }
     }
 
-    /// Removes endpoints that the engine has said it does not know: their end was never told here.
-    pub(super) fn handle_forgotten(&mut self, endpoints: &BTreeSet<EndpointId>) {
+    /// Removes endpoints that Docker no longer has, and whose deletion the daemon missed.
+    pub(super) fn handle_stale_endpoints(&mut self, endpoints: &BTreeSet<EndpointId>) {
         let networks: BTreeSet<_> = endpoints
             .iter()
             .filter_map(|id| Some(self.endpoints.get(id)?.spec.network.clone()))
@@ -556,26 +570,27 @@ impl Core {
         self.drop_unused_global_networks(|id| networks.contains(id));
     }
 
-    /// Sets how frames reach a peer from now on.
+    /// Sets the route to a peer.
     pub(super) fn handle_route(&mut self, id: PeerId, route: Route) {
         if let Some(peer) = self.peers.get_mut(&id) {
             let before = peer.via(id, &self.config.policy);
             peer.route = Some(route);
-            match peer.via(id, &self.config.policy) == before {
-                true => self.remember_ways(),
-                false => self.peer_changed(id),
+            if peer.via(id, &self.config.policy) == before {
+                self.schedule_path_save();
+            } else {
+                self.peer_changed(id);
             }
         }
     }
 
-    /// Sets the largest packet that the ways to the other peers carry.
+    /// Sets the underlay MTU in bytes.
     pub(super) fn handle_underlay_mtu(&mut self, mtu: u16) {
         if self.underlay_mtu == mtu {
             return;
         }
         self.underlay_mtu = mtu;
-        // What containers may send stays the same in some segments, and may not fit any more.
-        self.unshared = true;
+        // Some segments keep their container MTU, which may now exceed what VXLAN can carry.
+        self.shared_peers_dirty = true;
         let names: Vec<_> = self.segments.keys().cloned().collect();
         for name in names {
             self.forwarding_changed(&name, true, []);
@@ -583,26 +598,26 @@ impl Core {
         }
     }
 
-    /// Returns the next action for the shell. To be called after every other call until there is none.
+    /// Returns the next pending action. Call this until it returns `None` after every other call.
     #[must_use]
     pub(super) fn poll_action(&mut self) -> Option<Action> {
-        if std::mem::take(&mut self.unshared) {
+        if std::mem::take(&mut self.shared_peers_dirty) {
             let shared = self.shared_peers();
             self.actions.push_back(Action::Share(shared));
         }
         if let Some(action) = self.actions.pop_front() {
             return Some(action);
         }
-        if self.is_current
+        if self.is_synced
             && let Some((name, forwarding)) = self.next_forwarding()
         {
             return Some(Action::Devices(DesiredState::Forwarding(name, forwarding)));
         }
-        // What was learned may have been given up.
+        // Recomputing the forwarding may have withdrawn learned addresses.
         self.actions.pop_front()
     }
 
-    /// What must be on the disk before a change of networks is acknowledged.
+    /// Returns the state to persist before acknowledging a change to a network.
     pub(super) fn definitions(&self) -> Definitions {
         Definitions {
             networks: self.networks.values().cloned().collect(),
@@ -610,18 +625,20 @@ impl Core {
         }
     }
 
-    /// What must be written before a change of endpoints is acknowledged.
+    /// Returns the state to persist before acknowledging a change to an endpoint.
     pub(super) fn attachments(&self) -> Attachments {
         Attachments {
             endpoints: self.endpoints.values().cloned().collect(),
         }
     }
 
-    /// The endpoints that containers use.
+    /// Returns the endpoints that are joined to a container.
     pub(super) fn joined(&self) -> JoinedEndpoints {
         let joined = |(id, endpoint): (&EndpointId, &Endpoint)| {
-            let sandbox = endpoint.sandbox.clone();
-            let sandbox = sandbox.filter(|path| !path.as_os_str().is_empty())?;
+            let sandbox = endpoint
+                .sandbox
+                .clone()
+                .filter(|path| !path.as_os_str().is_empty())?;
             let network = endpoint.spec.network.clone();
             let spec = self.networks.get(&network)?;
             let joined = Joined {
@@ -658,9 +675,11 @@ impl Core {
         self.forwarding_changed(&name, true, []);
     }
 
-    /// Removes global networks that have no endpoint on this host. Swarm removes a network from a node with the last
-    /// endpoint there; if that happened while the daemon did not listen, the network is still known here. If it is
-    /// needed again, the engine is asked for its definition.
+    /// Removes the swarm networks selected by `among` that have no local endpoints.
+    ///
+    /// Swarm removes a network from a node together with its last endpoint there, and the daemon
+    /// misses that call while it is down. If the network is needed again, its definition is fetched
+    /// from Docker.
     fn drop_unused_global_networks(&mut self, among: impl Fn(&NetworkId) -> bool) {
         let used: BTreeSet<_> = self.endpoints.values().map(|e| &e.spec.network).gather();
         let unused: Vec<_> = self
@@ -686,14 +705,14 @@ impl Core {
             return;
         };
         if endpoint.sandbox.is_some() {
-            self.want(DesiredState::NoPort(port_name(id)));
+            self.request_devices(DesiredState::NoPort(port_name(id)));
         }
         self.publish(EndpointRecord::key(id), None);
         if let Some(name) = self.networks.get(&endpoint.spec.network).map(segment_of) {
-            // It may have been the last that sent large packets.
+            // This may have been the last endpoint with an outdated MTU.
             let now = self.segment_spec(&name).map(|spec| spec.mtu);
             if endpoint.mtu.is_some() && endpoint.mtu != now {
-                self.unshared = true;
+                self.shared_peers_dirty = true;
                 self.refresh_segment(&name);
             }
             self.forwarding_changed(&name, true, [endpoint.assigned_mac]);
@@ -723,7 +742,7 @@ impl Core {
     }
 
     fn handle_segment_record(&mut self, owner: PeerId, key: &Key, value: Option<&[u8]>) {
-        let Some(name) = segment_named(&key.id) else {
+        let Some(name) = parse_segment_id(&key.id) else {
             return;
         };
         let peer = self.peers.entry(owner).or_default();
@@ -736,58 +755,63 @@ impl Core {
                 peer.segments.remove(&name);
             }
         }
-        self.unshared = true;
+        self.shared_peers_dirty = true;
         self.refresh_segment(&name);
         self.forwarding_changed(&name, true, []);
     }
 
     fn handle_endpoint_record(&mut self, owner: PeerId, key: &Key, value: Option<&[u8]>) {
         let record = value.and_then(|value| EndpointRecord::decode(value).ok());
-        self.set_endpoint_elsewhere(owner, &key.id, record);
+        self.set_remote_endpoint(owner, &key.id, record);
     }
 
-    /// The way to a peer may have changed: so may the forwarding of its segments.
+    /// Invalidates the forwarding of a peer's segments after its path may have changed.
     fn peer_changed(&mut self, id: PeerId) {
-        self.remember_ways();
-        let elsewhere = self.elsewhere.iter();
-        let names = elsewhere.filter(|(_, elsewhere)| elsewhere.has(id));
-        let names: Vec<_> = names.map(|(name, _)| name.clone()).collect();
+        self.schedule_path_save();
+        let names: Vec<_> = self
+            .remote
+            .iter()
+            .filter(|(_, remote)| remote.has(id))
+            .map(|(name, _)| name.clone())
+            .collect();
         for name in names {
             self.forwarding_changed(&name, true, []);
         }
     }
 
-    fn remember_ways(&mut self) {
+    fn schedule_path_save(&mut self) {
         self.path_generation += 1;
-        if !std::mem::replace(&mut self.is_remembering, true) {
-            self.actions.push_back(Action::Remember);
+        if !std::mem::replace(&mut self.is_path_save_pending, true) {
+            self.actions.push_back(Action::SavePaths);
         }
     }
 
-    /// How frames reach the peers whose addresses are known, to be written down.
-    pub(super) fn take_ways(&mut self) -> LastWays {
-        self.is_remembering = false;
-        let peers = { self.peers.iter() }.filter(|(_, peer)| peer.address.is_some());
-        let ways = peers.map(|(id, peer)| {
-            let way = LastWay {
-                address: peer.address,
-                transport: peer.route.as_ref().map(|route| route.transport),
-            };
-            (*id, way)
-        });
-        ways.gather()
+    /// Returns the paths to persist, one for each peer with a known address.
+    pub(super) fn take_paths(&mut self) -> SavedPaths {
+        self.is_path_save_pending = false;
+        self.peers
+            .iter()
+            .filter(|(_, peer)| peer.address.is_some())
+            .map(|(id, peer)| {
+                let path = SavedPath {
+                    address: peer.address,
+                    transport: peer.route.as_ref().map(|route| route.transport),
+                };
+                (*id, path)
+            })
+            .gather()
     }
 
-    /// Endpoints whose end was never told: the one of the same identifier, and those that have an
-    /// address which the engine now gives away again on the same network.
+    /// Returns the stale endpoints that `spec` replaces: those with the same ID, or with an address
+    /// that Docker is now reusing on the same network. The daemon must have missed their deletion.
     fn superseded(&self, spec: &EndpointSpec) -> Vec<EndpointId> {
         let shares = |old: &EndpointSpec| {
             old.network == spec.network
                 && ((old.ipv4.is_some() && old.ipv4 == spec.ipv4)
                     || (old.ipv6.is_some() && old.ipv6 == spec.ipv6))
         };
-        let endpoints = self.endpoints.iter();
-        endpoints
+        self.endpoints
+            .iter()
             .filter(|(id, old)| **id == spec.endpoint || shares(&old.spec))
             .map(|(id, _)| id.clone())
             .collect()
@@ -804,15 +828,16 @@ impl Core {
             if let Some(endpoint) = here.find(|e| e.addresses().contains(&address.addr())) {
                 return Err(in_use(endpoint.holder(), &self.config.nickname));
             }
-            let mut elsewhere = self.holders(name, Address::Ip(address.addr()));
-            if let Some((holder, host, _)) = elsewhere.next() {
+            let mut remote = self.holders(name, Address::Ip(address.addr()));
+            if let Some((holder, host, _)) = remote.next() {
                 return Err(in_use(holder, host));
             }
         }
         Ok(())
     }
 
-    /// Whether a new endpoint of this host would share this address with another one, here or on another host.
+    /// Returns whether a new local endpoint with `address` would conflict with an existing one on
+    /// any host.
     pub(super) fn is_used(&self, address: IpNet) -> bool {
         let subnet = address.trunc();
         let with_subnet = self.networks.values().filter(|network| {
@@ -820,10 +845,9 @@ impl Core {
             is_local && network.pools.iter().any(|pool| pool.subnet == subnet)
         });
         let mut names: BTreeSet<_> = with_subnet.map(segment_of).gather();
-        // Attachments make their network only once they have an address.
+        // `weave attach` creates its network only after allocating the address.
         names.insert(SegmentId::of_subnets([subnet]));
-        let mut names = names.iter();
-        names.any(|name| {
+        names.iter().any(|name| {
             let mut here = self.endpoints_on(name);
             here.any(|endpoint| endpoint.addresses().contains(&address.addr()))
                 || self
@@ -841,7 +865,7 @@ impl Endpoint {
     }
 
     fn holder(&self) -> String {
-        holder_of(
+        describe_holder(
             self.spec.endpoint.short().as_bytes(),
             self.container.as_ref(),
         )
@@ -866,8 +890,10 @@ impl Endpoint {
 }
 
 impl Peer {
-    /// How frames reach it. The peer may have moved since that was chosen, and the settings may be others: in the clear
-    /// frames go only where these allow it now.
+    /// Returns the selected route if the policy still allows it.
+    ///
+    /// The peer's address or the settings may have changed since the route was selected, and
+    /// plaintext must only go where it is allowed now.
     fn allowed_route(&self, policy: &Policy) -> Option<&Route> {
         let is_trusted = |to| policy.allows_vxlan_to(to);
         let route = self.route.as_ref()?;
@@ -875,7 +901,7 @@ impl Peer {
         is_allowed.then_some(route)
     }
 
-    /// Where frames for it go; `None` while it has no address that VXLAN could send to.
+    /// Returns the next hop for the peer, or `None` if it has no transport or no address for VXLAN.
     fn via(&self, id: PeerId, policy: &Policy) -> Option<Via> {
         let transport = self.allowed_route(policy).map(|route| route.transport);
         match transport.unwrap_or_else(|| policy.first_route().transport) {
@@ -886,7 +912,7 @@ impl Peer {
     }
 }
 
-/// The segment of a network.
+/// Returns the segment that a network belongs to.
 fn segment_of(spec: &NetworkSpec) -> SegmentId {
     if spec.options.vni.is_some() {
         return SegmentId::of_swarm_network(&spec.id);
@@ -898,7 +924,7 @@ fn segment_of(spec: &NetworkSpec) -> SegmentId {
     }
 }
 
-fn segment_named(id: &[u8]) -> Option<SegmentId> {
+fn parse_segment_id(id: &[u8]) -> Option<SegmentId> {
     let text = std::str::from_utf8(id).ok()?;
     SegmentId::parse(text).ok()
 }
@@ -914,8 +940,8 @@ fn mac_of_endpoint(id: &EndpointId) -> Mac {
     Mac::new([first, hash[1], hash[2], hash[3], hash[4], hash[5]])
 }
 
-/// Who has an endpoint, for people: by its identifier, and by its container's name once that is known.
-fn holder_of(id: &[u8], container: Option<&String>) -> String {
+/// Describes an endpoint for messages: by container name if known, otherwise by ID.
+fn describe_holder(id: &[u8], container: Option<&String>) -> String {
     match container {
         Some(name) if name == HOST => EXPOSED.to_owned(),
         Some(name) => format!("container {name}"),

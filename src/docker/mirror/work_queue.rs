@@ -1,0 +1,241 @@
+//! Schedules queries to the Engine, as a sans-IO state machine.
+//!
+//! Identical queries are coalesced, so at most one of each is in flight however many events arrive.
+//! A query that is invalidated in flight is repeated after a delay equal to its latency, so it
+//! occupies the Engine at most half of the time. Failed queries are retried.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::Query;
+
+/// Maximum number of concurrent queries.
+const MAX_IN_FLIGHT: usize = 8;
+
+/// Delay before a failed query is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Initial delay before a list is polled again after an event. It grows by a factor of four up to
+/// [`RESYNC_INTERVAL`].
+///
+/// Polling is needed because the Engine sends some events before its lists reflect the change, and
+/// sends no event at all for other changes.
+const INITIAL_POLL_DELAY: Duration = Duration::from_millis(50);
+
+/// Interval at which lists are refreshed in the absence of events.
+const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The outcome of a query, which determines when it is repeated.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
+    /// The query failed. Retry after [`RETRY_DELAY`].
+    Failed,
+    /// The state has changed, and further changes may follow without an event. Reset the backoff.
+    Changed,
+    /// The state is unchanged, but may change soon. Increase the backoff.
+    Unchanged,
+    /// Further changes will produce events. Repeat after [`RESYNC_INTERVAL`] in case one is lost.
+    Settled,
+    /// Do not repeat the query.
+    Done,
+}
+
+/// A query that is awaiting its response.
+#[derive(Debug, Clone, Copy)]
+struct InFlight {
+    since: Instant,
+    /// Whether the object has changed since the query was sent, so the response may be stale.
+    is_stale: bool,
+}
+
+/// The scheduled and in-flight queries.
+#[derive(Debug, Default)]
+pub(super) struct WorkQueue {
+    due: BTreeMap<Query, Instant>,
+    /// The entries of `due`, ordered by time.
+    order: BTreeSet<(Instant, Query)>,
+    in_flight: BTreeMap<Query, InFlight>,
+    delays: BTreeMap<Query, Duration>,
+}
+
+impl WorkQueue {
+    /// Schedules a query as soon as possible. If it is in flight, it is repeated afterwards.
+    pub(super) fn request(&mut self, query: Query, now: Instant) {
+        self.delays.remove(&query);
+        if !self.invalidate(&query) {
+            self.schedule(query, now);
+        }
+    }
+
+    /// Cancels a query. If it is in flight, its response is discarded.
+    pub(super) fn cancel(&mut self, query: &Query) {
+        self.in_flight.remove(query);
+        if let Some(at) = self.due.remove(query) {
+            self.order.remove(&(at, query.clone()));
+        }
+    }
+
+    /// Marks the response to an in-flight query as stale. Returns whether the query is in flight.
+    pub(super) fn invalidate(&mut self, query: &Query) -> bool {
+        let in_flight = self.in_flight.get_mut(query);
+        in_flight
+            .map(|in_flight| in_flight.is_stale = true)
+            .is_some()
+    }
+
+    /// Returns whether a query is scheduled or in flight.
+    pub(super) fn contains(&self, query: &Query) -> bool {
+        self.in_flight.contains_key(query) || self.due.contains_key(query)
+    }
+
+    /// Returns whether there is spare capacity for a low-priority query.
+    pub(super) fn has_spare_capacity(&self, now: Instant) -> bool {
+        let is_due = self.order.first().is_some_and(|(at, _)| *at <= now);
+        !is_due && self.in_flight.len() < MAX_IN_FLIGHT / 2
+    }
+
+    /// Returns the next query that is due, and marks it as in flight.
+    pub(super) fn poll(&mut self, now: Instant) -> Option<Query> {
+        if self.poll_timeout()? > now {
+            return None;
+        }
+        let (_, query) = self.order.pop_first()?;
+        self.due.remove(&query);
+        let in_flight = InFlight {
+            since: now,
+            is_stale: false,
+        };
+        self.in_flight.insert(query.clone(), in_flight);
+        Some(query)
+    }
+
+    /// Returns when the next query is due; `None` if there is none or the concurrency limit is
+    /// reached.
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        let (at, _) = self.order.first()?;
+        (self.in_flight.len() < MAX_IN_FLIGHT).then_some(*at)
+    }
+
+    /// Marks a query as completed. Returns whether its response is still valid.
+    pub(super) fn handle_response(&mut self, query: &Query, now: Instant) -> bool {
+        let Some(in_flight) = self.in_flight.remove(query) else {
+            return false;
+        };
+        if in_flight.is_stale {
+            self.schedule(query.clone(), now + (now - in_flight.since));
+        }
+        !in_flight.is_stale
+    }
+
+    /// Reschedules a completed query according to its outcome.
+    pub(super) fn handle_outcome(&mut self, query: Query, outcome: Outcome, now: Instant) {
+        let delay = match outcome {
+            Outcome::Failed => RETRY_DELAY,
+            Outcome::Settled => RESYNC_INTERVAL,
+            Outcome::Done => {
+                self.delays.remove(&query);
+                return;
+            }
+            Outcome::Changed | Outcome::Unchanged => {
+                let delay = self
+                    .delays
+                    .get(&query)
+                    .filter(|_| outcome == Outcome::Unchanged)
+                    .copied()
+                    .unwrap_or(INITIAL_POLL_DELAY);
+                self.delays
+                    .insert(query.clone(), (delay * 4).min(RESYNC_INTERVAL));
+                delay
+            }
+        };
+        self.schedule(query, now + delay);
+    }
+
+    fn schedule(&mut self, query: Query, at: Instant) {
+        if let Some(known) = self.due.get(&query) {
+            if *known <= at {
+                return;
+            }
+            self.order.remove(&(*known, query.clone()));
+        }
+        self.due.insert(query.clone(), at);
+        self.order.insert((at, query));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const MS: Duration = Duration::from_millis(1);
+
+    fn inspect(id: &str) -> Query {
+        Query::Container(id.to_owned())
+    }
+
+    #[test]
+    fn queries_are_coalesced_and_repeated_if_invalidated() {
+        let (mut queries, now) = (WorkQueue::default(), Instant::now());
+        queries.request(inspect("a"), now);
+        queries.request(inspect("a"), now);
+        assert_eq!(queries.poll(now), Some(inspect("a")));
+        assert_eq!(queries.poll(now), None);
+        queries.request(inspect("a"), now + MS);
+        assert_eq!(queries.poll(now + MS), None);
+        // The delay equals the latency of the invalidated query.
+        assert!(!queries.handle_response(&inspect("a"), now + 50 * MS));
+        assert_eq!(queries.poll_timeout(), Some(now + 100 * MS));
+        assert_eq!(queries.poll(now + 100 * MS), Some(inspect("a")));
+        assert!(queries.handle_response(&inspect("a"), now + 101 * MS));
+        queries.handle_outcome(inspect("a"), Outcome::Done, now + 101 * MS);
+        assert_eq!(queries.poll_timeout(), None);
+    }
+
+    #[test]
+    fn failing_queries_do_not_starve_others() {
+        let (mut queries, now) = (WorkQueue::default(), Instant::now());
+        for number in 0..=MAX_IN_FLIGHT {
+            queries.request(inspect(&number.to_string()), now);
+        }
+        let in_flight: Vec<_> = std::iter::from_fn(|| queries.poll(now)).collect();
+        assert_eq!(
+            (in_flight.len(), queries.poll_timeout()),
+            (MAX_IN_FLIGHT, None)
+        );
+        assert!(!queries.has_spare_capacity(now));
+        for query in in_flight {
+            assert!(queries.handle_response(&query, now));
+            queries.handle_outcome(query, Outcome::Failed, now);
+        }
+        assert_eq!(queries.poll(now), Some(inspect(&MAX_IN_FLIGHT.to_string())));
+        assert!(queries.has_spare_capacity(now));
+        assert_eq!(queries.poll_timeout(), Some(now + RETRY_DELAY));
+        assert!(!queries.has_spare_capacity(now + RETRY_DELAY));
+    }
+
+    #[test]
+    fn polling_backs_off_exponentially_after_a_change() {
+        let (mut queries, mut now) = (WorkQueue::default(), Instant::now());
+        let list = Query::Containers;
+        let mut delays = |outcomes: &[Outcome]| -> Vec<Duration> {
+            queries.request(list.clone(), now);
+            let delays = outcomes.iter().map(|outcome| {
+                assert_eq!(queries.poll(now), Some(list.clone()));
+                assert!(queries.handle_response(&list, now));
+                queries.handle_outcome(list.clone(), *outcome, now);
+                let next = queries.poll_timeout().unwrap();
+                next - std::mem::replace(&mut now, next)
+            });
+            delays.collect()
+        };
+        let expected = [50, 50, 200, 800, 3200, 12800, 30000, 30000].map(|ms| ms * MS);
+        let mut outcomes = [Outcome::Unchanged; 8];
+        outcomes[1] = Outcome::Changed;
+        assert_eq!(delays(&outcomes), expected);
+        // An event resets the backoff.
+        assert_eq!(delays(&outcomes[..1]), [50 * MS]);
+        assert_eq!(delays(&[Outcome::Settled]), [RESYNC_INTERVAL]);
+    }
+}
