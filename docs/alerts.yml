@@ -1,4 +1,4 @@
-# Alert rules for Prometheus: rule_files: [alerts.yml]
+# Prometheus alert rules for Weave Net. Load them with `rule_files: [alerts.yml]`.
 groups:
   - name: weave
     rules:
@@ -6,59 +6,59 @@ groups:
         expr: up{job="weave"} == 0
         for: 2m
         annotations:
-          summary: "{{ $labels.instance }}: the daemon does not answer"
-          remedy: "docker logs weave, or journalctl -u docker for the plugin"
+          summary: "The Weave Net daemon on {{ $labels.instance }} is not responding"
+          remedy: "Check the log with journalctl -u docker (plugin) or journalctl -u weave (systemd service)."
       - alert: WeaveProblems
         expr: weave_problems > 0
         for: 10m
         annotations:
-          summary: "{{ $labels.instance }}: {{ $value }} things are not as they should be"
-          remedy: "weave status says which, and what to do"
+          summary: "{{ $labels.instance }} reports {{ $value }} warnings"
+          remedy: "Run weave status to see the warnings and their remedies."
       - alert: WeavePeerUnreachable
         expr: weave_peers{reachable="false"} > 0
         for: 5m
         annotations:
           summary: "{{ $labels.instance }} cannot reach {{ $value }} peers"
-          remedy: "weave status connections says why; weave rmpeer for those that are gone for good"
+          remedy: "Run weave status connections to see the cause. Use weave rmpeer for peers that will not return."
       - alert: WeaveMeshInTwo
         expr: count(count by (id) (weave_mesh_records)) > min(weave_peers{reachable="true"})
         for: 5m
         annotations:
-          summary: "the mesh is in two: some hosts reach fewer peers than others know of"
-          remedy: "connect the parts: weave connect HOST"
+          summary: "The mesh is partitioned: some hosts cannot reach all known peers"
+          remedy: "Reconnect the partitions with weave connect HOST."
       - alert: WeaveNoTransport
         expr: weave_peer_transport{transport="none"} == 1
         for: 2m
         annotations:
-          summary: "{{ $labels.instance }}: no frames reach {{ $labels.peer }}"
-          remedy: "open UDP 6783 and 6784 between the hosts; weave status peers says what was tried"
+          summary: "{{ $labels.instance }} has no working transport to {{ $labels.peer }}"
+          remedy: "Open UDP ports 6783 and 6784 between the hosts. Run weave status peers to see which paths were probed."
       - alert: WeaveAddressesRunOut
         expr: weave_ipam_used_addresses / weave_max_ips > 0.9
         for: 15m
         annotations:
-          summary: "more than nine tenths of all addresses are in use"
-          remedy: "remove networks and containers, or use a larger IPALLOC_RANGE"
+          summary: "More than 90% of the address range is in use"
+          remedy: "Remove unused networks and containers, or use a larger IPALLOC_RANGE."
       - alert: WeaveAddressesUnreachable
         expr: weave_ipam_unreachable_percentage > 10
         for: 1h
         annotations:
-          summary: "{{ $value }} % of all addresses belong to peers that cannot be reached"
-          remedy: "weave rmpeer takes over what belongs to peers that are gone for good"
+          summary: "Unreachable peers own {{ $value }}% of the address range"
+          remedy: "Use weave rmpeer to reclaim the addresses of peers that will not return."
       - alert: WeaveAllocationsWait
         expr: weave_ipam_pending_allocates + weave_ipam_pending_claims > 0
         for: 1m
         annotations:
-          summary: "{{ $labels.instance }}: containers wait for addresses"
-          remedy: "weave status ipam says for what"
+          summary: "Containers on {{ $labels.instance }} are waiting for IP addresses"
+          remedy: "Run weave status ipam to see what is blocking allocation."
       - alert: WeaveNamesNotServed
         expr: weave_dns_serving == 0
         for: 2m
         annotations:
-          summary: "{{ $labels.instance }}: names of containers are not answered"
-          remedy: "weave status dns says why"
+          summary: "weaveDNS is not serving on {{ $labels.instance }}"
+          remedy: "Run weave status dns to see the cause."
       - alert: WeaveUpstreamDnsFails
         expr: rate(weave_dns_upstream_failures_total[5m]) > 1
         for: 10m
         annotations:
-          summary: "{{ $labels.instance }}: the DNS server {{ $labels.server }} does not answer"
-          remedy: "see /etc/resolv.conf of that host; containers ask there for names outside of the domain"
+          summary: "Upstream DNS server {{ $labels.server }} is not responding to {{ $labels.instance }}"
+          remedy: "Check /etc/resolv.conf on the host. weaveDNS forwards external queries to the servers listed there."
