@@ -7,7 +7,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 
 # Prints a command's exit code, stdout and stderr.
-told() { # NAME CMD...
+report_call() { # NAME CMD...
   local name=$1 output code
   shift
   output=$("$@" 2>&1 </dev/null)
@@ -34,77 +34,77 @@ show() { # NAME CODE OUTPUT
 
 quietly() { "$@" >/dev/null 2>&1; }
 
-told version docker version -f '{{.Server.Version}} {{.Server.APIVersion}}'
-told info docker info -f '{{.Name}} {{.Driver}} {{.Images}}'
-told df docker system df --format '{{.Type}} {{.TotalCount}}'
-told images docker images --format '{{.Repository}}:{{.Tag}} {{.Size}}'
-told image docker image inspect -f '{{.Os}} {{.Config.Cmd}}' lab
-told 'no image' docker image inspect nobody
-told history docker history -q lab
-told tag docker tag lab lab:other
-told untag docker rmi lab:other
-told 'pull fails' sh -c 'docker pull -q 127.0.0.1:1/x >/dev/null 2>&1'
-told 'login fails' sh -c 'docker login -u u -p p 127.0.0.1:1 >/dev/null 2>&1'
-told plugins docker plugin ls
-told 'no plugin' docker plugin inspect nobody
-told 'enable no plugin' docker plugin enable nobody
-told 'remove no plugin' docker plugin rm nobody
-told 'no swarm' docker service ls
-told 'no nodes' docker node ls
-told 'no secrets' docker secret ls
-told 'leave no swarm' docker swarm leave
+report_call version docker version -f '{{.Server.Version}} {{.Server.APIVersion}}'
+report_call info docker info -f '{{.Name}} {{.Driver}} {{.Images}}'
+report_call df docker system df --format '{{.Type}} {{.TotalCount}}'
+report_call images docker images --format '{{.Repository}}:{{.Tag}} {{.Size}}'
+report_call image docker image inspect -f '{{.Os}} {{.Config.Cmd}}' lab
+report_call 'no image' docker image inspect nobody
+report_call history docker history -q lab
+report_call tag docker tag lab lab:other
+report_call untag docker rmi lab:other
+report_call 'pull fails' sh -c 'docker pull -q 127.0.0.1:1/x >/dev/null 2>&1'
+report_call 'login fails' sh -c 'docker login -u u -p p 127.0.0.1:1 >/dev/null 2>&1'
+report_call plugins docker plugin ls
+report_call 'no plugin' docker plugin inspect nobody
+report_call 'enable no plugin' docker plugin enable nobody
+report_call 'remove no plugin' docker plugin rm nobody
+report_call 'no swarm' docker service ls
+report_call 'no nodes' docker node ls
+report_call 'no secrets' docker secret ls
+report_call 'leave no swarm' docker swarm leave
 
 none='--network none'
 # shellcheck disable=SC2086
 {
-  told run docker run --rm $none lab echo hi
-  told 'run fails' docker run --rm $none lab sh -c 'echo err >&2; exit 7'
-  told 'run nothing' sh -c 'docker run --rm --network none lab /nonsense >/dev/null 2>&1'
+  report_call run docker run --rm $none lab echo hi
+  report_call 'run fails' docker run --rm $none lab sh -c 'echo err >&2; exit 7'
+  report_call 'run nothing' sh -c 'docker run --rm --network none lab /nonsense >/dev/null 2>&1'
   fed 'run input' 'seq 200000' docker run -i --rm $none lab sh -c 'sleep 0.2; md5sum'
   fed 'run input errors' 'seq 3' docker run -i --rm $none lab sh -c 'cat >&2'
   on_terminal 'run terminal' "docker run -t --rm $none lab tty"
-  told run-d sh -c "docker run -d --name calls --label a=b $none lab | wc -c"
-  told 'run twice' docker create --name calls lab
+  report_call run-d sh -c "docker run -d --name calls --label a=b $none lab | wc -c"
+  report_call 'run twice' docker create --name calls lab
 }
-told ps docker ps --filter label=a=b --format '{{.Names}} {{.Image}} {{.Labels}}'
-told inspect docker inspect -f '{{.Name}} {{.State.Status}} {{.HostConfig.NetworkMode}}' calls
-told nobody docker inspect nobody
+report_call ps docker ps --filter label=a=b --format '{{.Names}} {{.Image}} {{.Labels}}'
+report_call inspect docker inspect -f '{{.Name}} {{.State.Status}} {{.HostConfig.NetworkMode}}' calls
+report_call nobody docker inspect nobody
 # Engines lose the output of commands that exit before they attach, so short commands sleep briefly.
-told exec docker exec calls sh -c 'echo out; sleep 0.3; exit 3'
-told 'exec errors' docker exec calls sh -c 'echo err >&2; sleep 0.3'
+report_call exec docker exec calls sh -c 'echo out; sleep 0.3; exit 3'
+report_call 'exec errors' docker exec calls sh -c 'echo err >&2; sleep 0.3'
 fed 'exec input' 'seq 200000' docker exec -i calls sh -c 'sleep 0.2; md5sum'
 on_terminal 'exec terminal' 'docker exec -t calls sh -c "tty; sleep 0.3; exit 4"'
 on_terminal 'exec terminal input' 'echo hello | docker exec -i calls head -n 1'
-told 'exec output' sh -c 'docker exec calls seq 300000 | md5sum'
-told 'exec detached' docker exec -d calls true
-told 'exec environment' docker exec -e A=b -w /tmp -u 1:1 calls sh -c 'echo $A $PWD $(id -u); sleep 0.3'
-told 'exec nothing' docker exec calls /nonsense
+report_call 'exec output' sh -c 'docker exec calls seq 300000 | md5sum'
+report_call 'exec detached' docker exec -d calls true
+report_call 'exec environment' docker exec -e A=b -w /tmp -u 1:1 calls sh -c 'echo $A $PWD $(id -u); sleep 0.3'
+report_call 'exec nothing' docker exec calls /nonsense
 head -c 20000000 /dev/zero >"$work/big"
-told 'cp in' sh -c "docker cp $work/big calls:/tmp/big 2>/dev/null"
-told sum docker exec calls sh -c 'md5sum /tmp/big; sleep 0.3'
-told 'cp out' sh -c 'docker cp calls:/tmp/big - | wc -c'
-told 'cp nothing' docker cp calls:/nonsense -
-told top sh -c 'docker top calls | wc -l'
-told stats docker stats --no-stream --format '{{.Name}} {{.PIDs}}' calls
-told 'stats stream' sh -c 'timeout 10 docker stats --format "{{.Name}}" calls | head -n 3 | grep -c calls'
-told diff docker diff calls
-told pause docker pause calls
-told paused docker inspect -f '{{.State.Status}}' calls
-told unpause docker unpause calls
-told rename docker rename calls calls2
-told update docker update --restart on-failure:2 -m 64m --memory-swap 128m calls2
-told 'restart policy' docker inspect -f '{{.HostConfig.RestartPolicy}} {{.HostConfig.Memory}}' calls2
-told export sh -c 'docker export calls2 | tar -xO tmp/big | md5sum'
-told commit sh -c 'docker commit -m new calls2 calls:new >/dev/null; docker image inspect -f "{{.Comment}} {{.RepoTags}}" calls:new'
-told restart docker restart -t 0 calls2
-told stop docker stop -t 0 calls2
-told 'exec stopped' docker exec calls2 true
-told start docker start calls2
-told kill docker kill calls2
-told wait docker wait calls2
-told rm docker rm calls2
-told 'rm again' docker rm calls2
-told 'rmi new' sh -c 'docker rmi calls:new | head -n 1'
+report_call 'cp in' sh -c "docker cp $work/big calls:/tmp/big 2>/dev/null"
+report_call sum docker exec calls sh -c 'md5sum /tmp/big; sleep 0.3'
+report_call 'cp out' sh -c 'docker cp calls:/tmp/big - | wc -c'
+report_call 'cp nothing' docker cp calls:/nonsense -
+report_call top sh -c 'docker top calls | wc -l'
+report_call stats docker stats --no-stream --format '{{.Name}} {{.PIDs}}' calls
+report_call 'stats stream' sh -c 'timeout 10 docker stats --format "{{.Name}}" calls | head -n 3 | grep -c calls'
+report_call diff docker diff calls
+report_call pause docker pause calls
+report_call paused docker inspect -f '{{.State.Status}}' calls
+report_call unpause docker unpause calls
+report_call rename docker rename calls calls2
+report_call update docker update --restart on-failure:2 -m 64m --memory-swap 128m calls2
+report_call 'restart policy' docker inspect -f '{{.HostConfig.RestartPolicy}} {{.HostConfig.Memory}}' calls2
+report_call export sh -c 'docker export calls2 | tar -xO tmp/big | md5sum'
+report_call commit sh -c 'docker commit -m new calls2 calls:new >/dev/null; docker image inspect -f "{{.Comment}} {{.RepoTags}}" calls:new'
+report_call restart docker restart -t 0 calls2
+report_call stop docker stop -t 0 calls2
+report_call 'exec stopped' docker exec calls2 true
+report_call start docker start calls2
+report_call kill docker kill calls2
+report_call wait docker wait calls2
+report_call rm docker rm calls2
+report_call 'rm again' docker rm calls2
+report_call 'rmi new' sh -c 'docker rmi calls:new | head -n 1'
 
 quietly docker create -i --name fed --network none lab md5sum
 fed 'start attached' 'seq 100000' docker start -ai fed
@@ -113,47 +113,47 @@ quietly docker create -t --name terminal --network none lab tty
 on_terminal 'start attached terminal' 'docker start -a terminal'
 quietly docker rm terminal
 quietly docker run -d --name held --network none lab sh -c 'while :; do echo tick; sleep 0.1; done'
-told attach sh -c 'timeout 10 docker attach --no-stdin --sig-proxy=false held | head -n 3'
+report_call attach sh -c 'timeout 10 docker attach --no-stdin --sig-proxy=false held | head -n 3'
 quietly docker rm -f held
 quietly docker run -d --name log --network none lab sh -c 'for i in 1 2 3; do echo $i; sleep 0.1; done'
-told 'logs follow' docker logs -f log
-told 'logs tail' docker logs --tail 1 log
+report_call 'logs follow' docker logs -f log
+report_call 'logs tail' docker logs --tail 1 log
 quietly docker rm -f log
 quietly docker run -d --name again --restart on-failure:1 --network none lab sh -c 'exit 5'
-told restarts sh -c 'docker wait again; docker inspect -f "{{.RestartCount}}" again'
+report_call restarts sh -c 'docker wait again; docker inspect -f "{{.RestartCount}}" again'
 quietly docker rm -f again
 
 since=$(date +%s)
-told volume docker volume create calls
-told volumes docker volume ls -q
-told 'inspect volume' docker volume inspect -f '{{.Driver}} {{.Name}}' calls
-told 'volume used' docker run --rm --network none -v calls:/there lab sh -c 'echo kept >/there/it; cat /there/it'
-told 'remove volume' docker volume rm calls
-told events docker events --since "$since" --until "$(($(date +%s) + 1))" --filter type=volume --filter volume=calls --format '{{.Action}}'
-told 'prune volumes' docker volume prune -f
-told network sh -c 'docker network create calls | wc -c'
-told 'inspect network' docker network inspect -f '{{.Name}} {{.Driver}}' calls
-told networks docker network ls --format '{{.Name}} {{.Driver}}'
+report_call volume docker volume create calls
+report_call volumes docker volume ls -q
+report_call 'inspect volume' docker volume inspect -f '{{.Driver}} {{.Name}}' calls
+report_call 'volume used' docker run --rm --network none -v calls:/there lab sh -c 'echo kept >/there/it; cat /there/it'
+report_call 'remove volume' docker volume rm calls
+report_call events docker events --since "$since" --until "$(($(date +%s) + 1))" --filter type=volume --filter volume=calls --format '{{.Action}}'
+report_call 'prune volumes' docker volume prune -f
+report_call network sh -c 'docker network create calls | wc -c'
+report_call 'inspect network' docker network inspect -f '{{.Name}} {{.Driver}}' calls
+report_call networks docker network ls --format '{{.Name}} {{.Driver}}'
 quietly docker run -d --name member --network calls lab
-told 'its networks' docker inspect -f '{{range $name, $_ := .NetworkSettings.Networks}}{{$name}} {{end}}' member
-told disconnect docker network disconnect calls member
-told connect docker network connect --alias x calls member
-told 'network in use' sh -c 'docker network rm calls 2>&1 | grep -o "has active endpoints"'
+report_call 'its networks' docker inspect -f '{{range $name, $_ := .NetworkSettings.Networks}}{{$name}} {{end}}' member
+report_call disconnect docker network disconnect calls member
+report_call connect docker network connect --alias x calls member
+report_call 'network in use' sh -c 'docker network rm calls 2>&1 | grep -o "has active endpoints"'
 quietly docker rm -f member
-told 'remove network' docker network rm calls
+report_call 'remove network' docker network rm calls
 
 # Save and load 200 MB of incompressible data, then stream an image.
 quietly docker run -d --name large --network none lab
 quietly docker exec large sh -c 'head -c 200000000 /dev/urandom >/big; md5sum </big >/sum'
 quietly docker commit large large:1
 quietly docker rm -f large
-told save docker save -o "$work/large.tar" large:1
+report_call save docker save -o "$work/large.tar" large:1
 quietly docker rmi large:1
-told load docker load -i "$work/large.tar"
-told loaded docker run --rm --network none large:1 sh -c '[ "$(md5sum </big)" = "$(cat /sum)" ] && echo the same'
+report_call load docker load -i "$work/large.tar"
+report_call loaded docker run --rm --network none large:1 sh -c '[ "$(md5sum </big)" = "$(cat /sum)" ] && echo the same'
 rm "$work/large.tar"
-told 'save stream' sh -c 'docker save lab | tar -t | grep -c manifest.json'
-told import sh -c "tar -cC $work big | docker import - imported | wc -c"
+report_call 'save stream' sh -c 'docker save lab | tar -t | grep -c manifest.json'
+report_call import sh -c "tar -cC $work big | docker import - imported | wc -c"
 quietly docker rmi large:1 imported
 
 # The classic builder, and BuildKit where this client and the engine have it.
@@ -169,13 +169,13 @@ for kit in 0 1; do
     echo 'skipped: this client has no BuildKit'
     continue
   fi
-  told "build $kit" sh -c "DOCKER_BUILDKIT=$kit $docker build -q --no-cache -t built $work/context 2>/dev/null | wc -w"
-  told "builder $kit" sh -c "DOCKER_BUILDKIT=$kit $docker build -t built $work/context 2>&1 | grep -q '\[internal\]' && echo BuildKit || echo classic"
-  told "built $kit" docker run --rm --network none built cat /sum
-  told "build fails $kit" sh -c "DOCKER_BUILDKIT=$kit $docker build --no-cache --force-rm -f $work/context/broken $work/context >/dev/null 2>&1"
+  report_call "build $kit" sh -c "DOCKER_BUILDKIT=$kit $docker build -q --no-cache -t built $work/context 2>/dev/null | wc -w"
+  report_call "builder $kit" sh -c "DOCKER_BUILDKIT=$kit $docker build -t built $work/context 2>&1 | grep -q '\[internal\]' && echo BuildKit || echo classic"
+  report_call "built $kit" docker run --rm --network none built cat /sum
+  report_call "build fails $kit" sh -c "DOCKER_BUILDKIT=$kit $docker build --no-cache --force-rm -f $work/context/broken $work/context >/dev/null 2>&1"
   fed "build of input $kit" "tar -cC $work/context ." env DOCKER_BUILDKIT=$kit sh -c "$docker build --no-cache -t built - >/dev/null 2>&1"
   quietly docker rmi built
   quietly docker image prune -f
 done
-told 'prune builds' sh -c 'docker builder prune -af 2>/dev/null | tail -n 1 | cut -d: -f1'
-told prune docker container prune -f
+report_call 'prune builds' sh -c 'docker builder prune -af 2>/dev/null | tail -n 1 | cut -d: -f1'
+report_call prune docker container prune -f

@@ -26,7 +26,7 @@ machine_stops() { # N
 }
 
 # Succeeds if host N's container sees none of the traffic from container cM to the machine.
-spared() { # N M
+not_flooded() { # N M
   local frames=$WORK/frames pid
   : >"$frames"
   : >"$frames.log"
@@ -50,12 +50,12 @@ machine_moves() {
   for number in 1 2 3; do run $number c$number web; done
   machine_starts 1
   for number in 2 3; do wait_for 30 reaches $number c$number $MACHINE_IP; done
-  wait_for 60 spared 2 3
+  wait_for 60 not_flooded 2 3
   machine_stops 1
   machine_starts 2
   for number in 1 3; do wait_for 30 reaches $number c$number $MACHINE_IP; done
-  wait_for 60 spared 1 3
-  wait_for 60 spared 3 1
+  wait_for 60 not_flooded 1 3
+  wait_for 60 not_flooded 3 1
   machine_stops 2
   machine_starts 1
   for number in 2 3; do wait_for 30 reaches $number c$number $MACHINE_IP; done

@@ -19,18 +19,18 @@ dns_run() { # N NAME NETWORK [ARGS...]: a container that uses weaveDNS
   run "$1" "$2" "$3" $arguments "${@:4}"
 }
 
-dns_ask() { # N NAME [TYPE...]: as host N itself
+dns_query() { # N NAME [TYPE...]: as host N itself
   on "$1" timeout 60 python3 "$CLIENTS/dns.py" ask "$(dns_server "$1")" "${@:2}"
 }
 
-dns_ask_in() { # N CONTAINER NAME [TYPE...]: from the container, bypassing Docker's DNS
+dns_query_in() { # N CONTAINER NAME [TYPE...]: from the container, bypassing Docker's DNS
   on "$1" nsenter -t "$(container_pid "$1" "$2")" -n timeout 60 python3 "$CLIENTS/dns.py" ask "$(dns_server "$1")" "${@:3}"
 }
 
-says() { # EXPECTED CMD...
-  local said
-  said=$("${@:2}") || return 1
-  [[ $said == "$1" ]] || { echo "expected '$1', got '$said'"; return 1; }
+prints() { # EXPECTED CMD...
+  local output
+  output=$("${@:2}") || return 1
+  [[ $output == "$1" ]] || { echo "expected '$1', got '$output'"; return 1; }
 }
 
 # Resolves a name inside the container, and prints all addresses on one line.

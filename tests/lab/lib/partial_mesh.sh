@@ -73,7 +73,7 @@ assert_delivered_once() { # N
   for ((number = 1; number <= $1; number++)); do wait_for 5 complete $number "$1"; done
   stays 1 complete "$1" "$1"
   for ((number = 1; number <= $1; number++)); do
-    [[ -z $(heard_by $number | uniq -d) ]] || fail "c$number received a duplicate"
+    [[ -z $(received_by $number | uniq -d) ]] || fail "c$number received a duplicate"
   done
 }
 
@@ -83,5 +83,5 @@ say() { # N
     echo c$1 m\$i | socat -u - UDP4-DATAGRAM:239.1.2.3:7001,ip-multicast-ttl=4,ip-multicast-loop=0; done"
 }
 # Prints the messages from other containers. A container may also receive its own broadcasts.
-heard_by() { d "$1" exec "c$1" sort /tmp/heard | grep -v "^c$1 "; }
-complete() { [[ $(heard_by "$1" | sort -u | wc -l) == $((20 * ($2 - 1))) ]]; } # N OF
+received_by() { d "$1" exec "c$1" sort /tmp/heard | grep -v "^c$1 "; }
+complete() { [[ $(received_by "$1" | sort -u | wc -l) == $((20 * ($2 - 1))) ]]; } # N OF

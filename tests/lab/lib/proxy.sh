@@ -16,7 +16,7 @@ mode() { # N NAME ARGS...
 }
 
 # Runs a client against host 1's engine directly and through the proxy. The output, one `CALL:
-# OUTCOME` line per call, must be identical and cover at least 60 kinds of calls. Use `said` to
+# OUTCOME` line per call, must be identical and cover at least 60 kinds of calls. Use `assert_outcomes` to
 # check individual outcomes.
 assert_same_through_proxy() { # COMMAND, which takes the API endpoint
   local past kinds
@@ -29,7 +29,7 @@ assert_same_through_proxy() { # COMMAND, which takes the API endpoint
   echo "$kinds kinds of calls are the same"
 }
 
-said() { # LINE...: asserts that assert_same_through_proxy printed these lines
+assert_outcomes() { # LINE...: asserts that assert_same_through_proxy printed these lines
   local line
   for line in "$@"; do grep -qxF -- "$line" <<<"$through" || fail "expected the outcome '$line'"; done
 }

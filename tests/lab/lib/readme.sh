@@ -14,12 +14,12 @@ readme_hosts() { # PROMPT
 }
 
 readme_follow() { # HEADING: runs the section and prints the last command's output
-  local prompt command number said=
+  local prompt command number output=
   while IFS=$'\t' read -r prompt command; do
     for number in $(readme_hosts "$prompt"); do
       printf 'host%s# %s\n' "$number" "$command" >&2
-      said=$(typed "$number" "$command" </dev/null) || fail "host$number# $command"
+      output=$(typed "$number" "$command" </dev/null) || fail "host$number# $command"
     done
   done < <(readme_commands "$1")
-  echo "$said"
+  echo "$output"
 }

@@ -34,7 +34,7 @@ for number in 1 2 3; do
 done
 wait_for 10 reaches 3 c1 "$(address 1 c1 web)"
 # The clone receives DNS records from the host whose identity it used to share.
-wait_for 10 says "$(address 1 late1 web)" weave 3 dns-lookup late1
+wait_for 10 prints "$(address 1 late1 web)" weave 3 dns-lookup late1
 
 # Host 2 gets a new identity. Its containers keep running with the same addresses.
 kept=$(address 2 c1 web)

@@ -6,9 +6,9 @@
 
 lab_up 2
 assert_refused 'weave launch' weave 1 status
-said=$(launch 1 $UNDERLAY.2 2>&1)
-assert_contains "$said" 'no password is set'
-assert_contains "$said" 'docker run --net=weave'
+output=$(launch 1 $UNDERLAY.2 2>&1)
+assert_contains "$output" 'no password is set'
+assert_contains "$output" 'docker run --net=weave'
 launch 2 $UNDERLAY.1 >/dev/null
 mesh_ready 2
 # The network exists when the command returns.

@@ -15,12 +15,12 @@ replace() { on "$1" sed -i "$2" "/etc/$3"; } # N SCRIPT FILE
 target_is() { # N NAME WORDS
   [[ $(weave "$1" status targets | grep "^$2 ") == *"$3"* ]] || { weave "$1" status targets; return 1; }
 }
-asks() { report "$1" | jq -e --arg s "$2:53" '.dns.upstreams == [$s]' >/dev/null; } # N ADDRESS
+uses_upstream() { report "$1" | jq -e --arg s "$2:53" '.dns.upstreams == [$s]' >/dev/null; } # N ADDRESS
 
 follows_the_files() { # N
-  wait_for 10 asks "$1" $UNDERLAY.98
+  wait_for 10 uses_upstream "$1" $UNDERLAY.98
   replace "$1" 's/98/99/' resolv.conf
-  wait_for 10 asks "$1" $UNDERLAY.99
+  wait_for 10 uses_upstream "$1" $UNDERLAY.99
   replace "$1" "\$a $UNDERLAY.9 beta" hosts
   wait_for 30 target_is "$1" beta $UNDERLAY.9
 }

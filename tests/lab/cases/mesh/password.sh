@@ -7,8 +7,8 @@ lab_up 3
 lab plugin 1 install "WEAVE_PEERS=$(peer_list 3)" WEAVE_PASSWORD=correct-horse
 lab plugin 2 install "WEAVE_PEERS=$(peer_list 3)" WEAVE_PASSWORD=battery-staple
 lab plugin 3 install "WEAVE_PEERS=$(peer_list 3)"
-says_password() { weave "$1" status connections | grep -qi password; }
-for number in 1 2 3; do wait_for 15 says_password $number; done
+shows_password_error() { weave "$1" status connections | grep -qi password; }
+for number in 1 2 3; do wait_for 15 shows_password_error $number; done
 stays 3 has_connections 1 0
 
 local_network 3 web 10.40

@@ -11,7 +11,7 @@ partial_mesh ring WEAVE_PASSWORD=correct-horse
 listeners 6
 
 # Status and log must show direct paths to neighbours and relayed paths to all other hosts.
-ways() {
+has_expected_routes() {
   local number other
   for number in 1 2 3 4 5 6; do
     for other in 1 2 3 4 5 6; do
@@ -22,7 +22,7 @@ ways() {
     done
   done
 }
-wait_for 20 ways
+wait_for 20 has_expected_routes
 everybody() {
   all_reach_all 1:c1:"${there[1]}" 2:c2:"${there[2]}" 3:c3:"${there[3]}" 4:c4:"${there[4]}" 5:c5:"${there[5]}" 6:c6:"${there[6]}"
 }

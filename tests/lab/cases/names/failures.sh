@@ -10,7 +10,7 @@ one=$(address 1 c1 web) two=$(address 2 c2 web) three=$(address 3 c3 web)
 three=$(address 3 c3 web)
 everybody="NOERROR $(printf '%s\n' "$one" "$two" "$three" | sort | paste -sd' ')"
 nobody3="NOERROR $(printf '%s\n' "$one" "$two" | sort | paste -sd' ')"
-for number in 1 2 3; do wait_for 5 says "$everybody" dns_ask $number all.weave.local; done
+for number in 1 2 3; do wait_for 5 prints "$everybody" dns_query $number all.weave.local; done
 
 answers=$WORK/dns-answers
 on 1 python3 "$CLIENTS/dns.py" watch "$(dns_server 1)" all.weave.local 200 1700 >"$answers" 2>"$WORK/dns-watch" &
@@ -29,7 +29,7 @@ only() { # FROM TO EXPECTED
 # Waits until host 1 omits host 3's address, then checks that it keeps doing so.
 answers_without_host3() {
   local knows
-  wait_for 2 says "$nobody3" dns_ask 1 all.weave.local
+  wait_for 2 prints "$nobody3" dns_query 1 all.weave.local
   # On a busy machine, older responses may be logged late.
   wait_for 2 has_written "$nobody3"
   knows=$(now_ms)
@@ -37,19 +37,19 @@ answers_without_host3() {
   echo "host 1: $(only "$knows" "$(now_ms)" "$nobody3")"
 }
 has_written() { [[ $(tail -n 1 "$answers") == *" $1" ]]; }
-answers_all() { says "$everybody" dns_ask "$1" all.weave.local; }
+answers_all() { prints "$everybody" dns_query "$1" all.weave.local; }
 
 echo "-- host 3 is cut off"
 lab cut 3
 wait_for 10 has_connections 1 1
 answers_without_host3
-wait_for 5 says "NOERROR $three" dns_ask 3 all.weave.local
+wait_for 5 prints "NOERROR $three" dns_query 3 all.weave.local
 lab heal 3
 for number in 1 2 3; do wait_for 15 answers_all $number; done
 
 echo "-- records are added and removed during a partition"
 dns_run 3 old web
-wait_for 5 says "NOERROR $(address 3 old web)" dns_ask 1 old.weave.local
+wait_for 5 prints "NOERROR $(address 3 old web)" dns_query 1 old.weave.local
 lab cut 3
 wait_for 10 has_connections 1 1
 d 3 rm -f old >/dev/null
@@ -57,9 +57,9 @@ dns_run 3 new web
 weave 1 dns-add 203.0.113.1 -h meanwhile
 lab heal 3
 for number in 1 2 3; do
-  wait_for 15 says NXDOMAIN dns_ask $number old.weave.local
-  wait_for 15 says "NOERROR $(address 3 new web)" dns_ask $number new.weave.local
-  wait_for 15 says "NOERROR 203.0.113.1" dns_ask $number meanwhile.weave.local
+  wait_for 15 prints NXDOMAIN dns_query $number old.weave.local
+  wait_for 15 prints "NOERROR $(address 3 new web)" dns_query $number new.weave.local
+  wait_for 15 prints "NOERROR 203.0.113.1" dns_query $number meanwhile.weave.local
 done
 for number in 1 2 3; do wait_for 15 answers_all $number; done
 

@@ -16,26 +16,26 @@ dns_run 1 c1 web --hostname foo.weave.local --network-alias shop
 foo=$(address 1 c1 web)
 begin=$(now_ms)
 for name in foo.weave.local foo c1.weave.local c1 shop.weave.local FOO.Weave.Local; do
-  wait_for 3 says "$foo" resolves 2 asker $name
+  wait_for 3 prints "$foo" resolves 2 asker $name
 done
 echo "all names after $(($(now_ms) - begin)) ms"
 reaches 2 asker "$(resolves 2 asker foo)"
 # An alias shared by containers on two hosts. Docker's embedded DNS only knows the local one.
 dns_run 3 c3 web --network-alias shop
 both=$(printf '%s\n' "$foo" "$(address 3 c3 web)" | sort | paste -sd' ')
-for number in 1 3; do wait_for 3 says "$both" resolves $number c$number shop; done
+for number in 1 3; do wait_for 3 prints "$both" resolves $number c$number shop; done
 d 3 rm -f c3 >/dev/null
 # A container resolves its own name.
-wait_for 2 says "$foo" resolves 1 c1 foo.weave.local
+wait_for 2 prints "$foo" resolves 1 c1 foo.weave.local
 assert_contains "$(d 2 exec asker getent hosts "$foo")" weave.local
-says "NOERROR $foo" dns_ask_in 2 asker fOO.weave.local A
-for kind in AAAA MX; do says NOERROR dns_ask_in 2 asker fOO.weave.local $kind; done
-says NXDOMAIN dns_ask_in 2 asker nobody.weave.local
+prints "NOERROR $foo" dns_query_in 2 asker fOO.weave.local A
+for kind in AAAA MX; do prints NOERROR dns_query_in 2 asker fOO.weave.local $kind; done
+prints NXDOMAIN dns_query_in 2 asker nobody.weave.local
 assert_eq "$(on 2 python3 "$CLIENTS/dns.py" ttl "$(dns_server 2)" foo.weave.local)" 1 'TTL'
 reverse=$(awk -F. '{print $4 "." $3 "." $2 "." $1 ".in-addr.arpa"}' <<<"$foo")
 assert_eq "$(resolves 2 asker added)" 203.0.113.9 "address from --add-host"
 for name in "$reverse" "${reverse^^}"; do
-  says "NOERROR c1.weave.local. foo.weave.local. shop.weave.local." dns_ask 3 "$name" PTR
+  prints "NOERROR c1.weave.local. foo.weave.local. shop.weave.local." dns_query 3 "$name" PTR
 done
 
 # The first query of a newly started container succeeds.
@@ -44,29 +44,29 @@ assert_eq "$(d 3 run --rm --network web $(weave 3 dns-args) lab getent ahostsv4 
 # Containers only see records of their own segments. The host sees all records.
 local_network 3 db 10.41
 dns_run 3 other db
-says NXDOMAIN dns_ask_in 3 other foo.weave.local
-says "NOERROR $(address 3 other db)" dns_ask_in 3 other other.weave.local
-says "NOERROR $foo" dns_ask 3 foo.weave.local
+prints NXDOMAIN dns_query_in 3 other foo.weave.local
+prints "NOERROR $(address 3 other db)" dns_query_in 3 other other.weave.local
+prints "NOERROR $foo" dns_query 3 foo.weave.local
 d 2 network connect db asker
-wait_for 3 says "NOERROR $(address 3 other db)" dns_ask_in 2 asker other.weave.local
+wait_for 3 prints "NOERROR $(address 3 other db)" dns_query_in 2 asker other.weave.local
 d 2 network disconnect db asker
-wait_for 3 says NXDOMAIN dns_ask_in 2 asker other.weave.local
+wait_for 3 prints NXDOMAIN dns_query_in 2 asker other.weave.local
 
 # Manual records for a container, for a container's address and for external addresses.
 weave 1 dns-add c1 -h www
 weave 1 dns-add "$foo" c1 -h one.weave.local
 weave 1 dns-add 203.0.113.1 203.0.113.2 -h out
 weave 1 dns-add 2001:db8::1 203.0.113.3 -h both
-wait_for 2 says "NOERROR $foo" dns_ask_in 2 asker www.weave.local
-wait_for 2 says "NOERROR $foo" dns_ask_in 2 asker one.weave.local
-wait_for 2 says "NOERROR 203.0.113.1 203.0.113.2" dns_ask_in 3 other out.weave.local
+wait_for 2 prints "NOERROR $foo" dns_query_in 2 asker www.weave.local
+wait_for 2 prints "NOERROR $foo" dns_query_in 2 asker one.weave.local
+wait_for 2 prints "NOERROR 203.0.113.1 203.0.113.2" dns_query_in 3 other out.weave.local
 assert_eq "$(weave 3 dns-lookup out | sort | paste -sd' ')" "203.0.113.1 203.0.113.2"
-wait_for 2 says "NOERROR 203.0.113.3" dns_ask_in 3 other both.weave.local
-says "NOERROR 2001:db8::1" dns_ask_in 3 other both.weave.local AAAA
+wait_for 2 prints "NOERROR 203.0.113.3" dns_query_in 3 other both.weave.local
+prints "NOERROR 2001:db8::1" dns_query_in 3 other both.weave.local AAAA
 weave 1 dns-remove 203.0.113.1 -h out
-wait_for 2 says "NOERROR 203.0.113.2" dns_ask 3 out.weave.local
+wait_for 2 prints "NOERROR 203.0.113.2" dns_query 3 out.weave.local
 weave 1 dns-remove c1 -h www
-wait_for 2 says NXDOMAIN dns_ask 3 www.weave.local
+wait_for 2 prints NXDOMAIN dns_query 3 www.weave.local
 assert_refused "weave.local" weave 1 dns-add c1 -h weave.local
 assert_refused "no container" weave 1 dns-add nobody
 assert_contains "$(weave 2 status dns)" foo.weave.local
@@ -80,25 +80,25 @@ done
 
 # The server survives malformed queries.
 on 2 python3 "$CLIENTS/dns.py" nonsense "$(dns_server 2)" 20000
-wait_for 3 says "NOERROR $foo" dns_ask_in 2 asker foo.weave.local
+wait_for 3 prints "NOERROR $foo" dns_query_in 2 asker foo.weave.local
 
 # When a container is repeatedly replaced, the old records are removed each time.
 for round in 1 2 3 4 5; do
   d 1 rm -f c1 >/dev/null
-  wait_for 2 says NXDOMAIN dns_ask 2 c1.weave.local
-  wait_for 2 says NXDOMAIN dns_ask 3 one.weave.local
-  [[ $(dns_ask 3 "$reverse" PTR) != *c1.weave* ]] || fail 'a dead container has a name'
+  wait_for 2 prints NXDOMAIN dns_query 2 c1.weave.local
+  wait_for 2 prints NXDOMAIN dns_query 3 one.weave.local
+  [[ $(dns_query 3 "$reverse" PTR) != *c1.weave* ]] || fail 'a dead container has a name'
   dns_run 1 c1 web --ip "10.40.1.$((100 + round))"
-  wait_for 2 says "NOERROR 10.40.1.$((100 + round))" dns_ask 2 c1.weave.local
+  wait_for 2 prints "NOERROR 10.40.1.$((100 + round))" dns_query 2 c1.weave.local
 done
 
 # A restarted daemon rebuilds container records from the engine and keeps manual address records.
 dns_run 1 gone web
-wait_for 2 says "NOERROR $(address 1 gone web)" dns_ask 2 gone.weave.local
+wait_for 2 prints "NOERROR $(address 1 gone web)" dns_query 2 gone.weave.local
 lab plugin 1 disable -f
 d 1 rm -f gone >/dev/null
 lab plugin 1 enable
-wait_for 10 says NXDOMAIN dns_ask 2 gone.weave.local
-wait_for 10 says "NOERROR 10.40.1.105" dns_ask 2 c1.weave.local
-wait_for 10 says "NOERROR 203.0.113.2" dns_ask 2 out.weave.local
-wait_for 10 says "NOERROR 203.0.113.2" dns_ask 1 out.weave.local
+wait_for 10 prints NXDOMAIN dns_query 2 gone.weave.local
+wait_for 10 prints "NOERROR 10.40.1.105" dns_query 2 c1.weave.local
+wait_for 10 prints "NOERROR 203.0.113.2" dns_query 2 out.weave.local
+wait_for 10 prints "NOERROR 203.0.113.2" dns_query 1 out.weave.local

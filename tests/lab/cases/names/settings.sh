@@ -20,18 +20,18 @@ has_upstream() { report 1 | jq -e --arg s "$UNDERLAY.2:53" '.dns.upstreams | ind
 wait_for 10 has_upstream
 [[ $(report 1 | jq -c .dns.upstreams) != *172.17.0.1* ]] || fail "the server lists itself as an upstream"
 dns_run 1 asker web --hostname asker.sub.my.test
-wait_for 10 says "NOERROR 203.0.113.7" dns_ask_in 1 asker example.org
+wait_for 10 prints "NOERROR 203.0.113.7" dns_query_in 1 asker example.org
 for kind in A MX TXT PTR; do
   direct=$(on 1 python3 "$CLIENTS/dns.py" ask $UNDERLAY.2 Example.org $kind)
-  says "$direct" dns_ask_in 1 asker Example.org $kind
-  says "$direct" dns_ask_in 1 asker Example.org $kind tcp
+  prints "$direct" dns_query_in 1 asker Example.org $kind
+  prints "$direct" dns_query_in 1 asker Example.org $kind tcp
 done
 assert_eq "$(resolves 1 asker example.org)" 203.0.113.7 "through Docker's own DNS"
 
 # Queries for the local domain are not forwarded.
-says NXDOMAIN dns_ask_in 1 asker nobody.my.test
-says "NOERROR $(address 1 asker web)" dns_ask 1 asker.sub.my.test
-says NOERROR dns_ask 1 sub.my.test
+prints NXDOMAIN dns_query_in 1 asker nobody.my.test
+prints "NOERROR $(address 1 asker web)" dns_query 1 asker.sub.my.test
+prints NOERROR dns_query 1 sub.my.test
 assert_eq "$(weave 2 dns-lookup asker)" "$(address 1 asker web)"
 assert_eq "$(on 1 python3 "$CLIENTS/dns.py" ttl "$(dns_server 1)" asker.sub.my.test)" 5 'TTL'
 
@@ -43,8 +43,8 @@ assert_contains "$(weave 1 dns-args -h x.sub.my.test)" "--dns-search=sub.my.test
 run 1 x1 web $(weave 1 dns-args -h x.sub.my.test)
 # shellcheck disable=SC2046
 run 1 x2 web $(weave 1 dns-args --dns-search sub.my.test)
-for container in x1 x2; do wait_for 3 says "$(address 2 far web)" resolves 1 $container far; done
-wait_for 3 says "$(address 2 near web)" resolves 1 x1 near
+for container in x1 x2; do wait_for 3 prints "$(address 2 far web)" resolves 1 $container far; done
+wait_for 3 prints "$(address 2 near web)" resolves 1 x1 near
 
 # Timeouts of the first upstream are counted.
 failures() { on 1 curl -sf http://127.0.0.1:6782/metrics | grep "^weave_dns_upstream_failures_total{server=\"$1:53\"}"; }
@@ -53,18 +53,18 @@ failures $UNDERLAY.99 | grep -q ' [1-9]' || fail 'upstream timeouts are not coun
 # Fifty addresses are truncated over plain UDP, and complete with EDNS or TCP.
 # shellcheck disable=SC2046
 weave 2 dns-add $(printf '198.51.100.%s ' $(seq 50)) -h many
-has_many() { [[ $(dns_ask "$1" many.my.test A tcp | wc -w) == 51 ]]; }
+has_many() { [[ $(dns_query "$1" many.my.test A tcp | wc -w) == 51 ]]; }
 wait_for 5 has_many 1
-assert_contains "$(dns_ask 1 many.my.test A udp)" "NOERROR tc"
-assert_eq "$(dns_ask 1 many.my.test A udp 4096 | wc -w)" 51
+assert_contains "$(dns_query 1 many.my.test A udp)" "NOERROR tc"
+assert_eq "$(dns_query 1 many.my.test A udp 4096 | wc -w)" 51
 assert_eq "$(resolves 1 asker many.my.test | wc -w)" 50 "addresses in the container"
 
 # Without upstreams, external queries get SERVFAIL and local names still resolve.
 on 1 sh -c "echo 'nameserver 172.17.0.1' >/etc/resolv.conf"
 no_upstream() { [[ $(report 1 | jq -c .dns.upstreams) == '[]' ]]; }
 wait_for 10 no_upstream
-for over in udp tcp; do wait_for 5 says SERVFAIL dns_ask_in 1 asker example.org A $over; done
-says "NOERROR $(address 1 asker web)" dns_ask_in 1 asker asker.my.test
+for over in udp tcp; do wait_for 5 prints SERVFAIL dns_query_in 1 asker example.org A $over; done
+prints "NOERROR $(address 1 asker web)" dns_query_in 1 asker asker.my.test
 
 # weaveDNS is disabled.
 lab plugin 1 disable -f

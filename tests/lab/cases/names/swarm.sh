@@ -10,7 +10,7 @@ assert_eq "$(on 1 ss -lunH 'sport = :53' | grep -c . || true)" 0 'sockets on por
 network 1 web --attachable
 run 1 c1 web
 run 2 c2 web
-wait_for 5 says "$(address 1 c1 web)" resolves 2 c2 c1
+wait_for 5 prints "$(address 1 c1 web)" resolves 2 c2 c1
 
 for number in 1 2; do
   lab plugin $number disable -f
@@ -24,9 +24,9 @@ assert_eq "$(weave 1 dns-args)" "--dns=172.17.0.1 --dns=$UNDERLAY.254 --dns-sear
 # One container predates weaveDNS, and the other uses it.
 dns_run 2 asker web
 one=$(address 1 c1 web)
-wait_for 10 says "NOERROR $one" dns_ask_in 2 asker c1.weave.local
-wait_for 3 says "$one" resolves 2 asker c1.weave.local
-wait_for 5 says "$one" resolves 2 asker c1
+wait_for 10 prints "NOERROR $one" dns_query_in 2 asker c1.weave.local
+wait_for 3 prints "$one" resolves 2 asker c1.weave.local
+wait_for 5 prints "$one" resolves 2 asker c1
 reaches 2 asker "$one"
 
 # Docker's DNS resolves a service's virtual IP. Both servers resolve its tasks.
@@ -38,15 +38,15 @@ vip=$(d 1 service inspect -f '{{range .Endpoint.VirtualIPs}}{{.Addr}} {{end}}' s
 assert_eq "$(resolves 2 asker shop)" "$vip" "the service in Docker's DNS"
 task=$(d 1 inspect -f '{{.Name}}' "$(task_container 1 shop)")
 assert_contains "$(tasks)" "$(address 1 "$(task_container 1 shop)" web)"
-wait_for 5 says "NOERROR $(address 1 "$(task_container 1 shop)" web)" dns_ask_in 2 asker "${task#/}.weave.local"
+wait_for 5 prints "NOERROR $(address 1 "$(task_container 1 shop)" web)" dns_query_in 2 asker "${task#/}.weave.local"
 d 1 service rm shop >/dev/null
-wait_for 20 says NXDOMAIN dns_ask_in 2 asker "${task#/}.weave.local"
+wait_for 20 prints NXDOMAIN dns_query_in 2 asker "${task#/}.weave.local"
 
 # Containers on another network cannot resolve these names. (Docker may mistake a name consisting of
 # hexadecimal digits for an ID.)
 network 1 store --attachable
 dns_run 2 other store
-wait_for 5 says "NOERROR $(address 2 other store)" dns_ask_in 2 other other.weave.local
-says NXDOMAIN dns_ask_in 2 other c1.weave.local
+wait_for 5 prints "NOERROR $(address 2 other store)" dns_query_in 2 other other.weave.local
+prints NXDOMAIN dns_query_in 2 other c1.weave.local
 d 1 rm -f c1 >/dev/null
-wait_for 3 says NXDOMAIN dns_ask_in 2 asker c1.weave.local
+wait_for 3 prints NXDOMAIN dns_query_in 2 asker c1.weave.local

@@ -14,7 +14,7 @@ run 1 sender one
 run 2 receiver one
 multicast_route 1 sender >/dev/null || fail "no multicast route"
 
-hears() { # BYTES: a multicast datagram of this size must arrive
+assert_delivered() { # BYTES: a multicast datagram of this size must arrive
   local address dev
   address=$(address 2 receiver one)
   dev=$(interface 2 receiver "$address")
@@ -26,17 +26,17 @@ hears() { # BYTES: a multicast datagram of this size must arrive
   wait_for 5 arrived "$1"
   d 2 exec receiver killall socat
 }
-hears 100
+assert_delivered 100
 # A fragmented datagram.
-hears 5000
+assert_delivered 5000
 
 # Limited broadcast.
 d 2 exec -d receiver sh -c 'rm -f /tmp/heard; socat -u UDP4-RECV:5001 CREATE:/tmp/heard'
-all_hear() {
+broadcast_arrives() {
   d 1 exec sender sh -c 'echo all | socat -u - UDP4-DATAGRAM:255.255.255.255:5001,broadcast'
   d 2 exec receiver test -s /tmp/heard
 }
-wait_for 5 all_hear
+wait_for 5 broadcast_arrives
 
 # Two multicast networks.
 d 1 network connect two sender

@@ -15,7 +15,7 @@ listen() { # CONTAINER NETWORK
   d 2 exec -d "$1" socat -u "INTERFACE:$(device 2 "$1" "$2")" CREATE:/tmp/frames
   wait_for 5 d 2 exec "$1" test -e /tmp/frames
 }
-has_heard() { d 2 exec "$1" grep -q "$2" /tmp/frames; } # CONTAINER WORD
+has_received() { d 2 exec "$1" grep -q "$2" /tmp/frames; } # CONTAINER WORD
 
 send() { # MAC WORD: in a frame with the local experimental EtherType (IEEE 802, 0x88b5)
   local from
@@ -26,11 +26,11 @@ send() { # MAC WORD: in a frame with the local experimental EtherType (IEEE 802,
 listen receiver red
 listen stranger blue
 send ff:ff:ff:ff:ff:ff to-all
-wait_for 5 has_heard receiver to-all
+wait_for 5 has_received receiver to-all
 send "$(mac 2 receiver red)" to-one
-wait_for 5 has_heard receiver to-one
+wait_for 5 has_received receiver to-one
 send "$(mac 2 stranger blue)" to-other
 # Frames are delivered in order, so this one proves that the previous one was dropped.
 send "$(mac 2 receiver red)" the-last
-wait_for 5 has_heard receiver the-last
-! has_heard stranger to- || fail "a frame left its network"
+wait_for 5 has_received receiver the-last
+! has_received stranger to- || fail "a frame left its network"

@@ -15,7 +15,7 @@ launch_up 1
 library_calls() { on 1 "$CLIENTS/bollard/target/debug/weave-lab-bollard" "${1#unix://}"; }
 assert_same_through_proxy library_calls
 input=$(head -c 300000 /dev/zero | tr '\0' x | md5sum)
-said 'run: "hi\n"' "attach: (\"$input\\n\", 0)" 'attach tty: ("hello\r\nhello\r\n", 0)' \
+assert_outcomes 'run: "hi\n"' "attach: (\"$input\\n\", 0)" 'attach tty: ("hello\r\nhello\r\n", 0)' \
   'exec: (Some(3), "err\nout\n")' 'exec tty: (Some(4), "/dev/pts/0\r\n")' "exec input: (Some(0), \"$input\\n\")" \
   'stats: [true]' 'logs tail: 1' 'stat: ("big", 20000000)' 'paused: Some(PAUSED)' 'stopped: Some(EXITED)' 'wait: 137' \
   'restarts: (5, Some(1))' 'events: ["create", "destroy"]' 'volume: "calls"' 'its networks: Some(["calls"])' \

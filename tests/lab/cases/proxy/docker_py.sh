@@ -33,7 +33,7 @@ assert_eq "$(d 1 ps -aq -f name=db -f name=shop)$(d 2 ps -aq -f name=front)" ''
 library_calls() { on 1 "$python" "$CLIENTS/client_calls.py" "$1"; }
 assert_same_through_proxy library_calls
 input=$(head -c 300000 /dev/zero | tr '\0' x | md5sum)
-said "run tty=False: b'hi\\n'" "run tty=True: b'hi\\r\\n'" "attach: (44, b'\\x01\\x00\\x00\\x00\\x00\\x00\\x00\$$input\\n', 0)" \
+assert_outcomes "run tty=False: b'hi\\n'" "run tty=True: b'hi\\r\\n'" "attach: (44, b'\\x01\\x00\\x00\\x00\\x00\\x00\\x00\$$input\\n', 0)" \
   "attach tty: (14, b'hello\\r\\nhello\\r\\n', 0)" "get: 'running'" "exec: ExecResult(exit_code=3, output=b'out\\n')" \
   "exec demux: ExecResult(exit_code=0, output=(b'out\\n', b'err\\n'))" "exec tty: ExecResult(exit_code=0, output=b'hi\\r\\n')" \
   "exec input: (b'$input\\n', 0)" 'stat: 20000000' "paused: 'paused'" "renamed: 'calls2'" 'restart policy: 1' \

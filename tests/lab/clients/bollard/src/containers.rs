@@ -17,25 +17,25 @@ use bollard::{Docker, body_full};
 use futures_util::StreamExt;
 use tokio::io::AsyncWriteExt;
 
-use crate::{all, archive, told};
+use crate::{all, archive, report};
 
 pub(crate) async fn calls(docker: &Docker) {
     let id = started(docker, Some("calls"), "none").await;
-    told("create twice", async {
+    report("create twice", async {
         Ok(docker
             .create_container(name("calls"), config("lab", &[], false))
             .await?
             .id)
     })
     .await;
-    told("create of no image", async {
+    report("create of no image", async {
         Ok(docker
             .create_container(None, config("nobody", &[], false))
             .await?
             .id)
     })
     .await;
-    told("list", async {
+    report("list", async {
         let filters = [("name", vec!["calls"])].into();
         let options = ListContainersOptionsBuilder::new()
             .all(true)
@@ -48,27 +48,27 @@ pub(crate) async fn calls(docker: &Docker) {
             .collect::<Vec<_>>())
     })
     .await;
-    told("inspect", async {
+    report("inspect", async {
         Ok(docker.inspect_container("calls", None).await?.name)
     })
     .await;
-    told("nobody", async {
+    report("nobody", async {
         Ok(docker.inspect_container("nobody", None).await?.name)
     })
     .await;
-    told("top", async {
+    report("top", async {
         Ok(docker.top_processes(&id, None).await?.titles)
     })
     .await;
 
     let big = archive::of_file("big", &vec![b'y'; 20_000_000]);
     let to = UploadToContainerOptionsBuilder::new().path("/tmp").build();
-    told(
+    report(
         "put",
         docker.upload_to_container(&id, Some(to), body_full(big.into())),
     )
     .await;
-    told(
+    report(
         "sum",
         exec(docker, &id, &["md5sum", "/tmp/big"], b"", false),
     )
@@ -80,9 +80,9 @@ pub(crate) async fn calls(docker: &Docker) {
         let pieces = all(docker.download_from_container(&id, Some(options))).await?;
         Ok(pieces.iter().map(|piece| piece.len()).sum::<usize>())
     };
-    told("get", get("/tmp/big")).await;
-    told("get nothing", get("/nonsense")).await;
-    told("stat", async {
+    report("get", get("/tmp/big")).await;
+    report("get nothing", get("/nonsense")).await;
+    report("stat", async {
         let options = ContainerArchiveInfoOptionsBuilder::new()
             .path("/tmp/big")
             .build();
@@ -92,17 +92,17 @@ pub(crate) async fn calls(docker: &Docker) {
         Ok((stat.name, stat.size))
     })
     .await;
-    told("changes", docker.container_changes(&id)).await;
-    told("export", async {
+    report("changes", docker.container_changes(&id)).await;
+    report("export", async {
         let pieces = all(docker.export_container(&id)).await?;
         Ok(pieces.iter().map(|piece| piece.len()).sum::<usize>() > 20_000_000)
     })
     .await;
 
-    told("pause", docker.pause_container(&id)).await;
-    told("paused", state(docker, &id)).await;
-    told("unpause", docker.unpause_container(&id)).await;
-    told(
+    report("pause", docker.pause_container(&id)).await;
+    report("paused", state(docker, &id)).await;
+    report("unpause", docker.unpause_container(&id)).await;
+    report(
         "rename",
         docker.rename_container(
             &id,
@@ -110,7 +110,7 @@ pub(crate) async fn calls(docker: &Docker) {
         ),
     )
     .await;
-    told(
+    report(
         "resize",
         docker.resize_container_tty(
             &id,
@@ -127,13 +127,13 @@ pub(crate) async fn calls(docker: &Docker) {
         }),
         ..Default::default()
     };
-    told("update", docker.update_container(&id, limits)).await;
-    told("restart policy", async {
+    report("update", docker.update_container(&id, limits)).await;
+    report("restart policy", async {
         let host = docker.inspect_container(&id, None).await?.host_config;
         Ok(host.map(|host| (host.restart_policy, host.memory)))
     })
     .await;
-    told(
+    report(
         "restart",
         docker.restart_container(
             &id,
@@ -141,17 +141,17 @@ pub(crate) async fn calls(docker: &Docker) {
         ),
     )
     .await;
-    told(
+    report(
         "stop",
         docker.stop_container(&id, Some(StopContainerOptionsBuilder::new().t(0).build())),
     )
     .await;
-    told("stop again", docker.stop_container(&id, None)).await;
-    told("stopped", state(docker, &id)).await;
-    told("exec stopped", exec(docker, &id, &["true"], b"", false)).await;
-    told("start", docker.start_container(&id, None)).await;
-    told("start again", docker.start_container(&id, None)).await;
-    told(
+    report("stop again", docker.stop_container(&id, None)).await;
+    report("stopped", state(docker, &id)).await;
+    report("exec stopped", exec(docker, &id, &["true"], b"", false)).await;
+    report("start", docker.start_container(&id, None)).await;
+    report("start again", docker.start_container(&id, None)).await;
+    report(
         "kill",
         docker.kill_container(
             &id,
@@ -159,8 +159,8 @@ pub(crate) async fn calls(docker: &Docker) {
         ),
     )
     .await;
-    told("wait", async { Ok(waited(docker, &id).await) }).await;
-    told("remove", async {
+    report("wait", async { Ok(waited(docker, &id).await) }).await;
+    report("remove", async {
         docker
             .remove_container(
                 &id,
@@ -169,7 +169,7 @@ pub(crate) async fn calls(docker: &Docker) {
             .await
     })
     .await;
-    told("remove again", docker.remove_container(&id, None)).await;
+    report("remove again", docker.remove_container(&id, None)).await;
 
     let policy = RestartPolicy {
         name: Some(RestartPolicyNameEnum::ON_FAILURE),
@@ -177,7 +177,7 @@ pub(crate) async fn calls(docker: &Docker) {
     };
     let mut again = config("lab", &["sh", "-c", "echo again; exit 5"], false);
     again.host_config.get_or_insert_default().restart_policy = Some(policy);
-    told("restarts", async {
+    report("restarts", async {
         let id = docker.create_container(None, again).await?.id;
         docker.start_container(&id, None).await?;
         let code = waited(docker, &id).await;

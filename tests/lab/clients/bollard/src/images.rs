@@ -9,10 +9,10 @@ use bollard::{Docker, body_full, body_stream};
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
 
-use crate::{all, archive, containers, told};
+use crate::{all, archive, containers, report};
 
 pub(crate) async fn calls(docker: &Docker) {
-    told("images", async {
+    report("images", async {
         let images = docker.list_images(None::<ListImagesOptions>).await?;
         let mut tags: Vec<_> = images
             .into_iter()
@@ -22,9 +22,9 @@ pub(crate) async fn calls(docker: &Docker) {
         Ok(tags)
     })
     .await;
-    told("image", async { Ok(docker.inspect_image("lab").await?.os) }).await;
-    told("no image", docker.inspect_image("nobody")).await;
-    told("history", async {
+    report("image", async { Ok(docker.inspect_image("lab").await?.os) }).await;
+    report("no image", docker.inspect_image("nobody")).await;
+    report("history", async {
         let history = docker.image_history("lab").await?;
         Ok(history
             .into_iter()
@@ -36,15 +36,15 @@ pub(crate) async fn calls(docker: &Docker) {
         .repo("lab")
         .tag("other")
         .build();
-    told("tag", docker.tag_image("lab", Some(other))).await;
-    told("untag", async {
+    report("tag", docker.tag_image("lab", Some(other))).await;
+    report("untag", async {
         Ok(docker
             .remove_image("lab:other", None::<RemoveImageOptions>, None)
             .await?
             .len())
     })
     .await;
-    told(
+    report(
         "no registry",
         docker.inspect_registry_image("127.0.0.1:1/x", None),
     )
@@ -52,13 +52,13 @@ pub(crate) async fn calls(docker: &Docker) {
     let nowhere = CreateImageOptionsBuilder::new()
         .from_image("127.0.0.1:1/x")
         .build();
-    told("pull fails", async {
+    report("pull fails", async {
         Ok(all(docker.create_image(Some(nowhere), None, None))
             .await?
             .len())
     })
     .await;
-    told("prune images", async {
+    report("prune images", async {
         let none = None::<bollard::query_parameters::PruneImagesOptions>;
         Ok(docker.prune_images(none).await?.space_reclaimed)
     })
@@ -80,10 +80,10 @@ pub(crate) async fn builds(docker: &Docker) {
             .filter_map(|line| line.stream)
             .collect::<String>())
     };
-    told("build", build("built", b"FROM lab\nRUN echo made >/made\n")).await;
-    told("build fails", build("broken", b"FROM lab\nRUN exit 3\n")).await;
-    told("no dockerfile", build("broken", b"FROM\n")).await;
-    told("built", async {
+    report("build", build("built", b"FROM lab\nRUN echo made >/made\n")).await;
+    report("build fails", build("broken", b"FROM lab\nRUN exit 3\n")).await;
+    report("no dockerfile", build("broken", b"FROM\n")).await;
+    report("built", async {
         Ok(containers::output(docker, "built", &["cat", "/made"]).await)
     })
     .await;
@@ -91,7 +91,7 @@ pub(crate) async fn builds(docker: &Docker) {
     // Save and load 200 MB of incompressible layers in chunks.
     let id = containers::started(docker, None, "none").await;
     let script = "head -c 200000000 /dev/urandom >/big; md5sum </big >/sum";
-    told(
+    report(
         "fill",
         containers::exec(docker, &id, &["sh", "-c", script], b"", false),
     )
@@ -101,7 +101,7 @@ pub(crate) async fn builds(docker: &Docker) {
         .repo("large")
         .tag("1")
         .build();
-    told("commit", async {
+    report("commit", async {
         docker
             .commit_container(options, ContainerConfig::default())
             .await?;
@@ -111,19 +111,19 @@ pub(crate) async fn builds(docker: &Docker) {
     let sum = containers::output(docker, "large:1", &["cat", "/sum"]).await;
     containers::removed(docker, &id).await;
     let mut saved = Vec::new();
-    told("save", async {
+    report("save", async {
         saved = all(docker.export_image("large:1")).await?;
         Ok(saved.iter().map(Bytes::len).sum::<usize>() > 200_000_000)
     })
     .await;
-    told("remove image", async {
+    report("remove image", async {
         Ok(docker
             .remove_image("large:1", None::<RemoveImageOptions>, None)
             .await?
             .is_empty())
     })
     .await;
-    told("load", async {
+    report("load", async {
         let quiet = ImportImageOptionsBuilder::new().quiet(true).build();
         let lines = all(docker.import_image(quiet, body_stream(stream::iter(saved)), None)).await?;
         Ok(lines
@@ -134,8 +134,8 @@ pub(crate) async fn builds(docker: &Docker) {
     .await;
     let loaded =
         containers::output(docker, "large:1", &["sh", "-c", "md5sum </big; cat /sum"]).await;
-    told("loaded", async { Ok(loaded == format!("{sum}{sum}")) }).await;
-    told("save nothing", async {
+    report("loaded", async { Ok(loaded == format!("{sum}{sum}")) }).await;
+    report("save nothing", async {
         Ok(docker
             .export_image("nobody")
             .next()
@@ -144,7 +144,7 @@ pub(crate) async fn builds(docker: &Docker) {
     })
     .await;
     for image in ["large:1", "built"] {
-        told("remove images", async {
+        report("remove images", async {
             Ok(docker
                 .remove_image(image, None::<RemoveImageOptions>, None)
                 .await?

@@ -32,7 +32,7 @@ async fn main() -> Result<(), Error> {
 }
 
 /// Awaits a call and prints its result.
-async fn told<T: Debug>(name: &str, call: impl Future<Output = Result<T, Error>>) {
+async fn report<T: Debug>(name: &str, call: impl Future<Output = Result<T, Error>>) {
     let text = match call.await {
         Ok(result) => format!("{result:?}"),
         Err(error) => error.to_string(),

@@ -11,29 +11,29 @@ use bollard::query_parameters::{
 };
 use futures_util::StreamExt;
 
-use crate::{containers, told};
+use crate::{containers, report};
 
 pub(crate) async fn system(docker: &Docker) {
-    told("ping", docker.ping()).await;
-    told("version", async { Ok(docker.version().await?.api_version) }).await;
-    told("info", async { Ok(docker.info().await?.name) }).await;
-    told("df", async {
+    report("ping", docker.ping()).await;
+    report("version", async { Ok(docker.version().await?.api_version) }).await;
+    report("info", async { Ok(docker.info().await?.name) }).await;
+    report("df", async {
         // bollard cannot parse the response of older engines.
         Ok(docker.df(None).await.is_ok())
     })
     .await;
-    told("plugins", async {
+    report("plugins", async {
         Ok(docker.list_plugins(None).await?.len())
     })
     .await;
-    told("no plugin", docker.inspect_plugin("nobody")).await;
-    told("enable no plugin", docker.enable_plugin("nobody", None)).await;
-    told("remove no plugin", docker.remove_plugin("nobody", None)).await;
-    told("no swarm", docker.inspect_swarm()).await;
-    told("no services", docker.list_services(None)).await;
-    told("no nodes", docker.list_nodes(None)).await;
-    told("no secrets", docker.list_secrets(None)).await;
-    told("leave no swarm", docker.leave_swarm(None)).await;
+    report("no plugin", docker.inspect_plugin("nobody")).await;
+    report("enable no plugin", docker.enable_plugin("nobody", None)).await;
+    report("remove no plugin", docker.remove_plugin("nobody", None)).await;
+    report("no swarm", docker.inspect_swarm()).await;
+    report("no services", docker.list_services(None)).await;
+    report("no nodes", docker.list_nodes(None)).await;
+    report("no secrets", docker.list_secrets(None)).await;
+    report("leave no swarm", docker.leave_swarm(None)).await;
 }
 
 pub(crate) async fn volumes_and_networks(docker: &Docker) {
@@ -62,12 +62,12 @@ pub(crate) async fn volumes_and_networks(docker: &Docker) {
         }
     };
     let (seen, ()) = tokio::join!(watch, act);
-    told("events", async { seen }).await;
-    told("volume", async {
+    report("events", async { seen }).await;
+    report("volume", async {
         Ok(docker.create_volume(named("calls")).await?.name)
     })
     .await;
-    told("volumes", async {
+    report("volumes", async {
         let all = docker
             .list_volumes(None::<ListVolumesOptions>)
             .await?
@@ -79,17 +79,17 @@ pub(crate) async fn volumes_and_networks(docker: &Docker) {
             .collect::<Vec<_>>())
     })
     .await;
-    told("inspect volume", async {
+    report("inspect volume", async {
         Ok(docker.inspect_volume("calls").await?.driver)
     })
     .await;
-    told(
+    report(
         "remove volume",
         docker.remove_volume("calls", None::<RemoveVolumeOptions>),
     )
     .await;
-    told("no volume", docker.inspect_volume("calls")).await;
-    told("prune volumes", async {
+    report("no volume", docker.inspect_volume("calls")).await;
+    report("prune volumes", async {
         Ok(docker
             .prune_volumes(None::<PruneVolumesOptions>)
             .await?
@@ -102,24 +102,24 @@ pub(crate) async fn volumes_and_networks(docker: &Docker) {
         driver: Some("bridge".to_owned()),
         ..Default::default()
     };
-    told("network", async {
+    report("network", async {
         Ok(docker.create_network(definition).await?.warning)
     })
     .await;
-    told("networks", async {
+    report("networks", async {
         let all = docker.list_networks(None).await?;
         let mut names: Vec<_> = all.into_iter().filter_map(|network| network.name).collect();
         names.sort();
         Ok(names)
     })
     .await;
-    told("inspect network", async {
+    report("inspect network", async {
         Ok(docker.inspect_network("calls", None).await?.driver)
     })
     .await;
     let id = containers::started(docker, Some("member"), "calls").await;
     let container = || id.clone();
-    told(
+    report(
         "disconnect",
         docker.disconnect_network(
             "calls",
@@ -130,7 +130,7 @@ pub(crate) async fn volumes_and_networks(docker: &Docker) {
         ),
     )
     .await;
-    told(
+    report(
         "connect",
         docker.connect_network(
             "calls",
@@ -141,27 +141,27 @@ pub(crate) async fn volumes_and_networks(docker: &Docker) {
         ),
     )
     .await;
-    told("its networks", async {
+    report("its networks", async {
         let settings = docker.inspect_container(&id, None).await?.network_settings;
         Ok(settings
             .and_then(|s| s.networks)
             .map(|n| n.into_keys().collect::<Vec<_>>()))
     })
     .await;
-    told("network in use", docker.remove_network("calls")).await;
+    report("network in use", docker.remove_network("calls")).await;
     containers::removed(docker, &id).await;
-    told("remove network", docker.remove_network("calls")).await;
+    report("remove network", docker.remove_network("calls")).await;
     // Filter by label, so that the lab's network is not pruned.
     let labels = [("label", vec!["calls"])].into();
     let labelled = PruneNetworksOptionsBuilder::new().filters(&labels).build();
-    told("prune networks", async {
+    report("prune networks", async {
         Ok(docker
             .prune_networks(Some(labelled))
             .await?
             .networks_deleted)
     })
     .await;
-    told("prune containers", async {
+    report("prune containers", async {
         Ok(docker.prune_containers(None).await?.containers_deleted)
     })
     .await;

@@ -9,22 +9,22 @@ use bollard::query_parameters::{
 use futures_util::StreamExt;
 use tokio::io::AsyncWriteExt;
 
-use crate::{all, containers, told};
+use crate::{all, containers, report};
 
 pub(crate) async fn calls(docker: &Docker) {
     let much = vec![b'x'; 300_000];
-    told("attach", attached(docker, &["md5sum"], &much, false)).await;
-    told(
+    report("attach", attached(docker, &["md5sum"], &much, false)).await;
+    report(
         "attach counts",
         attached(docker, &["wc", "-c"], &much, false),
     )
     .await;
-    told(
+    report(
         "attach tty",
         attached(docker, &["head", "-n", "1"], b"hello\n", true),
     )
     .await;
-    told("run", async {
+    report("run", async {
         Ok(containers::output(docker, "lab", &["echo", "hi"]).await)
     })
     .await;
@@ -33,34 +33,42 @@ pub(crate) async fn calls(docker: &Docker) {
     let exec = async |words: &[&str], data: &[u8], tty| {
         containers::exec(docker, &id, words, data, tty).await
     };
-    told(
+    report(
         "exec",
-        exec(&["sh", "-c", "echo out; echo err >&2; sleep 0.3; exit 3"], b"", false),
+        exec(
+            &["sh", "-c", "echo out; echo err >&2; sleep 0.3; exit 3"],
+            b"",
+            false,
+        ),
     )
     .await;
-    told("exec tty", exec(&["sh", "-c", "tty; sleep 0.3; exit 4"], b"", true)).await;
-    told("exec input", exec(&["md5sum"], &much, false)).await;
-    told(
+    report(
+        "exec tty",
+        exec(&["sh", "-c", "tty; sleep 0.3; exit 4"], b"", true),
+    )
+    .await;
+    report("exec input", exec(&["md5sum"], &much, false)).await;
+    report(
         "exec input late",
         exec(&["sh", "-c", "sleep 0.3; wc -c"], &much, false),
     )
     .await;
-    told(
+    report(
         "exec input tty",
         exec(&["head", "-n", "1"], b"hello\n", true),
     )
     .await;
-    told("exec output", async {
+    report("exec output", async {
         Ok(exec(&["seq", "200000"], b"", false).await?.1.len())
     })
     .await;
-    told("exec nothing", exec(&["/nonsense"], b"", false)).await;
-    told(
+    report("exec nothing", exec(&["/nonsense"], b"", false)).await;
+    report(
         "exec detached",
         containers::detached(docker, &id, &["true"]),
     )
     .await;
-    told("stats", async {
+    report("stats", async {
         let once = StatsOptionsBuilder::new().stream(false).build();
         Ok(all(docker.stats(&id, Some(once)))
             .await?
@@ -69,7 +77,7 @@ pub(crate) async fn calls(docker: &Docker) {
             .collect::<Vec<_>>())
     })
     .await;
-    told("stats stream", async {
+    report("stats stream", async {
         let stats = all(docker.stats(&id, None).take(2)).await?;
         Ok(stats
             .into_iter()
@@ -93,11 +101,11 @@ pub(crate) async fn calls(docker: &Docker) {
         lines.sort_by_key(|line| line.to_string());
         Ok(lines)
     };
-    told("start", docker.start_container(&id, None)).await;
-    told("logs follow", logs(true, "all")).await;
-    told("logs", logs(false, "all")).await;
-    told("logs tail", async { Ok(logs(false, "1").await?.len()) }).await;
-    told("logs of nobody", async {
+    report("start", docker.start_container(&id, None)).await;
+    report("logs follow", logs(true, "all")).await;
+    report("logs", logs(false, "all")).await;
+    report("logs tail", async { Ok(logs(false, "1").await?.len()) }).await;
+    report("logs of nobody", async {
         Ok(all(docker.logs("nobody", None)).await?.len())
     })
     .await;
