@@ -35,8 +35,8 @@ pub(super) struct DockerHost {
 }
 
 impl DockerHost {
-    /// Connects to the Engine at `requested`, at `DOCKER_HOST`, at the socket that the daemon is
-    /// configured with, or at the default socket, in that order.
+    /// Connects to the Engine, using the first address that is set: `requested`, `DOCKER_HOST`, the
+    /// daemon's configured socket, or the default socket.
     ///
     /// # Errors
     /// Fails if the Engine does not respond or cannot run the plugin.

@@ -238,7 +238,7 @@ settings! {
     "-H" => List("ADDRESS") proxy_listen: Vec<ProxyAddress> = Vec::new(), ProxyAddress::default();
         parsed,
 
-    /// Allow remote proxy clients without TLS verification, which gives them root access
+    /// Accept remote proxy clients without TLS verification; they get root access
     "--proxy-insecure" => Switch proxy_insecure: bool = false;
         switch,
 

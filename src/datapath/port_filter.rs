@@ -47,8 +47,9 @@ pub struct Ports {
     pub vxlan: u16,
 }
 
-/// Closes `ports` to all containers in the calling thread's network namespace.
+/// Blocks container access to `ports`.
 ///
+/// The rules are installed in the calling thread's network namespace.
 /// `interfaces` lists the interface names in that namespace. Set `by_port` if the kernel can filter
 /// on bridge ports. Otherwise, bridges with Docker's default names are blocked entirely, and other
 /// bridges are not filtered.

@@ -134,7 +134,7 @@ pub enum DnsError {
     #[error("container {0} is not attached to a Weave network: specify its addresses")]
     NoAddress(String),
     /// The request has neither a container nor both a name and addresses.
-    #[error("expected a container, or addresses and a name")]
+    #[error("specify either a container, or both a name and its addresses")]
     Incomplete,
     /// No added name matches the removal request.
     #[error("no such name was added with `weave dns-add`: see `weave status dns`")]

@@ -20,10 +20,10 @@ const MAX_AGE_WITHOUT_DOCKERD: Duration = Duration::from_secs(1);
 
 static LAST_SCAN: Mutex<Option<Scan>> = Mutex::new(None);
 
-/// Returns the path through which this process sees the file that dockerd calls `path`.
+/// Translates a path from dockerd's mount namespace into one that this process can open.
 ///
-/// That is `path` itself unless dockerd has a different file there. It is also `path` when no
-/// dockerd is running, or when there are several and it is unknown which one reported the path.
+/// The path is returned unchanged if it refers to the same file in both namespaces, if no dockerd
+/// is running, or if it is unknown which of several dockerd processes reported it.
 pub fn resolve(path: &Path) -> PathBuf {
     let mut dockerds = processes().into_iter().filter(|process| process.is_dockerd);
     match (dockerds.next(), dockerds.next()) {

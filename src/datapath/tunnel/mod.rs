@@ -257,7 +257,7 @@ impl Tunnel {
         self.command(move |control, _| control.set_stream(peer, stream));
     }
 
-    /// Probes the paths to these peers. A path is assumed to keep working until it is verified.
+    /// Probes the paths to these peers. Paths that are not probed are assumed to still work.
     ///
     /// Must be called every second, because it also drives key rotation.
     pub fn verify(&self, peers: BTreeSet<PeerId>) {

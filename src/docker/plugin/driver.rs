@@ -22,7 +22,7 @@ use crate::types::{EndpointId, Mac, NetworkId};
 /// Default prefix of interface names in containers.
 ///
 /// It matches Docker's built-in drivers, because programs assume that peers reach them on `eth0`.
-/// Docker numbers the gateway bridge's interface last.
+/// The interface on `docker_gwbridge` gets a higher number.
 const INTERFACE_PREFIX: &str = "eth";
 /// Endpoint option with a user-specified MAC address, in base64 (libnetwork `netlabel.MacAddress`).
 pub(in crate::docker) const MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";

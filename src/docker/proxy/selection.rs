@@ -15,7 +15,8 @@ const NO_CIDR: &str = "none";
 /// Returns the addresses requested for a container, or `None` to leave the container unchanged.
 ///
 /// A container is left unchanged if it specifies a network, disables networking or sets
-/// `WEAVE_CIDR=none`. With `only_with_cidr`, so is a container without `WEAVE_CIDR`.
+/// `WEAVE_CIDR=none`. If `only_with_cidr` is true, only containers that set `WEAVE_CIDR` are
+/// attached.
 pub(super) fn wanted(
     body: &Map<String, Value>,
     only_with_cidr: bool,

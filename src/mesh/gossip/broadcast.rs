@@ -116,8 +116,8 @@ impl MeshState {
         self.send_digest(conn, self.replica.digest_of(wanted, true));
     }
 
-    /// Compares one owner's position with the neighbour's, and pushes or announces anything that
-    /// the neighbour is missing. Returns whether to request updates from the neighbour.
+    /// Compares the local and the neighbour's version of one owner's records, and pushes or
+    /// announces anything that the neighbour is missing. Returns whether to request updates.
     fn compare(
         &mut self,
         conn: ConnId,

@@ -240,8 +240,8 @@ fn create_table(batch: &mut Batch) {
     }
     // NAT chains only see packets without a conntrack entry, so a TCP packet without SYN belongs to
     // a connection whose entry was deleted. Redirect it to the local stack, which resets it.
-    // Forwarded packets cannot be redirected to loopback; the task that receives them resets them
-    // instead.
+    // Forwarded packets cannot be redirected to loopback, so for those the backend resets the
+    // connection.
     let reset = [
         Expr::Protocol,
         Expr::Equals(vec![libc::IPPROTO_TCP as u8]),

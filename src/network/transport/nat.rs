@@ -1,8 +1,8 @@
 //! NAT traversal by UDP hole punching.
 //!
 //! Each host learns its NAT mapping from the source address that its peers observe, and advertises
-//! it in the mesh. While a peer does not respond, the tunnel alternates between the peer's own
-//! address and its mapping.
+//! it in the mesh. Until a peer responds, the tunnel alternates between the peer's local and
+//! mapped addresses.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

@@ -238,7 +238,7 @@ impl Record {
         [high, low, self.csum_start, self.csum_offset]
     }
 
-    /// Splits a packed body into its first record, that record's frame and the remaining bytes.
+    /// Parses the first record of a packed body, returning `(record, frame, remaining bytes)`.
     /// Returns `None` if the body is truncated.
     pub fn split(body: &[u8]) -> Option<(Self, &[u8], &[u8])> {
         let [high, low, csum_start, csum_offset] = array(body, 0)?;

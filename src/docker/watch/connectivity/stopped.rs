@@ -41,9 +41,9 @@ struct Dangling<'a> {
 
 /// Repairs stopped containers whenever one of our networks is created or removed, until shutdown.
 ///
-/// Networks for `WEAVE_CIDR` are recreated only while `may_create` is true. Each list of networks
-/// is forwarded to `repaired` after the repair, so that a network which is recreated in response
-/// is usable as soon as it exists.
+/// Networks for `WEAVE_CIDR` are recreated only while `may_create` is true. The list of networks
+/// is sent on `repaired` after each pass. The task that recreates the network `weave` waits for it,
+/// so stopped containers can start as soon as that network exists.
 pub async fn run(
     context: Context,
     store: Store,
