@@ -132,7 +132,13 @@ class Runner:
 
         Docker changes the interface and its record in separate steps. It does not reconcile them if
         it is killed in between, or if a `connect` or `disconnect` fails halfway.
+
+        Engine 28 can also remove the sandbox of a running container. That is only excused once
+        `weave status` has named the container.
         """
+        if not container.details["NetworkSettings"]["SandboxKey"]:
+            warnings = (warning for state in self._snapshot.hosts for warning in state.warnings)
+            return any(container.name in warning for warning in warnings)
         only_recorded, only_configured = invariants.address_mismatch(container)
         if only_configured and not only_recorded and container.host.number in self._engines_killed:
             return True

@@ -19,11 +19,13 @@ use crate::warnings::Warning;
 /// The interval between checks. Each one lists the devices of the `weave` namespace.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The container that owns an endpoint, according to Docker.
-#[derive(Debug, Clone)]
-struct Owner {
-    id: String,
-    name: String,
+/// A running container's interface on one of our networks, according to Docker.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Interface {
+    container_id: String,
+    container_name: String,
+    /// `None` if Docker lists the network without an endpoint.
+    endpoint: Option<EndpointId>,
 }
 
 /// Checks the interfaces of all running containers periodically, until shutdown.
@@ -32,10 +34,13 @@ pub async fn run(context: Context, datapath: Arc<HostDatapath>) {
     loop {
         sleep(POLL_INTERVAL).await;
         // Endpoints are read first, because a port exists before Docker reports its endpoint.
-        let mut broken = endpoints(&context);
+        let mut broken = interfaces(&context);
         if !broken.is_empty() {
             match datapath.connected_ports().await {
-                Ok(ports) => broken.retain(|endpoint, _| !ports.contains(&port_name(endpoint))),
+                Ok(ports) => broken.retain(|interface| {
+                    let port = interface.endpoint.as_ref().map(port_name);
+                    port.is_none_or(|port| !ports.contains(&port))
+                }),
                 Err(error) => {
                     tracing::debug!(%error, "failed to check the interfaces of containers");
                     continue;
@@ -49,59 +54,69 @@ pub async fn run(context: Context, datapath: Arc<HostDatapath>) {
     }
 }
 
-/// Returns the endpoints of running containers on our networks.
-fn endpoints(context: &Context) -> BTreeMap<EndpointId, Owner> {
+/// Returns the interfaces that running containers should have on our networks.
+fn interfaces(context: &Context) -> BTreeSet<Interface> {
     let networks: BTreeSet<_> = context.own_networks().into_iter().map(|n| n.id).gather();
     let containers = context.docker.containers.borrow();
-    let mut endpoints = BTreeMap::new();
+    let mut interfaces = BTreeSet::new();
     for container in containers.running() {
-        for (endpoint, settings) in container.endpoints() {
+        for settings in &container.attachments {
             if networks.contains(&settings.network_id) {
-                let (id, name) = (container.id.clone(), container.name.clone());
-                endpoints.insert(endpoint, Owner { id, name });
+                interfaces.insert(Interface {
+                    container_id: container.id.clone(),
+                    container_name: container.name.clone(),
+                    endpoint: settings.endpoint_id.parse().ok(),
+                });
             }
         }
     }
-    endpoints
+    interfaces
 }
 
-/// The endpoints without a working port, and whether the Engine has confirmed each.
+/// The interfaces without a working port, and whether the Engine has confirmed each.
 ///
 /// A container that is stopping or being disconnected loses its port before Docker reports the
 /// change. An endpoint therefore only counts once it has failed two checks in a row and an inspect
 /// request, which waits for the operation in progress, still shows it.
 #[derive(Debug, Default)]
-struct Suspects(BTreeMap<EndpointId, bool>);
+struct Suspects(BTreeMap<Interface, bool>);
 
 impl Suspects {
     /// Records the result of a check, and returns the names of the containers that are cut off.
-    async fn update(
-        &mut self,
-        engine: &Engine,
-        broken: &BTreeMap<EndpointId, Owner>,
-    ) -> Vec<String> {
+    async fn update(&mut self, engine: &Engine, broken: &BTreeSet<Interface>) -> Vec<String> {
         let previous = std::mem::take(&mut self.0);
         let mut names = Vec::new();
-        for (endpoint, owner) in broken {
-            let is_confirmed = match previous.get(endpoint) {
+        for interface in broken {
+            let is_confirmed = match previous.get(interface) {
                 None => false,
                 Some(true) => true,
-                Some(false) => still_has(engine, owner, endpoint).await,
+                Some(false) => confirm(engine, interface).await,
             };
             if is_confirmed {
-                names.push(owner.name.clone());
+                names.push(interface.container_name.clone());
             }
-            self.0.insert(endpoint.clone(), is_confirmed);
+            self.0.insert(interface.clone(), is_confirmed);
         }
         names
     }
 }
 
-async fn still_has(engine: &Engine, owner: &Owner, endpoint: &EndpointId) -> bool {
-    engine.container(&owner.id).await.is_ok_and(|container| {
-        let mut attachments = container.network_settings.networks.values();
-        container.state.running && attachments.any(|a| a.endpoint_id == endpoint.as_str())
-    })
+/// Returns whether the Engine confirms that a running container lacks a working interface.
+async fn confirm(engine: &Engine, interface: &Interface) -> bool {
+    let Ok(container) = engine.container(&interface.container_id).await else {
+        return false;
+    };
+    let settings = &container.network_settings;
+    let is_broken = match &interface.endpoint {
+        Some(endpoint) => settings
+            .networks
+            .values()
+            .any(|network| network.endpoint_id == endpoint.as_str()),
+        // When swarm retries a failed start, Engine 28 can tear down the sandbox of the successful
+        // attempt and leave the container running.
+        None => settings.sandbox_key.is_empty(),
+    };
+    container.state.running && is_broken
 }
 
 fn warning(names: &[String]) -> Option<Warning> {
@@ -129,6 +144,11 @@ mod tests {
             ("/containers/broken/json", inspect(true, "e1")),
             ("/containers/stopped/json", inspect(false, "e2")),
             ("/containers/restarted/json", inspect(true, "e9")),
+            ("/containers/no-sandbox/json", inspect(true, "")),
+            (
+                "/containers/failed-connect/json",
+                r#"{"State":{"Running":true},"NetworkSettings":{"SandboxKey":"/ns"}}"#.to_owned(),
+            ),
         ];
         let fake = FakeEngine::start(Some("1.41"), responses);
         let engine = fake.engine().with_timeout(Duration::from_secs(600));
@@ -137,14 +157,20 @@ mod tests {
             ("e2", "stopped"),
             ("e3", "restarted"),
             ("e4", "removed"),
+            ("", "no-sandbox"),
+            ("", "failed-connect"),
         ];
-        let broken = BTreeMap::from(broken.map(|(endpoint, name)| {
-            let (id, name) = (name.to_owned(), name.to_owned());
-            (endpoint.parse().unwrap(), Owner { id, name })
+        let broken = BTreeSet::from(broken.map(|(endpoint, name)| Interface {
+            container_id: name.to_owned(),
+            container_name: name.to_owned(),
+            endpoint: endpoint.parse().ok(),
         }));
         let mut suspects = Suspects::default();
         assert!(suspects.update(&engine, &broken).await.is_empty());
-        assert_eq!(suspects.update(&engine, &broken).await, ["broken"]);
-        assert!(suspects.update(&engine, &BTreeMap::new()).await.is_empty());
+        assert_eq!(
+            suspects.update(&engine, &broken).await,
+            ["broken", "no-sandbox"]
+        );
+        assert!(suspects.update(&engine, &BTreeSet::new()).await.is_empty());
     }
 }
