@@ -130,7 +130,8 @@ impl Allocator {
             let is_plugged = resource
                 .address()
                 .is_some_and(|address| in_use.plugged.contains(&address));
-            if misses < MISSES_TO_COLLECT || is_plugged {
+            let is_due = misses >= MISSES_TO_COLLECT || self.is_copied(&resource);
+            if !is_due || is_plugged {
                 self.gc.misses.insert(resource, misses);
             } else {
                 self.free(resource);
@@ -140,6 +141,19 @@ impl Allocator {
         Reconciled {
             freed,
             suspected: self.gc.misses.len(),
+        }
+    }
+
+    /// Returns whether this is a container's address that was loaded from disk but lies in a range
+    /// that this host does not own, as on a clone.
+    ///
+    /// It needs no grace period, and holding it would report a conflict with its real user.
+    fn is_copied(&self, resource: &Resource) -> bool {
+        match resource {
+            Resource::Address(key, Holder::Docker(AddressSpace::Local) | Holder::Container(..)) => {
+                self.gc.inherited.contains(key) && !self.state.owns(key)
+            }
+            _ => false,
         }
     }
 

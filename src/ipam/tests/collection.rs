@@ -255,3 +255,13 @@ fn removed_network_leaves_no_gateway_and_no_pool() {
         assert!(state.swarm_pools.is_empty() && state.subnets.is_empty());
     }
 }
+
+#[test]
+fn clone_drops_the_addresses_of_the_original_at_once() {
+    let mut original = Host::new(SUBNETS[0]);
+    let [running, _copied] = [(); 2].map(|()| original.allocate(AddressSpace::Local));
+    let state = original.peer.allocator.state().clone();
+    let peer = Peer::with(state, 2, Init::Observer, original.now);
+    let mut clone = Host::of(peer, SUBNETS[0], original.now);
+    assert_eq!(clone.reconcile(&local(&[running]), 1), [running.1]);
+}
