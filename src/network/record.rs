@@ -48,7 +48,7 @@ pub(super) struct SegmentRecord {
 /// of when it learned the address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct LearnedRecord {
-    /// The learned addresses, at most [`MAX_ADDRESSES`](Self::MOST).
+    /// The learned addresses, at most [`MAX_ADDRESSES`](Self::MAX_ADDRESSES).
     pub addresses: BTreeMap<Mac, u64>,
 }
 

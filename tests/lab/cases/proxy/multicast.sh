@@ -31,9 +31,8 @@ d 1 rm -f member wanting >/dev/null
 d 1 network rm web >/dev/null
 
 weave 1 stop >/dev/null
-launch 1 --no-multicast-route --no-rewrite-hosts >/dev/null
+assert_contains "$(launch 1 --no-multicast-route --no-rewrite-hosts 2>&1)" 'Docker itself writes'
 wait_for 15 p 1 version
-assert_contains "$(weave 1 status)" 'Docker itself writes'
 p 1 run -d --name without lab >/dev/null
 assert_eq "$(route without)" ''
 # Also with several networks. Existing containers keep the setting they were created with.
