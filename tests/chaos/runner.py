@@ -11,6 +11,9 @@ from .faults import Fault, FaultInjector
 from .resources import ResourceMonitor
 from .workload import Workload
 
+# Seconds after which a task counts as lost by swarm's scheduler, which normally needs under one.
+SCHEDULING_TIMEOUT = 30
+
 
 @dataclass
 class Round:
@@ -47,6 +50,8 @@ class Runner:
         self._interventions = []
         self._engines_killed = set()
         self._inconsistent = set()
+        # When each task was first seen waiting for the scheduler, by task ID.
+        self._unscheduled = {}
 
     @property
     def can_continue(self):
@@ -110,7 +115,32 @@ class Runner:
         )
         if self._snapshot and not self._workload.running:
             self._remove_inconsistent_containers()
+            self._replace_unscheduled_tasks()
         return violations
+
+    def _replace_unscheduled_tasks(self):
+        """Updates the services with a task that swarm's scheduler has lost track of.
+
+        Such a task has its addresses, so IPAM is done with it. It has no node, so the network
+        driver has not seen it. The scheduler reports no obstacle either.
+        """
+        now = time.monotonic()
+        services = {
+            task["ID"]: task["ServiceID"]
+            for task in self._snapshot.tasks
+            if task["Status"]["State"] == "pending"
+            and not task["Status"].get("Err")
+            and not task.get("NodeID")
+        }
+        self._unscheduled = {id: self._unscheduled.get(id, now) for id in services}
+        for id, since in self._unscheduled.items():
+            if now - since > SCHEDULING_TIMEOUT:
+                manager = self._snapshot.hosts[0].host
+                update = "docker service update -d --force --no-resolve-image"
+                result = manager.run(f"{update} {services[id]}")
+                self._lab.log(f"{manager} RECOVER replace task {id}: {result}")
+                self._interventions.append("replaced a task that swarm never scheduled")
+                self._unscheduled[id] = now
 
     def _remove_inconsistent_containers(self):
         """Removes the containers for which two consecutive snapshots show a fault of Docker's."""
