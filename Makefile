@@ -13,8 +13,6 @@ PART := tests/part.sh
 BUILD := nice cargo
 UNIT := test --locked --lib --config profile.test.package.weave-net.opt-level=0
 OTHERS := test --locked --bins --test '*'
-# Benchmarks run separately, but must keep compiling.
-BENCHES := --bench '*'
 # Benchmarks use the same target and flags as rootfs-build/build.sh.
 TARGET = $(shell rustc -vV | sed -n 's/^host: //p')
 AS_SHIPPED := RUSTFLAGS="-C target-feature=+crt-static"
@@ -48,26 +46,20 @@ release: ## build the release artifacts in release/, for amd64 and arm64 (after 
 push: plugin ## push the plugin to REGISTRY=host[:port]
 	rootfs-build/push.sh "$(REGISTRY)" $(PLUGIN)
 
-# Build the tests with clippy-driver. Linting then takes a tenth of the time of `cargo clippy`,
-# which would check all dependencies again.
-check unit-tests other-tests: export RUSTC_WORKSPACE_WRAPPER := clippy-driver
-check unit-tests other-tests: export CLIPPY_ARGS := -Dwarnings
-
 check: ## check formatting, lints and documentation
 	@$(PART) formatting cargo fmt --check
-	@$(PART) 'lints of the library and its tests' $(BUILD) $(UNIT) --no-run
-	@$(PART) 'lints of the other targets' $(BUILD) $(OTHERS) $(BENCHES) --no-run
-	@$(PART) 'documentation of the code' env RUSTDOC=tests/rustdoc.sh RUSTDOCFLAGS="-D warnings" $(BUILD) test --locked --doc
+	@$(PART) clippy $(BUILD) clippy --locked --all-targets -- -D warnings
+	@$(PART) documentation env RUSTDOCFLAGS="-D warnings" $(BUILD) doc --locked --no-deps
 
 # The thousands of small unit tests compile four times faster unoptimised. The few long simulations
 # stay optimised.
 unit: unit-tests other-tests ## unit tests, simulations and tests in network namespaces (as root)
 
 unit-tests:
-	@$(PART) 'unit tests, with lints' cargo $(UNIT)
+	@$(PART) 'unit tests' cargo $(UNIT)
 
 other-tests:
-	@$(PART) 'build of the other tests, with lints' $(BUILD) $(OTHERS) $(BENCHES) --no-run
+	@$(PART) 'build of the other tests' $(BUILD) $(OTHERS) --no-run
 	@$(PART) 'simulations, namespaces, processes' cargo $(OTHERS)
 
 clients:
@@ -80,7 +72,7 @@ lab-test: plugin $(if $(TEST),,clients) ## tests on real engines (ENGINE=20.10|2
 test: unit lab-test ## all tests
 
 page-test: ## render the status page in Chromium, if installed; screenshots go to target/page
-	cargo test --locked --lib control::tests -- --nocapture
+	cargo test --locked --lib status::tests -- --nocapture
 
 # Not part of `make test`: it takes an hour under emulation.
 vm-test: ## test the plugin on stock Debian machines in qemu, amd64 and arm64 together (as root)

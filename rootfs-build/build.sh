@@ -22,27 +22,15 @@ build() {
     arm64) target=aarch64-unknown-linux-gnu ;;
     *) fail "expected ARCH=amd64 or ARCH=arm64, got '$ARCH'" ;;
   esac
-  local link=()
   if [[ $target != "$host" ]]; then
     local gcc=${target%%-*}-linux-gnu-gcc variable=${target^^}
     command -v "$gcc" >/dev/null && compgen -G "$(rustc --print target-libdir --target "$target")/libstd-*" >/dev/null ||
       fail "compiler or Rust's library for $ARCH is missing: run 'make deps ARCH=$ARCH'"
     export "CARGO_TARGET_${variable//-/_}_LINKER=$gcc"
   fi
-  # Identical code folding and packed relocations save a tenth of the size. They need lld, which
-  # Rust bundles on x86_64.
-  if [[ $target != x86_64-* ]]; then
-    local lld
-    lld=$(command -v ld.lld) || fail "the linker lld is missing: run 'make deps ARCH=arm64'"
-    # A cross compiler only finds lld with an explicit search path.
-    link+=(-C link-arg=-fuse-ld=lld -C "link-arg=-B${lld%/*}")
-  fi
-  link+=(-C link-arg=-Wl,--icf=all -C link-arg=-Wl,-z,pack-relative-relocs)
-  # Panics abort, so the unwind tables (0.8 MB) can be discarded.
-  link+=(-C "link-arg=-Wl,-T,$PWD/rootfs-build/without-unwinding.ld")
   # An explicit target keeps the flag from applying to build scripts and procedural macros.
   RUSTFLAGS="-C target-feature=+crt-static" \
-    cargo rustc --release --locked --bin weave --target "$target" -- "${link[@]}" >&2
+    cargo build --release --locked --bin weave --target "$target" >&2
   echo "${CARGO_TARGET_DIR:-target}/$target/release/weave"
 }
 

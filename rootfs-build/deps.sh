@@ -18,10 +18,9 @@ case ${1:-} in
   tests) packages+=("${for_tests[@]}") ;;
   *) echo "deps: expected 'tests' or nothing, got '$1'" >&2; exit 1 ;;
 esac
-# The linker for arm64, and a cross compiler if needed.
+# A cross compiler, if needed.
 machine=$(dpkg --print-architecture)
 ARCH=${ARCH:-$machine}
-[[ $ARCH != arm64 ]] || packages+=(lld)
 if [[ $ARCH != "$machine" ]]; then
   case $ARCH in
     amd64) packages+=(gcc-x86-64-linux-gnu libc6-dev-amd64-cross) target=x86_64-unknown-linux-gnu ;;

@@ -14,19 +14,8 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha20Rng;
 use zeroize::Zeroizing;
 
-use crate::datapath::tunnel::crypto::cipher::Cipher;
-use crate::datapath::tunnel::crypto::handshake::{Identity, Message as TunnelMessage};
-use crate::datapath::tunnel::crypto::key_rotation::PeerKeys;
-use crate::datapath::tunnel::crypto::seal::ReceiveKey;
-use crate::datapath::tunnel::packet::fragment::Reassembler;
-use crate::datapath::tunnel::packet::frame::{Layout, complete_checksum, verify_checksum};
-use crate::datapath::tunnel::packet::gro::{Coalescer, FrameSink};
-use crate::datapath::tunnel::packet::gso::{MAX_HEADERS, Plan};
-use crate::datapath::tunnel::packet::icmp;
-use crate::datapath::tunnel::packet::wire::{
-    BODY_HEADER, BodyHeader, BodyKind, Outer, Probe, Record,
-};
-use crate::datapath::vxlan_probe;
+use crate::common::types::PeerId;
+use crate::datapath::probe_io;
 use crate::dns::fuzz as dns;
 use crate::ipam::allocator::bootstrap::PaxosRecord;
 use crate::ipam::ring::PeerRingState;
@@ -34,7 +23,16 @@ use crate::ipam::wire as ipam;
 use crate::linux::tap::VnetHeader;
 use crate::mesh::fuzz as mesh;
 use crate::network::fuzz as network;
-use crate::types::PeerId;
+use crate::tunnel::crypto::cipher::Cipher;
+use crate::tunnel::crypto::handshake::{Identity, Message as TunnelMessage};
+use crate::tunnel::crypto::key_rotation::PeerKeys;
+use crate::tunnel::crypto::seal::ReceiveKey;
+use crate::tunnel::packet::fragment::Reassembler;
+use crate::tunnel::packet::frame::{Layout, complete_checksum, verify_checksum};
+use crate::tunnel::packet::gro::{Coalescer, FrameSink};
+use crate::tunnel::packet::gso::{MAX_HEADERS, Plan};
+use crate::tunnel::packet::icmp;
+use crate::tunnel::packet::wire::{BODY_HEADER, BodyHeader, BodyKind, Outer, Probe, Record};
 
 /// A fuzz target. Accepts arbitrary bytes and panics if an invariant is violated.
 pub type Target = fn(&[u8]);
@@ -176,8 +174,8 @@ pub fn tunnel_handshake(bytes: &[u8]) {
 
 /// Decodes a VXLAN probe.
 pub fn vxlan_probe(bytes: &[u8]) {
-    if let Some(message) = vxlan_probe::Message::decode(bytes) {
-        let again = vxlan_probe::Message::decode(&message.encode());
+    if let Some(message) = probe_io::Message::decode(bytes) {
+        let again = probe_io::Message::decode(&message.encode());
         assert_eq!(again, Some(message));
     }
 }

@@ -1,47 +1,45 @@
 //! Multi-host container networking for Docker.
 //!
-//! The crate has six layers. A module never imports from a higher layer.
+//! Each feature has a top-level module. A module never imports from a higher layer.
 //!
-//! | Layer | Modules | Responsibility |
-//! |---|---|---|
-//! | 6 | `main.rs` | Entry point |
-//! | 5 | `cli`, `daemon`, `fuzz` (tests only) | Command line; wiring of the subsystems |
-//! | 4 | `docker`, `control`, `attach` | Docker APIs; status; `weave attach` and `weave expose` |
-//! | 3 | [`network`], `ipam`, `dns` | Segments, endpoints, IP addresses and names |
-//! | 2 | [`mesh`], [`datapath`] | Peers and their records; packet forwarding |
-//! | 1 | `linux`, `config`, [`resolver`], [`store`] | Kernel APIs, settings, DNS lookups, state |
-//! | 1 | `http_client`, `http_server` | HTTP/1 |
-//! | 1 | `gather`, [`lock`], [`task`], [`types`], [`warnings`] | Shared utilities and types |
+//! | Layer | Modules |
+//! |---|---|
+//! | Entry points | [`cli`], [`daemon`] |
+//! | Interfaces | [`control`], [`status`], [`proxy`], [`reconcile`], [`attach`], [`plugin`], [`docker`] |
+//! | Features | [`dns`], [`ipam`], [`services`], [`transport`], [`network`] |
+//! | Mechanisms | [`firewall`], [`datapath`], [`tunnel`], [`mesh`] |
+//! | Base | [`linux`], [`resolver`], [`config`], [`common`] |
 //!
 //! Protocols are sans-IO state machines: they take events and the current time, and return actions
 //! and a deadline. Thin shells around them own the sockets, clocks, randomness and tasks.
 
 #![deny(unsafe_code)]
-#![warn(missing_docs, unreachable_pub)]
+#![warn(missing_docs, unreachable_pub, clippy::unwrap_used)]
 
 pub mod attach;
 pub mod cli;
+pub mod common;
 pub mod config;
 pub mod control;
 pub mod daemon;
 pub mod datapath;
 pub mod dns;
 pub mod docker;
+pub mod firewall;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
-mod gather;
-mod http_client;
-mod http_server;
 pub mod ipam;
 pub mod linux;
-pub mod lock;
 pub mod mesh;
 pub mod network;
+pub mod plugin;
+pub mod proxy;
+pub mod reconcile;
 pub mod resolver;
+pub mod services;
+pub mod status;
 #[cfg(test)]
 #[path = "../tests/stopwatch/mod.rs"]
 mod stopwatch;
-pub mod store;
-pub mod task;
-pub mod types;
-pub mod warnings;
+pub mod transport;
+pub mod tunnel;

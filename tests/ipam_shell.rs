@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use tokio::sync::mpsc;
+use weave_net::common::types::PeerId;
 use weave_net::config::PeerAddress;
 use weave_net::ipam::gc::MISSES_TO_COLLECT;
 use weave_net::ipam::{
@@ -16,7 +17,6 @@ use weave_net::ipam::{
     PoolRequest,
 };
 use weave_net::mesh::{Key, Kind, Mesh, MeshConfig, MeshEvent};
-use weave_net::types::PeerId;
 
 fn config() -> Config {
     let me = PeerId::from_bytes([1; 16]);

@@ -16,12 +16,12 @@ use bytes::Bytes;
 use ipnet::IpNet;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use weave_net::common::types::PeerId;
 use weave_net::ipam::allocator::{Action, Allocator};
 use weave_net::ipam::clock::Reading;
 use weave_net::ipam::ring::Incarnation;
 use weave_net::ipam::state::{Entry, State};
 use weave_net::ipam::{Config, Init, MeshCommand, Response};
-use weave_net::types::PeerId;
 
 mod ipam_ring;
 #[path = "ipam_sim/partition.rs"]

@@ -1,99 +1,213 @@
-//! Enforces the module layering: a module may import only from earlier ones, which rules out
-//! cycles.
+//! Checks the import graph of `src/`: top-level modules are layered, and files form no cycles.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::Path;
+
+use regex_lite::Regex;
 
 /// The top-level modules, from the lowest layer to the highest.
 const ORDER: [&str; 22] = [
-    "gather",
-    "lock",
-    "types",
-    "task",
-    "http_client",
-    "http_server",
-    "store",
-    "warnings",
+    "common",
     "config",
     "resolver",
     "linux",
     "mesh",
+    "tunnel",
     "datapath",
+    "firewall",
     "network",
+    "transport",
+    "services",
     "ipam",
     "dns",
     "docker",
-    "control",
+    "plugin",
     "attach",
+    "reconcile",
+    "proxy",
+    "status",
+    "control",
     "daemon",
     "cli",
-    "main",
 ];
 
-/// Marks the start of a file's unit tests, which may import anything.
-const TESTS_MARKER: &str = "#[cfg(test)]\nmod tests {";
+/// A path relative to the crate root, such as `["mesh", "Mesh"]`.
+type ItemPath = Vec<String>;
 
-fn rank(module: &str) -> Option<usize> {
-    ORDER.iter().position(|known| *known == module)
-}
-
-/// Returns all non-test files under a directory, recursively.
-fn files(directory: &Path) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory).unwrap();
-    let mut files = Vec::new();
-    for path in entries.map(|entry| entry.unwrap().path()) {
-        let name = path.file_stem().unwrap().to_string_lossy().into_owned();
-        if is_test(&name) {
-            continue;
-        }
-        if path.is_dir() {
-            files.extend(self::files(&path));
-        } else {
-            files.push(path);
-        }
-    }
-    files
-}
-
-fn is_test(name: &str) -> bool {
-    ["tests", "fuzz", "lib"].contains(&name)
-}
-
-/// Returns the top-level modules that a file refers to through `crate::` paths.
-fn imports(text: &str) -> impl Iterator<Item = &str> {
-    let program = text.split(TESTS_MARKER).next().unwrap_or_default();
-    let code = program
-        .lines()
-        .filter(|line| !line.trim_start().starts_with("//"));
-    code.flat_map(|line| line.split("crate::").skip(1))
-        .map(|rest| {
-            let end = rest.find(|c: char| !c.is_alphanumeric() && c != '_');
-            &rest[..end.unwrap_or(rest.len())]
-        })
-}
+/// The paths that each file refers to, keyed by the file's module.
+type Imports = BTreeMap<ItemPath, Vec<ItemPath>>;
 
 #[test]
 fn modules_import_only_from_lower_layers() {
-    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    let rank = |path: &ItemPath| {
+        let rank = ORDER.iter().position(|module| *module == path[0]);
+        rank.unwrap_or_else(|| panic!("{} is missing from ORDER", path[0]))
+    };
     let mut violations = Vec::new();
-    for file in files(&source) {
-        let inside = file.strip_prefix(&source).unwrap();
-        let first = Path::new(inside.iter().next().unwrap())
-            .file_stem()
-            .unwrap();
-        let own = first.to_string_lossy();
-        let own_rank = rank(&own).unwrap_or_else(|| panic!("{own} is missing from ORDER"));
-        let text = fs::read_to_string(&file).unwrap();
-        let later = |module: &&str| rank(module).is_some_and(|rank| rank > own_rank);
-        for module in imports(&text).filter(later) {
-            violations.push(format!("{} imports {module}", inside.display()));
+    for (module, paths) in source_imports() {
+        for path in paths.iter().filter(|path| rank(path) > rank(&module)) {
+            violations.push(format!("{} imports {}", module.join("::"), path.join("::")));
         }
     }
     assert!(violations.is_empty(), "{}", violations.join("\n"));
 }
 
 #[test]
-fn imports_are_found() {
-    let text = "use crate::b::C;\n// crate::no\nlet x = crate::d::e() + crate::f;\n#[cfg(test)]\nmod tests {\nuse crate::no;";
-    assert_eq!(imports(text).collect::<Vec<_>>(), ["b", "d", "f"]);
+fn files_form_no_cycles() {
+    let cycles = cycles(&source_imports());
+    assert!(cycles.is_empty(), "{}", cycles.join("\n"));
+}
+
+#[test]
+fn nested_and_relative_imports_are_found() {
+    let text = "use crate::{b::C, d::{self, E as F}};\n// crate::no\nlet x = super::g::h();\n\
+                #[cfg(test)]\nmod tests {\nuse crate::no;";
+    let found = imports(&split("a::file"), text);
+    assert_eq!(found, ["b::C", "d", "d::E", "a::g::h"].map(split));
+}
+
+#[test]
+fn a_cycle_through_a_re_export_is_found() {
+    let files = [
+        ("a", "pub use self::x::X;"),
+        ("a::x", "use super::y::Y;"),
+        ("a::y", "use super::X;"),
+        ("a::z", "use super::{Own, X};"),
+    ];
+    let parse = |(module, text)| (split(module), imports(&split(module), text));
+    assert_eq!(cycles(&files.map(parse).into()), ["a::x <-> a::y"]);
+}
+
+fn source_imports() -> Imports {
+    let mut all = Imports::new();
+    let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("src");
+    read_directory(&source, &[], &mut all);
+    all
+}
+
+/// Adds the files below `directory`, except tests and the crate roots.
+fn read_directory(directory: &Path, parent: &[String], all: &mut Imports) {
+    for entry in fs::read_dir(directory).unwrap() {
+        let path = entry.unwrap().path();
+        let name = path.file_stem().unwrap().to_str().unwrap();
+        if ["tests", "fuzz", "lib", "main"].contains(&name) {
+            continue;
+        }
+        let mut module = parent.to_vec();
+        if name != "mod" {
+            module.push(name.to_owned());
+        }
+        if path.is_dir() {
+            read_directory(&path, &module, all);
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
+            let paths = imports(&module, &fs::read_to_string(&path).unwrap());
+            all.insert(module, paths);
+        }
+    }
+}
+
+/// Returns the `crate::`, `self::` and `super::` paths in a file, outside comments and test modules.
+fn imports(module: &[String], text: &str) -> Vec<ItemPath> {
+    let tests = Regex::new(r"#\[cfg\(test\)\]\n(pub\S* )?mod \w+ \{").unwrap();
+    let ignored = Regex::new(r"//.*|pub\(in [^)]*\)| as \w+").unwrap();
+    let path = Regex::new(r"\b(crate|self|super)(::\w+)*::(\{[^;]*\}|\w+)").unwrap();
+    let code = ignored.replace_all(tests.split(text).next().unwrap(), "");
+    let written = path.find_iter(&code).flat_map(|tree| expand(tree.as_str()));
+    written.map(|path| absolute(module, path)).collect()
+}
+
+/// Expands a `use` tree: `a::{b, c::{d}}` becomes `a::b` and `a::c::d`.
+fn expand(tree: &str) -> Vec<ItemPath> {
+    let token = Regex::new(r"\w+|[{},]").unwrap();
+    let (mut paths, mut current) = (Vec::new(), ItemPath::new());
+    // The length of `current` at each open brace.
+    let mut prefixes = Vec::new();
+    for token in token.find_iter(&format!("{tree},")) {
+        match token.as_str() {
+            "{" => prefixes.push(current.len()),
+            end @ ("," | "}") => {
+                if current.len() > prefixes.last().copied().unwrap_or(0) {
+                    paths.push(current.clone());
+                }
+                if end == "}" {
+                    prefixes.pop();
+                }
+                current.truncate(prefixes.last().copied().unwrap_or(0));
+            }
+            name => current.push(name.to_owned()),
+        }
+    }
+    paths
+}
+
+fn absolute(module: &[String], path: ItemPath) -> ItemPath {
+    let mut absolute = module.to_vec();
+    for segment in path {
+        match segment.as_str() {
+            "crate" => absolute.clear(),
+            "self" => {}
+            "super" => drop(absolute.pop()),
+            _ => absolute.push(segment),
+        }
+    }
+    absolute
+}
+
+/// Returns each group of files that depend on each other.
+///
+/// A file may use what its parent modules define, since it is a part of them.
+fn cycles(all: &Imports) -> Vec<String> {
+    let dependencies = |module: &ItemPath| {
+        let files = all[module]
+            .iter()
+            .filter_map(|path| defining_file(all, path));
+        files.filter(|file| !module.starts_with(file)).collect()
+    };
+    let graph: BTreeMap<_, Vec<_>> = all.keys().map(|file| (file, dependencies(file))).collect();
+    let reachable_from = |start| {
+        let (mut seen, mut queue) = (BTreeSet::new(), vec![start]);
+        while let Some(file) = queue.pop() {
+            queue.extend(
+                graph[file]
+                    .iter()
+                    .copied()
+                    .filter(|next| seen.insert(*next)),
+            );
+        }
+        seen
+    };
+    let reachable: BTreeMap<_, _> = all
+        .keys()
+        .map(|file| (file, reachable_from(file)))
+        .collect();
+    let mut groups = BTreeSet::new();
+    for (file, others) in &reachable {
+        let group = others
+            .iter()
+            .filter(|other| reachable[*other].contains(file));
+        let names: Vec<_> = group.map(|file| file.join("::")).collect();
+        if !names.is_empty() {
+            groups.insert(names.join(" <-> "));
+        }
+    }
+    groups.into_iter().collect()
+}
+
+/// Returns the file that defines `path`, following re-exports.
+fn defining_file<'a>(all: &'a Imports, path: &[String]) -> Option<&'a ItemPath> {
+    let mut prefixes = (1..=path.len()).rev();
+    let (file, imports) = prefixes.find_map(|length| all.get_key_value(&path[..length]))?;
+    let name = path.get(file.len());
+    match imports
+        .iter()
+        .find(|import| import.last() == name && *import != path)
+    {
+        Some(original) => defining_file(all, original),
+        None => Some(file),
+    }
+}
+
+fn split(path: &str) -> ItemPath {
+    path.split("::").map(str::to_owned).collect()
 }

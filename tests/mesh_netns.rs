@@ -11,13 +11,12 @@ use std::thread;
 use std::time::Duration;
 
 use nix::sched::{CloneFlags, unshare};
+use stopwatch::Stopwatch;
 use tokio::runtime;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
+use weave_net::common::types::PeerId;
 use weave_net::mesh::{Key, Kind, Mesh, MeshConfig, MeshEvent, MeshEvents};
-use weave_net::types::PeerId;
-
-use stopwatch::Stopwatch;
 
 /// Small enough for the mesh to be fully connected (see `mesh::dial::view`).
 const HOSTS: usize = 12;

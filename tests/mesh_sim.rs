@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use weave_net::common::types::PeerId;
 use weave_net::mesh::gossip::message::{
     Delta, Digest, Entry, Goodbye, MAX_MESSAGE, Message, Position, Routed,
 };
@@ -17,7 +18,6 @@ use weave_net::mesh::state::{Action, ConnId, KnownPeer, MeshState, MeshStateConf
 use weave_net::mesh::{
     CacheWrite, ConnectionState, Key, Kind, Membership, MeshEvent, Refusal, TargetStatus,
 };
-use weave_net::types::PeerId;
 use x25519_dalek::{PublicKey, StaticSecret};
 
 #[path = "mesh_sim/scale.rs"]

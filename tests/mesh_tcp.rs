@@ -7,15 +7,14 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use stopwatch::Stopwatch;
 use tokio::time::timeout;
+use weave_net::common::store::Store;
+use weave_net::common::types::{PeerId, Secret};
 use weave_net::config::PeerAddress;
 use weave_net::mesh::{
     ConnectionState, Key, Kind, Mesh, MeshConfig, MeshEvent, MeshEvents, MeshStatus,
 };
-use weave_net::store::Store;
-use weave_net::types::{PeerId, Secret};
-
-use stopwatch::Stopwatch;
 
 const TIMEOUT: Duration = Duration::from_secs(60);
 

@@ -12,18 +12,15 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use weave_net::datapath::tunnel::io::stream::StreamAddresses;
-use weave_net::datapath::tunnel::packet::wire::OVERHEAD;
-use weave_net::datapath::tunnel::{
-    Output, PeerRoute, Tunnel, TunnelConfig, TunnelError, TunnelStatus,
-};
-use weave_net::datapath::{Forwarding, Via};
+use stopwatch::Stopwatch;
+use weave_net::common::forwarding::{Forwarding, Via};
+use weave_net::common::types::{PeerId, SegmentId, Vni};
 use weave_net::linux::netns::NetNs;
 use weave_net::linux::tap::{Tap, VNET_HEADER, VnetHeader};
-use weave_net::types::{PeerId, SegmentId, Vni};
+use weave_net::tunnel::io::stream::StreamAddresses;
+use weave_net::tunnel::packet::wire::OVERHEAD;
+use weave_net::tunnel::{Output, PeerRoute, Tunnel, TunnelConfig, TunnelError, TunnelStatus};
 use zeroize::Zeroizing;
-
-use stopwatch::Stopwatch;
 
 static LABS: AtomicU32 = AtomicU32::new(0);
 

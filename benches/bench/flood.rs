@@ -5,7 +5,7 @@ use std::process::{Child, Stdio};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use weave_net::datapath::tunnel;
+use weave_net::tunnel;
 
 use crate::lab::{Lab, inside, sh};
 use crate::metric::FloodTo;

@@ -1,10 +1,9 @@
 //! Generates traffic with iperf3 and ping, and collects the metrics.
 
 use std::collections::BTreeMap;
-use std::fs;
 use std::process::{Child, Stdio};
-use std::thread;
 use std::time::Duration;
+use std::{fs, thread};
 
 use serde_json::Value;
 

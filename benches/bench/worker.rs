@@ -1,22 +1,22 @@
 //! The datapath of one host. It runs as a separate process, so that its memory and CPU time can be
 //! measured.
 
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::thread;
+use std::{io, thread};
 
 use bytes::Bytes;
-use weave_net::datapath::tunnel::io::stream::StreamAddresses;
-use weave_net::datapath::tunnel::{self, Output, PeerRoute, Tunnel, TunnelConfig};
+use weave_net::common::forwarding::{Forwarding, Via};
+use weave_net::common::types::{Mac, PeerId, SegmentId, Vni};
 use weave_net::datapath::{
-    Datapath, DatapathConfig, DesiredState, Forwarding, HostDatapath, NAMESPACE, PortSpec,
-    SegmentSpec, Via, host_name,
+    Datapath, DatapathConfig, DesiredState, HostDatapath, NAMESPACE, PortSpec, SegmentSpec,
+    host_name,
 };
 use weave_net::linux::netns::NetNs;
-use weave_net::types::{Mac, PeerId, SegmentId, Vni};
+use weave_net::tunnel::io::stream::StreamAddresses;
+use weave_net::tunnel::{self, Output, PeerRoute, Tunnel, TunnelConfig};
 use zeroize::Zeroizing;
 
 use crate::lab::{Lab, wait_until};

@@ -9,11 +9,12 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rustls_pki_types::UnixTime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
-use weave_net::lock::Mutex;
+use weave_net::common::types::PeerId;
 use weave_net::mesh::gossip::message::{Message, Position, Routed};
 use weave_net::mesh::gossip::records::{LinkInfo, PeerInfo};
 use weave_net::mesh::gossip::replica::Replica;
@@ -23,7 +24,6 @@ use weave_net::mesh::session::framing;
 use weave_net::mesh::session::handshake::{Established, Handshake, Role};
 use weave_net::mesh::session::identity::Identity;
 use weave_net::mesh::{Kind, Mesh};
-use weave_net::types::PeerId;
 
 use crate::transports::Transports;
 use crate::{Host, PORT};

@@ -37,8 +37,8 @@ use bytes::Bytes;
 use nix::time::ClockId;
 use nix::unistd::Pid;
 use tokio::time::sleep;
+use weave_net::common::types::{Mac, SegmentId};
 use weave_net::mesh::{Key, Kind, Mesh, MeshConfig, MeshEvent, codec};
-use weave_net::types::{Mac, SegmentId};
 
 use self::transports::Transports;
 

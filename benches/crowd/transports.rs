@@ -10,21 +10,21 @@ use std::time::Duration;
 use bytes::Bytes;
 use tokio::net::UdpSocket;
 use tokio::time::{Instant, interval_at};
+use weave_net::common::types::PeerId;
 use weave_net::datapath::probe_frame;
-use weave_net::datapath::tunnel::{Output, Tunnel, TunnelConfig};
-use weave_net::datapath::vxlan_probe::{MAX_PROBE_SIZE, Message, PROBE_VNI};
+use weave_net::datapath::probe_io::{MAX_PROBE_SIZE, Message, PROBE_VNI};
 use weave_net::linux::tap::VNET_HEADER;
 use weave_net::mesh::TunnelKeys;
-use weave_net::types::PeerId;
+use weave_net::tunnel::{Output, Tunnel, TunnelConfig};
 
 use crate::PORT;
 
 const VXLAN_PORT: u16 = PORT + 1;
 
-/// A daemon probes five idle peers per second (`src/network/transport/probe_schedule.rs`).
+/// A daemon probes five idle peers per second (`src/transport/probe_schedule.rs`).
 const IDLE_PROBE_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The sequence number of a probe on a working path (`src/datapath/vxlan_probe.rs`).
+/// The sequence number of a probe on a working path (`src/transport/vxlan_probe.rs`).
 const ROUTINE_PROBE_SEQ: u64 = 1 << 31;
 /// The frame size of a full-size probe, in bytes.
 const FULL_SIZE: u16 = 1464;

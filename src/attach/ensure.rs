@@ -5,13 +5,12 @@ use std::collections::BTreeSet;
 use ipnet::IpNet;
 
 use super::record::Attachment;
-use super::{Shared, interface, refused};
-use crate::control::ControlError;
+use super::{AttachError, Shared, interface, refused};
+use crate::common::task::blocking;
+use crate::common::types::{EndpointId, Mac};
 use crate::datapath::{Datapath, DesiredState, port_name};
 use crate::linux::netns::NetNs;
 use crate::network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool};
-use crate::task::blocking;
-use crate::types::{EndpointId, Mac};
 
 impl Shared {
     /// Creates or repairs an attachment's interface. Returns whether anything was missing.
@@ -22,7 +21,7 @@ impl Shared {
         attachment: &mut Attachment,
         has_port: Option<bool>,
         may_replace: bool,
-    ) -> Result<bool, ControlError> {
+    ) -> Result<bool, AttachError> {
         let namespace = self.namespace(attachment)?;
         if attachment.attached {
             // The ports could not be listed, so there is no evidence of a problem.
@@ -80,7 +79,7 @@ impl Shared {
     }
 
     /// Opens the network namespace of an attachment's interface.
-    fn namespace(&self, attachment: &Attachment) -> Result<NetNs, ControlError> {
+    fn namespace(&self, attachment: &Attachment) -> Result<NetNs, AttachError> {
         let Some(sandbox) = &attachment.sandbox else {
             return NetNs::current().map_err(refused);
         };
@@ -93,11 +92,7 @@ impl Shared {
     }
 
     /// Creates an attachment's endpoint and moves its interface into `namespace`.
-    async fn plug(
-        &self,
-        attachment: &mut Attachment,
-        namespace: NetNs,
-    ) -> Result<(), ControlError> {
+    async fn plug(&self, attachment: &mut Attachment, namespace: NetNs) -> Result<(), AttachError> {
         let networks = &self.deps.networks;
         let (network, endpoint) = (attachment.network(), attachment.endpoint());
         let definition = NetworkSpec {

@@ -5,7 +5,7 @@ use std::net::Ipv4Addr;
 
 use ipnet::{IpNet, Ipv4Net};
 
-use crate::datapath::firewall::{self, EXPOSED as TABLE, Rules};
+use crate::firewall::tables::{self, EXPOSED as TABLE, Rules};
 use crate::linux::nftables::{
     Batch, ChainKind, Expr, Family, Hook, NftError, PRIORITY_SOURCE_NAT, Verdict,
 };
@@ -41,7 +41,7 @@ pub(super) fn masquerade(subnets: &BTreeSet<IpNet>) -> Result<(), NftError> {
         fill(&mut rules.batch, &ipv4);
     }
     // Always replace the table: the user may be repeating `weave expose` to restore deleted rules.
-    match firewall::replace(rules) {
+    match tables::replace(rules) {
         // Without subnets, nftables support is not needed.
         Err(error) if ipv4.is_empty() && error.is_unsupported() => Ok(()),
         result => result,
@@ -86,10 +86,9 @@ fn network(net: Ipv4Net) -> Vec<u8> {
 mod tests {
     use std::process::Command;
 
-    use crate::datapath::firewall::tests::{restored, serialize_tests};
-    use crate::linux::netns::NetNs;
-
     use super::*;
+    use crate::firewall::tables::tests::{restored, serialize_tests};
+    use crate::linux::netns::NetNs;
 
     #[test]
     fn subnets_are_masqueraded_in_both_directions() {

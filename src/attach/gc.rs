@@ -15,11 +15,11 @@ use tokio::time::{Instant, sleep, timeout_at};
 
 use super::record::{Attachment, is_attachment_network};
 use super::{Attachments, Shared};
+use crate::common::store::Store;
 use crate::datapath::host_name;
 use crate::ipam::IpamError;
 use crate::linux::interfaces;
 use crate::network::AddressSpec;
-use crate::store::Store;
 
 /// The name of the document that stores the [`Intents`].
 const DOCUMENT: &str = "attachment-intents";

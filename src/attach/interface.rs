@@ -5,8 +5,7 @@ use std::collections::BTreeSet;
 use ipnet::IpNet;
 
 use super::record::Attachment;
-use crate::datapath::port_filter::EXPOSED_INTERFACE;
-use crate::gather::Gather;
+use crate::firewall::port_filter::EXPOSED_INTERFACE;
 use crate::linux::netlink::{Netlink, NetlinkError};
 use crate::linux::netns::NetNs;
 use crate::linux::sysctl;
@@ -27,7 +26,7 @@ pub(super) fn install(
 ) -> Result<Attachment, NetlinkError> {
     let mut here = Netlink::open(&NetNs::current()?)?;
     let mut there = Netlink::open(namespace)?;
-    let taken: BTreeSet<String> = there.links(None)?.into_iter().map(|l| l.name).gather();
+    let taken: BTreeSet<String> = there.links(None)?.into_iter().map(|l| l.name).collect();
     let wanted = if attachment.is_host() {
         EXPOSED_INTERFACE
     } else {

@@ -6,6 +6,8 @@
 //! is removed. The address stays allocated until the container is removed, so that the container
 //! gets the same address when it is attached again.
 
+mod command;
+mod endpoints;
 mod ensure;
 pub(crate) mod expose;
 mod gc;
@@ -14,6 +16,7 @@ mod pool_conflict;
 mod reconciler;
 mod record;
 mod runtime;
+mod status;
 mod wrong_subnet;
 
 use std::collections::BTreeSet;
@@ -24,21 +27,21 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use ipnet::IpNet;
 use tokio::sync::{Mutex, RwLock, watch};
 
+pub use self::command::{AttachCommand, AttachError};
+pub use self::endpoints::{Attached, AttachedEndpoints};
 use self::gc::Intents;
 pub(super) use self::record::is_attachment_network;
 use self::record::{Attachment, HOST, Naming, attached_endpoints, holder};
+pub use self::status::AttachmentReport;
+use crate::common::store::Store;
+use crate::common::task::blocking;
+use crate::common::types::NetworkId;
+use crate::common::warnings::{Warning, Warnings};
 use crate::config::Paths;
-use crate::control::report::AttachmentReport;
-use crate::control::{AttachCommand, ControlError, Warning, Warnings};
 use crate::datapath::HostDatapath;
 use crate::docker::engine::{ContainerDetail, Engine, Network};
-use crate::docker::watch::names::AttachedEndpoints;
-use crate::gather::Gather;
 use crate::ipam::Ipam;
 use crate::network::{AddressSpec, NetworkStatus, Networks};
-use crate::store::Store;
-use crate::task::{self, blocking};
-use crate::types::NetworkId;
 
 /// Name of the stored document that lists the attachments.
 const DOCUMENT: &str = "attachments";
@@ -122,7 +125,7 @@ impl Attachments {
     /// Returns the IPAM holder names of all attachments.
     pub(super) fn holders(&self) -> BTreeSet<String> {
         let saved = self.shared.saved.borrow();
-        saved.iter().map(|a| a.holder.clone()).gather()
+        saved.iter().map(|a| a.holder.clone()).collect()
     }
 
     /// Returns the active attachments for the status report.
@@ -140,14 +143,14 @@ impl Attachments {
     pub(super) fn host_interfaces(&self) -> BTreeSet<String> {
         let saved = self.shared.saved.borrow();
         let on_host = saved.iter().filter(|a| a.is_host());
-        on_host.map(|a| a.interface.clone()).gather()
+        on_host.map(|a| a.interface.clone()).collect()
     }
 
     /// Runs a command and returns the addresses that it added or removed.
-    pub(super) async fn command(&self, command: AttachCommand) -> Result<Vec<IpNet>, ControlError> {
+    pub(super) async fn command(&self, command: AttachCommand) -> Result<Vec<IpNet>, AttachError> {
         // Spawn a task, so that the command completes even if the caller disconnects.
         let shared = Arc::clone(&self.shared);
-        let task = task::spawn(async move {
+        let task = tokio::spawn(async move {
             let _in_progress = shared.commands.read().await;
             match command {
                 AttachCommand::Attach {
@@ -180,7 +183,7 @@ impl Attachments {
                         name: HOST.to_owned(),
                         masquerade,
                         naming: Naming {
-                            names: name.into_iter().gather(),
+                            names: name.into_iter().collect(),
                             ..Naming::default()
                         },
                         ..Attachment::default()
@@ -192,7 +195,7 @@ impl Attachments {
                 }
             }
         });
-        task.await.map_err(|_| ControlError::Stopped)?
+        task.await.map_err(|_| AttachError::Stopped)?
     }
 }
 
@@ -203,7 +206,7 @@ impl Shared {
         name: &str,
         request: Attachment,
         specs: Vec<AddressSpec>,
-    ) -> Result<Vec<IpNet>, ControlError> {
+    ) -> Result<Vec<IpNet>, AttachError> {
         let container = self.container(name).await?;
         if let Some(reason) = shares_network(name, &container.host_config.network_mode) {
             return Err(refused(reason));
@@ -229,7 +232,7 @@ impl Shared {
         self.add(&request, specs).await
     }
 
-    async fn detach(&self, name: &str, specs: &[AddressSpec]) -> Result<Vec<IpNet>, ControlError> {
+    async fn detach(&self, name: &str, specs: &[AddressSpec]) -> Result<Vec<IpNet>, AttachError> {
         let id = match self.deps.engine.container(name).await {
             Ok(container) => container.id,
             // A removed container may still hold addresses.
@@ -252,7 +255,7 @@ impl Shared {
         &self,
         request: &Attachment,
         mut specs: Vec<AddressSpec>,
-    ) -> Result<Vec<IpNet>, ControlError> {
+    ) -> Result<Vec<IpNet>, AttachError> {
         if specs.is_empty() {
             specs.push(AddressSpec::Default);
         }
@@ -280,7 +283,7 @@ impl Shared {
         request: &Attachment,
         specs: Vec<AddressSpec>,
         wanted: &mut Vec<Attachment>,
-    ) -> Result<(), ControlError> {
+    ) -> Result<(), AttachError> {
         let docker = self.docker_networks().await;
         for spec in specs {
             self.check(&spec, docker.as_ref())?;
@@ -305,7 +308,7 @@ impl Shared {
     }
 
     /// Creates or repairs the interfaces of `wanted` and commits the result.
-    async fn plug_all(&self, wanted: &[Attachment]) -> Result<Vec<IpNet>, ControlError> {
+    async fn plug_all(&self, wanted: &[Attachment]) -> Result<Vec<IpNet>, AttachError> {
         let mut all = self.all.lock().await;
         let ports = self.ports().await;
         let mut done = Ok(());
@@ -352,7 +355,7 @@ impl Shared {
         &self,
         spec: &AddressSpec,
         docker: Option<&(NetworkStatus, Vec<Network>)>,
-    ) -> Result<(), ControlError> {
+    ) -> Result<(), AttachError> {
         let (AddressSpec::Exact(given) | AddressSpec::Subnet(given)) = spec else {
             return Ok(());
         };
@@ -396,7 +399,7 @@ impl Shared {
         }
     }
 
-    async fn address(&self, holder: &str, spec: &AddressSpec) -> Result<IpNet, ControlError> {
+    async fn address(&self, holder: &str, spec: &AddressSpec) -> Result<IpNet, AttachError> {
         let holder = holder.to_owned();
         if !matches!(spec, AddressSpec::Exact(_)) {
             self.reclaim(&holder).await;
@@ -417,7 +420,7 @@ impl Shared {
         &self,
         container: &str,
         specs: &[AddressSpec],
-    ) -> Result<Vec<IpNet>, ControlError> {
+    ) -> Result<Vec<IpNet>, AttachError> {
         let mut all = self.all.lock().await;
         let default = self.deps.default_subnet;
         let is_selected = |a: &Attachment| {
@@ -449,7 +452,7 @@ impl Shared {
         }
     }
 
-    async fn container(&self, name: &str) -> Result<ContainerDetail, ControlError> {
+    async fn container(&self, name: &str) -> Result<ContainerDetail, AttachError> {
         let found = self.deps.engine.container(name).await;
         found.map_err(|error| {
             if error.is_not_found() {
@@ -462,7 +465,7 @@ impl Shared {
 
     /// Saves the attachments and updates the NAT rules. A failure raises a warning, and the
     /// reconciler retries until it succeeds.
-    async fn commit(&self, all: &[Attachment]) -> Result<(), ControlError> {
+    async fn commit(&self, all: &[Attachment]) -> Result<(), AttachError> {
         let saved = self.save(all);
         let done = saved.and(self.sync_nat(all).await);
         self.needs_commit.store(done.is_err(), Ordering::Relaxed);
@@ -476,15 +479,15 @@ impl Shared {
         done
     }
 
-    fn save(&self, all: &[Attachment]) -> Result<(), ControlError> {
+    fn save(&self, all: &[Attachment]) -> Result<(), AttachError> {
         self.endpoints.send_replace(attached_endpoints(all));
         self.saved.send_replace(all.to_vec());
         let saved = self.deps.store.save(DOCUMENT, all);
-        saved.map_err(|error| ControlError::Store(error.to_string()))
+        saved.map_err(|error| AttachError::Store(error.to_string()))
     }
 
     /// Updates the masquerading rules to match the host's exposed addresses.
-    async fn sync_nat(&self, all: &[Attachment]) -> Result<(), ControlError> {
+    async fn sync_nat(&self, all: &[Attachment]) -> Result<(), AttachError> {
         let subnets = masqueraded(all);
         let translated = blocking(move || expose::masquerade(&subnets)).await;
         translated.map_err(refused)
@@ -510,11 +513,11 @@ fn shares_network(name: &str, mode: &str) -> Option<String> {
 /// Returns the exposed subnets for which this host does source NAT.
 fn masqueraded(all: &[Attachment]) -> BTreeSet<IpNet> {
     let on_host = all.iter().filter(|a| a.is_host() && a.masquerade);
-    on_host.map(|a| a.address.trunc()).gather()
+    on_host.map(|a| a.address.trunc()).collect()
 }
 
-fn refused(reason: impl ToString) -> ControlError {
-    ControlError::Refused(reason.to_string())
+fn refused(reason: impl ToString) -> AttachError {
+    AttachError::Refused(reason.to_string())
 }
 
 #[cfg(test)]

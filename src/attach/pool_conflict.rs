@@ -2,9 +2,9 @@
 
 use ipnet::IpNet;
 
+use crate::common::types::SegmentId;
 use crate::docker::engine::{IpamConfig, Network, parse_address};
 use crate::network::NetworkStatus;
-use crate::types::SegmentId;
 
 /// Name of Docker's built-in IPAM driver.
 const BUILTIN_IPAM_DRIVER: &str = "default";

@@ -12,10 +12,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::record::Attachment;
-use super::{Attachments, Shared};
-use crate::control::{ControlError, Warning};
+use super::{AttachError, Attachments, Shared};
+use crate::common::warnings::Warning;
 use crate::docker::mirror::Containers;
-use crate::gather::Gather;
 use crate::linux::netns::NetNs;
 
 /// Polling interval. No event reports a destroyed namespace or another program's changes.
@@ -186,7 +185,7 @@ impl Shared {
             .iter()
             .filter(|a| !a.attached && !a.is_host())
             .map(|a| a.container.clone())
-            .gather();
+            .collect();
         for container in idle {
             let inspected = self.deps.engine.container(&container).await;
             if !inspected.is_err_and(|error| error.is_not_found()) {
@@ -201,7 +200,7 @@ impl Shared {
 }
 
 /// Builds the warning for a failed repair.
-fn warning(attachment: &Attachment, error: &ControlError) -> Warning {
+fn warning(attachment: &Attachment, error: &AttachError) -> Warning {
     let Attachment { address, name, .. } = attachment;
     let (what, undo) = if attachment.is_host() {
         (

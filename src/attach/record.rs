@@ -8,14 +8,12 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use tokio::time::Instant;
 
-use crate::control::Warning;
-use crate::control::report::AttachmentReport;
+use super::AttachmentReport;
+use super::endpoints::{Attached, AttachedEndpoints};
+use crate::common::types::{DnsName, EndpointId, Mac, NetworkId, SegmentId};
+use crate::common::warnings::Warning;
 use crate::datapath::port_name;
-use crate::docker::watch::names::{Attached, AttachedEndpoints};
-use crate::gather::Gather;
 use crate::network::AddressSpec;
-use crate::types::{DnsName, EndpointId, Mac, NetworkId, SegmentId};
-
 /// The IPAM holder name for the host's own addresses.
 pub(super) use crate::network::HOST;
 
@@ -142,7 +140,7 @@ impl Attachment {
 pub(super) fn attached_endpoints(all: &[Attachment]) -> AttachedEndpoints {
     let attached = all.iter().filter(|a| a.attached);
     let named = attached.map(|a| (a.endpoint(), a.naming()));
-    named.gather::<BTreeMap<_, _>>()
+    named.collect::<BTreeMap<_, _>>()
 }
 
 /// Returns the IPAM holder name for a new address.

@@ -3,8 +3,8 @@
 
 use ipnet::IpNet;
 
+use crate::common::types::{NetworkId, SegmentId};
 use crate::network::{AddressSpec, NetworkStatus, SegmentStatus};
-use crate::types::{NetworkId, SegmentId};
 
 /// Returns an error message if `spec` lies inside a Docker network but would not be on its segment.
 ///

@@ -11,9 +11,10 @@ use serde_json::Value;
 use tokio::time::timeout;
 
 use super::error::CommandError;
-use crate::control::render::Section;
-use crate::control::{COMMAND_TIMEOUT, Command, Report};
-use crate::http_client::{self, RequestError};
+use crate::common::http_client::{self, RequestError};
+use crate::control::{COMMAND_TIMEOUT, Command};
+use crate::status::Report;
+use crate::status::render::Section;
 
 /// Request timeout. It exceeds the daemon's own deadline, so that the daemon's error arrives first.
 const TIMEOUT: Duration = COMMAND_TIMEOUT.saturating_add(Duration::from_secs(3));

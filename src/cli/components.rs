@@ -7,12 +7,12 @@ use tokio::time::{Instant, sleep};
 
 use super::client::Client;
 use super::error::CommandError;
-use crate::control::Report;
 use crate::dns::{self, DnsStatus};
 use crate::docker::engine::Engine;
-use crate::docker::proxy::ListenerStatus;
-use crate::docker::watch::weave_network;
 use crate::ipam::pools::DEFAULT_NETWORK;
+use crate::proxy::ListenerStatus;
+use crate::reconcile::default_network;
+use crate::status::Report;
 
 /// Timeout for a component that has not reported an error yet.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -129,13 +129,14 @@ impl Components<'_> {
 
     async fn network_failure(&self, report: &Report) -> Option<Failure> {
         let (engine, subnet) = self.network?;
-        let reported = report
-            .warnings
-            .iter()
-            .find_map(|warning| warning.message.strip_prefix(weave_network::WARNING_PREFIX));
+        let reported = report.warnings.iter().find_map(|warning| {
+            warning
+                .message
+                .strip_prefix(default_network::WARNING_PREFIX)
+        });
         let (cause, timeout) = match (engine.network(DEFAULT_NETWORK).await, reported) {
             (Ok(network), _) => (
-                weave_network::check(&network, subnet).err()?,
+                default_network::check(&network, subnet).err()?,
                 Duration::ZERO,
             ),
             (Err(_), Some(cause)) => (cause.to_owned(), NETWORK_TIMEOUT),

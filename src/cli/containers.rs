@@ -5,12 +5,11 @@ use std::collections::BTreeSet;
 use super::client::Client;
 use super::launch;
 use crate::config::Paths;
-use crate::control::render::Section;
 use crate::datapath::NAMESPACE;
 use crate::docker::engine::{Engine, EngineError};
-use crate::docker::watch::connectivity::is_own;
-use crate::gather::Gather;
 use crate::network::HOST;
+use crate::reconcile::connectivity::is_own;
+use crate::status::render::Section;
 
 /// Prints which running containers are on our networks while the daemon is down, and the remedy.
 ///
@@ -47,7 +46,7 @@ pub(super) async fn attached(client: &Client) -> BTreeSet<String> {
         .flat_map(|report| report.attachments)
         .filter(|attachment| attachment.container != HOST)
         .map(|attachment| attachment.name)
-        .gather()
+        .collect()
 }
 
 async fn on_our_networks(engine: &Engine) -> Result<BTreeSet<String>, EngineError> {
@@ -57,7 +56,7 @@ async fn on_our_networks(engine: &Engine) -> Result<BTreeSet<String>, EngineErro
         // The plugin may be gone, and its name may begin with a registry.
         .filter(|network| is_own(network, None) || network.driver.ends_with(launch::NAME))
         .map(|network| &network.id)
-        .gather();
+        .collect();
     let containers = engine.containers().await?;
     Ok(containers
         .iter()
@@ -66,5 +65,5 @@ async fn on_our_networks(engine: &Engine) -> Result<BTreeSet<String>, EngineErro
             attachments.any(|attachment| ours.contains(&attachment.network_id))
         })
         .map(|container| container.name().to_owned())
-        .gather())
+        .collect())
 }

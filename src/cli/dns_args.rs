@@ -5,11 +5,11 @@ use clap::Args;
 use super::client::Client;
 use super::error::CommandError;
 use super::terminal;
-use crate::control::Report;
-use crate::control::render::Section;
+use crate::common::types::DnsName;
 use crate::dns::{SEARCH_FIRST, search_domains};
 use crate::resolver::DNS_PORT;
-use crate::types::DnsName;
+use crate::status::Report;
+use crate::status::render::Section;
 
 #[derive(Debug, Default, Args)]
 pub(super) struct DnsArgs {
@@ -90,7 +90,7 @@ impl DnsArgs {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::report::examples;
+    use crate::status::report::examples;
 
     fn flags(change: impl FnOnce(&mut DnsArgs)) -> String {
         let mut arguments = DnsArgs::default();

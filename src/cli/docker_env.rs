@@ -6,7 +6,7 @@ use super::client::Client;
 use super::error::CommandError;
 use super::terminal;
 use crate::config::{DockerSocket, Paths, ProxyAddress};
-use crate::control::render::Section;
+use crate::status::render::Section;
 
 /// Environment variables that select a Docker client's endpoint and enable TLS.
 const HOST: &str = "DOCKER_HOST";

@@ -13,10 +13,10 @@ use super::client::Client;
 use super::docker_env;
 use super::error::CommandError;
 use super::saved_settings::SavedSettings;
+use crate::common::store::Store;
 use crate::config::{DEDICATED_PROXY_SOCKET, DockerSocket, Paths, ProxyAddress, Settings};
-use crate::control::render::Section;
 use crate::docker::engine::{Engine, found};
-use crate::store::Store;
+use crate::status::render::Section;
 
 /// Timeout for Engine requests. A user is waiting, and a slow response is better than a failure.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(30);

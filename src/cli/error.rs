@@ -6,9 +6,9 @@ use std::path::PathBuf;
 use thiserror::Error;
 
 use super::{FAILED, NOT_RUNNING, USAGE};
+use crate::common::store::StoreError;
 use crate::config::InvalidSetting;
 use crate::docker::engine::EngineError;
-use crate::store::StoreError;
 
 /// An error that ends a command.
 #[derive(Debug, Error)]

@@ -10,10 +10,11 @@ use super::client::Client;
 use super::error::CommandError;
 use super::launch::{NAME, VERSION};
 use super::saved_settings::Variables;
-use super::{bundle, plugin, terminal};
+use super::{bundle, terminal};
+use crate::common::store::{Store, StoreError};
 use crate::config::{Paths, RawSettings};
+use crate::daemon::supervisor;
 use crate::docker::engine::{Engine, EngineError, Plugin};
-use crate::store::{Store, StoreError};
 
 /// Timeout for the first response of a daemon that is starting.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -188,7 +189,7 @@ async fn enable(
 ) -> Result<(), CommandError> {
     terminal::progress("starting the daemon");
     // Remove the previous daemon's log, so that a failure shows only output from this start.
-    let _ = fs::remove_file(plugin::log_file(paths));
+    let _ = fs::remove_file(supervisor::log_file(paths));
     let error = match engine.enable_plugin(name).await {
         Err(error) if !error.is_conflict() => error,
         enabled => return Ok(enabled?),
@@ -206,7 +207,7 @@ async fn enable(
 
 /// Returns the last lines of the plugin's log, formatted for an error message.
 fn log_tail(paths: &Paths) -> String {
-    let path = plugin::log_file(paths);
+    let path = supervisor::log_file(paths);
     let Ok(log) = fs::read(&path) else {
         return "for details, see Docker's log: journalctl -u docker".to_owned();
     };

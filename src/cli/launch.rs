@@ -3,11 +3,10 @@
 //! Launch validates its input, applies it, and verifies the result against the daemon's report.
 //! It succeeds only if the daemon runs with the requested settings and all components are serving.
 
-use std::fs;
-use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
+use std::{fs, io};
 
 use clap::Args;
 use clap::builder::BoolishValueParser;
@@ -19,15 +18,16 @@ use super::error::CommandError;
 use super::peer_report::{self, PeerLine};
 use super::saved_settings::{self, SavedSettings};
 use super::{bundle, docker_env, install, preflight, terminal};
+use crate::common::store::{self, Store};
+use crate::common::types::Secret;
 use crate::config::{
     DockerSocket, ENABLED_BY_LAUNCH, PasswordState, Paths, PeerAddress, ProxyAddress, RawSettings,
     SettingArgs, Settings, Source, TlsSource,
 };
-use crate::control::report::no_password;
-use crate::control::{Command, Component, Report, Targets};
+use crate::control::{Command, Component, Targets};
 use crate::docker::engine::{Engine, Plugin, daemon_tls};
-use crate::store::{self, Store};
-use crate::types::Secret;
+use crate::status::Report;
+use crate::status::report::no_password;
 
 /// Name of the plugin and its drivers. A plugin from a registry is prefixed with the registry.
 pub(super) const NAME: &str = "weaveworks/net-plugin:latest";
@@ -460,7 +460,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
-    use crate::control::report::examples;
+    use crate::status::report::examples;
 
     fn load(line: &str, paths: &Paths) -> Settings {
         let arguments: Vec<String> = line.split(' ').map(str::to_owned).collect();

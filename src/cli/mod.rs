@@ -16,7 +16,6 @@ mod launch;
 mod logging;
 mod manual;
 mod peer_report;
-mod plugin;
 mod preflight;
 mod ps;
 mod remote;
@@ -30,7 +29,6 @@ mod terminal;
 mod toggle;
 
 use std::ffi::OsString;
-use std::pin::{Pin, pin};
 use std::process::ExitCode;
 
 use clap::{Arg, ArgAction, CommandFactory, FromArgMatches, Parser, Subcommand};
@@ -155,7 +153,7 @@ enum Command {
     Daemon(start::Daemon),
     /// Run the daemon as Docker's managed plugin
     #[command(hide = true)]
-    Plugin(plugin::Plugin),
+    Plugin(start::Plugin),
     /// Start the plugin without the legacy drivers and the API proxy
     #[command(hide = true, after_help = EXIT_CODES)]
     LaunchRouter(launch::Launch),
@@ -294,8 +292,6 @@ fn execute(command: impl Future<Output = Result<(), CommandError>>) -> u8 {
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build();
-    // Erase the future's type, so that `block_on` is not monomorphized for every command.
-    let command: Pin<&mut dyn Future<Output = _>> = pin!(command);
     let result = match runtime {
         Ok(runtime) => runtime.block_on(command),
         Err(error) => Err(error.into()),

@@ -6,11 +6,12 @@ use tokio::time::{Instant, sleep};
 
 use super::client::Client;
 use super::error::CommandError;
+use crate::common::types::PeerId;
+use crate::common::warnings::Warning;
 use crate::config::PeerAddress;
-use crate::control::{Report, Warning};
 use crate::mesh::{DialOutcome, MeshStatus, TargetStatus};
-use crate::network::transport::Transport;
-use crate::types::PeerId;
+use crate::network::Transport;
+use crate::status::Report;
 
 /// How long to wait for outcomes. It exceeds the mesh's connect timeout of 3 s.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -160,7 +161,7 @@ mod tests {
     use std::io;
 
     use super::*;
-    use crate::control::report::examples;
+    use crate::status::report::examples;
 
     /// Describes the target `node2`, whose addresses have these outcomes.
     fn describe(outcomes: &[Option<DialOutcome>]) -> PeerLine {

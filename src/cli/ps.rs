@@ -10,10 +10,9 @@ use serde::Serialize;
 use super::client::Client;
 use super::error::CommandError;
 use super::terminal;
-use crate::control::Report;
-use crate::control::render::Section;
-use crate::gather::Gather;
 use crate::network::EndpointStatus;
+use crate::status::Report;
+use crate::status::render::Section;
 
 #[derive(Debug, Args)]
 pub(super) struct Ps {
@@ -72,7 +71,7 @@ fn rows(report: &Report) -> Vec<Row> {
         .attachments
         .iter()
         .map(|a| (a.endpoint.short(), a))
-        .gather();
+        .collect();
     let mut add = |container: &str, name: &str, mac: String, addresses: Vec<IpNet>| {
         let same = |row: &&mut Row| row.container == container && row.name == name;
         match rows.iter_mut().find(same) {
@@ -118,7 +117,7 @@ fn with_prefix(report: &Report, endpoint: &EndpointStatus) -> Vec<IpNet> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::report::examples;
+    use crate::status::report::examples;
 
     #[test]
     fn attachments_are_listed_once_and_endpoints_have_a_prefix() {

@@ -53,9 +53,11 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
+    use crate::attach::AttachCommand;
+    use crate::common::warnings::Warnings;
     use crate::config::PeerAddress;
+    use crate::control::socket;
     use crate::control::socket::tests::Fake;
-    use crate::control::{AttachCommand, Warnings, socket};
 
     #[tokio::test]
     async fn commands_reach_the_daemon() {

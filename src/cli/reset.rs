@@ -1,9 +1,8 @@
 //! `weave reset`: transfers this host's IP ranges to another peer, and removes the plugin and all
 //! of its state.
 
-use std::fs;
-use std::io;
 use std::time::Duration;
+use std::{fs, io};
 
 use clap::Args;
 
@@ -11,13 +10,15 @@ use super::client::Client;
 use super::docker_host::DockerHost;
 use super::error::CommandError;
 use super::{containers, install, terminal};
+use crate::attach::AttachCommand;
 use crate::config::Paths;
-use crate::control::{AttachCommand, Command};
-use crate::datapath::{NAMESPACE, firewall};
+use crate::control::Command;
+use crate::datapath::NAMESPACE;
 use crate::docker::engine::Engine;
-use crate::docker::watch::weave_network;
-use crate::docker::watch::weave_network::LEGACY_DRIVER;
+use crate::firewall::tables;
 use crate::linux::netns::NetNs;
+use crate::reconcile::default_network;
+use crate::reconcile::default_network::LEGACY_DRIVER;
 
 /// Maximum number of attempts to remove a network.
 const REMOVE_ATTEMPTS: u32 = 3;
@@ -90,7 +91,7 @@ async fn remove_networks(engine: &Engine, driver: &str, is_running: bool) {
     let mut remaining = Vec::new();
     for driver in [LEGACY_DRIVER, "weave", driver] {
         for network in engine.networks(driver).await.unwrap_or_default() {
-            if is_running && weave_network::made_by_us(&network) {
+            if is_running && default_network::made_by_us(&network) {
                 remove_network(engine, &network.name).await;
             } else if network.scope == "local" {
                 remaining.push(network.name);
@@ -121,7 +122,7 @@ async fn remove_network(engine: &Engine, name: &str) {
 
 fn remove_state(paths: &Paths) -> io::Result<()> {
     NetNs::forget(&paths.run(), NAMESPACE)?;
-    firewall::remove().map_err(io::Error::other)?;
+    tables::remove().map_err(io::Error::other)?;
     for directory in [paths.state(), paths.run().join("weave")] {
         match fs::remove_dir_all(&directory) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {

@@ -11,9 +11,9 @@ use std::time::SystemTime;
 use serde::{Deserialize, Serialize};
 
 use super::bundle;
+use crate::common::store::{Store, StoreError};
 use crate::config::RawSettings;
 use crate::docker::engine::Plugin;
-use crate::store::{Store, StoreError};
 
 /// Name of the record in the store.
 const DOCUMENT: &str = "launch";

@@ -2,15 +2,15 @@
 
 use std::ffi::OsString;
 use std::io;
-use std::pin::{Pin, pin};
 use std::time::Duration;
 
 use clap::Args;
+use nix::sys::signal::SigSet;
 
 use super::error::CommandError;
 use super::{FAILED, OK, logging, terminal};
 use crate::config::{ENABLED_BY_LAUNCH, Paths, SettingArgs, Settings};
-use crate::daemon;
+use crate::daemon::{self, supervisor};
 use crate::linux::memory;
 
 /// Maximum time that shutdown waits for blocking system calls and disk I/O.
@@ -41,9 +41,29 @@ impl Daemon {
     }
 }
 
-/// Runs the daemon as the plugin with this ID, using the settings from `docker plugin set`.
-pub(super) fn plugin(id: String, paths: Paths) -> u8 {
-    start(&[], paths, Some(id))
+#[derive(Debug, Args)]
+pub(super) struct Plugin {
+    /// Plugin ID; the supervisor passes it to the daemon process
+    id: Option<String>,
+}
+
+impl Plugin {
+    /// Runs the supervisor or, with an ID, the daemon with the settings from `docker plugin set`.
+    pub(super) fn run(self, paths: Paths) -> u8 {
+        if self.id.is_some() {
+            // The signal mask is inherited from the supervisor, which blocks signals to wait for
+            // them.
+            let _ = SigSet::all().thread_unblock();
+            return start(&[], paths, self.id);
+        }
+        match supervisor::supervise(&supervisor::log_file(&paths)) {
+            Ok(()) => OK,
+            Err(error) => {
+                eprintln!("cannot run the plugin: {error}");
+                FAILED
+            }
+        }
+    }
 }
 
 /// Returns the process environment. Outside the plugin, unset [`ENABLED_BY_LAUNCH`] variables
@@ -64,7 +84,7 @@ fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
         tracing::warn!("setting {rejected}");
     }
     let paths = paths.with_docker_socket(settings.docker_socket.as_ref());
-    match run(pin!(daemon::run(settings, rejected, paths, plugin))) {
+    match run(daemon::run(settings, rejected, paths, plugin)) {
         Ok(()) => OK,
         Err(error) => {
             tracing::error!("the daemon failed: {error}");
@@ -74,10 +94,7 @@ fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
 }
 
 /// Runs the daemon on a multi-threaded runtime.
-///
-/// The future is type-erased because `block_on` has three code paths, each of which would get its
-/// own copy of the daemon's code.
-fn run(daemon: Pin<&mut dyn Future<Output = io::Result<()>>>) -> io::Result<()> {
+fn run(daemon: impl Future<Output = io::Result<()>>) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
@@ -92,7 +109,6 @@ mod tests {
     use std::thread;
 
     use super::*;
-    use crate::task;
 
     #[test]
     fn a_hung_blocking_call_does_not_prevent_shutdown() {
@@ -100,10 +116,10 @@ mod tests {
         let (ended, end) = mpsc::channel();
         thread::spawn(move || {
             let daemon = async {
-                task::spawn_blocking(move || hangs.recv());
+                tokio::task::spawn_blocking(move || hangs.recv());
                 Ok(())
             };
-            ended.send(run(pin!(daemon))).unwrap();
+            ended.send(run(daemon)).unwrap();
         });
         end.recv_timeout(Duration::from_secs(60)).unwrap().unwrap();
     }

@@ -10,8 +10,8 @@ use super::client::Client;
 use super::error::CommandError;
 use super::{containers, template, terminal};
 use crate::config::Paths;
-use crate::control::render::{Section, Style};
 use crate::docker::engine::Engine;
+use crate::status::render::{Section, Style};
 
 /// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
@@ -154,7 +154,7 @@ fn extract(report: &str, section: Option<Section>) -> Result<String, io::Error> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::control::report::examples;
+    use crate::status::report::examples;
 
     #[test]
     fn every_section_can_be_extracted() {

@@ -5,7 +5,7 @@
 
 use serde_json::{Deserializer, Value};
 
-use crate::types::ParseError;
+use crate::common::types::ParseError;
 
 /// Maximum nesting depth of blocks.
 const MAX_DEPTH: usize = 64;

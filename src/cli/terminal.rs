@@ -2,7 +2,7 @@
 
 use std::io::{self, IsTerminal, Write};
 
-use crate::control::render::Style;
+use crate::status::render::Style;
 
 /// Returns the style for standard output, honouring `NO_COLOR` (no-color.org).
 pub(super) fn style() -> Style {

@@ -9,8 +9,8 @@ use super::docker_host::DockerHost;
 use super::error::CommandError;
 use super::terminal;
 use crate::config::{Paths, SettingArgs};
-use crate::control::render::Section;
 use crate::control::{Command, Component};
+use crate::status::render::Section;
 
 /// Flags that Weave Net 2.x scripts pass. They are parsed only to explain what replaces them.
 #[derive(Debug, Args)]

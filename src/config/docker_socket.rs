@@ -4,7 +4,7 @@ use std::fmt;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use crate::types::ParseError;
+use crate::common::types::ParseError;
 
 /// Default path of the Docker socket.
 const DEFAULT_PATH: &str = "/run/docker.sock";

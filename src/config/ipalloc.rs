@@ -3,7 +3,7 @@
 use std::fmt;
 use std::str::FromStr;
 
-use crate::types::ParseError;
+use crate::common::types::ParseError;
 
 /// How the IPAM ring is bootstrapped.
 #[derive(Debug, Clone, PartialEq, Eq)]

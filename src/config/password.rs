@@ -7,7 +7,7 @@ use super::file::read_small;
 use super::load::Loader;
 use super::settings::PASSWORD_FILE;
 use super::{Paths, Settings};
-use crate::types::Secret;
+use crate::common::types::Secret;
 
 /// Maximum size of a password file, in bytes.
 pub(super) const MAX_PASSWORD_FILE_SIZE: u64 = 4096;

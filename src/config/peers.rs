@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
 use super::values::port_number;
-use crate::types::{ParseError, as_text};
+use crate::common::types::{ParseError, as_text};
 
 /// Maximum length of a hostname in text form, without the trailing dot (RFC 1035, section 2.3.4).
 const MAX_HOST_NAME: usize = 253;

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::str::FromStr;
 
-use crate::types::{ParseError, as_text};
+use crate::common::types::{ParseError, as_text};
 
 /// Default TCP port of the proxy, as in Weave Net 2.x.
 const PORT: u16 = 12375;

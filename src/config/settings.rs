@@ -13,7 +13,7 @@ use super::values::{
     self, LegacySocket, LogLevel, Scope, Show, any, named, number, parsed, some, switch,
 };
 use super::{AllocationInit, DockerSocket, PasswordState, PeerAddress, Port, ProxyAddress, Source};
-use crate::types::{DnsName, Secret};
+use crate::common::types::{DnsName, Secret};
 
 /// Settings that `weave launch` and `weave daemon` enable by default. They default to off in a
 /// plugin that was installed with `docker plugin install`.

@@ -14,7 +14,7 @@ use regex_lite::Regex;
 use serde::{Deserialize, Serialize};
 
 use super::{AllocationInit, DockerSocket, PeerAddress, Port, ProxyAddress};
-use crate::types::{DnsName, ParseError, Secret};
+use crate::common::types::{DnsName, ParseError, Secret};
 
 /// Default IP allocation range.
 pub const DEFAULT_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 32, 0, 0), 12);

@@ -4,15 +4,34 @@
 //! Most doc comments in this file are also the text of `weave --help`.
 
 use std::net::IpAddr;
+use std::time::Duration;
 
-use clap::{ArgAction, Args, Subcommand};
+use clap::{Args, Subcommand};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::attach::AttachCommand;
+use crate::common::types::DnsName;
 use crate::config::PeerAddress;
-use crate::network::AddressSpec;
-use crate::types::DnsName;
+use crate::status::ReportSource;
+
+/// Timeout for a request on the control socket.
+///
+/// Ring bootstrap and takeovers wait for other peers, and the allocator itself gives up after eight
+/// seconds. The longer timeout also lets an operator get a response from an overloaded host.
+pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(12);
+
+/// The daemon, as seen by the control socket.
+pub trait Control: ReportSource {
+    /// Executes a command and returns its output, as described in [`Command`].
+    ///
+    /// Callers drop the future after [`COMMAND_TIMEOUT`], so it may be cancelled at any await point.
+    fn command(
+        &self,
+        command: Command,
+    ) -> impl Future<Output = Result<Vec<String>, ControlError>> + Send;
+}
 
 /// A command for the daemon. Changes are persisted before the daemon responds.
 ///
@@ -100,54 +119,6 @@ pub enum AddressCommand {
         container: String,
         /// IP address to release (default: all)
         address: Option<IpAddr>,
-    },
-}
-
-/// Commands that attach containers or this host to a network without going through Docker.
-#[derive(Debug, Clone, PartialEq, Eq, Subcommand, Serialize, Deserialize)]
-#[serde(rename_all = "lowercase", deny_unknown_fields)]
-pub enum AttachCommand {
-    /// Attach a running container, adding one interface per IP address
-    #[command(allow_missing_positional = true)]
-    Attach {
-        /// Do not route the container's multicast traffic through the first interface
-        #[arg(long = "no-multicast-route", action = ArgAction::SetFalse)]
-        multicast_route: bool,
-        /// Do not register these addresses in weaveDNS
-        #[arg(long)]
-        without_dns: bool,
-        /// Addresses to add: `10.2.1.5/24`, `net:10.2.1.0/24` or `net:default` (the default)
-        #[arg(value_name = "ADDRESS")]
-        addresses: Vec<AddressSpec>,
-        /// Container name or ID
-        container: String,
-    },
-    /// Remove IP addresses from a container
-    #[command(allow_missing_positional = true)]
-    Detach {
-        /// Addresses to remove, as passed to `weave attach` (default: all)
-        #[arg(value_name = "ADDRESS")]
-        addresses: Vec<AddressSpec>,
-        /// Container name or ID
-        container: String,
-    },
-    /// Give this host an IP address on a container network
-    Expose {
-        /// Register the addresses in weaveDNS under this name, with or without the domain
-        #[arg(short = 'h', long, value_name = "NAME")]
-        name: Option<DnsName>,
-        /// Do not masquerade (NAT) traffic between the subnet and other networks
-        #[arg(long = "without-masquerade", action = ArgAction::SetFalse)]
-        masquerade: bool,
-        /// Addresses to add: `10.2.1.5/24`, `net:10.2.1.0/24` or `net:default` (the default)
-        #[arg(value_name = "ADDRESS")]
-        addresses: Vec<AddressSpec>,
-    },
-    /// Remove this host's IP addresses from container networks
-    Hide {
-        /// Addresses to remove, as passed to `weave expose` (default: all)
-        #[arg(value_name = "ADDRESS")]
-        addresses: Vec<AddressSpec>,
     },
 }
 

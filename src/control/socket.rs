@@ -15,9 +15,11 @@ use warp::body::BodyDeserializeError;
 use warp::http::StatusCode;
 use warp::reject::{LengthRequired, PayloadTooLarge, Rejection};
 
-use super::serve::{self, HttpResponse, Routes};
-use super::{COMMAND_TIMEOUT, Command, Control, ControlError, Warning, Warnings, http};
-use crate::docker::socket_file::SocketFile;
+use super::{COMMAND_TIMEOUT, Command, Control, ControlError};
+use crate::common::socket_file::SocketFile;
+use crate::common::warnings::{Warning, Warnings};
+use crate::status::http;
+use crate::status::serve::{self, HttpResponse, Routes};
 
 const TOPIC: &str = "control socket";
 
@@ -119,12 +121,11 @@ pub(crate) mod tests {
     use warp::http::Request;
     use warp::http::header::CONTENT_LENGTH;
 
-    use crate::http_server;
-
-    use super::super::Report;
-    use super::super::render::Section;
-    use super::super::report::examples;
     use super::*;
+    use crate::common::http_server;
+    use crate::status::render::Section;
+    use crate::status::report::examples;
+    use crate::status::{Report, ReportSource};
 
     /// A [`Control`] that records the requests it receives.
     #[derive(Debug, Default)]
@@ -137,7 +138,7 @@ pub(crate) mod tests {
         pub(crate) sections: Mutex<Vec<Section>>,
     }
 
-    impl Control for Fake {
+    impl ReportSource for Fake {
         async fn report(&self, sections: &[Section]) -> Report {
             if self.hangs {
                 pending::<()>().await;
@@ -146,7 +147,9 @@ pub(crate) mod tests {
             let report = self.report.lock().unwrap().clone();
             report.unwrap_or_else(examples::report)
         }
+    }
 
+    impl Control for Fake {
         async fn command(&self, command: Command) -> Result<Vec<String>, ControlError> {
             if self.hangs {
                 pending::<()>().await;

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Serialize};
 
+use crate::common::store::{Store, StoreError};
 use crate::config::PeerAddress;
-use crate::store::{Store, StoreError};
 
 /// Name of the document in the store.
 const DOCUMENT: &str = "targets";
@@ -17,6 +17,17 @@ const DOCUMENT: &str = "targets";
 pub struct Targets(BTreeMap<PeerAddress, bool>);
 
 impl Targets {
+    /// Returns the mesh's connection targets, grouped by source.
+    pub fn by_source(&self, configured: &[PeerAddress]) -> Vec<(String, Vec<PeerAddress>)> {
+        vec![
+            (
+                "settings".to_owned(),
+                self.wanted(configured).cloned().collect(),
+            ),
+            ("command".to_owned(), self.added().cloned().collect()),
+        ]
+    }
+
     /// Loads the overrides from the store. A missing document counts as empty.
     pub fn load(store: &Store) -> Result<Self, StoreError> {
         Ok(store.load(DOCUMENT)?.unwrap_or_default())

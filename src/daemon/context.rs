@@ -7,18 +7,18 @@ use std::sync::Arc;
 use std::time::Instant;
 
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 
 use super::readiness;
-use super::report::Sockets;
-use super::toggles::{self, Toggles};
+use crate::common::store::Store;
+use crate::common::warnings::{Warning, Warnings};
 use crate::config::{LegacySocket, Paths, Rejected, Scope, Settings};
-use crate::control::{Warning, Warnings};
+use crate::control::toggles::Toggles;
 use crate::docker::engine::Engine;
 use crate::docker::mirror::Mirror;
-use crate::docker::plugin::calls::{Calls, Drivers};
-use crate::docker::plugin::scope::{Membership, ScopeSelector};
-use crate::store::Store;
-use crate::task::Tasks;
+use crate::plugin::calls::{Calls, Drivers};
+use crate::plugin::scope::{Membership, ScopeSelector};
+use crate::plugin::sockets::{self, Sockets};
 
 /// The plugin sockets and the dependencies that all subsystems share.
 #[derive(Debug)]
@@ -37,7 +37,7 @@ pub(super) struct DaemonContext {
     /// The drivers, once they are built.
     pub(super) drivers: watch::Sender<Option<Drivers>>,
     pub(super) sockets: Arc<Sockets>,
-    pub(super) toggles: Toggles,
+    pub(super) toggles: Arc<Toggles>,
     /// Keeps the managed plugin's socket enabled. Dropping the sender would close it.
     _always: watch::Sender<bool>,
 }
@@ -50,7 +50,7 @@ impl DaemonContext {
         plugin: Option<String>,
         membership: Membership,
         stopped: &watch::Receiver<()>,
-        tasks: &mut Tasks,
+        tasks: &mut JoinSet<()>,
     ) -> Self {
         let store = Store::at(paths.state());
         let engine = Engine::new(paths.docker_socket());
@@ -63,7 +63,7 @@ impl DaemonContext {
         let (always, is_wanted) = watch::channel(true);
         let mut listen = |path: PathBuf, calls, wanted| {
             let sockets = Arc::clone(&sockets);
-            tasks.spawn(toggles::serve(
+            tasks.spawn(sockets::serve(
                 path,
                 calls,
                 sockets,
@@ -95,7 +95,7 @@ impl DaemonContext {
             scope,
             drivers,
             sockets,
-            toggles,
+            toggles: Arc::new(toggles),
             _always: always,
         }
     }

@@ -1,20 +1,14 @@
-//! Starts weaveDNS and garbage-collects its entries.
+//! Starts weaveDNS and connects it to the mesh.
 
-use std::time::Duration;
+use tokio::task::JoinSet;
 
 use super::context::DaemonContext;
-use super::publisher;
 use crate::dns::{Dns, DnsConfig};
-use crate::docker::engine::Engine;
 use crate::mesh::{Kind, Mesh};
 use crate::resolver::Resolver;
-use crate::task::Tasks;
-
-/// Interval between checks for whether stopped containers have been removed.
-const GC_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Starts the weaveDNS server.
-pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut Tasks) -> Dns {
+pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut JoinSet<()>) -> Dns {
     let settings = &context.settings;
     let config = DnsConfig {
         id: mesh.id(),
@@ -23,23 +17,8 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh, tasks: &mut Tasks) -> 
         listen: settings.dns_listen_address,
         resolver: Resolver::new(context.paths.clone()),
     };
-    let dns = Dns::start(&config, context.store.clone(), publisher(mesh));
+    let dns = Dns::start(&config, context.store.clone(), mesh.publisher());
     tasks.spawn(dns.clone().follow(mesh.subscribe_to(&[Kind::NAME])));
     tasks.spawn(dns.clone().serve(config));
     dns
-}
-
-/// Periodically deletes the manually added DNS entries of removed containers.
-pub(super) async fn forget_containers(dns: Dns, engine: Engine) {
-    loop {
-        tokio::time::sleep(GC_INTERVAL).await;
-        for id in dns.absent() {
-            let gone = engine.container(&id).await;
-            if gone.is_err_and(|error| error.is_not_found())
-                && let Err(error) = dns.forget_container(&id)
-            {
-                tracing::warn!(%error, "failed to delete the DNS entries of a removed container");
-            }
-        }
-    }
 }

@@ -2,8 +2,8 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::datapath::tunnel::packet::frame::{fold, sum};
-use crate::types::Mac;
+use crate::common::types::Mac;
+use crate::tunnel::packet::frame::{fold, sum};
 
 const BROADCAST: Mac = Mac::new([0xff; 6]);
 /// Ethernet address of the all-nodes multicast group `ff02::1` (RFC 2464, section 7).

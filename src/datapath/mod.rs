@@ -6,29 +6,22 @@
 //! it. The devices outlive the daemon, so VXLAN and host-local traffic continue across a restart.
 
 mod announcement;
-pub mod firewall;
 mod host;
-mod mac_table;
 pub mod mtu;
-pub mod offload_probe;
-pub mod port_filter;
+pub mod namespace_pin;
+pub mod probe_io;
 #[cfg(test)]
 pub(crate) mod tests;
-pub mod tunnel;
-pub mod vxlan_filter;
-pub mod vxlan_probe;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::Arc;
-
-use thiserror::Error;
 
 pub use host::{DatapathConfig, HostDatapath, NAMESPACE, ProbeSockets, probe_frame};
-pub use mac_table::MacTable;
+use thiserror::Error;
 
-use crate::types::{EndpointId, Mac, PeerId, SegmentId, Vni};
+use crate::common::forwarding::Forwarding;
+use crate::common::types::{EndpointId, Mac, SegmentId, Vni};
 
 /// Desired configuration of a segment's devices on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,41 +35,6 @@ pub struct SegmentSpec {
     /// Whether unencrypted traffic is allowed. If `false`, the segment has no VXLAN device, so it
     /// can neither send nor receive plaintext frames.
     pub vxlan: bool,
-}
-
-/// Transport and next hop for frames to another host.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Via {
-    /// Unencrypted kernel VXLAN to the given underlay address.
-    Vxlan(IpAddr),
-    /// The encrypted tunnel to the given peer.
-    Tunnel(PeerId),
-}
-
-/// A segment's forwarding state for remote hosts. Clones share their data and are cheap.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Forwarding {
-    /// Next hops for the MAC addresses of remote endpoints.
-    pub unicast: MacTable,
-    /// Next hops for MAC addresses that belong to no endpoint and that remote bridges learned from
-    /// traffic. Such an address moves to this host as soon as a local port sends from it.
-    pub learned: MacTable,
-    /// Flood list for broadcast, multicast and unknown unicast frames. Contains every next hop that
-    /// appears in `unicast` or `learned`.
-    pub flood: Arc<BTreeSet<Via>>,
-    /// Container MTU of remote peers, in bytes.
-    ///
-    /// Lists only tunnel peers whose MTU is smaller than that of local containers. Like a router,
-    /// the tunnel fragments larger packets or rejects them with an ICMP error.
-    pub limits: Arc<BTreeMap<PeerId, u16>>,
-}
-
-impl Forwarding {
-    /// Returns `true` if any peer is reached through the tunnel.
-    pub fn uses_tunnel(&self) -> bool {
-        // `Via::Tunnel` sorts last.
-        matches!(self.flood.last(), Some(Via::Tunnel(_)))
-    }
 }
 
 /// Desired configuration of a container's bridge port.

@@ -1,16 +1,15 @@
 //! An in-memory fake of `HostDatapath` for testing higher layers.
 
 use std::collections::BTreeMap;
-use std::sync::MutexGuard;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use super::{
-    Datapath, DatapathError, DesiredState, Forwarding, Inventory, Learned, PortSpec, SegmentSpec,
-    port_name,
+    Datapath, DatapathError, DesiredState, Inventory, Learned, PortSpec, SegmentSpec, port_name,
 };
-use crate::lock::Mutex;
-use crate::types::SegmentId;
+use crate::common::forwarding::Forwarding;
+use crate::common::types::SegmentId;
 
 /// Simulated device state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]

@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use parking_lot::Mutex;
+
 use super::answer::{Outcome, QueryKind};
 use super::status::{AnswerTimes, DnsCounters, OUTCOMES};
-use crate::lock::Mutex;
 
 /// Labels for query types, in the order of [`QueryKind`].
 const QUERY_KINDS: [&str; QueryKind::Other as usize + 1] = ["A", "AAAA", "PTR", "other"];

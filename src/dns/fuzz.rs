@@ -10,8 +10,8 @@ use super::answer::{Scratch, Verdict, Zone, error_reply};
 use super::local::LocalContainer;
 use super::record::{Binding, Registration};
 use super::table::Table;
+use crate::common::types::{PeerId, SegmentId};
 use crate::resolver::client::{self, Transport};
-use crate::types::{PeerId, SegmentId};
 
 const HOST: [u8; 4] = [172, 17, 0, 1];
 const CONTAINER: [u8; 4] = [172, 17, 0, 2];

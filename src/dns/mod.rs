@@ -24,6 +24,7 @@ use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use thiserror::Error;
 use tokio::sync::{Notify, Semaphore, watch};
@@ -39,12 +40,11 @@ use self::server::Server;
 pub use self::status::{AnswerTimes, DnsCounters, DnsEntry, DnsStatus};
 use self::table::{Table, tree_key};
 use self::upstream::Upstreams;
-use crate::lock::Mutex;
+use crate::common::store::{Store, StoreError};
+use crate::common::task::run_blocking;
+use crate::common::types::{DnsName, PeerId};
 use crate::mesh::{Key, MeshEvents};
 use crate::resolver::{DNS_PORT, Resolver};
-use crate::store::{Store, StoreError};
-use crate::task::run_blocking;
-use crate::types::{DnsName, PeerId};
 
 /// Interval at which the host's addresses and DNS servers are polled for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);

@@ -5,10 +5,9 @@ use std::net::IpAddr;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::mesh::codec;
+use crate::common::types::{DnsName, SegmentId};
 use crate::mesh::codec::FormatError;
-use crate::mesh::{Key, Kind};
-use crate::types::{DnsName, SegmentId};
+use crate::mesh::{Key, Kind, codec};
 
 /// Format version of these records. Values with another version come from a newer daemon and are
 /// ignored.

@@ -7,7 +7,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::answer::Outcome;
-use crate::types::{DnsName, PeerId, SegmentId};
+use crate::common::types::{DnsName, PeerId, SegmentId};
 
 /// The status of weaveDNS.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

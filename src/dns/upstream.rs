@@ -8,11 +8,11 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
 
-use crate::lock::Mutex;
 use crate::resolver::client::{self, Transport, question_of};
 use crate::resolver::{self, MAX_SERVERS};
 

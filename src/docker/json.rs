@@ -21,10 +21,10 @@ macro_rules! read_from_docker {
     )*};
 }
 
-pub(super) use read_from_docker;
+pub(crate) use read_from_docker;
 
 /// Deserialises `null` as the default value.
-pub(super) fn or_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+pub(crate) fn or_default<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
     T: Deserialize<'de> + Default,

@@ -15,9 +15,8 @@ use super::state::{AddressKey, Entry};
 use super::{
     AddressRequest, AddressSpace, Granted, InUse, Init, IpamError, Pool, PoolRequest, Response,
 };
-use crate::gather::Gather;
+use crate::common::types::PeerId;
 use crate::ipam::allocator::pending::{Claim, RequestKind, Source, allocated};
-use crate::types::PeerId;
 
 /// Window for detecting a pool that overlaps a network on the host.
 ///
@@ -136,7 +135,7 @@ impl Allocator {
     /// Returns the subnets that are already assigned to a network.
     fn subnets_taken(&self) -> BTreeSet<IpNet> {
         let taken = self.subnets().map(|(_, subnet)| *subnet);
-        taken.chain([self.config.default_subnet]).gather()
+        taken.chain([self.config.default_subnet]).collect()
     }
 
     fn fresh_subnet(&mut self, v6: bool, size: Option<u8>) -> Result<IpNet, IpamError> {
@@ -215,7 +214,7 @@ impl Allocator {
             .iter()
             .filter_map(|subnet| self.creating.remove(&subnet.trunc()))
             .map(|(pool, _)| pool)
-            .gather();
+            .collect();
         self.networks.add_network(pools);
     }
 
@@ -460,7 +459,7 @@ impl Allocator {
             .filter(|(name, _)| !name.is_empty())
             .map(|(_, subnet)| *subnet)
             .chain([self.config.default_subnet])
-            .gather();
+            .collect();
         for subnet in in_use.pools.difference(&named) {
             let nameless = (String::new(), *subnet);
             if subnet_pool.has(subnet) && !self.state.subnets.contains(&nameless) {

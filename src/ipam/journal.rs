@@ -10,7 +10,6 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::io;
-
 use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
@@ -18,7 +17,7 @@ use sha2::{Digest, Sha256};
 
 use super::state::{Entry, State};
 use super::wire;
-use crate::store;
+use crate::common::store;
 
 /// The journal is compacted once it exceeds both this size in bytes and five times its snapshot.
 const COMPACTION_THRESHOLD: u64 = 4 << 20;
@@ -188,12 +187,12 @@ fn checksum(bytes: &[u8]) -> [u8; 4] {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::common::types::PeerId;
     use crate::ipam::AddressSpace;
     use crate::ipam::holder::Holder;
     use crate::ipam::range::Range;
     use crate::ipam::ring::{Epoch, RingId};
     use crate::ipam::state::RingInfo;
-    use crate::types::PeerId;
 
     impl Journal {
         /// Makes all further appends fail with `ENOSPC`.

@@ -51,9 +51,9 @@ use self::allocator::Allocator;
 use self::holder::Holder;
 use self::shell::Shared;
 use self::state::Entry;
+use crate::common::types::PeerId;
 use crate::mesh::Mesh;
 use crate::network::Networks;
-use crate::types::PeerId;
 
 mod addresses;
 pub mod allocator;

@@ -196,10 +196,11 @@ impl FromIterator<Range> for RangeSet {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use proptest::prelude::*;
 
     use super::*;
-    use std::collections::BTreeSet;
 
     #[test]
     fn host_range_excludes_reserved_addresses() {

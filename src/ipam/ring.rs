@@ -13,7 +13,7 @@ use sha2::{Digest, Sha256};
 
 use super::range::{Range, RangeSet};
 use super::table::Table;
-use crate::types::PeerId;
+use crate::common::types::PeerId;
 
 /// Identifies a ring. Derived from the range and the founders, so that independently bootstrapped
 /// rings have different IDs.

@@ -6,9 +6,10 @@
 use std::collections::BTreeMap;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
-use std::sync::{Arc, MutexGuard, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::{Mutex, MutexGuard};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::oneshot;
@@ -19,9 +20,7 @@ use super::clock::{Clock, unix_time};
 use super::journal::{self, Journal};
 use super::state::State;
 use super::{Config, Granted, Ipam, IpamError, Response};
-use crate::lock::Mutex;
 use crate::mesh::{Kind, MeshEvent, MeshEvents};
-use crate::task;
 
 /// Maximum number of mesh events processed per lock acquisition.
 const MAX_EVENT_BATCH: usize = 256;
@@ -93,7 +92,7 @@ impl Ipam {
             .spawn(move || writer.run(&woken))
             .map_err(store)?;
         let listener = Arc::downgrade(&shared);
-        task::spawn(async move {
+        tokio::spawn(async move {
             let mut new = Vec::new();
             while events.recv_many(&mut new, MAX_EVENT_BATCH).await > 0 {
                 let Some(shared) = listener.upgrade() else {
@@ -391,8 +390,8 @@ mod tests {
     use ipnet::IpNet;
 
     use super::*;
+    use crate::common::types::PeerId;
     use crate::ipam::AddressRequest;
-    use crate::types::PeerId;
 
     impl Ipam {
         /// Creates a handle whose requests never complete.

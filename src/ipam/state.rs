@@ -17,10 +17,9 @@ use super::ring::{
 };
 use super::table::Table;
 use super::wire;
-use crate::gather::Gather;
+use crate::common::types::PeerId;
 use crate::ipam::allocator::bootstrap::Ballot;
 use crate::ipam::clock::Reading;
-use crate::types::PeerId;
 
 /// A ring subnet and an address within it.
 pub type AddressKey = (IpNet, u128);
@@ -239,7 +238,7 @@ impl State {
                 let before = self.ring_info.replace(ring_info.clone());
                 let had = before.map(|ring_info| ring_info.slots).unwrap_or_default();
                 // Only add new slots: parts of the existing ones may have been transferred already.
-                let new = ring_info.slots.difference(&had).copied().gather();
+                let new = ring_info.slots.difference(&had).copied().collect();
                 for (ring_subnet, owned) in &mut self.owned_ranges {
                     owned.extend(slots_of(ring_subnet, &new, ring_info.total).iter());
                 }

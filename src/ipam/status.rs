@@ -9,9 +9,8 @@ use super::allocator::Allocator;
 use super::range::{Range, address};
 use super::ring::PeerRingState;
 use super::{Config, Init};
+use crate::common::types::PeerId;
 use crate::config::TAKEOVER_AFTER;
-use crate::gather::Gather;
-use crate::types::PeerId;
 
 /// The state of address allocation on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -77,7 +76,7 @@ impl Allocator {
             let others = self
                 .members()
                 .flat_map(|(_, peer_state)| peer_state.owned_ranges.keys().copied());
-            let all: BTreeSet<IpNet> = known.chain(others).gather();
+            let all: BTreeSet<IpNet> = known.chain(others).collect();
             spaces.extend(all.into_iter().filter(|net| *net != self.state.range));
         }
         IpamStatus {

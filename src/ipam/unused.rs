@@ -58,11 +58,11 @@ impl Ipam {
 mod tests {
     use std::path::Path;
 
-    use super::*;
     use tokio::sync::mpsc;
 
+    use super::*;
+    use crate::common::types::PeerId;
     use crate::ipam::{AddressRequest, AddressSpace, Config, PoolRequest};
-    use crate::types::PeerId;
 
     /// Starts an allocator that checks addresses against the returned networks.
     fn start(dir: &Path) -> (Ipam, Networks) {

@@ -9,7 +9,7 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-use crate::lock::Mutex;
+use parking_lot::Mutex;
 
 /// Maximum age of a scan of `/proc`. A scan takes about 10 µs per process, which is too slow for
 /// every lookup. It is repeated early when one of the processes that it found exits.

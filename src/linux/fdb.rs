@@ -20,8 +20,7 @@ use super::netlink::{Message, Netlink, NetlinkError, Request, Result};
 use super::netns::NetNs;
 use super::nfnetlink;
 use super::notifications::KernelNotifications;
-use crate::gather::Gather;
-use crate::types::Mac;
+use crate::common::types::Mac;
 
 /// The all-zeros MAC address. A VXLAN device floods frames without a matching entry to every host
 /// listed under it.
@@ -140,7 +139,7 @@ impl Netlink {
         let entries = responses
             .iter()
             .filter_map(|response| parse(response, bridge));
-        Ok(entries.gather())
+        Ok(entries.collect())
     }
 }
 

@@ -3,7 +3,6 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
-use crate::gather::Gather;
 use ipnet::IpNet;
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::if_nameindex;
@@ -54,7 +53,7 @@ pub fn names() -> BTreeSet<String> {
         return BTreeSet::new();
     };
     let names = interfaces.iter().map(|i| i.name().to_string_lossy());
-    names.map(|name| name.into_owned()).gather()
+    names.map(|name| name.into_owned()).collect()
 }
 
 /// Returns the addresses of all interfaces, or an empty list on error.

@@ -15,8 +15,7 @@ use serde::{Deserialize, Serialize};
 
 use super::netlink::{Message, Netlink, NetlinkError, Request, Result};
 use super::netns::NetNs;
-use crate::gather::Gather;
-use crate::types::{Mac, Vni};
+use crate::common::types::{Mac, Vni};
 
 /// Maximum length of an alias, excluding the terminating NUL (`IFALIASZ - 1`, linux/if.h).
 const MAX_ALIAS_LEN: usize = 255;
@@ -184,7 +183,7 @@ impl Netlink {
     pub fn traffic(&mut self) -> Result<BTreeMap<String, LinkTraffic>> {
         let all = Message::GetLink(LinkMessage::default());
         let responses = self.dump(&all)?;
-        Ok(responses.iter().filter_map(parse_traffic).gather())
+        Ok(responses.iter().filter_map(parse_traffic).collect())
     }
 
     /// Creates a bridge without STP, VLANs or multicast snooping, and with a limit on learned

@@ -4,10 +4,9 @@
 //! milliseconds. Each connection therefore has a dedicated thread. Callers block until that thread
 //! responds, so they should not run on an async worker.
 
-use std::io;
 use std::sync::mpsc;
-use std::thread;
 use std::time::Duration;
+use std::{io, thread};
 
 use futures_util::{Stream, StreamExt, stream};
 use netlink_packet_core::{

@@ -1,7 +1,6 @@
 //! Finds the process that is using a UDP port.
 
-use std::fs;
-use std::io;
+use std::{fs, io};
 
 use super::netns::NetNs;
 

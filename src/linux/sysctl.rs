@@ -1,8 +1,7 @@
 //! Per-namespace kernel parameters (sysctls).
 
-use std::fs;
-use std::io;
 use std::path::Path;
+use std::{fs, io};
 
 use super::netns::NetNs;
 

@@ -2,10 +2,9 @@
 
 #![allow(unsafe_code)]
 
-use std::io;
-use std::mem;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::time::Duration;
+use std::{io, mem};
 
 use nix::errno::Errno;
 use nix::libc;

@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use super::gossip::message::{Delta, Message, Position};
 use super::session::handshake::PROTOCOL;
 use super::state::{Action, MeshState};
-use crate::types::PeerId;
+use crate::common::types::PeerId;
 
 /// Batching delay for writes, since changes tend to arrive in bursts. It is short because changes
 /// that are unwritten when the daemon is killed are missing until a session is re-established.

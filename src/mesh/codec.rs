@@ -1,7 +1,8 @@
 //! The encoding of record values: one byte with the format version, followed by postcard.
 
 use bytes::Bytes;
-use serde::{Serialize, de::DeserializeOwned};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use thiserror::Error;
 
 /// An error decoding a record value. Callers skip the record and continue.

@@ -8,10 +8,10 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use crate::lock::Mutex;
 use crate::mesh::session::admission::source_key;
 
 /// The first bytes of a datagram connection. The magic number of a session differs in the last

@@ -1,7 +1,6 @@
 //! Event subscriptions, with backpressure for slow subscribers.
 
-use tokio::sync::Semaphore;
-use tokio::sync::mpsc;
+use tokio::sync::{Semaphore, mpsc};
 
 use super::{Kind, MeshEvent};
 
@@ -54,8 +53,8 @@ mod tests {
     use bytes::Bytes;
 
     use super::*;
+    use crate::common::types::PeerId;
     use crate::mesh::Key;
-    use crate::types::PeerId;
 
     #[tokio::test]
     async fn a_subscriber_lags_until_its_backlog_shrinks() {

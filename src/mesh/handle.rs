@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, sleep_until, timeout};
@@ -16,8 +17,10 @@ use super::events::Subscriber;
 use super::shell::Shell;
 use super::state::{ConnId, PublishError, SendError};
 use super::{Key, Kind, MeshEvents, MeshStatus, cache};
+use crate::common::store::Store;
+use crate::common::task::run_blocking;
+use crate::common::types::{PeerId, Secret};
 use crate::config::{Paths, PeerAddress};
-use crate::lock::Mutex;
 use crate::mesh::dial::targets;
 use crate::mesh::gossip::message::Message;
 use crate::mesh::persistence;
@@ -25,9 +28,6 @@ use crate::mesh::session::credentials::TunnelKeys;
 use crate::mesh::session::listener;
 use crate::mesh::session::membership::Swarm;
 use crate::resolver::Resolver;
-use crate::store::Store;
-use crate::task::{self, run_blocking};
-use crate::types::{PeerId, Secret};
 
 /// Default TCP port of the mesh, the same as the control port of the original Weave Net.
 const DEFAULT_PORT: u16 = 6783;
@@ -129,6 +129,17 @@ impl fmt::Debug for Mesh {
 }
 
 impl Mesh {
+    /// Returns a function that publishes a record of this peer, or removes it with `None`, and
+    /// logs failures.
+    pub fn publisher(&self) -> impl Fn(Key, Option<Bytes>) + Send + Sync + use<> {
+        let mesh = self.clone();
+        move |key, value| {
+            if let Err(error) = mesh.publish(key, value) {
+                tracing::error!(%error, "failed to publish a record to the mesh");
+            }
+        }
+    }
+
     /// Starts the mesh.
     ///
     /// This never fails. Errors binding the port, writing to disk or resolving a target are
@@ -167,7 +178,7 @@ impl Mesh {
             }
         };
         mesh.change(|shell| {
-            shell.writer = Some(task::spawn(write_state));
+            shell.writer = Some(tokio::spawn(write_state));
             let mesh = mesh.clone();
             shell.background.spawn(async move {
                 mesh.load_cache(cache.as_deref()).await;

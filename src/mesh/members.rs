@@ -16,14 +16,13 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use rustls_pki_types::UnixTime;
 
-use crate::gather::Gather;
+use crate::common::types::PeerId;
 use crate::mesh::gossip::message::{Delta, Position};
 use crate::mesh::gossip::records::PeerInfo;
 use crate::mesh::session::membership::{Member, Membership, Proof};
 use crate::mesh::session::refusal::Refusal;
 use crate::mesh::state::{Action, CloseCause, MeshState, Session};
 use crate::mesh::{Key, Kind, MeshEvent, codec};
-use crate::types::PeerId;
 
 /// How long to keep the records of a peer that was known before this host joined a swarm. The peer
 /// may be about to join too, and its containers stay connected in the meantime.
@@ -163,7 +162,7 @@ impl Members {
                 let since = self.missing.get(node).copied().unwrap_or(now);
                 (node.clone(), since)
             })
-            .gather();
+            .collect();
         let is_gone = |since: Instant| now.duration_since(since) >= REMOVAL_DELAY;
         let gone = missing
             .iter()
@@ -291,7 +290,7 @@ impl MeshState {
             self.pending_join.clear();
             return;
         }
-        let mut peers: BTreeSet<_> = self.infos.keys().copied().gather();
+        let mut peers: BTreeSet<_> = self.infos.keys().copied().collect();
         peers.extend(self.links.values().map(|link| link.session.peer));
         peers.extend(self.members.nodes.keys().copied());
         for peer in peers {

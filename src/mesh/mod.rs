@@ -31,12 +31,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use crate::types::PeerId;
-
 pub use self::cache::CacheWrite;
 pub use self::events::MeshEvents;
 pub use self::handle::{Mesh, MeshConfig};
 pub use self::state::{PublishError, SendError};
+use crate::common::types::PeerId;
 pub use crate::mesh::session::credentials::TunnelKeys;
 pub use crate::mesh::session::membership::{Member, Membership, Proof, Removed, Swarm, SwarmNode};
 pub use crate::mesh::session::refusal::Refusal;

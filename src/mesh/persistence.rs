@@ -7,9 +7,9 @@ use tokio::time::timeout;
 
 use super::state::KnownPeer;
 use super::swarm::StoredMembership;
+use crate::common::store::{Store, StoreError};
+use crate::common::warnings::{Warning, Warnings};
 use crate::mesh::session::identity::Identity;
-use crate::store::{Store, StoreError};
-use crate::warnings::{Warning, Warnings};
 
 /// Names of the documents in the store.
 const PEERS: &str = "peers";
@@ -106,7 +106,7 @@ pub(super) async fn run(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::PeerId;
+    use crate::common::types::PeerId;
 
     /// Spawns the writer task, which runs until the returned sender is dropped.
     fn start(

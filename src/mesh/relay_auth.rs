@@ -6,9 +6,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use crate::common::types::PeerId;
 use crate::mesh::gossip::message::Routed;
 use crate::mesh::signature::Signer;
-use crate::types::PeerId;
 
 /// Maximum number of senders tracked. Beyond it, one sender is evicted, and its recent messages
 /// could then be replayed.

@@ -7,20 +7,22 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use rustls_pki_types::UnixTime;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
-use tokio::task::{AbortHandle, JoinHandle};
+use tokio::task::{AbortHandle, JoinHandle, JoinSet};
 
 use super::events::Subscriber;
 use super::handle::{Mesh, MeshConfig};
 use super::persistence::PersistentState;
 use super::state::{Action, ConnId, MeshState, MeshStateConfig, Session};
 use super::{CacheWrite, MeshCounters, MeshEvent, MeshStatus, cache};
-use crate::gather::Gather;
-use crate::lock::Mutex;
+use crate::common::store::Store;
+use crate::common::types::Secret;
+use crate::common::warnings::{Warning, Warnings};
 use crate::mesh::dial::targets::TargetsBySource;
 use crate::mesh::gossip::message::Message;
 use crate::mesh::session::admission::HandshakeLimiter;
@@ -30,10 +32,6 @@ use crate::mesh::session::handshake::Role;
 use crate::mesh::session::identity::Identity;
 use crate::mesh::session::listener;
 use crate::mesh::session::refusal::{Penalty, Refusal};
-use crate::store::Store;
-use crate::task::{self, Tasks};
-use crate::types::Secret;
-use crate::warnings::{Warning, Warnings};
 
 /// How long a peer may be unreachable before its records are dropped from the mesh. Long enough for
 /// a host that is switched off over a long weekend.
@@ -59,13 +57,13 @@ pub(super) struct Shell {
     pub(super) configured: watch::Sender<TargetsBySource>,
     pub(super) warnings: Warnings,
     /// The listener, resolver and timer tasks.
-    pub(super) background: Tasks,
+    pub(super) background: JoinSet<()>,
     /// The task that writes `persistent` to disk.
     pub(super) writer: Option<JoinHandle<()>>,
     /// Receives inbound connections that carry tunnel datagrams.
     pub(super) datagrams: Option<mpsc::Sender<TcpStream>>,
     connections: BTreeMap<ConnId, Connection>,
-    tasks: Tasks,
+    tasks: JoinSet<()>,
     admission: HandshakeLimiter,
     subscribers: Vec<Subscriber>,
     listening: Result<SocketAddr, String>,
@@ -110,13 +108,13 @@ impl Shell {
             state: MeshState::new(state_config, rng, Instant::now()),
             credentials: Arc::new(credentials),
             persistent: watch::Sender::new(persistent),
-            configured: watch::Sender::new(config.targets.iter().cloned().gather()),
+            configured: watch::Sender::new(config.targets.iter().cloned().collect()),
             warnings,
-            background: Tasks::default(),
+            background: JoinSet::new(),
             writer: None,
             datagrams: None,
             connections: BTreeMap::new(),
-            tasks: Tasks::default(),
+            tasks: JoinSet::new(),
             admission: HandshakeLimiter::default(),
             subscribers: Vec::new(),
             listening,
@@ -369,7 +367,7 @@ impl Shell {
             return;
         }
         drop(connection.queue);
-        task::spawn(async move {
+        tokio::spawn(async move {
             tokio::time::sleep(CLOSE_TIMEOUT * 2).await;
             connection.task.abort();
         });
@@ -403,14 +401,14 @@ impl Shell {
             .connections
             .values()
             .filter_map(|c| c.local_ip)
-            .gather();
+            .collect();
         let addresses = own_addresses(&self.config, port, local_ip);
         self.state.handle_addresses(addresses, Instant::now());
     }
 
     /// Closes all sessions. Returns the connection tasks, which are still flushing, and the task
     /// that writes the persistent state.
-    pub(super) fn end(&mut self, mesh: &Mesh) -> (Tasks, Option<JoinHandle<()>>) {
+    pub(super) fn end(&mut self, mesh: &Mesh) -> (JoinSet<()>, Option<JoinHandle<()>>) {
         // Send records that were published just before the shutdown.
         self.advance(mesh);
         self.state.shutdown(Instant::now());
@@ -476,12 +474,12 @@ mod tests {
     use tokio::time::timeout;
 
     use super::*;
+    use crate::common::types::PeerId;
     use crate::config::PeerAddress;
     use crate::mesh::gossip::message::Delta;
     use crate::mesh::session::handshake::Handshake;
     use crate::mesh::session::handshake::tests::credentials;
     use crate::mesh::{Key, Kind};
-    use crate::types::PeerId;
 
     fn peer(address: SocketAddr) -> PeerAddress {
         address.to_string().parse().unwrap()

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha512};
 use zeroize::Zeroizing;
 
-use crate::types::PeerId;
+use crate::common::types::PeerId;
 
 /// A peer's private signing key.
 pub struct Signer(Ed25519KeyPair);

@@ -18,6 +18,7 @@ use rand_chacha::ChaCha8Rng;
 use thiserror::Error;
 
 use super::{Key, Kind, MeshEvent, Refusal, TargetStatus};
+use crate::common::types::PeerId;
 use crate::mesh::cache::{Cache, CacheWrite};
 use crate::mesh::dial::dialer::{AddressSource, Dialer, Neighbourhood};
 use crate::mesh::dial::session_limit::RejectedPeers;
@@ -32,7 +33,6 @@ use crate::mesh::members::Members;
 use crate::mesh::relay_auth::RelayAuth;
 use crate::mesh::session::membership::{Member, Membership};
 use crate::mesh::signature::Signer;
-use crate::types::PeerId;
 
 /// Interval between heartbeats. The initiator of a session pings and the responder replies.
 ///

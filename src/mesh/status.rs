@@ -4,8 +4,8 @@ use std::time::Instant;
 
 use super::state::{ConnId, Link, MeshState};
 use super::{ConnectionState, ConnectionStatus, MeshCounters, MeshStatus, PeerStatus};
+use crate::common::types::PeerId;
 use crate::mesh::dial::dialer::Neighbourhood;
-use crate::types::PeerId;
 
 impl MeshState {
     /// Returns the status of the mesh. The shell fills in `listening`, `password` and `counters`,

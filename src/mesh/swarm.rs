@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 
 use super::persistence::PersistentState;
 use super::shell::Shell;
+use crate::common::warnings::Warning;
 use crate::mesh::session::credentials::Credentials;
 use crate::mesh::session::membership::{Membership, Proof, Removed, Swarm};
-use crate::warnings::Warning;
 
 /// The swarm membership state that survives a restart.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,7 +6,7 @@ use std::str::FromStr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::types::ParseError;
+use crate::common::types::ParseError;
 
 /// An address request: a specific address (`ip:10.2.1.5/24`, where `ip:` is optional), any address
 /// in a subnet (`net:10.2.1.0/24`), or any address in the default subnet (`net:default`).

@@ -9,11 +9,10 @@ mod device_worker;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 mod networks;
-mod record;
-pub mod services;
+pub(crate) mod record;
+pub(crate) mod route;
 mod state;
 mod status;
-pub mod transport;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -24,9 +23,10 @@ use thiserror::Error;
 
 pub use self::address_spec::AddressSpec;
 pub use self::networks::{Networks, Stores};
+pub use self::route::{Policy, Route, Transport};
 pub use self::state::CoreConfig as Config;
 pub use self::status::{EndpointStatus, NetworkStatus, RouteStatus, SegmentStatus};
-use crate::types::{EndpointId, Mac, NetworkId, ParseError, PeerId, SegmentId, Vni};
+use crate::common::types::{EndpointId, Mac, NetworkId, ParseError, PeerId, SegmentId, Vni};
 
 /// The option that carries a network's VNI from the swarm manager to all nodes.
 pub const VNI_OPTION: &str = "works.weave.vni";

@@ -9,12 +9,13 @@ use std::fmt;
 use std::future::poll_fn;
 use std::net::IpAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, MutexGuard};
+use std::sync::Arc;
 use std::task::Poll;
 use std::time::Duration;
 
 use bytes::Bytes;
 use ipnet::IpNet;
+use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
@@ -25,18 +26,14 @@ use super::device_worker::DeviceWorker;
 use super::state::{
     Action, Attachments, CoreConfig, Definitions, NetworkState, PATHS_DOCUMENT, SavedPaths,
 };
-use super::transport::Route;
 use super::{
     Attachment, EndpointSpec, EndpointStatus, EndpointsByNetwork, JoinedEndpoints, NetworkError,
-    NetworkSpec, NetworkStatus, SharedPeers,
+    NetworkSpec, NetworkStatus, Route, SharedPeers,
 };
+use crate::common::store::{Store, StoreError};
+use crate::common::types::{EndpointId, Mac, NetworkId, PeerId};
 use crate::datapath::{Datapath, host_name};
-use crate::gather::Gather;
-use crate::lock::Mutex;
 use crate::mesh::{Key, MeshEvents};
-use crate::store::{Store, StoreError};
-use crate::task;
-use crate::types::{EndpointId, Mac, NetworkId, PeerId};
 
 /// Maximum number of mesh events processed per lock acquisition, so that a backlog of 100,000 does
 /// not stall Docker's calls.
@@ -90,7 +87,7 @@ impl Stores {
             .unwrap_or_default()
             .into_values()
             .filter_map(|path| path.address)
-            .gather()
+            .collect()
     }
 }
 
@@ -170,8 +167,8 @@ impl Networks {
             inner: Arc::new(inner),
         };
         networks.with_core(|_| ());
-        task::spawn(networks.clone().watch_mesh());
-        task::spawn(networks.clone().watch_learned(datapath));
+        tokio::spawn(networks.clone().watch_mesh());
+        tokio::spawn(networks.clone().watch_learned(datapath));
         networks
     }
 
@@ -236,7 +233,7 @@ impl Networks {
     ) -> Result<Attachment, NetworkError> {
         // Run in a separate task: the kernel may create the port after the caller has been
         // cancelled, and the join must still be completed or rolled back.
-        task::spawn(self.clone().complete_join(network, endpoint, sandbox))
+        tokio::spawn(self.clone().complete_join(network, endpoint, sandbox))
             .await
             .unwrap_or_else(|error| Err(NetworkError::Datapath(error.to_string())))
     }
@@ -259,7 +256,7 @@ impl Networks {
         }
         saved?;
         self.with_core(|core| core.announce(&endpoint));
-        task::spawn(self.clone().repeat_announcement(endpoint.clone()));
+        tokio::spawn(self.clone().repeat_announcement(endpoint.clone()));
         Ok(Attachment {
             interface: host_name(&endpoint),
             connected_routes: plug.connected_routes,
@@ -420,7 +417,7 @@ impl Networks {
     /// Locks the state. If the lock is contended, waits without blocking other tasks.
     fn state(&self) -> MutexGuard<'_, State> {
         let free = self.inner.state.try_lock();
-        free.unwrap_or_else(|| task::run_blocking(|| self.inner.state.lock()))
+        free.unwrap_or_else(|| crate::common::task::run_blocking(|| self.inner.state.lock()))
     }
 
     fn run_actions(&self, mut state: MutexGuard<'_, State>) {
@@ -430,7 +427,7 @@ impl Networks {
                 Action::Publish(key, value) => (inner.publish)(key, value),
                 Action::Devices(desired) => inner.devices.add(desired),
                 Action::Share(peers) => send_if_changed(&inner.shared, peers),
-                Action::SavePaths => drop(task::spawn(self.clone().save_paths())),
+                Action::SavePaths => drop(tokio::spawn(self.clone().save_paths())),
             }
         }
     }
@@ -464,7 +461,7 @@ impl Networks {
         now: fn(&mut NetworkState) -> T,
     ) -> Result<(), NetworkError> {
         let inner = Arc::clone(&self.inner);
-        let saved = task::spawn_blocking(move || {
+        let saved = tokio::task::spawn_blocking(move || {
             document(&inner).write(|| now(&mut inner.state.lock().core))
         });
         saved
@@ -541,13 +538,13 @@ mod tests {
     use tokio::sync::mpsc;
 
     use super::super::record::{EndpointRecord, Record};
-    use super::super::transport::Policy;
     use super::super::{NetworkOptions, Pool};
     use super::*;
+    use crate::common::types::SegmentId;
     use crate::datapath::Arrival;
     use crate::datapath::tests::MemoryDatapath;
     use crate::mesh::{Kind, MeshEvent};
-    use crate::types::SegmentId;
+    use crate::network::Policy;
 
     impl Networks {
         /// Creates an instance backed by an in-memory datapath.
@@ -756,7 +753,7 @@ mod tests {
         }
     }
 
-    fn id(text: &str) -> crate::types::NetworkId {
+    fn id(text: &str) -> crate::common::types::NetworkId {
         text.parse().unwrap()
     }
 

@@ -7,17 +7,16 @@ use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::mesh::codec;
+use crate::common::types::{EndpointId, Mac, SegmentId};
 use crate::mesh::codec::FormatError;
-use crate::mesh::{Key, Kind};
-use crate::types::{EndpointId, Mac, SegmentId};
+use crate::mesh::{Key, Kind, codec};
 
 /// Format version of these records. Values with another version come from a newer daemon and are
 /// ignored.
 const FORMAT_VERSION: u8 = 1;
 
 /// Wire encoding of a record's value.
-pub(super) trait Record: Serialize + DeserializeOwned {
+pub(crate) trait Record: Serialize + DeserializeOwned {
     fn encode(&self) -> Bytes {
         codec::encode(FORMAT_VERSION, self)
     }
@@ -31,7 +30,7 @@ impl<T: Serialize + DeserializeOwned> Record for T {}
 
 /// Advertises that a peer has a network on a segment. Keyed by segment ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct SegmentRecord {
+pub(crate) struct SegmentRecord {
     /// The peer's underlay MTU in bytes.
     pub underlay_mtu: u16,
     /// The smallest MTU among the peer's containers on the segment, in bytes.
@@ -47,14 +46,14 @@ pub(super) struct SegmentRecord {
 /// Each address has a claim number, which is higher than any other claim to it that the peer knew
 /// of when it learned the address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct LearnedRecord {
+pub(crate) struct LearnedRecord {
     /// The learned addresses, at most [`MAX_ADDRESSES`](Self::MAX_ADDRESSES).
     pub addresses: BTreeMap<Mac, u64>,
 }
 
 /// Advertises one of a peer's endpoints. Keyed by the short endpoint ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct EndpointRecord {
+pub(crate) struct EndpointRecord {
     /// The segment of the endpoint.
     pub segment: SegmentId,
     /// The endpoint's MAC address.
@@ -72,7 +71,7 @@ pub(super) struct EndpointRecord {
 
 impl SegmentRecord {
     /// Returns the record key for a segment.
-    pub(super) fn key(segment: &SegmentId) -> Key {
+    pub(crate) fn key(segment: &SegmentId) -> Key {
         Key::new(Kind::SEGMENT, segment.as_str().to_owned())
     }
 }
@@ -80,22 +79,22 @@ impl SegmentRecord {
 impl LearnedRecord {
     /// Maximum number of addresses advertised or accepted per peer and segment. A container can
     /// generate any number of them; frames for the excess are flooded.
-    pub(super) const MAX_ADDRESSES: usize = 1024;
+    pub(crate) const MAX_ADDRESSES: usize = 1024;
 
     /// Returns the record key for a segment.
-    pub(super) fn key(segment: &SegmentId) -> Key {
+    pub(crate) fn key(segment: &SegmentId) -> Key {
         Key::new(Kind::LEARNED, segment.as_str().to_owned())
     }
 }
 
 impl EndpointRecord {
     /// Returns the record key for an endpoint.
-    pub(super) fn key(endpoint: &EndpointId) -> Key {
+    pub(crate) fn key(endpoint: &EndpointId) -> Key {
         Key::new(Kind::ENDPOINT, endpoint.short().to_owned())
     }
 
     /// Returns the endpoint's IP addresses.
-    pub(super) fn addresses(&self) -> Vec<IpAddr> {
+    pub(crate) fn addresses(&self) -> Vec<IpAddr> {
         let ipv4 = self.ipv4.map(IpAddr::V4);
         ipv4.into_iter().chain(self.ipv6.map(IpAddr::V6)).collect()
     }

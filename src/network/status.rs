@@ -6,8 +6,8 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::transport::Route;
-use crate::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId, Vni};
+use super::Route;
+use crate::common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId, Vni};
 
 /// The status of segments, endpoints and routes to peers.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -1,6 +1,5 @@
 //! Parsers for `/etc/hosts` and `/etc/resolv.conf` (hosts(5), resolv.conf(5)).
 
-use crate::gather::Gather;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 
@@ -25,7 +24,7 @@ pub(super) fn addresses_in(hosts: &str, name: &str) -> BTreeSet<IpAddr> {
             .any(|word| word.eq_ignore_ascii_case(name))
             .then_some(address)
     });
-    lines.gather()
+    lines.collect()
 }
 
 /// Returns the name servers listed in a `resolv.conf`, in order.

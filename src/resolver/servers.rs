@@ -8,7 +8,6 @@ use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RecordType};
 
 use super::client::{self, Transport};
-use crate::gather::Gather;
 
 /// Per-server timeout for each pass. The short first pass skips dead servers quickly. The second
 /// gives slow servers glibc's default of 5 s.
@@ -87,7 +86,7 @@ async fn query_records(
         .answers
         .iter()
         .filter_map(|r| r.data.ip_addr())
-        .gather();
+        .collect();
     let response = match response.metadata.response_code {
         ResponseCode::NoError if !addresses.is_empty() => Lookup::Found(addresses),
         // Truncation may have removed all addresses.

@@ -6,11 +6,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RecordType};
+use weave_net::common::store::Store;
 use weave_net::config::Paths;
 use weave_net::dns::{Dns, DnsConfig, LocalChanges, NameRequest};
 use weave_net::mesh::{Key, Mesh, MeshConfig};
 use weave_net::resolver::Resolver;
-use weave_net::store::Store;
 
 /// Generous, to tolerate a heavily loaded machine.
 pub const TIMEOUT: Duration = Duration::from_secs(30);

@@ -9,12 +9,12 @@ use bytes::Bytes;
 use ipnet::IpNet;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
+use weave_net::common::types::PeerId;
 use weave_net::ipam::allocator::{Action, Allocator};
 use weave_net::ipam::clock::Reading;
 use weave_net::ipam::state::State;
 use weave_net::ipam::{Config, Init, MeshCommand};
 use weave_net::mesh::gossip::message::{MAX_PAYLOAD, MAX_VALUE};
-use weave_net::types::PeerId;
 
 /// The measured cost of a ring.
 pub struct Ring {

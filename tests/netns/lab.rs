@@ -12,15 +12,16 @@ use std::time::{Duration, Instant};
 
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use weave_net::common::forwarding::{Forwarding, Via};
+use weave_net::common::types::{EndpointId, Mac, SegmentId};
 use weave_net::datapath::{
-    Datapath, DatapathConfig, DesiredState, Forwarding, HostDatapath, NAMESPACE, PortSpec,
-    SegmentSpec, Via, host_name, port_name,
+    Datapath, DatapathConfig, DesiredState, HostDatapath, NAMESPACE, PortSpec, SegmentSpec,
+    host_name, port_name,
 };
 use weave_net::linux::link::VethSpec;
 use weave_net::linux::netlink::Netlink;
 use weave_net::linux::netns::NetNs;
 use weave_net::linux::packet::PacketSocket;
-use weave_net::types::{EndpointId, Mac, SegmentId};
 
 pub const VXLAN_PORT: u16 = 6784;
 /// Timeout for events that are expected to happen.

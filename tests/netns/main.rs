@@ -13,15 +13,17 @@ use std::time::{Duration, Instant};
 use lab::{
     Container, Lab, QUIET_PERIOD, TIMEOUT, VXLAN_PORT, count, forbid_fragments, ip, links, wait_for,
 };
-use weave_net::datapath::vxlan_probe::{Message, ProbeIo, ProbeResult, Target, VxlanProbes};
+use weave_net::common::forwarding::{Forwarding, MacTable, Via};
+use weave_net::common::types::{Mac, PeerId, SegmentId, Vni};
+use weave_net::datapath::probe_io::{Message, ProbeIo};
 use weave_net::datapath::{
-    Arrival, Datapath, DatapathError, DesiredState, Forwarding, Learned, MacTable, PortSpec,
-    SegmentSpec, Via, host_name, mtu, port_name, tap_name,
+    Arrival, Datapath, DatapathError, DesiredState, Learned, PortSpec, SegmentSpec, host_name, mtu,
+    port_name, tap_name,
 };
 use weave_net::linux::fdb::{FdbEntry, MovePolicy};
 use weave_net::linux::netlink::Netlink;
 use weave_net::linux::netns::NetNs;
-use weave_net::types::{Mac, PeerId, SegmentId, Vni};
+use weave_net::transport::vxlan_probe::{ProbeResult, Target, VxlanProbes};
 
 const BROADCAST: Mac = Mac::new([0xff; 6]);
 

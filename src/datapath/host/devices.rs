@@ -12,18 +12,17 @@ use nix::errno::Errno;
 use super::errors::PortOwner;
 use super::forwarding::{self, Ports, RemotePort};
 use super::step;
-use crate::datapath::tunnel::Tunnel;
+use crate::common::forwarding::Forwarding;
+use crate::common::types::{Mac, SegmentId};
 use crate::datapath::{
-    Arrival, DatapathError, Forwarding, Inventory, Learned, PortSpec, SegmentSpec, host_name,
-    port_name,
+    Arrival, DatapathError, Inventory, Learned, PortSpec, SegmentSpec, host_name, port_name,
 };
-use crate::gather::Gather;
 use crate::linux::fdb::{self, FdbChange, FdbEntry, FdbWriter, MovePolicy};
 use crate::linux::link::{Family, Link, VethSpec};
 use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
 use crate::linux::tap::Tap;
-use crate::types::{Mac, SegmentId};
+use crate::tunnel::Tunnel;
 
 /// Prefix of every name returned by [`port_name`].
 const PORT_PREFIX: &str = "vp";
@@ -90,8 +89,8 @@ impl Devices {
         let names = links.into_iter().map(|link| link.name);
         let (ports, others): (Vec<_>, Vec<_>) = names.partition(|name| is_port(name));
         Ok(Inventory {
-            segments: others.iter().filter_map(|name| segment_tag(name)).gather(),
-            ports: ports.into_iter().gather(),
+            segments: others.iter().filter_map(|name| segment_tag(name)).collect(),
+            ports: ports.into_iter().collect(),
         })
     }
 
@@ -249,9 +248,9 @@ impl Devices {
                     .learned
                     .iter()
                     .map(|mac| (*mac, segment.arrival(*mac)));
-                (*tag, arrivals.gather())
+                (*tag, arrivals.collect())
             })
-            .gather()
+            .collect()
     }
 
     pub(super) fn add_port(&mut self, port: &PortSpec) -> Result<(), DatapathError> {
@@ -388,7 +387,7 @@ impl Devices {
             .iter()
             .filter(|port| is_port(&port.name))
             .filter_map(|port| Some((mac_of(port)?, port.index)))
-            .gather();
+            .collect();
         let ports = Ports { remote, local };
         let Some(forwarding) = forwarding else {
             errors.extend(tap_result.err());

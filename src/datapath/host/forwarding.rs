@@ -7,11 +7,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr};
 
-use crate::datapath::{Forwarding, Via, tap_name};
-use crate::gather::Gather;
+use crate::common::forwarding::{Forwarding, Via};
+use crate::common::types::Mac;
+use crate::datapath::tap_name;
 use crate::linux::fdb::{FLOOD, FdbChange, FdbEntry, MovePolicy};
 use crate::linux::link::Family;
-use crate::types::Mac;
 
 /// A bridge port that leads to other hosts.
 ///
@@ -92,7 +92,7 @@ pub(super) fn ports_used(forwarding: &Forwarding) -> BTreeSet<RemotePort> {
         .into_iter()
         .flatten()
         .map(|via| RemotePort::towards(*via).0)
-        .gather()
+        .collect()
 }
 
 /// Returns all FDB entries that implement `forwarding`.
@@ -103,7 +103,7 @@ pub(super) fn entries(forwarding: &Forwarding, ports: &Ports) -> BTreeSet<FdbEnt
         .flat_map(|mac| entries_for(mac, forwarding, ports))
         .chain(flood(forwarding, ports))
         .collect();
-    entries.into_iter().gather()
+    entries.into_iter().collect()
 }
 
 /// Returns the changes from `before` to `after`, assuming that `before` is fully installed.
@@ -114,7 +114,7 @@ pub(super) fn changes_between(
 ) -> Vec<FdbChange> {
     let unicast = after.unicast.differences(&before.unicast);
     let learned = after.learned.differences(&before.learned);
-    let macs: BTreeSet<_> = unicast.chain(learned).gather();
+    let macs: BTreeSet<_> = unicast.chain(learned).collect();
     let flood_of = |forwarding| {
         let changed = (before.flood != after.flood).then(|| flood(forwarding, ports));
         changed.into_iter().flatten()
@@ -124,8 +124,8 @@ pub(super) fn changes_between(
         .iter()
         .flat_map(|mac| remote_entries(*mac, before, ports));
     let wanted = macs.iter().flat_map(|mac| entries_for(*mac, after, ports));
-    let current = current.chain(flood_of(before)).gather();
-    changes(&current, &wanted.chain(flood_of(after)).gather())
+    let current = current.chain(flood_of(before)).collect();
+    changes(&current, &wanted.chain(flood_of(after)).collect())
 }
 
 /// Returns the FDB entries for one MAC address.
@@ -177,7 +177,7 @@ fn flood(forwarding: &Forwarding, ports: &Ports) -> impl Iterator<Item = FdbEntr
 /// Additions precede removals, and VXLAN entries precede the bridge entries that depend on them, so
 /// that no frame is blackholed during the update.
 pub(super) fn changes(current: &BTreeSet<FdbEntry>, wanted: &BTreeSet<FdbEntry>) -> Vec<FdbChange> {
-    let replaced: BTreeSet<_> = wanted.iter().filter_map(fdb_key).gather();
+    let replaced: BTreeSet<_> = wanted.iter().filter_map(fdb_key).collect();
     let is_bridge = |entry: &&FdbEntry| matches!(entry, FdbEntry::Bridge { .. });
     let missing = || wanted.difference(current);
     let removed = current
@@ -189,7 +189,7 @@ pub(super) fn changes(current: &BTreeSet<FdbEntry>, wanted: &BTreeSet<FdbEntry>)
         .iter()
         .filter(|e| is_movable(e))
         .filter_map(fdb_key)
-        .gather();
+        .collect();
     let held = current.iter().filter(|entry| {
         !is_movable(entry) && fdb_key(entry).is_some_and(|fdb_key| movable.contains(&fdb_key))
     });
@@ -235,8 +235,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::datapath::MacTable;
-    use crate::types::PeerId;
+    use crate::common::forwarding::MacTable;
+    use crate::common::types::PeerId;
 
     fn mac(number: u8) -> Mac {
         Mac::new([2, 0, 0, 0, 0, number])

@@ -12,17 +12,17 @@ use nix::libc;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use nix::sys::socket::{MsgFlags, recv};
+use parking_lot::Mutex;
 
 use super::devices::Devices;
 use super::{probe_frame, step};
+use crate::common::types::PeerId;
 use crate::datapath::DatapathError;
-use crate::datapath::vxlan_probe::{MAX_PROBE_SIZE, Message, PROBE_VNI, ProbeIo};
+use crate::datapath::probe_io::{MAX_PROBE_SIZE, Message, PROBE_VNI, ProbeIo};
 use crate::linux::fdb::{FdbChange, FdbEntry};
 use crate::linux::link::{Family, VxlanSpec};
 use crate::linux::netns::NetNs;
 use crate::linux::packet::PacketSocket;
-use crate::lock::Mutex;
-use crate::types::PeerId;
 
 /// Name of the probe device for each address family.
 const DEVICE_NAMES: [(Family, &str); 2] = [(Family::Ipv4, "vx-probe"), (Family::Ipv6, "vy-probe")];

@@ -1,11 +1,11 @@
 //! Encodes VXLAN probes as TCP/IPv4 frames, so that they are handled like container traffic.
 
-use crate::datapath::tunnel::packet::frame::{
+use crate::common::types::{Mac, PeerId};
+use crate::datapath::probe_io::Message;
+use crate::linux::tap::{Gso, VNET_HEADER, VnetHeader};
+use crate::tunnel::packet::frame::{
     ETHERNET, Layout, TCP, complete_checksum, fold, put, verify_checksum,
 };
-use crate::datapath::vxlan_probe::Message;
-use crate::linux::tap::{Gso, VNET_HEADER, VnetHeader};
-use crate::types::{Mac, PeerId};
 
 /// Lengths of the IPv4 and TCP headers without options, in bytes (RFC 791, RFC 9293).
 const IP_HEADER: usize = 20;

@@ -6,11 +6,12 @@ use std::sync::Arc;
 use super::devices::{Devices, Segment};
 use super::forwarding::{self, RemotePort};
 use super::{step, unsupported};
-use crate::datapath::tunnel::Tunnel;
-use crate::datapath::{DatapathError, Forwarding, SegmentSpec, tap_name};
+use crate::common::forwarding::Forwarding;
+use crate::datapath::{DatapathError, SegmentSpec, tap_name};
 use crate::linux::link::{Family, Link, VxlanSpec};
 use crate::linux::netlink::NetlinkError;
 use crate::linux::tap::Tap;
+use crate::tunnel::Tunnel;
 
 impl Devices {
     /// Opens the segment's TAP device if it needs one, and passes the segment to the tunnel.

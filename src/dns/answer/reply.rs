@@ -8,8 +8,8 @@ use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 
 use super::request::ClientEdns;
+use crate::common::types::DnsName;
 use crate::resolver::client::{HEADER, question_of};
-use crate::types::DnsName;
 
 /// The Internet class.
 const CLASS_IN: u16 = 1;

@@ -6,9 +6,9 @@ use hickory_proto::rr::Record;
 use proptest::prelude::*;
 
 use super::*;
+use crate::common::types::{PeerId, SegmentId};
 use crate::dns::local::LocalContainer;
 use crate::dns::record::{Binding, Registration};
-use crate::types::{PeerId, SegmentId};
 
 const HOST: [u8; 4] = [172, 17, 0, 1];
 const ON_WEB: [u8; 4] = [172, 18, 0, 2];

@@ -1,5 +1,5 @@
 use super::*;
-use crate::types::SegmentId;
+use crate::common::types::SegmentId;
 
 fn local() -> Local {
     let mut local = Local::default();

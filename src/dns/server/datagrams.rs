@@ -18,7 +18,6 @@ use crate::dns::counters::{IGNORED, Sample};
 use crate::linux::input_probe;
 use crate::linux::udp::{ReceiveBuffers, Transmit, UdpSocket};
 use crate::resolver::client::Transport;
-use crate::task;
 
 /// Receive buffer size per query in bytes. Longer datagrams are not valid queries and are
 /// truncated.
@@ -200,7 +199,7 @@ impl Datagrams {
                 }
                 drop(slot);
             };
-            self.runtime.spawn(task::boxed(answer));
+            self.runtime.spawn(answer);
         }
     }
 }

@@ -3,10 +3,9 @@
 //! The command line, environment and configuration file of dockerd are interpreted by the same
 //! rules as in dockerd itself (moby, `cmd/dockerd/daemon.go` and `options.go`).
 
-use std::fs;
-use std::io;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use nix::sys::socket::{getsockopt, sockopt};
 use serde_json::Value;

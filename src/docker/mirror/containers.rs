@@ -11,10 +11,9 @@ use std::sync::Arc;
 use nix::sys::signal::Signal;
 
 use super::signal;
+use crate::common::types::EndpointId;
 use crate::docker::engine::{self, ContainerDetail, EndpointSettings, Event};
-use crate::gather::Gather;
-use crate::network::services::TaskState;
-use crate::types::EndpointId;
+use crate::services::TaskState;
 
 /// Default for `--health-retries` (moby, `daemon/health.go`, `defaultProbeRetries`).
 const DEFAULT_HEALTH_RETRIES: u32 = 3;
@@ -79,7 +78,7 @@ impl Container {
             .networks
             .values_mut()
             .map(|a| (a.endpoint_id.clone(), std::mem::take(&mut a.aliases)))
-            .gather();
+            .collect();
         let detail = Detail {
             aliases,
             hostname: match config.domainname.as_str() {
@@ -183,7 +182,7 @@ impl Containers {
             let endpoints = container.endpoints();
             endpoints.map(|(endpoint, _)| (endpoint, container.name.clone()))
         });
-        endpoints.gather()
+        endpoints.collect()
     }
 
     /// Returns whether the container has received `SIGTERM`, `SIGKILL` or its custom stop signal.
@@ -249,8 +248,8 @@ impl Containers {
             .into_iter()
             .filter(|container| container.state != "restarting")
             .map(|container| (container.id.clone(), Container::listed(container)))
-            .gather();
-        let all: BTreeSet<String> = self.running.keys().chain(list.keys()).cloned().gather();
+            .collect();
+        let all: BTreeSet<String> = self.running.keys().chain(list.keys()).cloned().collect();
         let mut to_inspect = Vec::new();
         for id in all {
             let (known, listed) = (self.running.get(&id), list.remove(&id));
@@ -286,7 +285,7 @@ impl Containers {
             let running = self.running.iter();
             running.map(|(id, container)| (id.clone(), Some(Arc::clone(container))))
         };
-        let changes = self.changes.take().unwrap_or_else(|| all().gather());
+        let changes = self.changes.take().unwrap_or_else(|| all().collect());
         self.changes = Some(ContainerChanges::new());
         changes
     }
@@ -326,14 +325,14 @@ pub(in super::super) mod tests {
 
     impl Containers {
         /// Builds the cache from a response to `GET /containers/json`.
-        pub(in super::super::super) fn of_list(json: &str) -> Self {
+        pub(crate) fn of_list(json: &str) -> Self {
             let mut containers = Self::default();
             containers.handle_list(serde_json::from_str(json).unwrap());
             containers
         }
 
         /// Simulates a `kill` event.
-        pub(in super::super::super) fn kill(&mut self, id: &str, signal: i32) -> bool {
+        pub(crate) fn kill(&mut self, id: &str, signal: i32) -> bool {
             let mut event = event("kill");
             let attributes = &mut event.actor.attributes;
             attributes.insert("signal".to_owned(), signal.to_string());

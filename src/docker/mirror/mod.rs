@@ -15,19 +15,17 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use tokio::sync::watch;
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
-
-use self::work_queue::{Outcome, WorkQueue};
-use crate::docker::engine::{self, ContainerDetail, Engine, EngineError, Event, Network, found};
-use crate::gather::Gather;
-use crate::linux::interfaces::GATEWAY_BRIDGE;
-use crate::network::services::{Service, ServiceId};
-use crate::task::Tasks;
-use crate::types::NetworkId;
 
 pub use self::containers::{Container, ContainerChanges, Containers, Detail};
 pub use self::services::KnownServices;
 pub use self::swarm::Swarm;
+use self::work_queue::{Outcome, WorkQueue};
+use crate::common::types::NetworkId;
+use crate::docker::engine::{self, ContainerDetail, Engine, EngineError, Event, Network, found};
+use crate::linux::interfaces::GATEWAY_BRIDGE;
+use crate::services::{Service, ServiceId};
 
 /// The object types whose events are subscribed to.
 const EVENT_TYPES: [&str; 4] = ["container", "network", "node", "service"];
@@ -74,11 +72,11 @@ pub struct Mirror {
 
 impl Mirror {
     /// Starts mirroring an Engine, which does not have to be running yet.
-    pub fn start(engine: Engine, tasks: &mut Tasks) -> Self {
+    pub fn start(engine: Engine, tasks: &mut JoinSet<()>) -> Self {
         let synchronizer = Synchronizer {
             engine,
             queries: WorkQueue::default(),
-            responses: Tasks::default(),
+            responses: JoinSet::new(),
             low_priority: watch::Sender::default(),
             containers: watch::Sender::default(),
             networks: watch::Sender::default(),
@@ -116,7 +114,7 @@ impl Mirror {
     pub fn network_names(&self) -> BTreeMap<NetworkId, String> {
         let networks = self.networks.borrow();
         let named = |network: &Network| Some((network.id.parse().ok()?, network.name.clone()));
-        networks.iter().flatten().filter_map(named).gather()
+        networks.iter().flatten().filter_map(named).collect()
     }
 
     /// Queues low-priority queries, which are sent when no others are due.
@@ -158,7 +156,7 @@ async fn execute(engine: &Engine, query: &Query) -> Result<QueryResult, EngineEr
 struct Synchronizer {
     engine: Engine,
     queries: WorkQueue,
-    responses: Tasks<(Query, Result<QueryResult, EngineError>)>,
+    responses: JoinSet<(Query, Result<QueryResult, EngineError>)>,
     low_priority: watch::Sender<BTreeSet<Query>>,
     containers: watch::Sender<Containers>,
     networks: watch::Sender<Option<Vec<Network>>>,
@@ -286,7 +284,7 @@ impl Synchronizer {
                     .containers
                     .into_iter()
                     .map(|(id, container)| (id, container.addresses()))
-                    .gather();
+                    .collect();
                 replace(&self.gateway, addresses);
                 return Outcome::Done;
             }
@@ -431,9 +429,9 @@ mod tests {
     }
 
     /// Starts a mirror that has subscribed to events and is about to list the containers.
-    async fn subscribed_mirror() -> (ScriptedEngine, Mirror, UnixStream, Tasks) {
+    async fn subscribed_mirror() -> (ScriptedEngine, Mirror, UnixStream, JoinSet<()>) {
         let mut engine = ScriptedEngine::start();
-        let mut tasks = Tasks::default();
+        let mut tasks = JoinSet::new();
         let mirror = Mirror::start(engine.engine(), &mut tasks);
         let mut events = engine.requested("/events").await;
         write(&mut events, "").await;
@@ -476,7 +474,7 @@ mod tests {
     #[tokio::test]
     async fn a_start_during_subscription_is_not_missed() {
         let mut engine = ScriptedEngine::start();
-        let mut tasks = Tasks::default();
+        let mut tasks = JoinSet::new();
         let mut mirror = Mirror::start(engine.engine(), &mut tasks);
         let (requested, mut events) = engine.queries.recv().await.unwrap();
         write(&mut events, "").await;

@@ -4,8 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::docker::engine::{Engine, EngineError, parse_address};
-use crate::gather::Gather;
-use crate::network::services::{Service, ServiceId};
+use crate::services::{Service, ServiceId};
 
 /// The driver for which Docker implements virtual IPs itself.
 const OVERLAY: &str = "overlay";
@@ -17,7 +16,7 @@ pub type KnownServices = Option<BTreeMap<ServiceId, Service>>;
 pub(super) async fn find(engine: &Engine) -> Result<BTreeMap<ServiceId, Service>, EngineError> {
     let services = engine.services().await?.into_iter();
     let overlays = engine.networks(OVERLAY).await?.into_iter();
-    let overlays: BTreeSet<String> = overlays.map(|network| network.id).gather();
+    let overlays: BTreeSet<String> = overlays.map(|network| network.id).collect();
     let known = services.map(|service| {
         let vips = service
             .endpoint
@@ -36,7 +35,7 @@ pub(super) async fn find(engine: &Engine) -> Result<BTreeMap<ServiceId, Service>
     });
     Ok(known
         .filter(|(_, service)| !service.vips.is_empty())
-        .gather())
+        .collect())
 }
 
 #[cfg(test)]

@@ -5,7 +5,6 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
 use crate::docker::engine::{Engine, EngineError, Event, Node, SwarmInfo};
-use crate::gather::Gather;
 
 /// The Engine's view of its swarm, if it is in one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -25,16 +24,16 @@ impl Swarm {
         let of = |node: &Node| {
             (
                 node.id.clone(),
-                node_addresses(node).filter_map(parse_host).gather(),
+                node_addresses(node).filter_map(parse_host).collect(),
             )
         };
-        Some(self.nodes.as_ref()?.iter().map(of).gather())
+        Some(self.nodes.as_ref()?.iter().map(of).collect())
     }
 
     /// Returns the IDs of the nodes that are known to be down.
     pub fn down(&self) -> BTreeSet<String> {
         let down = self.nodes.iter().flatten().filter(|node| is_down(node));
-        down.map(|node| node.id.clone()).gather()
+        down.map(|node| node.id.clone()).collect()
     }
 
     /// Returns the addresses of other nodes. A worker knows only the managers; a manager also knows
@@ -57,7 +56,7 @@ impl Swarm {
             .filter_map(parse_host)
             .filter(|address| !address.is_unspecified() && !address.is_loopback())
             .filter(|address| address.to_string() != self.info.node_addr)
-            .gather()
+            .collect()
     }
 
     /// Returns whether this node is the swarm leader, which alone allocates networks and addresses.

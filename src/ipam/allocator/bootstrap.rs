@@ -11,9 +11,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use crate::gather::Gather;
+use crate::common::types::PeerId;
 use crate::ipam::ring::Incarnation;
-use crate::types::PeerId;
 
 /// Maximum number of founders. Other peers obtain their ranges by transfer.
 pub const MAX_FOUNDERS: usize = 32;
@@ -83,7 +82,7 @@ impl PaxosState {
     /// Returns the electors known so far.
     pub fn electors(&self) -> BTreeSet<PeerId> {
         let others = self.relevant().map(|(peer, _)| peer);
-        others.chain(self.own.elector.then_some(self.me)).gather()
+        others.chain(self.own.elector.then_some(self.me)).collect()
     }
 
     /// Returns the peers whose votes do not count because they are configured with another range.
@@ -211,7 +210,7 @@ impl PaxosState {
                 peer,
                 generation: paxos_record.generation,
             })
-            .gather();
+            .collect();
         founders.into_iter().collect()
     }
 

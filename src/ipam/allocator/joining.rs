@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use rand::RngExt;
 
-use crate::gather::Gather;
 use crate::ipam::allocator::Allocator;
 use crate::ipam::allocator::bootstrap::PaxosRecord;
 use crate::ipam::ring::{Epoch, Incarnation, PeerRingState, RingId, count_slots};
@@ -130,7 +129,7 @@ impl Allocator {
             ring_id,
             epoch: Epoch::default(),
             total: names.len() as u16,
-            slots: slot.filter(|_| !taken).into_iter().gather(),
+            slots: slot.filter(|_| !taken).into_iter().collect(),
             settled: true,
         });
     }
@@ -205,7 +204,7 @@ impl Allocator {
             .copied()
             .chain(slot.map(|slot| slot as u16));
         self.persist(Entry::JoinRing(RingInfo {
-            slots: slots.gather(),
+            slots: slots.collect(),
             settled: true,
             ..ring_info
         }));

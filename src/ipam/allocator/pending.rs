@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 
+use crate::common::types::PeerId;
 use crate::ipam::allocator::Allocator;
 use crate::ipam::holder::Holder;
 use crate::ipam::range::{Range, address, number};
@@ -13,7 +14,6 @@ use crate::ipam::ring::PeerRingState;
 use crate::ipam::state::{AddressKey, Entry};
 use crate::ipam::wire::{RangeQuery, Refusal};
 use crate::ipam::{AddressSpace, Granted, IpamError, Response};
-use crate::types::PeerId;
 
 /// How long a request waits for a transfer. Keeps Docker's call under two seconds, including the
 /// round trip.

@@ -24,13 +24,12 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 
-use crate::gather::Gather;
+use crate::common::types::PeerId;
 use crate::ipam::allocator::Allocator;
 use crate::ipam::range::{Range, RangeSet};
 use crate::ipam::ring::{Epoch, Incarnation, PeerRingState, TakeoverProposal};
 use crate::ipam::state::Entry;
 use crate::ipam::wire::{Consent, Message};
-use crate::types::PeerId;
 
 /// Time after which an attempt is aborted, so that the other members can resume transfers.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
@@ -83,7 +82,7 @@ impl Allocator {
             .chain(self.reachable.iter().copied())
             .filter(|peer| *peer != self.config.me && !gone(peer))
             .filter(|peer| *peer != incarnation.peer || latest(*peer) != Some(incarnation))
-            .gather()
+            .collect()
     }
 
     fn is_timed_out(&self, peer: PeerId) -> bool {
@@ -283,7 +282,7 @@ impl Allocator {
                 self.left_by(incarnation, &dead, &mine, &ring_subnet),
             )
         };
-        let owned_ranges = self.ring_subnets().into_iter().map(left).gather();
+        let owned_ranges = self.ring_subnets().into_iter().map(left).collect();
         self.persist(Entry::TakeOver {
             incarnation,
             announced: dead.removed.clone(),

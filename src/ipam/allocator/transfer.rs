@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 
+use crate::common::types::PeerId;
 use crate::ipam::AddressSpace;
 use crate::ipam::allocator::Allocator;
 use crate::ipam::holder::Holder;
@@ -15,7 +16,6 @@ use crate::ipam::range::Range;
 use crate::ipam::ring::{Incarnation, PeerRingState, Transfer};
 use crate::ipam::state::Entry;
 use crate::ipam::wire::{Message, RangeQuery, RangeRequest, Refusal};
-use crate::types::PeerId;
 
 /// How long to wait for one peer's response before trying the next peer.
 const RESPONSE_TIMEOUT: Duration = Duration::from_millis(400);

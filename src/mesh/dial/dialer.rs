@@ -19,10 +19,9 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::view::ActiveView;
-use crate::gather::Gather;
+use crate::common::types::PeerId;
 use crate::mesh::state::{ConnId, KnownPeer};
 use crate::mesh::{ConnectionState, ConnectionStatus, DialOutcome, Refusal, TargetStatus};
-use crate::types::PeerId;
 
 /// Retry delay before the exponential backoff starts.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
@@ -209,7 +208,7 @@ impl Dialer {
             .iter()
             .flat_map(|target| &target.addresses)
             .copied()
-            .gather();
+            .collect();
         self.targets = targets;
         let mut new = Vec::new();
         for (address, candidate) in &mut self.candidates {

@@ -10,10 +10,10 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt;
 
+use crate::common::types::PeerId;
 use crate::mesh::dial::dialer::AddressSource;
 use crate::mesh::gossip::message::{Goodbye, Message};
 use crate::mesh::state::{CloseCause, ConnId, MeshState, Session};
-use crate::types::PeerId;
 
 /// Maximum number of peers in a redirect.
 const MAX_REDIRECTS: usize = 4;

@@ -10,7 +10,6 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::config::{Host, PeerAddress};
-use crate::gather::Gather;
 use crate::mesh::TargetStatus;
 use crate::resolver::Resolver;
 
@@ -99,7 +98,7 @@ fn names(sources: &TargetsBySource) -> BTreeSet<String> {
             Host::Name(name) => Some(name.clone()),
             Host::Ip(_) => None,
         })
-        .gather()
+        .collect()
 }
 
 /// Combines the targets with the lookup results that are available so far.

@@ -13,7 +13,7 @@ use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
 use super::dialer::{Addresses, Neighbourhood};
-use crate::types::PeerId;
+use crate::common::types::PeerId;
 
 /// Maximum number of other peers for which the mesh is fully connected.
 pub(crate) const MAX_FULL_MESH: usize = 12;

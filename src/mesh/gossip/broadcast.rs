@@ -26,10 +26,10 @@ use rand::RngExt;
 use super::message::{Delta, Digest, Message, Position};
 use super::records::{LinkInfo, PeerInfo};
 use super::replica::Applied;
+use crate::common::types::PeerId;
 use crate::mesh::dial::dialer::AddressSource;
 use crate::mesh::state::{ConnId, MeshState};
 use crate::mesh::{Key, Kind, MeshEvent};
-use crate::types::PeerId;
 
 /// Batching delay for lazy-push announcements. An announcement costs more than the update itself,
 /// so each should cover several.

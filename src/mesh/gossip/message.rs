@@ -10,9 +10,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
+use crate::common::types::PeerId;
 use crate::mesh::signature::Signature;
 use crate::mesh::{Key, Kind};
-use crate::types::PeerId;
 
 /// Maximum size of an encoded message, in bytes. A message must be able to hold all records of one
 /// peer, because a single signature covers them.

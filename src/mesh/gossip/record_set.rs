@@ -13,10 +13,9 @@ use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 
 use super::message::{Delta, Entry, Position};
-use crate::gather::Gather;
+use crate::common::types::PeerId;
 use crate::mesh::signature::{Signature, Signer};
 use crate::mesh::{Key, Kind};
-use crate::types::PeerId;
 
 /// How long stale records stay visible while the owner republishes its records. This keeps records
 /// from flapping when a daemon restarts. Stale records of a kind that the owner marks as
@@ -337,7 +336,7 @@ pub(super) fn signed_hash(
     let changed: BTreeMap<_, _> = changes
         .iter()
         .map(|entry| (PackedKey::new(&entry.key), entry))
-        .gather();
+        .collect();
     let unchanged = before
         .into_iter()
         .flat_map(|owner| &owner.records)

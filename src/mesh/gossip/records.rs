@@ -5,9 +5,9 @@ use std::net::{IpAddr, SocketAddr};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
+use crate::common::types::PeerId;
 use crate::mesh::session::membership::Proof;
 use crate::mesh::{Key, Kind, codec};
-use crate::types::PeerId;
 
 /// Format version of both record types.
 const FORMAT: u8 = 1;

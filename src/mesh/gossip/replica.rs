@@ -15,10 +15,9 @@ use bytes::Bytes;
 
 use super::message::{Delta, Digest, MAX_KEY_ID, MAX_VALUE, Position};
 use super::record_set::{OWNER_COST, RECORD_COST, RecordSet, signed_hash, size};
-use crate::gather::Gather;
+use crate::common::types::PeerId;
 use crate::mesh::Key;
 use crate::mesh::signature::Signer;
-use crate::types::PeerId;
 
 /// How long an owner keeps a tombstone. A peer that was offline for longer gets a full snapshot.
 const TOMBSTONE_RETENTION: Duration = Duration::from_secs(600);
@@ -72,7 +71,7 @@ impl Replica {
         let owner = RecordSet::at(Position { epoch, version: 1 });
         Self {
             own,
-            owners: [(own, owner)].into_iter().gather(),
+            owners: [(own, owner)].into_iter().collect(),
             tombstones: VecDeque::new(),
             charged: BTreeMap::new(),
             signer,
@@ -412,7 +411,7 @@ impl Replica {
         if first > last {
             return Vec::new();
         }
-        let listed: BTreeMap<_, _> = digest.positions.iter().copied().gather();
+        let listed: BTreeMap<_, _> = digest.positions.iter().copied().collect();
         self.owners
             .range(first..=last)
             .filter(|(id, owner)| !owner.position.is_forgotten() && !listed.contains_key(id))
@@ -487,6 +486,8 @@ fn check_size(key: &Key, value: Option<&Bytes>) -> Result<(), String> {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use proptest::prelude::*;
 
     use super::*;
@@ -496,7 +497,6 @@ mod tests {
         ENTRY_OVERHEAD, MAX_OWNER_BYTES, MAX_RECORDS, STALE_GRACE_PERIOD,
     };
     use crate::mesh::session::identity::Identity;
-    use std::collections::BTreeSet;
 
     const OWNER: PeerId = PeerId::from_bytes([1; 16]);
     const OTHER: PeerId = PeerId::from_bytes([2; 16]);

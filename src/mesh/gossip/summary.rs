@@ -5,8 +5,8 @@
 //! checksums differ.
 
 use super::message::{Digest, Message, Position};
+use crate::common::types::PeerId;
 use crate::mesh::state::{ConnId, MeshState};
-use crate::types::PeerId;
 
 /// Number of ranges. The high bits of the first byte of a peer ID select the range.
 const RANGES: usize = 32;

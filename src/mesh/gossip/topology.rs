@@ -10,7 +10,7 @@
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::collections::{BTreeSet, VecDeque};
 
-use crate::types::PeerId;
+use crate::common::types::PeerId;
 
 /// The route to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

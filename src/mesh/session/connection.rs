@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use parking_lot::Mutex;
 use rustls_pki_types::UnixTime;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -20,12 +21,10 @@ use super::framing::{self, Opener, Sealer};
 use super::handshake::{Established, Handshake, Role};
 use super::keepalive;
 use super::refusal::{Penalty, Refusal};
-use crate::lock::Mutex;
-use crate::mesh::MeshCounters;
-use crate::mesh::datagrams;
 use crate::mesh::gossip::message::Message;
 use crate::mesh::handle::Mesh;
 use crate::mesh::state::{ConnId, Session};
+use crate::mesh::{MeshCounters, datagrams};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -382,9 +381,9 @@ mod tests {
     use tokio::net::TcpListener;
 
     use super::*;
+    use crate::common::types::PeerId;
     use crate::mesh::gossip::message::Delta;
     use crate::mesh::session::handshake::tests::credentials;
-    use crate::types::PeerId;
 
     fn updates() -> Message {
         let key = crate::mesh::Key::new(crate::mesh::Kind::NAME, "a");

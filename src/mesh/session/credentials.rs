@@ -8,7 +8,7 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 use super::identity::Identity;
 use super::membership::Membership;
-use crate::types::{PeerId, Secret};
+use crate::common::types::{PeerId, Secret};
 
 /// A fixed salt, because peers share nothing but the password before they connect. It still defeats
 /// tables precomputed for other applications.

@@ -9,10 +9,10 @@ use std::fmt;
 use std::sync::Arc;
 
 use bytes::{Bytes, BytesMut};
+use parking_lot::Mutex;
 use snow::TransportState;
 use thiserror::Error;
 
-use crate::lock::Mutex;
 use crate::mesh::gossip::message::MAX_MESSAGE;
 
 /// Maximum size of a Noise message, including its tag (Noise specification, section 3).

@@ -67,7 +67,7 @@ use zeroize::Zeroize;
 use super::credentials::{Credentials, Details, StretchedPassword};
 use super::membership::{Member, Proof};
 use super::refusal::{Penalty, Refusal, VersionRange};
-use crate::types::PeerId;
+use crate::common::types::PeerId;
 
 /// The first bytes of every session. The original Weave Net sends the ASCII string `weave` instead.
 const MAGIC: [u8; 4] = [0xd7, b'w', b'n', b'r'];

@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
+use crate::common::store::{Store, StoreError};
+use crate::common::types::{ParseError, PeerId};
+use crate::common::warnings::{Warning, Warnings};
 use crate::linux::clock;
 use crate::mesh::signature::{Signer, x25519_key};
 use crate::mesh::state::MIN_IDENTITY_LIFETIME;
-use crate::store::{Store, StoreError};
-use crate::types::{ParseError, PeerId};
-use crate::warnings::{Warning, Warnings};
 
 /// Name of the identity document in the store.
 const DOCUMENT: &str = "identity";

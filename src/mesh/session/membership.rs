@@ -23,7 +23,7 @@ use x509_cert::der::{Decode, Reader, SliceReader};
 use zeroize::Zeroizing;
 
 use super::refusal::Refusal;
-use crate::types::PeerId;
+use crate::common::types::PeerId;
 
 /// The X.520 subject attributes in which swarm stores the swarm ID, the role and the node ID.
 const ORGANIZATION: ObjectIdentifier = ObjectIdentifier::new_unwrap("2.5.4.10");

@@ -7,8 +7,8 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use crate::common::types::{Mac, SegmentId};
 use crate::datapath::{DatapathError, DesiredState, port_name};
-use crate::types::{Mac, SegmentId};
 
 /// Delay before the first retry, and the increment for each further failure.
 const RETRY_STEP: Duration = Duration::from_secs(1);
@@ -186,7 +186,8 @@ mod tests {
     use std::sync::Arc;
 
     use super::*;
-    use crate::datapath::{Forwarding, SegmentSpec, Via};
+    use crate::common::forwarding::{Forwarding, Via};
+    use crate::datapath::SegmentSpec;
 
     fn segment() -> SegmentId {
         SegmentId::of_name("web")

@@ -3,9 +3,9 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use super::NetworkState;
+use crate::common::types::SegmentId;
 use crate::datapath::mtu;
 use crate::network::NetworkSpec;
-use crate::types::SegmentId;
 
 impl NetworkState {
     /// Returns the MTU for a container that joins this network now.

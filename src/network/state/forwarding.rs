@@ -9,9 +9,8 @@ use std::sync::Arc;
 
 use super::remote::Address;
 use super::{NetworkState, Peer};
-use crate::datapath::{Forwarding, Via};
-use crate::gather::Gather;
-use crate::types::{Mac, PeerId, SegmentId};
+use crate::common::forwarding::{Forwarding, Via};
+use crate::common::types::{Mac, PeerId, SegmentId};
 
 /// The forwarding last sent to the datapath, and the next hops it was computed from.
 #[derive(Debug, Default)]
@@ -77,15 +76,15 @@ impl NetworkState {
             if next_hops != installed.next_hops {
                 is_changed = true;
                 installed.forwarding.flood =
-                    Arc::new(next_hops.values().map(|hop| hop.via).gather());
+                    Arc::new(next_hops.values().map(|hop| hop.via).collect());
                 let limits = next_hops
                     .iter()
                     .filter_map(|(peer, hop)| Some((*peer, hop.limit?)));
-                installed.forwarding.limits = Arc::new(limits.gather());
+                installed.forwarding.limits = Arc::new(limits.collect());
                 installed.next_hops = next_hops;
             }
         }
-        let here: BTreeSet<_> = self.endpoints_on(name).map(|e| e.assigned_mac).gather();
+        let here: BTreeSet<_> = self.endpoints_on(name).map(|e| e.assigned_mac).collect();
         for mac in macs {
             let (unicast, learned) = if here.contains(&mac) {
                 (None, None)
@@ -126,7 +125,7 @@ impl NetworkState {
         };
         let remote = self.remote.get(name);
         let peers = remote.into_iter().flat_map(|remote| remote.peers());
-        peers.filter_map(hop).gather()
+        peers.filter_map(hop).collect()
     }
 
     /// Returns the endpoint and learned MAC addresses on a segment for the peers that `of` selects.
@@ -143,7 +142,7 @@ impl NetworkState {
         let learned = remote.learned().filter(|(_, peer)| of(peer));
         macs.map(|record| record.mac)
             .chain(learned.map(|(mac, _)| mac))
-            .gather()
+            .collect()
     }
 
     /// Returns the unicast and learned table entries for `mac`, of which at most one is set.

@@ -11,11 +11,10 @@ use bytes::Bytes;
 
 use super::remote::Address;
 use super::{NetworkState, parse_segment_id};
+use crate::common::types::{Mac, PeerId, SegmentId};
 use crate::datapath::{Arrival, Learned};
-use crate::gather::Gather;
 use crate::mesh::{Key, Kind};
 use crate::network::record::{LearnedRecord, Record};
-use crate::types::{Mac, PeerId, SegmentId};
 
 /// Reachability, claim number and peer ID. The highest tuple owns the address.
 type ClaimRank = (bool, u64, PeerId);
@@ -55,7 +54,7 @@ impl NetworkState {
             .addresses
             .into_iter()
             .take(LearnedRecord::MAX_ADDRESSES);
-        self.set_remote_learned(owner, &name, &taken.gather());
+        self.set_remote_learned(owner, &name, &taken.collect());
     }
 
     /// Withdraws the local claims that another peer has superseded.
@@ -139,7 +138,7 @@ mod tests {
     use super::super::mac_of_endpoint;
     use super::super::tests::{Host, exchange};
     use super::*;
-    use crate::datapath::{MacTable, Via};
+    use crate::common::forwarding::{MacTable, Via};
     use crate::mesh::MeshEvent;
 
     const VM_MAC: Mac = Mac::new([0x52, 0x54, 0, 0x12, 0x34, 0x56]);

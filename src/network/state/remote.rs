@@ -6,9 +6,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use super::{NetworkState, describe_holder};
-use crate::gather::Gather;
+use crate::common::types::{Mac, PeerId, SegmentId};
 use crate::network::record::EndpointRecord;
-use crate::types::{Mac, PeerId, SegmentId};
 
 /// An address of an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -86,7 +85,7 @@ impl RemoteIndex {
             .learned
             .extract_if(.., gone)
             .map(|((mac, _), _)| mac)
-            .gather();
+            .collect();
         for (mac, claim) in learned {
             if self.learned.insert((*mac, owner), *claim).is_none() {
                 changed.insert(*mac);
@@ -129,7 +128,7 @@ impl NetworkState {
             .into_iter()
             .flat_map(|all| all.holders(address))
             .map(|(peer, _)| peer)
-            .gather();
+            .collect();
         let peers = owners.into_iter().filter_map(|peer| self.peers.get(&peer));
         peers.filter(|peer| peer.reachable).flat_map(move |peer| {
             let host = peer.segments.get(name).map_or("?", |known| &known.host);

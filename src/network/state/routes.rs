@@ -12,8 +12,7 @@ use std::net::Ipv4Addr;
 use ipnet::{IpNet, Ipv4Net};
 
 use super::{Endpoint, NetworkState};
-use crate::gather::Gather;
-use crate::types::EndpointId;
+use crate::common::types::EndpointId;
 
 /// The IPv4 multicast range (RFC 5771).
 const MULTICAST: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4);
@@ -44,7 +43,7 @@ impl NetworkState {
             .pools
             .iter()
             .map(|pool| pool.subnet.trunc())
-            .gather();
+            .collect();
         let default = network.options.multicast.unwrap_or(self.config.multicast);
         if endpoint.spec.wants_multicast.unwrap_or(default) {
             let may_override = !network.options.for_attachments;

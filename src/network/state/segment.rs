@@ -5,11 +5,10 @@ use std::net::Ipv4Addr;
 
 use super::vni::vni_of;
 use super::{Action, Endpoint, NetworkState, Peer};
+use crate::common::types::SegmentId;
 use crate::datapath::{DesiredState, SegmentSpec, mtu};
-use crate::gather::Gather;
 use crate::network::SharedPeers;
 use crate::network::record::{Record, SegmentRecord};
-use crate::types::SegmentId;
 
 impl NetworkState {
     /// Updates a segment's devices and record if they are out of date.
@@ -75,13 +74,13 @@ impl NetworkState {
             });
             Some((*id, both.max()?))
         });
-        shared.gather()
+        shared.collect()
     }
 
     /// Returns the largest packet that local containers may send on each segment.
     pub(super) fn sent(&self) -> BTreeMap<&SegmentId, u16> {
         let names = self.segments.keys();
-        names.map(|name| (name, self.max_local_mtu(name))).gather()
+        names.map(|name| (name, self.max_local_mtu(name))).collect()
     }
 
     /// Returns the largest container packet that VXLAN can carry to a peer.

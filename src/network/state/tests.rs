@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use super::super::{NetworkOptions, Pool};
 use super::*;
-use crate::datapath::{Forwarding, MacTable, Via};
+use crate::common::forwarding::{Forwarding, MacTable, Via};
 
 fn endpoint_spec(network: &str, id: &str, ip: &str) -> EndpointSpec {
     EndpointSpec {

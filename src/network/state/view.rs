@@ -6,10 +6,9 @@ use ipnet::IpNet;
 
 use super::remote::{Address, RemoteIndex};
 use super::{NetworkState, Peer, segment_of};
-use crate::gather::Gather;
+use crate::common::types::{PeerId, SegmentId};
 use crate::network::status::{EndpointStatus, NetworkStatus, RouteStatus, SegmentStatus};
-use crate::network::transport::{Route, Transport};
-use crate::types::{PeerId, SegmentId};
+use crate::network::{Route, Transport};
 
 /// Approximate number of remote endpoints listed per batch, which takes about a millisecond.
 const BATCH_SIZE: usize = 1000;
@@ -21,7 +20,7 @@ impl NetworkState {
         let sent = self.sent();
         let count = |name| self.remote.get(name).map_or(0, RemoteIndex::count);
         let peers = self.peers.values();
-        let elsewhere: BTreeSet<_> = peers.flat_map(|peer| peer.segments.keys()).gather();
+        let elsewhere: BTreeSet<_> = peers.flat_map(|peer| peer.segments.keys()).collect();
         NetworkStatus {
             segments: self
                 .segments
@@ -33,8 +32,8 @@ impl NetworkState {
                 .segments
                 .keys()
                 .map(|name| (name.clone(), count(name)))
-                .gather(),
-            elsewhere: elsewhere.into_iter().cloned().gather(),
+                .collect(),
+            elsewhere: elsewhere.into_iter().cloned().collect(),
             routes: self
                 .peers
                 .iter()
@@ -86,7 +85,7 @@ impl NetworkState {
             .filter_map(|id| self.networks.get(id))
             .flat_map(|spec| &spec.pools)
             .map(|pool| pool.subnet)
-            .gather()
+            .collect()
     }
 
     fn segment_status(&self, name: &SegmentId) -> Option<SegmentStatus> {
@@ -200,9 +199,9 @@ mod tests {
 
     use super::super::tests::Host;
     use super::*;
+    use crate::common::types::Mac;
     use crate::mesh::MeshEvent;
     use crate::network::record::{EndpointRecord, Record};
-    use crate::types::Mac;
 
     #[test]
     fn remote_endpoints_are_counted_and_listed_in_batches() {

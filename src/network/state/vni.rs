@@ -6,10 +6,9 @@
 use std::collections::BTreeSet;
 
 use super::{NetworkState, segment_of};
-use crate::datapath::vxlan_probe::PROBE_VNI;
-use crate::gather::Gather;
+use crate::common::types::{NetworkId, SegmentId, Vni};
+use crate::datapath::probe_io::PROBE_VNI;
 use crate::network::{NetworkError, NetworkSpec};
-use crate::types::{NetworkId, SegmentId, Vni};
 
 /// The lowest VNI that swarm managers allocate. Lower ones are reserved for local-scope networks.
 const FIRST_SWARM_VNI: u32 = 1 << 23;
@@ -40,7 +39,7 @@ impl NetworkState {
 
     /// Returns a free VNI for a new swarm network.
     pub(super) fn unused_vni(&self, id: &NetworkId) -> Option<Vni> {
-        let used: BTreeSet<_> = self.allocated.values().gather();
+        let used: BTreeSet<_> = self.allocated.values().collect();
         // Start at a hash of the network ID, so that managers rarely pick the same VNI even though
         // they do not coordinate.
         let count = PROBE_VNI.get() - FIRST_SWARM_VNI;

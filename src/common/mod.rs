@@ -1,0 +1,10 @@
+//! Types and helpers that several features share.
+
+pub mod forwarding;
+pub(crate) mod http_client;
+pub(crate) mod http_server;
+pub(crate) mod socket_file;
+pub mod store;
+pub mod task;
+pub mod types;
+pub mod warnings;

@@ -1,0 +1,93 @@
+//! Warnings for the operator, which stay active until their cause is resolved.
+
+use std::collections::BTreeMap;
+use std::fmt;
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+/// A problem that needs the operator's attention.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Warning {
+    /// A description of the problem.
+    pub message: String,
+    /// How to resolve the problem. May be empty.
+    pub remedy: String,
+}
+
+impl Warning {
+    /// Creates a warning.
+    pub fn new(message: impl Into<String>, remedy: impl Into<String>) -> Self {
+        Self {
+            message: message.into(),
+            remedy: remedy.into(),
+        }
+    }
+}
+
+impl fmt::Display for Warning {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.remedy.is_empty() {
+            f.write_str(&self.message)
+        } else {
+            write!(f, "{}; {}", self.message, self.remedy)
+        }
+    }
+}
+
+/// The active warnings, at most one per topic. Clones share the same set.
+#[derive(Debug, Clone, Default)]
+pub struct Warnings {
+    by_topic: Arc<Mutex<BTreeMap<&'static str, Warning>>>,
+}
+
+impl Warnings {
+    /// Sets the warning for `topic`, and logs it if it is new or has changed.
+    pub fn set(&self, topic: &'static str, warning: Warning) {
+        let mut by_topic = self.by_topic.lock();
+        if by_topic.get(topic) != Some(&warning) {
+            tracing::warn!("{warning}");
+            by_topic.insert(topic, warning);
+        }
+    }
+
+    /// Clears the warning for `topic`, if any, and logs that it is resolved.
+    pub fn clear(&self, topic: &'static str) {
+        if let Some(warning) = self.by_topic.lock().remove(topic) {
+            tracing::info!("no longer a problem: {}", warning.message);
+        }
+    }
+
+    /// Sets the warning for `topic`, or clears it if `warning` is `None`.
+    pub fn note(&self, topic: &'static str, warning: Option<Warning>) {
+        match warning {
+            Some(warning) => self.set(topic, warning),
+            None => self.clear(topic),
+        }
+    }
+
+    /// Returns all active warnings, ordered by topic.
+    pub fn all(&self) -> Vec<Warning> {
+        self.by_topic.lock().values().cloned().collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_warning_holds_until_it_is_cleared() {
+        let warnings = Warnings::default();
+        warnings.set("port", Warning::new("port 1 is in use", "free it"));
+        warnings.set("port", Warning::new("port 2 is in use", "free it"));
+        assert_eq!(
+            warnings.clone().all(),
+            [Warning::new("port 2 is in use", "free it")]
+        );
+        warnings.clear("port");
+        warnings.clear("port");
+        assert_eq!(warnings.all(), []);
+    }
+}

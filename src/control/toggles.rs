@@ -1,0 +1,146 @@
+//! Persistent switches for the components that can be enabled and disabled at runtime: the legacy
+//! plugin sockets and the Docker API proxy.
+
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
+
+use crate::common::store::{Store, StoreError};
+use crate::common::task::run_blocking;
+use crate::config::LegacySocket;
+use crate::control::{Component, ControlError};
+
+/// Name of the document in the store.
+const DOCUMENT: &str = "parts";
+
+/// The persisted switches. `None` means that the component has never been switched.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+struct StoredToggles {
+    plugin: Option<bool>,
+    proxy: Option<bool>,
+}
+
+/// The current state of each component.
+#[derive(Debug)]
+pub struct Toggles {
+    store: Store,
+    /// Locked for the duration of a change, including the write to disk.
+    stored: Mutex<StoredToggles>,
+    plugin: watch::Sender<bool>,
+    proxy: watch::Sender<bool>,
+    /// Whether the `weave` network should exist. Follows `plugin`, except after [`Self::leave`].
+    network: watch::Sender<bool>,
+    /// The legacy sockets of the plugin component.
+    sockets: Vec<LegacySocket>,
+}
+
+impl Toggles {
+    /// Loads the stored switches. By default, the plugin component is enabled if any legacy sockets
+    /// are configured.
+    ///
+    /// If the document is unreadable, returns the defaults together with the error.
+    pub fn load(store: Store, configured: &[LegacySocket]) -> (Self, Option<StoreError>) {
+        let (stored, error) = match store.load::<StoredToggles>(DOCUMENT) {
+            Ok(stored) => (stored.unwrap_or_default(), None),
+            Err(error) => (StoredToggles::default(), Some(error)),
+        };
+        let on = stored.plugin.unwrap_or(!configured.is_empty());
+        let sockets = match configured {
+            [] => vec![LegacySocket::Weave, LegacySocket::Weavemesh],
+            given => given.to_vec(),
+        };
+        let toggles = Self {
+            store,
+            stored: Mutex::new(stored),
+            plugin: watch::channel(on).0,
+            proxy: watch::channel(stored.proxy == Some(true)).0,
+            network: watch::channel(on).0,
+            sockets,
+        };
+        (toggles, error)
+    }
+
+    /// Returns the legacy sockets to serve while the plugin component is enabled.
+    pub fn sockets(&self) -> &[LegacySocket] {
+        &self.sockets
+    }
+
+    /// Subscribes to whether the plugin component is enabled.
+    pub fn plugin(&self) -> watch::Receiver<bool> {
+        self.plugin.subscribe()
+    }
+
+    /// Subscribes to whether the `weave` network should exist.
+    pub fn network(&self) -> watch::Receiver<bool> {
+        self.network.subscribe()
+    }
+
+    /// Stops maintaining the `weave` network, so that `weave reset` can remove it. The plugin
+    /// component stays enabled, because Docker calls the driver during the removal.
+    pub fn leave(&self) {
+        self.network.send_replace(false);
+    }
+
+    /// Subscribes to whether the proxy is enabled.
+    pub fn proxy(&self) -> watch::Receiver<bool> {
+        self.proxy.subscribe()
+    }
+
+    /// Enables or disables a component, persists the change and returns the new state.
+    ///
+    /// `None` keeps the stored state, and enables a component that has none.
+    pub fn switch(&self, component: Component, on: Option<bool>) -> Result<bool, ControlError> {
+        // Waiting for the lock can also block, because its holder is writing to disk.
+        run_blocking(|| self.switch_and_save(component, on))
+    }
+
+    fn switch_and_save(
+        &self,
+        component: Component,
+        on: Option<bool>,
+    ) -> Result<bool, ControlError> {
+        let mut current = self.stored.lock();
+        let mut stored = *current;
+        let (switch, last) = match component {
+            Component::Plugin => (&self.plugin, &mut stored.plugin),
+            Component::Proxy => (&self.proxy, &mut stored.proxy),
+        };
+        let on = on.or(*last).unwrap_or(true);
+        *last = Some(on);
+        self.store
+            .save(DOCUMENT, &stored)
+            .map_err(|error| ControlError::Store(error.to_string()))?;
+        *current = stored;
+        switch.send_replace(on);
+        if component == Component::Plugin {
+            self.network.send_replace(on);
+        }
+        Ok(on)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn toggles_persist_and_override_the_settings() {
+        let dir = tempfile::tempdir().unwrap();
+        let load = |given: &[LegacySocket]| Toggles::load(Store::at(dir.path()), given).0;
+        let on = |toggles: &Toggles| *toggles.plugin().borrow();
+        assert!(!on(&load(&[])));
+        assert!(on(&load(&[LegacySocket::Weave])));
+        assert!(load(&[]).switch(Component::Plugin, Some(true)).unwrap());
+        assert!(load(&[]).switch(Component::Proxy, None).unwrap());
+        let toggles = load(&[]);
+        assert!(on(&toggles) && *toggles.proxy().borrow());
+        assert!(*toggles.network().borrow());
+        toggles.leave();
+        assert!(on(&toggles) && !*toggles.network().borrow());
+        assert_eq!(toggles.sockets().len(), 2);
+        assert!(!toggles.switch(Component::Plugin, Some(false)).unwrap());
+        assert!(!toggles.switch(Component::Plugin, None).unwrap());
+        assert!(!on(&load(&[LegacySocket::Weave])));
+    }
+}

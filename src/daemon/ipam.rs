@@ -1,0 +1,53 @@
+//! Starts the IP address allocator and connects it to the mesh.
+
+use ipnet::IpNet;
+
+use super::context::DaemonContext;
+use crate::common::warnings::Warning;
+use crate::ipam::{Config, Init, Ipam, MeshCommand};
+use crate::mesh::{Key, Kind, Mesh};
+use crate::reconcile::quorum;
+
+/// Directory of the allocator's journal, relative to the state directory.
+const DIRECTORY: &str = "ipam";
+
+/// Starts the allocator. On failure, sets a warning and returns one that rejects all requests.
+pub(super) fn start(context: &DaemonContext, mesh: &Mesh) -> Ipam {
+    let settings = &context.settings;
+    let config = Config {
+        me: mesh.id(),
+        nickname: settings.nickname.clone(),
+        range: IpNet::V4(settings.ipalloc_range),
+        default_subnet: settings.default_subnet(),
+        // The default depends on the swarm, which is not known yet. See `reconcile::quorum`.
+        init: quorum::init(settings).unwrap_or(Init::Observer),
+        takeover_after: settings.ipalloc_takeover_after,
+    };
+    let directory = context.paths.state().join(DIRECTORY);
+    let handle = mesh.clone();
+    let execute = move |command| execute_mesh_command(&handle, command);
+    let events = mesh.subscribe_to(&[Kind::RING]);
+    Ipam::start(config, &directory, execute, events).unwrap_or_else(|error| {
+        let remedy = "repair or remove the directory, then restart the daemon; until then \
+                      `--ipam-driver` with this plugin does not work";
+        let warning = Warning::new(error.to_string(), remedy);
+        context.warnings.set("ipam", warning);
+        Ipam::unavailable(error.to_string())
+    })
+}
+
+fn execute_mesh_command(mesh: &Mesh, command: MeshCommand) {
+    let refused = match command {
+        MeshCommand::Publish { key, value } => {
+            let published = mesh.publish(Key::new(Kind::RING, key), value);
+            published.err().map(|e| e.to_string())
+        }
+        MeshCommand::Send { to, payload } => {
+            let sent = mesh.send(to, Kind::RING, payload);
+            sent.err().map(|e| e.to_string())
+        }
+    };
+    if let Some(error) = refused {
+        tracing::error!(error, "failed to send an IPAM update to the mesh");
+    }
+}

@@ -1,0 +1,396 @@
+//! The daemon's composition root: constructs the subsystems, connects them, and shuts them down.
+//!
+//! The plugin sockets are opened first, so that Docker can always connect. Its requests wait until
+//! the drivers exist. The firewall rules and the VXLAN filter are installed before the ports that
+//! they protect are opened.
+
+mod context;
+mod dns;
+mod ipam;
+mod readiness;
+pub(crate) mod supervisor;
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::signal::unix::{SignalKind, signal};
+use tokio::sync::{Mutex, watch};
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+
+use self::context::DaemonContext;
+use crate::attach::{self, Attachments};
+use crate::common::store::Store;
+use crate::common::task::blocking;
+use crate::common::warnings::Warning;
+use crate::config::{Paths, Rejected, Settings};
+use crate::control::{Executor, Targets, socket};
+use crate::datapath::{DatapathConfig, HostDatapath, namespace_pin};
+use crate::dns::Dns;
+use crate::firewall::reconciler::Firewall;
+use crate::ipam::Ipam;
+use crate::linux::open_files;
+use crate::mesh::{Kind, Mesh, MeshConfig};
+use crate::network::{self, Networks, Policy, Stores};
+use crate::plugin::calls::Drivers;
+use crate::proxy::{Proxy, bind_mounts};
+use crate::reconcile;
+use crate::reconcile::certificate::Certificates;
+use crate::reconcile::dns_reachability::DnsReachability;
+use crate::resolver::Resolver;
+use crate::services::Services;
+use crate::status::{Collector, http};
+use crate::transport::path_mtu::{self, PathMtus};
+use crate::transport::{self, vxlan_senders};
+
+/// Underlay MTU to assume if the kernel does not report one: that of Ethernet (RFC 894).
+const DEFAULT_MTU: u16 = 1500;
+
+/// Time allowed for a graceful shutdown. Docker kills a plugin after ten seconds.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(6);
+
+/// Handles to all subsystems.
+#[derive(Debug)]
+struct Daemon {
+    context: DaemonContext,
+    mesh: Mesh,
+    networks: Networks,
+    ipam: Ipam,
+    services: Services,
+    /// The weaveDNS server, if enabled.
+    dns: Option<Dns>,
+    proxy: Proxy,
+    datapath: Arc<HostDatapath>,
+    path_mtus: Arc<Mutex<PathMtus>>,
+    attachments: Attachments,
+}
+
+/// Runs the daemon until it receives SIGTERM or SIGINT.
+///
+/// `plugin` is the ID of the managed plugin, if Docker started the daemon as one. Failures of
+/// individual subsystems are reported as warnings and retried.
+///
+/// # Errors
+///
+/// Fails if the signal handlers cannot be installed, or if another machine has the same peer
+/// identity. In the latter case the daemon must be restarted to use a new identity.
+pub async fn run(
+    settings: Settings,
+    rejected: Vec<Rejected>,
+    paths: Paths,
+    plugin: Option<String>,
+) -> io::Result<()> {
+    open_files::raise_limit();
+    let mut terminate = signal(SignalKind::terminate())?;
+    let mut interrupt = signal(SignalKind::interrupt())?;
+    let (stop, stopped) = watch::channel(());
+    let mut tasks = JoinSet::new();
+    let certificates = Certificates::start(paths.clone(), Store::at(paths.state())).await;
+    let membership = certificates.membership();
+    let settings = (settings, rejected);
+    let context = DaemonContext::open(settings, paths, plugin, membership, &stopped, &mut tasks);
+    let (daemon, transport) = build(context, certificates, &mut tasks).await;
+    serve_status(&daemon, &mut tasks);
+    reconcile::start(reconcile_context(&daemon), &mut tasks);
+    tasks.spawn(transport::run(
+        transport,
+        daemon.mesh.clone(),
+        daemon.networks.clone(),
+        Arc::clone(&daemon.datapath),
+        daemon.context.warnings.clone(),
+    ));
+    tasks.spawn(path_mtu::watch(
+        Arc::clone(&daemon.path_mtus),
+        daemon.mesh.clone(),
+        Arc::clone(&daemon.datapath),
+        daemon.networks.clone(),
+    ));
+
+    let outdated = async {
+        match daemon.context.plugin {
+            Some(_) => daemon.context.scope.outdated().await,
+            None => std::future::pending().await,
+        }
+    };
+    let mut result = Ok(());
+    tokio::select! {
+        _ = terminate.recv() => {}
+        _ = interrupt.recv() => {}
+        () = outdated => tracing::warn!(
+            "the engine joined or left a swarm; exiting so that Docker restarts the plugin and \
+             queries its scope again"
+        ),
+        () = daemon.mesh.replaced() => {
+            let reason = "another machine has the same peer identity, probably a clone; \
+                          restarting with a new identity";
+            result = Err(io::Error::other(reason));
+        }
+    }
+    tracing::info!("the daemon is shutting down");
+    drop(stop);
+    daemon.services.stop();
+    let end = async {
+        if daemon.datapath.is_available() {
+            // The namespace may have been deleted since the last periodic check.
+            let _ = daemon.datapath.pin_namespace().await;
+        }
+        daemon.mesh.stop().await;
+        tasks.shutdown().await;
+    };
+    if timeout(SHUTDOWN_TIMEOUT, end).await.is_err() {
+        tracing::warn!("shutdown timed out waiting for the kernel or the disk; exiting anyway");
+    }
+    result
+}
+
+/// Constructs the subsystems, starting from the datapath. Docker's requests are served as soon as
+/// the drivers exist.
+async fn build(
+    context: DaemonContext,
+    certificates: Certificates,
+    tasks: &mut JoinSet<()>,
+) -> (Daemon, transport::Config) {
+    let (settings, warnings) = (&context.settings, &context.warnings);
+    let datapath = Arc::new(open_datapath(&context).await);
+    // Block containers from the mesh's ports before opening them.
+    let firewall = Firewall::start(settings, warnings.clone()).await;
+    tasks.spawn(firewall.run());
+    let mesh = start_mesh(&context, &certificates);
+    tasks.spawn(certificates.watch(
+        context.docker.swarm.clone(),
+        context.engine.clone(),
+        mesh.clone(),
+        settings.host.is_none(),
+    ));
+    // Restrict VXLAN senders before any VXLAN device exists.
+    let mut policy = Policy {
+        encrypt: settings.password.is_some(),
+        trusted: match settings.password {
+            Some(_) => settings.trusted_subnets.clone(),
+            None => Vec::new(),
+        },
+    };
+    let stores = Stores {
+        durable: context.store.clone(),
+        runtime: Store::at(context.paths.run().join("weave")),
+    };
+    let port = settings.port.vxlan();
+    let former_senders =
+        vxlan_senders::restore_filter(&mut policy, port, stores.last_addresses(), warnings).await;
+    tasks.spawn(namespace_pin::keep_namespace_pinned(
+        Arc::clone(&datapath),
+        warnings.clone(),
+    ));
+    let transport = transport::Config {
+        address: settings.host,
+        port: settings.port.control(),
+        vxlan_port: settings.port.vxlan(),
+        policy: policy.clone(),
+        former_senders,
+    };
+    let networks = start_networks(&context, policy, stores, &mesh, &datapath).await;
+    let services = Services::start(
+        mesh.id(),
+        mesh.instance(),
+        context.paths.run(),
+        networks.joined(),
+        mesh.subscribe_to(&[Kind::PEER, Kind::SERVICE, Kind::BACKEND]),
+        mesh.publisher(),
+    );
+    let ipam = ipam::start(&context, &mesh)
+        .with_networks(networks.clone())
+        .with_mesh(mesh.clone());
+    context.drivers.send_replace(Some(Drivers {
+        networks: networks.clone(),
+        ipam: ipam.clone(),
+        engine: context.engine.clone(),
+    }));
+    tasks.spawn(context.notify_when_ready());
+
+    let attachments = Attachments::load(
+        attach::Dependencies {
+            engine: context.engine.clone(),
+            ipam: ipam.clone(),
+            networks: networks.clone(),
+            datapath: Arc::clone(&datapath),
+            store: context.store.clone(),
+            default_subnet: settings.default_subnet(),
+            warnings: warnings.clone(),
+        },
+        &context.paths,
+    );
+    let has_dns = settings.dns && !settings.no_dns;
+    let dns = has_dns.then(|| dns::start(&context, &mesh, tasks));
+    let proxy = Proxy::new(settings.clone(), context.paths.clone(), dns.clone());
+    tasks.spawn(proxy.clone().serve(context.toggles.proxy()));
+    tasks.spawn(bind_mounts::refresh(
+        settings.proxy_addresses(),
+        context.paths.clone(),
+        context.engine.clone(),
+        context.docker.containers.clone(),
+        warnings.clone(),
+    ));
+    let daemon = Daemon {
+        context,
+        mesh,
+        networks,
+        ipam,
+        services,
+        dns,
+        proxy,
+        datapath,
+        path_mtus: Arc::default(),
+        attachments,
+    };
+    (daemon, transport)
+}
+
+fn reconcile_context(daemon: &Daemon) -> reconcile::Context {
+    let context = &daemon.context;
+    reconcile::Context {
+        settings: context.settings.clone(),
+        paths: context.paths.clone(),
+        store: context.store.clone(),
+        warnings: context.warnings.clone(),
+        engine: context.engine.clone(),
+        docker: context.docker.clone(),
+        plugin: context.plugin.clone(),
+        legacy_sockets: context.toggles.sockets().to_vec(),
+        scope: context.scope.clone(),
+        wants_network: context.toggles.network(),
+        mesh: daemon.mesh.clone(),
+        datapath: daemon.datapath.clone(),
+        networks: daemon.networks.clone(),
+        services: daemon.services.clone(),
+        ipam: daemon.ipam.clone(),
+        dns: daemon.dns.clone(),
+        attachments: daemon.attachments.clone(),
+    }
+}
+
+fn status_collector(daemon: &Daemon) -> Collector {
+    let context = &daemon.context;
+    Collector {
+        started: context.started,
+        settings: context.settings.clone(),
+        rejected: context.rejected.clone(),
+        warnings: context.warnings.clone(),
+        docker: context.docker.clone(),
+        scope: context.scope.clone(),
+        sockets: context.sockets.clone(),
+        mesh: daemon.mesh.clone(),
+        datapath: daemon.datapath.clone(),
+        path_mtus: daemon.path_mtus.clone(),
+        networks: daemon.networks.clone(),
+        services: daemon.services.clone(),
+        ipam: daemon.ipam.clone(),
+        dns: daemon.dns.clone(),
+        proxy: daemon.proxy.clone(),
+        attachments: daemon.attachments.clone(),
+        caches: Default::default(),
+    }
+}
+
+/// Starts the control socket and the HTTP status server.
+fn serve_status(daemon: &Daemon, tasks: &mut JoinSet<()>) {
+    let warnings = || daemon.context.warnings.clone();
+    let path = daemon.context.paths.control_socket();
+    let status = Arc::new(status_collector(daemon));
+    let executor = Executor {
+        status: Arc::clone(&status),
+        configured_peers: daemon.context.settings.peers.clone(),
+        warnings: warnings(),
+        store: daemon.context.store.clone(),
+        toggles: daemon.context.toggles.clone(),
+        mesh: daemon.mesh.clone(),
+        ipam: daemon.ipam.clone(),
+        dns: daemon.dns.clone(),
+        attachments: daemon.attachments.clone(),
+        targets: Default::default(),
+    };
+    let control = socket::serve(path, Arc::new(executor), warnings());
+    let reachability = daemon.dns.clone().map(|dns| DnsReachability {
+        dns,
+        engine: daemon.context.engine.clone(),
+        paths: daemon.context.paths.clone(),
+        warnings: warnings(),
+    });
+    tasks.spawn(async move {
+        let Some(reachability) = reachability else {
+            return control.await;
+        };
+        // `weave launch` prints the warnings as soon as the control socket answers.
+        reachability.first_check().await;
+        tokio::join!(control, reachability.run());
+    });
+    if let Some(address) = daemon.context.settings.status_addr {
+        tasks.spawn(http::serve(address, status, warnings()));
+    }
+}
+
+async fn open_datapath(context: &DaemonContext) -> HostDatapath {
+    let config = DatapathConfig {
+        run_dir: context.paths.run(),
+        vxlan_port: context.settings.port.vxlan(),
+    };
+    let opened = blocking(move || HostDatapath::open(&config)).await;
+    opened.unwrap_or_else(|error| {
+        tracing::error!(%error, "failed to open the datapath; containers cannot be attached");
+        HostDatapath::unavailable(error.to_string())
+    })
+}
+
+fn start_mesh(context: &DaemonContext, certificates: &Certificates) -> Mesh {
+    let (settings, paths) = (&context.settings, &context.paths);
+    let overrides = Targets::load(&context.store).unwrap_or_else(|error| {
+        let remedy = "repair or remove the file, then repeat `weave connect` and `weave forget`";
+        let warning = Warning::new(error.to_string(), remedy);
+        context.warnings.set("targets", warning);
+        Targets::default()
+    });
+    let config = MeshConfig {
+        nickname: settings.nickname.clone(),
+        bind: settings.host,
+        advertise: settings.host.into_iter().collect(),
+        data_path: certificates.data_path().filter(|_| settings.host.is_none()),
+        port: settings.port.control(),
+        password: settings.password.clone(),
+        old_password: settings.password_old.clone(),
+        swarm: certificates.swarm(),
+        discovery: !settings.no_discovery,
+        conn_limit: settings.conn_limit.unwrap_or(usize::MAX),
+        targets: overrides.by_source(&settings.peers),
+        resolver: Resolver::new(paths.clone()),
+        cache: Some(paths.run().join("weave/peers")),
+        ..MeshConfig::default()
+    };
+    Mesh::start(config, Some(context.store.clone()))
+}
+
+async fn start_networks(
+    context: &DaemonContext,
+    policy: Policy,
+    stores: Stores,
+    mesh: &Mesh,
+    datapath: &Arc<HostDatapath>,
+) -> Networks {
+    let settings = &context.settings;
+    let config = network::Config {
+        id: mesh.id(),
+        nickname: settings.nickname.clone(),
+        policy,
+        mtu: settings.mtu,
+        multicast: settings.multicast,
+    };
+    let mtu = path_mtu::underlay_mtu(datapath, Vec::new()).await;
+    Networks::start(
+        config,
+        mtu.unwrap_or(DEFAULT_MTU),
+        Arc::clone(datapath),
+        stores,
+        mesh.subscribe_to(&[Kind::SEGMENT, Kind::ENDPOINT, Kind::LEARNED]),
+        mesh.publisher(),
+    )
+    .await
+}

@@ -1,0 +1,516 @@
+//! The kernel-backed datapath.
+//!
+//! Each segment has one bridge, and each container is attached to it by a veth pair. VXLAN devices
+//! and the tunnel's TAP device connect the bridge to other hosts. Netlink calls block, so they run
+//! on the blocking thread pool with a timeout.
+
+mod devices;
+mod errors;
+mod forwarding;
+mod probe;
+pub mod probe_frame;
+mod remote_ports;
+mod underlay;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
+
+use devices::Devices;
+use netlink_packet_route::link::InfoKind;
+use parking_lot::{Mutex, MutexGuard};
+pub use probe::ProbeSockets;
+use probe::ProbeTargets;
+use tokio::task::spawn_blocking;
+use tokio::time::timeout;
+
+use super::{Datapath, DatapathError, DesiredState, Inventory, Learned, SegmentSpec, announcement};
+use crate::common::forwarding::Forwarding;
+use crate::common::types::{Mac, PeerId, SegmentId};
+use crate::linux::fdb::{self, FdbWriter, Learning};
+use crate::linux::link::LinkTraffic;
+use crate::linux::netlink::{self, Netlink, NetlinkError};
+use crate::linux::netns::NetNs;
+use crate::linux::packet::PacketSocket;
+use crate::linux::{memory, sysctl};
+use crate::tunnel::{Output, Tunnel, TunnelConfig, TunnelError};
+
+/// Name of the network namespace that holds the segments' devices.
+pub const NAMESPACE: &str = "weave";
+
+/// Default timeout for an operation. Docker retries a plugin call after 10 seconds (docker,
+/// `pkg/plugins/client.go`).
+const CALL_TIMEOUT: Duration = Duration::from_secs(8);
+
+/// Timeout for updating a forwarding table and for creating a port.
+///
+/// No Docker call waits for a forwarding update. With 100,000 containers it needs two seconds of
+/// CPU time, which can take much longer on a busy host. Port creation must report its result even
+/// after the requester has given up, because the port then has to be removed.
+const LONG_TIMEOUT: Duration = Duration::from_secs(120);
+
+/// Datapath configuration.
+#[derive(Debug, Clone)]
+pub struct DatapathConfig {
+    /// Path to the host's `/run` directory.
+    pub run_dir: PathBuf,
+    /// VXLAN UDP port. Must be the same on all hosts.
+    pub vxlan_port: u16,
+}
+
+/// Handle to this host's datapath. Clones refer to the same datapath.
+///
+/// If the datapath cannot be opened, the daemon keeps running with an
+/// [`unavailable`](Self::unavailable) handle, whose operations return the reason as an error.
+#[derive(Debug, Clone)]
+pub struct HostDatapath {
+    /// The datapath, or the reason why it is unavailable.
+    inner: Result<Arc<Inner>, String>,
+}
+
+#[derive(Debug)]
+struct Inner {
+    weave: NetNs,
+    devices: Mutex<Devices>,
+    /// Set once the tunnel has started.
+    tunnel: Arc<OnceLock<Arc<Tunnel>>>,
+    /// Netlink socket for FDB dumps. Dumping 100,000 entries takes half a second, which must not
+    /// delay Docker's calls. The lock also serialises forwarding updates, so that the latest one
+    /// wins.
+    reader: Mutex<Netlink>,
+    /// Netlink socket for deleting devices, which is slow and can hang indefinitely.
+    teardown: Mutex<Netlink>,
+    /// Serialises segment creation and removal, which would otherwise undo each other.
+    segments: Mutex<()>,
+    announcer: PacketSocket,
+    /// Subscription to bridge learning events, opened on first use.
+    learning: tokio::sync::Mutex<Option<Learning>>,
+    probed: Arc<Mutex<ProbeTargets>>,
+    /// Path to the host's `/run` directory.
+    run_dir: PathBuf,
+}
+
+impl HostDatapath {
+    /// Opens the datapath, treating the calling thread's network namespace as the host's.
+    ///
+    /// Creates the `weave` namespace if necessary, and adopts any devices in it without modifying
+    /// them. Missing kernel features are not an error here. They are reported by
+    /// [`limitations`](Self::limitations).
+    ///
+    /// # Errors
+    /// Fails if network namespaces, netlink or packet sockets are unavailable.
+    pub fn open(config: &DatapathConfig) -> Result<Self, DatapathError> {
+        let host = NetNs::current().map_err(unsupported("the host's network namespace"))?;
+        let weave = NetNs::persistent(&config.run_dir, NAMESPACE)
+            .map_err(unsupported("network namespaces"))?;
+        // Both steps are retried later by `pin_namespace` and `limitations`, which report errors.
+        let _ = weave.keep(&config.run_dir, NAMESPACE);
+        let _ = disable_bridge_netfilter(&weave);
+        let netlink = |namespace: &NetNs| Netlink::open(namespace).map_err(unsupported("netlink"));
+        let tunnel = Arc::default();
+        let devices = Devices {
+            in_host: netlink(&host)?,
+            in_weave: netlink(&weave)?,
+            fdb: FdbWriter::open(&weave).map_err(unsupported("netlink"))?,
+            host,
+            weave: weave.clone(),
+            vxlan_port: config.vxlan_port,
+            port_owner: None,
+            segments: BTreeMap::new(),
+            tunnel: Arc::clone(&tunnel),
+        };
+        let inner = Inner {
+            devices: Mutex::new(devices),
+            tunnel,
+            reader: Mutex::new(netlink(&weave)?),
+            teardown: Mutex::new(netlink(&weave)?),
+            segments: Mutex::new(()),
+            announcer: PacketSocket::open(&weave).map_err(unsupported("packet sockets"))?,
+            learning: tokio::sync::Mutex::default(),
+            probed: Arc::default(),
+            weave,
+            run_dir: config.run_dir.clone(),
+        };
+        Ok(Self {
+            inner: Ok(Arc::new(inner)),
+        })
+    }
+
+    /// Creates a handle whose operations always fail with `reason`.
+    pub fn unavailable(reason: String) -> Self {
+        Self { inner: Err(reason) }
+    }
+
+    /// Returns `true` if the datapath was opened successfully.
+    pub fn is_available(&self) -> bool {
+        self.inner.is_ok()
+    }
+
+    fn inner(&self) -> Result<&Arc<Inner>, DatapathError> {
+        let unavailable = |reason: &String| DatapathError::Unsupported {
+            what: "the datapath",
+            reason: reason.clone(),
+        };
+        self.inner.as_ref().map_err(unavailable)
+    }
+
+    /// Starts the tunnel with all current segments and no peers.
+    ///
+    /// The caller should retry until this succeeds. Does nothing if the datapath is unavailable.
+    ///
+    /// # Errors
+    /// Fails if the UDP port is in use or the threads cannot be spawned.
+    pub fn start_tunnel(
+        &self,
+        config: TunnelConfig,
+        output: impl Fn(Output) + Send + 'static,
+    ) -> Result<(), TunnelError> {
+        let Ok(inner) = &self.inner else {
+            return Ok(());
+        };
+        let tunnel = Tunnel::start(config, output)?;
+        // Cannot already be set: a second tunnel would have failed to bind the port.
+        let _ = inner.tunnel.set(Arc::new(tunnel));
+        inner.devices().sync_all_to_tunnel();
+        Ok(())
+    }
+
+    /// Returns the tunnel if it has been started.
+    pub fn tunnel(&self) -> Option<Arc<Tunnel>> {
+        self.inner.as_ref().ok()?.tunnel.get().cloned()
+    }
+
+    /// Calls `f` if the tunnel is running. The call is not replayed if the tunnel starts later.
+    pub fn with_tunnel(&self, f: impl FnOnce(&Tunnel)) {
+        if let Some(tunnel) = self.tunnel() {
+            f(&tunnel);
+        }
+    }
+
+    /// Returns one error for each required kernel feature that is missing.
+    ///
+    /// The result is not cached, because a module may be loaded at any time.
+    ///
+    /// # Errors
+    /// Fails if the datapath is unavailable or the kernel does not respond in time.
+    pub async fn limitations(&self) -> Result<Vec<DatapathError>, DatapathError> {
+        self.run("detect kernel features", |inner| Ok(inner.limitations()))
+            .await
+    }
+
+    /// Returns the network namespace that holds the devices.
+    ///
+    /// # Errors
+    /// Fails if the datapath is unavailable.
+    pub fn namespace(&self) -> Result<&NetNs, DatapathError> {
+        Ok(&self.inner()?.weave)
+    }
+
+    /// Ensures that the device namespace outlives the daemon. Returns `true` if another program had
+    /// deleted the namespace's name and it had to be restored.
+    ///
+    /// # Errors
+    /// Fails if the namespace cannot be pinned. Containers then lose their ports when the daemon
+    /// exits.
+    pub async fn pin_namespace(&self) -> Result<bool, DatapathError> {
+        self.run("pin the device namespace", |inner| {
+            // `br_netfilter` may have been loaded in the meantime. `limitations` reports failures.
+            let _ = disable_bridge_netfilter(&inner.weave);
+            inner
+                .weave
+                .keep(&inner.run_dir, NAMESPACE)
+                .map_err(|error| DatapathError::Step {
+                    step: format!("pin network namespace {NAMESPACE}"),
+                    reason: error.to_string(),
+                })
+        })
+        .await
+    }
+
+    /// Returns the VXLAN traffic counters of each segment, keyed by [`tag`](SegmentId::tag).
+    pub async fn vxlan_traffic(&self) -> Result<BTreeMap<u32, LinkTraffic>, DatapathError> {
+        self.query("read VXLAN traffic counters", |devices| {
+            let mut by_segment = BTreeMap::<u32, LinkTraffic>::new();
+            for (name, traffic) in devices.in_weave.traffic()? {
+                if let Some(tag) = devices::vxlan_tag(&name) {
+                    by_segment.entry(tag).or_default().add(traffic);
+                }
+            }
+            Ok(by_segment)
+        })
+        .await
+    }
+
+    /// Returns the names of the container ports that have a carrier and are on a bridge that is up.
+    pub async fn connected_ports(&self) -> Result<BTreeSet<String>, DatapathError> {
+        self.query("list container ports", |devices| {
+            let links = devices.in_weave.links(None)?;
+            let up: BTreeSet<_> = links.iter().filter(|l| l.up).map(|l| l.index).collect();
+            Ok(links
+                .into_iter()
+                .filter(|link| devices::is_port(&link.name) && link.carrier)
+                .filter(|link| link.master.is_some_and(|bridge| up.contains(&bridge)))
+                .map(|link| link.name)
+                .collect())
+        })
+        .await
+    }
+
+    /// Creates the sockets that send and receive VXLAN probes.
+    ///
+    /// # Errors
+    /// Fails if the datapath is unavailable or the file descriptor limit is reached.
+    pub fn probe_sockets(&self, me: PeerId) -> Result<ProbeSockets, DatapathError> {
+        let inner = self.inner()?;
+        let (namespace, probed) = (inner.weave.clone(), Arc::clone(&inner.probed));
+        ProbeSockets::new(me, namespace, probed).map_err(unsupported("VXLAN probes"))
+    }
+
+    /// Replaces the set of peers that VXLAN probes can reach, given their underlay addresses.
+    ///
+    /// # Errors
+    /// Fails if a probe device cannot be created. Peers that need it are then not probed.
+    pub async fn set_probed(&self, peers: BTreeMap<PeerId, IpAddr>) -> Result<(), DatapathError> {
+        self.run("set up VXLAN probes", move |inner| {
+            inner.devices().set_probed(&inner.probed, peers)
+        })
+        .await
+    }
+
+    /// Runs a netlink query. `what` names the operation in error messages.
+    async fn query<T: Send + 'static>(
+        &self,
+        what: &'static str,
+        query: impl FnOnce(&mut Devices) -> netlink::Result<T> + Send + 'static,
+    ) -> Result<T, DatapathError> {
+        self.run(what, move |inner| {
+            let result = query(&mut inner.devices());
+            result.map_err(step(|| what.to_owned()))
+        })
+        .await
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        what: &'static str,
+        call: impl FnOnce(&Inner) -> Result<T, DatapathError> + Send + 'static,
+    ) -> Result<T, DatapathError> {
+        self.run_with_timeout(CALL_TIMEOUT, what, call).await
+    }
+
+    async fn run_with_timeout<T: Send + 'static>(
+        &self,
+        deadline: Duration,
+        what: &'static str,
+        call: impl FnOnce(&Inner) -> Result<T, DatapathError> + Send + 'static,
+    ) -> Result<T, DatapathError> {
+        let inner = Arc::clone(self.inner()?);
+        let failed = |reason: String| DatapathError::Step {
+            step: what.to_owned(),
+            reason,
+        };
+        match timeout(deadline, spawn_blocking(move || call(&inner))).await {
+            Ok(Ok(result)) => result,
+            Ok(Err(error)) => Err(failed(error.to_string())),
+            Err(_) => Err(failed(format!(
+                "timed out after {} s waiting for the kernel",
+                deadline.as_secs()
+            ))),
+        }
+    }
+}
+
+impl Inner {
+    fn devices(&self) -> MutexGuard<'_, Devices> {
+        self.devices.lock()
+    }
+
+    fn limitations(&self) -> Vec<DatapathError> {
+        let mut limitations = probe(&mut self.devices());
+        limitations.extend(disable_bridge_netfilter(&self.weave).err());
+        limitations
+    }
+
+    fn ensure_segment(&self, spec: SegmentSpec) -> Result<(), DatapathError> {
+        let _guard = self.segments.lock();
+        self.devices().ensure_segment(spec)
+    }
+
+    fn set_forwarding(
+        &self,
+        segment: &SegmentId,
+        forwarding: Forwarding,
+    ) -> Result<(), DatapathError> {
+        let mut netlink = self.reader.lock();
+        let bridge_to_dump = self.devices().set_desired_forwarding(segment, forwarding)?;
+        let found = bridge_to_dump
+            .map(|bridge| netlink.fdb(bridge))
+            .transpose()
+            .map_err(step(|| format!("read the forwarding table of {segment}")))?;
+        let forwarded = self.devices().apply_forwarding(segment, found);
+        if bridge_to_dump.is_some() {
+            // Dumping and diffing the entries of 100,000 containers allocates 40 MB.
+            memory::release();
+        }
+        forwarded
+    }
+
+    /// Applies `changes` and returns all learned addresses. With `None`, reloads them from the
+    /// kernel instead.
+    fn learned(
+        &self,
+        changes: Option<Vec<(fdb::Learned, bool)>>,
+    ) -> Result<Learned, DatapathError> {
+        if let Some(changes) = changes {
+            return Ok(self.devices().learned(changes));
+        }
+        let all = self.reader.lock().learned();
+        let all = all.map_err(step(|| "list learned MAC addresses".to_owned()))?;
+        let mut devices = self.devices();
+        devices.forget_learned();
+        Ok(devices.learned(all.into_iter().map(|entry| (entry, true)).collect()))
+    }
+
+    fn remove_segment(&self, tag: u32) -> Result<(), DatapathError> {
+        // Take this lock first. It may be held indefinitely, and waiting for it while holding
+        // `segments` would block the creation of new segments.
+        let mut netlink = self.teardown.lock();
+        let _guard = self.segments.lock();
+        self.devices().forget_segment(tag);
+        let errors: Vec<_> = devices::names(tag)
+            .filter_map(|name| {
+                let result = netlink.delete_link(&name);
+                result.map_err(step(|| format!("remove {name}"))).err()
+            })
+            .collect();
+        devices::combine_errors(errors)
+    }
+
+    fn remove_port(&self, port: &str) -> Result<(), DatapathError> {
+        let failed = || format!("remove port {port}");
+        if !devices::is_port(port) {
+            return Err(DatapathError::Step {
+                step: failed(),
+                reason: "not a container port name".to_owned(),
+            });
+        }
+        let mut netlink = self.teardown.lock();
+        let Some(link) = netlink.link(port).map_err(step(failed))? else {
+            return Ok(());
+        };
+        netlink.delete_link(port).map_err(step(failed))?;
+        drop(netlink);
+        self.devices().handle_port_removed(&link)
+    }
+
+    fn announce(
+        &self,
+        segment: &SegmentId,
+        mac: Mac,
+        addresses: &[IpAddr],
+    ) -> Result<(), DatapathError> {
+        let bridge = self.devices().segment(segment)?.bridge;
+        for address in addresses {
+            let frame = announcement::frame(mac, *address);
+            self.announcer
+                .send(bridge, &frame)
+                .map_err(step(|| format!("announce {address} at {mac}")))?;
+        }
+        Ok(())
+    }
+}
+
+impl Datapath for HostDatapath {
+    async fn inventory(&self) -> Result<Inventory, DatapathError> {
+        self.run("list devices", |inner| inner.devices().inventory())
+            .await
+    }
+
+    async fn apply(&self, desired: DesiredState) -> Result<(), DatapathError> {
+        let (deadline, what) = match desired {
+            DesiredState::Forwarding(..) => (LONG_TIMEOUT, "set up forwarding"),
+            DesiredState::Port(_) => (LONG_TIMEOUT, "attach a container"),
+            _ => (CALL_TIMEOUT, "configure network devices"),
+        };
+        self.run_with_timeout(deadline, what, move |inner| match desired {
+            DesiredState::Segment(spec) => inner.ensure_segment(spec),
+            DesiredState::NoSegment(tag) => inner.remove_segment(tag),
+            DesiredState::Forwarding(segment, forwarding) => {
+                inner.set_forwarding(&segment, forwarding)
+            }
+            DesiredState::Announced(segment, mac, addresses) => {
+                inner.announce(&segment, mac, &addresses)
+            }
+            DesiredState::Port(port) => inner.devices().add_port(&port),
+            DesiredState::NoPort(port) => inner.remove_port(&port),
+        })
+        .await
+    }
+
+    async fn learned(&self) -> Result<Learned, DatapathError> {
+        let Ok(inner) = &self.inner else {
+            // Without a datapath, nothing is ever learned.
+            return std::future::pending().await;
+        };
+        let mut learning = inner.learning.lock().await;
+        let changes = match &*learning {
+            Some(learning) => {
+                let changes = learning.changes().await;
+                changes.map_err(step(|| "receive bridge FDB notifications".to_owned()))?
+            }
+            None => {
+                let opened = Learning::listen(&inner.weave);
+                *learning = Some(opened.map_err(unsupported("bridge FDB notifications"))?);
+                None
+            }
+        };
+        let learned = self
+            .run("list learned MAC addresses", |inner| inner.learned(changes))
+            .await;
+        if learned.is_err() {
+            // The kernel does not repeat notifications, so make the next call do a full reload.
+            *learning = None;
+        }
+        learned
+    }
+}
+
+/// Checks that the kernel supports every required device type.
+fn probe(devices: &mut Devices) -> Vec<DatapathError> {
+    let kinds = [
+        (InfoKind::Bridge, "bridges"),
+        (InfoKind::Veth, "veth pairs"),
+        (InfoKind::Vxlan, "VXLAN"),
+    ];
+    let probed = kinds.map(|(kind, what)| {
+        let module = kind.to_string();
+        let error = devices.in_weave.probe(kind).err()?;
+        let reason = errors::reason(&error, &module);
+        Some(DatapathError::Unsupported { what, reason })
+    });
+    probed.into_iter().flatten().collect()
+}
+
+/// Stops bridged packets from traversing netfilter in `namespace`. The namespace has no rules for
+/// them, but with `br_netfilter` loaded the traversal still costs CPU time.
+fn disable_bridge_netfilter(namespace: &NetNs) -> Result<(), DatapathError> {
+    let names = ["iptables", "ip6tables", "arptables"]
+        .map(|name| format!("net/bridge/bridge-nf-call-{name}"));
+    sysctl::set(namespace, &names, "0").map_err(unsupported("bridges without netfilter"))
+}
+
+fn unsupported<E: ToString>(what: &'static str) -> impl FnOnce(E) -> DatapathError {
+    move |error| DatapathError::Unsupported {
+        what,
+        reason: error.to_string(),
+    }
+}
+
+fn step<E: Into<NetlinkError>>(step: impl FnOnce() -> String) -> impl FnOnce(E) -> DatapathError {
+    move |error| DatapathError::Step {
+        step: step(),
+        reason: error.into().to_string(),
+    }
+}

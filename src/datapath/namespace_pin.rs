@@ -1,0 +1,38 @@
+//! Keeps the datapath's network namespace mounted.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use super::host::HostDatapath;
+use crate::common::warnings::{Warning, Warnings};
+
+/// Interval between checks that the datapath's namespace is still mounted. The mount matters only
+/// after the daemon exits, and a graceful shutdown checks once more.
+const NAMESPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Keeps the datapath's network namespace mounted, so that it outlives the daemon. Cleanup scripts
+/// often delete every namespace that `ip netns` lists.
+pub async fn keep_namespace_pinned(datapath: Arc<HostDatapath>, warnings: Warnings) {
+    if !datapath.is_available() {
+        return;
+    }
+    let topic = "namespace of the devices";
+    loop {
+        match datapath.pin_namespace().await {
+            Ok(false) => warnings.clear(topic),
+            Ok(true) => tracing::warn!(
+                "restored the network namespace `weave`, which another program had deleted"
+            ),
+            Err(error) => {
+                let remedy = "fix the cause, or restart the containers after every restart of the \
+                              plugin";
+                let message = format!(
+                    "failed to pin the network namespace, so containers will lose their networks \
+                     when the daemon exits: {error}"
+                );
+                warnings.set(topic, Warning::new(message, remedy));
+            }
+        }
+        tokio::time::sleep(NAMESPACE_CHECK_INTERVAL).await;
+    }
+}

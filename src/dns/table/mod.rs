@@ -1,0 +1,331 @@
+//! The replicated name table.
+//!
+//! This sans-IO state machine takes local registrations and mesh events, queues records to publish,
+//! and serves forward and reverse lookups. Names from unreachable peers are kept, but do not
+//! resolve.
+
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::net::IpAddr;
+use std::ops::Bound;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::acl::Client;
+use super::record::Registration;
+use crate::common::types::{DnsName, PeerId, SegmentId};
+use crate::mesh::{Key, Kind, MeshEvent};
+
+/// A name with one of its addresses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Entry {
+    pub(super) owner: PeerId,
+    pub(super) name: DnsName,
+    pub(super) address: IpAddr,
+    pub(super) segment: Option<SegmentId>,
+    pub(super) container: Option<Arc<str>>,
+}
+
+#[derive(Debug, Default)]
+struct Peer {
+    reachable: bool,
+    /// The registrations in encoded form, which takes a third of the memory.
+    records: BTreeMap<Bytes, Bytes>,
+}
+
+/// The names registered by all peers.
+#[derive(Debug)]
+pub(super) struct Table {
+    own: PeerId,
+    /// Whether the completion marker has been published.
+    complete: bool,
+    peers: BTreeMap<PeerId, Peer>,
+    /// Number of labels in the domain.
+    depth: usize,
+    /// The entries by [`tree_key`]. A hash map has the fastest lookups, and nothing depends on its
+    /// order.
+    names: HashMap<Box<str>, Vec<Arc<Entry>>>,
+    /// The keys of names more than one label below the domain, sorted so that a range query finds
+    /// the descendants of a name.
+    deep: BTreeSet<Box<str>>,
+    addresses: BTreeMap<IpAddr, Vec<Arc<Entry>>>,
+    /// Number of entries per peer.
+    counts: BTreeMap<PeerId, usize>,
+    outbox: VecDeque<(Key, Option<Bytes>)>,
+}
+
+impl Table {
+    /// Creates an empty table.
+    pub(super) fn new(own: PeerId, domain: &DnsName) -> Self {
+        let here = Peer {
+            reachable: true,
+            records: BTreeMap::new(),
+        };
+        Self {
+            own,
+            complete: false,
+            peers: [(own, here)].into_iter().collect(),
+            depth: domain.labels().count(),
+            names: HashMap::new(),
+            deep: BTreeSet::new(),
+            addresses: BTreeMap::new(),
+            counts: BTreeMap::new(),
+            outbox: VecDeque::new(),
+        }
+    }
+
+    /// Applies changes to the local registrations, keyed by origin.
+    pub(super) fn handle_registrations(&mut self, changes: BTreeMap<String, Option<Registration>>) {
+        for (origin, registration) in changes {
+            let key = Registration::key(&origin);
+            let value = registration.map(|registration| registration.encode());
+            if self.store(self.own, key.id.clone(), value.clone()) {
+                self.outbox.push_back((key, value));
+            }
+        }
+    }
+
+    /// Publishes the marker that declares the local registrations complete.
+    ///
+    /// It follows all other records, and makes peers discard any from a previous run that were not
+    /// republished.
+    pub(super) fn handle_complete(&mut self) {
+        if !std::mem::replace(&mut self.complete, true) {
+            let queued = (Key::complete(Kind::NAME), Some(Bytes::new()));
+            self.outbox.push_back(queued);
+        }
+    }
+
+    /// Applies a mesh event.
+    pub(super) fn handle_mesh_event(&mut self, event: MeshEvent) {
+        match event {
+            MeshEvent::Record { owner, key, value }
+                if owner != self.own && key.kind == Kind::NAME =>
+            {
+                // Treat a record that fails to decode as absent.
+                let value = value.filter(|value| Registration::decode(value).is_ok());
+                self.store(owner, key.id, value);
+            }
+            MeshEvent::Reachable { peer, .. } => {
+                self.peers.entry(peer).or_default().reachable = true;
+            }
+            MeshEvent::Unreachable { peer } => {
+                self.peers.entry(peer).or_default().reachable = false;
+            }
+            MeshEvent::Forgotten { peer } | MeshEvent::Excluded { peer } => {
+                let forgotten = self.peers.remove(&peer).unwrap_or_default();
+                for value in forgotten.records.values() {
+                    self.remove(peer, value);
+                }
+            }
+            MeshEvent::Record { .. } | MeshEvent::Current | MeshEvent::Message { .. } => {}
+        }
+    }
+
+    /// Returns the next record to publish.
+    #[must_use]
+    pub(super) fn poll_publish(&mut self) -> Option<(Key, Option<Bytes>)> {
+        self.outbox.pop_front()
+    }
+
+    /// Appends the addresses for a [`tree_key`] to `addresses`, each with a flag that is true if it
+    /// is local.
+    ///
+    /// Returns whether the name, or a name below it, is visible to the client.
+    pub(super) fn find(
+        &self,
+        key: &str,
+        client: Client<'_>,
+        addresses: &mut Vec<(IpAddr, bool)>,
+    ) -> bool {
+        let before = addresses.len();
+        let entries = self.names.get(key).into_iter().flatten();
+        for entry in entries.filter(|entry| self.is_visible(entry, client)) {
+            let mut known = addresses[before..].iter();
+            if known.all(|(known, _)| *known != entry.address) {
+                addresses.push((entry.address, entry.owner == self.own));
+            }
+        }
+        addresses.len() > before || self.has_below(key, client)
+    }
+
+    /// Returns the names of `address` that are visible to the client, or `None` if no reachable
+    /// peer has registered the address.
+    pub(super) fn names_of(&self, address: IpAddr, client: Client<'_>) -> Option<Vec<&DnsName>> {
+        let entries = self.addresses.get(&address)?;
+        let mut live = entries
+            .iter()
+            .filter(|entry| self.is_live(entry))
+            .peekable();
+        live.peek()?;
+        let mut names: Vec<_> = live
+            .filter(|entry| self.is_visible(entry, client))
+            .map(|entry| &entry.name)
+            .collect();
+        names.sort_unstable();
+        names.dedup();
+        Some(names)
+    }
+
+    /// Returns all entries, each with whether its owner is reachable.
+    ///
+    /// They are unsorted, so that the caller can sort them after releasing the lock.
+    pub(super) fn entries(&self) -> Vec<(Arc<Entry>, bool)> {
+        let entries = self.names.values().flatten();
+        entries
+            .map(|entry| (Arc::clone(entry), self.is_live(entry)))
+            .collect()
+    }
+
+    /// Returns the number of entries registered on this host.
+    pub(super) fn local_count(&self) -> usize {
+        self.counts.get(&self.own).copied().unwrap_or(0)
+    }
+
+    /// Returns the total number of entries, and the number owned by unreachable peers.
+    pub(super) fn count(&self) -> (usize, usize) {
+        let is_reachable = |peer| self.peers.get(peer).is_some_and(|peer| peer.reachable);
+        let unreachable = self
+            .counts
+            .iter()
+            .filter(|(peer, _)| !is_reachable(*peer))
+            .map(|(_, count)| count)
+            .sum();
+        (self.counts.values().sum(), unreachable)
+    }
+
+    /// Stores a record, or removes it if `new` is `None`. Returns whether anything changed.
+    fn store(&mut self, owner: PeerId, id: Bytes, new: Option<Bytes>) -> bool {
+        let peer = self.peers.entry(owner).or_default();
+        let old = match new.clone() {
+            Some(new) => peer.records.insert(id, new),
+            None => peer.records.remove(&id),
+        };
+        if old == new {
+            return false;
+        }
+        if let Some(old) = old {
+            self.remove(owner, &old);
+        }
+        if let Some(new) = new {
+            self.insert(owner, &new);
+        }
+        true
+    }
+
+    fn is_live(&self, entry: &Entry) -> bool {
+        let owner = self.peers.get(&entry.owner);
+        owner.is_some_and(|owner| owner.reachable)
+    }
+
+    fn is_visible(&self, entry: &Entry, client: Client<'_>) -> bool {
+        let allowed = match (&entry.segment, client) {
+            (None, _) | (_, Client::Host) => true,
+            (Some(segment), Client::Container(containers)) => {
+                containers.iter().any(|c| c.segments.contains(segment))
+            }
+        };
+        allowed && self.is_live(entry)
+    }
+
+    /// Returns whether the client can see a name below `key` (RFC 8020). Not valid for the zone
+    /// apex.
+    fn has_below(&self, key: &str, client: Client<'_>) -> bool {
+        if self.deep.is_empty() {
+            return false;
+        }
+        let first = format!("{key}.");
+        let below = self
+            .deep
+            .range::<str, _>((Bound::Included(first.as_str()), Bound::Unbounded));
+        let mut below = below.take_while(|name| name.starts_with(&first));
+        below.any(|name| {
+            let mut entries = self.names.get(name).into_iter().flatten();
+            entries.any(|entry| self.is_visible(entry, client))
+        })
+    }
+
+    fn is_deep(&self, name: &DnsName) -> bool {
+        name.labels().count() > self.depth + 1
+    }
+
+    fn insert(&mut self, owner: PeerId, value: &[u8]) {
+        let entries = entries(owner, value);
+        *self.counts.entry(owner).or_default() += entries.len();
+        for entry in entries {
+            let entry = Arc::new(entry);
+            let key: Box<str> = tree_key(&entry.name).into();
+            if self.is_deep(&entry.name) {
+                self.deep.insert(key.clone());
+            }
+            let by_name = self.names.entry(key);
+            by_name.or_default().push(Arc::clone(&entry));
+            let by_address = self.addresses.entry(entry.address);
+            by_address.or_default().push(entry);
+        }
+    }
+
+    fn remove(&mut self, owner: PeerId, value: &[u8]) {
+        let entries = entries(owner, value);
+        // Cannot underflow: these entries were counted on insertion.
+        *self.counts.entry(owner).or_default() -= entries.len();
+        for entry in entries {
+            let key = tree_key(&entry.name);
+            if let Some(entries) = self.names.get_mut(key.as_str()) {
+                remove_one(entries, &entry);
+                if entries.is_empty() {
+                    self.names.remove(key.as_str());
+                    self.deep.remove(key.as_str());
+                }
+            }
+            if let Some(entries) = self.addresses.get_mut(&entry.address) {
+                remove_one(entries, &entry);
+                if entries.is_empty() {
+                    self.addresses.remove(&entry.address);
+                }
+            }
+        }
+    }
+}
+
+/// Expands an encoded registration into one entry per name and address.
+fn entries(owner: PeerId, value: &[u8]) -> Vec<Entry> {
+    // Only records that decode successfully are stored.
+    let registration = Registration::decode(value).unwrap_or_default();
+    let container: Option<Arc<str>> = registration.container.map(Into::into);
+    let mut entries = Vec::new();
+    for binding in registration.bindings {
+        for name in binding.names {
+            entries.extend(binding.addresses.iter().map(|address| Entry {
+                owner,
+                name: name.clone(),
+                address: *address,
+                segment: binding.segment.clone(),
+                container: container.clone(),
+            }));
+        }
+    }
+    entries
+}
+
+/// Removes only one matching entry, since another registration may have added an identical one.
+fn remove_one(entries: &mut Vec<Arc<Entry>>, entry: &Entry) {
+    if let Some(position) = entries.iter().position(|known| **known == *entry) {
+        entries.swap_remove(position);
+    }
+}
+
+/// Returns a name with its labels reversed, such as `local.weave.foo`.
+pub(super) fn tree_key(name: &DnsName) -> String {
+    let mut key = String::with_capacity(name.as_str().len());
+    for label in name.labels().rev() {
+        if !key.is_empty() {
+            key.push('.');
+        }
+        key.push_str(label);
+    }
+    key
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,13 @@
+//! The daemon's nftables tables in the host's network namespace.
+//!
+//! - [`tables`] installs the tables and remembers their contents.
+//! - [`port_filter`] blocks containers from the mesh's ports.
+//! - [`vxlan_filter`] limits VXLAN traffic to known peers.
+//! - [`reconciler`] reapplies the rules when interfaces change or another program removes them.
+//! - `host_commands` builds the commands that open a port in the host's own firewall.
+
+pub(crate) mod host_commands;
+pub mod port_filter;
+pub mod reconciler;
+pub mod tables;
+pub mod vxlan_filter;

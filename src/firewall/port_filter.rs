@@ -1,0 +1,413 @@
+//! Blocks container access to the mesh, tunnel and VXLAN ports, and to the host's loopback
+//! addresses.
+//!
+//! Anyone who can reach these ports can try to join the mesh or inject frames. Container traffic to
+//! them is therefore dropped whether it is addressed to this host or to another. Outgoing traffic
+//! is masqueraded, so a remote host could not distinguish it from this host's own.
+//!
+//! Containers are identified by their ingress bridge port rather than by the bridge, because the
+//! host's NIC or a virtual machine may share the bridge. The rules live in dedicated nftables
+//! tables in the host namespace, where a drop is final regardless of any other table's verdict.
+
+use std::collections::BTreeSet;
+
+use super::tables::{self, PORTS, Rules};
+use crate::linux::interfaces::is_docker_bridge;
+use crate::linux::nftables::{
+    ChainKind, Element, Expr, Family, Hook, KeyType, NftError, PRIORITY_FILTER, PRIORITY_RAW,
+    Verdict,
+};
+use crate::tunnel::packet::frame::{TCP, UDP};
+
+/// Name of the first interface created by `weave expose`, chosen to match Weave Net's bridge.
+/// Further interfaces get a numeric suffix. All of them lead to containers.
+pub const EXPOSED_INTERFACE: &str = "weave";
+
+/// Set in the `inet` table: interfaces that receive only container traffic.
+const CONTAINERS_SET: &str = "containers";
+
+/// Set in the `bridge` table: ports that have the `veth` prefix but do not belong to a container.
+const OTHERS_SET: &str = "others";
+
+/// Chain in the `bridge` table that drops everything except container-to-container traffic.
+const OUTWARDS_CHAIN: &str = "outwards";
+
+/// Docker names a container's bridge port with this prefix and seven hexadecimal digits (moby,
+/// `daemon/libnetwork/drivers/bridge/bridge.go`, `vethPrefix` and `vethLen`).
+const VETH_PREFIX: &str = "veth";
+const VETH_DIGITS: usize = 7;
+
+/// The ports that are closed to containers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Ports {
+    /// Port used by the mesh (TCP) and the tunnel (UDP).
+    pub control: u16,
+    /// VXLAN UDP port.
+    pub vxlan: u16,
+}
+
+/// Blocks container access to `ports`.
+///
+/// The rules are installed in the calling thread's network namespace.
+/// `interfaces` lists the interface names in that namespace. Set `by_port` if the kernel can filter
+/// on bridge ports. Otherwise, bridges with Docker's default names are blocked entirely, and other
+/// bridges are not filtered.
+///
+/// # Errors
+/// Fails if the kernel rejects the rules. The previous rules then remain in effect.
+pub fn close(ports: Ports, interfaces: &BTreeSet<String>, by_port: bool) -> Result<(), NftError> {
+    let mut rules = Rules::new(PORTS);
+    ports.close_interfaces(&mut rules, interfaces, by_port);
+    if by_port {
+        ports.close_bridge_ports(&mut rules, interfaces);
+    }
+    tables::set(rules)
+}
+
+impl Ports {
+    /// Builds the `inet` table, which filters interfaces that receive only container traffic.
+    fn close_interfaces(self, rules: &mut Rules, interfaces: &BTreeSet<String>, by_port: bool) {
+        let is_exposed = |name: &str| {
+            name.strip_prefix(EXPOSED_INTERFACE)
+                .is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('-'))
+        };
+        let carries_containers =
+            |name: &str| is_exposed(name) || !by_port && is_docker_bridge(name);
+        begin(
+            rules,
+            Family::Inet,
+            CONTAINERS_SET,
+            interfaces,
+            carries_containers,
+        );
+        let from_containers = [Expr::InputInterface, is_in(CONTAINERS_SET)];
+        // Containers may still use these port numbers with each other.
+        let to_others = [Expr::OutputInterface, is_not_in(CONTAINERS_SET)];
+        let drop = [Expr::Counter, Expr::Verdict(Verdict::Drop)];
+        let mut rule = |chain, steps: &[&[Expr]]| {
+            rules.batch.add_rule(chain, &steps.concat());
+        };
+        rule("prerouting", &[&from_containers, &to_loopback(), &drop]);
+        for port in self.steps() {
+            rule("input", &[&port, &from_containers, &drop]);
+            rule("forward", &[&port, &from_containers, &to_others, &drop]);
+        }
+    }
+
+    /// Builds the `bridge` table, which filters container bridge ports. In this family, the `input`
+    /// hook sees both packets for the host and packets that the host will route.
+    fn close_bridge_ports(self, rules: &mut Rules, interfaces: &BTreeSet<String>) {
+        let is_other = |name: &str| name.starts_with(VETH_PREFIX) && !is_container_port(name);
+        begin(rules, Family::Bridge, OTHERS_SET, interfaces, is_other);
+        let match_container = |interface: Expr| {
+            let begins = Expr::Equals(VETH_PREFIX.as_bytes().to_vec());
+            [interface.clone(), begins, interface, is_not_in(OTHERS_SET)]
+        };
+        let from_container = match_container(Expr::InputInterface);
+        let to_container = match_container(Expr::OutputInterface);
+        let drop = [Expr::Counter, Expr::Verdict(Verdict::Drop)];
+        rules.batch.add_chain(OUTWARDS_CHAIN);
+        let mut rule = |chain, steps: &[&[Expr]]| {
+            rules.batch.add_rule(chain, &steps.concat());
+        };
+        rule("prerouting", &[&to_loopback(), &from_container, &drop]);
+        // Containers may still use these port numbers with each other.
+        rule(
+            OUTWARDS_CHAIN,
+            &[&to_container, &[Expr::Verdict(Verdict::Return)]],
+        );
+        rule(OUTWARDS_CHAIN, &[&drop]);
+        let jump_outwards = [Expr::Verdict(Verdict::Jump(OUTWARDS_CHAIN.to_owned()))];
+        for port in self.steps() {
+            for chain in ["input", "forward"] {
+                rule(chain, &[&port, &from_container, &jump_outwards]);
+            }
+        }
+    }
+
+    /// Returns the expressions that match each closed port.
+    fn steps(self) -> [[Expr; 4]; 3] {
+        let ports = [(TCP, self.control), (UDP, self.control), (UDP, self.vxlan)];
+        ports.map(|(protocol, port)| Expr::to_port(protocol, port))
+    }
+}
+
+/// Starts a table with its base chains and a set of the interfaces that satisfy `include`.
+fn begin(
+    rules: &mut Rules,
+    family: Family,
+    set: &'static str,
+    interfaces: &BTreeSet<String>,
+    include: impl Fn(&str) -> bool,
+) {
+    rules.begin(family);
+    let members = interfaces
+        .iter()
+        .filter(|name| include(name))
+        .map(|name| Element::interface(name))
+        .collect();
+    rules.add_set(set, KeyType::Interface, members);
+    for (chain, hook, priority) in [
+        // Run before NAT. When the host connects from 127.0.0.1 to a published port, the replies
+        // are translated back to that address and must not be dropped.
+        ("prerouting", Hook::Prerouting, PRIORITY_RAW),
+        ("input", Hook::Input, PRIORITY_FILTER),
+        ("forward", Hook::Forward, PRIORITY_FILTER),
+    ] {
+        let batch = &mut rules.batch;
+        batch.add_base_chain(chain, ChainKind::Filter, hook, priority);
+    }
+}
+
+/// Returns the expressions that match packets to 127.0.0.0/8. The kernel normally drops these, but
+/// Docker's `--userland-proxy=false` disables that by setting `route_localnet`.
+fn to_loopback() -> [Expr; 4] {
+    [
+        Expr::EtherType,
+        Expr::Equals(vec![8, 0]),
+        Expr::NetworkHeader {
+            offset: 16,
+            length: 1,
+        },
+        Expr::Equals(vec![127]),
+    ]
+}
+
+fn is_in(set: &str) -> Expr {
+    Expr::InSet {
+        set: set.to_owned(),
+        inverted: false,
+    }
+}
+
+fn is_not_in(set: &str) -> Expr {
+    Expr::InSet {
+        set: set.to_owned(),
+        inverted: true,
+    }
+}
+
+/// Returns `true` if `name` follows Docker's naming scheme for container bridge ports. Other
+/// programs use the same prefix for virtual machines and hosts, as in `veth100i0`.
+fn is_container_port(name: &str) -> bool {
+    let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+    name.strip_prefix(VETH_PREFIX)
+        .is_some_and(|digits| digits.len() == VETH_DIGITS && digits.bytes().all(is_digit))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::Write;
+    use std::net::{TcpListener, TcpStream, UdpSocket};
+    use std::process::{Command, Stdio};
+    use std::time::Duration;
+
+    use super::*;
+    use crate::firewall::tables::tests::{restored, serialize_tests};
+    use crate::linux::netlink::Netlink;
+    use crate::linux::netns::NetNs;
+    use crate::linux::netns::tests::in_namespace;
+    use crate::linux::{interfaces, sysctl};
+
+    const MESH: Ports = Ports {
+        control: 6783,
+        vxlan: 6784,
+    };
+
+    /// The host, or a machine attached to its bridge, listening on the test ports.
+    struct Machine {
+        address: &'static str,
+        namespace: NetNs,
+        _tcp: [TcpListener; 2],
+        udp: UdpSocket,
+    }
+
+    impl Machine {
+        fn listen(address: &'static str, namespace: NetNs) -> Self {
+            let sockets = || {
+                let tcp = [6783, 6785].map(|port| TcpListener::bind(("0.0.0.0", port)).unwrap());
+                (tcp, UdpSocket::bind("0.0.0.0:6784").unwrap())
+            };
+            let (tcp, udp) = namespace.run(sockets).unwrap();
+            Self {
+                address,
+                namespace,
+                _tcp: tcp,
+                udp,
+            }
+        }
+
+        /// Attaches a new machine to `docker0` through a bridge port named `port`.
+        fn plug(port: &str, address: &'static str) -> Self {
+            let namespace = NetNs::anonymous().unwrap();
+            ip(&format!("link add {port} type veth peer name inside"));
+            ip(&format!("link set {port} master docker0 up"));
+            let mut here = Netlink::open(&NetNs::current().unwrap()).unwrap();
+            here.move_link("inside", &namespace, "eth0").unwrap();
+            let mut there = Netlink::open(&namespace).unwrap();
+            let net = format!("{address}/24").parse().unwrap();
+            there.bring_up("eth0", net, &[]).unwrap();
+            Self::listen(address, namespace)
+        }
+
+        fn connects(&self, address: &str, port: u16, timeout: Duration) -> bool {
+            let to = format!("{address}:{port}").parse().unwrap();
+            let connect = || TcpStream::connect_timeout(&to, timeout).is_ok();
+            self.namespace.run(connect).unwrap()
+        }
+
+        /// Asserts whether this machine can reach the closed ports of `to`. An unrelated port must
+        /// be reachable either way.
+        fn expect(&self, to: &Self, reaches: bool) {
+            let what = format!("{} to {}", self.address, to.address);
+            let timeout = if reaches {
+                Duration::from_secs(20)
+            } else {
+                Duration::from_millis(150)
+            };
+            let connects = self.connects(to.address, 6785, Duration::from_secs(20));
+            assert!(connects, "{what}, another port");
+            let connects = self.connects(to.address, 6783, timeout);
+            assert_eq!(connects, reaches, "{what}, TCP");
+            let send = || {
+                let sender = UdpSocket::bind("0.0.0.0:0").unwrap();
+                sender.send_to(b"x", (to.address, 6784)).unwrap();
+            };
+            self.namespace.run(send).unwrap();
+            to.udp.set_read_timeout(Some(timeout)).unwrap();
+            assert_eq!(to.udp.recv(&mut [0]).is_ok(), reaches, "{what}, UDP");
+        }
+    }
+
+    fn run(program: &str, arguments: &[&str]) -> String {
+        let output = Command::new(program).args(arguments).output().unwrap();
+        let error = String::from_utf8_lossy(&output.stderr);
+        assert!(output.status.success(), "{program} {arguments:?}: {error}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    fn ip(arguments: &str) {
+        run("ip", &arguments.split(' ').collect::<Vec<_>>());
+    }
+
+    fn nft(rules: &str) {
+        let mut nft = Command::new("nft")
+            .args(["-f", "-"])
+            .stdin(Stdio::piped())
+            .spawn()
+            .unwrap();
+        nft.stdin
+            .take()
+            .unwrap()
+            .write_all(rules.as_bytes())
+            .unwrap();
+        assert!(nft.wait().unwrap().success(), "{rules}");
+    }
+
+    /// Sets up the current namespace as a host with a `docker0` bridge.
+    fn host() -> Machine {
+        for arguments in [
+            "link set lo up",
+            "link add docker0 type bridge",
+            "addr add 10.9.0.1/24 dev docker0",
+            "link set docker0 up",
+        ] {
+            ip(arguments);
+        }
+        Machine::listen("10.9.0.1", NetNs::current().unwrap())
+    }
+
+    #[test]
+    fn containers_cannot_reach_host_loopback_addresses() {
+        let _running = serialize_tests();
+        in_namespace(|| {
+            let host = host();
+            let container = Machine::plug("veth0123abc", "10.9.0.4");
+            // Mimic Docker with `--userland-proxy=false`.
+            let both = [("docker0", &host), ("eth0", &container)];
+            for (interface, Machine { namespace, .. }) in both {
+                let setting = format!("net/ipv4/conf/{interface}/route_localnet");
+                sysctl::set(namespace, &[setting], "1").unwrap();
+            }
+            let add_route = || ip("route add 127.0.0.0/8 via 10.9.0.1");
+            container.namespace.run(add_route).unwrap();
+            nft("table ip nat {
+                    chain output {
+                        type nat hook output priority -100
+                        ip daddr 127.0.0.1 tcp dport 8080 dnat to 10.9.0.4:6785
+                    }
+                    chain postrouting {
+                        type nat hook postrouting priority 100
+                        ip saddr 127.0.0.0/8 oifname docker0 masquerade
+                    }
+                }");
+            let long = Duration::from_secs(20);
+            assert!(container.connects("127.0.0.1", 6785, long));
+            close(MESH, &interfaces::names(), true).unwrap();
+            assert!(!container.connects("127.0.0.1", 6785, Duration::from_millis(150)));
+            assert!(host.connects("127.0.0.1", 8080, long));
+        });
+    }
+
+    #[test]
+    fn blocks_containers_but_not_other_machines_on_their_bridge() {
+        let _running = serialize_tests();
+        in_namespace(|| {
+            let host = host();
+            // The host's NIC and a virtual machine share the bridge with two containers.
+            let peer = Machine::plug("eth0", "10.9.0.2");
+            let guest = Machine::plug("veth100i0", "10.9.0.3");
+            let container = Machine::plug("veth0123abc", "10.9.0.4");
+            let second = Machine::plug("vethfedcba9", "10.9.0.5");
+            let assert_allowed_traffic = || {
+                for (from, to) in [(&peer, &host), (&host, &peer), (&guest, &host)] {
+                    from.expect(to, true);
+                }
+                guest.expect(&peer, true);
+                container.expect(&second, true);
+            };
+            container.expect(&host, true);
+
+            let close_now = || close(MESH, &interfaces::names(), true).unwrap();
+            close_now();
+            for _ in 0..2 {
+                assert_allowed_traffic();
+                for to in [&host, &peer, &guest] {
+                    container.expect(to, false);
+                }
+                close_now();
+                assert!(restored().is_empty());
+                // The listed ruleset must be loadable again.
+                nft(&run("nft", &["list", "ruleset"]));
+                nft("flush ruleset");
+                container.expect(&host, true);
+                assert_eq!(restored(), [PORTS]);
+            }
+            tables::remove().unwrap();
+            assert_eq!(run("nft", &["list", "ruleset"]), "");
+
+            // Without bridge port filtering, Docker's bridges are blocked entirely.
+            close(MESH, &interfaces::names(), false).unwrap();
+            container.expect(&host, false);
+            tables::remove().unwrap();
+        });
+    }
+
+    #[test]
+    fn only_docker_style_names_are_container_ports() {
+        for name in ["veth0123abc", "vethfedcba9"] {
+            assert!(is_container_port(name), "{name}");
+        }
+        // Names used by Proxmox, LXC and Incus, and names chosen by hand.
+        for name in [
+            "veth100i0",
+            "veth10000i0",
+            "vethQx3ab1",
+            "veth1a2b3c4d",
+            "veth-router",
+            "eth0",
+        ] {
+            assert!(!is_container_port(name), "{name}");
+        }
+    }
+}

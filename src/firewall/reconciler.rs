@@ -1,0 +1,108 @@
+//! Maintains the daemon's nftables rules: blocks containers from the mesh's ports, and restores
+//! tables that another program has removed.
+
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::port_filter::{self, Ports};
+use super::tables;
+use crate::common::task::blocking;
+use crate::common::warnings::{Warning, Warnings};
+use crate::config::Settings;
+use crate::linux::interfaces;
+use crate::linux::nftables::NftError;
+use crate::linux::notifications::{self, KernelNotifications};
+
+/// Debounce delay for interface and firewall notifications, which arrive in bursts.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
+
+/// Delay before retrying after the kernel has rejected the rules.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+const TOPIC: &str = "closed ports";
+
+/// Reconciles the firewall rules with the host's current interfaces.
+#[derive(Debug)]
+pub struct Firewall {
+    ports: Ports,
+    /// Whether the kernel is believed to support filtering by bridge port.
+    by_port: bool,
+    warnings: Warnings,
+}
+
+impl Firewall {
+    /// Blocks containers from the mesh's ports.
+    pub async fn start(settings: &Settings, warnings: Warnings) -> Self {
+        let ports = Ports {
+            control: settings.port.control(),
+            vxlan: settings.port.vxlan(),
+        };
+        let mut firewall = Self {
+            ports,
+            by_port: true,
+            warnings,
+        };
+        firewall.close_ports().await;
+        firewall
+    }
+
+    /// Reapplies the rules whenever an interface or the ruleset changes, until shutdown.
+    pub async fn run(mut self) {
+        let changes = [
+            KernelNotifications::of_interfaces(),
+            KernelNotifications::of_firewall(),
+        ];
+        loop {
+            self.close_ports().await;
+            let (removed, restored) = blocking(tables::restore).await;
+            for table in removed {
+                tracing::warn!(
+                    table,
+                    "restored firewall rules that another program had removed"
+                );
+            }
+            match restored {
+                Ok(()) => {
+                    tokio::select! {
+                        () = notifications::wait(&changes) => {}
+                        () = tables::refused() => {}
+                    }
+                    sleep(DEBOUNCE_DELAY).await;
+                }
+                Err(error) => {
+                    tracing::debug!(%error, "failed to restore firewall rules");
+                    sleep(RETRY_DELAY).await;
+                }
+            }
+        }
+    }
+
+    async fn close_ports(&mut self) {
+        let mut closed = self.try_to_close_ports(self.by_port).await;
+        if self.by_port && closed.as_ref().is_err_and(NftError::is_unsupported) {
+            closed = self.try_to_close_ports(false).await;
+            // If nftables is missing altogether, bridge support may still appear later.
+            self.by_port = closed.is_err();
+        }
+        let (message, remedy) = match closed {
+            Ok(()) if self.by_port => return self.warnings.clear(TOPIC),
+            Ok(()) => (
+                "containers on bridges with custom names can reach the mesh's ports: the kernel \
+                 cannot filter by bridge port"
+                    .to_owned(),
+                "enable NF_TABLES_BRIDGE in the kernel, or set a password",
+            ),
+            Err(error) => (
+                format!("failed to block containers from the mesh's ports: {error}"),
+                "enable NF_TABLES in the kernel, or set a password; the daemon keeps retrying",
+            ),
+        };
+        self.warnings.set(TOPIC, Warning::new(message, remedy));
+    }
+
+    async fn try_to_close_ports(&self, by_port: bool) -> Result<(), NftError> {
+        let ports = self.ports;
+        blocking(move || port_filter::close(ports, &interfaces::names(), by_port)).await
+    }
+}

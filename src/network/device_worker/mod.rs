@@ -1,0 +1,198 @@
+//! A background task that applies changes to the kernel devices and retries failures.
+//!
+//! Doing this work in the background keeps Docker's calls from waiting on unrelated changes.
+
+mod work;
+
+use std::sync::Arc;
+use std::time::Instant;
+
+use futures_util::future::BoxFuture;
+use parking_lot::{Mutex, MutexGuard};
+use tokio::sync::Notify;
+use tracing::{info, warn};
+
+use self::work::{Job, Outcome, Subject, Work};
+use crate::datapath::{Datapath, DatapathError, DesiredState, PortSpec, port_name};
+
+/// A type-erased [`Datapath::apply`].
+type Apply = dyn Fn(DesiredState) -> BoxFuture<'static, Result<(), DatapathError>> + Send + Sync;
+
+/// A handle to the worker task.
+pub(super) struct DeviceWorker(Arc<Shared>);
+
+struct Shared {
+    apply: Box<Apply>,
+    state: Mutex<State>,
+    /// Wakes the worker when a job is added.
+    wake: Notify,
+    /// Wakes waiters when the worker finishes a job.
+    done: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    work: Work,
+    /// The subject of the job in progress.
+    busy: Option<Subject>,
+}
+
+impl DeviceWorker {
+    pub(super) fn start<D: Datapath>(datapath: Arc<D>) -> Self {
+        let apply = move |desired| -> BoxFuture<'static, _> {
+            let datapath = Arc::clone(&datapath);
+            Box::pin(async move { datapath.apply(desired).await })
+        };
+        let shared = Arc::new(Shared {
+            apply: Box::new(apply),
+            state: Mutex::default(),
+            wake: Notify::new(),
+            done: Notify::new(),
+        });
+        tokio::spawn(run(Arc::clone(&shared)));
+        Self(shared)
+    }
+
+    /// Queues a desired state, replacing any pending one for the same subject.
+    pub(super) fn add(&self, desired: DesiredState) {
+        self.0.state().work.add(desired, Instant::now());
+        self.0.wake.notify_one();
+    }
+
+    /// Creates a container's port, bypassing the queue.
+    ///
+    /// Waits only for a job in progress on the same port or segment.
+    pub(super) async fn plug(&self, spec: PortSpec) -> Result<(), DatapathError> {
+        let port = Subject::Port(port_name(&spec.endpoint));
+        let segment = Subject::Segment(spec.segment.id.tag());
+        // If the container was attached before, the removal of its port may still be pending.
+        self.0.state().work.cancel(&port);
+        let is_free = |state: &State| ![Some(&port), Some(&segment)].contains(&state.busy.as_ref());
+        self.0.until(is_free).await;
+        // A removal that was in progress may have failed and been queued again.
+        self.0.state().work.cancel(&port);
+        let (devices, port) = (
+            DesiredState::Segment(spec.segment.clone()),
+            DesiredState::Port(spec),
+        );
+        if (self.0.apply)(port.clone()).await.is_ok() {
+            return Ok(());
+        }
+        // The segment's devices may not exist yet, may have been deleted externally, or may still
+        // be configured for plaintext.
+        let requested = (self.0.apply)(devices).await;
+        // Attach the container to its bridge even if a transport could not be set up.
+        let plugged = (self.0.apply)(port).await;
+        plugged.map_err(|error| requested.err().unwrap_or(error))
+    }
+
+    /// Waits until the setup of every segment has been attempted at least once.
+    pub(super) async fn wait_for_initial_setup(&self) {
+        let tried = |state: &State| {
+            let is_busy = matches!(state.busy, Some(Subject::Segment(_)));
+            !is_busy && !state.work.has_new_segments()
+        };
+        self.0.until(tried).await;
+    }
+
+    /// Describes the failed changes that are being retried.
+    pub(super) fn problems(&self) -> Vec<String> {
+        self.0.state().work.problems()
+    }
+}
+
+impl Shared {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+
+    /// Waits until `holds` returns true.
+    async fn until(&self, holds: impl Fn(&State) -> bool) {
+        loop {
+            let done = self.done.notified();
+            if holds(&self.state()) {
+                return;
+            }
+            done.await;
+        }
+    }
+
+    /// Takes the next due job, or returns the time at which one becomes due.
+    fn next(&self) -> Result<Job, Option<Instant>> {
+        let mut state = self.state();
+        let Some(job) = state.work.next(Instant::now()) else {
+            return Err(state.work.poll_timeout());
+        };
+        state.busy = Some(job.desired.subject());
+        Ok(job)
+    }
+
+    fn finish(&self, job: Job, result: Result<(), DatapathError>) {
+        let desired = job.desired.to_string();
+        let outcome = {
+            let mut state = self.state();
+            state.busy = None;
+            state.work.finish(job, result, Instant::now())
+        };
+        self.done.notify_waiters();
+        match outcome {
+            Some(Outcome::Failed(error)) => warn!(error, "{desired} failed; retrying"),
+            Some(Outcome::Recovered) => info!("{desired} succeeded on retry"),
+            None => {}
+        }
+    }
+}
+
+async fn run(shared: Arc<Shared>) {
+    loop {
+        match shared.next() {
+            Ok(job) => {
+                let result = (shared.apply)(job.desired.clone()).await;
+                shared.finish(job, result);
+            }
+            Err(None) => shared.wake.notified().await,
+            Err(Some(due)) => {
+                let _ = tokio::time::timeout_at(due.into(), shared.wake.notified()).await;
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::common::types::{Mac, SegmentId};
+    use crate::datapath::SegmentSpec;
+    use crate::datapath::tests::MemoryDatapath;
+
+    #[tokio::test]
+    async fn a_container_waits_for_changes_of_its_segment() {
+        let datapath = Arc::new(MemoryDatapath::default());
+        let worker = DeviceWorker::start(Arc::clone(&datapath));
+        let id = SegmentId::of_name("web");
+        let in_clear = SegmentSpec {
+            id: id.clone(),
+            vni: 7.try_into().unwrap(),
+            mtu: 1450,
+            vxlan: true,
+        };
+        datapath
+            .apply(DesiredState::Segment(in_clear.clone()))
+            .await
+            .unwrap();
+        let encrypted = SegmentSpec {
+            vxlan: false,
+            ..in_clear
+        };
+        // The worker task has not run yet when `plug` is called.
+        worker.add(DesiredState::Segment(encrypted.clone()));
+        let port = PortSpec {
+            endpoint: "e1".parse().unwrap(),
+            segment: encrypted.clone(),
+            mac: Mac::new([2, 0, 0, 0, 0, 1]),
+            mtu: 1450,
+        };
+        worker.plug(port).await.unwrap();
+        assert_eq!(datapath.devices().segments[&id.tag()], encrypted);
+    }
+}

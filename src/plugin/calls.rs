@@ -1,0 +1,471 @@
+//! Dispatches plugin protocol calls, enforces their timeouts and formats their errors.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use hyper::StatusCode;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use super::error::CallError;
+use super::scope::ScopeSelector;
+use super::{network_spec, wire};
+use crate::config::Scope;
+use crate::docker::engine::Engine;
+use crate::ipam::Ipam;
+use crate::network::Networks;
+
+/// Timeout for every call.
+///
+/// After a restart, Docker waits indefinitely for the plugin while holding locks. Otherwise its
+/// default timeout is 30 s, and the plugin must respond well before that.
+pub const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// How much of [`CALL_TIMEOUT`] a call may spend waiting for the daemon to finish starting.
+const READY_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long `GetCapabilities` waits for the scope, which is decided within two seconds.
+const SCOPE_TIMEOUT: Duration = Duration::from_secs(3);
+
+const NETWORK_INTERFACE: &str = "NetworkDriver";
+const IPAM_INTERFACE: &str = "IpamDriver";
+
+/// The network and IPAM drivers, available once the daemon has started.
+#[derive(Debug, Clone)]
+pub struct Drivers {
+    /// The networks behind the network driver.
+    pub networks: Networks,
+    /// The allocator behind the IPAM driver.
+    pub ipam: Ipam,
+    /// The Docker client, used to fetch the definitions of unknown networks.
+    pub engine: Engine,
+}
+
+/// The request handler for one plugin socket. Clones share the same state.
+///
+/// The handshake calls that Docker makes when it starts the plugin do not need the drivers. All
+/// other calls wait for them, with a timeout.
+#[derive(Debug, Clone)]
+pub struct Calls {
+    scope: watch::Receiver<Option<Scope>>,
+    drivers: watch::Receiver<Option<Drivers>>,
+    /// Set for the managed plugin's socket, whose scope can change.
+    selector: Option<ScopeSelector>,
+}
+
+impl Calls {
+    /// Creates a handler that uses `scope` and `drivers` as soon as they are available.
+    pub fn new(
+        scope: watch::Receiver<Option<Scope>>,
+        drivers: watch::Receiver<Option<Drivers>>,
+    ) -> Self {
+        Self {
+            scope,
+            drivers,
+            selector: None,
+        }
+    }
+
+    /// Creates the handler for the managed plugin's socket, whose scope `selector` decides.
+    pub fn managed(selector: ScopeSelector, drivers: watch::Receiver<Option<Drivers>>) -> Self {
+        Self {
+            scope: selector.subscribe(),
+            drivers,
+            selector: Some(selector),
+        }
+    }
+
+    /// Handles the call at `path`, which has the form `/Interface.Method`.
+    ///
+    /// The call keeps running if the returned future is dropped.
+    pub async fn handle(&self, path: &str, body: Bytes) -> (StatusCode, Value) {
+        let call = path.trim_start_matches('/').to_owned();
+        let (this, name) = (self.clone(), call.clone());
+        let begin = Instant::now();
+        match run_detached(async move { this.dispatch(&name, &body).await }).await {
+            Ok(response) => {
+                tracing::debug!(call, took = ?begin.elapsed(), "plugin call succeeded");
+                (StatusCode::OK, response)
+            }
+            Err(error) => {
+                tracing::warn!(call, took = ?begin.elapsed(), %error, "plugin call failed");
+                error_response(&call, &error)
+            }
+        }
+    }
+
+    async fn dispatch(mut self, call: &str, body: &[u8]) -> Result<Value, CallError> {
+        match call.split_once('.') {
+            Some(("Plugin", "Activate")) => {
+                Ok(json!({ "Implements": [NETWORK_INTERFACE, IPAM_INTERFACE] }))
+            }
+            Some((NETWORK_INTERFACE, method)) => self.network(method, body).await,
+            Some((IPAM_INTERFACE, method)) => self.ipam(method, body).await,
+            _ => Err(CallError::UnknownMethod),
+        }
+    }
+
+    async fn network(&mut self, method: &str, body: &[u8]) -> Result<Value, CallError> {
+        match method {
+            "GetCapabilities" => {
+                let scope = wait_for_value(&mut self.scope, SCOPE_TIMEOUT).await?;
+                if let Some(selector) = &self.selector {
+                    selector.set_announced();
+                }
+                Ok(json!({
+                    "Scope": scope,
+                    "ConnectivityScope": Scope::Global,
+                    "GwAllocChecker": true,
+                }))
+            }
+            // The driver installs no default route, so it needs no gateway address.
+            "GwAllocCheck" => Ok(json!({ "SkipIPv4": true, "SkipIPv6": true })),
+            // Docker announces each swarm node only once, so these are ignored. Managers query
+            // Docker for all nodes instead, and workers query it for the managers.
+            "DiscoverNew" | "DiscoverDelete" => Ok(json!({})),
+            "AllocateNetwork" => self.invoke(body, Drivers::allocate_network).await,
+            "FreeNetwork" => self.invoke(body, Drivers::free_network).await,
+            "CreateNetwork" => self.create_network(body).await,
+            "DeleteNetwork" => self.invoke(body, Drivers::delete_network).await,
+            "CreateEndpoint" => self.invoke(body, Drivers::create_endpoint).await,
+            "EndpointOperInfo" => self.invoke(body, Drivers::endpoint_info).await,
+            "DeleteEndpoint" => self.invoke(body, Drivers::delete_endpoint).await,
+            "Join" => self.invoke(body, Drivers::join).await,
+            "Leave" => self.invoke(body, Drivers::leave).await,
+            // This includes ProgramExternalConnectivity and RevokeExternalConnectivity. Docker then
+            // leaves published ports to docker_gwbridge.
+            _ => Err(CallError::UnknownMethod),
+        }
+    }
+
+    async fn ipam(&mut self, method: &str, body: &[u8]) -> Result<Value, CallError> {
+        match method {
+            "GetCapabilities" => {
+                Ok(json!({ "RequiresMACAddress": false, "RequiresRequestReplay": false }))
+            }
+            "GetDefaultAddressSpaces" => Ok(Drivers::address_spaces()),
+            "RequestPool" => self.invoke(body, Drivers::request_pool).await,
+            "ReleasePool" => self.invoke(body, Drivers::release_pool).await,
+            "RequestAddress" => self.invoke(body, Drivers::request_address).await,
+            "ReleaseAddress" => self.invoke(body, Drivers::release_address).await,
+            _ => Err(CallError::UnknownMethod),
+        }
+    }
+
+    async fn create_network(&mut self, body: &[u8]) -> Result<Value, CallError> {
+        let drivers = wait_for_value(&mut self.drivers, READY_TIMEOUT).await?;
+        let request = parse(body)?;
+        // A network with a VNI was allocated by a swarm manager, so its scope is already fixed.
+        if let Some(selector) = &self.selector
+            && network_spec::from_request(&request)?.options.vni.is_none()
+            && selector.is_changing(&drivers.engine).await
+        {
+            return Err(CallError::ScopeChanging);
+        }
+        drivers.create_network(request).await
+    }
+
+    async fn invoke<Q: DeserializeOwned + Default>(
+        &mut self,
+        body: &[u8],
+        method: impl AsyncFnOnce(&Drivers, Q) -> Result<Value, CallError>,
+    ) -> Result<Value, CallError> {
+        let drivers = wait_for_value(&mut self.drivers, READY_TIMEOUT).await?;
+        method(&drivers, parse(body)?).await
+    }
+}
+
+/// Runs `call` with a timeout in its own task, so that a client disconnect does not cancel it.
+async fn run_detached(
+    call: impl Future<Output = Result<Value, CallError>> + Send + 'static,
+) -> Result<Value, CallError> {
+    match tokio::spawn(tokio::time::timeout(CALL_TIMEOUT, call)).await {
+        Ok(Ok(result)) => result,
+        Ok(Err(_)) => Err(CallError::Timeout),
+        Err(_) => Err(CallError::Stopped),
+    }
+}
+
+/// Waits up to `time_limit` for `source` to have a value.
+async fn wait_for_value<T: Clone>(
+    source: &mut watch::Receiver<Option<T>>,
+    time_limit: Duration,
+) -> Result<T, CallError> {
+    let value = tokio::time::timeout(time_limit, source.wait_for(Option::is_some))
+        .await
+        .map_err(|_| CallError::Starting)?
+        .map_err(|_| CallError::Stopped)?;
+    value.clone().ok_or(CallError::Starting)
+}
+
+/// Parses a request body, rejecting an empty one.
+///
+/// When a connection breaks, Docker retries the call with a body that it has already consumed, and
+/// so sends nothing (moby, `pkg/plugins/client.go`, `callWithRetry`). That must not be mistaken for
+/// a request that leaves every choice, such as the subnet, to the plugin.
+fn parse<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, CallError> {
+    if body.is_empty() {
+        return Err(CallError::EmptyBody);
+    }
+    Ok(wire::parse(body)?)
+}
+
+/// Builds the response to a failed call.
+///
+/// The error field is `Err` for the network driver and `Error` for the IPAM driver. With a status
+/// other than 200 it is `Err` for both.
+fn error_response(call: &str, error: &CallError) -> (StatusCode, Value) {
+    let (status, key) = match error {
+        CallError::UnknownMethod => (StatusCode::NOT_FOUND, "Err"),
+        _ if call.starts_with(IPAM_INTERFACE) => (StatusCode::OK, "Error"),
+        _ => (StatusCode::OK, "Err"),
+    };
+    (status, json!({ key: format!("weave: {call}: {error}") }))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::plugin::tests::twins::{IpamTwin, NetworksTwin};
+
+    const METHODS: [&str; 19] = [
+        "Plugin.Activate",
+        "NetworkDriver.GetCapabilities",
+        "NetworkDriver.AllocateNetwork",
+        "NetworkDriver.FreeNetwork",
+        "NetworkDriver.GwAllocCheck",
+        "NetworkDriver.CreateNetwork",
+        "NetworkDriver.DeleteNetwork",
+        "NetworkDriver.CreateEndpoint",
+        "NetworkDriver.EndpointOperInfo",
+        "NetworkDriver.DeleteEndpoint",
+        "NetworkDriver.Join",
+        "NetworkDriver.Leave",
+        "NetworkDriver.DiscoverNew",
+        "NetworkDriver.DiscoverDelete",
+        "IpamDriver.GetCapabilities",
+        "IpamDriver.GetDefaultAddressSpaces",
+        "IpamDriver.RequestPool",
+        "IpamDriver.RequestAddress",
+        "IpamDriver.ReleaseAddress",
+    ];
+
+    fn known(scope: Scope) -> watch::Receiver<Option<Scope>> {
+        watch::channel(Some(scope)).1
+    }
+
+    fn calls(networks: Networks, ipam: Ipam) -> Calls {
+        let drivers = Drivers {
+            networks,
+            ipam,
+            engine: Engine::new("/nonexistent/docker.sock"),
+        };
+        let drivers = watch::channel(Some(drivers)).1;
+        Calls::new(known(Scope::Local), drivers)
+    }
+
+    async fn invoke(calls: &Calls, call: &str, body: &str) -> (u16, Value) {
+        let body = Bytes::from(body.to_owned());
+        let (status, response) = calls.handle(&format!("/{call}"), body).await;
+        (status.as_u16(), response)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn handshake_does_not_wait_for_the_drivers() {
+        let (_later, drivers) = watch::channel(None);
+        let calls = Calls::new(known(Scope::Global), drivers);
+        let begin = Instant::now();
+        for (call, key, value) in [
+            ("NetworkDriver.GetCapabilities", "Scope", "global".into()),
+            (
+                "NetworkDriver.GetCapabilities",
+                "ConnectivityScope",
+                "global".into(),
+            ),
+            ("NetworkDriver.GwAllocCheck", "SkipIPv4", true.into()),
+            (
+                "IpamDriver.GetCapabilities",
+                "RequiresMACAddress",
+                false.into(),
+            ),
+            (
+                "IpamDriver.GetDefaultAddressSpaces",
+                "LocalDefaultAddressSpace",
+                "weavelocal".into(),
+            ),
+            (
+                "Plugin.Activate",
+                "Implements",
+                json!(["NetworkDriver", "IpamDriver"]),
+            ),
+        ] {
+            let (status, reply) = invoke(&calls, call, "").await;
+            assert_eq!((status, &reply[key]), (200, &value), "{call}");
+        }
+        assert_eq!(begin.elapsed(), Duration::ZERO);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn early_calls_wait_for_the_drivers() {
+        let (later, drivers) = watch::channel(None);
+        let calls = Calls::new(known(Scope::Local), drivers);
+        let begin = Instant::now();
+        let (status, reply) = invoke(&calls, "NetworkDriver.CreateNetwork", "{}").await;
+        assert_eq!((status, begin.elapsed()), (200, READY_TIMEOUT));
+        assert!(
+            reply["Err"].as_str().unwrap().contains("still starting"),
+            "{reply}"
+        );
+
+        let (networks, _networks) = NetworksTwin::start();
+        let (ipam, _ipam) = IpamTwin::start();
+        let ready = self::calls(networks, ipam).drivers.borrow().clone();
+        let call = invoke(
+            &calls,
+            "NetworkDriver.CreateNetwork",
+            r#"{"NetworkID":"n"}"#,
+        );
+        let (reply, ()) = tokio::join!(call, async {
+            tokio::time::sleep(Duration::from_secs(1)).await;
+            later.send_replace(ready);
+        });
+        assert_eq!(reply, (200, json!({})));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timeout_error_names_the_call() {
+        let (networks, _networks) = NetworksTwin::start();
+        let ipam = Ipam::silent();
+        let calls = calls(networks, ipam);
+        let begin = Instant::now();
+        let body = r#"{"PoolID":"weave-local-10.6.0.0/16"}"#;
+        let (status, reply) = invoke(&calls, "IpamDriver.ReleasePool", body).await;
+        assert_eq!((status, begin.elapsed()), (200, CALL_TIMEOUT));
+        let error = reply["Error"].as_str().unwrap();
+        assert_eq!(error, "weave: IpamDriver.ReleasePool: timed out after 10s");
+    }
+
+    #[tokio::test]
+    async fn call_with_empty_body_is_rejected() {
+        let (networks, _networks) = NetworksTwin::start();
+        let (ipam, _ipam) = IpamTwin::start();
+        let calls = calls(networks, ipam);
+        let have_none = ["Activate", "GetCapabilities", "GetDefaultAddressSpaces"];
+        for call in METHODS {
+            let (_, reply) = invoke(&calls, call, "").await;
+            let error = reply.get("Err").or(reply.get("Error"));
+            let is_refused = error.is_some_and(|error| error.to_string().contains("restarted"));
+            let has_none = have_none.iter().any(|name| call.ends_with(name));
+            // These calls ignore the request body.
+            let is_fixed = call.ends_with("GwAllocCheck") || call.contains("Discover");
+            assert_eq!(is_refused, !has_none && !is_fixed, "{call}: {reply}");
+        }
+    }
+
+    #[tokio::test]
+    async fn only_unimplemented_methods_return_404() {
+        let (networks, _networks) = NetworksTwin::start();
+        let (ipam, _ipam) = IpamTwin::start();
+        let calls = calls(networks, ipam);
+        for call in [
+            "NetworkDriver.ProgramExternalConnectivity",
+            "NetworkDriver.RevokeExternalConnectivity",
+            "NetworkDriver.Nonsense",
+            "IpamDriver.Nonsense",
+            "VolumeDriver.Create",
+            "",
+        ] {
+            let (status, reply) = invoke(&calls, call, "{}").await;
+            assert_eq!(status, 404, "{call}");
+            assert!(reply["Err"].is_string());
+        }
+        for call in METHODS {
+            assert_eq!(invoke(&calls, call, "").await.0, 200, "{call}");
+        }
+    }
+
+    fn json() -> impl Strategy<Value = Value> {
+        let leaf = prop_oneof![
+            Just(Value::Null),
+            any::<bool>().prop_map(Value::from),
+            any::<i64>().prop_map(Value::from),
+            "[0-9a-f:./]{0,20}".prop_map(Value::from),
+            ".{0,20}".prop_map(Value::from),
+        ];
+        leaf.prop_recursive(3, 24, 4, |inner| {
+            prop_oneof![
+                prop::collection::vec(inner.clone(), 0..4).prop_map(Value::from),
+                prop::collection::btree_map(key(), inner, 0..6)
+                    .prop_map(|map| Value::Object(map.into_iter().collect())),
+            ]
+        })
+    }
+
+    fn key() -> impl Strategy<Value = String> {
+        prop::sample::select(vec![
+            "NetworkID",
+            "EndpointID",
+            "Options",
+            "IPv4Data",
+            "IPv6Data",
+            "Pool",
+            "Gateway",
+            "Interface",
+            "Address",
+            "AddressIPv6",
+            "MacAddress",
+            "SandboxKey",
+            "DiscoveryType",
+            "DiscoveryData",
+            "Self",
+            "AddressSpace",
+            "SubPool",
+            "PoolID",
+            "V6",
+            "com.docker.network.generic",
+            "com.docker.network.driver.mtu",
+            "com.docker.network.internal",
+            "com.docker.network.endpoint.macaddress",
+            "works.weave.multicast",
+            "works.weave.vni",
+            "RequestAddressType",
+        ])
+        .prop_map(str::to_owned)
+    }
+
+    proptest! {
+        #[test]
+        fn arbitrary_bodies_cause_no_panic_and_errors_are_well_formed(
+            body in prop_oneof![
+                json().prop_map(|json| json.to_string().into_bytes()),
+                prop::collection::vec(any::<u8>(), 0..64),
+            ],
+        ) {
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .unwrap();
+            runtime.block_on(async {
+                let (networks, _networks) = NetworksTwin::start();
+                let (ipam, _ipam) = IpamTwin::start();
+                let calls = calls(networks, ipam);
+                for call in METHODS {
+                    let body = Bytes::from(body.clone());
+                    let (status, reply) = calls.handle(&format!("/{call}"), body).await;
+                    prop_assert_eq!(status, StatusCode::OK);
+                    let reply = reply.as_object().unwrap();
+                    let key = if call.starts_with("Ipam") { "Error" } else { "Err" };
+                    if let Some(error) = reply.get(key) {
+                        prop_assert_eq!(reply.len(), 1);
+                        let error = error.as_str().unwrap();
+                        let start = format!("weave: {call}: ");
+                        prop_assert!(error.starts_with(&start));
+                    }
+                }
+                Ok(())
+            })?;
+        }
+    }
+}

@@ -1,0 +1,375 @@
+//! The remote network driver: translates Docker's requests into calls to
+//! [`Networks`](crate::network::Networks).
+//!
+//! Every handler must tolerate duplicate requests, late requests and unknown IDs: Docker repeats
+//! calls after it restarts, but does not replay them after the plugin restarts.
+
+use std::net::IpAddr;
+use std::path::PathBuf;
+use std::time::Duration;
+
+use base64::Engine as _;
+use ipnet::IpNet;
+use serde_json::{Value, json};
+
+use super::calls::Drivers;
+use super::error::{CallError, in_field, invalid};
+use super::network_spec::{self, MULTICAST_OPTION, string_options};
+use super::wire;
+use crate::common::types::{EndpointId, Mac, NetworkId};
+use crate::network::{EndpointSpec, NetworkError};
+
+/// Default prefix of interface names in containers.
+///
+/// It matches Docker's built-in drivers, because programs assume that peers reach them on `eth0`.
+/// The interface on `docker_gwbridge` gets a higher number.
+const INTERFACE_PREFIX: &str = "eth";
+/// Endpoint option with a user-specified MAC address, in base64 (libnetwork `netlabel.MacAddress`).
+pub(crate) const MAC_OPTION: &str = "com.docker.network.endpoint.macaddress";
+/// Route type of a directly connected route (libnetwork `types.CONNECTED`).
+const CONNECTED: u8 = 1;
+/// Timeout for fetching a network's definition from Docker. Docker either responds within
+/// milliseconds or is blocked on the call that the plugin is handling.
+const DEFINITION_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl Drivers {
+    /// Handles `NetworkDriver.AllocateNetwork` on a swarm manager.
+    ///
+    /// Chooses the VNI, and validates the options now, while an error still reaches the user.
+    pub(super) async fn allocate_network(
+        &self,
+        request: wire::NetworkRequest,
+    ) -> Result<Value, CallError> {
+        let id = network_spec::network_id(&request.network_id)?;
+        let mut options = string_options(&request.options);
+        network_spec::parse_options(&options)?;
+        // Nodes receive only the options in this response, so it must include the user's.
+        options.extend(self.networks.allocate(id, options.clone()).await?);
+        Ok(json!({ "Options": options }))
+    }
+
+    /// Handles `NetworkDriver.FreeNetwork` on a swarm manager.
+    pub(super) async fn free_network(
+        &self,
+        request: wire::NetworkRequest,
+    ) -> Result<Value, CallError> {
+        let id = network_spec::network_id(&request.network_id)?;
+        self.networks.free(id).await;
+        Ok(json!({}))
+    }
+
+    /// Handles `NetworkDriver.CreateNetwork`. By now, Docker has requested all of the network's own
+    /// addresses.
+    pub(super) async fn create_network(
+        &self,
+        request: wire::NetworkRequest,
+    ) -> Result<Value, CallError> {
+        let pools = request.ipv4_data.iter().chain(&request.ipv6_data);
+        let subnets = pools.filter_map(|data| data.pool.parse().ok());
+        self.ipam.network_created(&subnets.collect::<Vec<_>>());
+        let spec = network_spec::from_request(&request)?;
+        self.networks.create(spec).await?;
+        Ok(json!({}))
+    }
+
+    /// Handles `NetworkDriver.DeleteNetwork`.
+    pub(super) async fn delete_network(
+        &self,
+        request: wire::NetworkRequest,
+    ) -> Result<Value, CallError> {
+        let id = network_spec::network_id(&request.network_id)?;
+        self.networks.delete(id).await;
+        Ok(json!({}))
+    }
+
+    /// Handles `NetworkDriver.CreateEndpoint`.
+    ///
+    /// Docker rejects a response that contains an address it has already set in the request.
+    pub(super) async fn create_endpoint(
+        &self,
+        request: wire::EndpointRequest,
+    ) -> Result<Value, CallError> {
+        let spec = endpoint_spec(&request)?;
+        let create = || self.networks.create_endpoint(spec.clone());
+        let mac = self.with_definition(create).await?;
+        if request.interface.mac_address.is_empty() {
+            Ok(json!({ "Interface": { "MacAddress": mac.to_string() } }))
+        } else {
+            Ok(json!({}))
+        }
+    }
+
+    /// Handles `NetworkDriver.EndpointOperInfo`.
+    pub(super) async fn endpoint_info(
+        &self,
+        request: wire::EndpointRequest,
+    ) -> Result<Value, CallError> {
+        let (_, endpoint) = ids(&request)?;
+        Ok(json!({ "Value": self.networks.describe(&endpoint) }))
+    }
+
+    /// Handles `NetworkDriver.DeleteEndpoint`.
+    pub(super) async fn delete_endpoint(
+        &self,
+        request: wire::EndpointRequest,
+    ) -> Result<Value, CallError> {
+        let (_, endpoint) = ids(&request)?;
+        self.networks.delete_endpoint(endpoint).await;
+        Ok(json!({}))
+    }
+
+    /// Handles `NetworkDriver.Join`.
+    ///
+    /// The response has no gateway, so Docker provides external connectivity through
+    /// `docker_gwbridge` unless the network is internal.
+    pub(super) async fn join(&self, request: wire::EndpointRequest) -> Result<Value, CallError> {
+        let (network, endpoint) = ids(&request)?;
+        let sandbox = Some(request.sandbox_key)
+            .filter(|key| !key.is_empty())
+            .map(PathBuf::from);
+        let join = || {
+            let (network, endpoint) = (network.clone(), endpoint.clone());
+            self.networks.join(network, endpoint, sandbox.clone())
+        };
+        let attachment = self.with_definition(join).await?;
+        let routes = attachment.connected_routes.iter().map(|destination| {
+            json!({ "Destination": destination.to_string(), "RouteType": CONNECTED, "NextHop": "" })
+        });
+        Ok(json!({
+            "InterfaceName": {
+                "SrcName": attachment.interface,
+                "DstPrefix": attachment.prefix.as_deref().unwrap_or(INTERFACE_PREFIX),
+            },
+            "StaticRoutes": routes.collect::<Value>(),
+        }))
+    }
+
+    /// Handles `NetworkDriver.Leave`.
+    pub(super) async fn leave(&self, request: wire::EndpointRequest) -> Result<Value, CallError> {
+        let (_, endpoint) = ids(&request)?;
+        self.networks.leave(endpoint).await;
+        Ok(json!({}))
+    }
+
+    /// Runs `call`. If it fails because the network is unknown, restores the network from Docker's
+    /// definition and retries once.
+    async fn with_definition<T, F: Future<Output = Result<T, NetworkError>>>(
+        &self,
+        call: impl Fn() -> F,
+    ) -> Result<T, CallError> {
+        let network = match call().await {
+            Err(NetworkError::UnknownNetwork(network)) => network,
+            result => return Ok(result?),
+        };
+        let engine = self.engine.clone().with_timeout(DEFINITION_TIMEOUT);
+        let definition = match engine.network(network.as_str()).await {
+            Ok(definition) => definition,
+            Err(source) => return Err(CallError::Definition { network, source }),
+        };
+        let spec = network_spec::from_definition(&definition)?;
+        tracing::warn!(%network, "restoring an unknown network from Docker's definition");
+        self.networks.create(spec).await?;
+        Ok(call().await?)
+    }
+}
+
+fn endpoint_spec(request: &wire::EndpointRequest) -> Result<EndpointSpec, CallError> {
+    let (network, endpoint) = ids(request)?;
+    let interface = &request.interface;
+    let ipv4 = address("Address", &interface.address, |ip| ip.is_ipv4())?;
+    let ipv6 = address("AddressIPv6", &interface.address_ipv6, |ip| ip.is_ipv6())?;
+    let mac = match interface.mac_address.as_str() {
+        "" => mac_option(request.options.get(MAC_OPTION))?,
+        text => Some(text.parse().map_err(in_field("MacAddress"))?),
+    };
+    if let Some(mac) = mac.filter(|mac| !mac.is_unicast()) {
+        let expected = "a unicast Ethernet address";
+        return Err(invalid("MacAddress", expected, mac.to_string()));
+    }
+    Ok(EndpointSpec {
+        network,
+        endpoint,
+        ipv4,
+        ipv6,
+        mac,
+        wants_multicast: network_spec::multicast(request.options.get(MULTICAST_OPTION))?,
+    })
+}
+
+fn ids(request: &wire::EndpointRequest) -> Result<(NetworkId, EndpointId), CallError> {
+    let network = request.network_id.parse().map_err(in_field("NetworkID"))?;
+    let endpoint = request.endpoint_id.parse();
+    Ok((network, endpoint.map_err(in_field("EndpointID"))?))
+}
+
+fn address(
+    field: &'static str,
+    text: &str,
+    family: impl Fn(IpAddr) -> bool,
+) -> Result<Option<IpNet>, CallError> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    let address = text.parse::<IpNet>().ok();
+    match address.filter(|net| family(net.addr())) {
+        None => Err(invalid(field, "an address like 10.32.0.5/16", text)),
+        address => Ok(address),
+    }
+}
+
+fn mac_option(option: Option<&Value>) -> Result<Option<Mac>, CallError> {
+    let Some(text) = option.and_then(Value::as_str).filter(|t| !t.is_empty()) else {
+        return Ok(None);
+    };
+    let bytes = base64::prelude::BASE64_STANDARD.decode(text).ok();
+    match bytes.and_then(|bytes| bytes.try_into().ok()) {
+        None => Err(invalid(MAC_OPTION, "six bytes in base64", text)),
+        Some(bytes) => Ok(Some(Mac::new(bytes))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::docker::engine::Engine;
+    use crate::docker::engine::tests::FakeEngine;
+    use crate::plugin::tests::twins::drivers;
+
+    fn no_engine() -> Engine {
+        Engine::new("/nonexistent/docker.sock")
+    }
+
+    fn parse<T: serde::de::DeserializeOwned + Default>(json: Value) -> T {
+        wire::parse(json.to_string().as_bytes()).unwrap()
+    }
+
+    fn endpoint(mac: &str, options: Value) -> wire::EndpointRequest {
+        parse(json!({
+            "NetworkID": "n1", "EndpointID": "e1", "Options": options,
+            "Interface": {"Address": "10.5.0.2/16", "AddressIPv6": "", "MacAddress": mac},
+        }))
+    }
+
+    async fn create_network(driver: &Drivers) {
+        let request = parse(json!({
+            "NetworkID": "n1", "IPv4Data": [{"Pool": "10.5.0.0/16"}]
+        }));
+        driver.create_network(request).await.unwrap();
+    }
+
+    #[test]
+    fn endpoint_can_override_multicast() {
+        let multicast = |options| Some(endpoint_spec(&endpoint("", options)).ok()?.wants_multicast);
+        assert_eq!(multicast(Value::Null), Some(None));
+        let parse_option = |text: &str| multicast(json!({ MULTICAST_OPTION: text }));
+        assert_eq!(parse_option("false"), Some(Some(false)));
+        assert_eq!(parse_option(""), Some(Some(true)));
+        assert_eq!(parse_option("perhaps"), None);
+    }
+
+    #[tokio::test]
+    async fn response_has_a_mac_address_only_if_the_request_has_none() {
+        let (driver, _twins) = drivers(no_engine());
+        create_network(&driver).await;
+        let given = endpoint("02:aa:bb:cc:dd:ee", Value::Null);
+        assert_eq!(driver.create_endpoint(given).await.unwrap(), json!({}));
+        let open = driver.create_endpoint(endpoint("", Value::Null)).await;
+        let expected = json!({"Interface": {"MacAddress": "8a:5c:c4:df:7e:ec"}});
+        assert_eq!(open.unwrap(), expected);
+    }
+
+    #[tokio::test]
+    async fn base64_mac_address_option_is_used() {
+        let (driver, _twins) = drivers(no_engine());
+        create_network(&driver).await;
+        let request = endpoint("", json!({ MAC_OPTION: "Aqq7zN3u" }));
+        let reply = driver.create_endpoint(request).await.unwrap();
+        assert_eq!(reply["Interface"]["MacAddress"], "02:aa:bb:cc:dd:ee");
+        for invalid in ["Aqq7zN0=", "?", "Aaq7zN3u"] {
+            let request = endpoint("", json!({ MAC_OPTION: invalid }));
+            assert!(driver.create_endpoint(request).await.is_err(), "{invalid}");
+        }
+    }
+
+    #[tokio::test]
+    async fn unknown_network_is_restored_from_docker() {
+        let fake = FakeEngine::start(
+            Some("1.41"),
+            [(
+                "/networks/n1",
+                r#"{"Id":"n1","IPAM":{"Config":[{"Subnet":"10.5.0.0/16"}]}}"#,
+            )],
+        );
+        let (driver, _twins) = drivers(fake.engine());
+        driver
+            .create_endpoint(endpoint("", Value::Null))
+            .await
+            .unwrap();
+        let join = parse(json!({"NetworkID": "n1", "EndpointID": "e1"}));
+        let joined = driver.join(join).await.unwrap();
+        assert_eq!(joined["InterfaceName"]["DstPrefix"], "eth");
+    }
+
+    #[tokio::test]
+    async fn join_applies_interface_prefix_and_multicast_route() {
+        let (driver, _twins) = drivers(no_engine());
+        let options = json!({
+            "com.docker.network.container_iface_prefix": "ethwe", MULTICAST_OPTION: "true",
+        });
+        let request = parse(json!({
+            "NetworkID": "n1", "IPv4Data": [{"Pool": "10.5.0.0/16"}],
+            "Options": {"com.docker.network.generic": options},
+        }));
+        driver.create_network(request).await.unwrap();
+        driver
+            .create_endpoint(endpoint("", Value::Null))
+            .await
+            .unwrap();
+        let join = parse(json!({"NetworkID": "n1", "EndpointID": "e1"}));
+        let joined = driver.join(join).await.unwrap();
+        assert_eq!(joined["InterfaceName"]["DstPrefix"], "ethwe");
+        let route = json!({"Destination": "224.0.0.0/4", "RouteType": 1, "NextHop": ""});
+        assert_eq!(joined["StaticRoutes"][0], route);
+    }
+
+    #[tokio::test]
+    async fn failure_to_restore_a_network_names_network_and_cause() {
+        let (driver, _twins) = drivers(no_engine());
+        let error = driver
+            .create_endpoint(endpoint("", Value::Null))
+            .await
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("network n1 is unknown"), "{error}");
+        assert!(error.contains("/nonexistent/docker.sock"), "{error}");
+    }
+
+    #[tokio::test]
+    async fn removing_unknown_objects_succeeds() {
+        let (driver, _twins) = drivers(no_engine());
+        let request: wire::EndpointRequest = parse(json!({"NetworkID": "n1", "EndpointID": "e1"}));
+        driver.leave(request.clone()).await.unwrap();
+        driver.delete_endpoint(request.clone()).await.unwrap();
+        driver.endpoint_info(request).await.unwrap();
+        let network: wire::NetworkRequest = parse(json!({"NetworkID": "n1"}));
+        driver.delete_network(network.clone()).await.unwrap();
+        driver.free_network(network).await.unwrap();
+    }
+
+    #[tokio::test]
+    async fn allocation_returns_user_options_and_vni() {
+        let (driver, _twins) = drivers(no_engine());
+        let request = |options: Value| parse(json!({"NetworkID": "s1", "Options": options}));
+        let first = driver
+            .allocate_network(request(json!({"foo": "bar"})))
+            .await
+            .unwrap();
+        assert_eq!(first["Options"]["foo"], "bar");
+        assert!(first["Options"][crate::network::VNI_OPTION].is_string());
+        let again = request(first["Options"].clone());
+        let again = driver.allocate_network(again).await.unwrap();
+        assert_eq!(again, first);
+        let invalid = request(json!({"works.weave.multicast": "perhaps"}));
+        assert!(driver.allocate_network(invalid).await.is_err());
+    }
+}

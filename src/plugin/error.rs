@@ -1,0 +1,96 @@
+//! Errors returned to Docker by the plugin.
+
+use ipnet::IpNet;
+use thiserror::Error;
+
+use super::calls::CALL_TIMEOUT;
+use crate::common::types::{NetworkId, ParseError};
+use crate::docker::engine::EngineError;
+use crate::ipam::IpamError;
+use crate::linux::interfaces::InterfaceAddress;
+use crate::network::NetworkError;
+
+/// An error from handling a plugin call.
+#[derive(Debug, Error)]
+pub(super) enum CallError {
+    /// The method is not implemented.
+    #[error("method not implemented")]
+    UnknownMethod,
+    /// The request has no body.
+    #[error(
+        "Docker retried this call with an empty body, which happens when the plugin is restarted \
+         during a call; try again"
+    )]
+    EmptyBody,
+    /// The request body is not the expected JSON.
+    #[error("invalid request body: {0}")]
+    Request(#[from] serde_json::Error),
+    /// The drivers were not ready in time.
+    #[error("the daemon is still starting; try again")]
+    Starting,
+    /// The daemon is shutting down.
+    #[error("the daemon is shutting down")]
+    Stopped,
+    /// The network would get the scope from before the Engine joined or left a swarm.
+    #[error(
+        "this engine has just joined or left a swarm, and the plugin is restarting to change the \
+         scope of new networks; try again in a few seconds, or see `weave status` if this persists"
+    )]
+    ScopeChanging,
+    /// The handler timed out.
+    #[error("timed out after {CALL_TIMEOUT:?}")]
+    Timeout,
+    /// A field of the request is invalid.
+    #[error("{field}: {source}")]
+    Field {
+        /// The name of the field in the request.
+        field: &'static str,
+        /// The expected and actual values.
+        source: ParseError,
+    },
+    /// The network subsystem returned an error.
+    #[error(transparent)]
+    Network(#[from] NetworkError),
+    /// IPAM returned an error.
+    #[error(transparent)]
+    Ipam(#[from] IpamError),
+    /// Querying Docker's version failed.
+    #[error(transparent)]
+    Engine(#[from] EngineError),
+    /// The network is unknown, and fetching its definition from Docker failed.
+    #[error(
+        "network {network} is unknown on this host, and its definition could not be fetched from \
+         Docker: {source}; if this persists, remove and recreate the network"
+    )]
+    Definition {
+        /// The network's identifier.
+        network: NetworkId,
+        /// The error from Docker's API.
+        source: EngineError,
+    },
+    /// Containers would have two interfaces on the same subnet.
+    #[error(
+        "subnet {subnet} overlaps {} on this host's Docker bridge {}; choose another subnet with \
+         --subnet",
+        .bridge.net.trunc(), .bridge.interface
+    )]
+    BridgeOverlap {
+        /// The requested subnet.
+        subnet: IpNet,
+        /// The bridge with the overlapping subnet.
+        bridge: InterfaceAddress,
+    },
+}
+
+/// Returns the error for a field with an invalid value.
+pub(super) fn invalid(
+    field: &'static str,
+    expected: &'static str,
+    got: impl Into<String>,
+) -> CallError {
+    in_field(field)(ParseError::new(expected, got))
+}
+
+pub(super) fn in_field(field: &'static str) -> impl FnOnce(ParseError) -> CallError {
+    move |source| CallError::Field { field, source }
+}

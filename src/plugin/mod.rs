@@ -1,0 +1,17 @@
+//! Docker's remote network driver and remote IPAM driver, served on one socket.
+//!
+//! [`plugin_socket`] accepts requests and [`calls`] dispatches them with a timeout. `driver` and
+//! `ipam_driver` translate them into calls to the network and IPAM subsystems. [`scope`] selects
+//! local or global (swarm) scope.
+
+pub mod calls;
+pub(crate) mod driver;
+mod error;
+mod ipam_driver;
+pub(crate) mod network_spec;
+pub mod plugin_socket;
+pub mod scope;
+pub mod sockets;
+#[cfg(test)]
+mod tests;
+pub mod wire;

@@ -1,0 +1,61 @@
+//! Test doubles: networks with in-memory devices, and a single-peer IPAM.
+
+use tokio::sync::mpsc;
+
+use crate::common::types::PeerId;
+use crate::docker::engine::Engine;
+use crate::ipam::{self, Init, Ipam};
+use crate::mesh::MeshEvent;
+use crate::network::Networks;
+use crate::plugin::calls::Drivers;
+
+/// Returns drivers that use both doubles and `engine`, and the guards that keep them alive.
+pub(in crate::plugin) fn drivers(engine: Engine) -> (Drivers, (NetworksTwin, IpamTwin)) {
+    let (networks, networks_guard) = NetworksTwin::start();
+    let (ipam, ipam_guard) = IpamTwin::start();
+    let drivers = Drivers {
+        networks,
+        ipam,
+        engine,
+    };
+    (drivers, (networks_guard, ipam_guard))
+}
+
+/// Owns the state directory of a [`Networks`] with in-memory devices.
+pub(in crate::plugin) struct NetworksTwin {
+    _dir: tempfile::TempDir,
+}
+
+impl NetworksTwin {
+    pub(in crate::plugin) fn start() -> (Networks, Self) {
+        let dir = tempfile::tempdir().unwrap();
+        (Networks::in_memory(dir.path()), Self { _dir: dir })
+    }
+}
+
+/// Owns the state directory and event channel of an [`Ipam`] without other peers.
+pub(in crate::plugin) struct IpamTwin {
+    _dir: tempfile::TempDir,
+    _events: mpsc::Sender<MeshEvent>,
+}
+
+impl IpamTwin {
+    pub(in crate::plugin) fn start() -> (Ipam, Self) {
+        let dir = tempfile::tempdir().unwrap();
+        let config = ipam::Config {
+            me: PeerId::from_bytes([1; 16]),
+            nickname: "host1".to_owned(),
+            range: "10.32.0.0/12".parse().unwrap(),
+            default_subnet: "10.32.0.0/12".parse().unwrap(),
+            init: Init::Consensus { expected: 1 },
+            takeover_after: None,
+        };
+        let (events, mesh_events) = mpsc::channel(1);
+        let ipam = Ipam::start(config, dir.path(), drop, mesh_events).unwrap();
+        let twin = Self {
+            _dir: dir,
+            _events: events,
+        };
+        (ipam, twin)
+    }
+}

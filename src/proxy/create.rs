@@ -1,0 +1,436 @@
+//! Rewrites the body of a container `create` request. This module does no I/O.
+//!
+//! Field names are matched case-insensitively, as in Docker. Unrelated fields are preserved.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use serde_json::{Map, Value, json};
+
+use super::hostname::hostname;
+use super::links::{BRIDGE, Link};
+use crate::config::Settings;
+use crate::dns::{SEARCH_FIRST, search_domains};
+use crate::plugin::network_spec::MULTICAST_OPTION;
+
+/// The network names that clients send when the user has specified no network.
+pub(super) const DEFAULT_NETWORK_MODES: [&str; 3] = ["", "default", "bridge"];
+
+/// An endpoint to create for a container.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Placement {
+    /// The name of the network.
+    pub(super) network: String,
+    /// The requested address, or `None` for any free one.
+    pub(super) address: Option<Ipv4Addr>,
+    /// Whether to omit the multicast route, unless the container's own options ask for it.
+    pub(super) without_multicast: bool,
+    /// Links to other containers, in the form of Docker's API.
+    pub(super) links: Vec<String>,
+}
+
+impl Placement {
+    /// The container's endpoint settings in the form of Docker's API.
+    pub(super) fn endpoint(&self) -> Value {
+        let mut endpoint = Map::new();
+        self.apply_to(&mut endpoint);
+        Value::Object(endpoint)
+    }
+
+    fn apply_to(&self, endpoint: &mut Map<String, Value>) {
+        if let Some(address) = self.address {
+            let ipam = object(endpoint, "IPAMConfig");
+            *value(ipam, "IPv4Address") = json!(address);
+        }
+        if self.without_multicast {
+            let options = object(endpoint, "DriverOpts");
+            let option = options.entry(MULTICAST_OPTION);
+            option.or_insert_with(|| json!(false.to_string()));
+        }
+        for link in &self.links {
+            append(endpoint, "Links", link.clone());
+        }
+    }
+}
+
+/// Puts a container on the first network in `placements` and sets its hostname, DNS and links.
+///
+/// Returns the networks to connect after the container is created, because Docker before version 25
+/// accepts only one in `create`.
+///
+/// A container stays on the default bridge if the client has configured its endpoint there, or if
+/// it links to a container that is only reachable there. All of `placements` is then returned.
+///
+/// `nameservers` is weaveDNS followed by its fallbacks, or empty if weaveDNS is off.
+pub(super) fn place(
+    body: &mut Map<String, Value>,
+    name: Option<&str>,
+    mut placements: Vec<Placement>,
+    links: &[Link],
+    nameservers: &[IpAddr],
+    settings: &Settings,
+) -> Vec<Placement> {
+    if !nameservers.is_empty() {
+        set_hostname(body, name, settings);
+    }
+    let hostname = full_hostname(body);
+    let is_bridge_configured = configures_bridge(body);
+    let (on_bridge, elsewhere): (Vec<&Link>, Vec<&Link>) = links
+        .iter()
+        .partition(|link| link.is_only_on_bridge(&placements));
+    if let Some(first) = placements.first_mut() {
+        first.links = elsewhere.into_iter().map(Link::text).collect();
+    }
+    let host = object(body, "HostConfig");
+    if let Some((weave_dns, fallbacks)) = nameservers.split_first() {
+        // A container with servers of its own does not depend on weaveDNS for external names.
+        let own = field(host, "Dns").and_then(Value::as_array);
+        let needs_fallbacks = own.is_none_or(Vec::is_empty);
+        append(host, "Dns", weave_dns.to_string());
+        if needs_fallbacks {
+            for fallback in fallbacks {
+                append(host, "Dns", fallback.to_string());
+            }
+        }
+        let search = value(host, "DnsSearch");
+        if search.as_array().is_none_or(Vec::is_empty) {
+            *search = json!(search_domains(hostname.as_deref(), &settings.dns_domain));
+            let has_ndots = field(host, "DnsOptions")
+                .and_then(Value::as_array)
+                .into_iter()
+                .flatten()
+                .filter_map(Value::as_str)
+                .any(|option| option.starts_with("ndots:"));
+            if !has_ndots {
+                append(host, "DnsOptions", SEARCH_FIRST.to_owned());
+            }
+        }
+    }
+    // On a user-defined network, links belong to the endpoint.
+    if key(host, "Links").is_some() {
+        let left: Vec<String> = on_bridge.iter().map(|link| link.text()).collect();
+        *value(host, "Links") = if left.is_empty() {
+            Value::Null
+        } else {
+            json!(left)
+        };
+    }
+    if is_bridge_configured || !on_bridge.is_empty() || placements.is_empty() {
+        return placements;
+    }
+    let placement = placements.remove(0);
+    *value(host, "NetworkMode") = json!(placement.network);
+    let config = object(body, "NetworkingConfig");
+    let endpoints = object(config, "EndpointsConfig");
+    let given: Vec<Value> = DEFAULT_NETWORK_MODES
+        .iter()
+        .filter_map(|name| endpoints.remove(*name))
+        .filter(Value::is_object)
+        .collect();
+    let mut endpoint = given.into_iter().next().unwrap_or_else(|| json!({}));
+    if let Some(endpoint) = endpoint.as_object_mut() {
+        placement.apply_to(endpoint);
+    }
+    endpoints.insert(placement.network.clone(), endpoint);
+    placements
+}
+
+/// Returns whether the request configures an endpoint on the default bridge. Newer clients always
+/// send that endpoint, with every field empty.
+fn configures_bridge(body: &Map<String, Value>) -> bool {
+    fn is_non_empty(value: &Value) -> bool {
+        match value {
+            Value::Null => false,
+            Value::Bool(is_set) => *is_set,
+            Value::Number(number) => number.as_f64() != Some(0.0),
+            Value::String(text) => !text.is_empty(),
+            Value::Array(list) => !list.is_empty(),
+            Value::Object(fields) => fields.values().any(is_non_empty),
+        }
+    }
+    let config = field(body, "NetworkingConfig").and_then(Value::as_object);
+    let endpoints = config.and_then(|config| field(config, "EndpointsConfig"));
+    endpoints.is_some_and(|endpoints| endpoints.get(BRIDGE).is_some_and(is_non_empty))
+}
+
+fn set_hostname(body: &mut Map<String, Value>, name: Option<&str>, settings: &Settings) {
+    let labels = field(body, "Labels").and_then(Value::as_object);
+    let label = |wanted: &str| Some(labels?.get(wanted)?.as_str()?.to_owned());
+    let derived = hostname(settings, name, label);
+    let is_set = |object: &Map<String, Value>, name| {
+        let text = field(object, name).and_then(Value::as_str);
+        text.is_some_and(|text| !text.is_empty())
+    };
+    let host = field(body, "HostConfig").and_then(Value::as_object);
+    // With `--uts=host`, the container shares the host's name and Docker rejects any other.
+    let is_named = is_set(body, "Hostname")
+        || is_set(body, "Domainname")
+        || host.is_some_and(|host| is_set(host, "UTSMode"));
+    if let Some(derived) = derived
+        && !is_named
+    {
+        *value(body, "Hostname") = json!(derived);
+        *value(body, "Domainname") = json!(settings.dns_domain.as_str());
+    }
+}
+
+/// Moves the domain name into the hostname, because the kernel does not allow setting a domain name
+/// in a user namespace (moby, `daemon/oci_linux.go`, `kernel.domainname`).
+pub(super) fn join_hostname(body: &mut Map<String, Value>) {
+    if let Some(hostname) = full_hostname(body) {
+        *value(body, "Hostname") = json!(hostname);
+        *value(body, "Domainname") = json!("");
+    }
+}
+
+fn full_hostname(body: &Map<String, Value>) -> Option<String> {
+    let text = |name| field(body, name).and_then(Value::as_str);
+    let hostname = text("Hostname").filter(|name| !name.is_empty())?;
+    match text("Domainname").filter(|name| !name.is_empty()) {
+        Some(domain) => Some(format!("{hostname}.{domain}")),
+        None => Some(hostname.to_owned()),
+    }
+}
+
+/// Returns the key in `object` that matches `name`, ignoring case.
+pub(super) fn key(object: &Map<String, Value>, name: &str) -> Option<String> {
+    if object.contains_key(name) {
+        return Some(name.to_owned());
+    }
+    object
+        .keys()
+        .find(|key| key.eq_ignore_ascii_case(name))
+        .cloned()
+}
+
+pub(super) fn field<'a>(object: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
+    object.get(&key(object, name)?)
+}
+
+/// Returns a field's value, inserting `null` if the field is missing.
+pub(super) fn value<'a>(object: &'a mut Map<String, Value>, name: &str) -> &'a mut Value {
+    let key = key(object, name).unwrap_or_else(|| name.to_owned());
+    object.entry(key).or_insert(Value::Null)
+}
+
+/// Returns a field as an object, replacing any other value with an empty object.
+fn object<'a>(parent: &'a mut Map<String, Value>, name: &str) -> &'a mut Map<String, Value> {
+    let value = value(parent, name);
+    if !value.is_object() {
+        *value = json!({});
+    }
+    match value {
+        Value::Object(object) => object,
+        _ => unreachable!("the value was just set to an object"),
+    }
+}
+
+fn append(object: &mut Map<String, Value>, name: &str, text: String) {
+    let list = value(object, name);
+    match list {
+        Value::Array(list) => list.push(json!(text)),
+        other => *other = json!([text]),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::proxy::selection;
+
+    fn map(body: &Value) -> Map<String, Value> {
+        body.as_object().unwrap().clone()
+    }
+
+    fn placed(body: &Value, name: Option<&str>, address: Option<Ipv4Addr>, dns: bool) -> Value {
+        let servers = [[172, 17, 0, 1], [192, 0, 2, 53]].map(IpAddr::from);
+        let servers = if dns { &servers[..] } else { &[] };
+        let placement = Placement {
+            network: "weave".to_owned(),
+            address,
+            without_multicast: dns,
+            ..Placement::default()
+        };
+        let mut body = map(body);
+        let settings = Settings::default();
+        let links = Link::all(&body);
+        let remaining = place(&mut body, name, vec![placement], &links, servers, &settings);
+        assert_eq!(remaining, []);
+        Value::Object(body)
+    }
+
+    #[test]
+    fn sets_network_address_names_and_links() {
+        let body = json!({
+            "Image": "busybox",
+            "Labels": {"a": "b"},
+            "HostConfig": {"NetworkMode": "default", "Links": ["db:sql"], "Memory": 7},
+            "NetworkingConfig": {"EndpointsConfig": {"default": {"Aliases": ["www"]}}},
+        });
+        let address = Some([10, 32, 0, 9].into());
+        assert_eq!(
+            placed(&body, Some("web"), address, true),
+            json!({
+                "Image": "busybox",
+                "Labels": {"a": "b"},
+                "Hostname": "web",
+                "Domainname": "weave.local",
+                "HostConfig": {
+                    "NetworkMode": "weave",
+                    "Links": null,
+                    "Memory": 7,
+                    "Dns": ["172.17.0.1", "192.0.2.53"],
+                    "DnsSearch": ["weave.local"],
+                    "DnsOptions": ["ndots:1"],
+                },
+                "NetworkingConfig": {"EndpointsConfig": {"weave": {
+                    "Aliases": ["www"],
+                    "IPAMConfig": {"IPv4Address": "10.32.0.9"},
+                    "DriverOpts": {"works.weave.multicast": "false"},
+                    "Links": ["db:sql"],
+                }}},
+            })
+        );
+    }
+
+    #[test]
+    fn domain_name_is_joined_into_the_hostname() {
+        let joined = |body: Value| {
+            let mut body = body.as_object().unwrap().clone();
+            join_hostname(&mut body);
+            Value::Object(body)
+        };
+        let parts = json!({"Hostname": "web", "Domainname": "weave.local"});
+        let whole = json!({"Hostname": "web.weave.local", "Domainname": ""});
+        assert_eq!(joined(parts), whole);
+        assert_eq!(joined(whole.clone()), whole);
+        assert_eq!(joined(json!({})), json!({}));
+    }
+
+    #[test]
+    fn container_that_needs_the_default_bridge_stays_on_it() {
+        let on_bridge = |name: &str| Link {
+            container: serde_json::from_value(
+                json!({"NetworkSettings": {"Networks": {"bridge": {}}}}),
+            )
+            .unwrap(),
+            ..Link::parse(name).unwrap()
+        };
+        let placed = |body: Value, links: &[Link]| {
+            let placement = Placement {
+                network: "weave".to_owned(),
+                ..Placement::default()
+            };
+            let mut body = map(&body);
+            let remaining = place(
+                &mut body,
+                None,
+                vec![placement],
+                links,
+                &[],
+                &Settings::default(),
+            );
+            let remaining = remaining
+                .iter()
+                .map(|p| format!("{} {}", p.network, p.links.join(" ")));
+            (Value::Object(body), remaining.collect::<String>())
+        };
+        // Newer clients send an empty endpoint when nothing is configured.
+        let nothing = json!({"EndpointsConfig": {"bridge": {"IPAMConfig": null, "MacAddress": "", "GwPriority": 0}}});
+        let (body, remaining) = placed(json!({"NetworkingConfig": nothing}), &[]);
+        assert_eq!(
+            (&body["HostConfig"]["NetworkMode"], remaining.as_str()),
+            (&json!("weave"), "")
+        );
+        let own = json!({"EndpointsConfig": {"bridge": {"DriverOpts": {"a": "b"}}}});
+        let (body, remaining) = placed(json!({"NetworkingConfig": own}), &[]);
+        assert_eq!(
+            (&body["NetworkingConfig"], remaining.as_str()),
+            (&own, "weave ")
+        );
+        assert_eq!(body["HostConfig"].get("NetworkMode"), None);
+        let links = [on_bridge("old"), Link::parse("db:sql").unwrap()];
+        let (body, remaining) = placed(json!({"HostConfig": {"Links": ["old", "db:sql"]}}), &links);
+        assert_eq!(body["HostConfig"], json!({"Links": ["old:old"]}));
+        assert_eq!(remaining, "weave db:sql");
+    }
+
+    #[test]
+    fn user_hostname_and_dns_settings_are_preserved() {
+        let body = json!({
+            "Hostname": "www.shop.weave.local",
+            "HostConfig": {"Dns": ["192.0.2.1"], "DnsOptions": ["ndots:3"]},
+        });
+        let rewritten = placed(&body, Some("web"), None, true);
+        assert_eq!(rewritten["Hostname"], "www.shop.weave.local");
+        assert_eq!(rewritten.get("Domainname"), None);
+        let host = &rewritten["HostConfig"];
+        assert_eq!(host["Dns"], json!(["192.0.2.1", "172.17.0.1"]));
+        assert_eq!(
+            host["DnsSearch"],
+            json!(["shop.weave.local", "weave.local"])
+        );
+        assert_eq!(host["DnsOptions"], json!(["ndots:3"]));
+        let body = json!({"HostConfig": {"DnsSearch": ["x.y"]}});
+        let rewritten = placed(&body, None, None, true);
+        assert_eq!(rewritten["HostConfig"]["DnsSearch"], json!(["x.y"]));
+        assert_eq!(rewritten["HostConfig"].get("DnsOptions"), None);
+        assert_eq!(rewritten.get("Hostname"), None);
+        // Docker rejects a hostname for a container in the host's UTS namespace.
+        let of_host = json!({"HostConfig": {"UTSMode": "host"}});
+        let rewritten = placed(&of_host, Some("web"), None, true);
+        assert_eq!(
+            (rewritten.get("Hostname"), rewritten.get("Domainname")),
+            (None, None)
+        );
+        let body = json!({"Hostname": "", "Domainname": "shop.example"});
+        let rewritten = placed(&body, Some("web"), None, true);
+        assert_eq!(rewritten["Hostname"], "");
+        assert_eq!(rewritten["Domainname"], "shop.example");
+        let without = placed(&json!({}), Some("web"), None, false);
+        assert_eq!(without.get("Hostname"), None);
+        assert_eq!(without["HostConfig"].get("Dns"), None);
+    }
+
+    fn json_value() -> impl Strategy<Value = Value> {
+        let leaf = prop_oneof![
+            Just(Value::Null),
+            any::<bool>().prop_map(Value::from),
+            any::<i64>().prop_map(Value::from),
+            "[a-z0-9:/.= ]{0,12}".prop_map(Value::from),
+        ];
+        leaf.prop_recursive(3, 24, 4, |inner| {
+            let names = prop_oneof![
+                Just("HostConfig".to_owned()),
+                Just("NetworkingConfig".to_owned()),
+                Just("EndpointsConfig".to_owned()),
+                Just("Env".to_owned()),
+                Just("Links".to_owned()),
+                Just("Dns".to_owned()),
+                "[A-Z][a-z]{0,5}",
+            ];
+            prop_oneof![
+                prop::collection::vec(inner.clone(), 0..4).prop_map(Value::from),
+                prop::collection::btree_map(names, inner, 0..4)
+                    .prop_map(|map| Value::Object(map.into_iter().collect())),
+            ]
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn unrelated_fields_are_preserved(body in json_value()) {
+            let Some(before) = body.as_object() else { return Ok(()) };
+            let _ = selection::wanted(before, false);
+            let after = placed(&body, Some("web"), None, true);
+            let ours = ["hostname", "domainname", "hostconfig", "networkingconfig"];
+            for (name, value) in before {
+                if !ours.contains(&name.to_ascii_lowercase().as_str()) {
+                    prop_assert_eq!(&after[name], value);
+                }
+            }
+            prop_assert_eq!(&after["HostConfig"]["NetworkMode"], "weave");
+        }
+    }
+}

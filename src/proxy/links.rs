@@ -1,0 +1,144 @@
+//! Container links, as created by `docker run --link`.
+//!
+//! A link is an alias for another container. Docker also sets environment variables for links on
+//! the default bridge, but not on user-defined networks, and neither does the proxy. A container
+//! that is only on the default bridge can only be linked there.
+
+use serde_json::{Map, Value};
+
+use super::create::{Placement, field};
+use crate::docker::engine::ContainerDetail;
+
+/// Name of Docker's default bridge network.
+pub(super) const BRIDGE: &str = "bridge";
+
+/// A link to another container.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub(super) struct Link {
+    /// The name or ID of the target container.
+    pub(super) target: String,
+    /// The name by which the linking container reaches the target.
+    pub(super) alias: String,
+    /// The target's details from Docker, or `None` if it does not exist.
+    pub(super) container: Option<ContainerDetail>,
+}
+
+impl Link {
+    /// Parses `NAME:ALIAS`, `NAME`, or the `/NAME:/OWN-NAME/ALIAS` form of `docker inspect`.
+    pub(super) fn parse(text: &str) -> Option<Self> {
+        let (target, alias) = text.split_once(':').unwrap_or((text, text));
+        let (target, alias) = match target.strip_prefix('/') {
+            Some(target) => (target, alias.rsplit('/').next()?),
+            None => (target, alias),
+        };
+        let is_valid = !target.is_empty() && !alias.is_empty() && !alias.contains(':');
+        is_valid.then(|| Self {
+            target: target.to_owned(),
+            alias: alias.to_owned(),
+            container: None,
+        })
+    }
+
+    /// Returns the links in a `create` request.
+    pub(super) fn all(body: &Map<String, Value>) -> Vec<Self> {
+        field(body, "HostConfig")
+            .and_then(Value::as_object)
+            .and_then(|host| field(host, "Links"))
+            .and_then(Value::as_array)
+            .into_iter()
+            .flatten()
+            .filter_map(Value::as_str)
+            .filter_map(Self::parse)
+            .collect()
+    }
+
+    /// Formats the link for Docker's API.
+    pub(super) fn text(&self) -> String {
+        format!("{}:{}", self.target, self.alias)
+    }
+
+    /// Returns whether the target is on the default bridge and on no network in `placements`.
+    pub(super) fn is_only_on_bridge(&self, placements: &[Placement]) -> bool {
+        self.container.as_ref().is_some_and(|container| {
+            let networks = &container.network_settings.networks;
+            networks.contains_key(BRIDGE)
+                && !placements.iter().any(|p| networks.contains_key(&p.network))
+        })
+    }
+}
+
+/// Returns the settings for recreating an inspected `endpoint` without the link `alias`, or `None`
+/// if it has no such link.
+pub(super) fn without_link(endpoint: &Value, alias: &str) -> Option<Value> {
+    const PRESERVED_FIELDS: [&str; 4] = ["IPAMConfig", "Aliases", "DriverOpts", "Links"];
+    let has_alias = |link: &Value| {
+        let link = link.as_str().and_then(Link::parse);
+        link.is_some_and(|link| link.alias == alias)
+    };
+    let links = endpoint.get("Links")?.as_array()?;
+    if !links.iter().any(has_alias) {
+        return None;
+    }
+    let kept = PRESERVED_FIELDS
+        .iter()
+        .filter_map(|name| Some(((*name).to_owned(), endpoint.get(name)?.clone())));
+    let mut left: Map<String, Value> = kept.collect();
+    let links = links.iter().filter(|link| !has_alias(link)).cloned();
+    left.insert("Links".to_owned(), links.collect());
+    Some(Value::Object(left))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn link(text: &str, container: Value) -> Link {
+        let container = serde_json::from_value(container).unwrap();
+        Link {
+            container,
+            ..Link::parse(text).unwrap()
+        }
+    }
+
+    #[test]
+    fn links_are_parsed_as_in_docker() {
+        let read = |text| Link::parse(text).map(|link| link.text());
+        assert_eq!(read("db:sql").as_deref(), Some("db:sql"));
+        assert_eq!(read("db").as_deref(), Some("db:db"));
+        assert_eq!(read("/db:/shop/sql").as_deref(), Some("db:sql"));
+        for nonsense in ["", ":", "db:", ":sql", "a:b:c"] {
+            assert_eq!(read(nonsense), None, "{nonsense}");
+        }
+    }
+
+    #[test]
+    fn target_on_the_default_bridge_only_is_detected() {
+        let weave = [Placement {
+            network: "weave".to_owned(),
+            ..Placement::default()
+        }];
+        for (networks, expected) in [
+            (json!({"bridge": {}}), true),
+            (json!({"bridge": {}, "weave": {}}), false),
+            (json!({"web": {}}), false),
+        ] {
+            let link = link("db", json!({"NetworkSettings": {"Networks": networks}}));
+            assert_eq!(link.is_only_on_bridge(&weave), expected, "{networks}");
+        }
+    }
+
+    #[test]
+    fn one_link_is_removed_from_an_endpoint() {
+        let endpoint = json!({
+            "IPAMConfig": {"IPv4Address": "10.32.0.9"}, "IPAddress": "10.32.0.9", "Links": ["db:sql", "web"],
+        });
+        assert_eq!(
+            without_link(&endpoint, "sql"),
+            Some(json!({"IPAMConfig": {"IPv4Address": "10.32.0.9"}, "Links": ["web"]}))
+        );
+        assert_eq!(without_link(&endpoint, "db"), None);
+        assert_eq!(without_link(&json!({"Links": null}), "db"), None);
+    }
+}

@@ -1,0 +1,123 @@
+//! Decides which containers the proxy puts on Weave networks.
+
+use serde_json::{Map, Value};
+
+use super::create::{DEFAULT_NETWORK_MODES, field};
+use crate::common::types::ParseError;
+use crate::network::AddressSpec;
+
+/// Prefix of the environment variable that lists a container's addresses.
+const CIDR_VARIABLE: &str = "WEAVE_CIDR=";
+
+/// The value of `WEAVE_CIDR` that opts a container out.
+const NO_CIDR: &str = "none";
+
+/// Returns the addresses requested for a container, or `None` to leave the container unchanged.
+///
+/// A container is left unchanged if it specifies a network, disables networking or sets
+/// `WEAVE_CIDR=none`. If `only_with_cidr` is true, only containers that set `WEAVE_CIDR` are
+/// attached.
+pub(super) fn wanted(
+    body: &Map<String, Value>,
+    only_with_cidr: bool,
+) -> Result<Option<Vec<AddressSpec>>, ParseError> {
+    let mode = field(body, "HostConfig")
+        .and_then(Value::as_object)
+        .and_then(|host| field(host, "NetworkMode"))
+        .and_then(Value::as_str)
+        .unwrap_or_default();
+    let disabled = field(body, "NetworkDisabled").and_then(Value::as_bool);
+    let mut own = field(body, "NetworkingConfig")
+        .and_then(Value::as_object)
+        .and_then(|config| field(config, "EndpointsConfig"))
+        .and_then(Value::as_object)
+        .into_iter()
+        .flat_map(Map::keys);
+    if disabled == Some(true)
+        || !DEFAULT_NETWORK_MODES.contains(&mode)
+        || own.any(|network| !DEFAULT_NETWORK_MODES.contains(&network.as_str()))
+    {
+        return Ok(None);
+    }
+    // The last definition wins, as in Docker.
+    let cidr = field(body, "Env")
+        .and_then(Value::as_array)
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .filter_map(|variable| variable.strip_prefix(CIDR_VARIABLE))
+        .next_back();
+    match cidr.map(str::trim) {
+        Some(NO_CIDR) => Ok(None),
+        None if only_with_cidr => Ok(None),
+        None | Some("") => Ok(Some(vec![AddressSpec::Default])),
+        Some(cidr) => {
+            let specs = cidr.split_whitespace().map(str::parse);
+            specs.collect::<Result<Vec<_>, _>>().map(Some)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    fn map(body: &Value) -> Map<String, Value> {
+        body.as_object().unwrap().clone()
+    }
+
+    fn specs(body: &Value, only_with_cidr: bool) -> Option<String> {
+        let specs = wanted(&map(body), only_with_cidr).unwrap();
+        let text = |spec: &AddressSpec| spec.to_string();
+        specs.map(|specs| specs.iter().map(text).collect::<Vec<_>>().join(" "))
+    }
+
+    #[test]
+    fn only_containers_without_a_network_are_selected() {
+        for joins in [
+            json!({}),
+            json!({"HostConfig": null}),
+            json!({"HostConfig": {"NetworkMode": "default"}}),
+            json!({"hostconfig": {"networkmode": "bridge"}}),
+            json!({"NetworkingConfig": {"EndpointsConfig": {"default": {}}}}),
+            json!({"NetworkingConfig": {"EndpointsConfig": null}}),
+            json!({"Env": ["WEAVE_CIDR="]}),
+            json!({"Env": ["WEAVE_CIDR=none", "WEAVE_CIDR=net:default"]}),
+        ] {
+            assert_eq!(
+                specs(&joins, false).as_deref(),
+                Some("net:default"),
+                "{joins}"
+            );
+        }
+        for left in [
+            json!({"HostConfig": {"NetworkMode": "host"}}),
+            json!({"HostConfig": {"NetworkMode": "none"}}),
+            json!({"HostConfig": {"NetworkMode": "container:c1"}}),
+            json!({"HostConfig": {"networkMode": "web"}}),
+            json!({"NetworkDisabled": true}),
+            json!({"NetworkingConfig": {"EndpointsConfig": {"web": {}}}}),
+            json!({"Env": ["A=b", "WEAVE_CIDR=none"]}),
+        ] {
+            assert_eq!(specs(&left, false), None, "{left}");
+        }
+    }
+
+    #[test]
+    fn weave_cidr_is_parsed_as_address_specs() {
+        let body = |cidr: &str| json!({"Env": [format!("WEAVE_CIDR={cidr}")]});
+        let several = specs(&body("10.2.1.5/24 net:10.3.0.0/16  net:default"), true);
+        assert_eq!(
+            several.as_deref(),
+            Some("ip:10.2.1.5/24 net:10.3.0.0/16 net:default")
+        );
+        let error = wanted(&map(&body("10.2.1.5")), false)
+            .unwrap_err()
+            .to_string();
+        assert!(error.contains("prefix length"), "{error}");
+        assert_eq!(specs(&json!({"Env": ["X=1"]}), true), None);
+        assert_eq!(specs(&body(" "), true).as_deref(), Some("net:default"));
+    }
+}

@@ -1,0 +1,319 @@
+//! Snapshots of the addresses that Docker uses, on this host and in its swarm.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use ipnet::IpNet;
+
+use crate::docker::engine::{
+    Engine, EngineError, IpamConfig, Network, NetworkContainer, found, parse_address,
+};
+use crate::docker::mirror::{Container, Containers, Swarm};
+use crate::ipam::pools::NAME_OPTION;
+use crate::ipam::{AddressSpace, InUse, Pool, SwarmUsage};
+
+/// Length of a short container ID, as shown by `docker ps`.
+const SHORT_ID_LEN: usize = 12;
+
+/// The names of Docker's own IPAM drivers.
+const BUILT_IN_IPAM: [&str; 3] = ["", "default", "null"];
+
+/// Takes a snapshot of the networks whose IPAM driver is one of `drivers`.
+///
+/// # Errors
+/// If the Engine does not list its networks or their endpoints. If only the swarm cannot be
+/// queried, the snapshot has [`SwarmUsage::Unknown`].
+pub(super) async fn snapshot(
+    engine: &Engine,
+    containers: &Containers,
+    swarm: &Swarm,
+    drivers: &BTreeSet<String>,
+) -> Result<InUse, EngineError> {
+    let mut in_use = InUse {
+        containers: containers
+            .running()
+            .flat_map(|c| container_names(c))
+            .collect(),
+        ..InUse::default()
+    };
+    let mut ours = Vec::new();
+    for network in engine.all_networks().await? {
+        if drivers.contains(&network.ipam.driver) {
+            // Unlike the container list, this includes containers that are still starting.
+            let details = found(engine.network(&network.id).await)?.unwrap_or_default();
+            add_endpoints(&mut in_use, &network, &details, containers);
+            add_network(&mut in_use, &network);
+            ours.push(network);
+        } else if !BUILT_IN_IPAM.contains(&network.ipam.driver.as_str()) {
+            // This may be our driver under a name that it no longer has.
+            for space in [AddressSpace::Local, AddressSpace::Global] {
+                let subnets = network.subnets().map(|subnet| (subnet, space));
+                in_use.unlisted.extend(subnets);
+            }
+        }
+    }
+    match swarm_usage(engine, swarm, &ours).await {
+        Ok(usage) => in_use.swarm = usage,
+        Err(error) => tracing::debug!(%error, "failed to list the swarm's addresses"),
+    }
+    Ok(in_use)
+}
+
+/// Adds the addresses of this host's endpoints on `network`, which was inspected as `details`.
+fn add_endpoints(
+    in_use: &mut InUse,
+    network: &Network,
+    details: &Network,
+    containers: &Containers,
+) {
+    let running = containers
+        .running()
+        .flat_map(|container| &container.attachments)
+        .filter(|attachment| attachment.network_id == network.id)
+        .flat_map(|attachment| attachment.addresses());
+    let addresses = details
+        .containers
+        .values()
+        .flat_map(NetworkContainer::addresses)
+        .chain(running)
+        .filter_map(|address| with_subnet(network, address));
+    match address_space(network) {
+        AddressSpace::Global => in_use.global.extend(addresses),
+        AddressSpace::Local => in_use.local.extend(addresses),
+    }
+}
+
+/// Adds a network's pools and reserved addresses.
+fn add_network(in_use: &mut InUse, network: &Network) {
+    let space = address_space(network);
+    in_use.pools.extend(network.subnets());
+    if let (AddressSpace::Local, Some(name)) = (space, network.ipam.options.get(NAME_OPTION)) {
+        let named = network.subnets().map(|subnet| (name.clone(), subnet));
+        in_use.names.extend(named);
+    }
+    let configs = &network.ipam.config;
+    let pools = configs.iter().filter_map(|config| pool(config, space));
+    in_use.networks.push(pools.collect());
+    let reserved = configs
+        .iter()
+        .flat_map(reserved_addresses)
+        .filter_map(|text| with_subnet(network, parse_address(text)?))
+        .map(|(subnet, address)| (subnet, address, space));
+    in_use.reserved.extend(reserved);
+    // On an overlay network the swarm also allocates a load balancer address for each node. The API
+    // shows it only on that node.
+    if network.driver == "overlay" {
+        let subnets = network.subnets().map(|subnet| (subnet, space));
+        in_use.unlisted.extend(subnets);
+    }
+}
+
+/// Lists what the swarm has allocated on `networks`.
+async fn swarm_usage(
+    engine: &Engine,
+    swarm: &Swarm,
+    networks: &[Network],
+) -> Result<SwarmUsage, EngineError> {
+    match swarm.info.local_node_state.as_str() {
+        "active" if swarm.info.control_available => {}
+        "active" => return Ok(SwarmUsage::Worker),
+        "inactive" => {
+            return Ok(SwarmUsage::Listed {
+                addresses: BTreeSet::new(),
+                is_leader: false,
+            });
+        }
+        _ => return Ok(SwarmUsage::Unknown),
+    }
+    // This also checks the quorum, without which the Engine silently omits the swarm's networks.
+    let swarm = Swarm {
+        nodes: Some(engine.nodes().await?),
+        ..swarm.clone()
+    };
+    let mut allocated = Vec::new();
+    if networks
+        .iter()
+        .any(|n| address_space(n) == AddressSpace::Global)
+    {
+        for service in engine.services().await? {
+            let vips = service.endpoint.virtual_ips.into_iter();
+            allocated.extend(vips.map(|vip| (vip.network_id, vip.addr)));
+        }
+        let tasks = engine.tasks().await?.into_iter();
+        let live = tasks.filter(|task| !task.is_terminal());
+        for attachment in live.flat_map(|task| task.networks_attachments) {
+            let addresses = attachment.addresses.into_iter();
+            allocated.extend(addresses.map(|address| (attachment.network.id.clone(), address)));
+        }
+    }
+    let addresses = allocated.iter().filter_map(|(id, address)| {
+        let network = networks.iter().find(|network| network.id == *id)?;
+        with_subnet(network, parse_address(address)?)
+    });
+    Ok(SwarmUsage::Listed {
+        addresses: addresses.collect(),
+        is_leader: swarm.leads() == Some(true),
+    })
+}
+
+fn address_space(network: &Network) -> AddressSpace {
+    match network.scope.as_str() {
+        "swarm" => AddressSpace::Global,
+        _ => AddressSpace::Local,
+    }
+}
+
+/// Pairs an address with the subnet of `network` that contains it.
+fn with_subnet(network: &Network, address: IpAddr) -> Option<(IpNet, IpAddr)> {
+    let subnet = network.subnets().find(|subnet| subnet.contains(&address))?;
+    Some((subnet, address))
+}
+
+/// Returns the names under which an operator may have allocated an address for the container.
+fn container_names(container: &Container) -> impl Iterator<Item = String> {
+    let Container { id, name, .. } = container;
+    [
+        id.as_str(),
+        id.get(..SHORT_ID_LEN).unwrap_or(id),
+        name.as_str(),
+    ]
+    .into_iter()
+    .filter(|name| !name.is_empty())
+    .map(str::to_owned)
+}
+
+/// Returns the pool that corresponds to one subnet of a network.
+fn pool(config: &IpamConfig, space: AddressSpace) -> Option<Pool> {
+    let (subnet, range) = (config.subnet.parse().ok()?, config.ip_range.parse().ok());
+    Pool::new(space, subnet, range).ok()
+}
+
+/// Returns the gateway and auxiliary addresses. A gateway equal to the network address is skipped,
+/// because it does not occupy a host address.
+fn reserved_addresses(config: &IpamConfig) -> impl Iterator<Item = &String> {
+    let is_address = |gateway: &&String| parse_address(gateway) != parse_address(&config.subnet);
+    let gateway = Some(&config.gateway).filter(is_address);
+    gateway
+        .into_iter()
+        .chain(config.auxiliary_addresses.values())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::docker::engine::tests::FakeEngine;
+
+    const CONTAINERS: &str = r#"[{"Id":"c","NetworkSettings":{"Networks":{
+        "a":{"NetworkID":"n1","IPAddress":"10.5.0.2","GlobalIPv6Address":"fd00::2"},
+        "b":{"NetworkID":"n2","IPAddress":"10.6.0.2"},
+        "s":{"NetworkID":"n3","IPAddress":"10.7.0.2"}}}}]"#;
+    const NETWORKS: &str = r#"[
+        {"Id":"n1","Scope":"local","IPAM":{"Driver":"x","Options":{"works.weave.network":"app"},
+            "Config":[{"Subnet":"fd00::/64","Gateway":"fd00::"},{"Subnet":"10.5.0.0/16",
+                "Gateway":"10.5.0.1","AuxiliaryAddresses":{"printer":"10.5.0.9"}}]}},
+        {"Id":"n2","Scope":"local","IPAM":{"Driver":"default","Config":[{"Subnet":"10.6.0.0/16"}]}},
+        {"Id":"n3","Scope":"swarm","IPAM":{"Driver":"x","Config":[
+            {"Subnet":"10.7.0.0/16","Gateway":"10.7.0.1"},
+            {"Subnet":"fd07::/64","IPRange":"fd07::/96"}]}},
+        {"Id":"n4","Scope":"swarm","Driver":"overlay",
+            "IPAM":{"Driver":"x","Config":[{"Subnet":"10.8.0.0/16"}]}},
+        {"Id":"n5","Scope":"local","IPAM":{"Driver":"y","Config":[{"Subnet":"10.9.0.0/16"}]}}]"#;
+    const STARTING: &str = r#"{"Containers":{"ep-e":{"IPv4Address":"10.5.0.3/16"}}}"#;
+    const NODES: &str = r#"[{"ID":"m","ManagerStatus":{"Leader":true}}]"#;
+    const SERVICES: &str = r#"[{"ID":"s","Endpoint":{"VirtualIPs":[
+        {"NetworkID":"n3","Addr":"10.7.0.9/16"},{"NetworkID":"n2","Addr":"10.6.0.9/16"}]}}]"#;
+    const TASKS: &str = r#"[
+        {"Status":{"State":"pending"},
+            "NetworksAttachments":[{"Network":{"ID":"n3"},"Addresses":["fd07::4/64"]}]},
+        {"Status":{"State":"shutdown"},
+            "NetworksAttachments":[{"Network":{"ID":"n3"},"Addresses":["10.7.0.5/16"]}]}]"#;
+    const MANAGER: &str = r#"{"NodeID":"m","LocalNodeState":"active","ControlAvailable":true}"#;
+
+    /// Takes a snapshot of an Engine that fails requests for the path `failing`.
+    async fn take(containers: &str, swarm: &str, failing: &str) -> InUse {
+        let responses = [
+            ("/networks", NETWORKS),
+            ("/networks/n1", STARTING),
+            ("/nodes", NODES),
+            ("/services", SERVICES),
+            ("/tasks", TASKS),
+        ];
+        let responses = responses.into_iter().filter(|(path, _)| *path != failing);
+        let fake = FakeEngine::start(None, responses);
+        let engine = fake.engine().with_timeout(std::time::Duration::MAX);
+        let swarm = Swarm {
+            info: serde_json::from_str(swarm).unwrap(),
+            ..Swarm::default()
+        };
+        let (containers, drivers) = (Containers::of_list(containers), ["x".to_owned()].into());
+        let in_use = snapshot(&engine, &containers, &swarm, &drivers).await;
+        in_use.unwrap()
+    }
+
+    fn pairs<const N: usize>(addresses: [&str; N]) -> BTreeSet<(IpNet, IpAddr)> {
+        let nets = addresses.map(|text| text.parse::<IpNet>().unwrap());
+        nets.map(|net| (net.trunc(), net.addr())).into()
+    }
+
+    #[tokio::test]
+    async fn snapshot_covers_running_and_starting_containers_on_our_networks() {
+        let in_use = take(CONTAINERS, "{}", "").await;
+        let local = pairs(["10.5.0.2/16", "10.5.0.3/16", "fd00::2/64"]);
+        assert_eq!(in_use.local, local);
+        assert_eq!(in_use.global, pairs(["10.7.0.2/16"]));
+        let named = ("app".to_owned(), "10.5.0.0/16".parse().unwrap());
+        assert!(in_use.names.contains(&named));
+        let reserved = in_use.reserved.iter();
+        let reserved = reserved.map(|(_, address, space)| format!("{address} {space:?}"));
+        assert!(reserved.eq(["10.5.0.1 Local", "10.5.0.9 Local", "10.7.0.1 Global"]));
+        let unlisted = in_use.unlisted.iter();
+        assert!(
+            unlisted
+                .map(|(subnet, space)| format!("{subnet} {space:?}"))
+                .eq([
+                    "10.8.0.0/16 Global",
+                    "10.9.0.0/16 Local",
+                    "10.9.0.0/16 Global"
+                ])
+        );
+        let pools = [
+            "weave-global-10.7.0.0/16",
+            "weave-global-fd07::/64-fd07::/96",
+        ];
+        let pools = pools.map(|pool| pool.parse().unwrap());
+        assert!(in_use.networks.contains(&pools.into()));
+    }
+
+    #[tokio::test]
+    async fn managers_list_virtual_ips_and_live_tasks() {
+        let follower = MANAGER.replace(r#""m""#, r#""other""#);
+        for (swarm, is_leader) in [(MANAGER, true), (&follower, false)] {
+            let expected = SwarmUsage::Listed {
+                addresses: pairs(["10.7.0.9/16", "fd07::4/64"]),
+                is_leader,
+            };
+            assert_eq!(take("[]", swarm, "").await.swarm, expected);
+        }
+    }
+
+    #[tokio::test]
+    async fn incomplete_swarm_state_is_unknown() {
+        for failing in ["/nodes", "/services", "/tasks"] {
+            let in_use = take("[]", MANAGER, failing).await;
+            assert_eq!(in_use.swarm, SwarmUsage::Unknown, "{failing}");
+        }
+        for state in ["pending", "locked", "error"] {
+            let swarm = format!(r#"{{"LocalNodeState":"{state}"}}"#);
+            assert_eq!(take("[]", &swarm, "").await.swarm, SwarmUsage::Unknown);
+        }
+    }
+
+    /// `weave ipam allocate $(docker ps -q -f name=web)`
+    #[tokio::test]
+    async fn containers_are_known_by_id_short_id_and_name() {
+        let id = "3f70e96fa3bd".repeat(5) + "0123";
+        let list = format!(r#"[{{"Id":"{id}","Names":["/web"]}}]"#);
+        let names = [id.as_str(), "3f70e96fa3bd", "web"].map(str::to_owned);
+        assert_eq!(take(&list, "{}", "").await.containers, names.into());
+    }
+}

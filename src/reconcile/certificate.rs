@@ -1,0 +1,453 @@
+//! Reads the node's swarm certificate and key, and the swarm's root CA certificate.
+//!
+//! Managers and workers keep these files in `swarm/certificates` under Docker's data root. The
+//! Engine replaces them one at a time when the node is promoted or demoted, when the certificate is
+//! about to expire, and on `docker swarm ca --rotate`. It deletes them when the node leaves.
+
+use std::net::IpAddr;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use base64::Engine as _;
+use base64::prelude::BASE64_STANDARD_NO_PAD;
+use bytes::Bytes;
+use pkcs8::EncryptedPrivateKeyInfoRef;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+use tokio::sync::watch;
+use tokio::time::sleep;
+use zeroize::Zeroizing;
+
+use crate::common::store::Store;
+use crate::config::{Paths, read_small};
+use crate::docker::engine::Engine;
+use crate::docker::mirror;
+use crate::linux::dockerd_mounts;
+use crate::mesh::{Mesh, Swarm, SwarmNode};
+use crate::plugin::scope::Membership;
+
+/// Interval at which the files are read. Short, so that a joining node gets peers quickly.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The node certificate, the node key and the root CA certificate, relative to the data root.
+const FILES: [&str; 3] = [
+    "swarm/certificates/swarm-node.crt",
+    "swarm/certificates/swarm-node.key",
+    "swarm/certificates/swarm-root-ca.crt",
+];
+
+/// The node's swarm configuration, relative to the data root. The Engine rejoins its swarm at
+/// startup if this file exists (moby, `daemon/cluster/utils.go`).
+const STATE_FILE: &str = "swarm/docker-state.json";
+
+/// Maximum size of each file in bytes. Typical files are a few hundred bytes long.
+const MAX_FILE_BYTES: u64 = 64 << 10;
+
+/// Docker's default data root.
+const DEFAULT_DATA_ROOT: &str = "/var/lib/docker";
+
+/// How long the key and certificate may mismatch while the Engine replaces them.
+const ROTATION_GRACE: Duration = Duration::from_secs(10);
+
+/// How long the previous root CA stays trusted after a rotation, which reaches nodes seconds apart.
+const PREVIOUS_ROOT_LIFETIME: Duration = Duration::from_secs(600);
+
+/// The name of the stored document that records the data root.
+const DOCUMENT: &str = "swarm";
+
+/// Prefix of a swarm unlock key (swarmkit, `encryption`).
+const UNLOCK_PREFIX: &str = "SWMKEY-1-";
+
+/// The data root that the Engine last reported.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct DataRoot {
+    data_root: PathBuf,
+}
+
+/// The contents of the three files.
+#[derive(Clone, PartialEq, Eq)]
+struct Files {
+    certificate: String,
+    key: Zeroizing<String>,
+    root: String,
+}
+
+/// Tracks this host's swarm credentials.
+pub struct Certificates {
+    paths: Paths,
+    store: Store,
+    /// `None` until the Engine has reported its data root for the first time.
+    location: Option<DataRoot>,
+    /// The result of the last read, which has been unchanged since `since`.
+    files: Result<Files, String>,
+    since: Instant,
+    swarm: Swarm,
+    roots: Vec<Bytes>,
+    previous_roots: Option<(Instant, Vec<Bytes>)>,
+}
+
+impl Certificates {
+    /// Reads the current credentials. Does not need the Engine API, which may not be available yet.
+    pub async fn start(paths: Paths, store: Store) -> Self {
+        let mut certificates = Self {
+            paths,
+            location: store.load(DOCUMENT).ok().flatten(),
+            store,
+            files: Err(String::new()),
+            since: Instant::now(),
+            swarm: Swarm::None,
+            roots: Vec::new(),
+            previous_roots: None,
+        };
+        certificates.refresh(None).await;
+        certificates
+    }
+
+    /// Returns the swarm credentials from the last read.
+    pub fn swarm(&self) -> Swarm {
+        self.swarm.clone()
+    }
+
+    /// Returns the host's swarm membership according to the files.
+    pub fn membership(&self) -> Membership {
+        Membership {
+            is_member: self.is_member(),
+            // Files under the default data root may be left over from an earlier configuration.
+            is_certain: self.location.is_some(),
+        }
+    }
+
+    fn is_member(&self) -> bool {
+        // Fail closed: a disk error must not turn off swarm authentication.
+        !matches!(self.path(STATE_FILE).try_exists(), Ok(false))
+    }
+
+    /// Returns the `--data-path-addr` given to `docker swarm init` or `docker swarm join`, if any.
+    ///
+    /// It is read from disk because the API does not expose it, and plugins receive it only when
+    /// the node joins.
+    pub fn data_path(&self) -> Option<IpAddr> {
+        let state: Value = serde_json::from_str(&self.read(STATE_FILE).ok()?).ok()?;
+        let address: IpAddr = state.get("DataPathAddr")?.as_str()?.parse().ok()?;
+        Some(address).filter(|address| !address.is_unspecified())
+    }
+
+    /// Keeps the mesh's swarm credentials up to date until shutdown.
+    ///
+    /// The data path address is passed on only if `listens_everywhere` is true, that is, if the
+    /// daemon is not restricted to one address.
+    pub async fn watch(
+        mut self,
+        docker: watch::Receiver<Option<mirror::Swarm>>,
+        engine: Engine,
+        mesh: Mesh,
+        listens_everywhere: bool,
+    ) {
+        loop {
+            let reported = docker.borrow().as_ref().map(|swarm| DataRoot {
+                data_root: swarm.data_root.clone(),
+            });
+            if reported.is_some() && reported != self.location {
+                if let Err(error) = self.store.save(DOCUMENT, &reported) {
+                    tracing::warn!(%error, "failed to save the location of Docker's data root");
+                }
+                self.location = reported;
+            }
+            self.refresh(Some(&engine)).await;
+            mesh.set_swarm(self.swarm.clone());
+            mesh.set_data_path(self.data_path().filter(|_| listens_everywhere));
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Rereads the files and updates the credentials if they have changed.
+    async fn refresh(&mut self, engine: Option<&Engine>) {
+        if !self.is_member() {
+            self.swarm = Swarm::None;
+            return;
+        }
+        let now = Instant::now();
+        let files = self.read_all();
+        let has_expired = |(until, _): &mut (Instant, _)| *until <= now;
+        let roots_expired = self.previous_roots.take_if(has_expired).is_some();
+        if files != self.files {
+            self.since = now;
+            self.files = files;
+        } else if !roots_expired
+            && self.files.is_ok()
+            && matches!(&self.swarm, Swarm::Node(node) if node.key.is_some())
+        {
+            return;
+        }
+        let parsed = match self.files.clone() {
+            Ok(files) => self.parse_node(engine, &files).await,
+            Err(reason) => Err(reason),
+        };
+        match parsed {
+            Ok(node) => self.swarm = Swarm::Node(Arc::new(node)),
+            Err(reason) if self.since.elapsed() > ROTATION_GRACE || self.swarm == Swarm::None => {
+                self.swarm = Swarm::Unproven(reason);
+            }
+            // A rotation may be in progress, so keep the old credentials for now.
+            Err(_) => {}
+        }
+    }
+
+    async fn parse_node(
+        &mut self,
+        engine: Option<&Engine>,
+        files: &Files,
+    ) -> Result<SwarmNode, String> {
+        let chain = parse_certificates(&files.certificate)?;
+        let roots = parse_certificates(&files.root)?;
+        if !self.roots.is_empty() && self.roots != roots {
+            self.previous_roots =
+                Some((Instant::now() + PREVIOUS_ROOT_LIFETIME, self.roots.clone()));
+        }
+        self.roots.clone_from(&roots);
+        let previous = self
+            .previous_roots
+            .iter()
+            .flat_map(|(_, roots)| roots)
+            .cloned();
+        let node = SwarmNode {
+            chain,
+            key: parse_key(&files.key, engine).await?,
+            roots: roots.into_iter().chain(previous).collect(),
+        };
+        node.validate().map_err(|error| error.to_string())?;
+        Ok(node)
+    }
+
+    fn read_all(&self) -> Result<Files, String> {
+        let [certificate, key, root] = FILES;
+        Ok(Files {
+            certificate: self.read(certificate)?,
+            key: Zeroizing::new(self.read(key)?),
+            root: self.read(root)?,
+        })
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        let data_root = self
+            .location
+            .as_ref()
+            .map_or(Path::new(DEFAULT_DATA_ROOT), |location| {
+                location.data_root.as_path()
+            });
+        dockerd_mounts::resolve(&self.paths.resolve(data_root)).join(name)
+    }
+
+    /// Reads a file under the data root. Blocking is acceptable, as the file is in the page cache.
+    fn read(&self, name: &str) -> Result<String, String> {
+        let path = self.path(name);
+        let text = read_small(&path, MAX_FILE_BYTES);
+        let text = text.and_then(|text| String::from_utf8(text).map_err(|e| e.to_string()));
+        text.map_err(|error| {
+            format!(
+                "{}: {error}; make it readable for root, or set the same WEAVE_PASSWORD on all hosts",
+                path.display()
+            )
+        })
+    }
+}
+
+fn parse_certificates(text: &str) -> Result<Vec<Bytes>, String> {
+    let certificates: Vec<_> = pem::parse_many(text)
+        .map_err(|error| format!("invalid PEM certificate: {error}"))?
+        .into_iter()
+        .filter(|section| section.tag() == "CERTIFICATE")
+        .map(|section| Bytes::from(section.into_contents()))
+        .collect();
+    if certificates.is_empty() {
+        Err("the PEM file contains no certificate".to_owned())
+    } else {
+        Ok(certificates)
+    }
+}
+
+/// Parses a PKCS #8 key, decrypting it if necessary. Returns `None` while the unlock key is
+/// unavailable.
+async fn parse_key(
+    text: &str,
+    engine: Option<&Engine>,
+) -> Result<Option<Zeroizing<Vec<u8>>>, String> {
+    let section = pem::parse(text).map_err(|error| format!("invalid PEM key: {error}"))?;
+    let encrypted = section.tag().starts_with("ENCRYPTED");
+    let key = Zeroizing::new(section.into_contents());
+    if !encrypted {
+        return Ok(Some(key));
+    }
+    let unlock = match engine {
+        Some(engine) => engine.unlock_key().await.ok(),
+        None => None,
+    };
+    let unlock = unlock
+        .as_deref()
+        .and_then(|key| key.strip_prefix(UNLOCK_PREFIX));
+    let Some(unlock) = unlock else {
+        return Ok(None);
+    };
+    let unlock = BASE64_STANDARD_NO_PAD
+        .decode(unlock)
+        .map(Zeroizing::new)
+        .map_err(|error| format!("invalid swarm unlock key: {error}"))?;
+    let decrypted = EncryptedPrivateKeyInfoRef::try_from(key.as_slice())
+        .and_then(|key| key.decrypt(unlock.as_slice()));
+    match decrypted {
+        Ok(key) => Ok(Some(Zeroizing::new(key.as_bytes().to_vec()))),
+        Err(error) => Err(format!("cannot decrypt the node's key: {error}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+    use crate::docker::engine::tests::FakeEngine;
+
+    /// The response of an unlocked manager.
+    const UNLOCKED: &str =
+        r#"{"UnlockKey": "SWMKEY-1-MDEyMzQ1Njc4OWFiY2RlZjAxMjM0NTY3ODlhYmNkZWY"}"#;
+
+    /// Reads a fixture of the test swarm.
+    fn file(name: &str) -> Vec<u8> {
+        fs::read(format!("{}/tests/swarm/{name}", env!("CARGO_MANIFEST_DIR"))).unwrap()
+    }
+
+    /// A host with a temporary Docker data root.
+    struct Host {
+        root: tempfile::TempDir,
+    }
+
+    impl Host {
+        fn new() -> Self {
+            let root = tempfile::tempdir().unwrap();
+            fs::create_dir_all(root.path().join("var/lib/docker/swarm/certificates")).unwrap();
+            fs::create_dir_all(root.path().join("var/lib/weave")).unwrap();
+            Self { root }
+        }
+
+        fn directory(&self) -> PathBuf {
+            self.root.path().join("var/lib/docker/swarm/certificates")
+        }
+
+        fn begin_to_join(&self) {
+            fs::write(self.directory().join("../docker-state.json"), "{}").unwrap();
+        }
+
+        fn join(&self, node: &str) {
+            self.begin_to_join();
+            let write = |file: &str, text: String| {
+                fs::write(self.directory().join(file), text).unwrap();
+            };
+            let pem = |tag: &str, bytes| pem::encode(&pem::Pem::new(tag, bytes));
+            let certificate = file(&format!("{node}.der"));
+            write("swarm-node.crt", pem("CERTIFICATE", certificate));
+            write(
+                "swarm-root-ca.crt",
+                pem("CERTIFICATE", file("one-root.der")),
+            );
+            // swarmkit adds a PEM header.
+            let key = pem("PRIVATE KEY", file(&format!("{node}.key")));
+            let header = "PRIVATE KEY-----\nkek-version: 0\n\n";
+            let key = key
+                .replace("\r\n", "\n")
+                .replacen("PRIVATE KEY-----\n", header, 1);
+            write("swarm-node.key", key);
+        }
+
+        async fn start(&self) -> Certificates {
+            let paths = Paths::below(self.root.path());
+            let store = Store::at(paths.state());
+            Certificates::start(paths, store).await
+        }
+    }
+
+    #[tokio::test]
+    async fn credentials_are_tracked_from_join_to_leave() {
+        let host = Host::new();
+        let mut certificates = host.start().await;
+        assert_eq!(certificates.swarm(), Swarm::None);
+        assert!(!certificates.is_member() && !certificates.membership().is_certain);
+        host.begin_to_join();
+        certificates.refresh(None).await;
+        assert!(matches!(certificates.swarm(), Swarm::Unproven(_)));
+        host.join("one-worker");
+        certificates.refresh(None).await;
+        let Swarm::Node(worker) = certificates.swarm() else {
+            panic!("the files are there: {:?}", certificates.swarm());
+        };
+        // A promotion replaces the certificate and the key one at a time.
+        let key = host.directory().join("swarm-node.key");
+        let before = fs::read(&key).unwrap();
+        host.join("one-manager");
+        let after = fs::read(&key).unwrap();
+        fs::write(&key, before).unwrap();
+        certificates.refresh(None).await;
+        assert_eq!(certificates.swarm(), Swarm::Node(worker.clone()));
+        fs::write(&key, after).unwrap();
+        certificates.refresh(None).await;
+        assert_ne!(certificates.swarm(), Swarm::Node(worker));
+        let again = host.start().await;
+        assert!(matches!(again.swarm(), Swarm::Node(_)));
+        assert!(again.is_member());
+
+        fs::remove_dir_all(host.directory().parent().unwrap()).unwrap();
+        certificates.refresh(None).await;
+        assert_eq!(certificates.swarm(), Swarm::None);
+    }
+
+    #[tokio::test]
+    async fn data_path_address_is_read_from_the_state_file() {
+        let host = Host::new();
+        let certificates = host.start().await;
+        assert_eq!(certificates.data_path(), None);
+        let state = host.directory().join("../docker-state.json");
+        for (reported, expected) in [
+            // The format of Docker 20.10 and 28.5.
+            (
+                r#"{"LocalAddr":"","RemoteAddr":"","ListenAddr":"0.0.0.0:2377","AdvertiseAddr":"192.0.2.1:2377",
+                "DataPathAddr":"198.51.100.1","DefaultAddressPool":null,"SubnetSize":0,"DataPathPort":0}"#,
+                Some([198, 51, 100, 1].into()),
+            ),
+            (
+                r#"{"AdvertiseAddr":"192.0.2.1:2377","DataPathAddr":""}"#,
+                None,
+            ),
+            ("{", None),
+        ] {
+            fs::write(&state, reported).unwrap();
+            assert_eq!(certificates.data_path(), expected, "{reported}");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_autolocked_manager_gets_its_key_once_the_engine_responds() {
+        let host = Host::new();
+        host.join("one-manager");
+        let key = host.directory().join("swarm-node.key");
+        fs::write(key, file("one-manager-locked.pem")).unwrap();
+        let mut certificates = host.start().await;
+        let has_key = |certificates: &Certificates| match certificates.swarm() {
+            Swarm::Node(node) => node.key.is_some(),
+            other => panic!("expected a node, got {other:?}"),
+        };
+        assert!(!has_key(&certificates));
+        let engine = FakeEngine::start(Some("1.41"), [("/swarm/unlockkey", UNLOCKED)]);
+        certificates.refresh(Some(&engine.engine())).await;
+        assert!(has_key(&certificates));
+    }
+
+    #[tokio::test]
+    async fn an_encrypted_key_is_decrypted_with_the_unlock_key() {
+        let text = String::from_utf8(file("one-manager-locked.pem")).unwrap();
+        let engine = FakeEngine::start(Some("1.41"), [("/swarm/unlockkey", UNLOCKED)]);
+        let key = parse_key(&text, Some(&engine.engine())).await.unwrap();
+        assert_eq!(key.unwrap().as_slice(), file("one-manager.key"));
+        let locked = FakeEngine::start(Some("1.41"), [("/none", "")]);
+        assert_eq!(parse_key(&text, Some(&locked.engine())).await, Ok(None));
+    }
+}

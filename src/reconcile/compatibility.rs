@@ -1,0 +1,203 @@
+//! Warns about incompatibilities with the Engine, including those that an upgrade would cause.
+//!
+//! An Engine that cannot start an enabled network plugin crashes on every start (moby,
+//! `pkg/plugins`, `callWithRetry` without a client), so operators need to be warned in advance.
+
+use std::net::IpAddr;
+use std::ops::Range;
+use std::time::Duration;
+
+use tokio::sync::watch;
+
+use crate::common::warnings::{Warning, Warnings};
+use crate::docker::engine::{Engine, MAX_API_VERSION, SwarmInfo, Version, parse_version};
+use crate::docker::mirror::Swarm;
+
+/// Interval between version checks. Each check makes the Engine execute its components.
+const CHECK_INTERVAL: Duration = Duration::from_secs(600);
+
+/// Delay before a failed check is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// Engine versions that can be upgraded to 29.5 or later without upgrading runc.
+///
+/// From 29.5, the Engine runs plugins in a time namespace (moby#52326). Engines older than this
+/// range come from different packages, so runc is replaced along with them.
+const ENGINES_BEFORE_TIME_NS: Range<(u16, u16)> = (29, 0)..(29, 5);
+
+/// The first versions of runc and Linux that support time namespaces (time_namespaces(7)).
+const MIN_RUNC_FOR_TIME_NS: (u16, u16) = (1, 2);
+const MIN_LINUX_FOR_TIME_NS: (u16, u16) = (5, 6);
+
+/// Maintains the compatibility warnings until shutdown.
+///
+/// `is_managed` enables the check that a newer Engine could still start the plugin. `listens_at` is
+/// the daemon's listen address, if it is restricted to one that other hosts have not been
+/// configured with.
+pub(super) async fn watch(
+    engine: Engine,
+    mut swarm: watch::Receiver<Option<Swarm>>,
+    is_managed: bool,
+    listens_at: Option<IpAddr>,
+    warnings: Warnings,
+) {
+    // The API is available once the mirror has received the swarm state.
+    while swarm.wait_for(Option::is_some).await.is_ok() {
+        match engine.version().await {
+            Ok(version) => {
+                warnings.note("api version", check_api_version(&version));
+                warnings.note(
+                    "runc",
+                    check_time_namespaces(&version).filter(|_| is_managed),
+                );
+            }
+            Err(error) => {
+                tracing::debug!(%error, "failed to get the Engine version");
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
+            }
+        }
+        if let Some(address) = listens_at {
+            let swarm = swarm.borrow().clone().unwrap_or_default();
+            warnings.note("host", check_listen_address(&swarm.info, address));
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Returns a warning if the daemon does not listen on the node's advertised swarm address.
+fn check_listen_address(swarm: &SwarmInfo, listens_at: IpAddr) -> Option<Warning> {
+    let address: IpAddr = swarm.node_addr.parse().ok()?;
+    (swarm.is_member() == Some(true) && address != listens_at).then(|| {
+        Warning::new(
+            format!(
+                "WEAVE_HOST restricts the daemon to {listens_at}, but this node's swarm address is \
+                 {address}: other nodes can only connect if they already know {listens_at}"
+            ),
+            "unset WEAVE_HOST, since container traffic uses the swarm's --data-path-addr anyway; \
+             or list all hosts in WEAVE_PEERS",
+        )
+    })
+}
+
+/// Returns a warning if the Engine's minimum API version is newer than any that we support.
+fn check_api_version(version: &Version) -> Option<Warning> {
+    let (known, lowest) = (MAX_API_VERSION, parse_version(&version.min_api_version)?);
+    (lowest > known).then(|| {
+        Warning::new(
+            format!(
+                "the Engine requires API version {} or later, but Weave Net supports up to {}.{} \
+                 and may misinterpret its responses",
+                version.min_api_version, known.0, known.1
+            ),
+            format!(
+                "set min-api-version to {}.{} or lower in daemon.json, or upgrade Weave Net",
+                known.0, known.1
+            ),
+        )
+    })
+}
+
+/// Returns a warning if an upgraded Engine could not start the plugin with this runc and kernel.
+fn check_time_namespaces(version: &Version) -> Option<Warning> {
+    if !ENGINES_BEFORE_TIME_NS.contains(&parse_version(&version.version)?) {
+        return None;
+    }
+    let runc = version
+        .components
+        .iter()
+        .find(|component| component.name == "runc");
+    let programs = [
+        (
+            "runc",
+            runc.map(|component| component.version.as_str()),
+            MIN_RUNC_FOR_TIME_NS,
+        ),
+        (
+            "Linux",
+            Some(version.kernel_version.as_str()),
+            MIN_LINUX_FOR_TIME_NS,
+        ),
+    ];
+    let old = programs.into_iter().find_map(|(name, installed, needed)| {
+        let installed = installed?;
+        (parse_version(installed)? < needed).then_some((name, installed, needed))
+    });
+    let (name, installed, (major, minor)) = old?;
+    Some(Warning::new(
+        format!(
+            "Docker Engine 29.5 and later will not start on this host while the plugin is enabled: \
+             they require {name} {major}.{minor} or newer, but {installed} is installed"
+        ),
+        format!("upgrade {name} before upgrading the Engine"),
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn of_engine(engine: &str, runc: &str, kernel: &str) -> Option<String> {
+        let response = format!(
+            r#"{{"Version":"{engine}","KernelVersion":"{kernel}","Components":[
+                {{"Name":"Engine","Version":"{engine}"}},{{"Name":"runc","Version":"{runc}"}}]}}"#
+        );
+        let warning = check_time_namespaces(&serde_json::from_str(&response).unwrap());
+        warning.map(|warning| warning.to_string())
+    }
+
+    #[test]
+    fn warns_of_old_runc_or_kernel_before_an_upgrade() {
+        let warning = of_engine("29.4.1", "1.1.15+ds1", "6.12.0-amd64").unwrap();
+        assert!(
+            warning.contains("runc 1.2 or newer, but 1.1.15"),
+            "{warning}"
+        );
+        let warning = of_engine("29.0.0-rc.1", "1.3.0", "5.4.0-90-generic").unwrap();
+        assert!(warning.contains("Linux 5.6 or newer"), "{warning}");
+        for (engine, runc) in [
+            ("29.4.1", "1.2.0"),
+            ("29.4.1", "unknown"),
+            // This Engine is upgraded together with runc.
+            ("28.5.2", "1.1.15"),
+            // This Engine has already started the plugin.
+            ("29.5.0", "1.1.15"),
+        ] {
+            assert_eq!(of_engine(engine, runc, "6.1.0"), None, "{engine} {runc}");
+        }
+    }
+
+    #[test]
+    fn warns_of_an_unsupported_minimum_api_version() {
+        let lowest = |version: &str| {
+            let response = format!(r#"{{"ApiVersion":"1.60","MinAPIVersion":"{version}"}}"#);
+            check_api_version(&serde_json::from_str(&response).unwrap())
+        };
+        let warning = lowest("1.53").unwrap().to_string();
+        assert!(warning.contains("version 1.53 or later"), "{warning}");
+        assert!(warning.contains("min-api-version"), "{warning}");
+        assert_eq!(
+            [lowest("1.24"), lowest("1.51"), lowest("")],
+            [None, None, None]
+        );
+    }
+
+    #[test]
+    fn warns_if_the_listen_address_is_not_the_swarm_address() {
+        let swarm = |state: &str, address: &str| SwarmInfo {
+            local_node_state: state.to_owned(),
+            node_addr: address.to_owned(),
+            ..SwarmInfo::default()
+        };
+        let data = [198, 51, 100, 1].into();
+        let warning = check_listen_address(&swarm("active", "192.0.2.1"), data).unwrap();
+        assert!(warning.message.contains("192.0.2.1"), "{warning}");
+        for fine in [
+            swarm("active", "198.51.100.1"),
+            swarm("inactive", ""),
+            swarm("inactive", "192.0.2.1"),
+        ] {
+            assert_eq!(check_listen_address(&fine, data), None, "{fine:?}");
+        }
+    }
+}

@@ -1,0 +1,175 @@
+//! Reports running containers whose interface on one of our networks is missing or down.
+//!
+//! Docker's endpoints are compared with the kernel's devices rather than with the daemon's own
+//! state, so the check also works after that state is lost, as it is by `weave reset`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::{Context, arguments};
+use crate::common::types::EndpointId;
+use crate::common::warnings::Warning;
+use crate::datapath::{HostDatapath, port_name};
+use crate::docker::engine::Engine;
+
+/// The interval between checks. Each one lists the devices of the `weave` namespace.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A running container's interface on one of our networks, according to Docker.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+struct Interface {
+    container_id: String,
+    container_name: String,
+    /// `None` if Docker lists the network without an endpoint.
+    endpoint: Option<EndpointId>,
+}
+
+/// Checks the interfaces of all running containers periodically, until shutdown.
+pub async fn run(context: Context, datapath: Arc<HostDatapath>) {
+    let mut suspects = Suspects::default();
+    loop {
+        sleep(POLL_INTERVAL).await;
+        // Endpoints are read first, because a port exists before Docker reports its endpoint.
+        let mut broken = interfaces(&context);
+        if !broken.is_empty() {
+            match datapath.connected_ports().await {
+                Ok(ports) => broken.retain(|interface| {
+                    let port = interface.endpoint.as_ref().map(port_name);
+                    port.is_none_or(|port| !ports.contains(&port))
+                }),
+                Err(error) => {
+                    tracing::debug!(%error, "failed to check the interfaces of containers");
+                    continue;
+                }
+            }
+        }
+        let names = suspects.update(&context.engine, &broken).await;
+        context
+            .warnings
+            .note("container interfaces", warning(&names));
+    }
+}
+
+/// Returns the interfaces that running containers should have on our networks.
+fn interfaces(context: &Context) -> BTreeSet<Interface> {
+    let networks: BTreeSet<_> = context.own_networks().into_iter().map(|n| n.id).collect();
+    let containers = context.docker.containers.borrow();
+    let mut interfaces = BTreeSet::new();
+    for container in containers.running() {
+        for settings in &container.attachments {
+            if networks.contains(&settings.network_id) {
+                interfaces.insert(Interface {
+                    container_id: container.id.clone(),
+                    container_name: container.name.clone(),
+                    endpoint: settings.endpoint_id.parse().ok(),
+                });
+            }
+        }
+    }
+    interfaces
+}
+
+/// The interfaces without a working port, and whether the Engine has confirmed each.
+///
+/// A container that is stopping or being disconnected loses its port before Docker reports the
+/// change. An endpoint therefore only counts once it has failed two checks in a row and an inspect
+/// request, which waits for the operation in progress, still shows it.
+#[derive(Debug, Default)]
+struct Suspects(BTreeMap<Interface, bool>);
+
+impl Suspects {
+    /// Records the result of a check, and returns the names of the containers that are cut off.
+    async fn update(&mut self, engine: &Engine, broken: &BTreeSet<Interface>) -> Vec<String> {
+        let previous = std::mem::take(&mut self.0);
+        let mut names = Vec::new();
+        for interface in broken {
+            let is_confirmed = match previous.get(interface) {
+                None => false,
+                Some(true) => true,
+                Some(false) => confirm(engine, interface).await,
+            };
+            if is_confirmed {
+                names.push(interface.container_name.clone());
+            }
+            self.0.insert(interface.clone(), is_confirmed);
+        }
+        names
+    }
+}
+
+/// Returns whether the Engine confirms that a running container lacks a working interface.
+async fn confirm(engine: &Engine, interface: &Interface) -> bool {
+    let Ok(container) = engine.container(&interface.container_id).await else {
+        return false;
+    };
+    let settings = &container.network_settings;
+    let is_broken = match &interface.endpoint {
+        Some(endpoint) => settings
+            .networks
+            .values()
+            .any(|network| network.endpoint_id == endpoint.as_str()),
+        // When swarm retries a failed start, Engine 28 can tear down the sandbox of the successful
+        // attempt and leave the container running.
+        None => settings.sandbox_key.is_empty(),
+    };
+    container.state.running && is_broken
+}
+
+fn warning(names: &[String]) -> Option<Warning> {
+    (!names.is_empty()).then(|| {
+        Warning::new(
+            "containers are cut off: their network interface was deleted or is down, for example \
+             after `weave reset` or `ip -all netns delete`",
+            format!("restart them with `docker restart {}`", arguments(names)),
+        )
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::docker::engine::tests::FakeEngine;
+
+    #[tokio::test]
+    async fn only_lasting_failures_that_the_engine_confirms_are_reported() {
+        let inspect = |running: bool, endpoint: &str| {
+            let networks = format!(r#"{{"Networks":{{"web":{{"EndpointID":"{endpoint}"}}}}}}"#);
+            format!(r#"{{"State":{{"Running":{running}}},"NetworkSettings":{networks}}}"#)
+        };
+        let responses = [
+            ("/containers/broken/json", inspect(true, "e1")),
+            ("/containers/stopped/json", inspect(false, "e2")),
+            ("/containers/restarted/json", inspect(true, "e9")),
+            ("/containers/no-sandbox/json", inspect(true, "")),
+            (
+                "/containers/failed-connect/json",
+                r#"{"State":{"Running":true},"NetworkSettings":{"SandboxKey":"/ns"}}"#.to_owned(),
+            ),
+        ];
+        let fake = FakeEngine::start(Some("1.41"), responses);
+        let engine = fake.engine().with_timeout(Duration::from_secs(600));
+        let broken = [
+            ("e1", "broken"),
+            ("e2", "stopped"),
+            ("e3", "restarted"),
+            ("e4", "removed"),
+            ("", "no-sandbox"),
+            ("", "failed-connect"),
+        ];
+        let broken = BTreeSet::from(broken.map(|(endpoint, name)| Interface {
+            container_id: name.to_owned(),
+            container_name: name.to_owned(),
+            endpoint: endpoint.parse().ok(),
+        }));
+        let mut suspects = Suspects::default();
+        assert!(suspects.update(&engine, &broken).await.is_empty());
+        assert_eq!(
+            suspects.update(&engine, &broken).await,
+            ["broken", "no-sandbox"]
+        );
+        assert!(suspects.update(&engine, &BTreeSet::new()).await.is_empty());
+    }
+}

@@ -1,0 +1,72 @@
+//! Keeps containers connected across routine Docker operations, and reports those that are not.
+//!
+//! - [`attachable`] finds the local networks that `docker swarm leave` would empty.
+//! - [`swarm_leave`] reconnects the containers that it has disconnected.
+//! - [`stopped`] lets stopped containers start after their network was removed.
+//! - [`interfaces`] reports running containers whose interface is gone.
+
+pub mod attachable;
+mod endpoint;
+pub mod interfaces;
+pub mod stopped;
+pub mod swarm_leave;
+
+use std::collections::BTreeSet;
+
+use super::default_network::LEGACY_DRIVERS;
+use crate::common::warnings::Warnings;
+use crate::docker::engine::{Engine, Network};
+use crate::docker::mirror::Mirror;
+
+/// The handles that the tasks of this module share.
+#[derive(Debug, Clone)]
+pub struct Context {
+    /// The Docker API client.
+    pub engine: Engine,
+    /// The cached state of the Engine.
+    pub docker: Mirror,
+    /// The name of the managed plugin, which is also a driver name; `None` for a systemd service.
+    pub plugin: Option<String>,
+    /// The warnings that `weave status` shows.
+    pub warnings: Warnings,
+}
+
+impl Context {
+    /// Returns the networks that use one of our drivers.
+    fn own_networks(&self) -> Vec<Network> {
+        let networks = self.docker.networks.borrow();
+        networks
+            .iter()
+            .flatten()
+            .filter(|network| is_own(network, self.plugin.as_deref()))
+            .cloned()
+            .collect()
+    }
+
+    /// Returns the IDs of the networks that have a running container.
+    fn networks_in_use(&self) -> BTreeSet<String> {
+        let containers = self.docker.containers.borrow();
+        containers
+            .running()
+            .flat_map(|container| &container.attachments)
+            .map(|attachment| attachment.network_id.clone())
+            .collect()
+    }
+
+    /// Returns whether the Engine was in a swarm when it last responded.
+    fn is_in_swarm(&self) -> bool {
+        let swarm = self.docker.swarm.borrow();
+        swarm.as_ref().and_then(|swarm| swarm.info.is_member()) == Some(true)
+    }
+}
+
+/// Returns whether `network` uses a legacy driver of ours, or the managed plugin named `plugin`.
+pub fn is_own(network: &Network, plugin: Option<&str>) -> bool {
+    LEGACY_DRIVERS.contains(&network.driver.as_str()) || plugin == Some(&network.driver)
+}
+
+/// Formats names as command-line arguments: sorted, without duplicates, separated by spaces.
+fn arguments<'a>(names: impl IntoIterator<Item = &'a String>) -> String {
+    let names: BTreeSet<&str> = names.into_iter().map(String::as_str).collect();
+    Vec::from_iter(names).join(" ")
+}

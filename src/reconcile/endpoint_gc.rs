@@ -1,0 +1,227 @@
+//! Garbage collection of endpoints and networks whose deletion the plugin missed.
+//!
+//! This happens if the Engine deletes one while the daemon is down, if the daemon exits during the
+//! call, or if the Engine loses track of one, as it can when a starting container is removed.
+//!
+//! Age alone proves nothing: on a busy host, minutes can pass between the creation of an endpoint
+//! and the start of its container. An object is therefore removed only after the Engine has
+//! confirmed that it no longer exists.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, Instant};
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::common::types::{EndpointId, NetworkId};
+use crate::docker::engine::Engine;
+use crate::docker::mirror::Containers;
+use crate::linux::netns::NetNs;
+use crate::network::{EndpointsByNetwork, JoinedEndpoints, Networks};
+
+/// Interval between scans. A scan costs at most one Engine request for each network on which a
+/// container is starting.
+const SCAN_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How long an endpoint or network must be unused before it is checked, and between checks. The
+/// Engine records an object only after the driver has created it, and that requires a disk write.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// Removes the endpoints and networks that the Engine no longer knows, until shutdown.
+///
+/// Networks for which `foreign` returns true are not managed by Docker and are skipped. `run_dir`
+/// is the host's `/run`.
+pub(super) async fn run(
+    engine: Engine,
+    networks: Networks,
+    containers: watch::Receiver<Containers>,
+    run_dir: PathBuf,
+    foreign: impl Fn(&NetworkId) -> bool,
+) {
+    let joined = networks.joined();
+    let (mut idle_endpoints, mut idle_networks) =
+        (IdleTracker(BTreeMap::new()), IdleTracker(BTreeMap::new()));
+    loop {
+        sleep(SCAN_INTERVAL).await;
+        let mut endpoints = without_sandbox(&joined.borrow(), &run_dir);
+        let mut all = networks.endpoints_by_network();
+        all.retain(|network, _| !foreign(network));
+        endpoints.retain(|_, network| !foreign(network));
+        let now = Instant::now();
+        let unused = without_container(&all, &containers.borrow());
+        endpoints.extend(idle_endpoints.due(unused, now));
+        let empty = all.into_iter().filter(|(_, on_it)| on_it.is_empty());
+        let empty = idle_networks.due(empty, now).into_keys().collect();
+        let (endpoints, gone) = forgotten(&engine, endpoints, empty).await;
+        if !endpoints.is_empty() {
+            tracing::info!(?endpoints, "removing endpoints unknown to Docker");
+            networks.remove_stale_endpoints(endpoints).await;
+        }
+        // The requests may have been slow. Keep networks that have gained an endpoint meanwhile.
+        let all = networks.endpoints_by_network();
+        let is_empty = |id: &NetworkId| all.get(id).is_some_and(BTreeSet::is_empty);
+        for network in gone.into_iter().filter(is_empty) {
+            tracing::info!(%network, "removing network unknown to Docker");
+            networks.delete(network).await;
+        }
+    }
+}
+
+/// Returns the endpoints that belong to no running container, with their networks.
+///
+/// Their sandbox may well exist: a container keeps running after `docker network disconnect`.
+fn without_container(
+    all: &EndpointsByNetwork,
+    containers: &Containers,
+) -> BTreeMap<EndpointId, NetworkId> {
+    let used: BTreeSet<EndpointId> = containers
+        .running()
+        .flat_map(|container| container.endpoints())
+        .map(|(id, _)| id)
+        .collect();
+    all.iter()
+        .flat_map(|(network, endpoints)| {
+            let unused = endpoints.difference(&used);
+            unused.map(|id| (id.clone(), network.clone()))
+        })
+        .collect()
+}
+
+/// Tracks when each unused object became unused or was last checked.
+#[derive(Debug)]
+struct IdleTracker<K>(BTreeMap<K, Instant>);
+
+impl<K: Ord + Clone> IdleTracker<K> {
+    /// Records the objects that are currently unused, and returns those that are due for a check.
+    fn due<V>(&mut self, unused: impl IntoIterator<Item = (K, V)>, now: Instant) -> BTreeMap<K, V> {
+        let mut unused: BTreeMap<K, V> = unused.into_iter().collect();
+        self.0.retain(|key, _| unused.contains_key(key));
+        unused.retain(|key, _| {
+            let since = self.0.entry(key.clone()).or_insert(now);
+            let is_due = now - *since >= IDLE_TIMEOUT;
+            if is_due {
+                *since = now;
+            }
+            is_due
+        });
+        unused
+    }
+}
+
+/// Returns the endpoints whose sandbox does not exist, with their networks. Their container is
+/// either gone or still starting, which can take arbitrarily long.
+fn without_sandbox(joined: &JoinedEndpoints, run_dir: &Path) -> BTreeMap<EndpointId, NetworkId> {
+    joined
+        .iter()
+        .filter(|(_, joined)| !NetNs::is_sandbox(run_dir, &joined.sandbox))
+        .map(|(id, joined)| (id.clone(), joined.network.clone()))
+        .collect()
+}
+
+/// Returns the endpoints and networks that Docker no longer knows. The endpoints' networks are
+/// checked along with `networks`.
+async fn forgotten(
+    engine: &Engine,
+    mut endpoints: BTreeMap<EndpointId, NetworkId>,
+    mut networks: BTreeSet<NetworkId>,
+) -> (BTreeSet<EndpointId>, BTreeSet<NetworkId>) {
+    networks.extend(endpoints.values().cloned());
+    for network in networks.clone() {
+        match engine.network(network.as_str()).await {
+            Ok(inspected) => {
+                networks.remove(&network);
+                // This includes the endpoints of containers that have not started yet.
+                let known: BTreeSet<_> = inspected
+                    .containers
+                    .into_values()
+                    .map(|container| container.endpoint_id)
+                    .collect();
+                endpoints.retain(|id, _| !known.contains(id.as_str()));
+            }
+            Err(error) if error.is_not_found() => {}
+            Err(error) => {
+                tracing::debug!(%error, %network, "failed to inspect network; keeping its endpoints");
+                networks.remove(&network);
+                endpoints.retain(|_, on| *on != network);
+            }
+        }
+    }
+    (endpoints.into_keys().collect(), networks)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::common::types::SegmentId;
+    use crate::docker::engine::tests::FakeEngine;
+    use crate::network::Joined;
+
+    fn endpoints() -> BTreeMap<EndpointId, NetworkId> {
+        let on = |id: &str, network: &str| (id.parse().unwrap(), network.parse().unwrap());
+        [on("e1", "n1"), on("e2", "n1"), on("e3", "n2")].into()
+    }
+
+    #[tokio::test]
+    async fn an_endpoint_is_collected_if_its_network_is_gone_or_omits_it() {
+        let network = r#"{"Id":"n1","Containers":{"c1":{"EndpointID":"e1"}}}"#;
+        let fake = FakeEngine::start(Some("1.41"), [("/networks/n1", network)]);
+        let (gone, without) = forgotten(&fake.engine(), endpoints(), BTreeSet::new()).await;
+        assert_eq!(gone, ["e2", "e3"].map(|id| id.parse().unwrap()).into());
+        assert_eq!(without, ["n2".parse().unwrap()].into());
+    }
+
+    #[test]
+    fn an_endpoint_without_a_sandbox_is_a_candidate() {
+        let endpoint = |id: &str, sandbox: &str| {
+            let joined = Joined {
+                network: "n1".parse().unwrap(),
+                segment: SegmentId::of_name("n1"),
+                subnets: Vec::new(),
+                sandbox: sandbox.into(),
+            };
+            (id.parse().unwrap(), joined)
+        };
+        let running = endpoint("e1", "/proc/self/ns/net");
+        let ended = endpoint("e2", "/run/docker/netns/nobody");
+        let found = without_sandbox(&[running, ended].into(), Path::new("/run"));
+        let expected = ("e2".parse().unwrap(), "n1".parse().unwrap());
+        assert_eq!(found, [expected].into());
+    }
+
+    #[test]
+    fn an_endpoint_that_its_running_container_has_left_is_unused() {
+        let list = r#"[{"Id":"c","NetworkSettings":{"Networks":{"a":{"EndpointID":"e1"}}}}]"#;
+        let on_n1 = ["e1", "e2"].map(|id| id.parse().unwrap());
+        let all = [("n1".parse().unwrap(), on_n1.into())].into();
+        let unused = without_container(&all, &Containers::of_list(list));
+        assert!(unused.keys().map(EndpointId::as_str).eq(["e2"]));
+    }
+
+    #[test]
+    fn unused_objects_are_checked_every_minute() {
+        let (mut idle, begin) = (IdleTracker(BTreeMap::new()), Instant::now());
+        assert!(idle.due(endpoints(), begin).is_empty());
+        let mut unused = endpoints();
+        unused.pop_first();
+        assert!(
+            idle.due(unused.clone(), begin + IDLE_TIMEOUT / 2)
+                .is_empty()
+        );
+        // The first endpoint was in use in the meantime.
+        assert_eq!(idle.due(endpoints(), begin + IDLE_TIMEOUT), unused);
+        assert!(
+            idle.due(unused.clone(), begin + IDLE_TIMEOUT * 3 / 2)
+                .is_empty()
+        );
+        assert_eq!(idle.due(unused.clone(), begin + IDLE_TIMEOUT * 2), unused);
+    }
+
+    #[tokio::test]
+    async fn nothing_is_collected_while_the_engine_is_unreachable() {
+        let engine = Engine::new("/nonexistent/docker.sock");
+        let networks = endpoints().into_values().collect();
+        let gone = forgotten(&engine, endpoints(), networks).await;
+        assert_eq!(gone, Default::default());
+    }
+}

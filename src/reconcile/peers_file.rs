@@ -1,0 +1,91 @@
+//! Reads connection targets from the file `peers` in the state directory.
+//!
+//! The file is written by operators or their tools. It lists one peer per line, and `#` starts a
+//! comment.
+
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::context::Context;
+use crate::common::warnings::Warning;
+use crate::config::PeerAddress;
+
+const FILE_NAME: &str = "peers";
+
+/// Source of these peers, as shown by `weave status targets`.
+const SOURCE: &str = "file";
+
+/// Polling interval. Reads are cheap because the file stays in the page cache.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum size of the file, in bytes.
+const MAX_SIZE: u64 = 1 << 20;
+
+const TOPIC: &str = "peers file";
+
+/// Keeps the mesh's targets in sync with the file until shutdown.
+pub(super) async fn watch(context: Arc<Context>) {
+    let warnings = &context.warnings;
+    let file = context.store.dir().join(FILE_NAME);
+    let (mut last, mut before) = (None, None);
+    loop {
+        let parsed = read(&file).map_err(|error| error.to_string());
+        // The file may be half written, so apply a change only after two identical reads.
+        let is_settled = before
+            .replace(parsed.clone())
+            .is_none_or(|before| before == parsed);
+        if is_settled && last.as_ref() != Some(&parsed) {
+            match &parsed {
+                Ok(peers) => {
+                    warnings.clear(TOPIC);
+                    context.mesh.set_targets(SOURCE, peers.clone());
+                }
+                Err(error) => {
+                    let message = format!("failed to read peers from {}: {error}", file.display());
+                    let remedy = "write one host[:port] per line; until then the previous list \
+                                  stays in effect";
+                    warnings.set(TOPIC, Warning::new(message, remedy));
+                }
+            }
+            last = Some(parsed);
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+fn read(file: &Path) -> io::Result<Vec<PeerAddress>> {
+    let text = match std::fs::metadata(file) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Vec::new()),
+        Ok(metadata) if metadata.len() > MAX_SIZE => {
+            return Err(io::Error::other(format!("file exceeds {MAX_SIZE} bytes")));
+        }
+        _ => std::fs::read_to_string(file)?,
+    };
+    text.lines()
+        .map(|line| line.split('#').next().unwrap_or(""))
+        .flat_map(str::split_whitespace)
+        .map(|word| word.parse().map_err(io::Error::other))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn comments_and_blank_lines_are_ignored() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join(FILE_NAME);
+        assert_eq!(read(&file).unwrap(), []);
+        std::fs::write(&file, "# ours\nhost2 host3:7\n\n[fd00::1]:7 # far\n").unwrap();
+        let expected = ["host2", "host3:7", "[fd00::1]:7"].map(|peer| peer.parse().unwrap());
+        assert_eq!(read(&file).unwrap(), expected);
+        std::fs::write(&file, "host2\nh:x\n").unwrap();
+        let error = read(&file).unwrap_err().to_string();
+        assert!(error.contains("h:x"), "{error}");
+    }
+}

@@ -1,0 +1,112 @@
+//! Warns about host routes that overlap the allocation range.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use ipnet::Ipv4Net;
+use tokio::time::sleep;
+
+use super::context::Context;
+use crate::common::warnings::Warning;
+use crate::linux::link::Link;
+use crate::linux::route::Route;
+
+/// Name of the bridge that Weave Net 2.x created on the host.
+const OLD_BRIDGE: &str = "weave";
+
+/// Interval at which the host's routes are polled for overlaps with the allocation range.
+const ROUTES_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Maintains a warning about host routes that overlap the allocation range.
+pub(super) async fn watch_routes(context: Arc<Context>) {
+    let (range, warnings) = (context.settings.ipalloc_range, &context.warnings);
+    if !context.datapath.is_available() {
+        return;
+    }
+    loop {
+        let exposed = context.attachments.host_interfaces();
+        match context.datapath.routes_within(range).await {
+            Ok(routes) => warnings.note("routes", overlap_warning(range, &routes, &exposed)),
+            Err(error) => tracing::debug!(%error, "failed to list the host's routes"),
+        }
+        sleep(ROUTES_INTERVAL).await;
+    }
+}
+
+/// Returns a warning that lists `routes`, except those through the interfaces of `weave expose`.
+fn overlap_warning(
+    range: Ipv4Net,
+    routes: &[(Route, Option<Link>)],
+    exposed: &BTreeSet<String>,
+) -> Option<Warning> {
+    let is_exposed = |device: &Link| exposed.contains(&device.name);
+    let foreign = || {
+        routes
+            .iter()
+            .filter(|(_, device)| !device.as_ref().is_some_and(is_exposed))
+    };
+    let descriptions: Vec<String> = foreign()
+        .map(|(route, device)| match device {
+            Some(device) => format!("{} dev {}", route.destination, device.name),
+            None => route.destination.to_string(),
+        })
+        .collect();
+    if descriptions.is_empty() {
+        return None;
+    }
+    let is_leftover = |device: &Link| device.name == OLD_BRIDGE && device.kind == "bridge";
+    let remedy = if foreign().all(|(_, device)| device.as_ref().is_some_and(is_leftover)) {
+        "the bridge is left over from Weave Net 2.x; remove it with `ip link delete weave`"
+    } else {
+        "containers cannot reach these destinations; choose another range and set it on all hosts"
+    };
+    let list = descriptions.join(", ");
+    let message = format!("IPALLOC_RANGE {range} overlaps routes of this host: {list}");
+    Some(Warning::new(message, remedy))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_foreign_routes_cause_a_warning() {
+        let route = |destination: &str, name: &str, kind: &str| {
+            let route = Route {
+                destination: destination.parse().unwrap(),
+                interface: 1,
+            };
+            let link = Link {
+                name: name.to_owned(),
+                kind: kind.to_owned(),
+                ..Link::default()
+            };
+            (route, Some(link))
+        };
+        let range = "10.32.0.0/12".parse().unwrap();
+        let warning = |routes: &[_], exposed: &[&str]| {
+            let exposed = exposed.iter().map(ToString::to_string).collect();
+            let warning = overlap_warning(range, routes, &exposed);
+            warning.map(|warning| warning.to_string())
+        };
+        let exposed = route("10.32.0.0/12", "weave", "veth");
+        assert_eq!(warning(std::slice::from_ref(&exposed), &["weave"]), None);
+        let office = route("10.40.0.0/16", "eth1", "");
+        let warning_text = warning(&[exposed, office], &["weave"]).unwrap();
+        assert!(
+            warning_text.contains("this host: 10.40.0.0/16 dev eth1;"),
+            "{warning_text}"
+        );
+        assert!(
+            warning_text.contains("choose another range"),
+            "{warning_text}"
+        );
+        let leftover = route("10.32.0.0/12", "weave", "bridge");
+        let warning_text = warning(&[leftover], &[]).unwrap();
+        assert!(
+            warning_text.contains("`ip link delete weave`"),
+            "{warning_text}"
+        );
+    }
+}

@@ -1,0 +1,78 @@
+//! Warns about running containers whose sandbox the daemon cannot open.
+//!
+//! A missing sandbox is normal while a container starts or stops, so the code that installs the
+//! rules for virtual IPs just retries. Only Docker can confirm that the sandbox ought to exist.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use crate::common::warnings::{Warning, Warnings};
+use crate::docker::engine::Engine;
+use crate::docker::mirror::Containers;
+use crate::linux::netns::NetNs;
+use crate::network::JoinedEndpoints;
+
+const INTERVAL: Duration = Duration::from_secs(3);
+
+const TOPIC: &str = "sandboxes";
+
+/// Maintains the warning until shutdown. `run_dir` is the host's `/run`.
+pub(super) async fn watch(
+    engine: Engine,
+    containers: watch::Receiver<Containers>,
+    joined: watch::Receiver<JoinedEndpoints>,
+    run_dir: PathBuf,
+    warnings: Warnings,
+) {
+    let mut previous = BTreeSet::new();
+    loop {
+        sleep(INTERVAL).await;
+        let endpoints = joined.borrow().clone();
+        let running = containers.borrow().clone();
+        let suspects: BTreeSet<String> = running
+            .running()
+            .filter(|container| {
+                container
+                    .endpoints()
+                    .filter_map(|(id, _)| endpoints.get(&id))
+                    .any(|endpoint| !NetNs::is_sandbox(&run_dir, &endpoint.sandbox))
+            })
+            .map(|container| container.name.clone())
+            .collect();
+        // A container that is merely stopping is gone by the next check.
+        let lasting: Vec<_> = suspects.intersection(&previous).cloned().collect();
+        warnings.note(TOPIC, confirm(&engine, &run_dir, &lasting).await);
+        previous = suspects;
+    }
+}
+
+/// Returns the warning if Docker confirms the first suspect. All of them share the same cause, so
+/// one request is enough.
+async fn confirm(engine: &Engine, run_dir: &Path, suspects: &[String]) -> Option<Warning> {
+    let container = engine.container(suspects.first()?).await.ok()?;
+    let key = container.network_settings.sandbox_key;
+    if !container.state.running || container.state.restarting || key.is_empty() {
+        return None;
+    }
+    let error = NetNs::open_sandbox(run_dir, Path::new(&key)).err()?;
+    Some(warning(suspects, &key, &error))
+}
+
+fn warning(containers: &[String], key: &str, error: &io::Error) -> Warning {
+    let names = containers.join(" ");
+    Warning::new(
+        format!(
+            "virtual IPs of services and `weave attach` do not work in these containers: {names}; \
+             cannot open the network namespace {key}: {error}"
+        ),
+        format!(
+            "run `docker restart {names}`; if the warning returns, run dockerd in the host's mount \
+             namespace, or grant the weave daemon CAP_SYS_PTRACE"
+        ),
+    )
+}

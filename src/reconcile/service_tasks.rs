@@ -1,0 +1,89 @@
+//! Finds the swarm service tasks among this host's containers.
+
+use std::collections::BTreeMap;
+
+use crate::common::types::EndpointId;
+use crate::docker::mirror::Containers;
+use crate::services::{Backend, ServiceId, TaskState};
+
+/// The labels in which swarm records a task's service ID, node ID and name.
+pub(super) const SERVICE_LABEL: &str = "com.docker.swarm.service.id";
+const NODE_LABEL: &str = "com.docker.swarm.node.id";
+const TASK_LABEL: &str = "com.docker.swarm.task.name";
+
+/// Returns the running tasks by endpoint ID, with one entry for each of a task's endpoints.
+pub(super) fn tasks(containers: &Containers) -> BTreeMap<EndpointId, Backend> {
+    let tasks = containers.running().flat_map(|container| {
+        let service = container.labels.get(SERVICE_LABEL);
+        let label = |name| container.labels.get(name).map_or("", String::as_str);
+        let (node, slot) = (label(NODE_LABEL), slot(label(TASK_LABEL)));
+        let state = if containers.is_stopping(container) {
+            TaskState::Stopping
+        } else {
+            container.state
+        };
+        container
+            .endpoints()
+            .filter_map(move |(endpoint, attachment)| {
+                let backend = Backend {
+                    service: ServiceId(service?.clone()),
+                    network: attachment.network_id.parse().ok()?,
+                    address: attachment.ip_address.parse().ok()?,
+                    state,
+                    node: node.to_owned(),
+                    slot: slot.to_owned(),
+                };
+                Some((endpoint, backend))
+            })
+    });
+    tasks.collect()
+}
+
+/// Returns the `SERVICE.SLOT` prefix of a task name `SERVICE.SLOT.TASK`. The slot is the replica
+/// number, or the node ID for a global service.
+fn slot(task: &str) -> &str {
+    task.rsplit_once('.').map_or(task, |(slot, _)| slot)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn tasks_are_listed_with_their_state_per_endpoint() {
+        let container = |id: &str, label: &str, status: &str| {
+            format!(
+                r#"{{"Id":"{id}","State":"running","Status":"{status}","Labels":{{"{label}":"s1",
+                "{NODE_LABEL}":"n1","{TASK_LABEL}":"web.site.3.{id}"}},
+                "NetworkSettings":{{"Networks":{{
+                "a":{{"NetworkID":"n1","EndpointID":"{id}1","IPAddress":"10.0.1.2"}},
+                "b":{{"NetworkID":"n2","EndpointID":"{id}2","IPAddress":""}}}}}}}}"#
+            )
+        };
+        let containers = [
+            container("a", SERVICE_LABEL, "Up 2 seconds"),
+            container("b", SERVICE_LABEL, "Up 2 seconds (healthy)"),
+            container("c", SERVICE_LABEL, "Up 2 seconds (health: starting)"),
+            container("d", SERVICE_LABEL, "Up 2 seconds (unhealthy)"),
+            container("e", SERVICE_LABEL, "Up 2 seconds"),
+            container("f", "other", "Up 2 seconds"),
+        ];
+        let mut containers = Containers::of_list(&format!("[{}]", containers.join(",")));
+        containers.kill("e", 15);
+        let tasks = tasks(&containers);
+        let placed = |task: &Backend| task.node == "n1" && task.slot == "web.site.3";
+        assert!(tasks.values().all(placed), "{tasks:?}");
+        let states: Vec<_> = tasks
+            .into_iter()
+            .map(|(endpoint, task)| (endpoint.to_string(), task.state))
+            .collect();
+        let expected = [
+            ("a1", TaskState::Ready),
+            ("b1", TaskState::Ready),
+            ("c1", TaskState::Starting),
+            ("d1", TaskState::Unhealthy),
+            ("e1", TaskState::Stopping),
+        ];
+        assert_eq!(states, expected.map(|(id, state)| (id.to_owned(), state)));
+    }
+}

@@ -1,0 +1,612 @@
+//! The nftables rules that load-balance VIPs inside one container's network namespace.
+//!
+//! Each new connection to a VIP is DNATed to a random task, and conntrack reverses the translation
+//! for replies. This also covers traffic that the container forwards, such as that of VPN clients
+//! or nested containers. No SNAT is needed, so tasks see the client's real address. Selecting a
+//! task takes two map lookups regardless of the number of services and tasks, and updates are
+//! incremental.
+//!
+//! When swarm abandons a task on a dead host, its conntrack entries are deleted. The next packet of
+//! each connection then matches no entry and triggers a TCP reset.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
+use std::sync::Arc;
+
+use super::balancer::{BackendSet, VipTable};
+use crate::linux::conntrack::{self, Flow};
+use crate::linux::nftables::{
+    Batch, ChainKind, Data, Element, Expr, Family, Hook, KeyType, NftError,
+    PRIORITY_DESTINATION_NAT, Verdict,
+};
+
+const TABLE: &str = "weave";
+const OUTPUT: &str = "output";
+const PREROUTING: &str = "prerouting";
+const VIRTUAL: &str = "virtual";
+/// The set of all VIPs. It mirrors the keys of the `virtual` map.
+const ADDRESSES: &str = "addresses";
+const TRACKING: &str = "tracking";
+
+/// The destination address field of the IPv4 header (RFC 791, section 3.1).
+const DESTINATION: Expr = Expr::NetworkHeader {
+    offset: 16,
+    length: 4,
+};
+
+/// The flags field of the TCP header, and its SYN bit (RFC 9293, section 3.1).
+const TCP_FLAGS: Expr = Expr::TransportHeader {
+    offset: 13,
+    length: 1,
+};
+const TCP_SYN: u8 = 2;
+
+/// The rules installed in one container's namespace.
+#[derive(Debug, Default)]
+pub(super) struct Sandbox {
+    /// The installed rules, or `None` until this run of the daemon has created or replaced the
+    /// table.
+    applied: Option<BTreeMap<Ipv4Addr, InstalledVip>>,
+    /// Whether the namespace may contain a table with unknown contents.
+    inherited: bool,
+}
+
+/// The backends of a VIP, and the map slot of each ready task.
+#[derive(Debug, Clone)]
+struct InstalledVip {
+    balance: Arc<BackendSet>,
+    slots: Vec<Ipv4Addr>,
+}
+
+/// The changes needed to bring a container's rules up to date.
+#[derive(Debug)]
+struct Plan {
+    batch: Batch,
+    changed: BTreeMap<Ipv4Addr, InstalledVip>,
+    gone: BTreeSet<Ipv4Addr>,
+}
+
+impl Sandbox {
+    /// Creates the state for a namespace that may contain rules from a previous run.
+    pub(super) fn inherited() -> Self {
+        Self {
+            inherited: true,
+            ..Self::default()
+        }
+    }
+
+    /// Returns whether the namespace may contain our table.
+    pub(super) fn has_table(&self) -> bool {
+        self.applied.is_some() || self.inherited
+    }
+
+    /// Returns whether the installed rules already match `wanted`.
+    pub(super) fn is_up_to_date(&self, wanted: &VipTable) -> bool {
+        match &self.applied {
+            Some(applied) => {
+                let unchanged = |vip, of_vip| applied.get(vip).is_some_and(|was| was.is(of_vip));
+                applied.len() == wanted.len()
+                    && wanted.iter().all(|(vip, of_vip)| unchanged(vip, of_vip))
+            }
+            None => wanted.is_empty() && !self.inherited,
+        }
+    }
+
+    /// Installs `wanted` in the calling thread's namespace.
+    ///
+    /// If the incremental update fails, the table is recreated from scratch.
+    ///
+    /// # Errors
+    /// Fails if the kernel also rejects the new table. The next call then recreates it again.
+    pub(super) fn apply(&mut self, wanted: &VipTable) -> Result<(), NftError> {
+        if self.is_up_to_date(wanted) {
+            return Ok(());
+        }
+        let mut plan = self.plan(wanted);
+        if plan.batch.apply().is_err() {
+            self.applied = None;
+            self.inherited = true;
+            plan = self.plan(wanted);
+            plan.batch.apply()?;
+        }
+        self.inherited = false;
+        let applied = self.applied.get_or_insert_default();
+        let lost = |(vip, installed): &(&Ipv4Addr, &InstalledVip)| {
+            let before = applied.get(vip);
+            before.is_none_or(|before| before.balance.loses(&installed.balance))
+        };
+        let lost = plan
+            .changed
+            .iter()
+            .filter(lost)
+            .map(|(vip, _)| vip)
+            .chain(&plan.gone)
+            .copied()
+            .collect();
+        applied.extend(plan.changed);
+        applied.retain(|vip, _| !plan.gone.contains(vip));
+        self.delete_stale_flows(&lost);
+        Ok(())
+    }
+
+    fn plan(&self, wanted: &VipTable) -> Plan {
+        let mut plan = Plan {
+            batch: Batch::new(Family::Ipv4, TABLE),
+            changed: BTreeMap::new(),
+            gone: BTreeSet::new(),
+        };
+        let nothing = BTreeMap::new();
+        let applied = self.applied.as_ref().unwrap_or_else(|| {
+            create_table(&mut plan.batch);
+            &nothing
+        });
+        for (vip, balance) in wanted {
+            let before = applied.get(vip);
+            if before.is_some_and(|before| before.is(balance)) {
+                continue;
+            }
+            let balance = Arc::clone(balance);
+            let slots = assign_slots(before.map(|b| &b.slots[..]).unwrap_or_default(), &balance);
+            change(&mut plan.batch, *vip, before, &slots);
+            plan.changed.insert(*vip, InstalledVip { balance, slots });
+        }
+        for vip in applied.keys().filter(|vip| !wanted.contains_key(vip)) {
+            forget(&mut plan.batch, *vip);
+            plan.gone.insert(*vip);
+        }
+        plan
+    }
+
+    /// Deletes the conntrack entries that lead from `vips` to tasks that are gone.
+    ///
+    /// Connectionless flows would otherwise never recover, and unanswered connection attempts move
+    /// to another task on retransmission. Established connections are only dropped once swarm has
+    /// abandoned the task, because it may just be temporarily unreachable.
+    fn delete_stale_flows(&self, vips: &BTreeSet<Ipv4Addr>) {
+        if vips.is_empty() {
+            return;
+        }
+        let applied = self.applied.as_ref();
+        let is_dead = |flow: &&Flow| {
+            let to = flow.reply_source;
+            let installed = applied.and_then(|applied| applied.get(&flow.destination));
+            let lives = installed.is_some_and(|installed| installed.balance.has(to));
+            // A flow to the VIP itself started before the rules were installed.
+            let untranslated = to == flow.destination;
+            let unanswered = !flow.answered || !flow.is_connection();
+            let given_up =
+                installed.is_some_and(|installed| installed.balance.given_up.contains(&to));
+            let ends = untranslated || unanswered || given_up;
+            vips.contains(&flow.destination) && !lives && ends
+        };
+        // If conntrack cannot be listed, flows expire after their idle timeout.
+        let Ok(flows) = conntrack::flows() else {
+            return;
+        };
+        if let Err(error) = conntrack::forget(flows.iter().filter(is_dead)) {
+            tracing::debug!(%error, "failed to delete conntrack entries of removed tasks");
+        }
+    }
+}
+
+impl BackendSet {
+    fn has(&self, task: Ipv4Addr) -> bool {
+        self.ready.contains(&task) || self.stopping.contains(&task)
+    }
+
+    /// Returns whether `other` drops one of these tasks, or gives up an additional one.
+    fn loses(&self, other: &Self) -> bool {
+        let mut tasks = self.ready.iter().chain(&self.stopping);
+        tasks.any(|task| !other.has(*task)) || !other.given_up.is_subset(&self.given_up)
+    }
+}
+
+impl InstalledVip {
+    fn is(&self, balance: &Arc<BackendSet>) -> bool {
+        Arc::ptr_eq(&self.balance, balance) || self.balance == *balance
+    }
+}
+
+/// Assigns map slots to the ready tasks. A task keeps its slot unless that would leave a gap.
+fn assign_slots(before: &[Ipv4Addr], balance: &BackendSet) -> Vec<Ipv4Addr> {
+    let count = balance.ready.len();
+    let kept: BTreeSet<_> = before
+        .iter()
+        .take(count)
+        .filter(|task| balance.ready.contains(*task))
+        .collect();
+    let mut others = balance.ready.iter().filter(|task| !kept.contains(task));
+    (0..count)
+        .filter_map(|slot| {
+            let stays = before.get(slot).filter(|task| kept.contains(task));
+            stays.or_else(|| others.next()).copied()
+        })
+        .collect()
+}
+
+fn create_table(batch: &mut Batch) {
+    batch.replace_table();
+    batch.add_verdict_map(VIRTUAL, KeyType::Ipv4);
+    batch.add_set(ADDRESSES, KeyType::Ipv4);
+    // Removing the last NAT rule disables conntrack in the namespace, which would break all
+    // translated connections. This unreachable rule keeps it enabled.
+    batch.add_chain(TRACKING);
+    let keep = [DESTINATION, Expr::DestinationNat(Family::Ipv4)];
+    batch.add_rule(TRACKING, &keep);
+    for (chain, hook) in [(OUTPUT, Hook::Output), (PREROUTING, Hook::Prerouting)] {
+        let (kind, priority) = (ChainKind::Nat, PRIORITY_DESTINATION_NAT);
+        batch.add_base_chain(chain, kind, hook, priority);
+    }
+    // NAT chains only see packets without a conntrack entry, so a TCP packet without SYN belongs to
+    // a connection whose entry was deleted. Redirect it to the local stack, which resets it.
+    // Forwarded packets cannot be redirected to loopback, so for those the backend resets the
+    // connection.
+    let reset = [
+        Expr::Protocol,
+        Expr::Equals(vec![libc::IPPROTO_TCP as u8]),
+        TCP_FLAGS,
+        Expr::Mask(vec![TCP_SYN]),
+        Expr::Equals(vec![0]),
+        DESTINATION,
+        Expr::InSet {
+            set: ADDRESSES.to_owned(),
+            inverted: false,
+        },
+        Expr::Address(Ipv4Addr::LOCALHOST.into()),
+        Expr::DestinationNat(Family::Ipv4),
+    ];
+    batch.add_rule(OUTPUT, &reset);
+    let dispatch = [DESTINATION, Expr::VerdictMap(VIRTUAL.to_owned())];
+    for chain in [OUTPUT, PREROUTING] {
+        batch.add_rule(chain, &dispatch);
+    }
+}
+
+/// Adds the commands that balance `vip` across `slots`.
+///
+/// Each VIP has its own chain and map, so an update only touches the changed elements of one map.
+fn change(batch: &mut Batch, vip: Ipv4Addr, before: Option<&InstalledVip>, slots: &[Ipv4Addr]) {
+    let (chain, map) = (chain_of(vip), map_of(vip));
+    if before.is_none() {
+        batch.add_address_map(&map);
+        batch.add_chain(&chain);
+        let verdict = Data::Verdict(Verdict::Goto(chain.clone()));
+        let element = Element::ipv4(vip).to(verdict);
+        batch.add_elements(VIRTUAL, &[element]);
+        batch.add_elements(ADDRESSES, &[Element::ipv4(vip)]);
+    }
+    let old = before.map(|before| &before.slots[..]).unwrap_or_default();
+    let element =
+        |slot: usize, task: Ipv4Addr| Element::number(slot as u32, Data::Address(task.into()));
+    let missing = |from: &[Ipv4Addr], of: &[Ipv4Addr]| -> Vec<Element> {
+        let of = of.iter().enumerate();
+        of.filter(|(slot, task)| from.get(*slot) != Some(task))
+            .map(|(slot, task)| element(slot, *task))
+            .collect()
+    };
+    batch.delete_elements(&map, &missing(slots, old));
+    batch.add_elements(&map, &missing(old, slots));
+    if before.is_some() && old.len() == slots.len() {
+        return;
+    }
+    if before.is_some() {
+        batch.flush_chain(&chain);
+    }
+    if !slots.is_empty() {
+        let steps = [
+            Expr::Numgen(slots.len() as u32),
+            Expr::Lookup(map),
+            Expr::DestinationNat(Family::Ipv4),
+        ];
+        batch.add_rule(&chain, &steps);
+    }
+    // Drop packets while there is no task. An untranslated flow would stay untranslated, whereas a
+    // retransmission reaches a task as soon as one exists.
+    batch.add_rule(&chain, &[Expr::Verdict(Verdict::Drop)]);
+}
+
+fn forget(batch: &mut Batch, vip: Ipv4Addr) {
+    let (chain, map) = (chain_of(vip), map_of(vip));
+    let verdict = Data::Verdict(Verdict::Goto(chain.clone()));
+    let element = Element::ipv4(vip).to(verdict);
+    batch.delete_elements(VIRTUAL, &[element]);
+    batch.delete_elements(ADDRESSES, &[Element::ipv4(vip)]);
+    batch.delete_chain(&chain);
+    batch.delete_set(&map);
+}
+
+fn chain_of(vip: Ipv4Addr) -> String {
+    format!("vip-{vip}")
+}
+
+fn map_of(vip: Ipv4Addr) -> String {
+    format!("tasks-{vip}")
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io::{self, ErrorKind, Read, Write};
+    use std::net::{TcpListener, TcpStream, UdpSocket};
+    use std::process::Command;
+    use std::time::{Duration, Instant};
+
+    use proptest::prelude::*;
+
+    use super::*;
+    use crate::linux::netns::NetNs;
+    use crate::linux::netns::tests::in_namespace;
+
+    /// Timeout for events that are expected to happen.
+    const TIMEOUT: Duration = Duration::from_secs(30);
+
+    #[test]
+    fn rules_follow_the_balances() {
+        in_namespace(|| {
+            let mut sandbox = Sandbox::default();
+            sandbox.apply(&VipTable::new()).unwrap();
+            assert_eq!(nft("list ruleset"), "");
+
+            let wanted = balances(&[(2, &[3, 4]), (5, &[])]);
+            sandbox.apply(&wanted).unwrap();
+            assert_eq!(tasks(2), [3, 4]);
+            assert_eq!(tasks(5), [0; 0]);
+            let shown = nft("list ruleset");
+            assert!(shown.contains("10.0.0.5 : goto vip-10.0.0.5"), "{shown}");
+            assert!(sandbox.is_up_to_date(&wanted));
+
+            sandbox.apply(&balances(&[(2, &[6])])).unwrap();
+            assert_eq!(tasks(2), [6]);
+            assert!(!nft("list ruleset").contains("10.0.0.5"));
+
+            // Another program flushes the rules.
+            nft("flush ruleset");
+            sandbox.apply(&balances(&[(2, &[7])])).unwrap();
+            assert_eq!(tasks(2), [7]);
+
+            // A restarted daemon does not know the existing rules.
+            let mut again = Sandbox::inherited();
+            again.apply(&balances(&[(2, &[8])])).unwrap();
+            assert_eq!(tasks(2), [8]);
+            Sandbox::inherited().apply(&VipTable::new()).unwrap();
+            assert!(!nft("list ruleset").contains("10.0.0.2"));
+        });
+    }
+
+    #[test]
+    fn update_size_is_independent_of_the_service_count() {
+        let many: Vec<u8> = (100..200).collect();
+        let mut sizes = Vec::new();
+        for services in [1, 90] {
+            let mut wanted: VipTable = (2..=services)
+                .map(|vip| (ip(&vip), balance(&[100, 101])))
+                .collect();
+            wanted.insert(ip(&1), balance(&many));
+            let mut sandbox = Sandbox::default();
+            sandbox.note(&wanted);
+            wanted.insert(ip(&1), balance(&many[1..]));
+            sizes.push(sandbox.plan(&wanted).batch.size());
+        }
+        println!("one of 100 tasks gone, among 1 and 90 services: {sizes:?} bytes");
+        assert_eq!(sizes[0], sizes[1]);
+        assert!(sizes[0] < 1024, "{sizes:?}");
+    }
+
+    #[test]
+    fn connections_outlive_the_last_task_unless_swarm_gives_it_up() {
+        in_namespace(|| {
+            ip_commands(&[
+                "link set lo up",
+                "address add 10.0.0.2/32 dev lo",
+                "address add 10.0.0.3/32 dev lo",
+            ]);
+            let mut sandbox = Sandbox::default();
+            sandbox.apply(&balances(&[(2, &[3])])).unwrap();
+            let server = TcpListener::bind("10.0.0.3:80").unwrap();
+            let mut client = TcpStream::connect("10.0.0.2:80").unwrap();
+            let (mut accepted, _) = server.accept().unwrap();
+            client.set_read_timeout(Some(TIMEOUT)).unwrap();
+            accepted.set_read_timeout(Some(TIMEOUT)).unwrap();
+            for wanted in [balances(&[(2, &[])]), balances(&[])] {
+                sandbox.apply(&wanted).unwrap();
+                send_and_receive(&mut client, &mut accepted).unwrap();
+                send_and_receive(&mut accepted, &mut client).unwrap();
+            }
+            // Test both with and without a replacement task.
+            for ready in [&[4][..], &[]] {
+                sandbox.apply(&balances(&[(2, &[3])])).unwrap();
+                let mut client = TcpStream::connect("10.0.0.2:80").unwrap();
+                let (mut accepted, _) = server.accept().unwrap();
+                client.set_read_timeout(Some(TIMEOUT)).unwrap();
+                accepted.set_read_timeout(Some(TIMEOUT)).unwrap();
+                send_and_receive(&mut client, &mut accepted).unwrap();
+                let given_up = BackendSet {
+                    ready: ready.iter().map(ip).collect(),
+                    given_up: [ip(&3)].into(),
+                    ..BackendSet::default()
+                };
+                let wanted = VipTable::from([(ip(&2), Arc::new(given_up))]);
+                sandbox.apply(&wanted).unwrap();
+                client.write_all(b"still").unwrap();
+                let error = client.read(&mut [0]).unwrap_err();
+                assert_eq!(error.kind(), ErrorKind::ConnectionReset, "{error}");
+            }
+        });
+    }
+
+    #[test]
+    fn forwarded_traffic_is_balanced() {
+        in_namespace(|| {
+            // `ip` identifies the namespace by the ID of a thread inside it.
+            let behind = nix::unistd::gettid();
+            let container = NetNs::anonymous().unwrap();
+            let server = container.run(|| {
+                ip_commands(&[
+                    "link set lo up",
+                    "address add 10.0.0.3/32 dev lo",
+                    &format!("link add in0 type veth peer name eth0 netns {behind}"),
+                    "address add 10.9.0.1/24 dev in0",
+                    "link set in0 up",
+                ]);
+                Sandbox::default().apply(&balances(&[(2, &[3])])).unwrap();
+                TcpListener::bind("10.0.0.3:80").unwrap()
+            });
+            ip_commands(&[
+                "address add 10.9.0.2/24 dev eth0",
+                "link set eth0 up",
+                "route add default via 10.9.0.1",
+            ]);
+            let address = "10.0.0.2:80".parse().unwrap();
+            let mut client = TcpStream::connect_timeout(&address, TIMEOUT).unwrap();
+            let (mut accepted, from) = server.unwrap().accept().unwrap();
+            assert_eq!(from.ip(), Ipv4Addr::new(10, 9, 0, 2));
+            send_and_receive(&mut client, &mut accepted).unwrap();
+            send_and_receive(&mut accepted, &mut client).unwrap();
+        });
+    }
+
+    #[test]
+    fn flows_without_connections_leave_a_task_that_is_gone() {
+        in_namespace(|| {
+            for last in [2, 3, 4] {
+                let address = format!("10.0.0.{last}/32");
+                let arguments = ["address", "add", &address, "dev", "lo"];
+                Command::new("ip").args(arguments).status().unwrap();
+            }
+            let up = ["link", "set", "lo", "up"];
+            Command::new("ip").args(up).status().unwrap();
+            let server = |last: u8| {
+                let server = UdpSocket::bind((ip(&last), 53)).unwrap();
+                server.set_nonblocking(true).unwrap();
+                server
+            };
+            let (three, four) = (server(3), server(4));
+            let received = |server: &UdpSocket| server.recv(&mut [0; 8]).is_ok();
+            let client = UdpSocket::bind("10.0.0.2:0").unwrap();
+            let send = || drop(client.send_to(b"hello", "10.0.0.2:53"));
+
+            let mut sandbox = Sandbox::default();
+            sandbox.apply(&balances(&[(2, &[3])])).unwrap();
+            send();
+            assert!(received(&three));
+            // A stopping task keeps its existing flows.
+            let mut stopping = BackendSet::default();
+            stopping.stopping.insert(ip(&3));
+            stopping.ready.insert(ip(&4));
+            let stopping = VipTable::from([(ip(&2), Arc::new(stopping))]);
+            sandbox.apply(&stopping).unwrap();
+            send();
+            assert!(received(&three) && !received(&four));
+            sandbox.apply(&balances(&[(2, &[4])])).unwrap();
+            send();
+            assert!(!received(&three) && received(&four));
+            // A flow that starts while there is no task reaches one that appears later.
+            sandbox.apply(&balances(&[(2, &[])])).unwrap();
+            send();
+            assert!(!received(&three) && !received(&four));
+            sandbox.apply(&balances(&[(2, &[3])])).unwrap();
+            send();
+            assert!(received(&three));
+        });
+    }
+
+    /// Also prints the time taken to install and update the rules.
+    #[test]
+    fn hundreds_of_services_are_installed_in_one_batch() {
+        in_namespace(|| {
+            let ip = |n: u32| Ipv4Addr::from(0x0a00_0000 + n);
+            let balance = |n: u32| {
+                let ready = (0..10).map(|task| ip(n * 16 + 1 + task)).collect();
+                Arc::new(BackendSet {
+                    ready,
+                    ..BackendSet::default()
+                })
+            };
+            let mut wanted: VipTable = (1..=500).map(|n| (ip(n * 16), balance(n))).collect();
+            let mut sandbox = Sandbox::default();
+            let begin = Instant::now();
+            sandbox.apply(&wanted).unwrap();
+            let first = begin.elapsed();
+            let mut less = (*wanted[&ip(16)]).clone();
+            less.ready.pop_first();
+            wanted.insert(ip(16), Arc::new(less));
+            let size = sandbox.plan(&wanted).batch.size();
+            let begin = Instant::now();
+            sandbox.apply(&wanted).unwrap();
+            let change = begin.elapsed();
+            println!(
+                "500 services of 10 tasks: {first:?}; one task less: {change:?}, {size} bytes"
+            );
+            assert!(change < Duration::from_secs(5));
+        });
+    }
+
+    proptest! {
+        #[test]
+        fn slots_have_no_gaps_and_move_no_more_than_needed(
+            before: Vec<Ipv4Addr>, after: Vec<Ipv4Addr>,
+        ) {
+            let before: BTreeSet<_> = before.into_iter().collect();
+            let after: BTreeSet<_> = after.into_iter().collect();
+            let of = |ready: &BTreeSet<Ipv4Addr>| BackendSet { ready: ready.clone(), ..BackendSet::default() };
+            let old = assign_slots(&[], &of(&before));
+            let new = assign_slots(&old, &of(&after));
+            prop_assert_eq!(&new.iter().copied().collect::<BTreeSet<_>>(), &after);
+            prop_assert_eq!(new.len(), after.len());
+            let moved = new.iter().zip(&old).filter(|(new, old)| new != old).count();
+            let gone = before.difference(&after).count();
+            prop_assert!(moved <= gone);
+        }
+    }
+
+    impl Sandbox {
+        fn note(&mut self, balances: &VipTable) {
+            let plan = self.plan(balances);
+            self.applied = Some(plan.changed);
+        }
+    }
+
+    fn ip_commands(commands: &[&str]) {
+        for command in commands {
+            let done = Command::new("ip").args(command.split(' ')).status();
+            assert!(done.unwrap().success(), "{command}");
+        }
+    }
+
+    /// Sends data over a connection and waits for it to arrive.
+    fn send_and_receive(from: &mut TcpStream, to: &mut TcpStream) -> io::Result<()> {
+        from.write_all(b"hello")?;
+        to.read_exact(&mut [0; 5])
+    }
+
+    fn nft(command: &str) -> String {
+        let output = Command::new("nft").args(command.split(' ')).output();
+        String::from_utf8(output.unwrap().stdout).unwrap()
+    }
+
+    /// Returns the last octet of each task address in the kernel's map for a VIP.
+    fn tasks(vip: u8) -> Vec<u8> {
+        let shown = nft(&format!("list map ip weave tasks-10.0.0.{vip}"));
+        let found = shown.split(" : 10.0.0.").skip(1);
+        let number = |text: &str| text.split([',', ' ']).next().unwrap().trim().parse();
+        let mut found: Vec<_> = found.map(|text| number(text).unwrap()).collect();
+        found.sort_unstable();
+        found
+    }
+
+    fn ip(last: &u8) -> Ipv4Addr {
+        Ipv4Addr::from([10, 0, 0, *last])
+    }
+
+    fn balance(ready: &[u8]) -> Arc<BackendSet> {
+        let ready = ready.iter().map(ip).collect();
+        Arc::new(BackendSet {
+            ready,
+            ..BackendSet::default()
+        })
+    }
+
+    fn balances(of: &[(u8, &[u8])]) -> VipTable {
+        let of = of.iter();
+        of.map(|(vip, ready)| (ip(vip), balance(ready))).collect()
+    }
+}

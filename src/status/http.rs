@@ -1,0 +1,400 @@
+//! The read-only HTTP status server, for operators, monitoring systems and browsers.
+
+use std::convert::Infallible;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use clap::ValueEnum;
+use tokio::net::TcpListener;
+use tokio::time::timeout;
+use warp::Filter;
+use warp::http::StatusCode;
+use warp::path::{self, FullPath};
+use warp::reject::{MethodNotAllowed, Reject, Rejection};
+
+use super::render::{self, Section, Style};
+use super::serve::{self, HttpResponse, Routes};
+use super::{Report, ReportSource, metrics};
+use crate::common::task::run_blocking;
+use crate::common::warnings::{Warning, Warnings};
+
+const TOPIC: &str = "status address";
+
+/// Timeout for building the response to a request.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The status page, which polls `/report` and `/healthz`.
+const PAGE: &str = include_str!("page.html");
+
+/// Serves the status page, `/status`, `/report`, `/metrics` and `/healthz` until the future is
+/// dropped. If binding fails, sets a warning and retries.
+pub async fn serve(address: SocketAddr, source: Arc<impl ReportSource>, warnings: Warnings) {
+    let listener = loop {
+        match TcpListener::bind(address).await {
+            Ok(listener) => break listener,
+            Err(error) => {
+                let message = format!("the status server failed to listen on {address}: {error}");
+                let remedy = "free the address or set WEAVE_STATUS_ADDR; the daemon keeps retrying";
+                warnings.set(TOPIC, Warning::new(message, remedy));
+                tokio::time::sleep(serve::BIND_RETRY_DELAY).await;
+            }
+        }
+    };
+    warnings.clear(TOPIC);
+    tracing::info!("status server listening on http://{address}/status");
+    serve::serve(listener, routes(source)).await
+}
+
+fn routes(source: Arc<impl ReportSource>) -> Routes {
+    let host_check = warp::header::optional("host").and_then(|host: Option<String>| async move {
+        if is_this_host(host.as_deref()) {
+            Ok(())
+        } else {
+            Err(warp::reject::custom(InvalidHost))
+        }
+    });
+    let reading = warp::get().or(warp::head()).unify();
+    host_check
+        .untuple_one()
+        .and(reading)
+        .and(read_only_routes(source, STATUS_TIMEOUT))
+        .recover(rejection_response)
+        .unify()
+        .boxed()
+}
+
+/// Rejection for a request whose `Host` header does not name this host.
+#[derive(Debug)]
+struct InvalidHost;
+
+impl Reject for InvalidHost {}
+
+async fn rejection_response(rejection: Rejection) -> Result<HttpResponse, Infallible> {
+    let (status, text) = if rejection.find::<InvalidHost>().is_some() {
+        let text = "invalid Host header: use an IP address, `localhost` or this host's name\n";
+        (StatusCode::FORBIDDEN, text)
+    } else if rejection.find::<MethodNotAllowed>().is_some() {
+        let text = "the status server is read-only; use the `weave` command as root\n";
+        (StatusCode::METHOD_NOT_ALLOWED, text)
+    } else {
+        let text = "not found; try /, /status, /status/SECTION, /report, /metrics or /healthz\n";
+        (StatusCode::NOT_FOUND, text)
+    };
+    Ok(HttpResponse::text(status, text))
+}
+
+/// Returns whether a `Host` header names this host.
+///
+/// This prevents DNS rebinding, in which a web page points its own domain at this host's address so
+/// that the browser lets it read the responses.
+fn is_this_host(host: Option<&str>) -> bool {
+    let Some(host) = host else { return true };
+    let name = match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        _ => host,
+    };
+    let unwrapped = name
+        .strip_prefix('[')
+        .and_then(|rest| rest.strip_suffix(']'));
+    if unwrapped.unwrap_or(name).parse::<IpAddr>().is_ok() {
+        return true;
+    }
+    let own = nix::unistd::gethostname().unwrap_or_default();
+    let own = own.to_string_lossy();
+    let short = own.split('.').next().unwrap_or_default();
+    let mut names = ["localhost", &own, short].into_iter();
+    names.any(|own| !own.is_empty() && own.eq_ignore_ascii_case(name))
+}
+
+/// Returns the read-only routes, which the control socket also serves.
+pub(crate) fn read_only_routes(source: Arc<impl ReportSource>, report_timeout: Duration) -> Routes {
+    let query = warp::query::raw().or(warp::any().map(String::new)).unify();
+    let read = move |path: FullPath, query: String| {
+        let source = Arc::clone(&source);
+        async move {
+            let response = read(&*source, report_timeout, path.as_str(), &query).await;
+            response.ok_or_else(warp::reject::not_found)
+        }
+    };
+    path::full().and(query).and_then(read).boxed()
+}
+
+/// Handles a `GET` request. Returns `None` if the path is unknown.
+async fn read(
+    source: &impl ReportSource,
+    report_timeout: Duration,
+    path: &str,
+    query: &str,
+) -> Option<HttpResponse> {
+    let option = |name: &str| {
+        let mut options = query.split('&').filter_map(|option| option.split_once('='));
+        options.find_map(|(key, value)| (key == name).then_some(value))
+    };
+    let sections = match (path, option("only")) {
+        ("/", _) => return Some(HttpResponse::html(PAGE)),
+        ("/healthz" | "/metrics" | "/status", _) => Ok(Section::short()),
+        ("/report", None) => Ok(Section::value_variants().to_vec()),
+        ("/report", Some(only)) => only.split(',').map(section).collect(),
+        _ => section(path.strip_prefix("/status/")?).map(|one| vec![one]),
+    };
+    let sections: Vec<Section> = match sections {
+        Ok(sections) => sections,
+        Err(unknown) => return Some(HttpResponse::text(StatusCode::NOT_FOUND, unknown)),
+    };
+    let Ok(report) = timeout(report_timeout, source.report(&sections)).await else {
+        return Some(match path {
+            "/healthz" => text(format!("degraded\n{}", timed_out(report_timeout).body)),
+            _ => timed_out(report_timeout),
+        });
+    };
+    let style = match option("colour") {
+        Some("true") => Style::Coloured,
+        _ => Style::Plain,
+    };
+    let show = || match path {
+        "/healthz" => text(health(&report)),
+        "/metrics" => HttpResponse::metrics(metrics::page(&report)),
+        "/report" => json(&report),
+        "/status" => text(render::overview(&report, style)),
+        _ => {
+            let tables = sections.iter().map(|s| render::section(&report, *s, style));
+            text(tables.collect())
+        }
+    };
+    // Rendering every container of a large cluster would stall the worker thread.
+    Some(if sections.iter().any(|section| section.is_large()) {
+        run_blocking(show)
+    } else {
+        show()
+    })
+}
+
+/// Parses a section name. The error lists the valid names.
+fn section(name: &str) -> Result<Section, String> {
+    Section::from_str(name, false).map_err(|_| {
+        let all: Vec<_> = Section::value_variants()
+            .iter()
+            .map(ToString::to_string)
+            .collect();
+        format!(
+            "unknown section {name}: expected one of {}\n",
+            all.join(", ")
+        )
+    })
+}
+
+/// Returns the response to a request that timed out after `waited`.
+pub(crate) fn timed_out(waited: Duration) -> HttpResponse {
+    let seconds = waited.as_secs();
+    HttpResponse::text(
+        StatusCode::SERVICE_UNAVAILABLE,
+        format!("the daemon did not respond within {seconds} s; check its log\n"),
+    )
+}
+
+fn health(report: &Report) -> String {
+    let problems = report.problems();
+    if problems.is_empty() {
+        return "ok\n".to_owned();
+    }
+    let lines: String = problems.iter().map(|p| format!("{p}\n")).collect();
+    format!("degraded\n{lines}")
+}
+
+fn text(body: String) -> HttpResponse {
+    HttpResponse::text(StatusCode::OK, body)
+}
+
+fn json(report: &Report) -> HttpResponse {
+    match serde_json::to_string_pretty(report) {
+        Ok(body) => HttpResponse::json(body + "\n"),
+        Err(error) => HttpResponse::text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+    use tokio::net::TcpStream;
+    use warp::http::Request;
+
+    use super::*;
+    use crate::common::http_server;
+    use crate::control::socket::tests::Fake;
+
+    async fn start(source: Fake) -> SocketAddr {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = listener.local_addr().unwrap();
+        drop(listener);
+        tokio::spawn(serve(address, Arc::new(source), Warnings::default()));
+        address
+    }
+
+    async fn send(address: SocketAddr, request: &str) -> String {
+        let mut stream = loop {
+            match TcpStream::connect(address).await {
+                Ok(stream) => break stream,
+                Err(_) => tokio::task::yield_now().await,
+            }
+        };
+        stream.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        let _ = stream.read_to_string(&mut response).await;
+        response
+    }
+
+    async fn get(address: SocketAddr, path: &str) -> String {
+        let request =
+            format!("GET {path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n");
+        send(address, &request).await
+    }
+
+    #[tokio::test]
+    async fn all_paths_are_served_without_the_password() {
+        let address = start(Fake::default()).await;
+        for (path, part) in [
+            ("/status", "Warnings"),
+            ("/", "<!doctype html>"),
+            ("/metrics", "weave_connections{state=\"established\""),
+            ("/status/peers", "node2"),
+            ("/status/settings", "WEAVE_MTU"),
+            ("/report", "\"version\""),
+            ("/healthz", "degraded\n"),
+        ] {
+            let response = get(address, path).await;
+            assert!(response.starts_with("HTTP/1.1 200"), "{path}: {response}");
+            assert!(response.contains(part), "{path}: {response}");
+            assert!(!response.contains("hunter2"), "{path}: {response}");
+        }
+        let response = get(address, "/report").await;
+        let (_, body) = response.split_once("\r\n\r\n").unwrap();
+        let report: Report = serde_json::from_str(body).unwrap();
+        assert_eq!(report, super::super::report::examples::report());
+    }
+
+    #[tokio::test]
+    async fn large_sections_are_built_only_on_request() {
+        let fake = Arc::new(Fake::default());
+        let routes = routes(fake.clone());
+        for (path, sections) in [
+            ("/status", Section::short()),
+            ("/metrics", Section::short()),
+            ("/healthz", Section::short()),
+            ("/status/endpoints", vec![Section::Endpoints]),
+            (
+                "/report?only=ipam,networks",
+                vec![Section::Ipam, Section::Networks],
+            ),
+            ("/report", Section::value_variants().to_vec()),
+        ] {
+            let request = Request::get(path).body(String::new());
+            let (status, _) = http_server::respond(&routes, request.unwrap()).await;
+            assert_eq!(status, StatusCode::OK, "{path}");
+            assert_eq!(*fake.sections.lock().unwrap(), sections, "{path}");
+        }
+        let request = Request::get("/report?only=all").body(String::new());
+        let (status, _) = http_server::respond(&routes, request.unwrap()).await;
+        assert_eq!(status, StatusCode::NOT_FOUND);
+    }
+
+    #[tokio::test]
+    async fn dns_rebinding_and_framing_are_prevented() {
+        let address = start(Fake::default()).await;
+        for host in [
+            "evil.example",
+            "evil.example:6782",
+            "127.0.0.1.evil.example",
+            "",
+        ] {
+            let request =
+                format!("GET /report HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+            let response = send(address, &request).await;
+            assert!(response.starts_with("HTTP/1.1 403"), "{host}: {response}");
+        }
+        let own = nix::unistd::gethostname().unwrap();
+        let own = own.to_string_lossy();
+        for host in ["127.0.0.1:6782", "[::1]:6782", "LOCALHOST", &own] {
+            assert!(is_this_host(Some(host)), "{host}");
+        }
+        let page = get(address, "/").await.to_lowercase();
+        assert!(page.contains("frame-ancestors 'none'") && page.contains("x-frame-options: deny"));
+    }
+
+    #[tokio::test]
+    async fn invalid_requests_are_rejected() {
+        let address = start(Fake::default()).await;
+        let head = "HTTP/1.1\r\nHost: [::1]:6782\r\nConnection: close\r\n";
+        for (request, status) in [
+            (format!("GET /etc/passwd {head}\r\n"), "404"),
+            (format!("GET /status/secrets {head}\r\n"), "404"),
+            (
+                format!("POST /connect {head}Content-Length: 2\r\n\r\n{{}}"),
+                "405",
+            ),
+            (
+                format!("DELETE /report {head}Content-Length: 0\r\n\r\n"),
+                "405",
+            ),
+            (
+                format!("POST /connect {head}Content-Length: 99999999\r\n\r\n"),
+                "405",
+            ),
+            (
+                format!("POST /connect {head}Transfer-Encoding: chunked\r\n\r\n0\r\n\r\n"),
+                "405",
+            ),
+            (format!("GET /{} {head}\r\n", "x".repeat(20_000)), "4"),
+            ("nonsense\r\n\r\n".to_owned(), "400"),
+        ] {
+            let response = send(address, &request).await;
+            assert!(
+                response.starts_with(&format!("HTTP/1.1 {status}")),
+                "{request}: {response}"
+            );
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_daemon_that_hangs_is_reported_as_degraded() {
+        let fake = Fake {
+            hangs: true,
+            ..Fake::default()
+        };
+        let routes = routes(Arc::new(fake));
+        let send = async |path: &str| {
+            let request = Request::get(path).body(String::new());
+            http_server::respond(&routes, request.unwrap()).await
+        };
+        let (status, body) = send("/healthz").await;
+        assert_eq!(status, StatusCode::OK);
+        assert!(body.starts_with(b"degraded\n"), "{body:?}");
+        let (status, _) = send("/status").await;
+        assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE);
+    }
+
+    #[tokio::test]
+    async fn bind_is_retried_and_idle_clients_do_not_block_others() {
+        let taken = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = taken.local_addr().unwrap();
+        let warnings = Warnings::default();
+        tokio::spawn(serve(address, Arc::new(Fake::default()), warnings.clone()));
+        while warnings.all().is_empty() {
+            tokio::task::yield_now().await;
+        }
+        assert!(
+            warnings.all()[0].message.contains("in use"),
+            "{:?}",
+            warnings.all()
+        );
+        drop(taken);
+        tokio::time::pause();
+        tokio::time::advance(serve::BIND_RETRY_DELAY + Duration::from_millis(10)).await;
+        tokio::time::resume();
+        while !warnings.all().is_empty() {
+            tokio::task::yield_now().await;
+        }
+        let _silent = TcpStream::connect(address).await.unwrap();
+        assert!(get(address, "/healthz").await.starts_with("HTTP/1.1 200"));
+    }
+}

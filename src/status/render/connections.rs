@@ -1,0 +1,69 @@
+//! `weave status connections`: peer connections, and peers that are reached indirectly.
+
+use super::duration;
+use super::mesh::{reached, transport};
+use super::text::{State, Text, cell, optional, state_cell};
+use crate::mesh::{ConnectionState, ConnectionStatus, MeshStatus, PeerStatus};
+use crate::network::RouteStatus;
+use crate::status::Report;
+
+pub(super) fn connections(report: &Report, text: &mut Text) {
+    let Some(mesh) = &report.mesh else { return };
+    text.headers("DIR  ADDRESS  STATE  PEER  TRANSPORT  MTU  RTT  INFO");
+    for connection in &mesh.connections {
+        let transport = connection.peer.and_then(|peer| transport(report, peer));
+        let direction = if connection.outbound { "->" } else { "<-" };
+        text.add_row([
+            cell(direction),
+            cell(connection.address),
+            state_cell(connection.state.to_string(), state(connection.state)),
+            cell(connection.nickname.as_deref().unwrap_or("-")),
+            optional(transport.map(|t| t.route.transport)),
+            optional(transport.and_then(|t| t.mtu)),
+            optional(connection.rtt.map(duration)),
+            cell(info(connection, transport)),
+        ]);
+    }
+    for peer in without_session(mesh) {
+        let transport = transport(report, peer.id);
+        let mut info = vec![format!("reachable {}", reached(mesh, peer).0)];
+        info.extend(transport.map(|t| t.route.reason.clone()));
+        text.add_row([
+            cell(""),
+            optional(peer.addresses.first()),
+            state_cell("reached", State::Good),
+            cell(&peer.nickname),
+            optional(transport.map(|t| t.route.transport)),
+            optional(transport.and_then(|t| t.mtu)),
+            cell("-"),
+            cell(info.join("; ")),
+        ]);
+    }
+}
+
+/// Returns the peers that are reachable only through other peers. In a large mesh, most are.
+fn without_session(mesh: &MeshStatus) -> impl Iterator<Item = &PeerStatus> {
+    mesh.peers
+        .iter()
+        .filter(|peer| peer.id != mesh.id && peer.reachable && peer.via != Some(peer.id))
+}
+
+fn info(connection: &ConnectionStatus, transport: Option<&RouteStatus>) -> String {
+    let mut info = vec![connection.reason.clone()];
+    info.extend(transport.map(|t| t.route.reason.clone()));
+    info.extend(
+        connection
+            .retry_in
+            .map(|after| format!("retrying in {}", duration(after))),
+    );
+    info.retain(|part| !part.is_empty());
+    info.join("; ")
+}
+
+fn state(state: ConnectionState) -> State {
+    match state {
+        ConnectionState::Established => State::Good,
+        ConnectionState::Connecting => State::Plain,
+        ConnectionState::Retrying | ConnectionState::Refused => State::Bad,
+    }
+}

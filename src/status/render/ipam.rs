@@ -1,0 +1,42 @@
+//! `weave status ipam`: IP address ownership and usage per peer.
+
+use super::text::{Text, cell, counts, yes_or_no};
+use crate::status::Report;
+
+pub(super) fn ipam(report: &Report, text: &mut Text) {
+    let Some(ipam) = &report.ipam else { return };
+    text.add_line(format!("{}: {}", ipam.state, ipam.reason));
+    if !ipam.pending.is_empty() {
+        text.add_line(format!("pending: {}", counts(&ipam.pending)));
+    }
+    for conflict in &ipam.conflicts {
+        text.add_line(format!("conflict: {conflict}"));
+    }
+    if ipam.ring.is_none() {
+        return;
+    }
+    text.headers("SUBNET  PEER  ADDRESSES  SHARE  IN USE  REACHABLE");
+    let percent = |thousandths: u32| format!("{}.{} %", thousandths / 10, thousandths % 10);
+    for space in &ipam.spaces {
+        for share in &space.peers {
+            text.add_row([
+                cell(space.subnet),
+                cell(&share.nickname),
+                cell(share.addresses),
+                cell(percent(share.share)),
+                cell(share.active),
+                yes_or_no(share.reachable),
+            ]);
+        }
+    }
+    for space in &ipam.spaces {
+        for (number, owner) in [
+            (space.unreachable, "owned by unreachable peers"),
+            (space.unaccounted, "without a known owner"),
+        ] {
+            if number > 0 {
+                text.add_line(format!("{}: {number} addresses {owner}", space.subnet));
+            }
+        }
+    }
+}

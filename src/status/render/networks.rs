@@ -1,0 +1,97 @@
+//! `weave status networks`, `weave status endpoints` and `weave status services`.
+
+use super::text::{State, Text, cell, list, optional, state_cell};
+use crate::common::types::NetworkId;
+use crate::services::{BackendStatus, Certainty, TaskState};
+use crate::status::Report;
+
+pub(super) fn networks(report: &Report, text: &mut Text) {
+    text.headers("NETWORK  SCOPE  ENCRYPTED  SUBNETS  VNI  MTU  PEERS  SEGMENT");
+    for segment in &report.segments {
+        let shared = || {
+            [
+                optional(segment.vni),
+                optional(segment.mtu),
+                cell(segment.peers.join(" ")),
+                cell(&segment.id),
+            ]
+        };
+        if segment.networks.is_empty() {
+            let nothing = [cell("-"), cell("-"), cell("-"), cell("-")];
+            text.add_row(nothing.into_iter().chain(shared()));
+        }
+        for network in &segment.networks {
+            let own = [
+                cell(name(&network.id, network.name.as_deref())),
+                cell(network.scope),
+                cell(if network.encrypted { "yes" } else { "no" }),
+                cell(list(&network.subnets)),
+            ];
+            text.add_row(own.into_iter().chain(shared()));
+        }
+    }
+}
+
+/// Returns the network's name, or its short ID if the name is unknown.
+fn name<'a>(id: &'a NetworkId, name: Option<&'a str>) -> &'a str {
+    name.unwrap_or(id.short())
+}
+
+pub(super) fn endpoints(report: &Report, text: &mut Text) {
+    text.headers("CONTAINER  NETWORK  ADDRESSES  MAC  HOST");
+    for endpoint in &report.endpoints {
+        let segment = endpoint.segment.as_str();
+        text.add_row([
+            cell(endpoint.container.as_deref().unwrap_or("-")),
+            cell(endpoint.network.as_deref().unwrap_or(segment)),
+            cell(list(&endpoint.addresses)),
+            cell(endpoint.mac),
+            cell(&endpoint.host),
+        ]);
+    }
+}
+
+pub(super) fn services(report: &Report, text: &mut Text) {
+    text.headers("SERVICE  NETWORK  ADDRESS  READY  TASK  HOST  STATE  CONNECTIONS");
+    for service in &report.services {
+        let ready = service
+            .backends
+            .iter()
+            .filter(|task| task.is_ready())
+            .count();
+        let mut own = [
+            cell(&service.service),
+            cell(name(&service.network, service.network_name.as_deref())),
+            cell(service.vip),
+            cell(format!("{ready}/{}", service.backends.len())),
+        ];
+        if service.backends.is_empty() {
+            let nothing = [cell("-"), cell("-"), cell("-"), cell("-")];
+            text.add_row(own.iter().cloned().chain(nothing));
+        }
+        for task in &service.backends {
+            let (word, state) = task_state(task);
+            let task_cells = [
+                cell(task.address),
+                cell(&task.host),
+                state_cell(word, state),
+                cell(task.connections),
+            ];
+            text.add_row(own.into_iter().chain(task_cells));
+            own = [cell(""), cell(""), cell(""), cell("")];
+        }
+    }
+}
+
+fn task_state(task: &BackendStatus) -> (&'static str, State) {
+    match task.state {
+        _ if task.certainty == Certainty::Unreachable => ("host not reachable", State::Bad),
+        _ if task.certainty == Certainty::GivenUp => ("given up by swarm", State::Bad),
+        _ if task.certainty == Certainty::Remembered => ("not confirmed", State::Plain),
+        TaskState::Ready => ("ready", State::Good),
+        TaskState::Starting => ("starting", State::Plain),
+        TaskState::Unhealthy => ("unhealthy", State::Bad),
+        TaskState::Stopping => ("stopping", State::Plain),
+        TaskState::Paused => ("paused", State::Plain),
+    }
+}

@@ -1,0 +1,71 @@
+//! `weave status tunnel`: path, traffic and drops per peer.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use super::text::{State, Text, cell, counts, optional, state_cell};
+use super::{bytes, duration};
+use crate::status::Report;
+use crate::tunnel::TunnelPeerStatus;
+
+pub(super) fn tunnel(report: &Report, text: &mut Text) {
+    let Some(tunnel) = &report.tunnel else {
+        return text.add_line("no tunnel: containers cannot be attached on this host");
+    };
+    text.add_line(match &tunnel.listening {
+        Some(address) => format!("listening on {address}"),
+        None => "not listening".to_owned(),
+    });
+    if let Some(problem) = &tunnel.problem {
+        text.add_line(format!("problem: {problem}"));
+    }
+    if !tunnel.offloads.is_empty() {
+        text.add_line(format!("offloads: {}", tunnel.offloads.join(", ")));
+    }
+    if !tunnel.drops.is_empty() {
+        text.add_line(format!("dropped (unknown peer): {}", drops(&tunnel.drops)));
+    }
+    text.headers("PEER  PATH  TO  RTT  MTU  CIPHER  KEY AGE  SENT  RECEIVED  RELAYED  DROPPED");
+    for peer in &tunnel.peers {
+        let state = match peer.path.as_str() {
+            "down" => State::Bad,
+            _ => State::Good,
+        };
+        let age = peer.key_age_seconds.map(Duration::from_secs);
+        text.add_row([
+            cell(&peer.nickname),
+            state_cell(&peer.path, state),
+            cell(to(peer)),
+            optional(rtt(report, peer).map(duration)),
+            optional(peer.mtu),
+            optional(peer.cipher.as_ref()),
+            optional(age.map(duration)),
+            cell(bytes(peer.sent.bytes)),
+            cell(bytes(peer.received.bytes)),
+            cell(bytes(peer.relayed.bytes)),
+            cell(drops(&peer.drops)),
+        ]);
+    }
+}
+
+fn to(peer: &TunnelPeerStatus) -> String {
+    match (&peer.via, peer.address) {
+        (Some(via), _) => format!("via {via}"),
+        (None, Some(address)) => address.to_string(),
+        (None, None) => "-".to_owned(),
+    }
+}
+
+/// Returns the round-trip time of the mesh connection to `peer`, if there is one.
+fn rtt(report: &Report, peer: &TunnelPeerStatus) -> Option<Duration> {
+    report
+        .mesh
+        .iter()
+        .flat_map(|mesh| &mesh.connections)
+        .filter(|connection| connection.peer == Some(peer.peer))
+        .find_map(|connection| connection.rtt)
+}
+
+fn drops(drops: &BTreeMap<String, u64>) -> String {
+    counts(drops.iter().filter(|(_, count)| **count > 0))
+}

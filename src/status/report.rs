@@ -1,0 +1,596 @@
+//! The status report: the data model behind `weave status`, `/status`, `/report` and `/metrics`.
+//!
+//! The serialised field names are a public interface. A report must never contain a password or a
+//! key.
+
+use ipnet::IpNet;
+use serde::{Deserialize, Serialize};
+
+use crate::attach::AttachmentReport;
+use crate::common::types::{NetworkId, SegmentId, Vni};
+use crate::common::warnings::Warning;
+use crate::config::{EffectiveSetting, Rejected, Scope};
+use crate::dns::DnsStatus;
+use crate::ipam::IpamStatus;
+use crate::linux::link::LinkTraffic;
+use crate::mesh::{ConnectionState, ConnectionStatus, MeshStatus};
+use crate::network::{EndpointStatus, RouteStatus};
+use crate::plugin::sockets::SocketStatus;
+use crate::proxy::ProxyStatus;
+use crate::services::ServiceStatus;
+use crate::tunnel::TunnelStatus;
+
+/// A snapshot of the daemon's state.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Report {
+    /// The version of the daemon.
+    pub version: String,
+    /// Time since the daemon started, in seconds.
+    pub uptime_seconds: u64,
+    /// The network scope reported to Docker, or `None` until it has been determined.
+    pub scope: Option<ScopeReport>,
+    /// The effective value of every setting.
+    pub settings: Vec<EffectiveSetting>,
+    /// Settings that were ignored because they are invalid.
+    pub rejected: Vec<Rejected>,
+    /// Problems that need an operator's attention. [`Report::problems`] has the complete list.
+    pub warnings: Vec<Warning>,
+    /// Peers and connections; `None` until the mesh has started.
+    pub mesh: Option<MeshStatus>,
+    /// IP address allocation, or `None` if the allocator is not running.
+    pub ipam: Option<IpamStatus>,
+    /// weaveDNS, or `None` if it is disabled.
+    pub dns: Option<DnsStatus>,
+    /// The Docker API proxy, or `None` if it is disabled.
+    #[serde(default)]
+    pub proxy: Option<ProxyStatus>,
+    /// The transport that carries frames to each peer.
+    pub transports: Vec<RouteStatus>,
+    /// The encrypted tunnel, or `None` if it is unavailable.
+    pub tunnel: Option<TunnelStatus>,
+    /// Segments that have local endpoints or that peers advertise.
+    pub segments: Vec<SegmentReport>,
+    /// Container endpoints. Remote endpoints are included only on request.
+    pub endpoints: Vec<EndpointStatus>,
+    /// Addresses added by `weave attach` and `weave expose`.
+    #[serde(default)]
+    pub attachments: Vec<AttachmentReport>,
+    /// Virtual IPs of swarm services.
+    pub services: Vec<ServiceStatus>,
+    /// Kernel features that this host lacks.
+    pub capabilities: Vec<Capability>,
+    /// The plugin sockets that Docker connects to.
+    pub plugin_sockets: Vec<SocketStatus>,
+}
+
+/// The network scope and the reason for it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScopeReport {
+    /// The value of `WEAVE_SCOPE`.
+    pub configured: Scope,
+    /// The scope reported to Docker.
+    pub effective: Scope,
+    /// Why this scope was chosen.
+    pub reason: String,
+}
+
+/// The state of one segment.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SegmentReport {
+    /// The segment's identifier.
+    pub id: SegmentId,
+    /// The segment's VXLAN network identifier; `None` until the peers have agreed on it.
+    pub vni: Option<Vni>,
+    /// The largest IP packet that containers may send, in bytes.
+    pub mtu: Option<u16>,
+    /// Docker networks of this host that belong to the segment.
+    pub networks: Vec<NetworkReport>,
+    /// Nicknames of the participating peers.
+    pub peers: Vec<String>,
+    /// Number of endpoints on other hosts.
+    #[serde(default)]
+    pub remote_endpoints: usize,
+    /// Traffic counters of the segment's VXLAN device, if it has one.
+    #[serde(default)]
+    pub vxlan: Option<LinkTraffic>,
+}
+
+/// A Docker network on this host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NetworkReport {
+    /// The network's identifier.
+    pub id: NetworkId,
+    /// The network's name, if Docker has reported it.
+    pub name: Option<String>,
+    /// The network's subnets.
+    pub subnets: Vec<IpNet>,
+    /// Global for a swarm network, local for one that this host's engine created.
+    pub scope: Scope,
+    /// Whether all of the network's traffic between hosts is encrypted.
+    pub encrypted: bool,
+}
+
+/// A kernel feature that this host lacks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Capability {
+    /// The name of the feature.
+    pub name: String,
+    /// Always false, because available features are not listed.
+    pub available: bool,
+    /// The fallback in use, or the kernel's error.
+    pub detail: String,
+}
+
+/// Returns the warning for a mesh that has neither a password nor swarm membership to authenticate
+/// peers.
+pub fn no_password(port: u16) -> Warning {
+    let message = format!(
+        "no password is set: any host that can reach TCP port {port} can join the mesh, and \
+         container traffic between hosts is not encrypted"
+    );
+    Warning::new(message, "set the same WEAVE_PASSWORD on all hosts")
+}
+
+impl Report {
+    /// Returns the effective value of the setting with this name, as status displays it.
+    pub fn setting(&self, name: &str) -> Option<&str> {
+        let setting = self.settings.iter().find(|entry| entry.setting == name)?;
+        Some(&setting.value)
+    }
+
+    /// Returns the number of endpoints on other hosts, summed over all segments.
+    pub fn remote_endpoints(&self) -> usize {
+        self.segments.iter().map(|s| s.remote_endpoints).sum()
+    }
+
+    /// Collects the problems from all sections of the report, most urgent first.
+    pub fn problems(&self) -> Vec<Warning> {
+        let mut all = self.warnings.clone();
+        if let Some(mesh) = &self.mesh {
+            if let Err(reason) = &mesh.listening {
+                all.push(Warning::new(
+                    format!("peers cannot connect to this host: {reason}"),
+                    "free the port or set WEAVE_PORT; the daemon keeps retrying",
+                ));
+            }
+            all.extend(isolation_warning(&mesh.connections));
+            all.extend(mesh.warnings.iter().map(|text| Warning::new(text, "")));
+        }
+        all.extend(self.ipam.iter().flat_map(ipam_problems));
+        if let Some(dns) = &self.dns
+            && let Err(reason) = &dns.listening
+        {
+            all.push(Warning::new(
+                format!("weaveDNS is not listening: {reason}"),
+                "free the address or set WEAVE_DNS_LISTEN_ADDRESS; the daemon keeps retrying",
+            ));
+        }
+        for listener in self.proxy.iter().flat_map(|proxy| &proxy.listeners) {
+            let address = &listener.address;
+            all.extend(listener.error.as_ref().map(|error| {
+                Warning::new(
+                    format!("the proxy is not listening on {address}: {error}"),
+                    "free the address, fix the TLS files or change the proxy's options; the \
+                     daemon keeps retrying",
+                )
+            }));
+            all.extend(listener.stale.as_ref().map(|error| {
+                Warning::new(
+                    format!(
+                        "the proxy on {address} is still using its previous certificates: {error}"
+                    ),
+                    "fix the TLS files; they are reloaded when they change",
+                )
+            }));
+        }
+        all.extend(self.plugin_sockets.iter().filter_map(|socket| {
+            let error = socket.error.as_ref()?;
+            Some(Warning::new(
+                format!("Docker cannot reach {}: {error}", socket.path),
+                "stop the process that is using this socket",
+            ))
+        }));
+        all.extend(
+            self.rejected
+                .iter()
+                .map(|rejected| Warning::new(rejected.to_string(), "")),
+        );
+        all.extend(self.capabilities.iter().map(|capability| {
+            Warning::new(
+                format!("this host lacks {}: {}", capability.name, capability.detail),
+                "",
+            )
+        }));
+        all
+    }
+}
+
+/// Returns a warning if no connection is established and at least one attempt has failed.
+///
+/// A host whose first attempts are still in progress gets no warning.
+fn isolation_warning(connections: &[ConnectionStatus]) -> Option<Warning> {
+    let is_up = |c: &ConnectionStatus| c.state == ConnectionState::Established;
+    if connections.iter().any(is_up) {
+        return None;
+    }
+    // A connection keeps its failure reason while it is being retried.
+    let failed = connections.iter().find(|c| !c.reason.is_empty())?;
+    let message = format!(
+        "no peer is reachable, so local containers cannot reach containers on other hosts; {}: {}",
+        failed.address, failed.reason
+    );
+    let remedy = "run `weave status connections` for each peer's error; the daemon keeps retrying";
+    Some(Warning::new(message, remedy))
+}
+
+fn ipam_problems(ipam: &IpamStatus) -> Vec<Warning> {
+    let mut problems = Vec::new();
+    let remedy = match ipam.state.as_str() {
+        "awaiting consensus" => Some(
+            "start the missing peers, or set --ipalloc-init=consensus=N to the actual number of \
+             peers (as a plugin setting: EXTRA_ARGS=--ipalloc-init=consensus=N)",
+        ),
+        "cut off" => Some("run `weave status connections` to see why the peers are unreachable"),
+        "no space on the disk" => {
+            Some("free up space in /var/lib/weave; the daemon keeps retrying")
+        }
+        _ => None,
+    };
+    if let Some(remedy) = remedy {
+        let message = format!("no new addresses: {}", ipam.reason);
+        problems.push(Warning::new(message, remedy));
+    }
+    // Each conflict message includes its remedy.
+    let conflicts = ipam.conflicts.iter();
+    problems.extend(conflicts.map(|conflict| Warning::new(conflict, "")));
+    problems
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn isolated_host_gets_a_warning() {
+        use ConnectionState::{Connecting, Established, Refused, Retrying};
+        let warns = |states: &[(ConnectionState, &str)]| {
+            let mut report = examples::report();
+            let mesh = report.mesh.as_mut().unwrap();
+            let template = mesh.connections[0].clone();
+            let connection = |(state, reason): &(ConnectionState, &str)| ConnectionStatus {
+                state: *state,
+                reason: (*reason).to_owned(),
+                ..template.clone()
+            };
+            mesh.connections = states.iter().map(connection).collect();
+            let problems = report.problems();
+            problems
+                .iter()
+                .any(|p| p.message.contains("no peer is reachable"))
+        };
+        assert!(warns(&[(Connecting, ""), (Retrying, "timed out")]));
+        assert!(warns(&[(Refused, "wrong password")]));
+        assert!(warns(&[(Connecting, "timed out")]));
+        assert!(!warns(&[]) && !warns(&[(Connecting, "")]));
+        assert!(!warns(&[(Retrying, "timed out"), (Established, "")]));
+    }
+}
+
+#[cfg(test)]
+pub(crate) mod examples {
+    //! A test report in which every section is populated.
+
+    use std::collections::BTreeMap;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::common::types::{Mac, PeerId};
+    use crate::config::{Paths, ProxyAddress, Settings};
+    use crate::dns::{AnswerTimes, DnsCounters, DnsEntry};
+    use crate::ipam::{PeerShare, SpaceStatus};
+    use crate::linux::link::Traffic;
+    use crate::mesh::{MeshCounters, PeerStatus, TargetStatus};
+    use crate::network::{Route, Transport};
+    use crate::proxy::ListenerStatus;
+    use crate::services::{BackendStatus, Certainty, TaskState};
+    use crate::tunnel::TunnelPeerStatus;
+
+    /// Returns a report whose settings have the password `hunter2`, an invalid MTU and one peer.
+    pub(crate) fn report() -> Report {
+        let environment = [
+            ("WEAVE_PASSWORD", "hunter2"),
+            ("WEAVE_MTU", "99"),
+            ("WEAVE_PEERS", "node2"),
+        ];
+        let environment = environment.map(|(name, value)| (name.into(), value.into()));
+        let (settings, rejected) = Settings::load(environment, &[], &Paths::of_host());
+        let segment = SegmentId::of_name("web");
+        Report {
+            version: env!("CARGO_PKG_VERSION").into(),
+            uptime_seconds: 93_784,
+            settings: settings.effective(),
+            rejected,
+            scope: Some(ScopeReport {
+                configured: Scope::Auto,
+                effective: Scope::Local,
+                reason: "this engine is not part of a swarm".into(),
+            }),
+            warnings: vec![Warning::new(
+                "docker.sock does not answer",
+                "wait, or restart Docker",
+            )],
+            mesh: Some(mesh()),
+            ipam: Some(ipam()),
+            dns: Some(dns()),
+            proxy: Some(proxy()),
+            transports: vec![RouteStatus {
+                peer: PeerId::from_bytes([2; 16]),
+                nickname: "node2".into(),
+                address: Some([192, 0, 2, 2].into()),
+                mtu: Some(1450),
+                route: Route {
+                    transport: Transport::Vxlan,
+                    reason: "nothing is encrypted".into(),
+                },
+            }],
+            tunnel: Some(tunnel()),
+            segments: vec![SegmentReport {
+                id: segment.clone(),
+                vni: Vni::try_from(4097).ok(),
+                mtu: Some(1450),
+                networks: vec![NetworkReport {
+                    id: "0123456789abcdef".parse().unwrap(),
+                    name: Some("web".into()),
+                    subnets: vec!["10.1.0.0/16".parse().unwrap()],
+                    scope: Scope::Local,
+                    encrypted: false,
+                }],
+                peers: vec!["node1".into(), "node2".into()],
+                remote_endpoints: 0,
+                vxlan: Some(LinkTraffic {
+                    sent: Traffic {
+                        packets: 20,
+                        bytes: 3000,
+                    },
+                    ..LinkTraffic::default()
+                }),
+            }],
+            endpoints: vec![EndpointStatus {
+                endpoint: "fedcba9876543210".parse().unwrap(),
+                segment,
+                network: Some("web".into()),
+                container: Some("shop".into()),
+                addresses: vec!["10.1.0.2".parse().unwrap()],
+                mac: Mac::of_ip([10, 1, 0, 2].into()),
+                host: "node1".into(),
+                local: true,
+            }],
+            attachments: vec![AttachmentReport {
+                container: "weave:expose".into(),
+                name: String::new(),
+                endpoint: "fedcba9876543210".parse().unwrap(),
+                interface: "weave".into(),
+                address: "10.32.0.1/12".parse().unwrap(),
+                mac: Mac::of_ip([10, 32, 0, 1].into()),
+                masquerade: true,
+            }],
+            services: vec![ServiceStatus {
+                service: "shop".into(),
+                network: "ob5a0kd8tmw1ml0rdmzvnxt7l".parse().unwrap(),
+                network_name: Some("front".into()),
+                vip: [10, 2, 0, 2].into(),
+                backends: vec![
+                    task(3, "node1", TaskState::Ready),
+                    task(4, "node2", TaskState::Stopping),
+                ],
+            }],
+            capabilities: Vec::new(),
+            plugin_sockets: vec![SocketStatus {
+                path: "/run/docker/plugins/weave.sock".into(),
+                error: None,
+            }],
+        }
+    }
+
+    fn tunnel() -> TunnelStatus {
+        let peer = |byte| TunnelPeerStatus {
+            peer: PeerId::from_bytes([byte; 16]),
+            nickname: format!("node{byte}"),
+            path: "relayed".into(),
+            address: None,
+            via: Some("node2".into()),
+            mtu: None,
+            settled: false,
+            cipher: None,
+            key_age_seconds: None,
+            handshakes: 0,
+            handshakes_retransmitted: 0,
+            handshakes_refused: 0,
+            sent: Traffic::default(),
+            received: Traffic::default(),
+            relayed: Traffic::default(),
+            drops: BTreeMap::from([("replayed".to_owned(), 0)]),
+        };
+        let traffic = |packets, bytes| Traffic { packets, bytes };
+        TunnelStatus {
+            listening: "0.0.0.0:6783".parse().ok(),
+            offloads: ["udp_segment", "udp_gro"].map(str::to_owned).into(),
+            peers: vec![
+                TunnelPeerStatus {
+                    path: "direct".into(),
+                    address: "192.0.2.2:6783".parse().ok(),
+                    via: None,
+                    mtu: Some(1390),
+                    cipher: Some("AES-256-GCM".into()),
+                    key_age_seconds: Some(75),
+                    handshakes: 1,
+                    handshakes_retransmitted: 4,
+                    sent: traffic(1000, 1_500_000),
+                    received: traffic(3, 999),
+                    drops: BTreeMap::from([("replayed".to_owned(), 2)]),
+                    ..peer(2)
+                },
+                peer(3),
+            ],
+            drops: BTreeMap::from([("unknown_session".to_owned(), 1)]),
+            problem: None,
+        }
+    }
+
+    fn task(last: u8, host: &str, state: TaskState) -> BackendStatus {
+        BackendStatus {
+            address: [10, 2, 0, last].into(),
+            peer: PeerId::from_bytes([last; 16]),
+            host: host.into(),
+            certainty: Certainty::Confirmed,
+            state,
+            connections: last.into(),
+        }
+    }
+
+    fn dns() -> DnsStatus {
+        let entry = |name: &str, last, peer, reachable| DnsEntry {
+            name: format!("{name}.weave.local").parse().unwrap(),
+            address: [10, 1, 0, last].into(),
+            container: (last == 2).then(|| "shop".to_owned()),
+            segment: (last == 2).then(|| SegmentId::of_name("web")),
+            peer: PeerId::from_bytes([peer; 16]),
+            reachable,
+        };
+        let outcomes = |all: &[(&str, u64)]| {
+            let all = all
+                .iter()
+                .map(|(outcome, count)| ((*outcome).to_owned(), *count));
+            all.collect()
+        };
+        DnsStatus {
+            domain: "weave.local".parse().unwrap(),
+            ttl: 1,
+            listening: Ok("172.17.0.1:53".parse().unwrap()),
+            upstreams: vec!["192.0.2.53:53".parse().unwrap()],
+            fallbacks: vec![[192, 0, 2, 53].into()],
+            counters: DnsCounters {
+                by_type: BTreeMap::from([
+                    ("A".to_owned(), outcomes(&[("found", 3), ("unknown", 1)])),
+                    ("other".to_owned(), outcomes(&[("forwarded", 2)])),
+                ]),
+                answer_times: AnswerTimes {
+                    buckets: vec![
+                        (Duration::from_micros(5), 1),
+                        (Duration::from_micros(10), 4),
+                    ],
+                    count: 4,
+                    sum: Duration::from_micros(28),
+                },
+                upstream_failures: BTreeMap::from([("192.0.2.53:53".parse().unwrap(), 1)]),
+                last_failure: None,
+            },
+            tombstones: 5,
+            known: 2,
+            local: 1,
+            unreachable: 1,
+            entries: vec![entry("shop", 2, 1, true), entry("out", 9, 2, false)],
+        }
+    }
+
+    fn proxy() -> ProxyStatus {
+        ProxyStatus {
+            listeners: vec![ListenerStatus {
+                address: ProxyAddress::default(),
+                error: None,
+                tls: false,
+                stale: None,
+            }],
+            connections: 2,
+            attached: 5,
+            skipped: 1,
+            refused: 0,
+        }
+    }
+
+    fn ipam() -> IpamStatus {
+        let share = |byte, addresses, active| PeerShare {
+            peer: PeerId::from_bytes([byte; 16]),
+            nickname: format!("node{byte}"),
+            reachable: byte == 1,
+            addresses,
+            share: 500,
+            active,
+        };
+        IpamStatus {
+            state: "ready".into(),
+            reason: "this host owns 524288 addresses of 10.32.0.0/12".into(),
+            range: "10.32.0.0/12".parse().unwrap(),
+            default_subnet: "10.32.0.0/12".parse().unwrap(),
+            ring: Some("r1".into()),
+            spaces: vec![SpaceStatus {
+                subnet: "10.32.0.0/12".parse().unwrap(),
+                peers: vec![share(1, 524_288, 3), share(2, 524_288, 0)],
+                unreachable: 524_288,
+                unaccounted: 0,
+            }],
+            pending: Default::default(),
+            conflicts: vec![],
+        }
+    }
+
+    fn mesh() -> MeshStatus {
+        let [one, two] = [PeerId::from_bytes([1; 16]), PeerId::from_bytes([2; 16])];
+        let peer = |id, nickname: &str, link| PeerStatus {
+            id,
+            nickname: nickname.into(),
+            version: "3.0.0".into(),
+            reachable: true,
+            via: Some(id),
+            addresses: vec!["192.0.2.2:6783".parse().unwrap()],
+            links: vec![link],
+            records: 3,
+            changes: 12,
+        };
+        MeshStatus {
+            dial_outcomes: BTreeMap::new(),
+            id: one,
+            nickname: "node1".into(),
+            listening: Ok("0.0.0.0:6783".parse().unwrap()),
+            password: true,
+            swarm: false,
+            targets: vec![TargetStatus {
+                target: "node2".into(),
+                source: "settings".into(),
+                addresses: vec!["192.0.2.2:6783".parse().unwrap()],
+                error: None,
+            }],
+            connections: vec![
+                ConnectionStatus {
+                    address: "192.0.2.2:6783".parse().unwrap(),
+                    outbound: true,
+                    state: ConnectionState::Established,
+                    reason: "target of the settings".into(),
+                    peer: Some(two),
+                    nickname: Some("node2".into()),
+                    rtt: Some(Duration::from_micros(412)),
+                    retry_in: None,
+                },
+                ConnectionStatus {
+                    address: "192.0.2.3:6783".parse().unwrap(),
+                    outbound: true,
+                    state: ConnectionState::Retrying,
+                    reason: "connection refused".into(),
+                    peer: None,
+                    nickname: None,
+                    rtt: None,
+                    retry_in: Some(Duration::from_secs(75)),
+                },
+            ],
+            peers: vec![peer(one, "node1", two), peer(two, "node2", one)],
+            counters: MeshCounters {
+                sessions: 4,
+                terminations: 3,
+                sent_bytes: 1_000,
+                received_bytes: 2_000,
+            },
+            tombstones: BTreeMap::from([(5, 5)]),
+            warnings: vec!["192.0.2.9 has another password".into()],
+        }
+    }
+}

@@ -1,0 +1,53 @@
+//! The transport-related parts of the status report: tunnel statistics and per-peer MTUs.
+
+use std::collections::BTreeMap;
+
+use super::nicknames::Nicknames;
+use crate::common::task::blocking;
+use crate::datapath::{HostDatapath, mtu};
+use crate::network::{RouteStatus, Transport};
+use crate::transport::path_mtu::PathMtus;
+use crate::tunnel::TunnelStatus;
+
+/// Returns the tunnel's status with nicknames filled in, or `None` if there is no tunnel.
+pub(super) async fn tunnel(datapath: &HostDatapath, names: &Nicknames) -> Option<TunnelStatus> {
+    let tunnel = datapath.tunnel()?;
+    let status = blocking(move || tunnel.status()).await;
+    let mut status = status.unwrap_or_else(|error| TunnelStatus {
+        problem: Some(error.to_string()),
+        ..TunnelStatus::default()
+    });
+    for peer in &mut status.peers {
+        peer.nickname = names.get(peer.peer);
+        let via = peer.via.take().and_then(|id| id.parse().ok());
+        peer.via = via.map(|id| names.get(id));
+    }
+    Some(status)
+}
+
+/// Fills in the MTU of each peer's transport.
+pub(super) async fn add_mtus(
+    transports: &mut [RouteStatus],
+    path_mtus: &tokio::sync::Mutex<PathMtus>,
+    datapath: &HostDatapath,
+    tunnel: Option<&TunnelStatus>,
+) {
+    let uses_vxlan = |transport: &RouteStatus| transport.route.transport == Transport::Vxlan;
+    let direct = transports.iter().filter(|transport| uses_vxlan(transport));
+    let addresses = direct.filter_map(|transport| transport.address).collect();
+    let mut paths = path_mtus.lock().await;
+    let kernel = |to| datapath.underlay_mtus(to);
+    let underlay = paths.update(&addresses, kernel).await;
+    let peers = tunnel.iter().flat_map(|tunnel| &tunnel.peers);
+    let tunnel_mtus: BTreeMap<_, _> = peers.map(|peer| (peer.peer, peer.mtu)).collect();
+    for transport in transports {
+        transport.mtu = match transport.route.transport {
+            Transport::Vxlan => transport.address.and_then(|to| {
+                let underlay = underlay?.get(&to).copied().flatten()?;
+                Some(mtu::through_vxlan(underlay, to))
+            }),
+            Transport::Tunnel => tunnel_mtus.get(&transport.peer).copied().flatten(),
+            Transport::None => None,
+        };
+    }
+}

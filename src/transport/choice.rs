@@ -1,0 +1,541 @@
+//! Selects the transport for a single peer from probe results and the encryption policy.
+//!
+//! VXLAN is preferred if the policy allows plaintext and its probes succeed. Otherwise the tunnel
+//! is used. VXLAN is never selected against the policy, even if the tunnel is down.
+//!
+//! Both transports are probed continuously and in-band (see
+//! [`vxlan_probe`](crate::transport::vxlan_probe)). Probes therefore pass through the same ports,
+//! firewalls, NICs and MTU limits as container traffic.
+
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use super::Config;
+use super::vxlan_probe::ProbeResult;
+use crate::common::types::PeerId;
+use crate::network::Transport;
+use crate::tunnel::PathState;
+
+/// How long VXLAN must work before traffic switches back to it. Dampens a flapping path.
+pub(super) const VXLAN_HOLD_DOWN: Duration = Duration::from_secs(5);
+
+/// Time allowed for the first VXLAN probe response after a peer becomes reachable. Probing cannot
+/// start until the peer has created its devices.
+pub(super) const FIRST_PROBE_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long only the tunnel's probes may succeed before VXLAN is considered blocked.
+///
+/// Both kinds of probe are sent once per second. When a network recovers or a CPU-starved daemon
+/// stalls, one of them always changes state before the other.
+pub(super) const MAX_PROBE_SKEW: Duration = Duration::from_secs(2);
+
+/// Delay before a new peer is reported as unreachable on all transports. Long enough for the TCP
+/// fallback to connect.
+pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
+
+/// Whether traffic to a peer may be unencrypted, given the settings of both hosts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum PlaintextPolicy {
+    /// No password is set, so encryption is not required.
+    NoPassword,
+    /// A password is set, but both hosts trust the subnet between them.
+    Trusted,
+    /// A password is set, and neither host trusts the subnet.
+    Forbidden,
+    /// A password is set, and only this host trusts the subnet.
+    LocalTrustOnly,
+    /// A password is set, and only the peer trusts the subnet.
+    RemoteTrustOnly,
+}
+
+impl PlaintextPolicy {
+    /// Derives the policy from the settings of both hosts.
+    pub(super) const fn of(password: bool, we_trust: bool, they_trust: bool) -> Self {
+        match (password, we_trust, they_trust) {
+            (false, ..) => Self::NoPassword,
+            (true, true, true) => Self::Trusted,
+            (true, true, false) => Self::LocalTrustOnly,
+            (true, false, true) => Self::RemoteTrustOnly,
+            (true, false, false) => Self::Forbidden,
+        }
+    }
+
+    /// Returns whether frames may be sent unencrypted.
+    pub(super) const fn allows(self) -> bool {
+        matches!(self, Self::NoPassword | Self::Trusted)
+    }
+}
+
+/// The inputs to transport selection for one peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Evidence {
+    /// When the peer became reachable in the mesh, or `None` if it is unreachable.
+    ///
+    /// An unreachable peer keeps its transport. Its daemon may be down, and unable to respond to
+    /// probes, while its containers keep running.
+    pub reached_since: Option<Instant>,
+    /// Whether frames may be sent unencrypted.
+    pub plaintext: PlaintextPolicy,
+    /// The peer's underlay address, if it has a directly reachable one.
+    pub address: Option<IpAddr>,
+    /// Whether this host can send and probe VXLAN.
+    pub has_vxlan: bool,
+    /// Result of the VXLAN probes.
+    pub vxlan: ProbeResult,
+    /// Result of the tunnel probes.
+    pub tunnel: PathState,
+}
+
+impl Evidence {
+    /// Returns whether the tunnel reaches the peer at a NAT address rather than at its own.
+    fn is_behind_nat(&self) -> bool {
+        let own = |to: SocketAddr| self.address.is_none_or(|address| address == to.ip());
+        matches!(self.tunnel, PathState::Direct(to) if !own(to))
+    }
+}
+
+/// Why a transport was chosen.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reason {
+    /// Encryption is not required, and VXLAN works.
+    VxlanWorks,
+    /// Both hosts trust the subnet, and VXLAN works.
+    TrustedSubnet,
+    /// A password is set.
+    Encrypted(PlaintextPolicy),
+    /// This host cannot send VXLAN.
+    NoVxlan,
+    /// VXLAN probes get no response.
+    VxlanBlocked,
+    /// Small VXLAN probes succeed, but full-size probes are lost.
+    VxlanTooSmall,
+    /// Packets are corrupted when their checksum is offloaded to the NIC.
+    VxlanCorrupted,
+    /// VXLAN has recovered, but less than [`VXLAN_HOLD_DOWN`] ago.
+    VxlanUnstable,
+    /// No underlay address is known for the peer.
+    NoAddress,
+    /// The peer is behind a NAT, which only the tunnel can traverse.
+    ThroughNat,
+    /// The peer is reachable only through this relay.
+    Relayed(PeerId),
+    /// The peer is reachable only over TCP.
+    OverTcp,
+    /// Neither transport works, so the previous one stays in use.
+    Unreachable,
+}
+
+impl Reason {
+    /// Formats the reason for logs and status output.
+    ///
+    /// `nic` is the interface that leads to the peer, and `name` returns a peer's display name.
+    pub(super) fn text(
+        self,
+        config: &Config,
+        nic: Option<&str>,
+        name: impl Fn(PeerId) -> String,
+    ) -> String {
+        let (port, vxlan_port) = (config.port, config.vxlan_port);
+        match self {
+            Self::VxlanWorks => format!("no password is set and UDP {vxlan_port} is open"),
+            Self::TrustedSubnet => "both hosts trust the subnet".to_owned(),
+            Self::Encrypted(PlaintextPolicy::LocalTrustOnly) => {
+                "a password is set and the other host does not trust the subnet".to_owned()
+            }
+            Self::Encrypted(PlaintextPolicy::RemoteTrustOnly) => {
+                "a password is set and only the other host trusts the subnet".to_owned()
+            }
+            Self::Encrypted(_) => "a password is set".to_owned(),
+            Self::NoVxlan => "this host cannot use VXLAN".to_owned(),
+            Self::VxlanBlocked => format!("UDP {vxlan_port} is blocked"),
+            Self::VxlanTooSmall => format!("large packets to UDP {vxlan_port} are dropped"),
+            Self::VxlanCorrupted => {
+                let nic = nic.unwrap_or("the NIC");
+                format!("{nic} corrupts VXLAN packets (checksum offload)")
+            }
+            Self::VxlanUnstable => format!("UDP {vxlan_port} is open again, but not yet stable"),
+            Self::NoAddress => "the peer has no known address".to_owned(),
+            Self::ThroughNat => "the peer is behind a NAT".to_owned(),
+            Self::Relayed(relay) => format!("traffic is relayed via {}", name(relay)),
+            Self::OverTcp => format!("UDP is blocked; the tunnel uses TCP {port}"),
+            Self::Unreachable => {
+                format!("the peer does not respond on UDP {port} or UDP {vxlan_port}")
+            }
+        }
+    }
+}
+
+/// A selected transport and the reason for selecting it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Choice {
+    /// The transport that carries frames to the peer.
+    pub transport: Transport,
+    /// Why this transport was chosen.
+    pub reason: Reason,
+}
+
+/// Selection state for one peer.
+#[derive(Debug, Default)]
+pub(super) struct Chooser {
+    choice: Option<Choice>,
+    /// Start of the period in which direct tunnel probes have succeeded but VXLAN probes have not.
+    tunnel_only_since: Option<Instant>,
+}
+
+impl Chooser {
+    /// Re-evaluates the choice, and returns it if the transport or the reason changed.
+    pub(super) fn handle_evidence(&mut self, evidence: &Evidence, now: Instant) -> Option<Choice> {
+        self.tunnel_only_since = match (evidence.tunnel, evidence.vxlan.alive_since) {
+            (PathState::Direct(_), None) if !evidence.is_behind_nat() => {
+                self.tunnel_only_since.or(Some(now))
+            }
+            _ => None,
+        };
+        let choice = self.choose(evidence, now);
+        if choice == self.choice {
+            return None;
+        }
+        self.choice = choice;
+        choice
+    }
+
+    /// Returns the next time at which the choice can change without new evidence.
+    pub(super) fn poll_timeout(&self, evidence: &Evidence, now: Instant) -> Option<Instant> {
+        if self.choice.map(|choice| choice.reason) == Some(Reason::VxlanUnstable)
+            && let Some(answered) = evidence.vxlan.alive_since
+            && let Some(intact) = evidence.vxlan.intact_since
+        {
+            let at = answered.max(intact) + VXLAN_HOLD_DOWN;
+            // The deadline can be in the past, because an unreachable peer keeps its choice.
+            return (at > now).then_some(at);
+        }
+        let since = evidence.reached_since?;
+        let alone = self.tunnel_only_since.unwrap_or(since);
+        let times = [
+            since + FIRST_PROBE_TIMEOUT,
+            alone + MAX_PROBE_SKEW,
+            since + UNREACHABLE_AFTER,
+        ];
+        // Expired deadlines have already been handled.
+        times.into_iter().find(|at| *at > now)
+    }
+
+    fn choose(&self, evidence: &Evidence, now: Instant) -> Option<Choice> {
+        let tunnel = |reason| {
+            Some(Choice {
+                transport: Transport::Tunnel,
+                reason,
+            })
+        };
+        let within = |time| {
+            let since = evidence.reached_since;
+            since.is_none_or(|since| now.saturating_duration_since(since) < time)
+        };
+        let (early, new) = (within(FIRST_PROBE_TIMEOUT), within(UNREACHABLE_AFTER));
+        let is_plaintext = |choice: Choice| choice.transport == Transport::Vxlan;
+        if !evidence.plaintext.allows() {
+            return match evidence.tunnel {
+                PathState::Down if self.choice.is_some_and(is_plaintext) => {
+                    tunnel(Reason::Unreachable)
+                }
+                PathState::Down if early || (self.choice.is_none() && new) => self.choice,
+                PathState::Down => tunnel(Reason::Unreachable),
+                PathState::Direct(_) => tunnel(Reason::Encrypted(evidence.plaintext)),
+                PathState::Relayed(via) => tunnel(Reason::Relayed(via)),
+                PathState::OverTcp => tunnel(Reason::OverTcp),
+            };
+        }
+        let answered = evidence.vxlan.alive_since.is_some();
+        let unclear = self
+            .tunnel_only_since
+            .is_some_and(|since| now.saturating_duration_since(since) < MAX_PROBE_SKEW);
+        let may_be_answered = early || (unclear && self.choice.is_none_or(is_plaintext));
+        let waiting = may_be_answered && evidence.has_vxlan && !answered;
+        if evidence.reached_since.is_none() || waiting {
+            return self.choice;
+        }
+        let Some(objection) = self.vxlan_objection(evidence, now) else {
+            return Some(Choice {
+                transport: Transport::Vxlan,
+                reason: match evidence.plaintext {
+                    PlaintextPolicy::Trusted => Reason::TrustedSubnet,
+                    _ => Reason::VxlanWorks,
+                },
+            });
+        };
+        match evidence.tunnel {
+            PathState::Direct(_)
+                if objection == Reason::VxlanBlocked && evidence.is_behind_nat() =>
+            {
+                tunnel(Reason::ThroughNat)
+            }
+            PathState::Direct(_) => tunnel(objection),
+            PathState::Relayed(via) => tunnel(Reason::Relayed(via)),
+            // The tunnel is slow over TCP, but still better than VXLAN that corrupts packets or
+            // drops large ones.
+            PathState::OverTcp if !answered => tunnel(Reason::OverTcp),
+            PathState::OverTcp => tunnel(objection),
+            PathState::Down if !answered && self.choice.is_none() && new => None,
+            PathState::Down => Some(self.choose_without_tunnel(evidence, objection)),
+        }
+    }
+
+    /// Selects a transport while the tunnel is down: VXLAN if it responds at all, even with faults,
+    /// and otherwise the previous transport.
+    fn choose_without_tunnel(&self, evidence: &Evidence, objection: Reason) -> Choice {
+        if evidence.address.is_none() || evidence.vxlan.alive_since.is_none() {
+            let before = self.choice.map(|choice| choice.transport);
+            let first = match evidence.address {
+                Some(_) => Transport::Vxlan,
+                None => Transport::Tunnel,
+            };
+            return Choice {
+                transport: before.unwrap_or(first),
+                reason: Reason::Unreachable,
+            };
+        }
+        Choice {
+            transport: Transport::Vxlan,
+            reason: match objection {
+                Reason::VxlanUnstable => Reason::VxlanWorks,
+                objection => objection,
+            },
+        }
+    }
+
+    /// Returns the reason not to use VXLAN, if there is one.
+    fn vxlan_objection(&self, evidence: &Evidence, now: Instant) -> Option<Reason> {
+        let vxlan = &evidence.vxlan;
+        if !evidence.has_vxlan {
+            return Some(Reason::NoVxlan);
+        }
+        if evidence.address.is_none() {
+            return Some(Reason::NoAddress);
+        }
+        let Some(answered) = vxlan.alive_since else {
+            return Some(Reason::VxlanBlocked);
+        };
+        if !vxlan.full_size {
+            return Some(Reason::VxlanTooSmall);
+        }
+        let Some(intact) = vxlan.intact_since else {
+            return Some(Reason::VxlanCorrupted);
+        };
+        let in_use = self
+            .choice
+            .is_none_or(|choice| choice.transport == Transport::Vxlan);
+        let stable = now.saturating_duration_since(answered.max(intact)) >= VXLAN_HOLD_DOWN;
+        (!in_use && !stable).then_some(Reason::VxlanUnstable)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const RELAY: PeerId = PeerId::from_bytes([2; 16]);
+
+    fn address() -> IpAddr {
+        "192.0.2.7".parse().unwrap()
+    }
+
+    fn direct() -> PathState {
+        PathState::Direct((address(), 6783).into())
+    }
+
+    fn relayed() -> PathState {
+        PathState::Relayed(RELAY)
+    }
+
+    fn evidence(since: Option<Instant>) -> Evidence {
+        Evidence {
+            reached_since: Some(Instant::now() - FIRST_PROBE_TIMEOUT * 2),
+            plaintext: PlaintextPolicy::NoPassword,
+            address: Some(address()),
+            has_vxlan: true,
+            vxlan: ProbeResult {
+                alive_since: since,
+                full_size: true,
+                intact_since: since,
+            },
+            tunnel: direct(),
+        }
+    }
+
+    #[test]
+    fn vxlan_is_selected_immediately_at_first_and_after_a_hold_down_later() {
+        let start = Instant::now();
+        let mut chooser = Chooser::default();
+        let works = chooser.handle_evidence(&evidence(Some(start)), start);
+        assert_eq!(works.unwrap().transport, Transport::Vxlan);
+        let silent = start + MAX_PROBE_SKEW;
+        assert_eq!(chooser.handle_evidence(&evidence(None), silent), None);
+        let start = chooser.poll_timeout(&evidence(None), silent).unwrap();
+        assert_eq!(start, silent + MAX_PROBE_SKEW);
+        let blocked = chooser.handle_evidence(&evidence(None), start).unwrap();
+        assert_eq!(
+            (blocked.transport, blocked.reason),
+            (Transport::Tunnel, Reason::VxlanBlocked)
+        );
+        let back = evidence(Some(start));
+        let unstable = chooser.handle_evidence(&back, start).unwrap();
+        assert_eq!(
+            (unstable.transport, unstable.reason),
+            (Transport::Tunnel, Reason::VxlanUnstable)
+        );
+        let due = chooser.poll_timeout(&back, start).unwrap();
+        assert_eq!(due, start + VXLAN_HOLD_DOWN);
+        let again = chooser.handle_evidence(&back, due).unwrap();
+        assert_eq!(
+            (again.transport, again.reason),
+            (Transport::Vxlan, Reason::VxlanWorks)
+        );
+    }
+
+    #[test]
+    fn peer_lost_during_the_hold_down_keeps_its_choice() {
+        let start = Instant::now();
+        let mut chooser = Chooser::default();
+        let mut evidence = evidence(Some(start));
+        evidence.vxlan.full_size = false;
+        let _ = chooser.handle_evidence(&evidence, start);
+        evidence.vxlan.full_size = true;
+        let unstable = chooser.handle_evidence(&evidence, start).unwrap();
+        assert_eq!(unstable.reason, Reason::VxlanUnstable);
+        let later = start + VXLAN_HOLD_DOWN;
+        evidence.reached_since = None;
+        assert_eq!(chooser.handle_evidence(&evidence, later), None);
+        assert_eq!(chooser.poll_timeout(&evidence, later), None);
+        // The peer is reachable again, but has not responded to VXLAN probes yet.
+        evidence.reached_since = Some(later);
+        evidence.vxlan.alive_since = None;
+        assert_eq!(chooser.handle_evidence(&evidence, later), None);
+        let due = chooser.poll_timeout(&evidence, later).unwrap();
+        assert_eq!(due, later + FIRST_PROBE_TIMEOUT);
+    }
+
+    #[test]
+    fn plaintext_requires_both_hosts_to_trust_the_subnet() {
+        let start = Instant::now();
+        for we_trust in [false, true] {
+            for they_trust in [false, true] {
+                let mut evidence = evidence(Some(start));
+                evidence.plaintext = PlaintextPolicy::of(true, we_trust, they_trust);
+                for tunnel in [PathState::Down, direct(), relayed()] {
+                    evidence.tunnel = tunnel;
+                    let mut chooser = Chooser::default();
+                    let _ = chooser.handle_evidence(&evidence, start + VXLAN_HOLD_DOWN * 2);
+                    let is_plaintext = chooser.choice.unwrap().transport == Transport::Vxlan;
+                    assert_eq!(is_plaintext, we_trust && they_trust);
+                }
+            }
+        }
+    }
+
+    #[test]
+    fn loss_of_large_packets_selects_the_tunnel() {
+        let start = Instant::now();
+        let mut evidence = evidence(Some(start));
+        evidence.vxlan.full_size = false;
+        let mut chooser = Chooser::default();
+        let choice = chooser.handle_evidence(&evidence, start).unwrap();
+        assert_eq!(
+            (choice.transport, choice.reason),
+            (Transport::Tunnel, Reason::VxlanTooSmall)
+        );
+        evidence.tunnel = PathState::Down;
+        let choice = chooser.handle_evidence(&evidence, start).unwrap();
+        assert_eq!(choice.transport, Transport::Vxlan);
+    }
+
+    #[test]
+    fn a_peer_whose_daemon_is_down_keeps_its_transport() {
+        let start = Instant::now();
+        let mut chooser = Chooser::default();
+        let works = chooser.handle_evidence(&evidence(Some(start)), start);
+        let mut silent = evidence(None);
+        silent.reached_since = None;
+        silent.tunnel = PathState::Down;
+        assert_eq!(
+            chooser.handle_evidence(&silent, start + VXLAN_HOLD_DOWN),
+            None
+        );
+        // The peer is reachable again, and the tunnel responds before VXLAN does.
+        let back = start + VXLAN_HOLD_DOWN * 2;
+        silent.reached_since = Some(back);
+        silent.tunnel = direct();
+        assert_eq!(chooser.handle_evidence(&silent, back), None);
+        assert_eq!(chooser.choice, works);
+        let due = chooser.poll_timeout(&silent, back).unwrap();
+        assert_eq!(due, back + FIRST_PROBE_TIMEOUT);
+        let choice = chooser.handle_evidence(&silent, due).unwrap();
+        assert_eq!(choice.transport, Transport::Tunnel);
+    }
+
+    #[test]
+    fn last_transport_is_kept_when_all_probes_fail() {
+        let start = Instant::now();
+        let mut chooser = Chooser::default();
+        let _ = chooser.handle_evidence(&evidence(Some(start)), start);
+        let mut silent = evidence(None);
+        silent.tunnel = PathState::Down;
+        let choice = chooser.handle_evidence(&silent, start).unwrap();
+        assert_eq!(
+            (choice.transport, choice.reason),
+            (Transport::Vxlan, Reason::Unreachable)
+        );
+    }
+
+    #[test]
+    fn vxlan_may_recover_later_than_the_tunnel() {
+        let start = Instant::now();
+        let mut chooser = Chooser::default();
+        let _ = chooser.handle_evidence(&evidence(Some(start)), start);
+        let mut silent = evidence(None);
+        silent.tunnel = PathState::Down;
+        let _ = chooser.handle_evidence(&silent, start + VXLAN_HOLD_DOWN);
+        let kept = chooser.choice;
+        let back = start + VXLAN_HOLD_DOWN * 2;
+        assert_eq!(chooser.handle_evidence(&evidence(None), back), None);
+        let both = chooser.handle_evidence(&evidence(Some(back)), back);
+        assert_eq!(both.unwrap().transport, kept.unwrap().transport);
+
+        // This time VXLAN does not recover.
+        let _ = chooser.handle_evidence(&silent, back);
+        assert_eq!(chooser.handle_evidence(&evidence(None), back), None);
+        let due = chooser.poll_timeout(&evidence(None), back).unwrap();
+        let choice = chooser.handle_evidence(&evidence(None), due).unwrap();
+        assert_eq!(
+            (due, choice.transport, choice.reason),
+            (
+                back + MAX_PROBE_SKEW,
+                Transport::Tunnel,
+                Reason::VxlanBlocked
+            )
+        );
+    }
+
+    #[test]
+    fn busy_peer_may_respond_on_the_tunnel_first() {
+        let start = Instant::now();
+        let mut chooser = Chooser::default();
+        assert_eq!(chooser.handle_evidence(&evidence(None), start), None);
+        let later = start + MAX_PROBE_SKEW / 2;
+        let choice = chooser.handle_evidence(&evidence(Some(later)), later);
+        assert_eq!(choice.unwrap().reason, Reason::VxlanWorks);
+    }
+
+    #[test]
+    fn peer_without_a_direct_path_is_relayed() {
+        let start = Instant::now();
+        let mut evidence = evidence(None);
+        evidence.tunnel = relayed();
+        let mut chooser = Chooser::default();
+        let choice = chooser.handle_evidence(&evidence, start).unwrap();
+        assert_eq!(
+            (choice.transport, choice.reason),
+            (Transport::Tunnel, Reason::Relayed(RELAY))
+        );
+        assert_eq!(chooser.handle_evidence(&evidence, start), None);
+    }
+}

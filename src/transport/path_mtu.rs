@@ -1,0 +1,148 @@
+//! Tracks the kernel's path MTU to each peer, from which the containers' MTU is derived.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+
+use super::probe_schedule::round_robin;
+use crate::common::types::PeerId;
+use crate::datapath::{DatapathError, HostDatapath, mtu};
+use crate::mesh::{Mesh, MeshEvent};
+use crate::network::Networks;
+
+/// Polling interval. Path MTUs can change without a notification.
+const POLL_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Number of cached addresses to recheck per poll, round-robin. A thousand lookups take 20 ms.
+const SAMPLE_SIZE: usize = 16;
+
+/// Debounce delay between a change of a peer's address and the next poll.
+const DEBOUNCE_DELAY: Duration = Duration::from_millis(200);
+
+/// The path MTU to each address in bytes, or `None` if there is no route.
+type Mtus = BTreeMap<IpAddr, Option<u32>>;
+
+/// A cache of the kernel's path MTUs.
+#[derive(Debug, Default)]
+pub struct PathMtus {
+    known: Mtus,
+    /// Round-robin cursor: the last address of the previous sample.
+    sampled: Option<IpAddr>,
+}
+
+impl PathMtus {
+    /// Refreshes the cache and returns it, or `None` if the `kernel` query fails. The result covers
+    /// at least `addresses`.
+    ///
+    /// Queries the new addresses and a sample of the cached ones. Most paths share a link, so a
+    /// change in the sample triggers a query for all of `addresses`.
+    pub async fn update<F: Future<Output = Result<Vec<Option<u32>>, DatapathError>>>(
+        &mut self,
+        addresses: &BTreeSet<IpAddr>,
+        kernel: impl Fn(Vec<IpAddr>) -> F,
+    ) -> Option<&Mtus> {
+        let mut queried = round_robin(&self.known, &mut self.sampled, SAMPLE_SIZE, |_, _| true);
+        queried.extend(addresses.iter().filter(|to| !self.known.contains_key(to)));
+        let mut mtus = kernel(queried.clone()).await.ok()?;
+        let has_changed = |(to, mtu)| self.known.get(to).is_some_and(|known| known != mtu);
+        if queried.iter().zip(&mtus).any(has_changed) {
+            self.known.clear();
+            queried = addresses.iter().copied().collect();
+            mtus = kernel(queried.clone()).await.ok()?;
+        }
+        self.known.extend(queried.into_iter().zip(mtus));
+        Some(&self.known)
+    }
+}
+
+/// Keeps the networks' underlay MTU up to date until shutdown.
+pub async fn watch(
+    cache: Arc<Mutex<PathMtus>>,
+    mesh: Mesh,
+    datapath: Arc<HostDatapath>,
+    networks: Networks,
+) {
+    let mut events = mesh.subscribe_to(&[]);
+    let mut peers = BTreeMap::new();
+    loop {
+        let deadline = tokio::time::sleep(POLL_INTERVAL);
+        tokio::pin!(deadline);
+        loop {
+            tokio::select! {
+                () = &mut deadline => break,
+                event = events.recv() => match event {
+                    Some(event) => if update_address(&mut peers, event) {
+                        let soon = tokio::time::Instant::now() + DEBOUNCE_DELAY;
+                        deadline.as_mut().reset(soon);
+                    },
+                    None => return,
+                }
+            }
+        }
+        let addresses: BTreeSet<_> = peers.values().copied().collect();
+        let mut paths = cache.lock().await;
+        paths.known.retain(|to, _| addresses.contains(to));
+        let kernel = |to| datapath.underlay_mtus(to);
+        let mtus = paths.update(&addresses, kernel).await;
+        if let Some(mtus) = mtus.map(|mtus| mtus.values().flatten().copied().collect())
+            && let Some(mtu) = underlay_mtu(&datapath, mtus).await
+        {
+            networks.underlay_mtu(mtu);
+        }
+    }
+}
+
+/// Combines path MTUs into one underlay MTU in bytes, using [`mtu::common`].
+///
+/// If `mtus` is empty, uses the MTU of the default route, and returns `None` if that is unknown.
+pub async fn underlay_mtu(datapath: &HostDatapath, mut mtus: Vec<u32>) -> Option<u16> {
+    if mtus.is_empty() {
+        mtus.extend(datapath.default_mtu().await.ok().flatten());
+    }
+    let mtus: Vec<_> = mtus
+        .into_iter()
+        .map(|mtu| u16::try_from(mtu).unwrap_or(u16::MAX))
+        .collect();
+    Some(mtu::common(mtus.iter().copied().max()?, mtus))
+}
+
+/// Applies `event` to the peers' addresses. Returns whether they changed.
+fn update_address(peers: &mut BTreeMap<PeerId, IpAddr>, event: MeshEvent) -> bool {
+    match event {
+        MeshEvent::Reachable {
+            peer,
+            address: Some(address),
+        } => peers.insert(peer, address) != Some(address),
+        MeshEvent::Forgotten { peer } | MeshEvent::Excluded { peer } => {
+            peers.remove(&peer).is_some()
+        }
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::Cell;
+    use std::future::ready;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn all_addresses_are_queried_only_after_a_change() {
+        let all: BTreeSet<IpAddr> = (0..100).map(|n| [10, 0, 0, n].into()).collect();
+        let mut paths = PathMtus::default();
+        for (mtu, queries) in [(1500, 100), (1500, SAMPLE_SIZE), (9000, SAMPLE_SIZE + 100)] {
+            let queried = Cell::new(0);
+            let kernel = |to: Vec<_>| {
+                queried.set(queried.get() + to.len());
+                ready(Ok(vec![Some(mtu); to.len()]))
+            };
+            let mtus = paths.update(&all, kernel).await.unwrap();
+            assert!(all.iter().all(|to| mtus[to] == Some(mtu)));
+            assert_eq!(queried.get(), queries);
+        }
+    }
+}

@@ -1,0 +1,587 @@
+//! Tests of one host's `PathSelector` in simulated time.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use ipnet::IpNet;
+use proptest::prelude::*;
+
+use super::probe_schedule::ActivePeers;
+use super::selector::{Action, Config, PathSelector};
+use super::vxlan_probe::{ProbeResult, Target};
+use crate::common::types::PeerId;
+use crate::mesh::{Key, Kind, MeshEvent, MeshStatus, PeerStatus};
+use crate::network::record::Record;
+use crate::network::{Policy, Route, SharedPeers, Transport};
+use crate::tunnel::{PathState, PeerRoute};
+
+const ME: PeerId = PeerId::from_bytes([1; 16]);
+const PEER: PeerId = PeerId::from_bytes([2; 16]);
+const OTHER: PeerId = PeerId::from_bytes([3; 16]);
+const ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 2));
+/// The address of a host that was allowed before the daemon restarted.
+const FORMER: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 99));
+const SECOND: Duration = Duration::from_secs(1);
+
+struct Host {
+    selector: PathSelector,
+    now: Instant,
+    route: BTreeMap<PeerId, PeerRoute>,
+    probed: BTreeMap<PeerId, Target>,
+    allowed: BTreeSet<IpAddr>,
+    chosen: Vec<Route>,
+    connections: Vec<Action>,
+    mapping: Option<SocketAddr>,
+    links: Vec<PeerId>,
+}
+
+impl Host {
+    fn new(id: PeerId, encrypt: bool) -> Self {
+        let config = Config {
+            address: None,
+            port: 7000,
+            vxlan_port: 7001,
+            policy: Policy {
+                encrypt,
+                trusted: Vec::new(),
+            },
+            former_senders: BTreeSet::from([FORMER]),
+        };
+        let now = Instant::now();
+        let mut host = Self {
+            selector: PathSelector::new(id, config),
+            now,
+            route: BTreeMap::new(),
+            probed: BTreeMap::new(),
+            allowed: BTreeSet::from([FORMER]),
+            chosen: Vec::new(),
+            connections: Vec::new(),
+            mapping: None,
+            links: Vec::new(),
+        };
+        host.reach(PEER, ADDRESS);
+        host.share();
+        host
+    }
+
+    fn reach(&mut self, peer: PeerId, address: IpAddr) {
+        let address = Some(address);
+        let event = MeshEvent::Reachable { peer, address };
+        self.selector.handle_mesh_event(event, self.now);
+        self.run_actions();
+    }
+
+    /// Makes the peer unreachable in both the mesh and the tunnel.
+    fn lose(&mut self) {
+        let event = MeshEvent::Unreachable { peer: PEER };
+        self.selector.handle_mesh_event(event, self.now);
+        self.path(PEER, PathState::Down);
+    }
+
+    /// Delivers a record published by the peer.
+    fn receive_record(&mut self, kind: Kind, value: Bytes) {
+        let event = MeshEvent::Record {
+            owner: PEER,
+            key: Key::new(kind, "any"),
+            value: Some(value),
+        };
+        self.selector.handle_mesh_event(event, self.now);
+        self.run_actions();
+    }
+
+    fn share(&mut self) {
+        let peers = SharedPeers::from([(PEER, 1450)]);
+        self.selector.handle_shared(peers);
+        self.run_actions();
+    }
+
+    fn path(&mut self, peer: PeerId, path: PathState) {
+        self.selector.handle_path(peer, path, self.now);
+        self.run_actions();
+    }
+
+    fn find(&mut self, answered: bool, intact: bool) {
+        let finding = ProbeResult {
+            alive_since: answered.then_some(self.now),
+            full_size: answered,
+            intact_since: intact.then_some(self.now),
+        };
+        self.selector.handle_finding(PEER, finding, self.now);
+        self.run_actions();
+    }
+
+    /// Advances the clock, firing the selector's timeouts on the way.
+    fn wait(&mut self, duration: Duration) {
+        self.run_actions();
+        let end = self.now + duration;
+        while let Some(at) = self.selector.poll_timeout()
+            && at <= end
+        {
+            self.now = at.max(self.now + Duration::from_millis(1));
+            self.selector.handle_timeout(self.now);
+            self.run_actions();
+        }
+        self.now = end;
+    }
+
+    fn run_actions(&mut self) {
+        while let Some(action) = self.selector.poll_action(self.now) {
+            match action {
+                Action::QueryTopology => self.selector.handle_mesh_status(self.status()),
+                Action::Route(peer, route) => drop(self.route.insert(peer, route)),
+                Action::Unroute(peer) => drop(self.route.remove(&peer)),
+                Action::AllowSenders(senders) => self.allowed = senders,
+                Action::Probe(peers) => self.probed = peers,
+                Action::Connect(..) | Action::Disconnect(_) => self.connections.push(action),
+                Action::PublishMapping(mapping) => self.mapping = mapping,
+                Action::SetTransport(peer, choice) => {
+                    // Peers that are in the topology must be logged with their nickname.
+                    let known = self.status().peers.iter().any(|known| known.id == peer);
+                    assert!(!known || self.selector.name(peer).starts_with("host"));
+                    self.chosen.push(self.selector.route(choice, Some("eth0")));
+                }
+            }
+        }
+    }
+
+    /// Returns a topology in which every peer is a neighbour of this host and of `links`.
+    fn status(&self) -> MeshStatus {
+        let peer = |id, address: [u8; 4]| PeerStatus {
+            id,
+            nickname: format!("host{}", id.as_bytes()[0]),
+            version: String::new(),
+            reachable: true,
+            via: Some(id),
+            addresses: vec![(address, 7000).into()],
+            links: self.links.clone(),
+            records: 0,
+            changes: 0,
+        };
+        MeshStatus {
+            dial_outcomes: Default::default(),
+            id: ME,
+            nickname: String::new(),
+            listening: Err(String::new()),
+            swarm: false,
+            password: false,
+            targets: Vec::new(),
+            connections: Vec::new(),
+            peers: vec![
+                peer(ME, [10, 0, 0, 1]),
+                peer(PEER, [192, 0, 2, 2]),
+                peer(OTHER, [192, 0, 2, 3]),
+            ],
+            counters: Default::default(),
+            tombstones: Default::default(),
+            warnings: Vec::new(),
+        }
+    }
+
+    fn last(&self) -> (Transport, &str) {
+        let route = self.chosen.last().unwrap();
+        (route.transport, &route.reason)
+    }
+}
+
+fn direct(to: SocketAddr) -> PathState {
+    PathState::Direct(to)
+}
+
+fn direct_to_own_address() -> PathState {
+    direct(SocketAddr::new(ADDRESS, 7000))
+}
+
+#[test]
+fn excluded_peer_that_returns_gets_a_new_probe_generation() {
+    let mut host = Host::new(ME, false);
+    let before = host.probed[&PEER];
+    host.selector
+        .handle_mesh_event(MeshEvent::Excluded { peer: PEER }, host.now);
+    host.reach(PEER, ADDRESS);
+    assert_ne!(host.probed[&PEER], before);
+}
+
+#[test]
+fn large_mesh_batches_updates_without_losing_any() {
+    let mut host = Host::new(ME, false);
+    for number in 10..210 {
+        host.reach(PeerId::from_bytes([number; 16]), [10, 1, 0, number].into());
+    }
+    host.find(true, true);
+    assert!(host.chosen.is_empty());
+    host.wait(SECOND / 10);
+    assert_eq!(host.last().0, Transport::Vxlan);
+    host.wait(SECOND);
+    assert!(host.allowed.contains(&[10, 1, 0, 209].into()));
+}
+
+#[test]
+fn vxlan_is_probed_on_shared_segments_and_selected_when_it_works() {
+    let mut host = Host::new(ME, false);
+    assert_eq!(host.probed[&PEER].size, 1464);
+    host.path(PEER, direct_to_own_address());
+    host.find(true, true);
+    let reason = "no password is set and UDP 7001 is open";
+    assert_eq!(host.last(), (Transport::Vxlan, reason));
+    host.selector.handle_shared(SharedPeers::new());
+    host.run_actions();
+    assert!(host.probed.is_empty() && host.route.is_empty());
+    // An unchanged choice is not reported again.
+    host.share();
+    host.path(PEER, direct_to_own_address());
+    host.find(true, true);
+    assert_eq!(host.chosen.len(), 1);
+}
+
+#[test]
+fn slow_topology_query_does_not_starve_other_events() {
+    let mut host = Host::new(ME, false);
+    // The next query is long overdue by the time the previous one completes.
+    host.now += SECOND * 60;
+    host.selector.handle_mesh_status(host.status());
+    let mut actions = std::iter::from_fn(|| host.selector.poll_action(host.now));
+    assert!(actions.all(|action| action != Action::QueryTopology));
+    host.selector.handle_timeout(host.now);
+    assert_eq!(
+        host.selector.poll_action(host.now),
+        Some(Action::QueryTopology)
+    );
+}
+
+/// A host in a large mesh whose peers all share one segment.
+struct LargeMesh {
+    host: Host,
+    others: Vec<(PeerId, IpAddr)>,
+}
+
+impl LargeMesh {
+    fn new(count: u16) -> Self {
+        let mut host = Host::new(ME, false);
+        let other = |number: u16| {
+            let [high, low] = number.to_be_bytes();
+            let id = PeerId::from_bytes([[9, high, low, 0]; 4].concat().try_into().unwrap());
+            (id, IpAddr::from([10, 9, high, low]))
+        };
+        let others: Vec<_> = (0..count).map(other).collect();
+        for (peer, address) in &others {
+            let (peer, address) = (*peer, Some(*address));
+            let event = MeshEvent::Reachable { peer, address };
+            host.selector.handle_mesh_event(event, host.now);
+        }
+        let shared = others.iter().map(|(id, _)| (*id, 1450)).collect();
+        host.selector.handle_shared(shared);
+        host.run_actions();
+        for (id, address) in &others {
+            let path = direct(SocketAddr::new(*address, 7000));
+            host.selector.handle_path(*id, path, host.now);
+            let finding = ProbeResult {
+                alive_since: Some(host.now),
+                full_size: true,
+                intact_since: Some(host.now),
+            };
+            host.selector.handle_finding(*id, finding, host.now);
+        }
+        let mut mesh = Self { host, others };
+        mesh.seconds(12, &ActivePeers::default());
+        mesh
+    }
+
+    fn lose(&mut self, peer: PeerId) {
+        let (selector, now) = (&mut self.host.selector, self.host.now);
+        selector.handle_path(peer, PathState::Down, now);
+    }
+
+    /// Runs `count` probe rounds and returns the peers probed in each.
+    fn seconds(&mut self, count: u32, used: &ActivePeers) -> Vec<BTreeSet<PeerId>> {
+        let used = ActivePeers {
+            tunnel: used.tunnel.clone(),
+            vxlan: Some(used.vxlan.clone().unwrap_or_default()),
+        };
+        let probed = (0..count).map(|_| {
+            self.host.wait(SECOND);
+            self.host.selector.next_probe_round(&used, self.host.now)
+        });
+        probed.collect()
+    }
+}
+
+#[test]
+fn active_peers_are_probed_every_second_and_idle_peers_round_robin() {
+    let mut mesh = LargeMesh::new(300);
+    let idle = mesh.seconds(60, &ActivePeers::default());
+    assert!(idle.iter().all(|probed| probed.len() == 5));
+    assert_eq!(idle.iter().flatten().collect::<BTreeSet<_>>().len(), 300);
+    let (by_vxlan, at) = mesh.others[7];
+    let (by_tunnel, _) = mesh.others[200];
+    let used = ActivePeers {
+        tunnel: BTreeSet::from([by_tunnel]),
+        vxlan: Some(BTreeSet::from([at])),
+    };
+    for probed in mesh.seconds(10, &used) {
+        assert!(probed.contains(&by_vxlan) && probed.contains(&by_tunnel));
+        assert!(probed.len() <= 7);
+    }
+}
+
+#[test]
+fn small_mesh_probes_all_peers_every_second() {
+    let mut mesh = LargeMesh::new(5);
+    let idle = mesh.seconds(10, &ActivePeers::default());
+    assert!(idle.iter().all(|probed| probed.len() == 5));
+}
+
+#[test]
+fn all_peers_are_probed_if_the_kernel_does_not_report_activity() {
+    let mut mesh = LargeMesh::new(100);
+    let (selector, now) = (&mut mesh.host.selector, mesh.host.now);
+    let probed = selector.next_probe_round(&ActivePeers::default(), now);
+    assert_eq!(probed.len(), 100);
+}
+
+#[test]
+fn lost_peers_are_watched_and_speed_up_probing_of_the_rest() {
+    let mut mesh = LargeMesh::new(300);
+    let [(one, _), (two, _)] = [mesh.others[100], mesh.others[200]];
+    mesh.lose(one);
+    let probed = mesh.seconds(5, &ActivePeers::default());
+    let watched = |probed: &BTreeSet<_>| probed.contains(&one) && probed.len() == 6;
+    assert!(probed.iter().all(watched));
+    // A second failure suggests a common cause.
+    mesh.lose(two);
+    let probed = mesh.seconds(4, &ActivePeers::default());
+    assert_eq!(probed.iter().flatten().collect::<BTreeSet<_>>().len(), 300);
+}
+
+#[test]
+fn vxlan_filter_allows_only_known_peers_and_former_senders() {
+    let mut host = Host::new(ME, false);
+    // Peers reappear gradually after a restart, so former senders stay allowed.
+    assert_eq!(host.allowed, BTreeSet::from([ADDRESS, FORMER]));
+    host.selector.handle_shared(SharedPeers::new());
+    let other = IpAddr::from([192, 0, 2, 3]);
+    host.reach(OTHER, other);
+    host.wait(SECOND);
+    assert_eq!(host.allowed, BTreeSet::from([ADDRESS, other, FORMER]));
+    host.wait(SECOND * 600);
+    assert_eq!(host.allowed, BTreeSet::from([ADDRESS, other]));
+    // An unreachable peer stays allowed: its daemon may just be restarting.
+    let event = MeshEvent::Unreachable { peer: PEER };
+    host.selector.handle_mesh_event(event, host.now);
+    host.wait(SECOND);
+    assert_eq!(host.allowed, BTreeSet::from([ADDRESS, other]));
+    let event = MeshEvent::Forgotten { peer: PEER };
+    host.selector.handle_mesh_event(event, host.now);
+    host.run_actions();
+    assert_eq!(host.allowed, BTreeSet::from([other]));
+    let mut encrypting = Host::new(ME, true);
+    encrypting.wait(SECOND * 600);
+    assert!(encrypting.allowed.is_empty());
+}
+
+#[test]
+fn excluded_peer_is_removed_from_the_former_senders() {
+    let mut host = Host::new(ME, false);
+    host.reach(OTHER, FORMER);
+    host.wait(SECOND);
+    assert!(host.allowed.contains(&FORMER));
+    let event = MeshEvent::Excluded { peer: OTHER };
+    host.selector.handle_mesh_event(event, host.now);
+    host.wait(SECOND);
+    assert_eq!(host.allowed, BTreeSet::from([ADDRESS]));
+}
+
+#[test]
+fn expired_deadline_is_handled_when_another_event_comes_first() {
+    let mut host = Host::new(ME, false);
+    host.path(PEER, direct_to_own_address());
+    host.find(true, true);
+    host.wait(SECOND * 599);
+    assert_eq!(host.allowed, BTreeSet::from([ADDRESS, FORMER]));
+    // The ten-minute grace period expires while the machine is busy.
+    host.now += SECOND * 2;
+    host.selector.handle_unrouted(OTHER);
+    host.run_actions();
+    host.wait(SECOND);
+    assert_eq!(host.allowed, BTreeSet::from([ADDRESS]));
+}
+
+#[test]
+fn nic_corruption_selects_the_tunnel() {
+    let mut host = Host::new(ME, false);
+    host.path(PEER, direct_to_own_address());
+    host.find(true, false);
+    let reason = "eth0 corrupts VXLAN packets (checksum offload)";
+    assert_eq!(host.last(), (Transport::Tunnel, reason));
+    host.find(true, true);
+    host.wait(SECOND * 6);
+    assert_eq!(host.last().0, Transport::Vxlan);
+}
+
+#[test]
+fn stalled_peer_keeps_vxlan_whichever_probe_fails_first() {
+    let mut host = Host::new(ME, false);
+    host.path(PEER, direct_to_own_address());
+    host.find(true, true);
+    host.wait(SECOND * 20);
+    host.find(false, false);
+    host.wait(SECOND);
+    host.path(PEER, PathState::Down);
+    host.wait(SECOND * 20);
+    assert!(
+        host.chosen
+            .iter()
+            .all(|route| route.transport == Transport::Vxlan)
+    );
+}
+
+#[test]
+fn password_disables_vxlan_probes_and_selects_the_tunnel() {
+    let mut host = Host::new(ME, true);
+    host.path(PEER, direct_to_own_address());
+    assert!(host.probed.is_empty());
+    assert_eq!(host.last(), (Transport::Tunnel, "a password is set"));
+}
+
+#[test]
+fn with_a_password_vxlan_is_probed_where_both_hosts_trust_the_subnet() {
+    let mut host = Host::new(ME, true);
+    let subnets = |subnet: &str| -> Vec<IpNet> { vec![subnet.parse().unwrap()] };
+    host.selector.config.policy.trusted = subnets("192.0.2.0/24");
+    host.wait(SECOND);
+    assert!(host.probed.is_empty());
+    host.receive_record(Kind::TRUST, subnets("10.0.0.0/24").encode());
+    assert!(host.probed.contains_key(&PEER));
+    host.receive_record(Kind::TRUST, subnets("10.0.1.0/24").encode());
+    assert!(host.probed.is_empty());
+}
+
+proptest! {
+    #[test]
+    fn arbitrary_records_do_not_panic(value: Vec<u8>) {
+        let mut host = Host::new(ME, true);
+        host.receive_record(Kind::TRUST, value.clone().into());
+        host.receive_record(Kind::MAPPING, value.into());
+    }
+}
+
+#[test]
+fn tunnel_falls_back_to_tcp_when_udp_is_blocked() {
+    let connect = Action::Connect(PEER, SocketAddr::new(ADDRESS, 7000));
+    for encrypt in [false, true] {
+        let mut host = Host::new(ME, encrypt);
+        host.wait(SECOND * 3);
+        assert_eq!(host.connections, std::slice::from_ref(&connect));
+        let over_tcp = PathState::OverTcp;
+        host.path(PEER, over_tcp);
+        host.wait(SECOND * 2);
+        let reason = "UDP is blocked; the tunnel uses TCP 7000";
+        assert_eq!(host.last(), (Transport::Tunnel, reason));
+        assert_eq!(host.chosen.len(), 1);
+        // The peer restarts, or is partitioned without the kernel noticing.
+        for has_ended in [true, false] {
+            host.connections.clear();
+            host.lose();
+            if has_ended {
+                host.selector.handle_disconnected(PEER, host.now);
+            }
+            host.wait(SECOND * 5);
+            host.reach(PEER, ADDRESS);
+            host.wait(SECOND * 3);
+            let again = [Action::Disconnect(PEER), connect.clone()];
+            assert_eq!(host.connections, again);
+            host.path(PEER, over_tcp);
+        }
+        // The first successful UDP probe closes the connection.
+        host.path(PEER, direct_to_own_address());
+        assert_eq!(host.connections.last(), Some(&Action::Disconnect(PEER)));
+    }
+}
+
+#[test]
+fn larger_id_delays_connecting_and_retries_after_failure() {
+    let mut later = Host::new(OTHER, false);
+    later.wait(SECOND * 3);
+    assert!(later.connections.is_empty());
+    later.wait(SECOND * 3);
+    assert_eq!(later.connections.len(), 1);
+    later.selector.handle_disconnected(PEER, later.now);
+    later.wait(SECOND * 13);
+    assert_eq!(later.connections.len(), 2);
+    assert_eq!(
+        later.last().1,
+        "the peer does not respond on UDP 7000 or UDP 7001"
+    );
+    // Both peers become reachable to each other at the same time.
+    later.lose();
+    later.wait(SECOND * 60);
+    later.connections.clear();
+    later.reach(PEER, ADDRESS);
+    later.wait(SECOND * 3);
+    assert_eq!(later.connections, [Action::Disconnect(PEER)]);
+    later.wait(SECOND * 3);
+    assert_eq!(later.connections.len(), 2);
+}
+
+#[test]
+fn another_peer_relays_before_tcp_is_tried() {
+    let mut host = Host::new(ME, false);
+    let other = [192, 0, 2, 3].into();
+    host.reach(OTHER, other);
+    host.path(OTHER, direct(SocketAddr::new(other, 7000)));
+    host.links = vec![OTHER];
+    host.wait(SECOND * 5);
+    assert_eq!(host.route[&PEER].relay, Some(OTHER));
+    assert!(host.connections.is_empty());
+    let relayed = PathState::Relayed(OTHER);
+    host.path(PEER, relayed);
+    let reason = "traffic is relayed via host3 (0303030303)";
+    assert_eq!(host.last(), (Transport::Tunnel, reason));
+    host.wait(SECOND * 60);
+    assert!(host.connections.is_empty());
+}
+
+#[test]
+fn peer_behind_a_nat_is_tried_at_its_mapping() {
+    let mut host = Host::new(ME, false);
+    let mapping: SocketAddr = "198.51.100.9:40001".parse().unwrap();
+    host.receive_record(Kind::MAPPING, mapping.encode());
+    assert_eq!(host.route[&PEER].address, Some((ADDRESS, 7000).into()));
+    host.wait(SECOND * 5);
+    assert_eq!(host.route[&PEER].address, Some(mapping));
+    host.path(PEER, direct(mapping));
+    host.wait(SECOND * 60);
+    assert_eq!(host.route[&PEER].address, Some(mapping));
+    assert_eq!(host.last(), (Transport::Tunnel, "the peer is behind a NAT"));
+}
+
+#[test]
+fn mapping_is_advertised_only_behind_a_nat() {
+    let mut host = Host::new(ME, false);
+    host.wait(SECOND);
+    host.selector
+        .handle_seen(PEER, "10.0.0.1:7000".parse().unwrap());
+    host.run_actions();
+    assert_eq!(host.mapping, None);
+    let mapping = "198.51.100.7:7000".parse().unwrap();
+    host.selector.handle_seen(PEER, mapping);
+    host.run_actions();
+    assert_eq!(host.mapping, Some(mapping));
+}
+
+#[test]
+fn without_vxlan_the_tunnel_carries_the_traffic() {
+    let mut host = Host::new(ME, false);
+    host.path(PEER, direct_to_own_address());
+    host.selector.handle_probed(false, host.now);
+    host.wait(SECOND);
+    assert_eq!(
+        host.last(),
+        (Transport::Tunnel, "this host cannot use VXLAN")
+    );
+    // The probe setup is retried.
+    host.probed.clear();
+    host.wait(SECOND * 6);
+    assert!(!host.probed.is_empty());
+}

@@ -1,0 +1,154 @@
+//! Sliding-window replay protection, using the ring-buffer bitmap of RFC 6479.
+
+/// Number of words in the bitmap. One is spare, so that the window can advance a word at a time.
+const WORDS: usize = 257;
+const BITS: u64 = 64;
+
+/// Maximum distance behind the highest counter at which a packet is still accepted.
+///
+/// 16,384 full-size packets correspond to 180 ms at 1 Gb/s.
+pub const WINDOW: u64 = (WORDS as u64 - 1) * BITS;
+
+/// Tracks which packet counters have been received.
+#[derive(Debug, Clone)]
+pub struct ReplayWindow {
+    /// The highest received counter plus one.
+    next: u64,
+    bitmap: [u64; WORDS],
+}
+
+impl ReplayWindow {
+    /// Creates an empty window.
+    pub const fn new() -> Self {
+        Self {
+            next: 0,
+            bitmap: [0; WORDS],
+        }
+    }
+
+    /// Returns the highest received counter plus one, or zero if nothing has been received.
+    pub const fn next(&self) -> u64 {
+        self.next
+    }
+
+    /// Returns `true` if `counter` would be accepted. Cheap enough to call before decrypting.
+    pub fn is_new(&self, counter: u64) -> bool {
+        if counter >= self.next {
+            return counter != u64::MAX;
+        }
+        if self.next - counter > WINDOW {
+            return false;
+        }
+        let (word, bit) = bit_position(counter);
+        self.bitmap[word] & bit == 0
+    }
+
+    /// Marks `counter` as received. Call this only after the packet has been authenticated.
+    pub fn accept(&mut self, counter: u64) -> Accepted {
+        if !self.is_new(counter) {
+            return Accepted::Replayed;
+        }
+        let latest = counter >= self.next;
+        if latest {
+            self.advance(counter);
+        }
+        let (word, bit) = bit_position(counter);
+        self.bitmap[word] |= bit;
+        if latest {
+            Accepted::Latest
+        } else {
+            Accepted::Late
+        }
+    }
+
+    fn advance(&mut self, counter: u64) {
+        let highest = self.next.checked_sub(1).map_or(0, |c| c / BITS);
+        let words = (counter / BITS - highest).min(WORDS as u64);
+        for ahead in 1..=words {
+            let (word, _) = bit_position((highest + ahead) * BITS);
+            self.bitmap[word] = 0;
+        }
+        self.next = counter + 1;
+    }
+}
+
+impl Default for ReplayWindow {
+    fn default() -> Self {
+        Self::new()
+    }
+}
+
+/// Result of [`ReplayWindow::accept`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Accepted {
+    /// The counter is new and the highest so far.
+    Latest,
+    /// The counter is new but arrived out of order.
+    Late,
+    /// The counter is a duplicate or is older than the window.
+    Replayed,
+}
+
+fn bit_position(counter: u64) -> (usize, u64) {
+    let word = (counter / BITS) % WORDS as u64;
+    (word as usize, 1 << (counter % BITS))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use proptest::prelude::*;
+
+    use super::*;
+
+    #[test]
+    fn jump_beyond_the_window_rejects_older_counters() {
+        let mut window = ReplayWindow::new();
+        assert_eq!(window.accept(5), Accepted::Latest);
+        assert_eq!(window.accept(5 + 10 * WINDOW), Accepted::Latest);
+        assert_eq!(window.accept(6), Accepted::Replayed);
+        assert_eq!(window.accept(5 + 9 * WINDOW + 1), Accepted::Late);
+    }
+
+    #[test]
+    fn maximum_counter_is_rejected() {
+        assert_eq!(ReplayWindow::new().accept(u64::MAX), Accepted::Replayed);
+    }
+
+    fn counters() -> impl Strategy<Value = Vec<u64>> {
+        let near = 0u64..(3 * WINDOW);
+        let jump = prop_oneof![0u64..200, near, (WINDOW - 70)..(WINDOW + 70)];
+        prop::collection::vec((jump, any::<bool>()), 1..300).prop_map(|steps| {
+            let mut at = 0u64;
+            let walk = steps.into_iter().map(|(jump, ahead)| {
+                let counter = if ahead {
+                    at + jump
+                } else {
+                    at.saturating_sub(jump)
+                };
+                at = at.max(counter);
+                counter
+            });
+            walk.collect()
+        })
+    }
+
+    proptest! {
+        #[test]
+        fn window_matches_a_set_based_model(counters in counters()) {
+            let mut window = ReplayWindow::new();
+            let mut seen = BTreeSet::new();
+            for counter in counters {
+                let highest = seen.last().copied();
+                let too_old = highest.is_some_and(|h: u64| h + 1 - counter.min(h) > WINDOW && counter <= h);
+                let expected = !too_old && !seen.contains(&counter);
+                prop_assert_eq!(window.is_new(counter), expected);
+                prop_assert_eq!(window.accept(counter) != Accepted::Replayed, expected);
+                if expected {
+                    seen.insert(counter);
+                }
+            }
+        }
+    }
+}

@@ -1,0 +1,268 @@
+//! Carries tunnel datagrams over TCP, for hosts between which UDP is blocked.
+//!
+//! Each end of the connection proxies to a local UDP socket, which the tunnel treats like any other
+//! peer address. Keys, probes and fragmentation therefore work exactly as they do over UDP. On the
+//! TCP stream, each datagram is prefixed with its length as a big-endian `u16`.
+//!
+//! If the connection is slower than the containers, datagrams are dropped rather than delayed.
+//! Queueing is bounded by the UDP socket's receive buffer and by `MAX_UNSENT`.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::sync::Arc;
+use std::time::Duration;
+
+use parking_lot::Mutex;
+use socket2::SockRef;
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::{TcpStream, UdpSocket};
+use tokio::time::timeout;
+
+/// Maximum number of unsent bytes in the kernel's TCP queue (`TCP_NOTSENT_LOWAT`).
+const MAX_UNSENT: u32 = 128 * 1024;
+/// Queued datagrams are combined into writes of about this many bytes.
+const WRITE_BATCH_SIZE: usize = 64 * 1024;
+/// Maximum datagram size in bytes: enough for a jumbo frame and a relay header.
+const MAX_DATAGRAM: usize = 10 * 1024;
+/// Size of the length prefix in bytes.
+const LENGTH_PREFIX: usize = 2;
+/// Time allowed for the tunnel to send its first datagram on a new connection. The tunnel only
+/// replies to peers that have valid keys, so this acts as an authentication timeout.
+const AUTH_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The local UDP addresses that stand in for TCP connections. Clones share the same set.
+#[derive(Debug, Clone, Default)]
+pub struct StreamAddresses(Arc<Mutex<BTreeSet<SocketAddr>>>);
+
+impl StreamAddresses {
+    /// Returns `true` if `address` stands in for a TCP connection.
+    pub fn contains(&self, address: &SocketAddr) -> bool {
+        self.0.lock().contains(address)
+    }
+}
+
+/// A TCP connection that carries the tunnel's datagrams.
+#[derive(Debug)]
+pub struct DatagramStream {
+    stream: TcpStream,
+    socket: UdpSocket,
+    registration: Registration,
+}
+
+/// Guard that removes an address from [`StreamAddresses`] on drop.
+#[derive(Debug)]
+struct Registration {
+    address: SocketAddr,
+    addresses: StreamAddresses,
+}
+
+impl DatagramStream {
+    /// Connects `stream` to the local tunnel, which listens on `host` and `port`. A `host` of
+    /// `None` means that the tunnel listens on all addresses.
+    ///
+    /// # Errors
+    /// Fails if a socket cannot be created or configured.
+    pub async fn new(
+        stream: TcpStream,
+        host: Option<IpAddr>,
+        port: u16,
+        addresses: StreamAddresses,
+    ) -> io::Result<Self> {
+        let tcp = SockRef::from(&stream);
+        tcp.set_tcp_nodelay(true)?;
+        tcp.set_tcp_notsent_lowat(MAX_UNSENT)?;
+        tcp.set_tcp_user_timeout(Some(AUTH_TIMEOUT))?;
+        let host = host
+            .filter(|host| !host.is_unspecified())
+            .unwrap_or(Ipv4Addr::LOCALHOST.into());
+        let socket = UdpSocket::bind((host, 0)).await?;
+        socket.connect((host, port)).await?;
+        let address = socket.local_addr()?;
+        addresses.0.lock().insert(address);
+        Ok(Self {
+            stream,
+            socket,
+            registration: Registration { address, addresses },
+        })
+    }
+
+    /// Returns the local address through which the tunnel reaches the remote peer.
+    pub fn address(&self) -> SocketAddr {
+        self.registration.address
+    }
+
+    /// Forwards datagrams in both directions until either side closes the connection.
+    ///
+    /// `on_authenticated` is called when the tunnel sends its first datagram, which shows that the
+    /// remote side has valid keys. It returns whether to keep the connection.
+    ///
+    /// # Errors
+    /// Fails on an I/O error, if `on_authenticated` returns `false`, or if the tunnel sends nothing
+    /// within the first 10 seconds.
+    pub async fn run(self, on_authenticated: impl FnOnce() -> bool) -> io::Result<()> {
+        let Self {
+            stream,
+            socket,
+            registration: _registration,
+        } = self;
+        let (read, write) = stream.into_split();
+        tokio::select! {
+            ended = send(&socket, write, on_authenticated) => ended,
+            ended = receive(&socket, read) => ended,
+        }
+    }
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.addresses.0.lock().remove(&self.address);
+    }
+}
+
+/// Forwards datagrams from the local tunnel to the remote host.
+async fn send(
+    socket: &UdpSocket,
+    mut write: OwnedWriteHalf,
+    on_authenticated: impl FnOnce() -> bool,
+) -> io::Result<()> {
+    let mut buffer = vec![0; WRITE_BATCH_SIZE + MAX_DATAGRAM];
+    let mut wait = AUTH_TIMEOUT;
+    let mut on_authenticated = Some(on_authenticated);
+    loop {
+        timeout(wait, socket.readable()).await??;
+        let mut used = 0;
+        while used < WRITE_BATCH_SIZE {
+            let room = &mut buffer[used..];
+            match socket.try_recv(&mut room[LENGTH_PREFIX..]) {
+                Ok(len) => {
+                    let length = u16::try_from(len).map_err(io::Error::other)?;
+                    room[..LENGTH_PREFIX].copy_from_slice(&length.to_be_bytes());
+                    used += LENGTH_PREFIX + len;
+                }
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+                // The tunnel is restarting.
+                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
+                Err(error) => return Err(error),
+            }
+        }
+        if used > 0 {
+            if on_authenticated
+                .take()
+                .is_some_and(|on_authenticated| !on_authenticated())
+            {
+                return Err(io::Error::other("too many inbound tunnel connections"));
+            }
+            wait = Duration::MAX;
+            write.write_all(&buffer[..used]).await?;
+        }
+    }
+}
+
+/// Forwards datagrams from the remote host to the local tunnel.
+async fn receive(socket: &UdpSocket, mut read: OwnedReadHalf) -> io::Result<()> {
+    let mut buffer = vec![0; WRITE_BATCH_SIZE + MAX_DATAGRAM];
+    let mut filled = 0;
+    loop {
+        let count = read.read(&mut buffer[filled..]).await?;
+        if count == 0 {
+            return Ok(());
+        }
+        filled += count;
+        let mut rest = &buffer[..filled];
+        while let Some((datagram, after)) = split(rest)? {
+            // Drop the datagram if the socket buffer is full, as any network would.
+            let _ = socket.try_send(datagram);
+            rest = after;
+        }
+        let left = rest.len();
+        buffer.copy_within(filled - left..filled, 0);
+        filled = left;
+    }
+}
+
+/// Splits the first datagram off `bytes`, or returns `None` if it is incomplete.
+fn split(bytes: &[u8]) -> io::Result<Option<(&[u8], &[u8])>> {
+    let Some((length, rest)) = bytes.split_first_chunk::<LENGTH_PREFIX>() else {
+        return Ok(None);
+    };
+    let length = usize::from(u16::from_be_bytes(*length));
+    if length > MAX_DATAGRAM {
+        let problem =
+            format!("datagram of {length} bytes exceeds the limit of {MAX_DATAGRAM} bytes");
+        return Err(io::Error::other(problem));
+    }
+    Ok(rest.split_at_checked(length))
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+    use tokio::net::TcpListener;
+
+    use super::*;
+
+    /// Returns both ends of a connection, each with a UDP socket that stands in for its tunnel.
+    async fn pair() -> [(DatagramStream, UdpSocket); 2] {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let dialled = TcpStream::connect(listener.local_addr().unwrap())
+            .await
+            .unwrap();
+        let (accepted, _) = listener.accept().await.unwrap();
+        let mut ends = Vec::new();
+        for stream in [dialled, accepted] {
+            let tunnel = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+            let port = tunnel.local_addr().unwrap().port();
+            let addresses = StreamAddresses::default();
+            let end = DatagramStream::new(stream, None, port, addresses)
+                .await
+                .unwrap();
+            ends.push((end, tunnel));
+        }
+        ends.try_into().unwrap()
+    }
+
+    #[tokio::test]
+    async fn datagrams_round_trip() {
+        let [(one, at_one), (two, at_two)] = pair().await;
+        let (to_two, to_one) = (one.address(), two.address());
+        let addresses = one.registration.addresses.clone();
+        assert!(addresses.contains(&to_two));
+        let running = [
+            tokio::spawn(one.run(|| true)),
+            tokio::spawn(two.run(|| true)),
+        ];
+        let mut buffer = [0; MAX_DATAGRAM];
+        for size in [1, 1200, 8972] {
+            let sent = vec![7; size];
+            at_one.send_to(&sent, to_two).await.unwrap();
+            let (len, from) = at_two.recv_from(&mut buffer).await.unwrap();
+            assert_eq!((&buffer[..len], from), (&sent[..], to_one));
+            at_two.send_to(&sent, from).await.unwrap();
+            let (len, from) = at_one.recv_from(&mut buffer).await.unwrap();
+            assert_eq!((&buffer[..len], from), (&sent[..], to_two));
+        }
+        for end in running {
+            end.abort();
+            let _ = end.await;
+        }
+        assert!(!addresses.contains(&to_two));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn unauthenticated_connection_times_out() {
+        let [(one, _at_one), _two] = pair().await;
+        assert_eq!(
+            one.run(|| true).await.unwrap_err().kind(),
+            io::ErrorKind::TimedOut
+        );
+    }
+
+    proptest! {
+        #[test]
+        fn no_bytes_make_the_parser_panic(bytes: Vec<u8>) {
+            let _ = split(&bytes);
+        }
+    }
+}

@@ -1,0 +1,254 @@
+//! The lookup table of the sender and receiver threads.
+//!
+//! Tables are immutable snapshots, in the style of read-copy-update. The control thread publishes a
+//! new table, and each reader switches to it before its next batch. Lookups take no lock.
+
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::net::SocketAddr;
+use std::os::fd::RawFd;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use nix::sys::eventfd::{EfdFlags, EventFd};
+use parking_lot::Mutex;
+
+use crate::common::forwarding::Forwarding;
+use crate::common::types::{PeerId, Vni};
+use crate::linux::tap::Tap;
+use crate::tunnel::PathState;
+use crate::tunnel::crypto::seal::{ReceiveKey, SendKey};
+use crate::tunnel::packet::wire::{OVERHEAD, RELAY_HEADER, RelayHeader};
+use crate::tunnel::stats::PeerCounters;
+
+/// Index of a peer in [`Table::peers`].
+pub(crate) type Slot = usize;
+
+/// The segments, peers and keys needed to forward packets.
+///
+/// The peer data is reference-counted, so that it need not be copied when only a segment changes.
+/// That happens whenever a container starts on another host.
+#[derive(Debug, Clone, Default)]
+pub(crate) struct Table {
+    pub(crate) segments: Vec<Segment>,
+    pub(crate) vnis: HashMap<u32, usize>,
+    /// Maps a TAP file descriptor to its index in `segments`.
+    pub(crate) taps: HashMap<RawFd, usize>,
+    pub(crate) peers: Arc<[PeerEntry]>,
+    pub(crate) slots: Arc<HashMap<PeerId, Slot>>,
+    pub(crate) receive: Arc<HashMap<u32, ReceiveEntry>>,
+    /// Source addresses from which packets are accepted for relaying.
+    pub(crate) sources: Arc<HashSet<SocketAddr>>,
+}
+
+impl Table {
+    /// Returns a copy of the table with its segments replaced.
+    pub(crate) fn with_segments(&self, segments: Vec<Segment>) -> Self {
+        let numbered = || segments.iter().zip(0..);
+        Self {
+            vnis: numbered().map(|(one, at)| (one.vni.get(), at)).collect(),
+            taps: numbered()
+                .map(|(one, at)| (one.tap.descriptor(), at))
+                .collect(),
+            segments,
+            ..self.clone()
+        }
+    }
+
+    /// Returns a copy of the table with its peers and receive keys replaced. Keys of unknown peers
+    /// are omitted.
+    pub(crate) fn with_peers(
+        &self,
+        peers: Arc<[PeerEntry]>,
+        keys: &BTreeMap<u32, Arc<ReceiveKey>>,
+    ) -> Self {
+        let slots: HashMap<_, _> = peers.iter().map(|peer| peer.id).zip(0..).collect();
+        let mut sources = HashSet::with_capacity(peers.len());
+        sources.extend(
+            peers
+                .iter()
+                .flat_map(|peer| [peer.address, peer.stream])
+                .flatten(),
+        );
+        let mut receive = HashMap::with_capacity(keys.len());
+        receive.extend(keys.iter().filter_map(|(index, key)| {
+            let (key, slot) = (Arc::clone(key), *slots.get(&key.peer())?);
+            Some((*index, ReceiveEntry { key, slot }))
+        }));
+        Self {
+            peers,
+            slots: Arc::new(slots),
+            receive: Arc::new(receive),
+            sources: Arc::new(sources),
+            ..self.clone()
+        }
+    }
+}
+
+/// A segment on this host.
+#[derive(Debug, Clone)]
+pub(crate) struct Segment {
+    pub(crate) vni: Vni,
+    pub(crate) tap: Arc<Tap>,
+    pub(crate) forwarding: Forwarding,
+}
+
+/// Forwarding state for one peer.
+#[derive(Debug, Clone)]
+pub(crate) struct PeerEntry {
+    pub(crate) id: PeerId,
+    pub(crate) send: Option<Arc<SendKey>>,
+    pub(crate) address: Option<SocketAddr>,
+    /// Local address that stands in for the peer if it is reachable over TCP.
+    pub(crate) stream: Option<SocketAddr>,
+    pub(crate) path: Option<Path>,
+    pub(crate) state: PathState,
+    pub(crate) counters: Arc<PeerCounters>,
+}
+
+impl PeerEntry {
+    /// Creates an entry with no keys and no path.
+    pub(crate) fn new(id: PeerId) -> Self {
+        Self {
+            id,
+            send: None,
+            address: None,
+            stream: None,
+            path: None,
+            state: PathState::Down,
+            counters: Arc::default(),
+        }
+    }
+}
+
+/// The selected path to a peer.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Path {
+    /// Address of the peer or of the relay.
+    pub(crate) to: SocketAddr,
+    /// Header to prepend to each packet on a relayed path.
+    pub(crate) relay: Option<RelayHeader>,
+    /// Path MTU, in bytes of UDP payload.
+    pub(crate) mtu: u16,
+    /// Whether MTU discovery has finished, so that larger datagrams are known not to fit.
+    pub(crate) settled: bool,
+}
+
+impl Path {
+    /// Returns the number of bytes that precede the sealed packet.
+    pub(crate) fn prefix(&self) -> usize {
+        self.relay.map_or(0, |_| RELAY_HEADER)
+    }
+
+    /// Returns the maximum number of frame bytes per packet.
+    pub(crate) fn capacity(&self) -> usize {
+        usize::from(self.mtu).saturating_sub(self.prefix() + OVERHEAD)
+    }
+}
+
+/// A receive key and the peer that it belongs to.
+#[derive(Debug, Clone)]
+pub(crate) struct ReceiveEntry {
+    pub(crate) key: Arc<ReceiveKey>,
+    pub(crate) slot: Slot,
+}
+
+/// The latest table and the shutdown flag, shared by all tunnel threads.
+#[derive(Debug)]
+pub(crate) struct Shared {
+    generation: AtomicU64,
+    table: Mutex<Arc<Table>>,
+    stop: AtomicBool,
+    /// One eventfd per reader, signalled on a new table and on shutdown.
+    wake: [EventFd; 2],
+}
+
+impl Shared {
+    /// Creates the shared state with an empty table.
+    pub(crate) fn new() -> nix::Result<Self> {
+        let wake = || EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC);
+        Ok(Self {
+            generation: AtomicU64::default(),
+            table: Mutex::default(),
+            stop: AtomicBool::default(),
+            wake: [wake()?, wake()?],
+        })
+    }
+
+    /// Replaces the table for all readers.
+    pub(crate) fn publish(&self, table: Table) {
+        *self.table.lock() = Arc::new(table);
+        self.generation.fetch_add(1, Ordering::Release);
+        self.wake();
+    }
+
+    /// Signals the reader threads to exit.
+    pub(crate) fn stop(&self) {
+        self.stop.store(true, Ordering::Relaxed);
+        self.wake();
+    }
+
+    fn wake(&self) {
+        for reader in &self.wake {
+            // Fails only if 2^64 wakeups are pending.
+            let _ = reader.write(1);
+        }
+    }
+
+    /// Returns the latest table.
+    pub(crate) fn latest(&self) -> Arc<Table> {
+        self.table.lock().clone()
+    }
+}
+
+/// A thread's snapshot of the table.
+#[derive(Debug)]
+pub(crate) struct Reader {
+    shared: Arc<Shared>,
+    /// Index of this reader's eventfd in `Shared::wake`.
+    number: usize,
+    generation: u64,
+    table: Arc<Table>,
+}
+
+impl Reader {
+    /// Creates the readers for the sender and receiver threads.
+    pub(crate) fn all(shared: &Arc<Shared>) -> [Self; 2] {
+        [0, 1].map(|number| Self {
+            number,
+            generation: u64::MAX,
+            table: shared.latest(),
+            shared: Arc::clone(shared),
+        })
+    }
+
+    /// Returns `true` if the thread should exit.
+    pub(crate) fn is_stopped(&self) -> bool {
+        self.shared.stop.load(Ordering::Relaxed)
+    }
+
+    /// Returns the eventfd that signals a new table or shutdown. The caller must read it to clear
+    /// the signal.
+    pub(crate) fn wake(&self) -> &EventFd {
+        &self.shared.wake[self.number]
+    }
+
+    /// Switches to the latest table. Returns `true` if the snapshot changed.
+    pub(crate) fn refresh(&mut self) -> bool {
+        if self.is_latest() {
+            return false;
+        }
+        self.generation = self.shared.generation.load(Ordering::Acquire);
+        self.table = self.shared.latest();
+        true
+    }
+
+    /// Returns `true` if no newer table has been published.
+    pub(crate) fn is_latest(&self) -> bool {
+        self.shared.generation.load(Ordering::Acquire) == self.generation
+    }
+
+    /// Returns the current snapshot.
+    pub(crate) fn table(&self) -> Arc<Table> {
+        self.table.clone()
+    }
+}

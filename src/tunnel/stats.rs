@@ -1,0 +1,147 @@
+//! Lock-free traffic and drop counters.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+
+use crate::linux::link::Traffic;
+
+/// Reason for dropping a packet or frame.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[repr(usize)]
+pub enum DropReason {
+    /// No keys are established with the peer yet.
+    NoSession,
+    /// The peer's address is not known.
+    NoPath,
+    /// The frame exceeds the path MTU and cannot be fragmented.
+    TooLarge,
+    /// The packet exceeds the path MTU, and an ICMP "packet too big" error was returned.
+    PacketTooBig,
+    /// The kernel failed to send the datagram.
+    SendFailed,
+    /// The datagram is not a tunnel packet.
+    Garbage,
+    /// The packet's receiver index refers to an unknown or retired key.
+    UnknownKey,
+    /// The packet is a duplicate or is older than the replay window.
+    Replayed,
+    /// The packet failed authentication.
+    Forged,
+    /// A packet to be relayed came from an address that belongs to no peer.
+    RelayRefused,
+    /// A packet to be relayed has an unreachable destination or has exceeded its hop limit.
+    RelayFailed,
+    /// The frame has invalid headers.
+    Malformed,
+    /// The frame belongs to a segment that does not exist on this host.
+    NoSegment,
+    /// Writing the frame to the TAP device failed.
+    DeviceFailed,
+}
+
+impl DropReason {
+    /// Every reason with its metric label.
+    const ALL: [(Self, &str); 14] = [
+        (Self::NoSession, "no_session"),
+        (Self::NoPath, "no_path"),
+        (Self::TooLarge, "too_large"),
+        (Self::PacketTooBig, "answered_too_big"),
+        (Self::SendFailed, "send_failed"),
+        (Self::Garbage, "garbage"),
+        (Self::UnknownKey, "unknown_key"),
+        (Self::Replayed, "replayed"),
+        (Self::Forged, "forged"),
+        (Self::RelayRefused, "relay_refused"),
+        (Self::RelayFailed, "relay_failed"),
+        (Self::Malformed, "malformed"),
+        (Self::NoSegment, "no_segment"),
+        (Self::DeviceFailed, "device_failed"),
+    ];
+}
+
+/// Drop counters, one per [`DropReason`].
+#[derive(Debug, Default)]
+pub struct Drops([AtomicU64; DropReason::ALL.len()]);
+
+impl Drops {
+    /// Counts a dropped packet or frame.
+    pub fn count(&self, reason: DropReason) {
+        self.add(reason, 1);
+    }
+
+    /// Counts several dropped packets or frames at once.
+    pub fn add(&self, reason: DropReason, count: u64) {
+        self.0[reason as usize].fetch_add(count, Ordering::Relaxed);
+    }
+
+    /// Returns the number of drops for `reason`.
+    pub fn get(&self, reason: DropReason) -> u64 {
+        self.0[reason as usize].load(Ordering::Relaxed)
+    }
+
+    /// Returns the non-zero counters, keyed by metric label.
+    pub fn snapshot(&self) -> BTreeMap<String, u64> {
+        DropReason::ALL
+            .into_iter()
+            .map(|(reason, label)| (label.to_owned(), self.get(reason)))
+            .filter(|(_, count)| *count > 0)
+            .collect()
+    }
+}
+
+/// Packet and byte counters for one direction.
+///
+/// Aligned to a cache line to avoid false sharing, since each direction is mostly updated by a
+/// different thread.
+#[derive(Debug, Default)]
+#[repr(align(64))]
+pub struct TrafficCounter {
+    packets: AtomicU64,
+    bytes: AtomicU64,
+}
+
+impl TrafficCounter {
+    /// Adds traffic to the counters.
+    pub fn count(&self, packets: u64, bytes: u64) {
+        self.packets.fetch_add(packets, Ordering::Relaxed);
+        self.bytes.fetch_add(bytes, Ordering::Relaxed);
+    }
+
+    /// Returns the current counter values.
+    pub fn snapshot(&self) -> Traffic {
+        Traffic {
+            packets: self.packets.load(Ordering::Relaxed),
+            bytes: self.bytes.load(Ordering::Relaxed),
+        }
+    }
+}
+
+/// Per-peer counters.
+#[derive(Debug, Default)]
+pub struct PeerCounters {
+    /// Traffic to the peer. Includes failed sends, which are also counted in `drops`.
+    pub sent: TrafficCounter,
+    /// Authenticated traffic from the peer.
+    pub received: TrafficCounter,
+    /// Traffic relayed to the peer. Includes failed sends, which are also counted in `drops`.
+    pub relayed: TrafficCounter,
+    /// Packets and frames to or from the peer that were dropped.
+    pub drops: Drops,
+    /// Whether the path has been used since the last call to `take_used`.
+    used: AtomicBool,
+}
+
+impl PeerCounters {
+    /// Marks the path to this peer as used.
+    pub fn mark_used(&self) {
+        // The flag is usually set already. Skipping the store keeps the cache line shared.
+        if !self.used.load(Ordering::Relaxed) {
+            self.used.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns and clears the flag set by [`mark_used`](Self::mark_used).
+    pub fn take_used(&self) -> bool {
+        self.used.load(Ordering::Relaxed) && self.used.swap(false, Ordering::Relaxed)
+    }
+}
