@@ -417,8 +417,8 @@ mod tests {
     fn dashboard_and_alerts_use_existing_metrics() {
         let page = page(&examples::report());
         for document in [
-            include_str!("../../../docs/grafana.json"),
-            include_str!("../../../docs/alerts.yml"),
+            include_str!("../../../examples/monitoring/grafana.json"),
+            include_str!("../../../examples/monitoring/alerts.yml"),
         ] {
             let words = document.split(|c: char| !c.is_ascii_alphanumeric() && c != '_');
             let metrics: Vec<_> = words.filter(|word| word.starts_with("weave_")).collect();

@@ -1,13 +1,13 @@
 #!/usr/bin/env bash
-# The daemon as a system service, with the capabilities from docs/weave.service. It starts before
-# Docker so that containers can restart, restarts without interrupting traffic, and is left alone by
-# `weave launch`.
+# The daemon as a system service, with the capabilities from examples/systemd/weave.service. It
+# starts before Docker so that containers can restart, restarts without interrupting traffic, and is
+# left alone by `weave launch`.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
 
-unit() { sed -n "s/^$1=//p" "$REPO/docs/weave.service"; }
+unit() { sed -n "s/^$1=//p" "$REPO/examples/systemd/weave.service"; }
 rights=-all$(unit CapabilityBoundingSet | tr '[:upper:]' '[:lower:]' | sed 's/cap_/,+/g; s/ //g')
-assert_eq "$(unit ExecStart) $(unit NoNewPrivileges)" '/usr/local/bin/weave daemon yes'
+assert_eq "$(unit ExecStart) $(unit NoNewPrivileges)" 'weave daemon yes'
 
 start() { # N
   on "$1" env WEAVE_PEERS="$(peer_list 2)" \
