@@ -1,12 +1,15 @@
 //! The forwarding state that the kernel's FDB and the tunnel are both programmed from.
 
-mod mac_table;
+mod groups;
+mod table;
 mod via;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-pub use self::mac_table::MacTable;
+pub use self::groups::{Groups, MLD_ROUTERS};
+pub use self::table::{Address, MacTable, NeighbourTable, Table};
 pub use self::via::Via;
 use super::types::PeerId;
 
@@ -26,9 +29,30 @@ pub struct Forwarding {
     /// Lists only tunnel peers whose MTU is smaller than that of local containers. Like a router,
     /// the tunnel fragments larger packets or rejects them with an ICMP error.
     pub limits: Arc<BTreeMap<PeerId, u16>>,
+    /// Next hops for multicast groups, or `None` to flood all multicast.
+    pub groups: Option<Arc<Groups>>,
+    /// The targets for ARP requests and neighbour solicitations, or `None` to flood them.
+    pub neighbours: Option<Neighbours>,
+}
+
+/// What is needed to send address resolution requests only to the owner of the address.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Neighbours {
+    /// The MAC address for each IP address that exactly one endpoint has, local or remote.
+    pub owners: NeighbourTable,
+    /// The bridge port names of the local endpoints, with their IPv4 addresses.
+    pub ports: Arc<BTreeMap<String, Option<Ipv4Addr>>>,
 }
 
 impl Forwarding {
+    /// Returns the next hops for an Ethernet frame whose destination is in neither `unicast` nor
+    /// `learned`.
+    pub fn flood_list(&self, frame: &[u8]) -> &BTreeSet<Via> {
+        let groups = self.groups.as_ref();
+        let pruned = groups.and_then(|groups| groups.next_hops(frame));
+        pruned.unwrap_or(&self.flood)
+    }
+
     /// Returns `true` if any peer is reached through the tunnel.
     pub fn uses_tunnel(&self) -> bool {
         // `Via::Tunnel` sorts last.

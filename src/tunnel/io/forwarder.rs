@@ -124,7 +124,7 @@ impl Forwarder {
             // The kernel's VXLAN device handles this destination.
             Some(Via::Vxlan(_)) => {}
             None => {
-                for via in &*forwarding.flood {
+                for via in forwarding.flood_list(frame) {
                     if let Via::Tunnel(peer) = via {
                         emit(peer);
                     }
