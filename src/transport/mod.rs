@@ -1,13 +1,12 @@
 //! Transport selection: decides for each peer whether frames use VXLAN or the tunnel, and why.
 //!
 //! - `selector` is the sans-IO state machine. It turns mesh events and probe results into actions,
-//!   which `shell` executes.
+//!   which `shell` executes. Its submodules implement the fallbacks for peers that cannot be
+//!   reached directly: NAT traversal, relaying through a third peer, and TCP.
 //! - `choice` selects the transport for a single peer.
 //! - `probe_schedule` decides which peers are probed each second.
 //! - [`vxlan_probe`] and [`offload_probe`] test whether VXLAN works, and [`path_mtu`] tracks the
 //!   underlay's MTU.
-//! - `nat`, `relay` and `connect` implement the fallbacks for peers that cannot be reached
-//!   directly: NAT traversal, relaying through a third peer, and TCP.
 //!
 //! ```text
 //! mesh events -----\                        /--> tunnel routes
@@ -17,12 +16,9 @@
 //! ```
 
 mod choice;
-mod connect;
-mod nat;
 pub mod offload_probe;
 pub mod path_mtu;
 mod probe_schedule;
-mod relay;
 mod selector;
 mod shell;
 #[cfg(test)]
@@ -30,5 +26,23 @@ mod tests;
 pub mod vxlan_probe;
 pub mod vxlan_senders;
 
-pub use self::selector::Config;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
 pub use self::shell::run;
+use crate::network::Policy;
+
+/// Settings for transport selection.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// The address to listen on, or `None` for all addresses.
+    pub address: Option<IpAddr>,
+    /// The port that all peers use for TCP and for the tunnel's UDP.
+    pub port: u16,
+    /// The VXLAN UDP port.
+    pub vxlan_port: u16,
+    /// Which transports may carry frames.
+    pub policy: Policy,
+    /// The hosts that the VXLAN filter allowed when the daemon started.
+    pub former_senders: BTreeSet<IpAddr>,
+}

@@ -14,9 +14,10 @@ use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
 use tokio::time::timeout;
 use tracing::{debug, error, info};
 
+use super::Config;
 use super::choice::Reason;
 use super::probe_schedule::{self, ActivePeers};
-use super::selector::{Action, Config, PathSelector};
+use super::selector::{Action, PathSelector};
 use super::vxlan_probe::{ProbeResult, Target, VxlanProbes};
 use crate::common::types::PeerId;
 use crate::common::warnings::{Warning, Warnings};

@@ -8,8 +8,9 @@ use bytes::Bytes;
 use ipnet::IpNet;
 use proptest::prelude::*;
 
+use super::Config;
 use super::probe_schedule::ActivePeers;
-use super::selector::{Action, Config, PathSelector};
+use super::selector::{Action, PathSelector};
 use super::vxlan_probe::{ProbeResult, Target};
 use crate::common::types::PeerId;
 use crate::mesh::{Key, Kind, MeshEvent, MeshStatus, PeerStatus};

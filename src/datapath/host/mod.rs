@@ -5,11 +5,9 @@
 //! on the blocking thread pool with a timeout.
 
 mod devices;
-mod errors;
 mod forwarding;
 mod probe;
 pub mod probe_frame;
-mod remote_ports;
 mod underlay;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +18,7 @@ use std::time::Duration;
 
 use devices::Devices;
 use netlink_packet_route::link::InfoKind;
+use nix::errno::Errno;
 use parking_lot::{Mutex, MutexGuard};
 pub use probe::ProbeSockets;
 use probe::ProbeTargets;
@@ -487,10 +486,19 @@ fn probe(devices: &mut Devices) -> Vec<DatapathError> {
     let probed = kinds.map(|(kind, what)| {
         let module = kind.to_string();
         let error = devices.in_weave.probe(kind).err()?;
-        let reason = errors::reason(&error, &module);
+        let reason = creation_failure(&error, &module);
         Some(DatapathError::Unsupported { what, reason })
     });
     probed.into_iter().flatten().collect()
+}
+
+/// Describes a failure to create a device of the type that the kernel module `module` provides.
+fn creation_failure(error: &NetlinkError, module: &str) -> String {
+    if error.is(Errno::EOPNOTSUPP) {
+        format!("{error}: kernel module {module} is not loaded; try `modprobe {module}`")
+    } else {
+        error.to_string()
+    }
 }
 
 /// Stops bridged packets from traversing netfilter in `namespace`. The namespace has no rules for

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use super::relay::RELAY_TIMEOUT;
-use super::selector::{Action, PathSelector};
+use super::{Action, PathSelector};
 use crate::tunnel::PathState;
 
 /// How long UDP must be unresponsive before falling back to TCP, if there is no relay to try.

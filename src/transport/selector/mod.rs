@@ -7,21 +7,25 @@
 //! Most events only mark the state as changed. Routes, TCP connections, the VXLAN filter, probe
 //! targets and transports are then recomputed for all peers in a single pass.
 
+mod connect;
+mod nat;
+mod relay;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 
+use self::connect::TcpState;
+use super::Config;
 use super::choice::{Choice, Chooser, Evidence, PlaintextPolicy};
-use super::connect::TcpState;
-use super::relay;
 use super::vxlan_probe::{ProbeResult, Target};
 use crate::common::types::PeerId;
 use crate::mesh::{Kind, MeshEvent, MeshStatus};
 use crate::network::record::Record;
 use crate::network::route::is_within;
-use crate::network::{Policy, Route, SharedPeers};
+use crate::network::{Route, SharedPeers};
 use crate::tunnel::{PathState, PeerRoute};
 
 /// Interval at which the mesh topology is polled for relays while a peer has no direct path.
@@ -55,21 +59,6 @@ const FORMER_SENDER_GRACE_PERIOD: Duration = Duration::from_secs(600);
 
 /// Length of an Ethernet header in bytes.
 const ETHERNET_HEADER_LEN: u16 = 14;
-
-/// Settings for transport selection.
-#[derive(Debug, Clone)]
-pub struct Config {
-    /// The address to listen on, or `None` for all addresses.
-    pub address: Option<IpAddr>,
-    /// The port that all peers use for TCP and for the tunnel's UDP.
-    pub port: u16,
-    /// The VXLAN UDP port.
-    pub vxlan_port: u16,
-    /// Which transports may carry frames.
-    pub policy: Policy,
-    /// The hosts that the VXLAN filter allowed when the daemon started.
-    pub former_senders: BTreeSet<IpAddr>,
-}
 
 /// An operation that the shell must perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -121,7 +110,7 @@ pub(super) struct Peer {
     pub(super) relay: Option<(PeerId, Instant)>,
     /// The route currently installed in the tunnel.
     pub(super) route: Option<PeerRoute>,
-    pub(super) tcp: TcpState,
+    tcp: TcpState,
     finding: ProbeResult,
     /// This host's tunnel address as observed by the peer.
     pub(super) observed_address: Option<SocketAddr>,

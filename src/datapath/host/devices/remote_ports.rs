@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::devices::{Devices, Segment};
-use super::forwarding::{self, RemotePort};
-use super::{step, unsupported};
+use super::{Devices, Segment};
 use crate::common::forwarding::Forwarding;
+use crate::datapath::host::forwarding::{self, RemotePort};
+use crate::datapath::host::{step, unsupported};
 use crate::datapath::{DatapathError, SegmentSpec, tap_name};
 use crate::linux::link::{Family, Link, VxlanSpec};
 use crate::linux::netlink::NetlinkError;
@@ -113,7 +113,7 @@ impl Devices {
     }
 
     /// Creates a VXLAN device, replacing any existing device with the same name.
-    pub(super) fn create_vxlan(
+    pub(in crate::datapath::host) fn create_vxlan(
         &mut self,
         name: &str,
         spec: &VxlanSpec,

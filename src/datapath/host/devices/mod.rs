@@ -4,12 +4,15 @@
 //! normally only writes a diff. Any failure invalidates the cache, and the next update then reads
 //! the FDB back from the kernel.
 
+mod errors;
+mod remote_ports;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use nix::errno::Errno;
 
-use super::errors::PortOwner;
+use self::errors::PortOwner;
 use super::forwarding::{self, Ports, RemotePort};
 use super::step;
 use crate::common::forwarding::Forwarding;

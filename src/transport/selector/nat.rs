@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-use super::selector::{Action, PathSelector, Peer};
+use super::{Action, PathSelector, Peer};
 use crate::tunnel::PathState;
 
 /// How long to try a peer's own address and its NAT mapping, respectively. The second period is

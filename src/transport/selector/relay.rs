@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-use super::selector::{PathSelector, Peer};
+use super::{PathSelector, Peer};
 use crate::common::types::PeerId;
 use crate::tunnel::PathState;
 

@@ -2,28 +2,24 @@
 
 use nix::errno::Errno;
 
-use super::devices::Devices;
+use super::Devices;
 use crate::datapath::DatapathError;
+use crate::datapath::host::creation_failure;
 use crate::linux::netlink::NetlinkError;
 use crate::linux::port;
 
 /// Cached owner of the VXLAN port: the socket and its process, if found. Finding the process means
 /// scanning all processes, and device setup is retried every few seconds.
-pub(super) type PortOwner = Option<(u64, Option<String>)>;
-
-/// Describes a failure to create a device of the type that the kernel module `module` provides.
-pub(super) fn reason(error: &NetlinkError, module: &str) -> String {
-    if error.is(Errno::EOPNOTSUPP) {
-        format!("{error}: kernel module {module} is not loaded; try `modprobe {module}`")
-    } else {
-        error.to_string()
-    }
-}
+pub(in crate::datapath::host) type PortOwner = Option<(u64, Option<String>)>;
 
 impl Devices {
     /// Builds the error for a VXLAN device that could not be created or brought up.
-    pub(super) fn vxlan_failed(&mut self, name: &str, error: &NetlinkError) -> DatapathError {
-        let mut reason = reason(error, "vxlan");
+    pub(in crate::datapath::host) fn vxlan_failed(
+        &mut self,
+        name: &str,
+        error: &NetlinkError,
+    ) -> DatapathError {
+        let mut reason = creation_failure(error, "vxlan");
         if error.is(Errno::EADDRINUSE) {
             reason = format!("{reason}: {}", self.port_owner());
         }
