@@ -38,8 +38,5 @@ pub mod reconcile;
 pub mod resolver;
 pub mod services;
 pub mod status;
-#[cfg(test)]
-#[path = "../tests/stopwatch/mod.rs"]
-mod stopwatch;
 pub mod transport;
 pub mod tunnel;

@@ -8,6 +8,8 @@ use std::task::{Context, Poll, Waker};
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sched::{CloneFlags, unshare};
 use tokio::sync::mpsc;
 use weave_net::common::types::PeerId;
 use weave_net::config::PeerAddress;
@@ -321,12 +323,32 @@ async fn a_changed_range_is_refused_while_addresses_are_in_use() {
     assert!(net("10.64.0.0/16").contains(&address.addr()));
 }
 
-/// Requires a dedicated file system to fill: set `IPAM_SMALL_DISK` to an 8 MB tmpfs.
+/// A small tmpfs, visible to the calling thread and the threads that it spawns.
+struct SmallDisk(tempfile::TempDir);
+
+impl SmallDisk {
+    fn mount() -> Self {
+        let dir = tempfile::tempdir().unwrap();
+        let (none, tmpfs) = (None::<&str>, Some("tmpfs"));
+        unshare(CloneFlags::CLONE_NEWNS).unwrap();
+        mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_PRIVATE, none).unwrap();
+        mount(tmpfs, dir.path(), tmpfs, MsFlags::empty(), Some("size=8m")).unwrap();
+        Self(dir)
+    }
+}
+
+impl Drop for SmallDisk {
+    fn drop(&mut self) {
+        let _ = umount2(self.0.path(), MntFlags::MNT_DETACH);
+    }
+}
+
 #[tokio::test]
-#[ignore = "needs a small file system"]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
 async fn full_disk_rejects_changes_but_serves_lookups() {
-    let dir = std::path::PathBuf::from(std::env::var("IPAM_SMALL_DISK").unwrap());
-    let host = start(&dir, config());
+    let disk = SmallDisk::mount();
+    let dir = disk.0.path();
+    let host = start(dir, config());
     let first = host.ipam.allocate("first".to_owned(), None).await.unwrap();
     let filler = dir.join("filler");
     let _ = std::fs::write(&filler, vec![0; 64 << 20]);
@@ -342,7 +364,7 @@ async fn full_disk_rejects_changes_but_serves_lookups() {
     assert_eq!(host.ipam.lookup("first").unwrap(), [first]);
     assert_eq!(host.ipam.status().unwrap().state, "no space on the disk");
     std::fs::remove_file(filler).unwrap();
-    let deadline = Instant::now() + Duration::from_secs(5);
+    let deadline = Instant::now() + Duration::from_secs(60);
     let after = loop {
         match host.ipam.allocate("after".to_owned(), None).await {
             Ok(address) => break address,

@@ -91,10 +91,8 @@ mod tests {
     use crate::linux::netns::NetNs;
 
     #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn subnets_are_masqueraded_in_both_directions() {
-        if !nix::unistd::geteuid().is_root() {
-            return;
-        }
         let _running = serialize_tests();
         let rules = |subnets: &[&str]| {
             masquerade(&subnets.iter().map(|s| s.parse().unwrap()).collect()).unwrap();

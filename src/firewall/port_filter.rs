@@ -318,6 +318,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn containers_cannot_reach_host_loopback_addresses() {
         let _running = serialize_tests();
         in_namespace(|| {
@@ -350,6 +351,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn blocks_containers_but_not_other_machines_on_their_bridge() {
         let _running = serialize_tests();
         in_namespace(|| {

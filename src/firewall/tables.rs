@@ -215,10 +215,8 @@ pub(crate) mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn rejected_table_is_marked_uninstalled_and_others_are_still_restored() {
-        if !nix::unistd::geteuid().is_root() {
-            return;
-        }
         let _running = serialize_tests();
         let in_namespace = || {
             let mut refused = Rules::new(PORTS);

@@ -169,6 +169,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn used_reports_recent_destinations_but_not_probes_or_broadcasts() {
         let _running = serialize_tests();
         in_namespace(|| {
@@ -197,6 +198,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn resume_keeps_the_previous_allowlist_minus_untrusted_peers() {
         let _running = serialize_tests();
         in_namespace(|| {
@@ -214,6 +216,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn resume_falls_back_to_known_peers_without_a_filter() {
         let _running = serialize_tests();
         in_namespace(|| {
@@ -226,6 +229,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn only_allowed_hosts_get_through() {
         let _running = serialize_tests();
         in_namespace(|| {

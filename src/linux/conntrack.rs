@@ -172,6 +172,7 @@ mod tests {
     use crate::linux::netns::tests::in_namespace;
 
     #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn flows_are_listed_and_deleted() {
         in_namespace(|| {
             let rules = "table ip t {

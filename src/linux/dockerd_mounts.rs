@@ -169,10 +169,8 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn only_files_that_differ_are_resolved_through_the_process() {
-        if !nix::unistd::geteuid().is_root() {
-            return;
-        }
         let dir = tempfile::tempdir().unwrap();
         let [private, link] = ["private", "link"].map(|name| dir.path().join(name));
         fs::create_dir(&private).unwrap();
@@ -193,10 +191,8 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn a_process_in_a_container_cannot_pose_as_dockerd() {
-        if !nix::unistd::geteuid().is_root() {
-            return;
-        }
         for (flags, is_accepted) in [("-m", true), ("-mn", false)] {
             let mut child = unshared(flags, "printf dockerd >/proc/self/comm");
             assert_eq!(Process::inspect(child.id()).is_some(), is_accepted);

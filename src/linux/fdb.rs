@@ -363,6 +363,7 @@ mod tests {
     use crate::linux::netns::tests::in_namespace;
 
     #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn only_learned_entries_are_reported() {
         in_namespace(|| {
             let run = |line: &str| {

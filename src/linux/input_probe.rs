@@ -103,6 +103,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn rules_match_a_probe_like_a_datagram_from_the_interface() {
         in_namespace(|| {
             sh("ip link set lo up

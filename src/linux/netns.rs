@@ -197,11 +197,9 @@ fn mount_here(path: &Path) -> io::Result<()> {
 pub(crate) mod tests {
     use super::*;
 
-    /// Runs a test in a new network namespace. Skips it when not running as root.
+    /// Runs a test in a new network namespace. Needs root.
     pub(crate) fn in_namespace(test: impl FnOnce() + Send) {
-        if nix::unistd::geteuid().is_root() {
-            NetNs::anonymous().unwrap().run(test).unwrap();
-        }
+        NetNs::anonymous().unwrap().run(test).unwrap();
     }
 
     #[test]

@@ -241,6 +241,7 @@ mod tests {
     use crate::linux::netns::tests::in_namespace;
 
     #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn link_changes_and_table_deletions_are_reported() {
         in_namespace(|| {
             let runtime = tokio::runtime::Builder::new_current_thread()

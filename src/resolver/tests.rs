@@ -6,7 +6,6 @@ use tokio::net::{TcpListener, UdpSocket};
 use tokio::time::sleep;
 
 use super::*;
-use crate::stopwatch::Stopwatch;
 
 /// How the test server handles a query.
 #[derive(Clone, Copy)]
@@ -137,7 +136,7 @@ async fn lookup_is_inconclusive_without_ipv4_addresses_or_an_aaaa_response() {
     assert_lookup(&[half], "a.example.", open).await;
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn files_are_reread_for_every_lookup() {
     let root = tempfile::tempdir().unwrap();
     let at = |path: &str| root.path().join(path);
@@ -152,10 +151,10 @@ async fn files_are_reread_for_every_lookup() {
     for address in ["192.0.2.2", "192.0.2.3"] {
         fs::write(at("etc/new"), format!("{address} host2\n")).unwrap();
         fs::rename(at("etc/new"), at("etc/hosts")).unwrap();
-        let begin = Stopwatch::start();
+        let begin = tokio::time::Instant::now();
         let found = resolver.look_up("host2").await.unwrap();
         assert_eq!(found, [address.parse().unwrap()].into());
-        assert!(begin.elapsed() < Duration::from_secs(1));
+        assert_eq!(begin.elapsed(), Duration::ZERO);
     }
 }
 

@@ -594,10 +594,8 @@ mod tests {
     }
 
     #[tokio::test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     async fn each_container_translates_the_addresses_of_its_own_networks() {
-        if !nix::unistd::geteuid().is_root() {
-            return;
-        }
         let (one, two) = (Container::start(), Container::start());
         let (joined_sender, joined) = watch::channel(JoinedEndpoints::new());
         let (_mesh, mesh_events) = mpsc::channel(1);

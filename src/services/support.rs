@@ -54,9 +54,8 @@ mod tests {
     use super::*;
 
     #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
     fn this_kernel_supports_service_vips() {
-        if nix::unistd::geteuid().is_root() {
-            assert_eq!(probe().unwrap(), Support::default());
-        }
+        assert_eq!(probe().unwrap(), Support::default());
     }
 }

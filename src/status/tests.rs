@@ -1,7 +1,7 @@
 //! Tests the status page in headless Chromium, through the DevTools protocol
 //! (chromedevtools.github.io/devtools-protocol).
 //!
-//! The test is skipped if Chromium is not installed. Screenshots are written to `target/page`.
+//! `make page-test` runs the test. Screenshots are written to `target/page`.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -294,14 +294,10 @@ fn report(peers: usize) -> Report {
 }
 
 #[test]
+#[ignore = "needs Chromium"]
 fn page_renders_small_and_large_meshes_in_both_themes() {
     let profile = tempfile::tempdir().unwrap();
-    let Some(mut browser) = Browser::start(profile.path()) else {
-        eprintln!(
-            "skipping the status page test: Chromium is not installed (apt install chromium)"
-        );
-        return;
-    };
+    let mut browser = Browser::start(profile.path()).expect("Chromium is not installed");
     let free = TcpListener::bind("127.0.0.1:0").unwrap();
     let address = free.local_addr().unwrap();
     drop(free);

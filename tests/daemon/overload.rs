@@ -8,18 +8,18 @@ use std::time::Duration;
 use crate::process::{Daemon, connect, get, post};
 use crate::stopwatch::Stopwatch;
 
-/// Maximum latency of a plugin request. Docker's own timeout is several times longer.
-const MAX_LATENCY: Duration = Duration::from_secs(10);
+/// A plugin request that takes this long was blocked by the other clients; it normally takes
+/// milliseconds.
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Number of idle connections, which exceeds the servers' connection limit.
 const IDLE_CONNECTIONS: usize = 100;
 
 #[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
 fn docker_is_served_under_status_load() {
     let sockets = [("WEAVE_LEGACY_SOCKETS", "weavemesh")];
-    let Some(daemon) = Daemon::start(&[], &sockets) else {
-        return;
-    };
+    let daemon = Daemon::start(&[], &sockets);
     let control = daemon.path("run/weave/control.sock");
     let docker = daemon.path("run/docker/plugins/weavemesh.sock");
     let ended = AtomicBool::new(false);
@@ -57,7 +57,7 @@ impl Drop for SetOnDrop<'_> {
     }
 }
 
-/// Makes the plugin requests that attach and detach a container, and checks their latency.
+/// Makes the plugin requests that attach and detach a container.
 fn attach_and_detach(docker: &std::path::Path) {
     let network = r#""NetworkID":"6e6574776f726b""#;
     let endpoint = format!(r#"{network},"EndpointID":"656e64706f696e74""#);
@@ -85,6 +85,6 @@ fn attach_and_detach(docker: &std::path::Path) {
         let took = begin.elapsed();
         println!("{call}: {took:?}");
         assert!(response.starts_with("HTTP/1.1 200"), "{call}: {response}");
-        assert!(took < MAX_LATENCY, "{call}: {took:?}");
+        assert!(took < TIMEOUT, "{call}: {took:?}");
     }
 }

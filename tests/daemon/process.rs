@@ -24,11 +24,8 @@ pub(crate) struct Daemon {
 }
 
 impl Daemon {
-    /// Starts a daemon and waits until it responds. Returns `None` unless running as root.
-    pub(crate) fn start(args: &[&str], variables: &[(&str, &str)]) -> Option<Self> {
-        if !nix::unistd::geteuid().is_root() {
-            return None;
-        }
+    /// Starts a daemon and waits until it responds.
+    pub(crate) fn start(args: &[&str], variables: &[(&str, &str)]) -> Self {
         // Isolates ports and firewall rules. Threads spawned from now on inherit the namespace.
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
         let mut up = Command::new("ip");
@@ -50,7 +47,7 @@ impl Daemon {
             assert!(begin.elapsed() < TIMEOUT, "the daemon did not start");
             std::thread::sleep(Duration::from_millis(20));
         }
-        Some(daemon)
+        daemon
     }
 
     /// Runs the CLI against this daemon.

@@ -7,10 +7,9 @@ use crate::process::{Daemon, get};
 const PASSWORD: &str = "correct horse battery staple";
 
 #[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
 fn status_output_contains_no_secrets() {
-    let Some(daemon) = Daemon::start(&[], &[("WEAVE_PASSWORD", PASSWORD)]) else {
-        return;
-    };
+    let daemon = Daemon::start(&[], &[("WEAVE_PASSWORD", PASSWORD)]);
     let identity = fs::read_to_string(daemon.path("var/lib/weave/identity.json")).unwrap();
     let identity: serde_json::Value = serde_json::from_str(&identity).unwrap();
     let key = identity["secret_key"].as_str().expect("a key");

@@ -9,15 +9,14 @@ use crate::process::{Daemon, post};
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 #[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
 fn readiness_is_signalled_once_plugin_sockets_listen() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("notify");
     let listener = UnixDatagram::bind(&path).unwrap();
     listener.set_read_timeout(Some(TIMEOUT)).unwrap();
     let variables = [("NOTIFY_SOCKET", path.to_str().unwrap())];
-    let Some(daemon) = Daemon::start(&[], &variables) else {
-        return;
-    };
+    let daemon = Daemon::start(&[], &variables);
     let mut buffer = [0; 64];
     let length = listener.recv(&mut buffer).unwrap();
     assert_eq!(&buffer[..length], b"READY=1");
