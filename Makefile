@@ -11,13 +11,15 @@ BOLLARD := tests/lab/clients/bollard
 PART := tests/part.sh
 # Lint and test builds yield the CPU to the plugin build, which takes longest.
 BUILD := nice cargo
-UNIT := test --locked --lib --config profile.test.package.weave-net.opt-level=0
-OTHERS := test --locked --bins --test '*'
+# Without root, the tests that need it are reported as ignored.
+ROOT_TESTS := $(if $(filter 0,$(shell id -u)),--features root-tests)
+UNIT := test --locked $(ROOT_TESTS) --lib --config profile.test.package.weave-net.opt-level=0
+OTHERS := test --locked $(ROOT_TESTS) --bins --test '*'
 # Benchmarks use the same target and flags as rootfs-build/build.sh.
 TARGET = $(shell rustc -vV | sed -n 's/^host: //p')
 AS_SHIPPED := RUSTFLAGS="-C target-feature=+crt-static"
 
-.PHONY: help deps test-deps plugin install uninstall release push check unit unit-tests other-tests clients lab-test test page-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-crowd fuzz
+.PHONY: help deps test-deps plugin install uninstall release push check unit unit-tests other-tests clients engines lab-test test page-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-crowd bench-recovery fuzz
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | column -t -s $$'\t'
@@ -48,6 +50,7 @@ push: plugin ## push the plugin to REGISTRY=host[:port]
 
 check: ## check formatting, lints and documentation
 	@$(PART) formatting cargo fmt --check
+	@$(PART) shellcheck nice tests/shellcheck.sh
 	@$(PART) clippy $(BUILD) clippy --locked --all-targets -- -D warnings
 	@$(PART) documentation env RUSTDOCFLAGS="-D warnings" $(BUILD) doc --locked --no-deps
 
@@ -63,16 +66,20 @@ other-tests:
 	@$(PART) 'simulations, namespaces, processes' cargo $(OTHERS)
 
 clients:
-	@! command -v cargo >/dev/null || $(PART) 'build of the client with bollard' cargo build --quiet --locked --manifest-path $(BOLLARD)/Cargo.toml --target-dir $(BOLLARD)/target
+	@$(PART) 'build of the client with bollard' cargo build --quiet --locked --manifest-path $(BOLLARD)/Cargo.toml --target-dir $(BOLLARD)/target
+
+# The default engine, and the oldest one, which a few cases prefer.
+engines:
+	@$(PART) 'download of the engines' sh -c 'for engine in $(or $(ENGINE),"" 20.10); do tests/lab/host/engines.sh "$$engine" || exit; done'
 
 # Prebuild the client only for a full run. A single case has time to build it.
-lab-test: plugin $(if $(TEST),,clients) ## tests on real engines (ENGINE=20.10|26|28, TEST=part of a name)
+lab-test: plugin $(if $(TEST),,clients engines) ## tests on real engines (ENGINE=28|26|20.10|native, TEST=part of a name)
 	@$(PART) 'cases on real engines' tests/lab/run.sh $(TEST)
 
 test: unit lab-test ## all tests
 
-page-test: ## render the status page in Chromium, if installed; screenshots go to target/page
-	cargo test --locked --lib status::tests -- --nocapture
+page-test: ## render the status page in Chromium; screenshots go to target/page
+	cargo test --locked --lib status::tests -- --include-ignored --nocapture
 
 # Not part of `make test`: it takes an hour under emulation.
 vm-test: ## test the plugin on stock Debian machines in qemu, amd64 and arm64 together (as root)
@@ -100,6 +107,9 @@ bench-mesh: plugin ## measure the CPU and memory use of a large mesh (as root; O
 
 bench-crowd: plugin ## measure the cost of many remote containers to one host (as root; OTHER=another binary to compare with, CONTAINERS="0 1000 10000 100000")
 	tests/lab/measure/crowd.sh $(OTHER) plugin/rootfs/weave
+
+bench-recovery: $(if $(BUNDLE),,plugin) ## measure failure detection and restart times, as stated in the README (as root, on an idle machine)
+	tests/lab/measure/recovery.sh
 
 # Also measures GotaTun, a Rust implementation of WireGuard, if it can be built.
 bench: plugin ## measure the datapath and attaching containers against other networks (as root); writes benches/RESULTS.md

@@ -24,8 +24,7 @@ entries() { # FROM TO: addresses as `bridge` takes them
     printf "fdb add 02:00:00:%02x:%02x:%02x dev port0 master static\n", n / 65536 % 256, n / 256 % 256, n % 256}'
 }
 read_milliseconds() { # the best of three, in the kernel
-  local number
-  for number in 1 2 3; do
+  for _ in 1 2 3; do
     ip netns exec $host bash -c 'TIMEFORMAT=%S; time bridge fdb show br br0 >/dev/null' 2>&1
   done | sort -n | awk 'NR == 1 {printf "%d\n", $1 * 1000}'
 }

@@ -24,8 +24,9 @@ build() {
   esac
   if [[ $target != "$host" ]]; then
     local gcc=${target%%-*}-linux-gnu-gcc variable=${target^^}
-    command -v "$gcc" >/dev/null && compgen -G "$(rustc --print target-libdir --target "$target")/libstd-*" >/dev/null ||
+    if ! command -v "$gcc" >/dev/null || ! compgen -G "$(rustc --print target-libdir --target "$target")/libstd-*" >/dev/null; then
       fail "compiler or Rust's library for $ARCH is missing: run 'make deps ARCH=$ARCH'"
+    fi
     export "CARGO_TARGET_${variable//-/_}_LINKER=$gcc"
   fi
   # An explicit target keeps the flag from applying to build scripts and procedural macros.

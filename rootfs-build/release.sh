@@ -18,9 +18,9 @@ for arch in ${ARCH:-amd64 arm64}; do
   cp plugin/rootfs/weave "release/weave-$arch"
   pack "release/plugin-$arch.tar.gz" -C plugin config.json rootfs
   [[ $arch == "$own" ]] || continue
-  [[ $(release/weave-$arch --version) == "weave $version" ]] ||
-    { echo "release: expected version $version, got $(release/weave-$arch --version)" >&2; exit 1; }
-  release/weave-$arch manual release/share
+  [[ $(release/weave-"$arch" --version) == "weave $version" ]] ||
+    { echo "release: expected version $version, got $(release/weave-"$arch" --version)" >&2; exit 1; }
+  release/weave-"$arch" manual release/share
   pack release/manual.tar.gz -C release/share .
   rm -r release/share
 done

@@ -33,8 +33,8 @@ def parse_arguments():
     add("--mode", choices=["standalone", "swarm"], default="standalone")
     add(
         "--engine",
-        default=os.environ.get("ENGINE") or "native",
-        help="20.10, 26, 28 or a directory (default: ENGINE, or the machine's own)",
+        default=os.environ.get("ENGINE") or "28",
+        help="28, 26, 20.10, native or a directory (default: ENGINE, or 28)",
     )
     add("--replay", type=Path, metavar="PLAN", help="run a plan.jsonl; give its seed and mode too")
     add("--self-check", action="store_true", help="prove that every invariant can fail")

@@ -6,7 +6,7 @@ set -euo pipefail
 
 usage() {
   cat <<'TEXT'
-usage: lab.sh COMMAND...          LAB=name (default lab), ENGINE=native|20.10|26|28|FOLDER, LAB_MTU=1500
+usage: lab.sh COMMAND...          LAB=name (default lab), ENGINE=28|26|20.10|native|FOLDER, LAB_MTU=1500
   up [N]                          start N hosts (default 3) and wait for their engines
   down                            stop all hosts and delete their state
   ps                              hosts, engines and their state
@@ -119,7 +119,7 @@ hosts() { # numbers of the hosts that exist, running or not
 
 pid_of() { # N
   local pid
-  pid=$(cat "$RUN/host$1/pid" 2>/dev/null) || fail "host $1 of lab '$LAB' is not running (lab.sh up)"
+  read -r pid 2>/dev/null <"$RUN/host$1/pid" || fail "host $1 of lab '$LAB' is not running (lab.sh up)"
   echo "$pid"
 }
 
@@ -196,7 +196,6 @@ dockerd_start() { # N
   (
     cgroup_enter "$number"
     # GOGC: dockerd re-executes itself for each container, and spent a third of that time in GC.
-    # shellcheck disable=SC2086
     exec setsid env -i PATH="$(<"$RUN/path")" HOME=/root GOGC=400 ${DOCKERD_ENV:-} nsenter -t "$pid" -m -u -n -p $CGROUP_NS -- \
       dockerd --insecure-registry $UNDERLAY.0/24 "${parent[@]}" "${flags[@]}"
   ) </dev/null >>"$RUN/host$number/dockerd.log" 2>&1 9>&- &
@@ -216,7 +215,7 @@ dockerd_wait() { # N
   until dockerd_answers "$1"; do
     kill -0 "$(<"$RUN/host$1/dockerd.outer")" 2>/dev/null || fail "dockerd on host $1 exited: $(tail -n 3 "$RUN/host$1/dockerd.log")"
     ((SECONDS < deadline)) || fail "dockerd on host $1 is not responding after $START_SECONDS s, see lab.sh log $1"
-    pause 0.02
+    pause 0.05
   done
 }
 
@@ -247,10 +246,20 @@ dockerd() { # N VERB [FLAGS...]
 host_up() { host_start "$1"; dockerd_start "$1"; }
 
 host_prepare() { # N: creates the state directory from the template
-  local state=$STATE/host$1
+  local state=$STATE/host$1 part copied=()
   mkdir -p "$state/lib"
   [[ -n ${LAB_TEMPLATE:-} ]] || return 0
-  cp -a "$LAB_TEMPLATE" "$state/lib/docker"
+  mkdir "$state/lib/docker"
+  for part in "$LAB_TEMPLATE"/*; do
+    # Layers and plugins are large and never modified in place, so the hosts share their files.
+    if [[ $part == */overlay2 || $part == */plugins ]] && [[ $(stat -c %d "$part" "$state" | uniq | wc -l) == 1 ]]; then
+      cp -al "$part" "$state/lib/docker"
+    else
+      copied+=("$part")
+    fi
+  done
+  cp -a "${copied[@]}" "$state/lib/docker"
+  chmod --reference "$LAB_TEMPLATE" "$state/lib/docker"
   touch "$STATE/has-image"
   # This marker turns the first `plugin create` into a no-op.
   mv "$state/lib/docker/created" "$state/created" 2>/dev/null || true
@@ -261,7 +270,9 @@ host_prepare() { # N: creates the state directory from the template
 # cgroup v1 all hosts' plugins would share one.
 plugin_rename() { # FOLDER N
   local id new
-  for id in $(ls "$1" | grep -xE '[0-9a-f]{64}'); do
+  for id in "$1"/*; do
+    id=${id##*/}
+    [[ $id =~ ^[0-9a-f]{64}$ ]] || continue
     new=$(sha256sum <<<"$id $LAB $2" | cut -c -64)
     mv "$1/$id" "$1/$new"
     sed -i "s/$id/$new/g" "$1/$new/config.json"
@@ -273,7 +284,7 @@ up() {
   [[ $count =~ ^[1-9][0-9]*$ && $count -le 200 ]] || fail "up: expected 1 to 200 hosts, got '$count'"
   [[ $EUID == 0 ]] || fail "needs root"
   [[ ! -e $RUN/up ]] || fail "lab '$LAB' is up already (lab.sh down)"
-  engine_path=$("$HERE/host/engines.sh" "${ENGINE:-native}")
+  engine_path=$("$HERE/host/engines.sh" "${ENGINE:-}")
   down
   mkdir -p "$RUN" "$STATE" /etc/docker
   touch "$RUN/up"

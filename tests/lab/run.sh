@@ -103,7 +103,8 @@ cases "$@" >"$logs/queue"
 count=$(wc -l <"$logs/queue")
 ((count > 0)) || { echo "no case matches '$*'" >&2; exit 2; }
 
-# Build the host templates once.
+# Fetch the engine and build the host templates once, before the lanes start.
+"$HERE/host/engines.sh" "${ENGINE:-}" >/dev/null || exit 1
 templates=$(mktemp -d /var/lib/weave-lab-XXXXXX)
 pids=()
 trap 'kill "${pids[@]}" 2>/dev/null; wait; rm -rf "$templates"' EXIT

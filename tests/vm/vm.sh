@@ -50,7 +50,7 @@ ssh_options() { # N
 }
 
 on() { # N CMD...
-  # shellcheck disable=SC2046
+  # shellcheck disable=SC2029,SC2046
   ssh $(ssh_options "$1") root@127.0.0.1 "${@:2}"
 }
 

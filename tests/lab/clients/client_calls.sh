@@ -55,7 +55,6 @@ report_call 'no secrets' docker secret ls
 report_call 'leave no swarm' docker swarm leave
 
 none='--network none'
-# shellcheck disable=SC2086
 {
   report_call run docker run --rm $none lab echo hi
   report_call 'run fails' docker run --rm $none lab sh -c 'echo err >&2; exit 7'

@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# Unpacks another Docker Engine version and prints its directories in PATH format. Does not modify
-# the machine's packages or apt lists.
+# Unpacks a Docker Engine version and prints its directories in PATH format. Does not modify the
+# machine's packages or apt lists.
 set -euo pipefail
 
-ENGINE=${1:?usage: engines.sh native|20.10|26|28|FOLDER}
+# 28, 26, 20.10, native (the installed engine) or a directory. The default is the newest that Debian
+# packages.
+ENGINE=${1:-28}
 CACHE=${WEAVE_LAB_CACHE:-/var/cache/weave-lab}
 
 native_version() { dockerd --version 2>/dev/null | sed -n 's/^Docker version \([0-9.]*\).*/\1/p'; }
@@ -27,7 +29,7 @@ fetch() {
   local options=(
     -o Dir::State="$apt/state" -o Dir::State::status=/dev/null -o Dir::Cache="$apt/cache"
     -o Dir::Etc::sourcelist="$apt/sources.list" -o Dir::Etc::sourceparts=/dev/null
-    -o Dir::Etc::preferencesparts=/dev/null -o Acquire::Languages=none -o APT::Sandbox::User=root
+    -o Dir::Etc::preferencesparts=/dev/null -o Acquire::Languages=none -o Acquire::Retries=3 -o APT::Sandbox::User=root
   )
   apt-get "${options[@]}" -qq update >&2
   (cd "$apt/debs" && rm -f ./*.deb && apt-get "${options[@]}" -qq download docker.io containerd >&2)

@@ -28,7 +28,7 @@ nothing_lost() { # N
 }
 
 conflicts_contain() { # N WORDS
-  ipam "$1" '.ipam.conflicts[]' | grep -qiF -- "$2"
+  ipam "$1" '.ipam.conflicts[]' | matches -iF -- "$2"
 }
 
 no_conflicts() { [[ -z $(ipam "$1" '.ipam.conflicts[]') ]]; }
@@ -69,7 +69,6 @@ assert_unique() { # FILE COUNT
 
 # Calls an IPAM driver method on the plugin socket.
 call() { # N METHOD JSON
-  # shellcheck disable=SC2016
   on "$1" sh -c 'curl -s --max-time 10 --unix-socket /run/docker/plugins/*/weave.sock -d "$2" "http://plugin/IpamDriver.$1"' - "$2" "$3"
 }
 

@@ -13,7 +13,6 @@ on() { # N CMD...
     echo "lab: host $1 of lab '$LAB' is not running (lab.sh up)" >&2
     return 1
   }
-  # shellcheck disable=SC2086
   PATH=$path nsenter -t "$pid" -m -u -n -p $CGROUP_NS -- "${@:2}"
 }
 

@@ -19,25 +19,29 @@ set -o errtrace
 fail() { echo "failed: $*" >&2; exit 1; }
 . "$LIB/enter.sh"
 
-# `grep -q` exits at the first match, which fails the pipeline under `pipefail` if the writer gets
-# SIGPIPE. This wrapper reads all input.
-grep() {
-  local flags=$1
-  if [[ $flags != -[a-zA-Z]* || $flags != *q* ]]; then command grep "$@"; return; fi
-  shift
-  command grep "${flags/q/c}" -h "$@" | awk '{found += $1} END {exit !found}'
-}
+# Replaces `grep -q` at the end of a pipeline. That exits at the first match, so the writer may get
+# SIGPIPE and fail the pipeline under `pipefail`. Without -q, grep drains its input.
+matches() { grep "$@" >/dev/null; } # GREP-ARGS...
 
 # ---- hosts ------------------------------------------------------------------------------------------
 
 lab() { "$LIB/../lab.sh" "$@"; }
-d() { on "$1" docker "${@:2}"; } # docker on host N
+# Runs docker on host N. It exits too soon to benefit from garbage collection or a second thread.
+d() { GOGC=800 GOMAXPROCS=1 on "$1" docker "${@:2}"; }
 
-host_numbers() { lab ps | sed -n 's/^host\([0-9]*\) .*/\1/p'; }
+host_numbers() { # of all hosts, running or not
+  local dir
+  for dir in "$RUN"/host*; do [[ ! -d $dir ]] || echo "${dir##*/host}"; done
+}
 
 # The run.sh template that lab_up starts from: `image` has the test image, and `plugin` also has the
 # plugin, created but disabled.
 template=plugin
+
+# Runs this case on the given engine unless ENGINE is set. The templates belong to the default one.
+prefer_engine() { # VERSION
+  [[ -n ${ENGINE:-} ]] || export ENGINE=$1 LAB_TEMPLATES=
+}
 
 lab_up() { # N: hosts with the test image
   LAB_TEMPLATE=${LAB_TEMPLATES:+$LAB_TEMPLATES/$template} lab up "$1"
@@ -78,7 +82,7 @@ swarm_join() { # N
 
 # Tasks are only scheduled on nodes known to have the plugin. Nodes report it every 20 seconds.
 plugin_known_to_swarm() { # N
-  d 1 node inspect -f '{{range .Description.Engine.Plugins}}{{.Type}} {{.Name}}{{"\n"}}{{end}}' "host$1" | grep -qi "^network.*$PLUGIN"
+  d 1 node inspect -f '{{range .Description.Engine.Plugins}}{{.Type}} {{.Name}}{{"\n"}}{{end}}' "host$1" | matches -i "^network.*$PLUGIN"
 }
 
 peer_list() { # N
@@ -99,7 +103,7 @@ value() { weave "$1" report -f "$2"; } # N TEMPLATE
 
 # Whether a warning of host N contains the text. Both fail while the daemon does not respond.
 warning_lines() { value "$1" '{{range .warnings}}{{.message}}; {{.remedy}}{{"\n"}}{{end}}'; }
-has_warning() { warning_lines "$1" | grep -qF -- "$2"; } # N TEXT
+has_warning() { warning_lines "$1" | matches -F -- "$2"; } # N TEXT
 has_no_warning() { local all; all=$(warning_lines "$1") && [[ $all != *"$2"* ]]; } # N TEXT
 
 # Prints the number of peers connected to host N, or nothing if its daemon does not respond.
@@ -161,12 +165,11 @@ slow_runtime() { # N SECONDS
   local program=$WORK/slow-runc-$1
   printf '#!/bin/sh\ncase " $* " in *" create "*) sleep %s ;; esac\nexec runc "$@"\n' "$2" >"$program"
   chmod +x "$program"
-  # shellcheck disable=SC2016
   on "$1" sh -c 'echo "{\"runtimes\": {\"slow\": {\"path\": \"$1\"}}}" >/etc/docker/daemon.json
     kill -HUP "$(cat /run/docker.pid)"' - "$program"
   wait_for 10 knows_slow_runtime "$1"
 }
-knows_slow_runtime() { d "$1" info -f '{{json .Runtimes}}' | grep -q '"slow"'; }
+knows_slow_runtime() { d "$1" info -f '{{json .Runtimes}}' | matches '"slow"'; }
 
 address() { # N CONTAINER NETWORK
   d "$1" inspect -f "{{(index .NetworkSettings.Networks \"$3\").IPAddress}}" "$2"
@@ -177,12 +180,49 @@ interface() { # N CONTAINER ADDRESS: the interface that has the address
 }
 
 reaches() { # N CONTAINER ADDRESS: tries five pings, as replies may be late
-  # shellcheck disable=SC2016
   d "$1" exec "$2" sh -c 'for try in 1 2 3 4 5; do ping -c 1 -W 2 "$0" && exit; done; exit 1' "$3" >/dev/null
 }
 
+# Succeeds if pings get no reply or have no route. Any other error, such as a missing container or
+# address, fails the case. A missing reply does not prove isolation; see assert_isolated.
 reaches_not() { # N CONTAINER ADDRESS
-  ! d "$1" exec "$2" ping -c 1 -W 2 "$3" >/dev/null
+  local output
+  [[ $3 =~ ^[0-9]+(\.[0-9]+){3}$|^[0-9a-f]*:[0-9a-f:]+$ ]] || fail "reaches_not: '$3' is not an address"
+  d "$1" exec "$2" /usr/bin/ip -o addr show scope global | matches . ||
+    fail "reaches_not: $2 on host$1 is not running or has no address"
+  if output=$(d "$1" exec "$2" ping -c 5 -i 0.1 -W 2 "$3" 2>&1); then
+    echo "$2 reaches $3" >&2
+    return 1
+  fi
+  [[ $output == *' 0 packets received'* || $output == *'Network is unreachable'* ]] ||
+    fail "reaches_not: $2 on host$1 could not ping $3: $output"
+}
+
+# Asserts that nothing from the sender arrives in the victim while it pings the victim's address.
+# Captures at the victim, so that a leak in one direction is detected too.
+assert_isolated() { # N SENDER M VICTIM ADDRESS [PING-ARGS...]
+  local frames=$WORK/isolated sender victim macs capture output mac
+  sender=$(container_pid "$1" "$2") victim=$(container_pid "$3" "$4")
+  [[ -n $(interface "$3" "$4" "$5") ]] || fail "assert_isolated: $4 does not have the address '$5'"
+  # This omits the interface on docker_gwbridge, which the two may legitimately share.
+  macs=$(d "$1" inspect -f '{{range .NetworkSettings.Networks}}{{.MacAddress}} {{end}}' "$2")
+  [[ $macs == *:* ]] || fail "assert_isolated: $2 has no interface"
+  : >"$frames.log"
+  on "$3" nsenter -t "$victim" -n tcpdump --immediate-mode -Alnei any 'arp or icmp' >"$frames" 2>"$frames.log" &
+  capture=$!
+  wait_for 5 grep -q 'listening on' "$frames.log"
+  # The payloads spell "leaked" and "marker". The marker shows that the capture works.
+  output=$(on "$1" nsenter -t "$sender" -n ping -n -c 5 -i 0.1 -W 2 -p 6c65616b6564 "${@:6}" "$5" 2>&1) &&
+    fail "$2 reaches $4"
+  [[ $output == *' packets transmitted, 0 received'* ]] || fail "assert_isolated: $2 could not ping $5: $output"
+  on "$3" nsenter -t "$victim" -n ping -n -c 1 -p 6d61726b6572 127.0.0.1 >/dev/null
+  wait_for 5 grep -q marker "$frames"
+  on "$3" pkill -f '^tcpdump .* arp or icmp$'
+  wait "$capture" || true
+  if grep -B 1 leaked "$frames"; then fail "a packet from $2 arrived in $4"; fi
+  for mac in $macs; do
+    if grep -F "$mac" "$frames"; then fail "a frame from $2 arrived in $4"; fi
+  done
 }
 
 # Pings with the largest packet that the MTU allows, with fragmentation prohibited.
@@ -275,9 +315,10 @@ median() { sort -n | awk '{v[NR] = $1} END {print NR % 2 ? v[(NR + 1) / 2] : (v[
 patience_ms() { echo $(($1 * 3000 + 20000)); } # SECONDS
 
 # Polls until the command succeeds. On timeout (see patience_ms), prints its output and fails. The
-# interval backs off to a tenth of the elapsed time, which leaves the CPU to other lanes.
+# interval backs off to a fifth of the elapsed real time, up to a second, which leaves the CPU to
+# other lanes.
 wait_for() { # SECONDS CMD...
-  local seconds=$1 begin waited rest limit
+  local seconds=$1 begin waited rest limit started=${EPOCHREALTIME/[.,]/}
   limit=$(patience_ms "$1")
   shift
   begin=$(limit_ms)
@@ -287,9 +328,9 @@ wait_for() { # SECONDS CMD...
       cat "$WORK/wait" >&2
       fail "timed out after $waited ms (nominal limit $seconds s): $*"
     fi
-    rest=$((waited < 500 ? 50 : waited > 9990 ? 999 : waited / 10))
-    printf -v rest 0.%03d $rest
-    pause $rest
+    rest=$(((${EPOCHREALTIME/[.,]/} - started) / 5000))
+    printf -v rest 0.%03d $((rest < 50 ? 50 : rest > 999 ? 999 : rest))
+    pause "$rest"
   done
 }
 
@@ -314,7 +355,8 @@ limit_ms() {
   echo $(((${EPOCHREALTIME/[.,]/} - ${stalled#total=} * 3 / 4) / 1000))
 }
 
-# Runs a command and fails if it took longer than patience_ms allows.
+# Detects a hang: fails if the command took longer than patience_ms allows. SECONDS itself is not
+# checked.
 within() { # SECONDS CMD...
   local seconds=$1 begin took
   shift
@@ -340,6 +382,12 @@ assert_refused() { # WORDS CMD...
 
 links_in_weave_namespace() { # N
   on "$1" sh -c '[ ! -e /run/netns/weave ] || ip -n weave -o link show' | awk -F': ' '$2 !~ /^lo(@|$)/ {print $2}'
+}
+
+assert_no_vxlan_device() { # N
+  local links
+  links=$(links_in_weave_namespace "$1")
+  if grep -E '^v[xy]-' <<<"$links"; then fail "host$1 has a VXLAN device"; fi
 }
 
 # Fails if the namespace cannot be entered, since its contents are then unknown.
@@ -372,7 +420,6 @@ no_zombies_left() { # N
 clean_host() { # N: no containers, no networks of ours
   local ids
   ids=$(d "$1" ps -aq)
-  # shellcheck disable=SC2086
   [[ -z $ids ]] || d "$1" rm -f $ids >/dev/null
   remove_networks "$1" -f scope=local
 }
@@ -382,25 +429,23 @@ clean_host() { # N: no containers, no networks of ours
 remove_networks() { # N [FILTERS...]
   local ids
   ids=$(d "$1" network ls -q -f "driver=$PLUGIN" "${@:2}") || return 1
-  # shellcheck disable=SC2086
   [[ -z $ids ]] || d "$1" network rm $ids >/dev/null
 }
 
 residue_check() {
-  local number ids
-  if [[ $(d 1 info -f '{{.Swarm.ControlAvailable}}' 2>/dev/null) == true ]]; then
-    ids=$(d 1 service ls -q)
-    # shellcheck disable=SC2086
-    [[ -z $ids ]] || d 1 service rm $ids >/dev/null
-  fi
+  local number services='' is_manager engines=()
   for number in $(host_numbers); do
-    on "$number" docker version >/dev/null 2>&1 || continue
-    wait_for 20 clean_host "$number"
+    ! on "$number" curl -sf --unix-socket /run/docker.sock http://docker/_ping >/dev/null 2>&1 || engines+=("$number")
   done
-  if [[ -n ${ids:-} ]]; then wait_for 20 no_tasks_left; fi
-  if [[ $(d 1 info -f '{{.Swarm.ControlAvailable}}' 2>/dev/null) == true ]]; then wait_for 20 remove_networks 1; fi
-  for number in $(host_numbers); do
-    on "$number" docker version >/dev/null 2>&1 || continue
+  is_manager=$(d 1 info -f '{{.Swarm.ControlAvailable}}' 2>/dev/null) || true
+  if [[ $is_manager == true ]]; then
+    services=$(d 1 service ls -q)
+    [[ -z $services ]] || d 1 service rm $services >/dev/null
+  fi
+  for number in "${engines[@]}"; do wait_for 20 clean_host "$number"; done
+  [[ -z $services ]] || wait_for 20 no_tasks_left
+  [[ $is_manager != true ]] || wait_for 20 remove_networks 1
+  for number in "${engines[@]}"; do
     wait_for 5 no_links_left "$number"
     wait_for 5 no_veths_left "$number"
     wait_for 5 no_zombies_left "$number"

@@ -12,7 +12,6 @@ launch_up() { # N [ARGS...]
   local number
   lab_up "$1"
   for ((number = 1; number <= $1; number++)); do
-    # shellcheck disable=SC2046
     launch $number $(peer_list "$1") "${@:2}" >/dev/null
   done
   mesh_ready "$1"
@@ -56,7 +55,6 @@ launch_down() {
   local number ids
   for number in $(host_numbers); do
     ids=$(d "$number" ps -aq)
-    # shellcheck disable=SC2086
     [[ -z $ids ]] || wait_for 30 d "$number" rm -f $ids
     on "$number" timeout 120 "$WEAVE" reset --force 2>/dev/null
   done

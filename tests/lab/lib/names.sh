@@ -15,16 +15,15 @@ dns_up() { # N [K=V...]: hosts with weaveDNS
 dns_run() { # N NAME NETWORK [ARGS...]: a container that uses weaveDNS
   local arguments
   arguments=$(weave "$1" dns-args) || return 1
-  # shellcheck disable=SC2086
   run "$1" "$2" "$3" $arguments "${@:4}"
 }
 
 dns_query() { # N NAME [TYPE...]: as host N itself
-  on "$1" timeout 60 python3 "$CLIENTS/dns.py" ask "$(dns_server "$1")" "${@:2}"
+  on "$1" timeout 60 python3 -S "$CLIENTS/dns.py" ask "$(dns_server "$1")" "${@:2}"
 }
 
 dns_query_in() { # N CONTAINER NAME [TYPE...]: from the container, bypassing Docker's DNS
-  on "$1" nsenter -t "$(container_pid "$1" "$2")" -n timeout 60 python3 "$CLIENTS/dns.py" ask "$(dns_server "$1")" "${@:3}"
+  on "$1" nsenter -t "$(container_pid "$1" "$2")" -n timeout 60 python3 -S "$CLIENTS/dns.py" ask "$(dns_server "$1")" "${@:3}"
 }
 
 prints() { # EXPECTED CMD...

@@ -15,7 +15,6 @@ partial_mesh() { # NEIGHBOURS [K=V...]
   settings=("${@:2}")
   lab_up "$count"
   on_all "$count" partial_host
-  # shellcheck disable=SC2086
   for ((number = 1; number <= count; number++)); do wait_for 15 has_connections $number "$(wc -w <<<"${neighbours[number]}")"; done
 }
 
@@ -42,7 +41,7 @@ sever() { # N M PROTOCOLS
 last_logged() { # N M WORDS
   local peer
   peer=$(report "$1" | jq -r ".transports[] | select(.nickname == \"host$2\") | .peer")
-  lab log "$1" | grep "transport chosen peer=[^=]*${peer::10}" | tail -n 1 | grep -q "$3"
+  lab log "$1" | grep "transport chosen peer=[^=]*${peer::10}" | tail -n 1 | matches "$3"
 }
 
 # Starts a multicast listener on hosts 1 to N, and stores their addresses in `there`.

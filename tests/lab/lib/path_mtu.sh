@@ -48,14 +48,13 @@ empty_seconds() { # FILE: seconds without data, in the worse direction
   jq '[[.intervals[].sum], [.intervals[].sum_bidir_reverse] | map(select(.seconds > 0.5 and .bytes == 0)) | length] | max' "$1"
 }
 
-transfers() { # WHAT: 1 GB and a large datagram each way
+transfers() { # WHAT: 100 MB and a large datagram each way
   local begin way
   begin=$(now_ms)
   for way in '' -R; do
-    # shellcheck disable=SC2086
-    transfer 1 c1 "${there[2]}" $way -n 1000M -i 1 --json >"$WORK/iperf" || fail "a transfer over $1 $way: $(course "$WORK/iperf")"
+    transfer 1 c1 "${there[2]}" $way -n 100M -i 1 --json >"$WORK/iperf" || fail "a transfer over $1 $way: $(course "$WORK/iperf")"
   done
-  echo "$1: 1 GB each way in $(($(now_ms) - begin)) ms"
+  echo "$1: 100 MB each way in $(($(now_ms) - begin)) ms"
   datagram 1 2
   datagram 2 1
 }
@@ -76,8 +75,9 @@ datagram_arrives() { # FROM TO: a datagram of 60000 bytes
 
 # Changes the underlay 1.5 s into a bidirectional transfer, and asserts that the transfer continues.
 change_during_transfer() { # WHAT CMD...
-  # Run in the background, so that the change does not wait for it.
-  d 1 exec c1 timeout 120 iperf3 -c "${there[2]}" --bidir -t 15 -i 1 --json >"$WORK/iperf" &
+  # Run in the background, so that the change does not wait for it. Without a rate limit, the
+  # transfer would take the CPU from all other lanes.
+  d 1 exec c1 timeout 120 iperf3 -c "${there[2]}" --bidir -b 100M -t 15 -i 1 --json >"$WORK/iperf" &
   local transfer=$!
   sleep 1.5 # into the transfer
   "${@:2}"

@@ -20,7 +20,7 @@ inside() { # N CONTAINER CMD...
 }
 
 client() { # N CONTAINER ARGS...
-  inside "$1" "$2" python3 "$CLIENTS/client.py" "${@:3}"
+  inside "$1" "$2" python3 -S "$CLIENTS/client.py" "${@:3}"
 }
 
 answers() { # N CONTAINER ADDRESS CONNECTIONS: how many servers answer
@@ -48,23 +48,15 @@ rules() { # N CONTAINER VIP
   inside "$1" "$2" nft list map ip weave "tasks-$3" | grep -oE ' : [0-9.]+' | cut -d' ' -f3
 }
 
-rules_with() { rules "$1" "$2" "$3" | grep -qxF "$4"; }
+rules_with() { rules "$1" "$2" "$3" | matches -xF "$4"; }
 rules_without() { ! rules_with "$@"; }
 
-# Prints the milliseconds until a task is added to or removed from a container's rules.
-until_rules() { # with|without N CONTAINER VIP TASK
-  local begin
-  begin=$(limit_ms)
-  wait_for 30 "rules_$1" "${@:2}"
-  echo $(($(limit_ms) - begin))
-}
-
-# Like until_rules, but asserts the limit of patience_ms 1. An idle machine needs at most a second.
+# Waits until a task is added to or removed from a container's rules, and logs how long that took.
 wait_for_rules() { # WHAT with|without N CONTAINER VIP TASK
-  local took
-  took=$(until_rules "${@:2}")
-  echo "figure: $1 to rules on host $3: $took ms"
-  assert_at_most "$took" "$(patience_ms 1)" "milliseconds until the rules changed after: $1"
+  local begin
+  begin=$(now_ms)
+  wait_for 1 "rules_$2" "${@:3}"
+  echo "figure: $1 to rules on host $3: $(($(now_ms) - begin)) ms"
 }
 
 # Starts a background client in a container on host N. The output file's name selects the mode.
@@ -72,7 +64,7 @@ declare -A client_pids
 client_start() { # N CONTAINER FILE VIP RATE
   # The file may still have lines of an earlier client.
   : >"$3"
-  client "$1" "$2" "$(basename "$3")" "$4" 80 "$5" >"$3" 2>&1 &
+  client "$1" "$2" "${3##*/}" "$4" 80 "$5" >"$3" 2>&1 &
   client_pids[$3]=$!
   wait_for 10 test -s "$3"
 }
@@ -95,7 +87,6 @@ load_stop() { # WHAT: stops the load, and prints failures and the maximum latenc
 
 # Creates services that have virtual IPs but no tasks.
 many_services() { # N NETWORK-ID COUNT
-  # shellcheck disable=SC2016
   on "$1" bash -c 'for ((n = 1; n <= $2; n++)); do
       echo "{\"Name\":\"more$n\",\"TaskTemplate\":{\"ContainerSpec\":{\"Image\":\"lab\"},\"Networks\":[{\"Target\":\"$1\"}]},
         \"Mode\":{\"Replicated\":{\"Replicas\":0}}}" |

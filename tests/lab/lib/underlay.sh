@@ -57,7 +57,6 @@ daemons() { # HOSTS ADDRESSES [K=V...]
   local host
   for host in $1; do
     mkdir -p "$STATE/$host"/{run/docker/plugins,var/lib}
-    # shellcheck disable=SC2086
     ip netns exec "under-$LAB-$host" env -i "PATH=$PATH" "${@:3}" "WEAVE_HOST_ROOT=$STATE/$host" \
       "$BUNDLE/rootfs/weave" daemon --no-dns --nickname "$host" $2 >"$STATE/$host.log" 2>&1 &
     processes+=($!)
@@ -85,7 +84,6 @@ assert_traffic_passes() { # ADDRESS-OF-B
   wait_for 20 pings -s 8000 -M dont "$1"
   background b iperf3 -s
   for way in '' -R; do
-    # shellcheck disable=SC2086
     wait_for 40 inside a timeout 15 iperf3 -c "$1" -n 1M $way
   done
 }

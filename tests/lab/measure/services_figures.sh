@@ -55,7 +55,6 @@ has_rules() { [[ $(inside 2 probe-weave nft list map ip weave virtual | grep -o 
 wait_for 60 has_rules
 rounds many
 start_once() { # NETWORK: milliseconds from container start to exit
-  # shellcheck disable=SC2016
   on 2 bash -c 'docker create --name starts --network "$1" lab true >/dev/null
     begin=$EPOCHREALTIME; docker start -a starts; end=$EPOCHREALTIME
     docker rm starts >/dev/null

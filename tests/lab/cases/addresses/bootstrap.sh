@@ -10,10 +10,10 @@ plugin() { lab plugin "$1" install "${@:2}"; }
 # Without a quorum, requests fail and name the missing peer. Bootstrap resumes once peers join.
 plugin 1 "EXTRA_ARGS=--ipalloc-init=consensus=3" WEAVE_PEERS=$UNDERLAY.2
 network 1 web --ipam-driver "$PLUGIN" --subnet 10.40.0.0/16
-begin=$(limit_ms)
-refusal=$(d 1 run --rm --network web lab true 2>&1) && fail "an address was allocated before the ring was bootstrapped"
-echo "refused after $(($(limit_ms) - begin)) ms: $refusal"
-assert_at_most $(($(limit_ms) - begin)) "$(patience_ms 8)" "ms until the request failed, including Docker's overhead"
+is_refused() {
+  if refusal=$(d 1 run --rm --network web lab true 2>&1); then fail "an address was allocated before the ring was bootstrapped"; fi
+}
+within 8 is_refused
 assert_contains "$refusal" "waiting for 2 of 3 expected peers"
 assert_contains "$refusal" "missing: $UNDERLAY.2:6783 ("
 assert_contains "$(weave 1 status ipam)" "waiting for 2 of 3 expected peers"

@@ -21,9 +21,7 @@ d 1 plugin disable -f "$PLUGIN" >/dev/null
 on 1 rm -rf /var/lib/weave/ipam
 d 1 plugin enable "$PLUGIN" >/dev/null
 wait_for 15 daemon_responds 1
-begin=$(limit_ms)
-assert_refused "host2 cannot be reached" d 1 run --rm --network web lab true
-assert_at_most $(($(limit_ms) - begin)) "$(patience_ms 8)" "ms until the request failed, including Docker's overhead"
+within 8 assert_refused "host2 cannot be reached" d 1 run --rm --network web lab true
 assert_refused "host2 cannot be reached" weave 1 ipam claim near 10.40.0.9/24
 within 2 weave 1 ipam claim far 10.99.0.9/24
 weave 1 ipam release far

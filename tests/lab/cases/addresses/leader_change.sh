@@ -8,7 +8,7 @@
 swarm_up 3
 d 1 node promote host2 host3 >/dev/null
 all_manage() { [[ $(d 2 node ls --format '{{.ManagerStatus}}' | grep -cE 'Leader|Reachable') == 3 ]]; }
-another_leads() { d 2 node ls --format '{{.Hostname}} {{.ManagerStatus}}' | grep -qE 'host[23] Leader'; }
+another_leads() { d 2 node ls --format '{{.Hostname}} {{.ManagerStatus}}' | matches -E 'host[23] Leader'; }
 wait_for 30 all_manage
 wait_for 30 d 3 node ls
 

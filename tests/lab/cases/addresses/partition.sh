@@ -40,12 +40,7 @@ lab cut 3
 gone() { [[ $(ipam 1 '.mesh.peers[] | select(.nickname == "host3").reachable') != true ]]; }
 wait_for 15 gone
 third=$(address 3 c3 web)
-begin=$(limit_ms)
-refusal=$(d 1 run --rm --network web --ip "$third" lab true 2>&1) && fail "an address owned by an unreachable host was allocated"
-took=$(($(limit_ms) - begin))
-assert_contains "$refusal" "host3 cannot be reached"
-echo "refused after $took ms"
-assert_at_most $took "$(patience_ms 4)" "ms until the request failed, including Docker's overhead"
+within 4 assert_refused "host3 cannot be reached" d 1 run --rm --network web --ip "$third" lab true
 lab heal 3
 wait_for 30 has_connections 3 2
 

@@ -32,7 +32,7 @@ run 3 client several
 names=(s{1..10})
 for name in "${names[@]}"; do vip_service "$name" several 1; done
 answers_by_name() { # SERVICE
-  d 3 exec client socat -t 10 - "TCP4:$1:80" </dev/null | grep -q '^10[.]4[12][.]'
+  d 3 exec client socat -t 10 - "TCP4:$1:80" </dev/null | matches '^10[.]4[12][.]'
 }
 vips() { for name in "${names[@]}"; do vip "$name"; done; }
 for name in "${names[@]}"; do wait_for 60 answers_by_name "$name"; done

@@ -51,7 +51,7 @@ assert_eq "$(attached 1 c1 | wc -w)" 3 'addresses of c1'
 d 1 stop -t 3 c1 >/dev/null
 gone_from_ps() { [[ -z $(attached 1 c1) ]]; }
 wait_for 1 gone_from_ps
-no_trace() { ! weave 2 status endpoints | grep -q 'c1 '; }
+no_trace() { ! weave 2 status endpoints | matches 'c1 '; }
 wait_for 5 no_trace
 new=$(weave 1 attach c3)
 [[ $new != "$default1" ]] || fail "the address of a stopped container was reallocated"
@@ -66,7 +66,6 @@ has_all() {
   reaches 2 c2 "$default1" && [[ $(inside ip route) == *"224.0.0.0/4 dev ethwe"* ]]
 }
 for taken in 'addr flush dev ethwe' 'route del 224.0.0.0/4' 'link set ethwe down' 'link del ethwe'; do
-  # shellcheck disable=SC2086
   inside ip $taken
   wait_for 30 has_all
 done
@@ -76,7 +75,7 @@ assert_eq "$(weave 1 attach c1)" "$default1" 'the address attached again'
 reaches 2 c2 "$default1"
 inside ip link set ethwe down
 inside ip link set ethwe name mine up
-named() { weave 1 status | grep -q 'interface ethwe'; }
+named() { weave 1 status | matches 'interface ethwe'; }
 wait_for 30 named
 assert_eq "$(weave 1 attach c1)" "$default1" 'the address attached again'
 wait_for 5 reaches 2 c2 "$default1"

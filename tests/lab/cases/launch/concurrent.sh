@@ -23,7 +23,6 @@ assert_contains "$(plugin_settings 1)" WEAVE_NICKNAME=first
 weave 1 stop
 d 1 plugin enable "$PLUGIN" >/dev/null &
 earlier=$!
-# shellcheck disable=SC2016
 on 1 timeout 300 sh -c 'until "$0" status >/dev/null 2>&1; do sleep 0.01; done; exec "$0" launch' "$WEAVE" >/dev/null
 wait $earlier
 

@@ -39,7 +39,6 @@ assert_eq "$(on 1 ip -6 route show dev weave | grep -v ^fe80)" '' 'host routes f
 # External changes to the interface and the firewall are reverted.
 translates() { on 1 nft list table ip weave-expose; }
 for taken in 'ip addr flush dev weave' 'ip link del weave' 'nft delete table ip weave-expose'; do
-  # shellcheck disable=SC2086
   on 1 $taken
   wait_for 10 on 1 ping -c 1 -W 1 "$two"
   wait_for 10 translates

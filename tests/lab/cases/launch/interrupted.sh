@@ -23,8 +23,8 @@ interrupt() { # CONDITION COMMAND...
   if wait $!; then fail "weave ${*:2} was not interrupted"; fi
   mesh_ready 2
 }
-in_container() { d 1 exec c1 /usr/bin/ip -o addr show | grep -qF " $1/"; }
-on_host() { on 1 ip -o addr show | grep -qF " $1/"; }
+in_container() { d 1 exec c1 /usr/bin/ip -o addr show | matches -F " $1/"; }
+on_host() { on 1 ip -o addr show | matches -F " $1/"; }
 allocated() { weave 1 ipam lookup "$1"; }
 holds() { local held; held=$(allocated "$1") && [[ $held == "$2" ]]; } # HOLDER ADDRESS
 bridges() { links_in_weave_namespace 1 | grep -c '^br-'; }

@@ -40,19 +40,19 @@ assert_contains "$(weave 1 ps --json c1)" "$one/12"
 assert_eq "$(weave 1 ps nobody)" '' 'output for an unknown container'
 for section in targets connections peers networks endpoints services ipam dns tunnel plugin settings; do
   weave 1 status $section --json | jq -e . >/dev/null
-  weave 1 status $section | grep -q .
+  weave 1 status $section | matches .
 done
 assert_contains "$(weave 1 status peers)" 1450
 assert_contains "$(weave 1 status connections)" 1450
-weave 1 status plugin | grep -qE '^/run/docker/plugins/weavemesh.sock +listening' || fail 'the driver socket is not listening'
+weave 1 status plugin | matches -E '^/run/docker/plugins/weavemesh.sock +listening' || fail 'the driver socket is not listening'
 [[ $(weave 1 status plugin) != */host/run* ]] || fail 'status shows paths that do not exist on the host'
 # Networks are shown by name.
 assert_eq "$(weave 1 status networks --json | jq -r '.[].networks[].name')" weave
-weave 1 status endpoints | grep -qE "^c1 +weave +$one " || fail 'c1 is not listed on the network weave'
+weave 1 status endpoints | matches -E "^c1 +weave +$one " || fail 'c1 is not listed on the network weave'
 assert_eq "$(weave 1 report -f '{{.DNS.Domain}}{{range .mesh.peers}} {{.nickname}}{{end}}' | tr ' ' '\n' | sort | paste -sd' ')" 'host1 host2 weave.local'
 assert_eq "$(weave 1 report -f '{{json .version}}')" '"3.0.0"'
 assert_refused 'invalid template: expected' weave 1 report -f '{{'
-shown=$(on 1 timeout 60 "$WEAVE" status --watch | command grep -m 2 -c 'Version:' || true)
+shown=$(on 1 timeout 60 "$WEAVE" status --watch | grep -m 2 -c 'Version:' || true)
 assert_eq "$shown" 2 'status refreshes'
 log_contains 1 'peer="host2 ('
 wait_for_preferred_transports
@@ -106,7 +106,7 @@ mesh_ready 2
 launch 1 --password=hunter2 >/dev/null
 assert_eq "$(report 1 | jq .mesh.password)" true 'whether a password is set'
 d 1 plugin inspect "$PLUGIN" | grep hunter2 && fail 'docker shows the password'
-on 1 sh -c 'cat /proc/[0-9]*/cmdline' | grep -a hunter[2] && fail 'a process shows the password'
+on 1 sh -c 'cat /proc/[0-9]*/cmdline' | grep -a 'hunter[2]' && fail 'a process shows the password'
 assert_eq "$(on 1 stat -c %a /var/lib/weave/password)" 600 'mode of the password file'
 launch 1 >/dev/null
 assert_eq "$(report 1 | jq .mesh.password)" true 'whether a password is still set'

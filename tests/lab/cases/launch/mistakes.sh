@@ -5,7 +5,6 @@
 
 lab_up 1
 with() { on 1 env "$1" timeout 300 "$WEAVE" launch "${@:2}"; } # K=V ARGS...
-# shellcheck disable=SC2016
 start_helper() { on 1 sh -c 'echo $$ >/run/helper.pid; exec "$@"' - "$@" & } # CMD...
 stop_helper() { on 1 kill "$(on 1 cat /run/helper.pid)"; }
 

@@ -6,7 +6,7 @@
 
 lab_up 2
 # On a busy machine, an outcome may take longer than launch waits. Repeating it changes nothing.
-reports() { launch "$1" "${@:3}" 2>&1 | grep -q -- "$2"; } # N PATTERN ARGS...
+reports() { launch "$1" "${@:3}" 2>&1 | matches -- "$2"; } # N PATTERN ARGS...
 is_connected() { wait_for 15 reports 2 "peer $UNDERLAY.1: connected to host1 (tunnel, encrypted)"; }
 
 launch 1 --port 7000 --password=first $UNDERLAY.1 $UNDERLAY.2 >/dev/null

@@ -46,7 +46,7 @@ assert_eq "$(targets 1)" "$UNDERLAY.2 $UNDERLAY.3"
 on 1 sh -c "printf '# ours\n$UNDERLAY.8 # a remark\n' >/var/lib/weave/peers"
 wait_for 5 has_targets 1 "$UNDERLAY.2 $UNDERLAY.3 $UNDERLAY.8"
 on 1 sh -c "echo nonsense:x >/var/lib/weave/peers"
-complains() { weave 1 status | grep -q 'nonsense:x'; }
+complains() { weave 1 status | matches 'nonsense:x'; }
 wait_for 5 complains
 assert_eq "$(targets 1)" "$UNDERLAY.2 $UNDERLAY.3 $UNDERLAY.8"
 on 1 rm /var/lib/weave/peers

@@ -20,7 +20,7 @@ wait_for 20 has_connections 1 1
 [[ $(daemon_pid 1) != "$before" ]] || fail 'the daemon was not killed'
 plugin_enabled 1
 assert_nothing_lost 2 "$ping" 'while the daemon was killed'
-knows() { weave 1 status endpoints | grep -q "c1.*$one"; }
+knows() { weave 1 status endpoints | matches "c1.*$one"; }
 wait_for 10 knows
 named() { [[ "$(weave 1 dns-lookup c1) $(weave 2 dns-lookup c1)" == "$one $one" ]]; }
 wait_for 10 named
@@ -45,7 +45,6 @@ assert_contains "$(d 1 plugin inspect -f '{{.Settings.Env}}' "$PLUGIN")" "WEAVE_
 # Kill launch between removing the old plugin and creating the new one. The next launch restores the
 # settings.
 echo again >>"$other"
-# shellcheck disable=SC2016
 on 1 timeout 60 bash -c 'id=$(docker plugin ls -q --no-trunc)
   "$0" launch >/dev/null 2>&1 &
   while [[ $(docker plugin ls -q --no-trunc) == "$id" ]]; do :; done

@@ -7,19 +7,21 @@ lab_up 3
 lab plugin 1 install "WEAVE_PEERS=$(peer_list 3)" WEAVE_PASSWORD=correct-horse
 lab plugin 2 install "WEAVE_PEERS=$(peer_list 3)" WEAVE_PASSWORD=battery-staple
 lab plugin 3 install "WEAVE_PEERS=$(peer_list 3)"
-shows_password_error() { weave "$1" status connections | grep -qi password; }
+shows_password_error() { weave "$1" status connections | matches -i password; }
 for number in 1 2 3; do wait_for 15 shows_password_error $number; done
 stays 3 has_connections 1 0
 
 local_network 3 web 10.40
 for number in 1 2 3; do run $number c$number web; done
 # Capture any plaintext VXLAN traffic.
-on 1 timeout 8 tcpdump -lni eth0 -c 1 'udp port 6784' >"$WORK/sniffed" 2>&1 &
+on 1 tcpdump --immediate-mode -lni eth0 'udp port 6784' >"$WORK/sniffed" 2>"$WORK/sniffer" &
 sniffer=$!
-wait_for 5 grep -q listening "$WORK/sniffed"
-reaches_not 1 c1 "$(address 2 c2 web)"
-reaches_not 3 c3 "$(address 1 c1 web)"
-wait $sniffer && fail "VXLAN in the clear from a host with a password: $(cat "$WORK/sniffed")"
+wait_for 5 grep -q listening "$WORK/sniffer"
+assert_isolated 1 c1 2 c2 "$(address 2 c2 web)"
+assert_isolated 3 c3 1 c1 "$(address 1 c1 web)"
+on 1 pkill -x tcpdump
+wait $sniffer
+if grep . "$WORK/sniffed"; then fail "VXLAN in the clear from a host with a password"; fi
 
 # Set the correct password from a file on the host.
 on 2 sh -c 'umask 077; printf correct-horse >/var/lib/weave/password'
@@ -33,8 +35,8 @@ wait_for 10 reaches 1 c1 "$(address 2 c2 web)"
 assert_contains "$(weave 1 status connections)" tunnel
 # The password does not appear in any output.
 for number in 1 2; do
-  weave $number status | grep -q correct-horse && fail "status shows the password"
-  report $number | grep -q correct-horse && fail "the report shows the password"
-  lab log $number | grep -q correct-horse && fail "the log shows the password"
+  weave $number status | matches correct-horse && fail "status shows the password"
+  report $number | matches correct-horse && fail "the report shows the password"
+  lab log $number | matches correct-horse && fail "the log shows the password"
 done
 true

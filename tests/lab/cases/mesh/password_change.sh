@@ -22,4 +22,4 @@ lab plugin 3 set WEAVE_PASSWORD=old WEAVE_PASSWORD_OLD=
 lab plugin 3 enable
 wait_for 15 has_connections 3 0
 wait_for 15 has_connections 1 1
-reaches_not 3 c3 10.40.1.10
+assert_isolated 3 c3 1 c1 10.40.1.10

@@ -4,7 +4,6 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/partial_mesh.sh"
 
-# shellcheck disable=SC2034
 chain=([1]=2 [2]='1 3' [3]='2 4' [4]=3)
 partial_mesh chain
 listeners 4
@@ -14,11 +13,9 @@ wait_for 15 reaches 1 c1 "${there[3]}"
 wait_for 15 reaches 2 c2 "${there[4]}"
 echo "relayed after $(($(now_ms) - begin)) ms"
 for way in '1 4' '4 1' '1 3' '2 4'; do
-  # shellcheck disable=SC2086
   wait_for 10 uses_transport $way 'tunnel traffic is relayed via'
 done
 for way in '1 2' '2 1' '2 3' '3 2' '3 4' '4 3'; do
-  # shellcheck disable=SC2086
   wait_for 20 uses_transport $way vxlan
 done
 all_reach_all 1:c1:"${there[1]}" 2:c2:"${there[2]}" 3:c3:"${there[3]}" 4:c4:"${there[4]}"

@@ -5,7 +5,6 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/partial_mesh.sh"
 
-# shellcheck disable=SC2034
 ring=([1]='6 2' [2]='1 3' [3]='2 4' [4]='3 5' [5]='4 6' [6]='5 1')
 partial_mesh ring WEAVE_PASSWORD=correct-horse
 listeners 6

@@ -10,7 +10,6 @@ answered() { dns_query "$1" "$2.weave.local"; }
 
 # The containers start on Docker's default bridge, so they can send queries before being attached.
 for number in 1 2; do
-  # shellcheck disable=SC2046
   d $number run -d --name c$number $(weave $number dns-args -h foo$number.weave.local) lab >/dev/null
 done
 prints NXDOMAIN answered 2 c1

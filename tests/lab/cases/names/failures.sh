@@ -7,7 +7,6 @@ dns_up 3
 local_network 3 web 10.40
 for number in 1 2 3; do dns_run $number c$number web --network-alias all --restart always; done
 one=$(address 1 c1 web) two=$(address 2 c2 web) three=$(address 3 c3 web)
-three=$(address 3 c3 web)
 everybody="NOERROR $(printf '%s\n' "$one" "$two" "$three" | sort | paste -sd' ')"
 nobody3="NOERROR $(printf '%s\n' "$one" "$two" | sort | paste -sd' ')"
 for number in 1 2 3; do wait_for 5 prints "$everybody" dns_query $number all.weave.local; done
@@ -93,4 +92,4 @@ for number in 1 2 3; do wait_for 20 answers_all $number; done
 kill -0 $watcher || fail "the query generator exited: $(cat "$WORK/dns-watch")"
 kill $watcher
 echo "$(wc -l <"$answers") answers on host 1"
-if grep -v NOERROR "$answers" | head -n 3 | grep .; then fail "host 1 did not always answer"; fi
+if grep -v -m 3 NOERROR "$answers"; then fail "host 1 did not always answer"; fi

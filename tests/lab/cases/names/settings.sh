@@ -39,19 +39,16 @@ assert_eq "$(on 1 python3 "$CLIENTS/dns.py" ttl "$(dns_server 1)" asker.sub.my.t
 run 2 far web --hostname far.sub.my.test
 run 2 near web
 assert_contains "$(weave 1 dns-args -h x.sub.my.test)" "--dns-search=sub.my.test --dns-search=my.test"
-# shellcheck disable=SC2046
 run 1 x1 web $(weave 1 dns-args -h x.sub.my.test)
-# shellcheck disable=SC2046
 run 1 x2 web $(weave 1 dns-args --dns-search sub.my.test)
 for container in x1 x2; do wait_for 3 prints "$(address 2 far web)" resolves 1 $container far; done
 wait_for 3 prints "$(address 2 near web)" resolves 1 x1 near
 
 # Timeouts of the first upstream are counted.
 failures() { on 1 curl -sf http://127.0.0.1:6782/metrics | grep "^weave_dns_upstream_failures_total{server=\"$1:53\"}"; }
-failures $UNDERLAY.99 | grep -q ' [1-9]' || fail 'upstream timeouts are not counted'
+failures $UNDERLAY.99 | matches ' [1-9]' || fail 'upstream timeouts are not counted'
 
 # Fifty addresses are truncated over plain UDP, and complete with EDNS or TCP.
-# shellcheck disable=SC2046
 weave 2 dns-add $(printf '198.51.100.%s ' $(seq 50)) -h many
 has_many() { [[ $(dns_query "$1" many.my.test A tcp | wc -w) == 51 ]]; }
 wait_for 5 has_many 1

@@ -14,8 +14,8 @@ run 2 blue2 blue
 red2=$(address 2 red2 red) blue1=$(address 1 blue1 blue) blue2=$(address 2 blue2 blue)
 reaches 1 red1 "$red2"
 reaches 1 blue1 "$blue2"
-reaches_not 1 red1 "$blue1"
-reaches_not 1 red1 "$blue2"
+assert_isolated 1 red1 1 blue1 "$blue1"
+assert_isolated 1 red1 2 blue2 "$blue2"
 
 # Spoof an address from the other subnet.
 dev=$(interface 1 red1 "$(address 1 red1 red)")
@@ -24,13 +24,13 @@ mac_of() { d "$1" exec "$2" cat "/sys/class/net/$(interface "$1" "$2" "$3")/addr
 for target in "1 blue1 $blue1" "2 blue2 $blue2"; do
   read -r number container address <<<"$target"
   d 1 exec red1 /usr/bin/ip neigh replace "$address" lladdr "$(mac_of "$number" "$container" "$address")" dev "$dev"
-  d 1 exec red1 ping -c 2 -W 1 -I "$dev" "$address" >/dev/null && fail "$container responded to a spoofed frame"
+  assert_isolated 1 red1 "$number" "$container" "$address" -I "$dev"
 done
 
 # Spoof the other container's address to attract its traffic.
 d 1 exec red1 /usr/bin/ip addr add "$blue2/16" dev "$dev"
 reaches 1 blue1 "$blue2"
-d 1 exec red1 ping -c 2 -W 1 -I "$blue2" "$blue1" >/dev/null && fail "a spoofed source address got a response"
+assert_isolated 1 red1 1 blue1 "$blue1" -I "$blue2"
 reaches 1 red1 "$red2"
 
 # Docker's bridges can reach other ports but not the mesh port, on this host or on the peer, which

@@ -30,7 +30,7 @@ assert_eq "$(lookup 1 user sql)" "$(address 1 user own)" "address of the alias"
 
 echo "-- the network is pruned while a container waits for its restart policy"
 p 1 run -d --name crashing --restart always -e WEAVE_CIDR=net:10.2.2.0/24 lab false >/dev/null
-is_pruned() { d 1 network prune -f | grep -q weave-10.2.2.0-24; }
+is_pruned() { d 1 network prune -f | matches weave-10.2.2.0-24; }
 wait_for 20 is_pruned
 network_id() { d 1 inspect -f '{{range .NetworkSettings.Networks}}{{.NetworkID}}{{end}}' crashing; }
 runs_again() { [[ $(network_id) == "$(d 1 network inspect -f '{{.Id}}' weave-10.2.2.0-24)" ]]; }

@@ -15,7 +15,7 @@ assert_contains "$refusal" --ip-range
 d 3 rm -f c3 >/dev/null 2>&1 || true
 
 mac() { d "$1" inspect -f '{{.NetworkSettings.Networks.web.MacAddress}}' "$2"; } # N CONTAINER
-has_cached() { d "$1" exec "$2" /usr/bin/ip neigh show | grep -qF "$3"; }         # N CONTAINER MAC
+has_cached() { d "$1" exec "$2" /usr/bin/ip neigh show | matches -F "$3"; }         # N CONTAINER MAC
 for round in 1 2 3; do
   old_mac=$(mac 1 c1)
   d 1 rm -f c1 >/dev/null

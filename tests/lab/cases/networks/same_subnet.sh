@@ -12,7 +12,7 @@ run 2 red2 red --ip 10.40.0.20
 reaches 2 red2 10.40.0.10
 run 3 other blue --ip 10.40.0.30
 reaches 3 other 10.40.0.10
-reaches_not 2 red2 10.40.0.30
+assert_isolated 2 red2 3 other 10.40.0.30
 # Confirm that red2 was reaching red1.
 d 1 stop red1 >/dev/null
 reaches_not 2 red2 10.40.0.10

@@ -44,5 +44,5 @@ mkdir "$WORK/bundle"
 tar -C "$WORK/bundle" -xzf "$sources"/release/plugin-*.tar.gz
 cmp "$WORK/bundle/rootfs/weave" "$sources"/release/weave-*
 on 1 docker plugin create "$PLUGIN" "$WORK/bundle" >/dev/null
-tar -tzf "$sources/release/manual.tar.gz" | grep -q man1/weave-launch.1
+tar -tzf "$sources/release/manual.tar.gz" | matches man1/weave-launch.1
 rm -rf "$WORK/bundle" "$sources"

@@ -3,10 +3,8 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 lab_up 2
-begin=$(limit_ms)
-lab plugin 1 install WEAVE_PEERS="$UNDERLAY.2 bad:host:name" WEAVE_MTU=12 WEAVE_PORT=70000 WEAVE_SCOPE=galactic \
+within 5 lab plugin 1 install WEAVE_PEERS="$UNDERLAY.2 bad:host:name" WEAVE_MTU=12 WEAVE_PORT=70000 WEAVE_SCOPE=galactic \
   IPALLOC_RANGE=10.32.0.0/33 WEAVE_CONN_LIMIT=-1 LOG_LEVEL=loud WEAVE_HOST=nowhere EXTRA_ARGS="--no-such-flag --nickname=one"
-assert_at_most $(($(limit_ms) - begin)) "$(patience_ms 5)" "ms to create and enable"
 plugin_enabled 1
 lab plugin 2 install WEAVE_PEERS=$UNDERLAY.1 WEAVE_NICKNAME=two
 

@@ -5,6 +5,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
 
+prefer_engine 20.10
 launch_up 1
 sleep 305
 plain 1 late

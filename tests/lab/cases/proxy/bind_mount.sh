@@ -5,7 +5,7 @@
 . "$(dirname "$0")/../../lib/proxy.sh"
 
 pings() { # CONTAINER SOCKET
-  printf 'GET /_ping HTTP/1.0\r\n\r\n' | d 1 exec -i "$1" socat -t 10 - "UNIX-CONNECT:$2" | grep -q '200 OK'
+  printf 'GET /_ping HTTP/1.0\r\n\r\n' | d 1 exec -i "$1" socat -t 10 - "UNIX-CONNECT:$2" | matches '200 OK'
 }
 all_ping() { pings file /docker.sock && pings read-only /docker.sock && pings directory /proxy/weave.sock; }
 

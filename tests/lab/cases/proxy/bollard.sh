@@ -1,15 +1,9 @@
 #!/usr/bin/env bash
-# bollard, a Rust Docker client, gets the same results through the proxy as directly. The client is
-# built here if cargo is available.
+# bollard, a Rust Docker client, gets the same results through the proxy as directly.
 # Long: scheduled first.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
-if ! command -v cargo >/dev/null; then
-  echo 'skipped: there is no cargo to build the client with'
-  lab_up 1
-  exit 0
-fi
 cargo build --quiet --locked --manifest-path "$CLIENTS/bollard/Cargo.toml" --target-dir "$CLIENTS/bollard/target"
 launch_up 1
 library_calls() { on 1 "$CLIENTS/bollard/target/debug/weave-lab-bollard" "${1#unix://}"; }

@@ -6,6 +6,8 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
+# Later engines do not serve API 1.23.
+prefer_engine 20.10
 lab_up 1
 launch 1 --ipalloc-range 10.32.0.0/28 >/dev/null
 wait_for 15 has_weave_network 1

@@ -27,7 +27,7 @@ cycles $warm
 before=$(memory)
 begin=$(now_ms)
 cycles "$CYCLES"
-echo "$(((($(now_ms) - begin)) / CYCLES)) ms for each of $CYCLES cycles; memory $before, then $(memory) KiB"
+echo "$((($(now_ms) - begin) / CYCLES)) ms for each of $CYCLES cycles; memory $before, then $(memory) KiB"
 assert_at_most "$(memory)" $((before + 8192)) 'memory in KiB'
 nothing_left() {
   report 1 | jq -e '(.endpoints | length) == 0 and ([.ipam.spaces[].peers[].active] | add) == 0' &&

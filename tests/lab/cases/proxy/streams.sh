@@ -35,7 +35,7 @@ d 1 rm -f ticks >/dev/null
 wait_for 10 grep -q destroy "$WORK/events"
 on 1 pkill -f 'events --since'
 wait $events || true
-no_clients() { weave 1 status proxy | grep -qx 'clients: 0'; }
+no_clients() { weave 1 status proxy | matches -x 'clients: 0'; }
 wait_for 5 no_clients
 
 # Copies in both directions, large images and a build.

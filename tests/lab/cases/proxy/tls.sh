@@ -40,7 +40,6 @@ only_clients_with_certificates() {
 }
 
 # Settings from the command line. The listener type follows the launching client's DOCKER_HOST.
-# shellcheck disable=SC2086
 lab dockerd 1 restart --host unix:///run/docker.sock --host tcp://0.0.0.0:2376 --tlsverify $files
 on 1 env DOCKER_HOST=tcp://host1:2376 timeout 300 "$WEAVE" launch >/dev/null
 wait_for 15 has_weave_network 1

@@ -23,7 +23,7 @@ assert_nothing_lost 3 "$ping32" "between other hosts"
 lab plugin 1 disable -f
 on 1 ip -all netns delete
 lab plugin 1 enable
-is_cut_off() { weave 1 status | grep -q 'docker restart c1'; }
+is_cut_off() { weave 1 status | matches 'docker restart c1'; }
 wait_for 20 is_cut_off
 d 1 restart -t 1 c1 >/dev/null
 wait_for 10 reaches 2 c2 10.40.0.10

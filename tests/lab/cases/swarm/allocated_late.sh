@@ -17,7 +17,6 @@ nothing_left() {
 
 # Suspends the engine as soon as the plugin starts, for longer than the plugin's request timeout.
 stall_engine() {
-  # shellcheck disable=SC2016
   on 1 timeout 300 bash -c 'until pgrep -f "^/weave plugin" >/dev/null; do sleep 0.005; done
     engine=$(</run/docker.pid); kill -STOP "$engine"; sleep 8; kill -CONT "$engine"'
   # The engine's parent, nsenter, was suspended with it.

@@ -4,7 +4,7 @@
 . "$(dirname "$0")/../../lib/hosts.sh"
 
 refused() { # N TEXT: host N reports this rejection reason
-  weave "$1" status connections | grep -qF "$2"
+  weave "$1" status connections | matches -F "$2"
 }
 is_alone() { has_connections "$1" 0; }
 ended_sessions() { # on all hosts

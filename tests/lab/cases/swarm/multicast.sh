@@ -5,7 +5,7 @@
 swarm_up 2
 network 1 cast --attachable --opt works.weave.multicast=true
 network 1 plain --attachable
-multicast_route() { d "$1" exec "$2" /usr/bin/ip route show | grep -qE '^(multicast )?224\.0\.0\.0/4'; }
+multicast_route() { d "$1" exec "$2" /usr/bin/ip route show | matches -E '^(multicast )?224\.0\.0\.0/4'; }
 run 2 c2 cast
 multicast_route 2 c2
 run 2 p2 plain

@@ -108,7 +108,7 @@ on 2 pkill -INT -f inside.pcap
 wait $dump || true
 # Skip the indented hex dump lines.
 assert_eq "$(tcpdump -nr "$WORK/inside.pcap" 2>/dev/null | grep -c '^[^[:space:]]')" 1 "frames of that type in the container"
-[[ -z $(links_in_weave_namespace 2 | grep -E '^v[xy]-') ]] || fail "host2 has a VXLAN device"
+assert_no_vxlan_device 2
 
 assert_eq "$(report 2 | jq -r '.tunnel.peers[0].path')" direct "path"
 # A replayed packet must not change the peer's address.

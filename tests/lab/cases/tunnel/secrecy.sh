@@ -21,7 +21,7 @@ all_reach_all 1:c1:"${there[1]}" 2:c2:"${there[2]}" 3:c3:"${there[3]}"
 for number in 1 2 3; do
   assert_contains "$(weave $number status connections)" tunnel
   assert_contains "$(weave $number status connections)" 'a password is set'
-  [[ -z $(links_in_weave_namespace $number | grep -E '^v[xy]-') ]] || fail "host$number has a VXLAN device"
+  assert_no_vxlan_device $number
 done
 # The largest packet passes unfragmented: 1500 - (20 + 8 + 40 + 14).
 mtu=$(d 1 exec c1 cat "/sys/class/net/$(interface 1 c1 "${there[1]}")/mtu")
@@ -74,10 +74,9 @@ on 2 kill -9 "$(daemon_pid 2)"
 begin=$(limit_ms)
 wait_for 20 has_connections 2 2
 meshed=$(limit_ms)
-wait_for 10 answers_all
+wait_for 2 answers_all
 took=$(($(limit_ms) - meshed))
 echo "killed daemon: sessions after $((meshed - begin)) ms, connectivity $took ms later"
-assert_at_most $took "$(patience_ms 2)" "milliseconds from the mesh session to the first answer"
 ping_stop 1 "$WORK/ping12" >/dev/null
 wait_for 10 fetch
 all_reach_all 1:c1:"${there[1]}" 2:c2:"${there[2]}" 3:c3:"${there[3]}"

@@ -30,7 +30,7 @@ logged() { # TRANSPORT REASON: the latest choice that both hosts logged in this 
   local number lines
   for number in 1 2; do
     lines=$(choices $number $((3 - number)) | tail -n "+$((seen[number] + 1))")
-    tail -n 1 <<<"$lines" | grep "transport=.*$1" | grep -qF "$2" || { echo "host$number: $lines"; return 1; }
+    tail -n 1 <<<"$lines" | grep "transport=.*$1" | matches -F "$2" || { echo "host$number: $lines"; return 1; }
   done
 }
 seen=([1]=0 [2]=0)
@@ -51,7 +51,7 @@ changes() { # SECONDS TRANSPORT REASON CMD...: after the command, on both hosts
   echo "$2 after $took ms: $(transport 1 2)"
   wait_for 2 logged "$2" "$3"
   for number in 1 2; do
-    grep "host$((3 - number)) " <<<"$(weave $number status connections)" | grep "$2 " | grep -qF "$3" ||
+    grep "host$((3 - number)) " <<<"$(weave $number status connections)" | grep "$2 " | matches -F "$3" ||
       fail "status of host$number: $(weave $number status connections)"
   done
 }

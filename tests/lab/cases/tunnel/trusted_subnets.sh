@@ -34,7 +34,7 @@ wait_for 5 counted
 
 # The filter is restored after another program flushes the firewall.
 on 1 nft flush ruleset
-is_filtered() { on 1 nft list table ip weave-vxlan | grep -q "$UNDERLAY.2" && on 1 nft list table ip6 weave-vxlan; }
+is_filtered() { on 1 nft list table ip weave-vxlan | matches "$UNDERLAY.2" && on 1 nft list table ip6 weave-vxlan; }
 wait_for 10 is_filtered
 on 3 ip -n weave -br link | grep -E '^v[xy]-' && fail "host3 has a VXLAN device"
 true

@@ -14,7 +14,6 @@ for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
   inside b ip route add default via 192.0.2.129
   inside middle sysctl -qw net.ipv4.ip_forward=1
   inside middle nft 'add table ip f; add chain ip f o { type filter hook output priority 0; }; add rule ip f o icmp type destination-unreachable drop'
-  # shellcheck disable=SC2086
   daemons 'a b' '192.0.2.2 192.0.2.130' $settings
   expose a 10.40.0.1/16
   mtu=$(inside a cat /sys/class/net/weave/mtu)

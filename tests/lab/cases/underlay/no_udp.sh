@@ -10,7 +10,6 @@ for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
   two_hosts
   bridged a b
   drop_udp
-  # shellcheck disable=SC2086
   daemons 'a b' '100.64.0.1 100.64.0.2' $settings
   expose a 10.40.0.1/16
   expose b 10.40.0.2/16
@@ -19,7 +18,7 @@ for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
   inside middle nft delete table bridge t
   if [[ -z $settings ]]; then wait_for 20 takes b vxlan; else wait_for 20 takes b 'tunnel a password is set'; fi
   # A stream survives UDP being blocked again.
-  inside a timeout 180 iperf3 -c 10.40.0.2 -t 40 --json >"$STATE/stream" &
+  inside a timeout 180 iperf3 -c 10.40.0.2 -b 50M -t 40 --json >"$STATE/stream" &
   stream=$!
   sleep 2 # into the stream
   drop_udp

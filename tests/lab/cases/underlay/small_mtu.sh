@@ -10,7 +10,6 @@ for settings in '' WEAVE_PASSWORD=correct-horse-battery; do
     inside middle ip link set dev $host mtu 1280
   done
   bridged a b
-  # shellcheck disable=SC2086
   daemons 'a b' '100.64.0.1 100.64.0.2' $settings
   expose a fd00:40::1/64
   expose b fd00:40::2/64

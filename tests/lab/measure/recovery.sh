@@ -1,0 +1,82 @@
+#!/usr/bin/env bash
+# Measures the failure detection and restart times that README.md states, on three real engines, and
+# fails if one is not met. Takes about a minute, and needs an idle machine.
+export LAB=${LAB:-recovery}
+. "$(dirname "$0")/../lib/hosts.sh"
+ROUNDS=${ROUNDS:-3}
+# The interval of ping_start.
+PING_MS=50
+failed=0
+
+# Like wait_for, without the backoff. Prints the milliseconds since BEGIN.
+time_until() { # BEGIN CMD...
+  until "${@:2}" >/dev/null 2>&1; do
+    (($(now_ms) - $1 < 60000)) || fail "timed out: ${*:2}"
+    pause 0.01
+  done
+  echo $(($(now_ms) - $1))
+}
+
+# Runs a measurement ROUNDS times, and compares the median with the limit, if there is one.
+row() { # WHAT LIMIT-MS CMD...
+  local round median verdict=''
+  for ((round = 0; round < ROUNDS; round++)); do "${@:3}"; done >"$WORK/samples"
+  median=$(median <"$WORK/samples")
+  if [[ -n $2 ]]; then
+    verdict="at most $2: ok"
+    ((${median%.*} <= $2)) || verdict="at most $2: NOT MET" failed=1
+  fi
+  printf '%-44s %7s %7s  %s\n' "$1" "$median" "$(sort -n "$WORK/samples" | tail -n 1)" "$verdict"
+}
+
+has_lost_host3() { has_connections 1 1 && has_connections 2 1; }
+
+dead_peer() {
+  local supervisor daemon begin
+  daemon=$(daemon_pid 3) supervisor=$(on 3 pgrep -f '^/weave plugin$')
+  # The supervisor would restart the daemon before its absence could be observed.
+  on 3 kill -STOP "$supervisor"
+  begin=$(now_ms)
+  on 3 kill -9 "$daemon"
+  time_until "$begin" has_lost_host3
+  on 3 kill -CONT "$supervisor"
+  mesh_ready 3
+}
+
+failed_link() {
+  lab cut 3
+  time_until "$(now_ms)" has_lost_host3
+  lab heal 3
+  mesh_ready 3
+}
+
+# Prints for how long a container gets no replies while the plugin restarts on the other host.
+restart() {
+  wait_for_preferred_transports
+  ping_start 2 c2 10.40.1.10 "$WORK/ping"
+  lab plugin 1 disable -f
+  lab plugin 1 enable
+  mesh_ready 3
+  wait_for 10 reaches 2 c2 10.40.1.10
+  pause 0.2
+  echo $(($(ping_stop 2 "$WORK/ping") * PING_MS))
+}
+
+trap 'lab down' EXIT
+lab down
+mesh_up 3
+local_network 2 web 10.40
+for number in 1 2; do run "$number" "c$number" web --ip "10.40.$number.10"; done
+
+printf '%-44s %7s %7s\n' "engine $(d 1 version -f '{{.Server.Version}}'), $ROUNDS rounds, in ms" median worst
+row 'VXLAN traffic pauses in a plugin restart' 0 restart
+# "Immediate" and "about 5 s" in README.md. Both include the time that the polling commands take.
+row 'all peers detect a dead daemon' 250 dead_peer
+row 'all peers detect a failed link' 5500 failed_link
+
+lab plugin all disable -f
+lab plugin all set WEAVE_PASSWORD=correct-horse
+lab plugin all enable
+mesh_ready 3
+row 'encrypted traffic pauses in a plugin restart' '' restart
+exit $failed
