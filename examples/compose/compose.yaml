@@ -1,0 +1,22 @@
+# A web server and its client, each started on a different host. See ../README.md.
+services:
+  web:
+    image: ${IMAGE:-busybox:stable}
+    command: sh -c 'echo "Hello from Compose" >/tmp/index.html && exec httpd -f -h /tmp'
+    # As PID 1, httpd ignores SIGTERM.
+    stop_signal: SIGKILL
+    restart: unless-stopped
+
+  client:
+    image: ${IMAGE:-busybox:stable}
+    command: wget -q -O - http://web
+    # Docker resolves only the services on this host, and weaveDNS resolves the others.
+    # `weave dns-args` prints the values for your host.
+    dns: ${DNS_SERVER:-172.17.0.1}
+    dns_search: weave.local
+
+networks:
+  # `weave launch` creates this network, which spans all hosts.
+  default:
+    name: weave
+    external: true

@@ -1,0 +1,28 @@
+#!/usr/bin/env bash
+# Runs the commands in examples/README.md: the Compose project on two hosts, then the swarm stack.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/launch.sh"
+. "$LIB/readme.sh"
+document=$REPO/examples/README.md
+
+# Debian 12 has Compose only as a separate command.
+typed() { # N COMMAND
+  on "$1" env IMAGE=alpine bash -c "cd '$REPO/examples'; PATH='$BUNDLE/rootfs':\$PATH; ${2/#docker compose/docker-compose}"
+}
+client_heard() { [[ $(d 1 service logs --raw hello_client) == *"Hello from $1"* ]]; } # HOSTNAME
+
+lab_up 2
+for number in 1 2; do readme_prepare $number; done
+assert_eq "$(readme_follow 'Run a Compose project across two hosts')" 'Hello from Compose'
+for number in 1 2; do typed $number 'docker compose -f compose/compose.yaml down'; done
+assert_eq "$(d 1 ps -aq)$(d 2 ps -aq)" '' 'containers left'
+launch_down
+
+swarm_make 2
+readme_follow 'Deploy a swarm stack'
+wait_for 60 has_running_tasks hello_web 2
+for number in 1 2; do wait_for 30 client_heard host$number; done
+assert_contains "$(weave 1 status networks | grep hello_default)" ' yes'
+d 1 stack rm hello
+wait_for 30 no_tasks_left
+launch_down
