@@ -19,13 +19,16 @@ OTHERS := test --locked $(ROOT_TESTS) --bins --test '*'
 TARGET = $(shell rustc -vV | sed -n 's/^host: //p')
 AS_SHIPPED := RUSTFLAGS="-C target-feature=+crt-static"
 
-.PHONY: help deps test-deps plugin install uninstall release push check unit unit-tests other-tests clients engines lab-test test page-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-crowd bench-recovery fuzz
+.PHONY: help deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests clients engines lab-test test page-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-crowd bench-recovery fuzz
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | column -t -s $$'\t'
 
 deps: ## install build and runtime dependencies (Debian)
 	rootfs-build/deps.sh
+
+release-deps: ## also install the tools that make release needs
+	rootfs-build/deps.sh release
 
 test-deps: ## also install test dependencies
 	rootfs-build/deps.sh tests
@@ -41,18 +44,26 @@ install: plugin ## install the weave command with its manual, and launch the plu
 
 uninstall: ## undo install
 	rootfs-build/uninstall.sh $(PLUGIN)
+	rm -f /usr/local/bin/weave /usr/local/share/{man/man1/weave{,-*}.1,bash-completion/completions/weave,zsh/site-functions/_weave,fish/vendor_completions.d/weave.fish}
 
-release: ## build the release artifacts in release/, for amd64 and arm64 (after make deps ARCH=... for both)
+release: ## build the release artifacts in release/, for amd64 and arm64 (after make release-deps ARCH=... for the other one)
 	rootfs-build/release.sh
 
 push: plugin ## push the plugin to REGISTRY=host[:port]
 	rootfs-build/push.sh "$(REGISTRY)" $(PLUGIN)
 
-check: ## check formatting, lints and documentation
+check: ## check formatting, lints, documentation, dependencies and workflows
 	@$(PART) formatting cargo fmt --check
 	@$(PART) shellcheck nice tests/shellcheck.sh
 	@$(PART) clippy $(BUILD) clippy --locked --all-targets -- -D warnings
 	@$(PART) documentation env RUSTDOCFLAGS="-D warnings" $(BUILD) doc --locked --no-deps
+	@$(PART) 'index of findings' sh -c 'tests/findings_index.sh | diff findings/README.md - || { echo "run: make findings-index"; exit 1; }'
+	@hash cargo-deny actionlint || { echo "run: make test-deps" >&2; exit 1; }
+	@$(PART) 'licences, bans and sources of dependencies' tests/dependencies.sh
+	@$(PART) workflows actionlint .github/workflows/*.yml
+
+findings-index: ## regenerate findings/README.md
+	tests/findings_index.sh >findings/README.md
 
 # The thousands of small unit tests compile four times faster unoptimised. The few long simulations
 # stay optimised.

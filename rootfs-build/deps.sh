@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Installs the build and runtime dependencies on Debian. With the argument `tests`, also installs
-# those of the tests and benchmarks. Downloads only what is missing, and nothing listens on a port.
+# Installs the build and runtime dependencies on Debian. The argument `release` adds those of
+# `make release`, and `tests` also those of the checks, tests and benchmarks. Downloads only what is
+# missing, and nothing listens on a port.
 # ARCH=amd64 or arm64 adds the toolchain for that architecture.
 set -euo pipefail
 
@@ -13,10 +14,14 @@ for_tests=(
   ethtool nftables openssl python3 perl-base docker-compose python3-venv shellcheck
   wireguard-go wireguard-tools dnsperf # for the benches
 )
+# Tools that Debian does not package are installed here.
+tools=/opt/weave-net-tools
+from_conda_forge=(actionlint=1.7.12 cargo-deny=0.19.0)
 case ${1:-} in
   '') ;;
+  release) packages+=(python3-venv) ;;
   tests) packages+=("${for_tests[@]}") ;;
-  *) echo "deps: expected 'tests' or nothing, got '$1'" >&2; exit 1 ;;
+  *) echo "deps: expected 'release', 'tests' or nothing, got '$1'" >&2; exit 1 ;;
 esac
 # A cross compiler, if needed.
 machine=$(dpkg --print-architecture)
@@ -56,6 +61,26 @@ if ! cargo --version >/dev/null 2>&1; then
   echo "installing Rust with rustup"
   apt-get -qq install -y --no-install-recommends rustup </dev/null
   rustup toolchain install stable --profile minimal
+fi
+
+requirements=$(dirname "$0")/requirements.txt
+if [[ -n ${1:-} ]] && ! cmp -s "$requirements" $tools/python/requirements.txt; then
+  /usr/bin/python3 -m venv --clear $tools/python
+  $tools/python/bin/pip install --quiet --disable-pip-version-check --only-binary :all: --requirement "$requirements"
+  cp "$requirements" $tools/python/
+fi
+
+# Only `make check` needs these, so the tests and the demo must remain usable without them.
+if [[ ${1:-} == tests && $(cat $tools/conda/installed 2>/dev/null) != "${from_conda_forge[*]}" ]]; then
+  if command -v micromamba >/dev/null; then
+    rm -rf $tools/conda
+    micromamba create --quiet --yes --prefix $tools/conda --override-channels --channel conda-forge "${from_conda_forge[@]}"
+    for tool in "${from_conda_forge[@]}"; do ln -sf "$tools/conda/bin/${tool%=*}" /usr/local/bin/; done
+    echo "${from_conda_forge[*]}" >$tools/conda/installed
+  elif ! hash "${from_conda_forge[@]%=*}" 2>/dev/null; then
+    echo "deps: 'make check' needs ${from_conda_forge[*]}, which Debian does not package." >&2
+    echo "deps: install micromamba and repeat this command, or put the tools' own release binaries in /usr/local/bin" >&2
+  fi
 fi
 
 if [[ ${1:-} == tests ]]; then

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# Removes the plugin, the weave command and its man pages. Keeps the state in /var/lib/weave, and
-# keeps the network devices while containers are attached.
+# Removes the plugin, for `make uninstall` and the Debian package. Keeps the state in /var/lib/weave,
+# and keeps the network devices while containers are attached.
 set -euo pipefail
 
 plugin=${1:?usage: uninstall.sh NAME}
@@ -8,10 +8,6 @@ if docker plugin inspect "$plugin" >/dev/null 2>&1; then
   docker plugin disable -f "$plugin" >/dev/null 2>&1 || true
   docker plugin rm -f "$plugin" >/dev/null
 fi
-rm -f /usr/local/bin/weave
-share=/usr/local/share
-rm -f "$share"/man/man1/weave{,-*}.1 "$share"/bash-completion/completions/weave \
-  "$share"/zsh/site-functions/_weave "$share"/fish/vendor_completions.d/weave.fish
 # Without containers the namespace is unused, and leftover filters would keep dropping traffic.
 if [[ ! -e /run/netns/weave || -z $(ip -n weave -br link show type veth) ]]; then
   [[ ! -e /run/netns/weave ]] || ip netns delete weave

@@ -5,4 +5,4 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 if (($#)); then exec shellcheck "$@"; fi
 find . \( -name .git -o -name target -o -path ./plugin -o -path ./release \) -prune -o \
-  -type f \( -name '*.sh' -o -path ./.ci/run \) -exec shellcheck {} +
+  -type f \( -name '*.sh' -o -path ./.ci/run -o -path "./rootfs-build/debian/p*" \) -exec shellcheck {} +

@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# The bundle installs with `docker plugin`, and `make install`, `uninstall` and `release` work. The
-# plugin has exactly the privileges listed in docs/settings.md, and enabling it does not block.
+# The bundle installs with `docker plugin`, and `make install` and `uninstall` work. The plugin
+# has exactly the privileges listed in docs/settings.md, and enabling it does not block.
 . "$(dirname "$0")/../../lib/hosts.sh"
 template=image
 
@@ -13,7 +13,7 @@ within 2 d 1 plugin enable "$PLUGIN"
 
 # Do not touch the real /usr/local or the build directory.
 sources=$WORK/sources
-rm -rf "$sources" "$WORK/bundle"
+rm -rf "$sources"
 mkdir -p "$sources/tests"
 cp -r "$REPO"/{Makefile,Cargo.toml,config.json,rootfs-build} "$sources/"
 cp "$REPO/tests/part.sh" "$sources/tests/"
@@ -36,13 +36,4 @@ made uninstall
 assert_eq "$(d 1 plugin ls -q)" "" "plugins left"
 assert_eq "$(on 1 find /usr/local -type f)" "" "files left"
 assert_eq "$(on 1 nft list tables | grep -E 'weave|others')" "table ip others" "firewall tables left"
-
-# Release artifacts: the binary, a bundle containing the same binary, and checksums.
-ARCH=$(dpkg --print-architecture) BINARY=$BUNDLE/rootfs/weave make -s -C "$sources" release
-(cd "$sources/release" && sha256sum --quiet -c SHA256SUMS)
-mkdir "$WORK/bundle"
-tar -C "$WORK/bundle" -xzf "$sources"/release/plugin-*.tar.gz
-cmp "$WORK/bundle/rootfs/weave" "$sources"/release/weave-*
-on 1 docker plugin create "$PLUGIN" "$WORK/bundle" >/dev/null
-tar -tzf "$sources/release/manual.tar.gz" | matches man1/weave-launch.1
-rm -rf "$WORK/bundle" "$sources"
+rm -rf "$sources"

@@ -1,0 +1,84 @@
+#!/usr/bin/env bash
+# `make release` produces complete artifacts, and its Debian package can be installed as README.md
+# says, upgraded, removed and purged.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/launch.sh"
+. "$LIB/readme.sh"
+
+# Do not touch the real build directory.
+sources=$WORK/sources release=$WORK/sources/release arch=$(dpkg --print-architecture)
+rm -rf "$sources"
+mkdir -p "$sources"
+cp -r "$REPO"/{Makefile,Cargo.*,config.json,LICENSE,*.md,rootfs-build,examples,src,benches} "$sources/"
+ln -s "$REPO/tests" "$sources/tests"
+MAINTAINER='Lab <lab@example.com>' BINARY=$WEAVE make -s -C "$sources" release
+
+(cd "$release" && sha256sum --quiet -c SHA256SUMS)
+mkdir "$sources/bundle"
+tar -C "$sources/bundle" -xzf "$release/plugin-$arch.tar.gz"
+cmp "$sources/bundle/rootfs/weave" "$release/weave-$arch"
+assert_contains "$(tar -tzf "$release/manual.tar.gz")" man1/weave-launch.1
+components=$(jq -r '.components[].name' "$release/weave-$arch.cdx.json")
+for name in spake2 ring rust-std libc6-dev; do
+  grep -qx $name <<<"$components" || fail "the SBOM lacks $name"
+  grep -q "^$name " "$release/THIRD-PARTY-NOTICES-$arch.txt" || fail "the notices lack $name"
+done
+! grep -qx proptest <<<"$components" || fail 'the SBOM lists a dependency of the tests'
+for text in 'Permission is hereby granted' 'GNU LESSER GENERAL PUBLIC LICENSE'; do
+  grep -qF "$text" "$release/THIRD-PARTY-NOTICES-$arch.txt" || fail "the notices lack '$text'"
+done
+
+lab_up 1
+d 1 plugin create "$PLUGIN" "$sources/bundle" >/dev/null
+remove_plugin 1
+
+# dpkg must not change this machine. The host already has its own /var/lib, where the package
+# database needs only the package's dependency.
+on 1 sh -ec 'mkdir /run/upper /run/work /var/lib/dpkg
+  mount -t overlay -o lowerdir=/usr,upperdir=/run/upper,workdir=/run/work overlay /usr
+  mount -t tmpfs tmpfs /usr/local
+  mount -t tmpfs tmpfs /var/log'
+dpkg-query --status iproute2 | grep -E '^(Package|Status|Version|Architecture|Maintainer|Description):' |
+  on 1 sh -c 'cat >/var/lib/dpkg/status'
+
+typed() { on "$1" bash -c "cd '$release'; ${2//amd64/$arch}"; } # N COMMAND
+readme_hosts() { echo 1; }
+plugin_id() { d 1 plugin inspect -f '{{.Id}}' "$PLUGIN"; }
+container_has_network() { assert_contains "$(d 1 run --rm --net=weave lab /usr/bin/ip -4 addr)" 'inet 10.'; }
+
+echo '-- installation starts nothing'
+assert_contains "$(readme_follow 'Install the Debian package')" 'weave launch'
+assert_eq "$(d 1 plugin ls -q)" '' plugins
+assert_contains "$(on 1 dpkg --listfiles weave-net)" /usr/share/man/man1/weave-launch.1.gz
+typed 1 'WEAVE_PASSWORD=choose-a-long-one weave launch'
+container_has_network
+name=$(value 1 '{{.mesh.id}}') daemon=$(daemon_pid 1) plugin=$(plugin_id)
+[[ -n $name ]] || fail 'the report has no peer ID'
+
+echo '-- an upgrade leaves the plugin running until the next launch'
+dpkg-deb --raw-extract "$release"/weave-net_*.deb "$sources/next"
+sed -i 's/^Version: .*/&+next/' "$sources/next/DEBIAN/control"
+echo next >>"$sources/next/usr/bin/weave"
+dpkg-deb -Znone --build "$sources/next" "$sources/next.deb"
+assert_contains "$(on 1 dpkg --install "$sources/next.deb")" 'To run this version'
+assert_eq "$(daemon_pid 1)" "$daemon" 'PID of the daemon'
+typed 1 'weave launch'
+[[ $(plugin_id) != "$plugin" ]] || fail 'the plugin was not replaced'
+
+echo '-- removal stops the plugin, and keeps the identity and the password'
+on 1 dpkg --remove weave-net
+assert_eq "$(d 1 plugin ls -q)" '' plugins
+! daemon_pid 1 || fail 'the daemon is still running'
+on 1 test ! -e /usr/bin/weave
+on 1 dpkg --install "$sources/next.deb"
+typed 1 'weave launch'
+assert_eq "$(value 1 '{{.mesh.id}}')" "$name" 'peer ID'
+assert_contains "$(plugin_settings 1)" WEAVE_PASSWORD_FILE=/var/lib/weave/password
+container_has_network
+
+echo '-- purging leaves no files'
+on 1 dpkg --purge weave-net
+assert_eq "$(d 1 plugin ls -q)" '' plugins
+assert_eq "$(on 1 find /run/upper -type f)" '' 'files left in /usr'
+for path in /var/lib/weave /run/weave /run/netns/weave; do on 1 test ! -e $path; done
+rm -rf "$sources"
