@@ -52,7 +52,7 @@ assert_eq "$(d 1 plugin ls -q)" '' plugins
 assert_contains "$(on 1 dpkg --listfiles weave-net)" /usr/share/man/man1/weave-launch.1.gz
 typed 1 'WEAVE_PASSWORD=choose-a-long-one weave launch'
 container_has_network
-name=$(value 1 '{{.mesh.id}}') daemon=$(daemon_pid 1) plugin=$(plugin_id)
+name=$(value 1 '{{.mesh.id}}') daemon=$(daemon_pid 1) first_id=$(plugin_id)
 [[ -n $name ]] || fail 'the report has no peer ID'
 
 echo '-- an upgrade leaves the plugin running until the next launch'
@@ -63,7 +63,7 @@ dpkg-deb -Znone --build "$sources/next" "$sources/next.deb"
 assert_contains "$(on 1 dpkg --install "$sources/next.deb")" 'To run this version'
 assert_eq "$(daemon_pid 1)" "$daemon" 'PID of the daemon'
 typed 1 'weave launch'
-[[ $(plugin_id) != "$plugin" ]] || fail 'the plugin was not replaced'
+[[ $(plugin_id) != "$first_id" ]] || fail 'the plugin was not replaced'
 
 echo '-- removal stops the plugin, and keeps the identity and the password'
 on 1 dpkg --remove weave-net
