@@ -122,10 +122,9 @@ bench-crowd: plugin ## measure the cost of many remote containers to one host (a
 bench-recovery: $(if $(BUNDLE),,plugin) ## measure failure detection and restart times, as stated in the README (as root, on an idle machine)
 	tests/lab/measure/recovery.sh
 
-# Also measures GotaTun, a Rust implementation of WireGuard, if it can be built.
-bench: plugin ## measure the datapath and attaching containers against other networks (as root); writes benches/RESULTS.md
-	-cargo install --quiet --locked --root target/tools gotatun-cli@0.10.2
-	PATH="$(CURDIR)/target/tools/bin:$$PATH" $(AS_SHIPPED) cargo bench --locked --target $(TARGET) --bench bench
+# Also measures GotaTun, a Rust implementation of WireGuard, if it is on PATH.
+bench: plugin ## compare with other container networks and write benches/RESULTS.md (as root; OTHER=another binary to compare with, OTHER_NAME=its commit, OPTIONS=--help)
+	python3 -m benches.datapath plugin/rootfs/weave $(if $(OTHER),--other $(OTHER)) $(if $(OTHER_NAME),--other-name '$(OTHER_NAME)') $(OPTIONS)
 
 fuzz: ## run every fuzz target for FUZZ_SECONDS (60) each (needs nightly Rust and cargo-fuzz)
 	cd fuzz && for target in $$(cargo +nightly fuzz list); do \

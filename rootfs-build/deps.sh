@@ -12,7 +12,7 @@ packages=(
 for_tests=(
   jq iperf3 socat tcpdump busybox-static iputils-ping curl procps util-linux
   ethtool nftables openssl python3 perl-base docker-compose python3-venv shellcheck
-  wireguard-go wireguard-tools dnsperf # for the benches
+  redis-tools wireguard-tools dnsperf # for the benches
 )
 # Tools that Debian does not package are installed here.
 tools=/opt/weave-net-tools

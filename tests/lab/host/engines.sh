@@ -20,28 +20,6 @@ suite_of() {
   esac
 }
 
-fetch() {
-  local suite=$1 into=$2 apt=$CACHE/apt/$1 mirror
-  mirror=$("$(dirname "$0")/mirror.sh")
-  [[ -n $mirror ]] || { echo "no Debian mirror among this machine's package sources: name one with WEAVE_LAB_MIRROR" >&2; return 1; }
-  mkdir -p "$apt/state/lists/partial" "$apt/cache/archives/partial" "$apt/debs"
-  echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] $mirror $suite main" >"$apt/sources.list"
-  local options=(
-    -o Dir::State="$apt/state" -o Dir::State::status=/dev/null -o Dir::Cache="$apt/cache"
-    -o Dir::Etc::sourcelist="$apt/sources.list" -o Dir::Etc::sourceparts=/dev/null
-    -o Dir::Etc::preferencesparts=/dev/null -o Acquire::Languages=none -o Acquire::Retries=3 -o APT::Sandbox::User=root
-  )
-  apt-get "${options[@]}" -qq update >&2
-  (cd "$apt/debs" && rm -f ./*.deb && apt-get "${options[@]}" -qq download docker.io containerd >&2)
-  rm -rf "$into.new"
-  mkdir -p "$into.new"
-  local deb
-  for deb in "$apt"/debs/*.deb; do dpkg -x "$deb" "$into.new"; done
-  # Their runc needs a newer libc than bookworm has. The installed runc works with every engine.
-  rm -rf "$apt" "$into"
-  mv "$into.new" "$into"
-}
-
 if [[ $ENGINE == */* ]]; then
   [[ -x $ENGINE/dockerd ]] || { echo "engine $ENGINE: expected a folder with dockerd, containerd and runc" >&2; exit 1; }
   realpath "$ENGINE"
@@ -56,5 +34,6 @@ into=$CACHE/engines/$ENGINE
 mkdir -p "$CACHE/engines"
 exec 9>"$CACHE/engines/.lock"
 flock 9
-[[ -x $into/usr/sbin/dockerd ]] || fetch "$suite" "$into"
+# Their runc needs a newer libc than bookworm has. The installed runc works with every engine.
+[[ -x $into/usr/sbin/dockerd ]] || "$(dirname "$0")/unpack.sh" "$suite" "$into" docker.io containerd
 echo "$into/usr/sbin:$into/usr/bin"

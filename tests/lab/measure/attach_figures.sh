@@ -8,7 +8,7 @@ work=$(mktemp -d)
 trap 'rm -rf "$work"; lab down >&2' EXIT
 
 # Each network's name and its label in the report.
-networks=(none:none bridge:"Docker's bridge" own:"a bridge network of one's own" overlay:"Docker's overlay" weave:"ours, swarm scope" local:"ours, local scope")
+networks=(none:none bridge:"Docker's bridge" own:"a user-defined bridge" overlay:"Docker's overlay" weave:"Weave Net, swarm scope" local:"Weave Net, local scope")
 
 prepare() {
   lab down
