@@ -49,10 +49,36 @@ impl Allocator {
             }
             AddressSpace::Global => {
                 self.record_swarm_pool(subnet);
-                self.networks.add_pool(pool, request.continues);
+                self.group_swarm_pool(pool, request.continues);
             }
         }
         Ok(pool)
+    }
+
+    /// Adds `pool` to the network of the previously requested pool if `continues` is set, and to a
+    /// new network otherwise.
+    fn group_swarm_pool(&mut self, pool: Pool, continues: bool) {
+        if continues {
+            self.forget_network(self.requested_pools.clone());
+        } else {
+            self.requested_pools.clear();
+        }
+        self.requested_pools.insert(pool);
+        self.record_network(self.requested_pools.clone());
+    }
+
+    /// Records that `pools` belong to one network.
+    pub(super) fn record_network(&mut self, pools: BTreeSet<Pool>) {
+        if pools.len() > 1 && !self.state.networks.contains(&pools) {
+            self.persist(Entry::Network(pools, true));
+        }
+    }
+
+    /// Forgets the network that has exactly these pools.
+    pub(super) fn forget_network(&mut self, pools: BTreeSet<Pool>) {
+        if self.state.networks.contains(&pools) {
+            self.persist(Entry::Network(pools, false));
+        }
     }
 
     fn record_swarm_pool(&mut self, subnet: IpNet) {
@@ -191,7 +217,11 @@ impl Allocator {
     pub fn release_pool(&mut self, pool: Pool) {
         let subnet = pool.subnet;
         self.gc.pool_released(subnet);
-        self.networks.remove_pool(&pool);
+        // Docker releases all pools of a network together.
+        let networks = self.state.networks.iter().filter(|n| n.contains(&pool));
+        for pools in networks.cloned().collect::<Vec<_>>() {
+            self.forget_network(pools);
+        }
         self.creating.remove(&subnet);
         if pool.space == AddressSpace::Global && self.state.swarm_pools.contains(&subnet) {
             self.persist(Entry::SwarmPool(subnet, false));
@@ -215,7 +245,7 @@ impl Allocator {
             .filter_map(|subnet| self.creating.remove(&subnet.trunc()))
             .map(|(pool, _)| pool)
             .collect();
-        self.networks.add_network(pools);
+        self.record_network(pools);
     }
 
     /// Allocates an address.
@@ -248,7 +278,7 @@ impl Allocator {
                 let response = self.request_gateway(pool, request.address);
                 self.reply(id, response);
             }
-            Some(address) => match self.networks.pool_of(&pool, address) {
+            Some(address) => match self.state.networks.pool_of(&pool, address) {
                 Some(other) => self.submit(
                     id,
                     RequestKind::Exact(Claim {
@@ -265,6 +295,7 @@ impl Allocator {
             },
             None => {
                 let sources = self
+                    .state
                     .networks
                     .pools_for_any(&pool)
                     .into_iter()
@@ -324,7 +355,7 @@ impl Allocator {
 
     /// Returns the key of an address that was allocated through `pool`.
     pub(super) fn address_key(&self, pool: Pool, address: IpAddr) -> AddressKey {
-        let known = self.networks.pool_of(&pool, address);
+        let known = self.state.networks.pool_of(&pool, address);
         let mut others = self.state.swarm_pools.iter();
         // Until Docker reveals which pools belong together, search all swarm pools.
         let other = || others.find(|pool| pool.contains(&address)).copied();

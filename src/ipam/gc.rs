@@ -223,7 +223,7 @@ impl Allocator {
             return;
         }
         for network in &in_use.networks {
-            self.networks.add_network(network.clone());
+            self.record_network(network.clone());
         }
         self.adopt_subnets(in_use);
     }
@@ -297,7 +297,7 @@ impl Allocator {
                 missing.push(Resource::Subnet(name.clone(), *subnet));
             }
         }
-        for pools in self.networks.iter() {
+        for pools in self.state.networks.iter() {
             if pools.iter().any(|p| is_pool_missing(&p.subnet, p.space)) {
                 missing.push(Resource::Network(pools.clone()));
             }
@@ -311,7 +311,7 @@ impl Allocator {
             Resource::Borrowed(key) => self.persist(Entry::Borrow(key, false)),
             Resource::Subnet(name, subnet) => self.persist(Entry::Subnet((name, subnet), false)),
             Resource::SwarmPool(subnet) => self.persist(Entry::SwarmPool(subnet, false)),
-            Resource::Network(pools) => self.networks.remove_network(&pools),
+            Resource::Network(pools) => self.forget_network(pools),
         }
     }
 

@@ -132,6 +132,9 @@ impl Journal {
     fn begin(dir: &Path, state: &State) -> io::Result<Self> {
         let mut bytes = Vec::new();
         encode(&Entry::Snapshot(Box::new(state.clone())), &mut bytes);
+        for pools in state.networks.iter() {
+            encode(&Entry::Network(pools.clone(), true), &mut bytes);
+        }
         let file = store::replace(&dir.join("ipam.journal"), &bytes)?;
         let length = bytes.len() as u64;
         Ok(Self {
@@ -222,7 +225,10 @@ mod tests {
         });
         let holder = Holder::Docker(AddressSpace::Local);
         let allocate = |n| Entry::Allocate((ring_subnet, all.first + n), all, holder.clone());
-        std::iter::once(ring_info)
+        let pools = ["weave-global-10.0.1.0/24", "weave-global-fd00::/64"];
+        let network = Entry::Network(pools.map(|id| id.parse().unwrap()).into(), true);
+        [ring_info, network]
+            .into_iter()
             .chain((1..50).map(allocate))
             .collect()
     }
@@ -289,7 +295,7 @@ mod tests {
         fs::remove_dir(&path).unwrap();
         fs::rename(&kept, &path).unwrap();
         let (_, found) = Journal::open(dir.path(), begin).unwrap();
-        assert_eq!(found.in_use().count(), entries.len() - 1);
+        assert_eq!(found.in_use().count(), entries.len() - 2);
     }
 
     #[test]

@@ -13,35 +13,18 @@ use std::net::IpAddr;
 use super::{AddressSpace, Pool};
 
 /// The networks that have several pools.
-#[derive(Debug, Default)]
+///
+/// This is durable state: Docker does not repeat its pool requests when the daemon restarts, and
+/// may request an address before the daemon has listed the networks.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkPools {
     networks: BTreeSet<BTreeSet<Pool>>,
-    /// The pools requested so far for the most recent swarm network.
-    last: BTreeSet<Pool>,
 }
 
 impl NetworkPools {
-    /// Records a pool requested by the swarm. If `continues` is set, it belongs to the same network
-    /// as the previous one.
-    pub fn add_pool(&mut self, pool: Pool, continues: bool) {
-        if !continues {
-            self.last.clear();
-        }
-        self.networks.remove(&self.last);
-        self.last.insert(pool);
-        self.add_network(self.last.clone());
-    }
-
     /// Records a network with all of its pools.
     pub fn add_network(&mut self, pools: BTreeSet<Pool>) {
-        if pools.len() > 1 {
-            self.networks.insert(pools);
-        }
-    }
-
-    /// Returns the pools of each network.
-    pub fn iter(&self) -> impl Iterator<Item = &BTreeSet<Pool>> {
-        self.networks.iter()
+        self.networks.insert(pools);
     }
 
     /// Removes the network that has exactly these pools.
@@ -49,9 +32,14 @@ impl NetworkPools {
         self.networks.remove(pools);
     }
 
-    /// Removes the networks that contain `pool`. Docker releases all pools of a network together.
-    pub fn remove_pool(&mut self, pool: &Pool) {
-        self.networks.retain(|network| !network.contains(pool));
+    /// Returns whether a network has exactly these pools.
+    pub fn contains(&self, pools: &BTreeSet<Pool>) -> bool {
+        self.networks.contains(pools)
+    }
+
+    /// Returns the pools of each network.
+    pub fn iter(&self) -> impl Iterator<Item = &BTreeSet<Pool>> {
+        self.networks.iter()
     }
 
     /// Returns the pool that contains `address`, among those in the same network as `pool`.
@@ -99,20 +87,14 @@ mod tests {
         let six = pool("weave-global-fd00::/64");
         let alone = pool("weave-global-10.3.0.0/16");
         let mut networks = NetworkPools::default();
-        // A new leader requests all pools again.
-        for _ in 0..2 {
-            for (pool, continues) in [(a, false), (six, true), (b, true), (alone, false)] {
-                networks.add_pool(pool, continues);
-            }
-            assert_eq!(networks.networks.len(), 1);
-        }
+        networks.add_network([a, six, b].into());
         assert_eq!(networks.pools_for_any(&b), [b, a]);
         assert_eq!(networks.pools_for_any(&six), [a, b]);
         assert_eq!(networks.pools_for_any(&alone), [alone]);
         let address = "10.2.0.7".parse().unwrap();
         assert_eq!(networks.pool_of(&six, address), Some(b));
         assert_eq!(networks.pool_of(&alone, address), None);
-        networks.remove_pool(&a);
+        networks.remove_network(&[a, six, b].into());
         assert_eq!(networks.pools_for_any(&six), [six]);
     }
 

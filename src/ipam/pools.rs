@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
+use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
 use super::range::Range;
@@ -25,7 +26,7 @@ const MAX_SUBNET_PREFIX: u8 = 28;
 /// A network's address pool.
 ///
 /// The pool ID given to Docker encodes all fields, so it can be parsed without any stored state.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Pool {
     /// The address space of the pool's network.
     pub space: AddressSpace,

@@ -11,6 +11,8 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::holder::Holder;
+use super::network_pools::NetworkPools;
+use super::pools::Pool;
 use super::range::{Range, RangeSet, number};
 use super::ring::{
     Epoch, Held, Incarnation, PeerRingState, RingId, TakeoverProposal, Transfer, slots_of,
@@ -117,6 +119,10 @@ pub struct State {
     pub swarm_pools: BTreeSet<IpNet>,
     /// The subnets of this host's networks, each with its cluster-wide name or an empty string.
     pub subnets: BTreeSet<(String, IpNet)>,
+    /// The networks that have several pools. They are journalled as [`Entry::Network`] and are not
+    /// part of a snapshot, whose encoding would otherwise differ from that of existing journals.
+    #[serde(skip)]
+    pub networks: NetworkPools,
 }
 
 /// A journal entry: one atomic change to the durable state.
@@ -178,6 +184,8 @@ pub enum Entry {
     Contact(Reading),
     /// The daemon started. Increments the revision, so that new publications supersede old ones.
     Started,
+    /// A network with several pools was added (`true`) or removed.
+    Network(BTreeSet<Pool>, bool),
 }
 
 impl State {
@@ -210,6 +218,7 @@ impl State {
             borrowed: BTreeSet::new(),
             swarm_pools: BTreeSet::new(),
             subnets: BTreeSet::new(),
+            networks: NetworkPools::default(),
         }
     }
 
@@ -222,6 +231,7 @@ impl State {
             borrowed: other.borrowed,
             swarm_pools: other.swarm_pools,
             subnets: other.subnets,
+            networks: other.networks,
             ..self
         }
     }
@@ -310,7 +320,14 @@ impl State {
             }
             Entry::SwarmPool(pool, present) => put(&mut self.swarm_pools, *pool, *present),
             Entry::Subnet(named, present) => put(&mut self.subnets, named.clone(), *present),
-            Entry::Snapshot(state) => *self = (**state).clone(),
+            Entry::Network(pools, true) => self.networks.add_network(pools.clone()),
+            Entry::Network(pools, false) => self.networks.remove_network(pools),
+            Entry::Snapshot(state) => {
+                *self = Self {
+                    networks: std::mem::take(&mut self.networks),
+                    ..(**state).clone()
+                };
+            }
             Entry::StoredPeerState(updates) => self.seen.extend(updates.clone()),
             Entry::Contact(at) => self.contact = Some(*at),
             Entry::Started => {}
@@ -331,6 +348,7 @@ impl State {
             Entry::Allocate(key, ..) => self.leaves || self.opens(key),
             Entry::Vote(..)
             | Entry::Borrow(..)
+            | Entry::Network(..)
             | Entry::StoredPeerState(..)
             | Entry::Contact(_) => false,
             // This peer's own proposals are published in its ring state.

@@ -21,7 +21,6 @@ use rand_chacha::ChaCha8Rng;
 
 use super::clock::Reading;
 use super::gc::Collector;
-use super::network_pools::NetworkPools;
 use super::ring::{Epoch, Incarnation, PeerRingState, RingId, View, count_slots};
 use super::state::{Entry, State, StoredPeerState};
 use super::wire::{self, Envelope, Message, RangeQuery};
@@ -93,7 +92,8 @@ pub struct Allocator {
     /// Pools of the local networks that Docker is creating, by subnet, with the time of the last
     /// request for each.
     pub(super) creating: BTreeMap<IpNet, (Pool, Instant)>,
-    pub(super) networks: NetworkPools,
+    /// The pools requested so far for the most recent swarm network.
+    pub(super) requested_pools: BTreeSet<Pool>,
     pub(super) gc: Collector,
     /// A notice for the operator if this peer's previous incarnation was evicted.
     pub(super) removal: Option<String>,
@@ -171,7 +171,7 @@ impl Allocator {
             // Start at a random ID, so that responses meant for the previous process are ignored.
             next_search_id: rng.random::<u32>().into(),
             creating: BTreeMap::new(),
-            networks: NetworkPools::default(),
+            requested_pools: BTreeSet::new(),
             gc: Collector::new(&state),
             removal: None,
             store_error: None,

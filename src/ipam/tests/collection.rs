@@ -247,13 +247,39 @@ fn removed_network_leaves_no_gateway_and_no_pool() {
             ..manager(&[], false)
         };
         assert_eq!(host.collect(&exists), [gateway]);
-        assert_eq!(host.peer.allocator.networks.iter().count(), 1);
+        assert_eq!(host.peer.allocator.state().networks.iter().count(), 1);
 
         assert!(host.collect(&manager(&[], false)).is_empty());
-        assert_eq!(host.peer.allocator.networks.iter().count(), 0);
+        assert_eq!(host.peer.allocator.state().networks.iter().count(), 0);
         let state = host.peer.allocator.state();
         assert!(state.swarm_pools.is_empty() && state.subnets.is_empty());
     }
+}
+
+/// A swarm leader asks any of a network's pools, and may do so before the first snapshot.
+#[test]
+fn swarm_gets_ipv4_from_a_dual_stack_network_after_a_restart() {
+    let mut host = Host::new(SUBNETS[1]);
+    let subnets = [SUBNETS[0], SUBNETS[1], "10.41.0.0/24"];
+    // A new leader requests all pools again.
+    for subnet in subnets.repeat(2) {
+        let request = PoolRequest {
+            space: AddressSpace::Global,
+            subnet: Some(subnet.parse().unwrap()),
+            size: None,
+            range: None,
+            options: Default::default(),
+            v6: false,
+            continues: subnet != subnets[0],
+        };
+        let allocator = host.peer.allocator.at(host.now);
+        allocator.request_pool(&request).unwrap();
+        host.peer.settle();
+    }
+    host.restart();
+    let (_, address) = host.allocate(AddressSpace::Global);
+    assert!(address.is_ipv4(), "{address}");
+    assert_eq!(host.peer.allocator.state().networks.iter().count(), 1);
 }
 
 #[test]
