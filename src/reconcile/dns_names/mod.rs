@@ -96,6 +96,7 @@ impl Names {
 
     /// Learns our networks and their segments from the joined endpoints.
     fn handle_joined(&mut self, joined: &JoinedEndpoints) {
+        let known = self.segments.len();
         for joined in joined.values() {
             let network = joined.network.as_str();
             if self.segments.contains_key(network) {
@@ -111,6 +112,20 @@ impl Names {
                 self.mark_changed(id);
             }
         }
+        // This visits every container, so it is done only when the map has grown.
+        if self.segments.len() > known {
+            self.forget_unused_networks(joined);
+        }
+    }
+
+    /// Forgets the networks that have neither a joined endpoint nor a container.
+    fn forget_unused_networks(&mut self, joined: &JoinedEndpoints) {
+        let attachments = self.containers.values().flat_map(|c| &c.attachments);
+        let used: BTreeSet<&str> = attachments
+            .map(|attachment| attachment.network_id.as_str())
+            .chain(joined.values().map(|joined| joined.network.as_str()))
+            .collect();
+        self.segments.retain(|id, _| used.contains(id.as_str()));
     }
 
     /// Replaces the endpoints created by `weave attach` and `weave expose`.

@@ -263,3 +263,16 @@ fn one_change_among_fifty_thousand_containers() {
     });
     assert_eq!(dns.lookup(&"c4711".parse().unwrap()).len(), 1);
 }
+
+#[test]
+fn removed_networks_do_not_accumulate() {
+    let mut names = names_of(&joined(), &AttachedEndpoints::new());
+    for network in ["n2", "n3", "n4"] {
+        let mut joined = joined();
+        for endpoint in joined.values_mut() {
+            endpoint.network = network.parse().unwrap();
+        }
+        names.handle_joined(&joined);
+    }
+    assert!(names.segments.keys().eq(["n1", "n4"]));
+}
