@@ -38,6 +38,14 @@ pub const HOST: &str = "weave:expose";
 /// How [`HOST`] appears in messages.
 const EXPOSED: &str = "`weave expose`";
 
+/// How to stop swarm from allocating addresses that are in use.
+///
+/// A leader that is elected while its plugin is disabled fails to restore the allocations of our
+/// networks, and never restores those of running tasks later
+/// (`findings/swarm_forgets_addresses_without_the_driver.sh`). Only another election does.
+pub const RELOAD_SWARM_ALLOCATOR: &str =
+    "restart Docker on the swarm leader while the plugin is enabled on all managers";
+
 /// The definition of a Docker network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSpec {
@@ -174,6 +182,19 @@ pub enum NetworkError {
         /// The address.
         address: std::net::IpAddr,
         /// The container or endpoint that uses it.
+        holder: String,
+        /// The nickname of the holder's host.
+        host: String,
+    },
+    /// Swarm has allocated an address that a container on another host already uses.
+    #[error(
+        "address {address} is already used by {holder} on host {host}, but swarm has allocated it \
+         again; try again, and if this recurs, {RELOAD_SWARM_ALLOCATOR}"
+    )]
+    SwarmAddressInUse {
+        /// The address.
+        address: std::net::IpAddr,
+        /// The container that uses it.
         holder: String,
         /// The nickname of the holder's host.
         host: String,

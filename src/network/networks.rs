@@ -19,7 +19,7 @@ use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tracing::warn;
 
 use super::device_worker::DeviceWorker;
@@ -34,6 +34,15 @@ use crate::common::store::{Store, StoreError};
 use crate::common::types::{EndpointId, Mac, NetworkId, PeerId};
 use crate::datapath::{Datapath, host_name};
 use crate::mesh::{Key, MeshEvents};
+
+/// How long a new endpoint on a swarm network waits for another host to release its address.
+///
+/// Swarm may reuse an address before the removal of the old endpoint has been gossiped. This is
+/// well below the 30 s that Docker allows for a call to a plugin.
+const ADDRESS_REUSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Interval between attempts during [`ADDRESS_REUSE_TIMEOUT`].
+const ADDRESS_REUSE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Maximum number of mesh events processed per lock acquisition, so that a backlog of 100,000 does
 /// not stall Docker's calls.
@@ -216,7 +225,15 @@ impl Networks {
     /// Creates an endpoint, replacing a stale one with the same ID, and returns its MAC address.
     pub async fn create_endpoint(&self, spec: EndpointSpec) -> Result<Mac, NetworkError> {
         let id = spec.endpoint.clone();
-        let mac = self.with_core(|core| core.handle_create_endpoint(spec))?;
+        let deadline = Instant::now() + ADDRESS_REUSE_TIMEOUT;
+        let mac = loop {
+            match self.with_core(|core| core.handle_create_endpoint(spec.clone())) {
+                Err(NetworkError::SwarmAddressInUse { .. }) if Instant::now() < deadline => {
+                    sleep(ADDRESS_REUSE_POLL_INTERVAL).await;
+                }
+                result => break result?,
+            }
+        };
         if let Err(error) = self.save_attachments().await {
             self.with_core(|core| core.handle_delete_endpoint(&id));
             return Err(error);
@@ -632,6 +649,47 @@ mod tests {
         host.until(|devices| devices.ports.is_empty()).await;
         networks.delete(id("n1")).await;
         host.until(|devices| devices.segments.is_empty()).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_swarm_endpoint_waits_for_the_release_of_its_address() {
+        let host = Host::new();
+        let networks = host.start();
+        let mut spec = network("n1");
+        spec.options.vni = Some(77.try_into().unwrap());
+        networks.create(spec).await.unwrap();
+        let (new, peer) = (endpoint("n1", "e1"), PeerId::from_bytes([9; 16]));
+        let Some(IpNet::V4(address)) = new.ipv4 else {
+            panic!("{new:?}");
+        };
+        let old = EndpointRecord {
+            segment: SegmentId::of_swarm_network(&id("n1")),
+            mac: Mac::of_ip(address.addr().into()),
+            ipv4: Some(address.addr()),
+            ipv6: None,
+            container: Some("db".to_owned()),
+            claim: 1,
+        };
+        let gossip = |event| networks.with_core(|core| core.handle_mesh_event(event));
+        let record = |value| MeshEvent::Record {
+            owner: peer,
+            key: EndpointRecord::key(&"e9".parse().unwrap()),
+            value,
+        };
+        gossip(MeshEvent::Reachable {
+            peer,
+            address: None,
+        });
+        gossip(record(Some(old.encode())));
+        let refusal = networks.create_endpoint(new.clone()).await.unwrap_err();
+        assert!(refusal.to_string().contains("container db"), "{refusal}");
+
+        let release = async {
+            sleep(ADDRESS_REUSE_TIMEOUT / 2).await;
+            gossip(record(None));
+        };
+        let (created, ()) = tokio::join!(networks.create_endpoint(new), release);
+        created.unwrap();
     }
 
     #[tokio::test]

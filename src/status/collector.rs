@@ -11,7 +11,7 @@ use super::nicknames::Nicknames;
 use super::render::Section;
 use super::report::{Capability, NetworkReport, Report, ScopeReport, SegmentReport, no_password};
 use super::source::ReportSource;
-use super::transports;
+use super::{transports, vip_conflicts};
 use crate::attach::{AttachmentReport, Attachments};
 use crate::common::task::run_blocking;
 use crate::common::types::NetworkId;
@@ -254,6 +254,7 @@ impl Collector {
         warnings.extend(self.scope.warning().iter().map(plain));
         warnings.extend(network.warnings.iter().map(plain));
         warnings.extend(services.problems.iter().map(plain));
+        warnings.extend(vip_conflicts::find(&network.endpoints, &services.services));
         if let Some(reason) = &services.unsupported {
             warnings.push(Warning::new(
                 format!("virtual IPs of swarm services do not work on this host: {reason}"),

@@ -13,6 +13,7 @@ mod source;
 #[cfg(test)]
 mod tests;
 mod transports;
+mod vip_conflicts;
 
 pub use self::collector::Collector;
 pub use self::report::Report;

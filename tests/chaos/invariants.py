@@ -35,7 +35,6 @@ SAFETY_LIMIT = 15
 PROBE_SIZES = (10, 1900)
 # Twice the largest number of replicas, so that most tasks are tried.
 SERVICE_CONNECTIONS = 8
-FINISHED_TASK_STATES = {"complete", "shutdown", "failed", "rejected", "orphaned"}
 
 
 class Finding(NamedTuple):
@@ -445,7 +444,7 @@ def _pool_usage(context):
                 reserved = _retained_attachments(context, state)
             yield PoolUsage(f"{subnet} on {state.host}", allocated[subnet], used, reserved)
     if swarm_subnet:
-        used = {address for address in _swarm_addresses(context) if address in swarm_subnet}
+        used = {address for address in context.snapshot.swarm_addresses if address in swarm_subnet}
         yield PoolUsage(f"{swarm_subnet} in the swarm", allocated_for_swarm, used, 0, by_swarm=True)
 
 
@@ -456,16 +455,6 @@ def _retained_attachments(context, state):
         if ATTACH_NETWORK in map(network_of, container.addresses):
             attached.discard(container.name)
     return len(attached)
-
-
-def _swarm_addresses(context):
-    """Yields the addresses that the swarm has assigned to services and unfinished tasks."""
-    for service in context.snapshot.services:
-        yield from snapshot.virtual_ips(service)
-    for task in context.snapshot.tasks:
-        if task["Status"]["State"] not in FINISHED_TASK_STATES:
-            for attachment in task.get("NetworksAttachments", []):
-                yield from (ip_interface(text).ip for text in attachment.get("Addresses", []))
 
 
 def _proxy_containers(context):

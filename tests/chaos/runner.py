@@ -8,6 +8,7 @@ from . import invariants, plan
 from .cluster import network_of
 from .convergence import converge
 from .faults import Fault, FaultInjector
+from .forgotten_addresses import ForgottenAddresses
 from .resources import ResourceMonitor
 from .workload import Workload
 
@@ -44,6 +45,7 @@ class Runner:
         self._cluster = cluster
         self._workload = Workload(lab)
         self._injector = FaultInjector(lab)
+        self._forgotten_addresses = ForgottenAddresses(lab)
         # Lasting violations that are still present. A leak is reported once, not in every round.
         self._known = set()
         self._snapshot = None
@@ -116,6 +118,7 @@ class Runner:
         if self._snapshot and not self._workload.running:
             self._remove_inconsistent_containers()
             self._replace_unscheduled_tasks()
+            self._interventions += self._forgotten_addresses.repair(self._snapshot)
         return violations
 
     def _replace_unscheduled_tasks(self):

@@ -19,6 +19,7 @@ from .lab import Host, LabError, parallel
 # From linux/sockios.h.
 SIOCGIFADDR, SIOCGIFHWADDR = 0x8915, 0x8927
 SERVICE_LABEL = "com.docker.swarm.service.name"
+FINISHED_TASK_STATES = {"complete", "shutdown", "failed", "rejected", "orphaned"}
 
 
 class Unavailable(Exception):
@@ -141,6 +142,16 @@ class Snapshot:
     @property
     def interfaces(self):
         return [interface for container in self.containers for interface in container.interfaces]
+
+    @property
+    def swarm_addresses(self):
+        """The addresses that the swarm has assigned to services and unfinished tasks."""
+        addresses = [address for service in self.services for address in virtual_ips(service)]
+        for task in self.tasks:
+            if task["Status"]["State"] not in FINISHED_TASK_STATES:
+                for attachment in task.get("NetworksAttachments", []):
+                    addresses += (ip_interface(text).ip for text in attachment.get("Addresses", []))
+        return addresses
 
 
 def take(lab, cluster):

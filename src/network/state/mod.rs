@@ -364,9 +364,9 @@ impl NetworkState {
         for stale in self.superseded(&spec) {
             self.remove_endpoint(&stale);
         }
-        // Swarm networks are exempt: the manager allocates their addresses, and may reuse one
-        // before every host has seen the old endpoint removed.
-        if !global {
+        if global {
+            self.check_swarm_addresses(&name, &spec)?;
+        } else {
             self.check_addresses(&name, &spec)?;
         }
         let mac = spec.mac.unwrap_or_else(|| mac_of_endpoint(&spec.endpoint));
@@ -830,6 +830,28 @@ impl NetworkState {
             let mut remote = self.holders(name, Address::Ip(address.addr()));
             if let Some((holder, host, _)) = remote.next() {
                 return Err(in_use(holder, host));
+            }
+        }
+        Ok(())
+    }
+
+    /// Refuses an address that swarm has allocated although a container on a reachable host has it.
+    /// Docker itself refuses those of this host's containers.
+    fn check_swarm_addresses(
+        &self,
+        name: &SegmentId,
+        spec: &EndpointSpec,
+    ) -> Result<(), NetworkError> {
+        for address in [spec.ipv4, spec.ipv6].into_iter().flatten() {
+            let mut remote = self.holders(name, Address::Ip(address.addr()));
+            // An endpoint without a container may be left over from a failed start.
+            if let Some((holder, host, _)) = remote.find(|(.., record)| record.container.is_some())
+            {
+                return Err(NetworkError::SwarmAddressInUse {
+                    address: address.addr(),
+                    holder,
+                    host: host.to_owned(),
+                });
             }
         }
         Ok(())

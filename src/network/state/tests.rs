@@ -203,6 +203,29 @@ fn a_mac_address_that_two_containers_have_is_warned_of() {
 }
 
 #[test]
+fn a_duplicate_address_on_a_swarm_network_has_the_remedy_for_swarm() {
+    let (mut one, mut two) = (Host::new(1), Host::new(2));
+    for (host, endpoint) in [(&mut one, "e1"), (&mut two, "e2")] {
+        host.swarm_network(5000);
+        host.endpoint("swarm0", endpoint, "10.9.0.3/16").unwrap();
+    }
+    two.endpoint("swarm0", "e3", "10.9.0.4/16").unwrap();
+    let containers = BTreeMap::from([("e3".parse().unwrap(), "db".to_owned())]);
+    two.core.handle_containers(&containers);
+    exchange(&mut one, &mut two);
+    let refusal = one.endpoint("swarm0", "e4", "10.9.0.4/16").unwrap_err();
+    let [warning] = one.core.status().warnings.try_into().unwrap();
+    for text in [refusal.to_string(), warning] {
+        assert!(text.contains("on host host2"), "{text}");
+        assert!(
+            text.contains("restart Docker on the swarm leader"),
+            "{text}"
+        );
+        assert!(!text.contains("--ip-range"), "{text}");
+    }
+}
+
+#[test]
 fn a_reused_address_replaces_the_stale_endpoint() {
     let mut host = Host::new(1);
     host.network("n1", "10.5.0.0/16");

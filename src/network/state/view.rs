@@ -8,7 +8,7 @@ use super::remote::{Address, RemoteIndex};
 use super::{NetworkState, Peer, segment_of};
 use crate::common::types::{PeerId, SegmentId};
 use crate::network::status::{EndpointStatus, NetworkStatus, RouteStatus, SegmentStatus};
-use crate::network::{Route, Transport};
+use crate::network::{RELOAD_SWARM_ALLOCATOR, Route, Transport};
 
 /// Approximate number of remote endpoints listed per batch, which takes about a millisecond.
 const BATCH_SIZE: usize = 1000;
@@ -171,9 +171,9 @@ impl NetworkState {
             let addresses = endpoint.addresses();
             for address in &addresses {
                 for (other, host, _) in self.holders(&name, Address::Ip(*address)) {
+                    let remedy = duplicate_remedy(&name);
                     conflicts.push(format!(
-                        "address {address} of {} is also used by {other} on host {host}: restart \
-                         one of them, and give each host its own part of the subnet (`--ip-range`)",
+                        "address {address} of {} is also used by {other} on host {host}: {remedy}",
                         endpoint.holder(),
                     ));
                 }
@@ -190,6 +190,18 @@ impl NetworkState {
             }
         }
         conflicts
+    }
+}
+
+/// Returns how to resolve a duplicate IP address on `segment`.
+fn duplicate_remedy(segment: &SegmentId) -> String {
+    if segment.is_swarm() {
+        format!(
+            "swarm has allocated it twice; restart one of them (for a task, use `docker service \
+             update --force`), and then {RELOAD_SWARM_ALLOCATOR}"
+        )
+    } else {
+        "restart one of them, and give each host its own part of the subnet (`--ip-range`)".into()
     }
 }
 
