@@ -80,7 +80,7 @@ class Namespace:
             raise BenchError(str(error).replace(command, script)) from None
 
     def start(self, *argv):
-        """Starts a process, which is killed with the lab at the latest. Only its errors are shown."""
+        """Starts a process that ends with the lab at the latest. Only its errors are shown."""
         process = subprocess.Popen(
             ["ip", "netns", "exec", self.name, *map(str, argv)],
             stdin=subprocess.DEVNULL,

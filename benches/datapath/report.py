@@ -23,10 +23,10 @@ device, without the bridge and the veth pair that Weave Net and the overlay incl
 SECTIONS = {
     "Applications": (
         lambda variant: variant == PLAIN,
-        "The link passes GSO super-frames intact. TCP is one iperf3 stream, and CPU time is that of "
-        "the whole machine. RTT is the median for one-byte requests over TCP, sent back to back or "
-        "every 5 ms beside that stream. Redis has 50 clients. Idle memory is the anonymous RSS of "
-        "the larger daemon before any traffic.",
+        "The link passes GSO super-frames intact. TCP is one iperf3 stream, and CPU time is that "
+        "of the whole machine. RTT is the median for one-byte requests over TCP, sent back to back "
+        "or every 5 ms beside that stream. Redis has 50 clients. Idle memory is the anonymous RSS "
+        "of the larger daemon before any traffic.",
     ),
     "Wire-like link": (
         lambda variant: variant == WIRE,
@@ -34,8 +34,8 @@ SECTIONS = {
     ),
     "Use of several cores": (
         lambda variant: variant == SPREAD,
-        f"{MANY_FLOWS} TCP flows. With enough cores, a host can carry 8 Gb/s divided by the busiest "
-        "thread's figure. A build without `WEAVE_TUNNEL_WORKERS` ignores the setting.",
+        f"{MANY_FLOWS} TCP flows. With enough cores, a host can carry 8 Gb/s divided by the "
+        "busiest thread's figure. A build without `WEAVE_TUNNEL_WORKERS` ignores the setting.",
     ),
     "Adverse conditions": (
         lambda variant: variant not in (PLAIN, WIRE, SPREAD),

@@ -76,7 +76,7 @@ def scenarios(binary, other, other_name, peers):
 
 
 def goals(other):
-    """Lists the goals. Those relative to the build named `other` were set against commit a0709bd."""
+    """Lists the goals. Those relative to the build `other` were set against commit a0709bd."""
     at_least, at_most = operator.ge, operator.le
     return [
         Goal(Metric.TCP, PLAIN, ENCRYPTED, at_least, 3, WIREGUARD_GO),
