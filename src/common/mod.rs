@@ -1,5 +1,6 @@
 //! Types and helpers that several features share.
 
+pub(crate) mod backoff;
 pub mod forwarding;
 pub(crate) mod http_client;
 pub(crate) mod http_server;

@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use crate::common::backoff::Backoff;
 use crate::common::warnings::{Warning, Warnings};
 use crate::docker::engine::{Engine, EngineError, Network, found};
 use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
@@ -26,10 +27,9 @@ const RECREATE_TIMEOUT: Duration = Duration::from_secs(5);
 /// The interval at which a waiting request checks for the network.
 const RECREATE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Initial delay before a failed creation is retried. It doubles up to [`MAX_BACKOFF`]. The
-/// Engine API becomes available within seconds of the plugin starting.
-const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
-const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// Delay before a failed creation is retried. The Engine API becomes available within seconds of
+/// the plugin starting.
+const BACKOFF: Backoff = Backoff::exponential(Duration::from_millis(250), Duration::from_secs(10));
 
 /// Prefix of the warning that the network is missing or misconfigured. The cause follows it.
 pub const WARNING_PREFIX: &str = "Docker network `weave` is missing or misconfigured: ";
@@ -57,7 +57,7 @@ pub async fn reconcile(
         let what = format!("{WARNING_PREFIX}{reason}");
         warnings.set(TOPIC, Warning::new(what, remedy));
     };
-    let mut backoff = INITIAL_BACKOFF;
+    let mut retries = 0;
     loop {
         let existing = networks
             .borrow_and_update()
@@ -77,10 +77,10 @@ pub async fn reconcile(
         match outcome {
             Ok(Ok(())) => {
                 warnings.clear(TOPIC);
-                backoff = INITIAL_BACKOFF;
+                retries = 0;
             }
             Ok(Err(reason)) => warn(reason),
-            Err(error) if backoff < MAX_BACKOFF => {
+            Err(error) if !BACKOFF.is_at_max(retries) => {
                 tracing::debug!(%error, "failed to create network {DEFAULT_NETWORK}; retrying");
             }
             Err(error) => warn(error.to_string()),
@@ -90,7 +90,7 @@ pub async fn reconcile(
                 return;
             },
             Ok(()) = networks.changed() => {}
-            () = sleep(backoff), if !is_done => backoff = (backoff * 2).min(MAX_BACKOFF),
+            () = sleep(BACKOFF.delay(retries)), if !is_done => retries += 1,
         }
     }
 }

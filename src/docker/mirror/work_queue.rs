@@ -10,6 +10,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 use super::Query;
+use crate::common::backoff::Backoff;
 
 /// Maximum number of concurrent queries.
 const MAX_IN_FLIGHT: usize = 8;
@@ -17,12 +18,11 @@ const MAX_IN_FLIGHT: usize = 8;
 /// Delay before a failed query is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Initial delay before a list is polled again after an event. It grows by a factor of four up to
-/// [`RESYNC_INTERVAL`].
+/// Delay before a list is polled again after an event.
 ///
 /// Polling is needed because the Engine sends some events before its lists reflect the change, and
 /// sends no event at all for other changes.
-const INITIAL_POLL_DELAY: Duration = Duration::from_millis(50);
+const POLL_BACKOFF: Backoff = Backoff::with_factor(Duration::from_millis(50), 4, RESYNC_INTERVAL);
 
 /// Interval at which lists are refreshed in the absence of events.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
@@ -57,13 +57,14 @@ pub(super) struct WorkQueue {
     /// The entries of `due`, ordered by time.
     order: BTreeSet<(Instant, Query)>,
     in_flight: BTreeMap<Query, InFlight>,
-    delays: BTreeMap<Query, Duration>,
+    /// How often each list has been polled since it last changed.
+    polls: BTreeMap<Query, u32>,
 }
 
 impl WorkQueue {
     /// Schedules a query as soon as possible. If it is in flight, it is repeated afterwards.
     pub(super) fn request(&mut self, query: Query, now: Instant) {
-        self.delays.remove(&query);
+        self.polls.remove(&query);
         if !self.invalidate(&query) {
             self.schedule(query, now);
         }
@@ -135,19 +136,18 @@ impl WorkQueue {
             Outcome::Failed => RETRY_DELAY,
             Outcome::Settled => RESYNC_INTERVAL,
             Outcome::Done => {
-                self.delays.remove(&query);
+                self.polls.remove(&query);
                 return;
             }
             Outcome::Changed | Outcome::Unchanged => {
-                let delay = self
-                    .delays
-                    .get(&query)
-                    .filter(|_| outcome == Outcome::Unchanged)
-                    .copied()
-                    .unwrap_or(INITIAL_POLL_DELAY);
-                self.delays
-                    .insert(query.clone(), (delay * 4).min(RESYNC_INTERVAL));
-                delay
+                let polls = self.polls.entry(query.clone()).or_default();
+                let retries = if outcome == Outcome::Changed {
+                    0
+                } else {
+                    *polls
+                };
+                *polls = retries.saturating_add(1);
+                POLL_BACKOFF.delay(retries)
             }
         };
         self.schedule(query, now + delay);

@@ -19,6 +19,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::view::ActiveView;
+use crate::common::backoff::Backoff;
 use crate::common::types::PeerId;
 use crate::mesh::state::{ConnId, KnownPeer};
 use crate::mesh::{ConnectionState, ConnectionStatus, DialOutcome, Refusal, TargetStatus};
@@ -559,13 +560,13 @@ impl Dialer {
         };
         candidate.failures = candidate.failures.saturating_add(1);
         candidate.failure = Some(reason);
-        let doublings = candidate.failures.saturating_sub(FAST_RETRIES).min(16);
+        let retries = candidate.failures.saturating_sub(FAST_RETRIES);
         let longest = if self.is_alone {
             MAX_BACKOFF_ISOLATED
         } else {
             MAX_BACKOFF
         };
-        let delay = (INITIAL_BACKOFF * (1 << doublings)).min(longest);
+        let delay = Backoff::exponential(INITIAL_BACKOFF, longest).delay(retries);
         candidate.due = now + delay.mul_f64(jitter);
         if candidate.failures > MAX_SEEN_FAILURES {
             for peer in candidate.peers.clone() {

@@ -9,6 +9,7 @@ use futures_util::stream::FuturesUnordered;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
+use crate::common::backoff::Backoff;
 use crate::config::{Host, PeerAddress};
 use crate::mesh::TargetStatus;
 use crate::resolver::Resolver;
@@ -16,9 +17,8 @@ use crate::resolver::Resolver;
 /// Interval at which resolved names are looked up again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Initial retry delay after a failed lookup. It doubles up to [`MAX_BACKOFF`].
-const INITIAL_BACKOFF: Duration = Duration::from_secs(1);
-const MAX_BACKOFF: Duration = Duration::from_secs(10);
+/// Retry delay after a failed lookup.
+const BACKOFF: Backoff = Backoff::exponential(Duration::from_secs(1), Duration::from_secs(10));
 
 /// The unresolved targets, by source.
 pub(crate) type TargetsBySource = BTreeMap<String, Vec<PeerAddress>>;
@@ -36,7 +36,7 @@ pub(crate) async fn run(
 ) {
     let mut before = Vec::new();
     let mut found = Lookups::new();
-    let mut backoff = INITIAL_BACKOFF;
+    let mut failures = 0;
     loop {
         let sources = configured.borrow_and_update().clone();
         let names = names(&sources);
@@ -65,16 +65,12 @@ pub(crate) async fn run(
         let changed = match changed {
             Some(changed) => changed,
             None => {
-                let is_complete = found.values().all(Result::is_ok);
-                let pause = if is_complete {
+                let pause = if found.values().all(Result::is_ok) {
+                    failures = 0;
                     REFRESH_INTERVAL
                 } else {
-                    backoff
-                };
-                backoff = if is_complete {
-                    INITIAL_BACKOFF
-                } else {
-                    (backoff * 2).min(MAX_BACKOFF)
+                    failures += 1;
+                    BACKOFF.delay(failures - 1)
                 };
                 tokio::select! {
                     changed = configured.changed() => changed,
@@ -85,7 +81,7 @@ pub(crate) async fn run(
         if changed.is_err() {
             return;
         }
-        backoff = INITIAL_BACKOFF;
+        failures = 0;
     }
 }
 

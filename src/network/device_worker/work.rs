@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
+use crate::common::backoff::Backoff;
 use crate::common::types::{Mac, SegmentId};
 use crate::datapath::{DatapathError, DesiredState, port_name};
 
@@ -140,7 +141,7 @@ impl Work {
         });
         let failures = job.failures + 1;
         let job = Job {
-            due: now + MAX_RETRY_DELAY.min(RETRY_STEP * failures),
+            due: now + Backoff::linear(RETRY_STEP, MAX_RETRY_DELAY).delay(job.failures),
             failures,
             ..job
         };

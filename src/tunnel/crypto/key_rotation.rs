@@ -18,6 +18,7 @@ use rand_chacha::ChaCha20Rng;
 
 use super::handshake::{Handshake, HandshakeError, Identity, Keys, Message, Step};
 use super::seal::{MAX_PACKETS, ReceiveKey, SendKey};
+use crate::common::backoff::Backoff;
 use crate::common::types::PeerId;
 
 /// Key rotation interval, the same as WireGuard's `REKEY_AFTER_TIME`.
@@ -485,7 +486,8 @@ impl PeerKeys {
         };
         state.counts.retransmitted += 1;
         if attempt.tries < MAX_TRANSMISSIONS {
-            attempt.retry_at = now + (INITIAL_RTO * 2u32.pow(attempt.tries)).min(MAX_RTO);
+            attempt.retry_at =
+                now + Backoff::exponential(INITIAL_RTO, MAX_RTO).delay(attempt.tries);
             attempt.tries += 1;
             let message = attempt.message.clone();
             self.messages.push_back((peer, message));
