@@ -4,29 +4,27 @@
 //! old address.
 
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::OwnedFd;
 
-use super::nfnetlink::{
-    Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, message, open, query,
+use netlink_packet_core::{
+    DefaultNla, NLM_F_ACK, NLM_F_DUMP, NLM_F_REQUEST, NetlinkMessage, Nla, ParseableParametrized,
+};
+use netlink_packet_netfilter::conntrack::{
+    ConntrackAttribute, ConntrackMessage, IPTuple, ProtoInfo, ProtoInfoTCP, ProtoTuple, Status,
+    Tuple,
+};
+use netlink_packet_netfilter::{
+    NetfilterHeader, NetfilterMessage, NetfilterMessageInner, NetfilterProtoFamily,
 };
 
-const SUBSYSTEM: u16 = 1;
-const NEW: u16 = SUBSYSTEM << 8;
-const GET: u16 = (SUBSYSTEM << 8) | 1;
-const DELETE: u16 = (SUBSYSTEM << 8) | 2;
-const GET_STATISTICS: u16 = (SUBSYSTEM << 8) | 5;
-/// The attribute with the number of entries (`CTA_STATS_GLOBAL_ENTRIES`).
-const ENTRIES: u16 = 1;
+use super::nfnetlink;
 
-/// `CTA_TUPLE_ORIG`, `CTA_TUPLE_REPLY`, `CTA_STATUS`, `CTA_PROTOINFO`, `CTA_ID`.
-const ORIGINAL: u16 = 1;
-const REPLY: u16 = 2;
-const STATUS: u16 = 3;
-const PROTOCOL_STATE: u16 = 4;
-const ID: u16 = 12;
-/// The status bit that is set once a reply has been seen (`IPS_SEEN_REPLY`).
-const SEEN_REPLY: u32 = 2;
+// Kernel constants that netlink-packet-netfilter does not define.
+const IPCTNL_MSG_CT_GET_STATS: u8 = 5;
+const CTA_STATS_GLOBAL_ENTRIES: u16 = 1;
+const CTA_ID: u16 = 12;
+
 /// `TCP_CONNTRACK_SYN_SENT` and `TCP_CONNTRACK_LAST_ACK`: the first and last states that count as
 /// open.
 const TCP_SYN_SENT: u8 = 1;
@@ -52,9 +50,8 @@ pub struct Flow {
     pub answered: bool,
     /// Whether the connection is open. Always true for protocols other than TCP.
     pub open: bool,
-    /// The encoded original tuple, which identifies the entry to the kernel.
-    original: Vec<u8>,
-    id: Vec<u8>,
+    /// The original tuple and the ID, which identify the entry to the kernel.
+    key: Vec<ConntrackAttribute>,
 }
 
 impl Flow {
@@ -63,39 +60,46 @@ impl Flow {
         CONNECTION_ORIENTED.contains(&self.protocol)
     }
 
-    fn decode(body: &[u8]) -> Option<Self> {
-        let mut flow = Self {
-            protocol: 0,
-            destination: Ipv4Addr::UNSPECIFIED,
-            reply_source: Ipv4Addr::UNSPECIFIED,
-            answered: false,
-            open: true,
-            original: Vec::new(),
-            id: Vec::new(),
-        };
-        // Skip `struct nfgenmsg`.
-        for (kind, content) in attributes(body.get(4..)?) {
-            match kind {
-                ORIGINAL => {
-                    flow.destination = address(content, 2)?;
-                    flow.protocol = *find_attribute(find_attribute(content, 2)?, 1)?.first()?;
-                    flow.original = content.to_vec();
+    /// Returns `None` unless the entry has IPv4 tuples in both directions.
+    fn from_attributes(attributes: Vec<ConntrackAttribute>) -> Option<Self> {
+        let (mut protocol, mut destination, mut reply_source) = (None, None, None);
+        let (mut answered, mut open) = (false, true);
+        let mut key = Vec::new();
+        for attribute in attributes {
+            match &attribute {
+                ConntrackAttribute::CtaTupleOrig(tuple) => {
+                    protocol = tuple_protocol(tuple);
+                    destination = tuple_addresses(tuple).find_map(|address| match address {
+                        IPTuple::DestinationAddress(IpAddr::V4(address)) => Some(*address),
+                        _ => None,
+                    });
+                    key.push(attribute);
                 }
-                REPLY => flow.reply_source = address(content, 1)?,
-                STATUS => {
-                    let status = u32::from_be_bytes(*content.first_chunk()?);
-                    flow.answered = status & SEEN_REPLY != 0;
+                ConntrackAttribute::CtaTupleReply(tuple) => {
+                    reply_source = tuple_addresses(tuple).find_map(|address| match address {
+                        IPTuple::SourceAddress(IpAddr::V4(address)) => Some(*address),
+                        _ => None,
+                    });
                 }
-                PROTOCOL_STATE => {
-                    let state =
-                        find_attribute(content, 1).and_then(|tcp| find_attribute(tcp, 1)?.first());
-                    flow.open = state.is_none_or(|s| (TCP_SYN_SENT..=TCP_LAST_ACK).contains(s));
+                ConntrackAttribute::CtaStatus(status) => {
+                    answered = status.contains(Status::SeenReply);
                 }
-                ID => flow.id = content.to_vec(),
+                ConntrackAttribute::CtaProtoInfo(info) => {
+                    open =
+                        tcp_state(info).is_none_or(|s| (TCP_SYN_SENT..=TCP_LAST_ACK).contains(&s));
+                }
+                ConntrackAttribute::Other(other) if other.kind() == CTA_ID => key.push(attribute),
                 _ => {}
             }
         }
-        (!flow.original.is_empty()).then_some(flow)
+        Some(Self {
+            protocol: protocol?,
+            destination: destination?,
+            reply_source: reply_source?,
+            answered,
+            open,
+            key,
+        })
     }
 }
 
@@ -104,17 +108,17 @@ impl Flow {
 /// # Errors
 /// Fails if the table cannot be dumped.
 pub fn flows() -> io::Result<Vec<Flow>> {
-    let socket = open()?;
-    let mut flows = Vec::new();
+    let socket = nfnetlink::open()?;
     // Avoid the dump if possible. It walks a table shared by all namespaces, which takes
     // milliseconds.
     if is_empty(&socket).is_ok_and(|empty| empty) {
-        return Ok(flows);
+        return Ok(Vec::new());
     }
-    let request = message(GET, FLAG_REQUEST | FLAG_DUMP, libc::AF_INET as u8, 0, &[]);
-    query(&socket, &request, |kind, body| {
-        if kind == NEW {
-            flows.extend(Flow::decode(body));
+    let mut flows = Vec::new();
+    let get = ConntrackMessage::Get(Vec::new());
+    request(&socket, get, NLM_F_DUMP, |response| {
+        if let ConntrackMessage::New(attributes) = response {
+            flows.extend(Flow::from_attributes(attributes));
         }
     })?;
     Ok(flows)
@@ -126,15 +130,10 @@ pub fn flows() -> io::Result<Vec<Flow>> {
 /// # Errors
 /// Stops at the first failure. Earlier deletions remain in effect.
 pub fn forget<'a>(flows: impl IntoIterator<Item = &'a Flow>) -> io::Result<()> {
-    let socket = open()?;
+    let socket = nfnetlink::open()?;
     for flow in flows {
-        let original = Attributes(flow.original.clone());
-        let body = Attributes::new()
-            .nested(ORIGINAL, &original)
-            .bytes(ID, &flow.id);
-        let family = libc::AF_INET as u8;
-        let request = message(DELETE, FLAG_REQUEST | FLAG_ACK, family, 0, &body.0);
-        match query(&socket, &request, |_, _| ()) {
+        let delete = ConntrackMessage::Delete(flow.key.clone());
+        match request(&socket, delete, NLM_F_ACK, drop) {
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
             other => other?,
         }
@@ -144,29 +143,81 @@ pub fn forget<'a>(flows: impl IntoIterator<Item = &'a Flow>) -> io::Result<()> {
 
 /// Returns whether the namespace has no flows.
 fn is_empty(socket: &OwnedFd) -> io::Result<bool> {
-    let request = message(GET_STATISTICS, FLAG_REQUEST | FLAG_ACK, 0, 0, &[]);
+    let get_stats = ConntrackMessage::Other {
+        message_type: IPCTNL_MSG_CT_GET_STATS,
+        attributes: Vec::new(),
+    };
+    let no_entries = DefaultNla::new(CTA_STATS_GLOBAL_ENTRIES, 0_u32.to_be_bytes().to_vec());
     let mut empty = false;
-    query(socket, &request, |_, body| {
-        let entries = body
-            .get(4..)
-            .and_then(|attributes| find_attribute(attributes, ENTRIES));
-        empty |= entries == Some(&[0; 4]);
+    request(socket, get_stats, NLM_F_ACK, |response| {
+        if let ConntrackMessage::Other { attributes, .. } = response {
+            empty |= attributes.contains(&no_entries);
+        }
     })?;
     Ok(empty)
 }
 
-/// Returns a tuple's `CTA_IP_V4_SRC` (1) or `CTA_IP_V4_DST` (2) attribute.
-fn address(tuple: &[u8], kind: u16) -> Option<Ipv4Addr> {
-    let octets = find_attribute(find_attribute(tuple, 1)?, kind)?.first_chunk::<4>()?;
-    Some(Ipv4Addr::from(*octets))
+/// Sends a request about IPv4 entries, and calls `handle` with each response.
+fn request(
+    socket: &OwnedFd,
+    message: ConntrackMessage,
+    flags: u16,
+    mut handle: impl FnMut(ConntrackMessage),
+) -> io::Result<()> {
+    let header = NetfilterHeader::new(NetfilterProtoFamily::IPv4, libc::NFNETLINK_V0 as u8, 0);
+    let mut message = NetlinkMessage::from(NetfilterMessage::new(header, message));
+    message.header.flags = NLM_F_REQUEST | flags;
+    message.finalize();
+    let mut bytes = vec![0; message.buffer_len()];
+    message.serialize(&mut bytes);
+    let mut decoded = Ok(());
+    nfnetlink::query(
+        socket,
+        &bytes,
+        |kind, body| match NetfilterMessage::parse_with_param(body, kind)
+            .map(|response| response.inner)
+        {
+            Ok(NetfilterMessageInner::Conntrack(response)) => handle(response),
+            Ok(_) => {}
+            Err(error) => decoded = Err(io::Error::new(io::ErrorKind::InvalidData, error)),
+        },
+    )?;
+    decoded
+}
+
+fn tuple_addresses(tuple: &[Tuple]) -> impl Iterator<Item = &IPTuple> {
+    tuple.iter().flat_map(|part| match part {
+        Tuple::Ip(addresses) => addresses.as_slice(),
+        _ => &[],
+    })
+}
+
+fn tuple_protocol(tuple: &[Tuple]) -> Option<u8> {
+    let mut fields = tuple.iter().flat_map(|part| match part {
+        Tuple::Proto(fields) => fields.as_slice(),
+        _ => &[],
+    });
+    fields.find_map(|field| match field {
+        ProtoTuple::Protocol(protocol) => Some(u8::from(*protocol)),
+        _ => None,
+    })
+}
+
+fn tcp_state(info: &[ProtoInfo]) -> Option<u8> {
+    let mut fields = info.iter().flat_map(|protocol| match protocol {
+        ProtoInfo::TCP(fields) => fields.as_slice(),
+        _ => &[],
+    });
+    fields.find_map(|field| match field {
+        ProtoInfoTCP::State(state) => Some(*state),
+        _ => None,
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::UdpSocket;
+    use std::net::{TcpListener, TcpStream, UdpSocket};
     use std::process::Command;
-
-    use proptest::prelude::*;
 
     use super::*;
     use crate::linux::netns::tests::in_namespace;
@@ -205,13 +256,21 @@ mod tests {
             forget(&found).unwrap();
             assert_eq!(flows().unwrap(), []);
             forget(&found).unwrap();
-        });
-    }
 
-    proptest! {
-        #[test]
-        fn decoding_does_not_panic(body: Vec<u8>) {
-            let _ = Flow::decode(&body);
-        }
+            let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+            let address = ("127.0.0.9", listener.local_addr().unwrap().port());
+            let _established = TcpStream::connect(address).unwrap();
+            let aborted = TcpStream::connect(address).unwrap();
+            // Closing with a zero linger time sends a reset.
+            let linger = Some(std::time::Duration::ZERO);
+            socket2::SockRef::from(&aborted).set_linger(linger).unwrap();
+            drop(aborted);
+            let found = flows().unwrap();
+            assert!(found.iter().all(Flow::is_connection));
+            let (open, closed): (Vec<_>, Vec<_>) = found.into_iter().partition(|flow| flow.open);
+            assert_eq!((open.len(), closed.len()), (1, 1));
+            forget(&closed).unwrap();
+            assert_eq!(flows().unwrap(), open);
+        });
     }
 }
