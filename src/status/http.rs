@@ -1,17 +1,18 @@
 //! The read-only HTTP status server, for operators, monitoring systems and browsers.
 
 use std::convert::Infallible;
+use std::fmt::Display;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use clap::ValueEnum;
+use serde::Deserialize;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 use warp::Filter;
 use warp::http::StatusCode;
-use warp::path::{self, FullPath};
-use warp::reject::{MethodNotAllowed, Reject, Rejection};
+use warp::reject::{InvalidQuery, MethodNotAllowed, Reject, Rejection};
 
 use super::render::{self, Section, Style};
 use super::serve::{self, HttpResponse, Routes};
@@ -77,6 +78,9 @@ async fn rejection_response(rejection: Rejection) -> Result<HttpResponse, Infall
     } else if rejection.find::<MethodNotAllowed>().is_some() {
         let text = "the status server is read-only; use the `weave` command as root\n";
         (StatusCode::METHOD_NOT_ALLOWED, text)
+    } else if rejection.find::<InvalidQuery>().is_some() {
+        let text = "invalid query; try /report?only=SECTION,... or /status?colour=true\n";
+        (StatusCode::BAD_REQUEST, text)
     } else {
         let text = "not found; try /, /status, /status/SECTION, /report, /metrics or /healthz\n";
         (StatusCode::NOT_FOUND, text)
@@ -109,65 +113,104 @@ fn is_this_host(host: Option<&str>) -> bool {
 
 /// Returns the read-only routes, which the control socket also serves.
 pub(crate) fn read_only_routes(source: Arc<impl ReportSource>, report_timeout: Duration) -> Routes {
-    let query = warp::query::raw().or(warp::any().map(String::new)).unify();
-    let read = move |path: FullPath, query: String| {
+    let style = warp::query().map(|query: StyleQuery| {
+        if query.colour {
+            Style::Coloured
+        } else {
+            Style::Plain
+        }
+    });
+    let health = warp::path!("healthz").map(|| Ok(View::Health));
+    let metrics = warp::path!("metrics").map(|| Ok(View::Metrics));
+    let report = warp::path!("report")
+        .and(warp::query())
+        .map(|query: ReportQuery| query.sections().map(View::Json));
+    let overview = warp::path!("status")
+        .and(style)
+        .map(|style| Ok(View::Overview(style)));
+    let table = warp::path!("status" / String)
+        .and(style)
+        .map(|name: String, style| section(&name).map(|section| View::Table(section, style)));
+    let views = health.or(metrics).unify().or(report).unify();
+    let views = views.or(overview).unify().or(table).unify();
+    let views = views.then(move |view: Result<View, String>| {
         let source = Arc::clone(&source);
         async move {
-            let response = read(&*source, report_timeout, path.as_str(), &query).await;
-            response.ok_or_else(warp::reject::not_found)
+            match view {
+                Ok(view) => view.respond(&*source, report_timeout).await,
+                Err(unknown) => HttpResponse::text(StatusCode::NOT_FOUND, unknown),
+            }
         }
-    };
-    path::full().and(query).and_then(read).boxed()
+    });
+    let page = warp::path::end().map(|| HttpResponse::html(PAGE));
+    page.or(views).unify().boxed()
 }
 
-/// Handles a `GET` request. Returns `None` if the path is unknown.
-async fn read(
-    source: &impl ReportSource,
-    report_timeout: Duration,
-    path: &str,
-    query: &str,
-) -> Option<HttpResponse> {
-    let option = |name: &str| {
-        let mut options = query.split('&').filter_map(|option| option.split_once('='));
-        options.find_map(|(key, value)| (key == name).then_some(value))
-    };
-    let sections = match (path, option("only")) {
-        ("/", _) => return Some(HttpResponse::html(PAGE)),
-        ("/healthz" | "/metrics" | "/status", _) => Ok(Section::short()),
-        ("/report", None) => Ok(Section::value_variants().to_vec()),
-        ("/report", Some(only)) => only.split(',').map(section).collect(),
-        _ => section(path.strip_prefix("/status/")?).map(|one| vec![one]),
-    };
-    let sections: Vec<Section> = match sections {
-        Ok(sections) => sections,
-        Err(unknown) => return Some(HttpResponse::text(StatusCode::NOT_FOUND, unknown)),
-    };
-    let Ok(report) = timeout(report_timeout, source.report(&sections)).await else {
-        return Some(match path {
-            "/healthz" => text(format!("degraded\n{}", timed_out(report_timeout).body)),
-            _ => timed_out(report_timeout),
-        });
-    };
-    let style = match option("colour") {
-        Some("true") => Style::Coloured,
-        _ => Style::Plain,
-    };
-    let show = || match path {
-        "/healthz" => text(health(&report)),
-        "/metrics" => HttpResponse::metrics(metrics::page(&report)),
-        "/report" => json(&report),
-        "/status" => text(render::overview(&report, style)),
-        _ => {
-            let tables = sections.iter().map(|s| render::section(&report, *s, style));
-            text(tables.collect())
+/// The query of `/status`.
+#[derive(Deserialize)]
+struct StyleQuery {
+    #[serde(default)]
+    colour: bool,
+}
+
+/// The query of `/report`.
+#[derive(Deserialize)]
+struct ReportQuery {
+    /// Section names, separated by commas.
+    only: Option<String>,
+}
+
+impl ReportQuery {
+    fn sections(&self) -> Result<Vec<Section>, String> {
+        match &self.only {
+            Some(only) => only.split(',').map(section).collect(),
+            None => Ok(Section::value_variants().to_vec()),
         }
-    };
-    // Rendering every container of a large cluster would stall the worker thread.
-    Some(if sections.iter().any(|section| section.is_large()) {
-        run_blocking(show)
-    } else {
-        show()
-    })
+    }
+}
+
+/// A representation of the report.
+enum View {
+    Health,
+    Metrics,
+    Json(Vec<Section>),
+    Overview(Style),
+    Table(Section, Style),
+}
+
+impl View {
+    async fn respond(&self, source: &impl ReportSource, report_timeout: Duration) -> HttpResponse {
+        let sections = match self {
+            Self::Health | Self::Metrics | Self::Overview(_) => Section::short(),
+            Self::Json(sections) => sections.clone(),
+            Self::Table(section, _) => vec![*section],
+        };
+        let Ok(report) = timeout(report_timeout, source.report(&sections)).await else {
+            return match self {
+                Self::Health => text(format!("degraded\n{}", timed_out(report_timeout).body)),
+                _ => timed_out(report_timeout),
+            };
+        };
+        // Rendering every container of a large cluster would stall the worker thread.
+        if sections.iter().any(|section| section.is_large()) {
+            run_blocking(|| self.render(&report))
+        } else {
+            self.render(&report)
+        }
+    }
+
+    fn render(&self, report: &Report) -> HttpResponse {
+        match self {
+            Self::Health => text(health(report)),
+            Self::Metrics => {
+                metrics::page(report).map_or_else(internal_error, HttpResponse::metrics)
+            }
+            Self::Json(_) => serde_json::to_string_pretty(report)
+                .map_or_else(internal_error, |body| HttpResponse::json(body + "\n")),
+            Self::Overview(style) => text(render::overview(report, *style)),
+            Self::Table(section, style) => text(render::section(report, *section, *style)),
+        }
+    }
 }
 
 /// Parses a section name. The error lists the valid names.
@@ -206,11 +249,9 @@ fn text(body: String) -> HttpResponse {
     HttpResponse::text(StatusCode::OK, body)
 }
 
-fn json(report: &Report) -> HttpResponse {
-    match serde_json::to_string_pretty(report) {
-        Ok(body) => HttpResponse::json(body + "\n"),
-        Err(error) => HttpResponse::text(StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")),
-    }
+fn internal_error(error: impl Display) -> HttpResponse {
+    let text = format!("failed to encode the report: {error}\n");
+    HttpResponse::text(StatusCode::INTERNAL_SERVER_ERROR, text)
 }
 
 #[cfg(test)]
@@ -286,6 +327,10 @@ mod tests {
                 "/report?only=ipam,networks",
                 vec![Section::Ipam, Section::Networks],
             ),
+            (
+                "/report?only=networks%2Cipam",
+                vec![Section::Networks, Section::Ipam],
+            ),
             ("/report", Section::value_variants().to_vec()),
         ] {
             let request = Request::get(path).body(String::new());
@@ -327,6 +372,7 @@ mod tests {
         let head = "HTTP/1.1\r\nHost: [::1]:6782\r\nConnection: close\r\n";
         for (request, status) in [
             (format!("GET /etc/passwd {head}\r\n"), "404"),
+            (format!("GET /status?colour=red {head}\r\n"), "400"),
             (format!("GET /status/secrets {head}\r\n"), "404"),
             (
                 format!("POST /connect {head}Content-Length: 2\r\n\r\n{{}}"),

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use hyper_util::server::graceful::GracefulShutdown;
+use prometheus_client::encoding::prometheus_text;
 use warp::filters::BoxedFilter;
 use warp::http::{HeaderValue, StatusCode, header};
 use warp::reply::{Reply, Response};
@@ -62,7 +63,7 @@ impl HttpResponse {
     pub(crate) fn metrics(body: String) -> Self {
         Self {
             status: StatusCode::OK,
-            content_type: "text/plain; version=0.0.4; charset=utf-8",
+            content_type: prometheus_text::CONTENT_TYPE,
             body,
         }
     }

@@ -3,94 +3,50 @@
 //! Metrics that existed in Weave Net 2.8 (`prog/weaver/metrics.go`) keep their labels, label values
 //! and meanings, so that existing dashboards and alerts stay correct.
 
-mod page;
+mod snapshot;
 
 use std::collections::BTreeMap;
+use std::fmt;
 
-use self::page::{Page, labels, peer_labels};
+use self::snapshot::{Labels, Snapshot, labels, peer_labels};
 use super::Report;
 use crate::mesh::{ConnectionState, MeshStatus, PeerStatus};
 use crate::network::{EndpointStatus, Transport};
 
-/// The name, type and help text of every metric, one per line.
-const METRICS: &str = "
-weave_build_info gauge Version of the daemon.
-weave_uptime_seconds gauge Time since the daemon started.
-weave_problems gauge Number of warnings shown by `weave status`.
-weave_rejected_settings gauge Number of settings that were ignored because they are invalid.
-weave_connections gauge Peer connections by state, type (fastdp is VXLAN, sleeve is the tunnel) and encryption.
-weave_peers gauge Known peers, including this one.
-weave_peer_rtt_seconds gauge Round-trip time to each directly connected peer.
-weave_peer_transport gauge Transport that carries frames to each peer.
-weave_mesh_records gauge Records of each peer in the local replica; equal on all peers once gossip has converged.
-weave_mesh_changes gauge Version of each peer's records in the local replica; equal on all peers once gossip has converged.
-weave_mesh_tombstones gauge Tombstones of deleted records in the local replica.
-weave_mesh_sessions_total counter Peer sessions established.
-weave_connection_terminations_total counter Peer sessions terminated.
-weave_mesh_sent_bytes_total counter Bytes sent on mesh control connections.
-weave_mesh_received_bytes_total counter Bytes received on mesh control connections.
-weave_tunnel_sent_bytes_total counter Bytes sent to each peer through the tunnel.
-weave_tunnel_sent_packets_total counter Datagrams sent to each peer through the tunnel.
-weave_tunnel_received_bytes_total counter Bytes received from each peer through the tunnel.
-weave_tunnel_received_packets_total counter Datagrams received from each peer through the tunnel.
-weave_tunnel_relayed_bytes_total counter Bytes relayed to each peer on behalf of other peers.
-weave_tunnel_relayed_packets_total counter Datagrams relayed to each peer on behalf of other peers.
-weave_tunnel_handshakes_total counter Handshakes completed with each peer, including rekeys.
-weave_tunnel_handshakes_retransmitted_total counter Handshake messages retransmitted to each peer.
-weave_tunnel_handshakes_refused_total counter Handshake messages from each peer that were rejected.
-weave_tunnel_drops_total counter Packets dropped by the tunnel, by cause and, if known, by peer.
-weave_segment_endpoints gauge Local and remote container endpoints on each segment.
-weave_segment_mtu_bytes gauge MTU of each segment's containers.
-weave_vxlan_sent_bytes_total counter Bytes sent over VXLAN, by segment.
-weave_vxlan_sent_packets_total counter Frames sent over VXLAN, by segment.
-weave_vxlan_received_bytes_total counter Bytes received over VXLAN, by segment.
-weave_vxlan_received_packets_total counter Frames received over VXLAN, by segment.
-weave_vxlan_drops_total counter VXLAN drops and errors in both directions, by segment.
-weave_attachments gauge Addresses added by `weave attach` and `weave expose`.
-weave_service_tasks gauge Running tasks behind each virtual IP of a swarm service.
-weave_service_connections gauge Connections from local containers to each virtual IP.
-weave_ips gauge Addresses of IPALLOC_RANGE allocated by this peer.
-weave_ipam_used_addresses gauge Addresses of IPALLOC_RANGE allocated by all peers.
-weave_max_ips gauge Size of IPALLOC_RANGE.
-weave_ipam_unreachable_count gauge Unreachable peers that own addresses of IPALLOC_RANGE.
-weave_ipam_unreachable_addresses gauge Addresses of IPALLOC_RANGE owned by unreachable peers.
-weave_ipam_unreachable_percentage gauge Percentage of IPALLOC_RANGE owned by unreachable peers.
-weave_ipam_pending_allocates gauge Pending address allocations.
-weave_ipam_pending_claims gauge Pending address claims.
-weave_ipam_state gauge State of the IP address allocator.
-weave_ipam_addresses gauge Addresses owned by each peer, by subnet.
-weave_dns_entries gauge DNS entries registered on this peer.
-weave_dns_reachable_entries gauge DNS entries of all reachable peers, including this one.
-weave_dns_unreachable_entries gauge DNS entries withheld from answers because their peer is unreachable.
-weave_dns_tombstones gauge Tombstones of deleted DNS entries.
-weave_dns_serving gauge Whether weaveDNS is listening.
-weave_dns_queries_total counter DNS queries by type and outcome.
-weave_dns_answer_seconds histogram Latency of DNS queries that were answered without forwarding.
-weave_dns_upstream_failures_total counter Forwarded queries that failed, by upstream server.
-";
-
 /// Renders all metrics for `report`.
-pub(super) fn page(report: &Report) -> String {
-    let mut page = Page::default();
+pub(super) fn page(report: &Report) -> Result<String, fmt::Error> {
+    let mut metrics = Snapshot::default();
     let version = labels(&[("version", &report.version)]);
-    page.all("weave_build_info", [(version, 1)]);
-    page.one("weave_uptime_seconds", report.uptime_seconds);
-    page.one("weave_problems", report.problems().len());
-    page.one("weave_rejected_settings", report.rejected.len());
-    mesh(&mut page, report);
-    tunnel(&mut page, report);
-    segments(&mut page, report);
-    services(&mut page, report);
-    ipam(&mut page, report);
-    dns(&mut page, report);
-    page.0
+    metrics.gauges("weave_build_info", "Version of the daemon", [(version, 1)]);
+    metrics.gauge(
+        "weave_uptime_seconds",
+        "Time since the daemon started",
+        report.uptime_seconds,
+    );
+    metrics.gauge(
+        "weave_problems",
+        "Number of warnings shown by `weave status`",
+        report.problems().len(),
+    );
+    metrics.gauge(
+        "weave_rejected_settings",
+        "Number of settings that were ignored because they are invalid",
+        report.rejected.len(),
+    );
+    mesh(&mut metrics, report);
+    tunnel(&mut metrics, report);
+    segments(&mut metrics, report);
+    services(&mut metrics, report);
+    ipam(&mut metrics, report);
+    dns(&mut metrics, report);
+    metrics.encode()
 }
 
-fn mesh(page: &mut Page, report: &Report) {
+fn mesh(metrics: &mut Snapshot, report: &Report) {
     let Some(mesh) = &report.mesh else {
         return;
     };
-    connections(page, report, mesh);
+    connections(metrics, report, mesh);
     let known = |reachable: bool| {
         let count = mesh
             .peers
@@ -99,40 +55,70 @@ fn mesh(page: &mut Page, report: &Report) {
             .count();
         (labels(&[("reachable", &reachable)]), count)
     };
-    page.all("weave_peers", [false, true].map(known));
+    metrics.gauges(
+        "weave_peers",
+        "Known peers, including this one",
+        [false, true].map(known),
+    );
     let rtts = mesh.connections.iter().filter_map(|connection| {
         let labels = peer_labels(connection.nickname.as_deref()?, connection.peer?);
         Some((labels, connection.rtt?.as_secs_f64()))
     });
-    page.all("weave_peer_rtt_seconds", rtts.collect::<BTreeMap<_, _>>());
+    metrics.gauges(
+        "weave_peer_rtt_seconds",
+        "Round-trip time to each directly connected peer",
+        rtts,
+    );
     let transports = report.transports.iter().map(|transport| {
         let peer = peer_labels(&transport.nickname, transport.peer);
         let kind = labels(&[("transport", &transport.route.transport)]);
-        (format!("{peer},{kind}"), 1)
+        ([peer, kind].concat(), 1)
     });
-    page.all("weave_peer_transport", transports);
+    metrics.gauges(
+        "weave_peer_transport",
+        "Transport that carries frames to each peer",
+        transports,
+    );
     let peer_samples = |value: fn(&PeerStatus) -> u64| {
         let sample = move |peer: &PeerStatus| (peer_labels(&peer.nickname, peer.id), value(peer));
         mesh.peers.iter().map(sample)
     };
-    page.all(
+    metrics.gauges(
         "weave_mesh_records",
+        "Records of each peer in the local replica; equal on all peers once gossip has converged",
         peer_samples(|peer| peer.records as u64),
     );
-    page.all("weave_mesh_changes", peer_samples(|peer| peer.changes));
-    page.one(
+    metrics.gauges("weave_mesh_changes", "Version of each peer's records in the local replica; equal on all peers once gossip has converged", peer_samples(|peer| peer.changes));
+    metrics.gauge(
         "weave_mesh_tombstones",
+        "Tombstones of deleted records in the local replica",
         mesh.tombstones.values().sum::<usize>(),
     );
     let counters = &mesh.counters;
-    page.one("weave_mesh_sessions_total", counters.sessions);
-    page.one("weave_connection_terminations_total", counters.terminations);
-    page.one("weave_mesh_sent_bytes_total", counters.sent_bytes);
-    page.one("weave_mesh_received_bytes_total", counters.received_bytes);
+    metrics.counter(
+        "weave_mesh_sessions_total",
+        "Peer sessions established",
+        counters.sessions,
+    );
+    metrics.counter(
+        "weave_connection_terminations_total",
+        "Peer sessions terminated",
+        counters.terminations,
+    );
+    metrics.counter(
+        "weave_mesh_sent_bytes_total",
+        "Bytes sent on mesh control connections",
+        counters.sent_bytes,
+    );
+    metrics.counter(
+        "weave_mesh_received_bytes_total",
+        "Bytes received on mesh control connections",
+        counters.received_bytes,
+    );
 }
 
 /// Writes `weave_connections` with the label values of Weave Net 2.8.
-fn connections(page: &mut Page, report: &Report, mesh: &MeshStatus) {
+fn connections(metrics: &mut Snapshot, report: &Report, mesh: &MeshStatus) {
     let mut counts = BTreeMap::new();
     for connection in &mesh.connections {
         let state = match connection.state {
@@ -154,13 +140,17 @@ fn connections(page: &mut Page, report: &Report, mesh: &MeshStatus) {
         // Both series exist, so that an alert on unencrypted connections sees 0 and not "no data".
         for series in ["", "yes"] {
             let labels = labels(&[("state", &state), ("type", &kind), ("encryption", &series)]);
-            *counts.entry(labels).or_insert(0) += usize::from(series == encryption);
+            *counts.entry(labels).or_insert(0_usize) += usize::from(series == encryption);
         }
     }
-    page.all("weave_connections", counts);
+    metrics.gauges(
+        "weave_connections",
+        "Peer connections by state, type (fastdp is VXLAN, sleeve is the tunnel) and encryption",
+        counts,
+    );
 }
 
-fn tunnel(page: &mut Page, report: &Report) {
+fn tunnel(metrics: &mut Snapshot, report: &Report) {
     let Some(tunnel) = &report.tunnel else {
         return;
     };
@@ -169,40 +159,69 @@ fn tunnel(page: &mut Page, report: &Report) {
         .iter()
         .map(|peer| (peer_labels(&peer.nickname, peer.peer), peer))
         .collect();
-    page.each(
-        &peers,
-        [
-            ("weave_tunnel_sent_bytes_total", |p| p.sent.bytes),
-            ("weave_tunnel_sent_packets_total", |p| p.sent.packets),
-            ("weave_tunnel_received_bytes_total", |p| p.received.bytes),
-            ("weave_tunnel_received_packets_total", |p| {
-                p.received.packets
-            }),
-            ("weave_tunnel_relayed_bytes_total", |p| p.relayed.bytes),
-            ("weave_tunnel_relayed_packets_total", |p| p.relayed.packets),
-            ("weave_tunnel_handshakes_total", |p| p.handshakes),
-            ("weave_tunnel_handshakes_retransmitted_total", |p| {
-                p.handshakes_retransmitted
-            }),
-            ("weave_tunnel_handshakes_refused_total", |p| {
-                p.handshakes_refused
-            }),
-        ],
+    metrics.counters(
+        "weave_tunnel_sent_bytes_total",
+        "Bytes sent to each peer through the tunnel",
+        samples(&peers, |p| p.sent.bytes),
+    );
+    metrics.counters(
+        "weave_tunnel_sent_packets_total",
+        "Datagrams sent to each peer through the tunnel",
+        samples(&peers, |p| p.sent.packets),
+    );
+    metrics.counters(
+        "weave_tunnel_received_bytes_total",
+        "Bytes received from each peer through the tunnel",
+        samples(&peers, |p| p.received.bytes),
+    );
+    metrics.counters(
+        "weave_tunnel_received_packets_total",
+        "Datagrams received from each peer through the tunnel",
+        samples(&peers, |p| p.received.packets),
+    );
+    metrics.counters(
+        "weave_tunnel_relayed_bytes_total",
+        "Bytes relayed to each peer on behalf of other peers",
+        samples(&peers, |p| p.relayed.bytes),
+    );
+    metrics.counters(
+        "weave_tunnel_relayed_packets_total",
+        "Datagrams relayed to each peer on behalf of other peers",
+        samples(&peers, |p| p.relayed.packets),
+    );
+    metrics.counters(
+        "weave_tunnel_handshakes_total",
+        "Handshakes completed with each peer, including rekeys",
+        samples(&peers, |p| p.handshakes),
+    );
+    metrics.counters(
+        "weave_tunnel_handshakes_retransmitted_total",
+        "Handshake messages retransmitted to each peer",
+        samples(&peers, |p| p.handshakes_retransmitted),
+    );
+    metrics.counters(
+        "weave_tunnel_handshakes_refused_total",
+        "Handshake messages from each peer that were rejected",
+        samples(&peers, |p| p.handshakes_refused),
     );
     let drops = peers.iter().flat_map(|(peer_labels, peer)| {
         peer.drops.iter().map(move |(cause, count)| {
             let cause = labels(&[("cause", cause)]);
-            (format!("{peer_labels},{cause}"), *count)
+            ([peer_labels.clone(), cause].concat(), *count)
         })
     });
     let unattributed = tunnel.drops.iter().map(|(cause, count)| {
         let labels = labels(&[("peer", &""), ("id", &""), ("cause", cause)]);
         (labels, *count)
     });
-    page.all("weave_tunnel_drops_total", drops.chain(unattributed));
+    metrics.counters(
+        "weave_tunnel_drops_total",
+        "Packets dropped by the tunnel, by cause and, if known, by peer",
+        drops.chain(unattributed),
+    );
 }
 
-fn segments(page: &mut Page, report: &Report) {
+fn segments(metrics: &mut Snapshot, report: &Report) {
     let endpoints = report.segments.iter().flat_map(|segment| {
         let is_local = |e: &&EndpointStatus| e.local && e.segment == segment.id;
         let here = report.endpoints.iter().filter(is_local).count();
@@ -210,35 +229,60 @@ fn segments(page: &mut Page, report: &Report) {
         let labels = |place: &str| labels(&[("segment", &segment.id), ("place", &place)]);
         counts.map(|(place, count)| (labels(place), count))
     });
-    page.all(
+    metrics.gauges(
         "weave_segment_endpoints",
+        "Local and remote container endpoints on each segment",
         endpoints.filter(|(_, count)| *count > 0),
     );
     let mtus = report.segments.iter().filter_map(|segment| {
         let labels = labels(&[("segment", &segment.id)]);
-        Some((labels, segment.mtu?))
+        Some((labels, u32::from(segment.mtu?)))
     });
-    page.all("weave_segment_mtu_bytes", mtus);
+    metrics.gauges(
+        "weave_segment_mtu_bytes",
+        "MTU of each segment's containers",
+        mtus,
+    );
     let vxlan = report.segments.iter().filter_map(|segment| {
         let labels = labels(&[("segment", &segment.id)]);
         Some((labels, segment.vxlan.as_ref()?))
     });
-    page.each(
-        &vxlan.collect::<Vec<_>>(),
-        [
-            ("weave_vxlan_sent_bytes_total", |p| p.sent.bytes),
-            ("weave_vxlan_sent_packets_total", |p| p.sent.packets),
-            ("weave_vxlan_received_bytes_total", |p| p.received.bytes),
-            ("weave_vxlan_received_packets_total", |p| p.received.packets),
-            ("weave_vxlan_drops_total", |p| p.dropped),
-        ],
+    let vxlan: Vec<_> = vxlan.collect();
+    metrics.counters(
+        "weave_vxlan_sent_bytes_total",
+        "Bytes sent over VXLAN, by segment",
+        samples(&vxlan, |p| p.sent.bytes),
     );
-    page.one("weave_attachments", report.attachments.len());
+    metrics.counters(
+        "weave_vxlan_sent_packets_total",
+        "Frames sent over VXLAN, by segment",
+        samples(&vxlan, |p| p.sent.packets),
+    );
+    metrics.counters(
+        "weave_vxlan_received_bytes_total",
+        "Bytes received over VXLAN, by segment",
+        samples(&vxlan, |p| p.received.bytes),
+    );
+    metrics.counters(
+        "weave_vxlan_received_packets_total",
+        "Frames received over VXLAN, by segment",
+        samples(&vxlan, |p| p.received.packets),
+    );
+    metrics.counters(
+        "weave_vxlan_drops_total",
+        "VXLAN drops and errors in both directions, by segment",
+        samples(&vxlan, |p| p.dropped),
+    );
+    metrics.gauge(
+        "weave_attachments",
+        "Addresses added by `weave attach` and `weave expose`",
+        report.attachments.len(),
+    );
 }
 
-fn services(page: &mut Page, report: &Report) {
-    let mut tasks: BTreeMap<String, usize> = BTreeMap::new();
-    let mut connections: BTreeMap<String, usize> = BTreeMap::new();
+fn services(metrics: &mut Snapshot, report: &Report) {
+    let mut tasks: BTreeMap<Labels, usize> = BTreeMap::new();
+    let mut connections: BTreeMap<Labels, usize> = BTreeMap::new();
     for service in &report.services {
         let network = service.network.short();
         let service_labels = labels(&[("service", &service.service), ("network", &network)]);
@@ -249,84 +293,167 @@ fn services(page: &mut Page, report: &Report) {
             .count();
         for (is_ready, count) in [(true, ready), (false, service.backends.len() - ready)] {
             let ready = labels(&[("ready", &is_ready)]);
-            tasks.insert(format!("{service_labels},{ready}"), count);
+            tasks.insert([service_labels.clone(), ready].concat(), count);
         }
         let open = service.backends.iter().map(|task| task.connections).sum();
         connections.insert(service_labels, open);
     }
-    page.all("weave_service_tasks", tasks);
-    page.all("weave_service_connections", connections);
+    metrics.gauges(
+        "weave_service_tasks",
+        "Running tasks behind each virtual IP of a swarm service",
+        tasks,
+    );
+    metrics.gauges(
+        "weave_service_connections",
+        "Connections from local containers to each virtual IP",
+        connections,
+    );
 }
 
-fn ipam(page: &mut Page, report: &Report) {
+fn ipam(metrics: &mut Snapshot, report: &Report) {
     let Some(ipam) = &report.ipam else {
         return;
     };
     let mut spaces = ipam.spaces.iter();
     let main = spaces.find(|space| space.subnet == ipam.range);
-    let unreachable = main.map_or(0, |space| space.unreachable);
+    let unreachable = main.map_or(0, |space| space.unreachable.try_into().unwrap_or(u64::MAX));
     let all = size(ipam.range);
     let owners = || main.into_iter().flat_map(|space| &space.peers);
     let own_id = report.mesh.as_ref().map(|mesh| mesh.id);
     let own = owners().find(|owner| Some(owner.peer) == own_id);
     let local_used = own.map_or(0, |own| own.active);
-    page.all(
+    metrics.gauges(
         "weave_ips",
+        "Addresses of IPALLOC_RANGE allocated by this peer",
         [(labels(&[("state", &"local-used")]), local_used)],
     );
     let used: u64 = owners().map(|owner| owner.active).sum();
-    page.one("weave_ipam_used_addresses", used);
-    page.one("weave_max_ips", all);
+    metrics.gauge(
+        "weave_ipam_used_addresses",
+        "Addresses of IPALLOC_RANGE allocated by all peers",
+        used,
+    );
+    metrics.gauge("weave_max_ips", "Size of IPALLOC_RANGE", all);
     let unreachable_owners = owners().filter(|owner| !owner.reachable && owner.addresses > 0);
-    page.one("weave_ipam_unreachable_count", unreachable_owners.count());
-    page.one("weave_ipam_unreachable_addresses", unreachable);
-    page.one(
+    metrics.gauge(
+        "weave_ipam_unreachable_count",
+        "Unreachable peers that own addresses of IPALLOC_RANGE",
+        unreachable_owners.count(),
+    );
+    metrics.gauge(
+        "weave_ipam_unreachable_addresses",
+        "Addresses of IPALLOC_RANGE owned by unreachable peers",
+        unreachable,
+    );
+    metrics.gauge(
         "weave_ipam_unreachable_percentage",
+        "Percentage of IPALLOC_RANGE owned by unreachable peers",
         unreachable as f64 * 100.0 / all as f64,
     );
     let waiting = |kind: &str| ipam.pending.get(kind).copied().unwrap_or(0);
-    page.one("weave_ipam_pending_allocates", waiting("allocate"));
-    page.one("weave_ipam_pending_claims", waiting("claim"));
-    page.all("weave_ipam_state", [(labels(&[("state", &ipam.state)]), 1)]);
+    metrics.gauge(
+        "weave_ipam_pending_allocates",
+        "Pending address allocations",
+        waiting("allocate"),
+    );
+    metrics.gauge(
+        "weave_ipam_pending_claims",
+        "Pending address claims",
+        waiting("claim"),
+    );
+    metrics.gauges(
+        "weave_ipam_state",
+        "State of the IP address allocator",
+        [(labels(&[("state", &ipam.state)]), 1)],
+    );
     let owned = ipam.spaces.iter().flat_map(|space| {
         let subnet = labels(&[("subnet", &space.subnet)]);
         space.peers.iter().map(move |peer| {
             let peer_labels = peer_labels(&peer.nickname, peer.peer);
-            (format!("{subnet},{peer_labels}"), peer.addresses)
+            // An IPv6 subnet can exceed the 64-bit integers that the encoder supports.
+            (
+                [subnet.clone(), peer_labels].concat(),
+                peer.addresses as f64,
+            )
         })
     });
-    page.all("weave_ipam_addresses", owned);
+    metrics.gauges(
+        "weave_ipam_addresses",
+        "Addresses owned by each peer, by subnet",
+        owned,
+    );
 }
 
-fn dns(page: &mut Page, report: &Report) {
+fn dns(metrics: &mut Snapshot, report: &Report) {
     let Some(dns) = &report.dns else {
         return;
     };
-    page.one("weave_dns_entries", dns.local);
-    page.one("weave_dns_reachable_entries", dns.known - dns.unreachable);
-    page.one("weave_dns_unreachable_entries", dns.unreachable);
-    page.one("weave_dns_tombstones", dns.tombstones);
-    page.one("weave_dns_serving", u8::from(dns.listening.is_ok()));
+    metrics.gauge(
+        "weave_dns_entries",
+        "DNS entries registered on this peer",
+        dns.local,
+    );
+    metrics.gauge(
+        "weave_dns_reachable_entries",
+        "DNS entries of all reachable peers, including this one",
+        dns.known - dns.unreachable,
+    );
+    metrics.gauge(
+        "weave_dns_unreachable_entries",
+        "DNS entries withheld from answers because their peer is unreachable",
+        dns.unreachable,
+    );
+    metrics.gauge(
+        "weave_dns_tombstones",
+        "Tombstones of deleted DNS entries",
+        dns.tombstones,
+    );
+    metrics.gauge(
+        "weave_dns_serving",
+        "Whether weaveDNS is listening",
+        u32::from(dns.listening.is_ok()),
+    );
     let counters = &dns.counters;
     let queries = counters.by_type.iter().flat_map(|(query_type, outcomes)| {
         outcomes.iter().map(move |(outcome, count)| {
             let labels = labels(&[("type", query_type), ("outcome", outcome)]);
-            (labels, count)
+            (labels, *count)
         })
     });
-    page.all("weave_dns_queries_total", queries);
-    page.histogram("weave_dns_answer_seconds", &counters.answer_times);
+    metrics.counters(
+        "weave_dns_queries_total",
+        "DNS queries by type and outcome",
+        queries,
+    );
+    metrics.histogram(
+        "weave_dns_answer_seconds",
+        "Latency of DNS queries that were answered without forwarding",
+        &counters.answer_times,
+    );
     let failures = counters.upstream_failures.iter().map(|(server, count)| {
         let labels = labels(&[("server", server)]);
         (labels, *count)
     });
-    page.all("weave_dns_upstream_failures_total", failures);
+    metrics.counters(
+        "weave_dns_upstream_failures_total",
+        "Forwarded queries that failed, by upstream server",
+        failures,
+    );
 }
 
-fn size(subnet: ipnet::IpNet) -> u128 {
-    1_u128
+/// Reads one counter from each of several labelled objects.
+fn samples<T>(
+    objects: &[(Labels, &T)],
+    value: fn(&T) -> u64,
+) -> impl Iterator<Item = (Labels, u64)> {
+    let objects = objects.iter();
+    objects.map(move |(labels, object)| (labels.clone(), value(object)))
+}
+
+fn size(subnet: ipnet::IpNet) -> u64 {
+    1_u64
         .checked_shl(u32::from(subnet.max_prefix_len() - subnet.prefix_len()))
-        .unwrap_or(u128::MAX)
+        .unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]
@@ -343,7 +470,11 @@ mod tests {
         let mut other = spaces[0].clone();
         other.subnet = "10.99.0.0/24".parse().unwrap();
         spaces.push(other);
-        assert!(page(&report).contains("\nweave_ipam_used_addresses 3\n"));
+        assert!(
+            page(&report)
+                .unwrap()
+                .contains("\nweave_ipam_used_addresses 3\n")
+        );
     }
 
     #[test]
@@ -351,7 +482,7 @@ mod tests {
         let mut report = examples::report();
         report.ipam.as_mut().unwrap().spaces[0].peers[1].active = 40;
         report.dns.as_mut().unwrap().known = 50;
-        let page = page(&report);
+        let page = page(&report).unwrap();
         for line in [
             "weave_ips{state=\"local-used\"} 3",
             "weave_ipam_used_addresses 43",
@@ -366,14 +497,14 @@ mod tests {
 
     #[test]
     fn page_has_legacy_and_new_metrics() {
-        let page = page(&examples::report());
+        let page = page(&examples::report()).unwrap();
         for line in [
             "weave_build_info{version=\"3.0.0\"} 1",
             "weave_connections{state=\"established\",type=\"fastdp\",encryption=\"\"} 1",
             "weave_connections{state=\"established\",type=\"fastdp\",encryption=\"yes\"} 0",
             "weave_connections{state=\"retrying\",type=\"unknown\",encryption=\"\"} 1",
             "weave_max_ips 1048576",
-            "weave_ipam_unreachable_percentage 50",
+            "weave_ipam_unreachable_percentage 50.0",
             "weave_peers{reachable=\"true\"} 2",
             "weave_service_connections{service=\"shop\",network=\"ob5a0kd8tmw1\"} 7",
             "weave_service_tasks{service=\"shop\",network=\"ob5a0kd8tmw1\",ready=\"true\"} 1",
@@ -395,6 +526,8 @@ mod tests {
             "weave_dns_answer_seconds_bucket{le=\"0.000005\"} 1",
             "weave_dns_answer_seconds_bucket{le=\"+Inf\"} 4",
             "weave_dns_answer_seconds_count 4",
+            "# TYPE weave_dns_queries_total counter",
+            "# TYPE weave_build_info gauge",
             "weave_dns_upstream_failures_total{server=\"192.0.2.53:53\"} 1",
         ] {
             assert!(page.lines().any(|l| l == line), "{line}: {page}");
@@ -415,7 +548,7 @@ mod tests {
 
     #[test]
     fn dashboard_and_alerts_use_existing_metrics() {
-        let page = page(&examples::report());
+        let page = page(&examples::report()).unwrap();
         for document in [
             include_str!("../../../examples/monitoring/grafana.json"),
             include_str!("../../../examples/monitoring/alerts.yml"),
@@ -433,7 +566,9 @@ mod tests {
 
     #[test]
     fn labels_are_escaped() {
-        let escaped = labels(&[("a", &"x\"y\\z\n")]);
-        assert_eq!(escaped, r#"a="x\"y\\z\n""#);
+        let mut report = examples::report();
+        report.version = "x\"y\\z\n".to_owned();
+        let page = page(&report).unwrap();
+        assert!(page.contains(r#"{version="x\"y\\z\n"} 1"#), "{page}");
     }
 }
