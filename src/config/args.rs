@@ -292,10 +292,7 @@ fn check_unknown_variable(name: &str) -> Result<Option<String>, InvalidSetting> 
 }
 
 fn parse_extra_args(text: &str) -> Result<SettingArgs, String> {
-    let (arguments, has_open_quote) = argv::split(text);
-    if has_open_quote {
-        return Err("unterminated quote".to_owned());
-    }
+    let arguments = argv::split(text).map_err(|error| error.to_string())?;
     parse(arguments).map_err(|error| {
         // The message and its tip are relevant here; the usage line that follows is not.
         let message = error.to_string();
@@ -325,7 +322,7 @@ mod tests {
     use super::*;
 
     fn args(line: &str) -> Result<SettingArgs, String> {
-        parse(argv::split(line).0).map_err(|error| error.to_string())
+        parse(argv::split(line).unwrap()).map_err(|error| error.to_string())
     }
 
     fn validate(line: &str, environment: &[(&str, &str)]) -> Result<Vec<String>, String> {

@@ -1,49 +1,37 @@
 //! Shell-style splitting of `EXTRA_ARGS`, and the daemon's lenient parser for flags and peers.
 
+use thiserror::Error;
+
 use super::retired;
 use super::settings::{self, PEERS, Setting, Shape};
 
-/// Splits `text` into arguments at whitespace, honouring quotes and backslash escapes.
-///
-/// Also returns whether a quote was unterminated, in which case it extends to the end of `text`.
-pub(super) fn split(text: &str) -> (Vec<String>, bool) {
-    let mut args = Vec::new();
-    let mut arg: Option<String> = None;
-    let mut quote = None;
-    let mut chars = text.chars();
-    while let Some(c) = chars.next() {
-        match (quote, c) {
-            (Some(open), c) if c == open => quote = None,
-            (None, '\'' | '"') => {
-                quote = Some(c);
-                arg.get_or_insert_default();
-            }
-            (None | Some('"'), '\\') => {
-                let arg = arg.get_or_insert_default();
-                match chars.next() {
-                    // Inside double quotes, a backslash escapes only these characters (POSIX shell,
-                    // section 2.2.3).
-                    Some(next) if quote.is_some() && !matches!(next, '"' | '\\' | '$' | '`') => {
-                        arg.extend(['\\', next]);
-                    }
-                    Some(next) => arg.push(next),
-                    None => arg.push('\\'),
-                }
-            }
-            (None, c) if c.is_whitespace() => args.extend(arg.take()),
-            (_, c) => arg.get_or_insert_default().push(c),
-        }
-    }
-    args.extend(arg);
-    (args, quote.is_some())
+/// Text that ends inside quotes or after a backslash.
+#[derive(Debug, PartialEq, Eq, Error)]
+#[error("unterminated quote or trailing backslash")]
+pub(super) struct UnterminatedQuote;
+
+/// Splits `text` into arguments as a POSIX shell does, except that there are no comments.
+pub(super) fn split(text: &str) -> Result<Vec<String>, UnterminatedQuote> {
+    // shlex would silently drop everything after `--nickname #1`, including a password. NUL stands
+    // in for `#`, because it cannot occur in an environment variable.
+    let args = shlex::split(&text.replace('#', "\0")).ok_or(UnterminatedQuote)?;
+    Ok(args.iter().map(|arg| arg.replace('\0', "#")).collect())
+}
+
+/// Splits text that may have been stored by an earlier version, which let an unterminated quote
+/// extend to the end.
+pub(super) fn split_stored(text: &str) -> Vec<String> {
+    // One of these endings completes any text.
+    let mut endings = ["", "\\", "'", "\"", "\\\""].into_iter();
+    let args = endings.find_map(|ending| split(&format!("{text}{ending}")).ok());
+    args.unwrap_or_default()
 }
 
 /// Quotes and joins arguments. This is the inverse of [`split`].
 pub(super) fn join(args: &[String]) -> String {
-    let quoted = args
-        .iter()
-        .map(|arg| format!("'{}'", arg.replace('\'', r"'\''")));
-    quoted.collect::<Vec<_>>().join(" ")
+    let quoter = shlex::Quoter::new().allow_nul(true);
+    let text = quoter.join(args.iter().map(String::as_str));
+    text.expect("NUL is the only character that can be refused")
 }
 
 /// A flag with its value, or a peer.
@@ -131,7 +119,7 @@ mod tests {
         let check = |text: &str, args: &[&str]| {
             assert_eq!(
                 split(text),
-                (args.iter().map(|w| (*w).to_owned()).collect(), false)
+                Ok(args.iter().map(|w| (*w).to_owned()).collect())
             );
         };
         check("", &[]);
@@ -144,14 +132,28 @@ mod tests {
         check(r"a\ b #c", &["a b", "#c"]);
         check("'it'\"'\"'s'", &["it's"]);
         let args = ["it's", "", "a \"b\" \\"].map(str::to_owned);
-        assert_eq!(split(&join(&args)), (args.into(), false));
+        assert_eq!(split(&join(&args)), Ok(args.into()));
     }
 
     #[test]
-    fn an_unterminated_quote_extends_to_the_end() {
+    fn an_unterminated_quote_is_an_error_unless_it_was_stored() {
+        for (text, last) in [
+            ("--password 'a b", "a b"),
+            ("--password \"a 'b", "a 'b"),
+            (r"--password a\", r"a\"),
+            (r"--password 'a\", r"a\"),
+            (r#"--password "a\"#, r"a\"),
+        ] {
+            assert_eq!(split(text), Err(UnterminatedQuote), "{text}");
+            assert_eq!(split_stored(text), ["--password", last], "{text}");
+        }
+    }
+
+    #[test]
+    fn the_quoting_of_earlier_versions_is_understood() {
         assert_eq!(
-            split("--password 'a b"),
-            (vec!["--password".into(), "a b".into()], true)
+            split(r"'-H=a b' '--x=it'\''s'").unwrap(),
+            ["-H=a b", "--x=it's"]
         );
     }
 }

@@ -1,17 +1,17 @@
 //! Loads settings from environment variables, `EXTRA_ARGS` and the command line.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt;
 
 use figment::Figment;
-use figment::providers::Serialized;
 use serde::{Deserialize, Serialize};
 
+use super::layer::{self, Layer};
 use super::settings::{
-    self, EXTRA_ARGS, MAY_BE_EMPTY, PASSWORD, SETTINGS, Setting, Settings, Shape,
+    self, EXTRA_ARGS, MAY_BE_EMPTY, PASSWORD, PASSWORD_FILE, PASSWORD_OLD, Setting, Settings, Shape,
 };
-use super::{Paths, argv, retired};
+use super::{PasswordState, Paths, Source, argv, password, retired};
+use crate::common::types::Secret;
 
 /// Maximum number of list entries per setting and source.
 const MAX_LIST: usize = 256;
@@ -24,31 +24,6 @@ const MAX_DISPLAY_LEN: usize = 128;
 
 /// `WEAVE_` variables that are not settings. They configure the process itself or its clients.
 const NOT_SETTINGS: [&str; 2] = [super::paths::HOST_ROOT_VARIABLE, "WEAVE_CIDR"];
-
-/// The source of a setting's value.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum Source {
-    /// The built-in default.
-    Default,
-    /// An environment variable, for example from `docker plugin set`.
-    Environment,
-    /// The flags in `EXTRA_ARGS`.
-    ExtraArgs,
-    /// A command-line flag.
-    CommandLine,
-}
-
-impl fmt::Display for Source {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(match self {
-            Self::Default => "default",
-            Self::Environment => "environment",
-            Self::ExtraArgs => EXTRA_ARGS,
-            Self::CommandLine => "command line",
-        })
-    }
-}
 
 /// A setting that was ignored because it is invalid, unknown or obsolete.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -88,48 +63,47 @@ impl Settings {
         paths: &Paths,
     ) -> (Self, Vec<Rejected>) {
         let mut loader = Loader::default();
-        let extra = loader.variables(environment);
-        loader.flags(Source::ExtraArgs, &extra);
-        loader.flags(Source::CommandLine, arguments);
-        let mut settings = loader.settings();
-        settings.check_default_subnet(&mut loader);
-        settings.resolve_password(paths, &mut loader);
+        let (variables, extra) = loader.variables(environment);
+        let mut figment = Figment::from(Layer::defaults())
+            .admerge(variables)
+            .admerge(loader.flags(Source::ExtraArgs, &extra))
+            .admerge(loader.flags(Source::CommandLine, arguments));
+        // These two layers depend on the merged values of the others.
+        let given = loader.extract(&figment);
+        figment = figment
+            .merge(loader.subnet_fallback(&given))
+            .merge(loader.password_file(&given, paths));
+        let mut settings = loader.extract(&figment);
+        settings.sources = layer::sources(&figment);
+        settings.password_state = if loader.lost_password() {
+            settings.password = Some(password::random());
+            PasswordState::Lost
+        } else if settings.sources.get(PASSWORD) == Some(&Source::File) {
+            PasswordState::FromFile
+        } else if settings.password.is_some() {
+            PasswordState::Set
+        } else {
+            PasswordState::NotSet
+        };
         let rejected = loader.rejected(&settings);
         (settings, rejected)
     }
-
-    fn check_default_subnet(&mut self, loader: &mut Loader) {
-        let range = self.ipalloc_range;
-        let is_inside = |subnet| range.contains(subnet);
-        if !self.ipalloc_default_subnet.as_ref().is_none_or(is_inside) {
-            let reason = format!("expected a subnet that is part of the range {range}");
-            loader.reject_value(self, "ipalloc_default_subnet", reason);
-            self.ipalloc_default_subnet = None;
-            self.sources.remove("ipalloc_default_subnet");
-        }
-    }
 }
 
-/// The valid, unparsed values from one source, by setting key.
-type Layer = BTreeMap<&'static str, Vec<String>>;
-
-/// Accumulates values and rejections while the sources are read.
+/// Turns each source into a layer of valid values, and collects the rejections.
 #[derive(Default)]
-pub(super) struct Loader {
-    /// The values from all sources, in increasing order of precedence.
-    merged: Figment,
-    sources: BTreeMap<&'static str, Source>,
+struct Loader {
     /// Each rejection, with the setting whose effective value is reported alongside it.
     rejected: Vec<(Option<&'static Setting>, Rejected)>,
 }
 
 impl Loader {
-    /// Reads environment variables, and returns the arguments in `EXTRA_ARGS`.
+    /// Reads environment variables, and also returns the arguments in `EXTRA_ARGS`.
     fn variables(
         &mut self,
         variables: impl IntoIterator<Item = (OsString, OsString)>,
-    ) -> Vec<String> {
-        let mut layer = Layer::new();
+    ) -> (Layer, Vec<String>) {
+        let mut layer = Layer::new(Source::Environment);
         let mut extra = Vec::new();
         for (name, value) in variables {
             let Some(name) = name.to_str() else { continue };
@@ -149,22 +123,28 @@ impl Loader {
             match setting {
                 Some(_) if value.is_empty() && name != MAY_BE_EMPTY => {}
                 Some(setting) => self.read(&mut layer, setting, name, &value),
-                None => {
-                    let (args, open_quote) = argv::split(&value);
-                    if open_quote {
-                        self.reject(None, name, None, "unterminated quote");
-                    }
-                    extra = args;
-                }
+                None => extra = self.split_extra_args(&value),
             }
         }
-        self.merge(Source::Environment, &layer);
-        extra
+        (layer, extra)
+    }
+
+    fn split_extra_args(&mut self, text: &str) -> Vec<String> {
+        argv::split(text).unwrap_or_else(|error| {
+            // The arguments cannot be told apart, so fail closed if any resembles a password flag.
+            let password = text
+                .split(|c: char| !c.is_ascii_alphanumeric() && c != '-')
+                .filter(|word| word.starts_with('-'))
+                .filter_map(settings::closest)
+                .find(|setting| setting.guards_mesh());
+            self.reject(password, EXTRA_ARGS, None, error.to_string());
+            Vec::new()
+        })
     }
 
     /// Reads command-line arguments.
-    fn flags(&mut self, source: Source, args: &[String]) {
-        let mut layer = Layer::new();
+    fn flags(&mut self, source: Source, args: &[String]) -> Layer {
+        let mut layer = Layer::new(source);
         for flag in argv::flags(args) {
             match (flag.setting, flag.value) {
                 (Some(setting), Some("")) if setting.guards_mesh() => {
@@ -178,7 +158,7 @@ impl Loader {
                 (None, _) => self.reject_unknown(&flag.name),
             }
         }
-        self.merge(source, &layer);
+        layer
     }
 
     /// Validates `text` as a value of `setting`, and adds it to the layer or rejects it.
@@ -186,50 +166,68 @@ impl Loader {
         // An invalid list entry is skipped, so there is no fallback value to report.
         let fallback = (setting.shape != Shape::List).then_some(setting);
         for entry in setting.entries(text) {
-            let known = to.get(setting.key);
-            if known.is_some_and(|known| known.len() == MAX_LIST) {
+            if to.entries(setting) == MAX_LIST {
                 let reason =
                     format!("the list is limited to {MAX_LIST} entries; the rest are skipped");
                 return self.reject(None, name, Some(entry), reason);
             }
-            match (setting.set)(&mut Settings::default(), entry) {
-                Ok(()) => to.entry(setting.key).or_default().push(entry.to_owned()),
-                Err(expected) => {
-                    self.reject(fallback, name, Some(entry), format!("expected {expected}"));
-                }
+            if let Err(expected) = to.add(setting, entry) {
+                self.reject(fallback, name, Some(entry), format!("expected {expected}"));
             }
         }
     }
 
-    /// Adds a layer that takes precedence over all earlier layers.
-    fn merge(&mut self, source: Source, layer: &Layer) {
-        self.sources.extend(layer.keys().map(|key| (*key, source)));
-        self.merged = std::mem::take(&mut self.merged).admerge(Serialized::defaults(layer));
+    /// Returns a layer that resets the default subnet if it is outside the allocation range.
+    fn subnet_fallback(&mut self, given: &Settings) -> Layer {
+        const KEY: &str = "ipalloc_default_subnet";
+        let layer = Layer::new(Source::Default);
+        let range = given.ipalloc_range;
+        if given
+            .ipalloc_default_subnet
+            .is_none_or(|subnet| range.contains(&subnet))
+        {
+            return layer;
+        }
+        let reason = format!("expected a subnet that is part of the range {range}");
+        self.reject_value(given, KEY, reason);
+        layer.with(KEY, None)
     }
 
-    /// Builds the settings from the merged layers.
-    fn settings(&mut self) -> Settings {
-        let texts = self.merged.extract::<BTreeMap<String, Vec<String>>>();
-        let texts = texts.unwrap_or_else(|error| {
-            let password = settings::by_key(PASSWORD);
-            self.reject(password, "settings", None, error.to_string());
-            BTreeMap::new()
-        });
-        let mut settings = Settings {
-            sources: std::mem::take(&mut self.sources),
-            ..Settings::default()
-        };
-        for setting in SETTINGS {
-            for text in texts.get(setting.key).into_iter().flatten() {
-                // The value was already validated in `read`.
-                let _ = (setting.set)(&mut settings, text);
+    /// Reads the password file, if any. It replaces both the password and the previous password.
+    fn password_file(&mut self, given: &Settings, paths: &Paths) -> Layer {
+        let layer = Layer::new(Source::File);
+        match given
+            .password_file
+            .as_ref()
+            .map(|file| password::read(file, paths))
+        {
+            None => layer,
+            Some(Ok((password, old))) => layer
+                .with(PASSWORD, Some(password.reveal()))
+                .with(PASSWORD_OLD, old.as_ref().map(Secret::reveal)),
+            Some(Err(reason)) => {
+                self.reject_value(given, PASSWORD_FILE, reason);
+                layer
             }
         }
-        settings
+    }
+
+    /// Extracts the settings. The layers hold only valid values, so a failure is a bug; the
+    /// password then fails closed.
+    fn extract(&mut self, figment: &Figment) -> Settings {
+        figment.extract().unwrap_or_else(|error| {
+            self.reject(
+                settings::by_key(PASSWORD),
+                "settings",
+                None,
+                error.to_string(),
+            );
+            Settings::default()
+        })
     }
 
     /// Records rejected input. `setting` is the setting whose effective value is reported with it.
-    pub(super) fn reject(
+    fn reject(
         &mut self,
         setting: Option<&'static Setting>,
         name: &str,
@@ -247,12 +245,7 @@ impl Loader {
     }
 
     /// Rejects a well-formed value that conflicts with other settings or is unusable on this host.
-    pub(super) fn reject_value(
-        &mut self,
-        settings: &Settings,
-        key: &str,
-        reason: impl Into<String>,
-    ) {
+    fn reject_value(&mut self, settings: &Settings, key: &str, reason: impl Into<String>) {
         if let Some(setting) = settings::by_key(key) {
             let value = settings.display(setting);
             self.reject(Some(setting), setting.name(), Some(&value), reason);
@@ -282,7 +275,7 @@ impl Loader {
     }
 
     /// Returns whether a password was configured but is unavailable.
-    pub(super) fn lost_password(&self) -> bool {
+    fn lost_password(&self) -> bool {
         let mut settings = self.rejected.iter().filter_map(|(setting, _)| *setting);
         settings.any(Setting::guards_mesh)
     }

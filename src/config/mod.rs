@@ -1,9 +1,12 @@
 //! Configuration: merges environment variables, `EXTRA_ARGS` and flags into validated [`Settings`].
 //!
-//! All settings are defined in one table, in `settings.rs`. An invalid value does not stop the
-//! daemon: it is recorded as [`Rejected`], and the setting falls back to a lower-precedence source
-//! or its default. The password fails closed: if one is configured but unavailable, a random
-//! password is used, so that the mesh never runs unauthenticated by accident.
+//! All settings are defined in one table, in `settings.rs`. Each [`Source`] is a figment provider,
+//! and figment merges them and tracks where each value came from.
+//!
+//! An invalid value does not stop the daemon: it is recorded as [`Rejected`], and the setting falls
+//! back to a lower-precedence source or its default. The password fails closed: if one is
+//! configured but unavailable, a random password is used, so that the mesh never runs
+//! unauthenticated by accident.
 //!
 //! Commands are stricter than the plugin: [`SettingArgs`] rejects invalid input before anything
 //! changes.
@@ -13,6 +16,7 @@ mod argv;
 mod docker_socket;
 mod file;
 mod ipalloc;
+mod layer;
 mod load;
 mod password;
 mod paths;
@@ -22,6 +26,7 @@ mod proxy;
 mod raw;
 mod retired;
 mod settings;
+mod source;
 mod tls;
 mod values;
 
@@ -29,7 +34,7 @@ pub use self::args::{InvalidSetting, SettingArgs};
 pub use self::docker_socket::DockerSocket;
 pub use self::file::read_small;
 pub use self::ipalloc::AllocationInit;
-pub use self::load::{Rejected, Source};
+pub use self::load::Rejected;
 pub use self::password::PasswordState;
 pub use self::paths::{HOST_ROOT_VARIABLE, Paths};
 pub use self::peers::{Host, PeerAddress};
@@ -37,6 +42,7 @@ pub use self::ports::Port;
 pub use self::proxy::{DEDICATED_PROXY_SOCKET, ProxyAddress};
 pub use self::raw::RawSettings;
 pub use self::settings::{ENABLED_BY_LAUNCH, EffectiveSetting, Settings};
+pub use self::source::Source;
 pub use self::tls::{TlsFiles, TlsSource};
 pub use self::values::{DEFAULT_RANGE, LegacySocket, LogLevel, Scope, TAKEOVER_AFTER};
 

@@ -1,12 +1,10 @@
-//! Resolves the password from a setting or a file, and fails closed if it is unavailable.
+//! The password file, and the state of the password.
 
 use std::fmt;
 use std::path::Path;
 
+use super::Paths;
 use super::file::read_small;
-use super::load::Loader;
-use super::settings::PASSWORD_FILE;
-use super::{Paths, Settings};
 use crate::common::types::Secret;
 
 /// Maximum size of a password file, in bytes.
@@ -37,32 +35,15 @@ impl fmt::Display for PasswordState {
     }
 }
 
-impl Settings {
-    /// Determines the effective password. The password file takes precedence over the setting.
-    pub(super) fn resolve_password(&mut self, paths: &Paths, loader: &mut Loader) {
-        if self.password.is_some() {
-            self.password_state = PasswordState::Set;
-        }
-        match self.password_file.as_ref().map(|file| read(file, paths)) {
-            None => {}
-            Some(Ok((password, old))) => {
-                self.password = Some(password);
-                self.password_old = old;
-                self.password_state = PasswordState::FromFile;
-            }
-            Some(Err(reason)) => loader.reject_value(self, PASSWORD_FILE, reason),
-        }
-        if loader.lost_password() {
-            let random: [u8; 32] = rand::random();
-            let text = random.iter().map(|byte| format!("{byte:02x}"));
-            self.password = Some(Secret::new(text.collect::<String>()));
-            self.password_state = PasswordState::Lost;
-        }
-    }
+/// Generates a password that no peer has.
+pub(super) fn random() -> Secret {
+    let random: [u8; 32] = rand::random();
+    let text = random.iter().map(|byte| format!("{byte:02x}"));
+    Secret::new(text.collect::<String>())
 }
 
 /// Reads the password from line 1 of `file`, and the optional previous password from line 2.
-fn read(file: &Path, paths: &Paths) -> Result<(Secret, Option<Secret>), String> {
+pub(super) fn read(file: &Path, paths: &Paths) -> Result<(Secret, Option<Secret>), String> {
     let bytes = read_small(&paths.resolve(file), MAX_PASSWORD_FILE_SIZE)?;
     let text =
         String::from_utf8(bytes).map_err(|error| format!("cannot read the file: {error}"))?;

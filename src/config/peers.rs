@@ -4,7 +4,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 
-use super::values::port_number;
+use super::ports::port_number;
 use crate::common::types::{ParseError, as_text};
 
 /// Maximum length of a hostname in text form, without the trailing dot (RFC 1035, section 2.3.4).

@@ -1,14 +1,12 @@
 //! The ports used for traffic between hosts.
 
-use super::values::{ParseResult, port_number};
-
 /// The mesh port (TCP and UDP). VXLAN uses the next port, so the valid range is 1 to 65534.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Port(pub(super) u16);
 
 impl Port {
     /// Parses the mesh port.
-    pub(super) fn read(text: &str) -> ParseResult<Self> {
+    pub(super) fn read(text: &str) -> Result<Self, &'static str> {
         let port = port_number(text).filter(|port| *port < u16::MAX);
         port.map(Self).ok_or("a port from 1 to 65534")
     }
@@ -22,4 +20,11 @@ impl Port {
     pub const fn vxlan(self) -> u16 {
         self.0 + 1
     }
+}
+
+/// Parses a nonzero port number. Only digits are accepted, without a sign.
+pub(super) fn port_number(text: &str) -> Option<u16> {
+    let digits = text.chars().all(|c| c.is_ascii_digit());
+    let port = text.parse().ok().filter(|_| digits);
+    port.filter(|port| *port != 0)
 }

@@ -30,7 +30,7 @@ impl RawSettings {
                 Some(setting) if !value.is_empty() || name == MAY_BE_EMPTY => {
                     raw.set(setting, &value);
                 }
-                None if name == EXTRA_ARGS => extra = argv::split(&value).0,
+                None if name == EXTRA_ARGS => extra = argv::split_stored(&value),
                 _ => {}
             }
         }

@@ -79,7 +79,7 @@ macro_rules! settings {
             $(#[doc = $help] pub $field: $type,)*
             /// The source of `password`.
             pub password_state: PasswordState,
-            /// The source of each explicitly configured setting, by key.
+            /// The source of each setting, by key. A missing one has its default.
             pub(super) sources: BTreeMap<&'static str, Source>,
         }
 

@@ -181,6 +181,7 @@ fn flags_override_extra_args_which_override_variables() {
     assert_eq!(sources["WEAVE_MTU"], Source::CommandLine);
     assert_eq!(sources["WEAVE_PORT"], Source::ExtraArgs);
     assert_eq!(sources["WEAVE_CONN_LIMIT"], Source::Environment);
+    assert_eq!(sources["WEAVE_PEERS"], Source::CommandLine);
     assert_eq!(sources["WEAVE_SCOPE"], Source::Default);
 }
 
@@ -259,6 +260,7 @@ fn the_password_file_takes_precedence_and_its_newline_is_stripped() {
     let (settings, rejected) = load(
         &[
             ("WEAVE_PASSWORD", "other"),
+            ("WEAVE_PASSWORD_OLD", "older"),
             ("WEAVE_PASSWORD_FILE", file.to_str().unwrap()),
         ],
         &[],
@@ -269,6 +271,7 @@ fn the_password_file_takes_precedence_and_its_newline_is_stripped() {
         " of the file "
     );
     assert_eq!(settings.password_state, PasswordState::FromFile);
+    assert_eq!(settings.password_old, None);
 }
 
 #[test]
@@ -322,6 +325,17 @@ fn assert_fails_closed((settings, rejected): (Settings, Vec<Rejected>), case: &s
         "{case}: {effective}"
     );
     assert!(!format!("{rejected:?}").contains("hunter2"), "{case}");
+}
+
+#[test]
+fn extra_args_with_an_unterminated_quote_are_rejected() {
+    let (settings, rejected) = load(&[("EXTRA_ARGS", "--mtu 1400 --nickname 'a")], &[]);
+    assert_eq!(settings.effective(), Settings::default().effective());
+    let message = "EXTRA_ARGS is ignored: unterminated quote or trailing backslash";
+    assert_eq!(rejected[0].to_string(), message);
+    for extra in ["--password 'hunter2", "--nickname 'a -password-file=/p"] {
+        assert_fails_closed(load(&[("EXTRA_ARGS", extra)], &[]), extra);
+    }
 }
 
 #[test]

@@ -13,6 +13,7 @@ use ipnet::{IpNet, Ipv4Net};
 use regex_lite::Regex;
 use serde::{Deserialize, Serialize};
 
+use super::ports::port_number;
 use super::{AllocationInit, DockerSocket, PeerAddress, Port, ProxyAddress};
 use crate::common::types::{DnsName, ParseError, Secret};
 
@@ -135,13 +136,6 @@ pub(super) fn switch(text: &str) -> ParseResult<bool> {
 /// Parses a boolean as Weave Net 2.x did: any non-empty string other than a false value is true.
 pub(super) fn loose_switch(text: &str) -> ParseResult<bool> {
     Ok(!text.is_empty() && switch(text) != Ok(false))
-}
-
-/// Parses a nonzero port number. Only digits are accepted, without a sign.
-pub(super) fn port_number(text: &str) -> Option<u16> {
-    let digits = text.chars().all(|c| c.is_ascii_digit());
-    let port = text.parse().ok().filter(|_| digits);
-    port.filter(|port| *port != 0)
 }
 
 /// Parses an IPv4 or IPv6 subnet and clears its host bits. A bare address is a /32 or /128.
