@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::client::Client;
-use super::launch;
+use super::install;
 use crate::config::Paths;
 use crate::datapath::NAMESPACE;
 use crate::docker::engine::{Engine, EngineError};
@@ -54,7 +54,7 @@ async fn on_our_networks(engine: &Engine) -> Result<BTreeSet<String>, EngineErro
     let ours: BTreeSet<_> = networks
         .iter()
         // The plugin may be gone, and its name may begin with a registry.
-        .filter(|network| is_own(network, None) || network.driver.ends_with(launch::NAME))
+        .filter(|network| is_own(network, None) || network.driver.ends_with(install::NAME))
         .map(|network| &network.id)
         .collect();
     let containers = engine.containers().await?;

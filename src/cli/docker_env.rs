@@ -1,6 +1,7 @@
 //! `weave env` and `weave config`: point Docker clients at the API proxy.
 
 use clap::Args;
+use std::borrow::Cow;
 
 use super::client::Client;
 use super::error::CommandError;
@@ -211,13 +212,9 @@ impl Shell {
 }
 
 /// Quotes `text` as a single POSIX shell word.
-fn shell_quote(text: &str) -> String {
-    let plain = |c: char| c.is_ascii_alphanumeric() || "/:._-[]".contains(c);
-    if text.chars().all(plain) {
-        text.to_owned()
-    } else {
-        format!("'{}'", text.replace('\'', r"'\''"))
-    }
+fn shell_quote(text: &str) -> Cow<'_, str> {
+    let quoted = shlex::Quoter::new().allow_nul(true).quote(text);
+    quoted.expect("NUL is the only character that can be refused")
 }
 
 #[cfg(test)]
@@ -255,7 +252,7 @@ mod tests {
         assert_eq!(restore_script(None), "unset DOCKER_HOST\n");
         assert_eq!(
             restore_script(Some("unix:///a b'c")),
-            "export DOCKER_HOST='unix:///a b'\\''c'; unset ORIG_DOCKER_HOST\n"
+            "export DOCKER_HOST=\"unix:///a b'c\"; unset ORIG_DOCKER_HOST\n"
         );
     }
 
@@ -268,7 +265,7 @@ mod tests {
         );
         assert_eq!(
             shell("", "", None, None).export_script(&with),
-            "export DOCKER_HOST=tcp://h:12375 ORIG_DOCKER_TLS_VERIFY= DOCKER_TLS_VERIFY=1\n"
+            "export DOCKER_HOST=tcp://h:12375 ORIG_DOCKER_TLS_VERIFY='' DOCKER_TLS_VERIFY=1\n"
         );
         assert_eq!(
             shell("tcp://h:12375", "1", None, Some("")).restore_script(),

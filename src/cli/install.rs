@@ -6,15 +6,19 @@ use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
+use super::bundle::{self, Variables};
 use super::client::Client;
 use super::error::CommandError;
-use super::launch::{NAME, VERSION};
-use super::saved_settings::Variables;
-use super::{bundle, terminal};
+use super::terminal;
 use crate::common::store::{Store, StoreError};
 use crate::config::{Paths, RawSettings};
 use crate::daemon::supervisor;
 use crate::docker::engine::{Engine, EngineError, Plugin};
+
+/// Name of the plugin and its drivers. A plugin from a registry is prefixed with the registry.
+pub(super) const NAME: &str = "weaveworks/net-plugin:latest";
+
+pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// Timeout for the first response of a daemon that is starting.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -170,7 +174,7 @@ async fn prepare(
     }
     if !is_same {
         terminal::progress("creating the plugin");
-        let archive = bundle::archive(program);
+        let archive = bundle::archive(program)?;
         engine.create_plugin(name, archive.into()).await?;
     }
     let environment: Vec<String> = variables(settings)

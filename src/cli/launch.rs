@@ -15,9 +15,10 @@ use super::client::Client;
 use super::components::Components;
 use super::docker_host::DockerHost;
 use super::error::CommandError;
+use super::install::{self, NAME, VERSION};
 use super::peer_report::{self, PeerLine};
 use super::saved_settings::{self, SavedSettings};
-use super::{bundle, docker_env, install, preflight, terminal};
+use super::{bundle, docker_env, preflight, terminal};
 use crate::common::store::{self, Store};
 use crate::common::types::Secret;
 use crate::config::{
@@ -28,11 +29,6 @@ use crate::control::{Command, Component, Targets};
 use crate::docker::engine::{Engine, Plugin, daemon_tls};
 use crate::status::Report;
 use crate::status::report::no_password;
-
-/// Name of the plugin and its drivers. A plugin from a registry is prefixed with the registry.
-pub(super) const NAME: &str = "weaveworks/net-plugin:latest";
-
-pub(super) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// File in which launch stores the password, because `docker plugin inspect` shows all settings.
 const PASSWORD_FILE: &str = "/var/lib/weave/password";
@@ -149,7 +145,7 @@ pub(super) async fn setup(paths: &Paths, client: &Client) -> Result<(), CommandE
     let engine = DockerHost::from_env(paths, client).await?.engine;
     install::retry(async || {
         if install::find(&engine, paths).await?.is_none() {
-            let archive = bundle::archive(&fs::read("/proc/self/exe")?);
+            let archive = bundle::archive(&fs::read("/proc/self/exe")?)?;
             engine.create_plugin(NAME, archive.into()).await?;
         }
         Ok(())

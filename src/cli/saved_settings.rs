@@ -5,12 +5,11 @@
 //! write-ahead record), and again once the plugin has them. The next launch merges the record with
 //! any changes that were made to the plugin in the meantime.
 
-use std::collections::BTreeMap;
 use std::time::SystemTime;
 
 use serde::{Deserialize, Serialize};
 
-use super::bundle;
+use super::bundle::{self, Variables};
 use crate::common::store::{Store, StoreError};
 use crate::config::RawSettings;
 use crate::docker::engine::Plugin;
@@ -20,9 +19,6 @@ const DOCUMENT: &str = "launch";
 
 /// Name of the record that earlier versions wrote while they replaced the plugin.
 const LEGACY_DOCUMENT: &str = "replaced-plugin";
-
-/// Environment variables by name.
-pub(super) type Variables = BTreeMap<String, String>;
 
 /// The record of the last launch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
