@@ -1,27 +1,22 @@
 //! An HTTP/1 server for TCP and Unix listeners.
 //!
-//! Used instead of warp's server, which would link in HTTP/2 support that no client needs.
+//! It serves warp's filters. warp's own server cannot limit the number or lifetime of connections,
+//! or the time and size of request headers.
 
-use std::convert::Infallible;
 use std::io;
-use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hyper::Request;
-use hyper::body::Incoming;
 use hyper::server::conn::http1;
-use hyper::service::{Service as _, service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::server::graceful::GracefulShutdown;
 use hyper_util::service::TowerToHyperService;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::{TcpListener, UnixListener};
+use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream};
 use tokio::sync::Semaphore;
 use tokio::time::{sleep, timeout};
-use warp::Filter;
 use warp::filters::BoxedFilter;
-use warp::reply::{Reply, Response};
+use warp::reply::Reply;
 
 /// Delay after a failed `accept`, for example when the process is out of file descriptors.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -41,33 +36,28 @@ pub(crate) struct Limits {
 
 /// A listening socket.
 pub(crate) trait Listener: Send + 'static {
+    /// An accepted connection.
+    type Stream: AsyncRead + AsyncWrite + Unpin + Send + 'static;
+
     /// Accepts the next connection.
-    fn accept(&self) -> impl Future<Output = io::Result<Connection>> + Send;
+    fn accept(&self) -> impl Future<Output = io::Result<Self::Stream>> + Send;
 }
 
 impl Listener for TcpListener {
-    async fn accept(&self) -> io::Result<Connection> {
-        self.accept().await.map(|(stream, _)| Box::new(stream) as _)
+    type Stream = TcpStream;
+
+    async fn accept(&self) -> io::Result<TcpStream> {
+        self.accept().await.map(|(stream, _)| stream)
     }
 }
 
 impl Listener for UnixListener {
-    async fn accept(&self) -> io::Result<Connection> {
-        self.accept().await.map(|(stream, _)| Box::new(stream) as _)
+    type Stream = UnixStream;
+
+    async fn accept(&self) -> io::Result<UnixStream> {
+        self.accept().await.map(|(stream, _)| stream)
     }
 }
-
-/// A type-erased connection, so that hyper's generic code is instantiated only once.
-pub(crate) type Connection = Box<dyn Stream>;
-
-pub(crate) trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
-
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
-
-/// A request handler, type-erased for the same reason as [`Connection`].
-pub(crate) type Service = Box<dyn Fn(Request<Incoming>) -> ResponseFuture + Send + Sync>;
-
-type ResponseFuture = Pin<Box<dyn Future<Output = Result<Response, Infallible>> + Send>>;
 
 /// Serves connections until the future is dropped. Use `graceful` to drain in-flight requests.
 pub(crate) async fn serve<R: Reply + 'static>(
@@ -76,8 +66,6 @@ pub(crate) async fn serve<R: Reply + 'static>(
     limits: Option<Limits>,
     graceful: &GracefulShutdown,
 ) -> ! {
-    // Erase the reply type too, so that all servers share one instantiation.
-    let routes = routes.map(Reply::into_response).boxed();
     let max_connections = limits.map_or(Semaphore::MAX_PERMITS, |limits| limits.connections);
     let max_lifetime = limits.map_or(Duration::MAX, |limits| limits.connection_lifetime);
     let mut http = http1::Builder::new();
@@ -98,12 +86,8 @@ pub(crate) async fn serve<R: Reply + 'static>(
                 continue;
             }
         };
-        let routes = TowerToHyperService::new(warp::service(routes.clone()));
-        let service: Service = Box::new(move |request| {
-            let response = routes.call(request);
-            Box::pin(response)
-        });
-        let connection = http.serve_connection(TokioIo::new(stream), service_fn(service));
+        let service = TowerToHyperService::new(warp::service(routes.clone()));
+        let connection = http.serve_connection(TokioIo::new(stream), service);
         let connection = graceful.watch(connection);
         tokio::spawn(async move {
             if let Ok(Err(error)) = timeout(max_lifetime, connection).await {
@@ -121,6 +105,7 @@ pub(crate) async fn respond<R: Reply + 'static>(
     request: warp::http::Request<String>,
 ) -> (warp::http::StatusCode, bytes::Bytes) {
     use http_body_util::BodyExt;
+    use hyper::service::Service;
 
     let service = TowerToHyperService::new(warp::service(routes.clone()));
     let Ok(response) = service.call(request).await;

@@ -181,7 +181,7 @@ async fn run_detached(
 ) -> Result<Value, CallError> {
     match tokio::spawn(tokio::time::timeout(CALL_TIMEOUT, call)).await {
         Ok(Ok(result)) => result,
-        Ok(Err(_)) => Err(CallError::Timeout),
+        Ok(Err(_)) => Err(CallError::Timeout(CALL_TIMEOUT)),
         Err(_) => Err(CallError::Stopped),
     }
 }

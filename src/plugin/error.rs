@@ -1,9 +1,10 @@
 //! Errors returned to Docker by the plugin.
 
+use std::time::Duration;
+
 use ipnet::IpNet;
 use thiserror::Error;
 
-use super::calls::CALL_TIMEOUT;
 use crate::common::types::{NetworkId, ParseError};
 use crate::docker::engine::EngineError;
 use crate::ipam::IpamError;
@@ -38,8 +39,8 @@ pub(super) enum CallError {
     )]
     ScopeChanging,
     /// The handler timed out.
-    #[error("timed out after {CALL_TIMEOUT:?}")]
-    Timeout,
+    #[error("timed out after {0:?}")]
+    Timeout(Duration),
     /// A field of the request is invalid.
     #[error("{field}: {source}")]
     Field {

@@ -6,6 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use serde_json::{Map, Value, json};
 
+use super::fields::{append, field, key, object, value};
 use super::hostname::hostname;
 use super::links::{BRIDGE, Link};
 use crate::config::Settings;
@@ -76,7 +77,7 @@ pub(super) fn place(
     let is_bridge_configured = configures_bridge(body);
     let (on_bridge, elsewhere): (Vec<&Link>, Vec<&Link>) = links
         .iter()
-        .partition(|link| link.is_only_on_bridge(&placements));
+        .partition(|link| link.is_only_on_bridge(placements.iter().map(|p| p.network.as_str())));
     if let Some(first) = placements.first_mut() {
         first.links = elsewhere.into_iter().map(Link::text).collect();
     }
@@ -188,47 +189,6 @@ fn full_hostname(body: &Map<String, Value>) -> Option<String> {
     match text("Domainname").filter(|name| !name.is_empty()) {
         Some(domain) => Some(format!("{hostname}.{domain}")),
         None => Some(hostname.to_owned()),
-    }
-}
-
-/// Returns the key in `object` that matches `name`, ignoring case.
-pub(super) fn key(object: &Map<String, Value>, name: &str) -> Option<String> {
-    if object.contains_key(name) {
-        return Some(name.to_owned());
-    }
-    object
-        .keys()
-        .find(|key| key.eq_ignore_ascii_case(name))
-        .cloned()
-}
-
-pub(super) fn field<'a>(object: &'a Map<String, Value>, name: &str) -> Option<&'a Value> {
-    object.get(&key(object, name)?)
-}
-
-/// Returns a field's value, inserting `null` if the field is missing.
-pub(super) fn value<'a>(object: &'a mut Map<String, Value>, name: &str) -> &'a mut Value {
-    let key = key(object, name).unwrap_or_else(|| name.to_owned());
-    object.entry(key).or_insert(Value::Null)
-}
-
-/// Returns a field as an object, replacing any other value with an empty object.
-fn object<'a>(parent: &'a mut Map<String, Value>, name: &str) -> &'a mut Map<String, Value> {
-    let value = value(parent, name);
-    if !value.is_object() {
-        *value = json!({});
-    }
-    match value {
-        Value::Object(object) => object,
-        _ => unreachable!("the value was just set to an object"),
-    }
-}
-
-fn append(object: &mut Map<String, Value>, name: &str, text: String) {
-    let list = value(object, name);
-    match list {
-        Value::Array(list) => list.push(json!(text)),
-        other => *other = json!([text]),
     }
 }
 

@@ -1,5 +1,6 @@
 //! Serves one client connection, relaying or intercepting it depending on its first request.
 
+use std::convert::Infallible;
 use std::future::pending;
 use std::io;
 use std::path::Path;
@@ -17,7 +18,6 @@ use tokio::time::{Instant, timeout};
 
 use super::ApiError;
 use super::rewrite::{Call, Rewriter};
-use crate::common::http_server::{Service, Stream};
 
 /// Size of each read, in bytes.
 const READ_SIZE: usize = 64 << 10;
@@ -180,21 +180,21 @@ async fn intercept<R: AsyncRead + Unpin + Send>(
 ) {
     let buffered = std::mem::take(&mut client.buffer);
     let input = (&buffered[..]).chain(&mut client.reader);
-    let stream: Box<dyn Stream + '_> = Box::new(join(input, to_client));
+    let stream = join(input, to_client);
     let (rewriter, call) = (Arc::clone(rewriter), Arc::new(call));
-    let service: Service = Box::new(move |request| {
+    let service = service_fn(move |request| {
         let (rewriter, call) = (Arc::clone(&rewriter), Arc::clone(&call));
-        Box::pin(async move {
+        async move {
             let result = rewriter.handle(&call, request).await;
-            Ok(result.map_or_else(|error| error.response(), |r| r.map(Into::into)))
-        })
+            Ok::<_, Infallible>(result.map_or_else(|error| error.response(), |r| r.map(Into::into)))
+        }
     });
     let mut http = http1::Builder::new();
     http.keep_alive(false)
         .half_close(true)
         .title_case_headers(true)
         .max_headers(MAX_HEADERS);
-    let connection = http.serve_connection(TokioIo::new(stream), service_fn(service));
+    let connection = http.serve_connection(TokioIo::new(stream), service);
     if let Err(error) = connection.await {
         tracing::debug!(%error, "connection to a Docker API client failed");
     }

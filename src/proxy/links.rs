@@ -6,7 +6,7 @@
 
 use serde_json::{Map, Value};
 
-use super::create::{Placement, field};
+use super::fields::field;
 use crate::docker::engine::ContainerDetail;
 
 /// Name of Docker's default bridge network.
@@ -57,12 +57,12 @@ impl Link {
         format!("{}:{}", self.target, self.alias)
     }
 
-    /// Returns whether the target is on the default bridge and on no network in `placements`.
-    pub(super) fn is_only_on_bridge(&self, placements: &[Placement]) -> bool {
+    /// Returns whether the target is on the default bridge and on none of `others`.
+    pub(super) fn is_only_on_bridge<'a>(&self, others: impl IntoIterator<Item = &'a str>) -> bool {
         self.container.as_ref().is_some_and(|container| {
             let networks = &container.network_settings.networks;
             networks.contains_key(BRIDGE)
-                && !placements.iter().any(|p| networks.contains_key(&p.network))
+                && !others.into_iter().any(|name| networks.contains_key(name))
         })
     }
 }
@@ -115,17 +115,13 @@ mod tests {
 
     #[test]
     fn target_on_the_default_bridge_only_is_detected() {
-        let weave = [Placement {
-            network: "weave".to_owned(),
-            ..Placement::default()
-        }];
         for (networks, expected) in [
             (json!({"bridge": {}}), true),
             (json!({"bridge": {}, "weave": {}}), false),
             (json!({"web": {}}), false),
         ] {
             let link = link("db", json!({"NetworkSettings": {"Networks": networks}}));
-            assert_eq!(link.is_only_on_bridge(&weave), expected, "{networks}");
+            assert_eq!(link.is_only_on_bridge(["weave"]), expected, "{networks}");
         }
     }
 

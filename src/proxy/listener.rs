@@ -10,7 +10,7 @@ use std::{fs, io};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
-use tokio::io::AsyncWriteExt;
+use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::task::JoinSet;
@@ -21,7 +21,6 @@ use super::forward::forward;
 use super::rewrite::Rewriter;
 use super::tls::Tls;
 use super::{ApiError, ListenerStatus, ProxyStatus};
-use crate::common::http_server::Connection;
 use crate::common::socket_file::SocketFile;
 use crate::config::{DEDICATED_PROXY_SOCKET, Paths, ProxyAddress, Settings, TlsFiles, TlsSource};
 use crate::dns::Dns;
@@ -332,6 +331,13 @@ impl Listener {
         })
     }
 }
+
+/// A client's connection: Unix, TCP or TLS.
+type Connection = Box<dyn Stream>;
+
+trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
+
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> Stream for S {}
 
 /// An accepted connection, which may still need a TLS handshake.
 enum Client {

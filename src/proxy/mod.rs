@@ -22,6 +22,7 @@
 pub mod bind_mounts;
 mod client_certificate;
 mod create;
+mod fields;
 mod forward;
 mod hostname;
 mod inspect;

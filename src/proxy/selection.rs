@@ -2,7 +2,8 @@
 
 use serde_json::{Map, Value};
 
-use super::create::{DEFAULT_NETWORK_MODES, field};
+use super::create::DEFAULT_NETWORK_MODES;
+use super::fields::field;
 use crate::common::types::ParseError;
 use crate::network::AddressSpec;
 

@@ -8,7 +8,8 @@ use std::net::IpAddr;
 
 use serde_json::{Map, Value, json};
 
-use super::create::{DEFAULT_NETWORK_MODES, field, key, value};
+use super::create::DEFAULT_NETWORK_MODES;
+use super::fields::{field, key, value};
 
 /// `HostConfig` fields that Docker omits from `inspect` when they are empty.
 const OMITTED_IF_EMPTY: [&str; 9] = [
