@@ -88,7 +88,11 @@ fn mesh(metrics: &mut Snapshot, report: &Report) {
         "Records of each peer in the local replica; equal on all peers once gossip has converged",
         peer_samples(|peer| peer.records as u64),
     );
-    metrics.gauges("weave_mesh_changes", "Version of each peer's records in the local replica; equal on all peers once gossip has converged", peer_samples(|peer| peer.changes));
+    metrics.gauges(
+        "weave_mesh_changes",
+        "Version of each peer's records in the local replica; converges on all peers",
+        peer_samples(|peer| peer.changes),
+    );
     metrics.gauge(
         "weave_mesh_tombstones",
         "Tombstones of deleted records in the local replica",
