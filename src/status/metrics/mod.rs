@@ -527,7 +527,7 @@ mod tests {
             "weave_dns_tombstones 5",
             "weave_dns_queries_total{type=\"A\",outcome=\"found\"} 3",
             "weave_dns_queries_total{type=\"other\",outcome=\"forwarded\"} 2",
-            "weave_dns_answer_seconds_bucket{le=\"0.000005\"} 1",
+            "weave_dns_answer_seconds_bucket{le=\"5e-06\"} 1",
             "weave_dns_answer_seconds_bucket{le=\"+Inf\"} 4",
             "weave_dns_answer_seconds_count 4",
             "# TYPE weave_dns_queries_total counter",
