@@ -445,7 +445,12 @@ def _pool_usage(context):
             yield PoolUsage(f"{subnet} on {state.host}", allocated[subnet], used, reserved)
     if swarm_subnet:
         used = {address for address in context.snapshot.swarm_addresses if address in swarm_subnet}
-        yield PoolUsage(f"{swarm_subnet} in the swarm", allocated_for_swarm, used, 0, by_swarm=True)
+        # After an attachment has timed out, Docker starts the container without a task, and its
+        # own host allocates the address (moby, daemon/cluster/networks.go, AttachNetwork).
+        configured = {i.ipv4 for i in context.snapshot.interfaces if not i.container.service}
+        without_task = sum(address in swarm_subnet for address in configured - used)
+        name = f"{swarm_subnet} in the swarm"
+        yield PoolUsage(name, allocated_for_swarm, used, without_task, by_swarm=True)
 
 
 def _retained_attachments(context, state):
