@@ -75,9 +75,16 @@ impl Cache {
 
 impl MeshState {
     /// Applies a delta from the cache, with the same checks as a delta from the network.
+    ///
+    /// Records from before this host joined its swarm carry no proof, but are restored for the
+    /// grace period. The plugin restarts right after a join, and would otherwise disconnect its
+    /// containers from every peer that has not rejoined the mesh yet.
     pub fn handle_cached(&mut self, delta: Delta, now: Instant) {
         let owner = delta.owner;
-        if owner != self.config.id && self.authorize_delta(&delta, false, now) {
+        if owner == self.config.id {
+            return;
+        }
+        if self.authorize_delta(&delta, false, now) || self.pending_join.contains_key(&owner) {
             self.apply_updates(delta, owner, now);
         }
     }

@@ -17,8 +17,12 @@ wait_for_preferred_transports
 ping=$WORK/ping
 ping_start 1 own1 "$(address 2 own2 own)" "$ping"
 
-swarm_make 2
-for number in 1 2; do wait_for 40 has_scope $number global; done
+# Host 1's daemon restarts to change its scope, and then has no session until host 2 has joined too.
+swarm_make 1
+wait_for 40 has_scope 1 global
+stays 1 reaches 1 own1 "$(address 2 own2 own)"
+swarm_join 2
+wait_for 40 has_scope 2 global
 mesh_ready 2
 for number in 1 2; do wait_for 40 plugin_known_to_swarm $number; done
 wait_for 20 makes_network 1 swarm web --attachable
