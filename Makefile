@@ -19,7 +19,7 @@ OTHERS := test --locked $(ROOT_TESTS) --bins --test '*'
 TARGET = $(shell rustc -vV | sed -n 's/^host: //p')
 AS_SHIPPED := RUSTFLAGS="-C target-feature=+crt-static"
 
-.PHONY: help deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests clients engines lab-test test page-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-crowd bench-recovery fuzz
+.PHONY: help deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests clients engines lab-test test page-test upgrade-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-crowd bench-recovery fuzz
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | column -t -s $$'\t'
@@ -91,6 +91,9 @@ test: unit lab-test ## all tests
 
 page-test: ## render the status page in Chromium; screenshots go to target/page
 	cargo test --locked --lib status::tests -- --include-ignored --nocapture
+
+upgrade-test: $(if $(BUNDLE),,plugin) ## upgrade three hosts one at a time under traffic (as root; FROM=git ref, or FROM_BINARY=its static binary)
+	tests/lab/upgrade.sh
 
 # Not part of `make test`: it takes an hour under emulation.
 vm-test: ## test the plugin on stock Debian machines in qemu, amd64 and arm64 together (as root)

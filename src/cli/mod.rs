@@ -11,6 +11,8 @@ mod dns_args;
 mod docker_env;
 mod docker_host;
 mod error;
+#[cfg(test)]
+mod golden;
 mod install;
 mod launch;
 mod logging;

@@ -2,6 +2,8 @@
 
 pub(crate) mod backoff;
 pub mod forwarding;
+#[cfg(test)]
+pub(crate) mod golden;
 pub(crate) mod http_client;
 pub(crate) mod http_server;
 pub(crate) mod socket_file;

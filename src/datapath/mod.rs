@@ -6,6 +6,8 @@
 //! it. The devices outlive the daemon, so VXLAN and host-local traffic continue across a restart.
 
 mod announcement;
+#[cfg(test)]
+mod golden;
 mod host;
 pub mod mtu;
 pub mod namespace_pin;

@@ -10,6 +10,8 @@ mod counters;
 mod fallback;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
+#[cfg(test)]
+mod golden;
 mod host;
 mod local;
 mod record;

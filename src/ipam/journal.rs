@@ -162,7 +162,7 @@ fn read_entry(bytes: &[u8]) -> io::Result<Option<(Entry, &[u8])>> {
     let Some((body, rest)) = split_entry(bytes) else {
         return Ok(None);
     };
-    let entry = wire::decode(body);
+    let entry = wire::decode_exact(body);
     let entry = entry.ok_or_else(|| malformed("was written by another version of this plugin"))?;
     Ok(Some((entry, rest)))
 }

@@ -59,6 +59,8 @@ mod addresses;
 pub mod allocator;
 pub mod clock;
 pub mod gc;
+#[cfg(test)]
+mod golden;
 pub mod holder;
 pub mod journal;
 pub mod network_pools;

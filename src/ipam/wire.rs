@@ -87,16 +87,23 @@ pub fn encode<T: Serialize>(value: &T) -> Bytes {
         .into()
 }
 
-/// Decodes a value. Returns `None` if it is malformed or has a different version.
+/// Decodes a record or message, ignoring any fields that a later version has appended. Returns
+/// `None` if it is malformed or has a different version.
 pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    decode_prefix(bytes).map(|(value, _)| value)
+}
+
+/// Like [`decode`], but rejects unknown fields. Compacting the journal would silently drop them.
+pub fn decode_exact<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    decode_prefix(bytes).and_then(|(value, rest)| rest.is_empty().then_some(value))
+}
+
+fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
     let (&version, rest) = bytes.split_first()?;
     if version != VERSION {
         return None;
     }
-    match postcard::take_from_bytes(rest) {
-        Ok((value, [])) => Some(value),
-        _ => None,
-    }
+    postcard::take_from_bytes(rest).ok()
 }
 
 /// Key of the record that holds a peer's Paxos votes.

@@ -11,6 +11,8 @@ mod dial;
 mod events;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
+#[cfg(test)]
+mod golden;
 pub mod gossip;
 mod handle;
 mod members;

@@ -8,6 +8,8 @@ mod address_spec;
 mod device_worker;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
+#[cfg(test)]
+mod golden;
 mod networks;
 pub(crate) mod record;
 pub(crate) mod route;

@@ -171,6 +171,16 @@ mod tests {
     }
 
     #[test]
+    fn record_matches_the_golden_file() {
+        crate::common::golden::assert_format(
+            "record/network",
+            &own("host1", "web", "172.18.0.0/16")["web"],
+            |record| codec::encode(FORMAT_VERSION, record),
+            |bytes| codec::decode(FORMAT_VERSION, bytes).ok(),
+        );
+    }
+
+    #[test]
     fn default_pools_are_recognised() {
         let is_automatic = |subnet: &str| is_in_default_pools(subnet.parse().unwrap());
         assert!(is_automatic("172.18.0.0/16") && is_automatic("192.168.48.0/20"));

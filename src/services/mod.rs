@@ -7,6 +7,8 @@
 
 mod balancer;
 mod counter;
+#[cfg(test)]
+mod golden;
 mod reconciler;
 mod record;
 mod sandbox;

@@ -15,6 +15,8 @@
 
 mod control;
 pub mod crypto;
+#[cfg(test)]
+mod golden;
 pub mod io;
 pub mod packet;
 pub mod path;

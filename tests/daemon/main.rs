@@ -2,6 +2,7 @@
 //!
 //! Each test runs in its own network namespace, which needs root.
 
+mod golden;
 mod large_mesh;
 mod overload;
 mod process;

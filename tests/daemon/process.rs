@@ -26,6 +26,15 @@ pub(crate) struct Daemon {
 impl Daemon {
     /// Starts a daemon and waits until it responds.
     pub(crate) fn start(args: &[&str], variables: &[(&str, &str)]) -> Self {
+        Self::start_from(None, args, variables)
+    }
+
+    /// Like [`start`](Self::start), with a copy of the directory `files` as the host root.
+    pub(crate) fn start_from(
+        files: Option<&Path>,
+        args: &[&str],
+        variables: &[(&str, &str)],
+    ) -> Self {
         // Isolates ports and firewall rules. Threads spawned from now on inherit the namespace.
         unshare(CloneFlags::CLONE_NEWNET).unwrap();
         let mut up = Command::new("ip");
@@ -34,6 +43,11 @@ impl Daemon {
         let root = tempfile::tempdir().unwrap();
         for directory in ["run/docker/plugins", "var/lib"] {
             fs::create_dir_all(root.path().join(directory)).unwrap();
+        }
+        if let Some(files) = files {
+            let mut copy = Command::new("cp");
+            copy.arg("-rT").args([files, root.path()]);
+            assert!(copy.status().unwrap().success());
         }
         let process = weave(root.path())
             .args(["daemon", "--log-level", "error", "--nickname", "middle"])
@@ -53,6 +67,24 @@ impl Daemon {
     /// Runs the CLI against this daemon.
     pub(crate) fn command(&self, args: &[&str]) -> Output {
         weave(self.root.path()).args(args).output().unwrap()
+    }
+
+    /// Repeats a command, given as words separated by spaces, until its output contains `expected`.
+    pub(crate) fn wait_for_output(&self, command: &str, expected: &str) {
+        let begin = Instant::now();
+        loop {
+            let output = self.command(&command.split(' ').collect::<Vec<_>>());
+            let output = [output.stdout, output.stderr].concat();
+            let output = String::from_utf8_lossy(&output);
+            if output.contains(expected) {
+                return;
+            }
+            assert!(
+                begin.elapsed() < TIMEOUT,
+                "weave {command}: expected {expected} in {output}"
+            );
+            std::thread::sleep(Duration::from_millis(100));
+        }
     }
 
     /// Resolves a path relative to the daemon's host root.

@@ -1,0 +1,138 @@
+//! Pins the formats of the IPAM records and messages (`docs/protocol.md`).
+
+use std::fmt::Debug;
+
+use ipnet::IpNet;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::AddressSpace;
+use super::allocator::bootstrap::{Ballot, PaxosRecord};
+use super::range::Range;
+use super::ring::{Epoch, Held, Incarnation, PeerRingState, RingId, TakeoverProposal, Transfer};
+use super::wire::{self, Consent, Envelope, Message, RangeRequest, Refusal};
+use crate::common::golden::{assert_bytes, assert_format};
+use crate::common::types::PeerId;
+
+fn assert_value<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, value: &T) {
+    assert_format(name, value, wire::encode, wire::decode);
+}
+
+fn subnet() -> IpNet {
+    "10.32.0.0/12".parse().unwrap()
+}
+
+fn incarnation(number: u8) -> Incarnation {
+    Incarnation {
+        peer: PeerId::from_bytes([number; 16]),
+        generation: number.into(),
+    }
+}
+
+fn epoch(weight: u64) -> Epoch {
+    let taker = Some((incarnation(1), 2));
+    Epoch { weight, taker }
+}
+
+fn proposal() -> TakeoverProposal {
+    TakeoverProposal {
+        incarnation: incarnation(2),
+        taker: incarnation(3),
+        number: 4,
+        known_gone: true,
+        epoch: epoch(5),
+        next: epoch(6),
+    }
+}
+
+#[test]
+fn paxos_record() {
+    let ballot = |round| Ballot {
+        round,
+        proposer: [1; 16],
+    };
+    let record = PaxosRecord {
+        generation: 1,
+        range: subnet(),
+        elector: true,
+        expected: 3,
+        wanted: false,
+        promised: ballot(5),
+        accepted: Some((ballot(4), vec![incarnation(2)])),
+    };
+    assert_bytes("record/ring-paxos-key", wire::PAXOS_KEY);
+    assert_value("record/ring-paxos", &record);
+}
+
+#[test]
+fn ring_state_record() {
+    let transfer = Transfer {
+        to: incarnation(2),
+        number: 7,
+        ring_subnet: subnet(),
+        range: Range::new(30, 40),
+        in_use: true,
+    };
+    let held = Held {
+        ring_subnet: subnet(),
+        address: 50,
+        global: true,
+    };
+    let ranges: Box<[Range]> = [Range::new(0x0a20_0000, 0x0a27_ffff)].into();
+    let record = PeerRingState {
+        generation: 1,
+        revision: 2,
+        sequence: 3,
+        nickname: "host1".into(),
+        ring_id: RingId(4),
+        epoch: epoch(5),
+        range: subnet(),
+        slots_total: 6,
+        slots: [0, 1].into(),
+        owned_ranges: [(subnet(), ranges)].into_iter().collect(),
+        transfers: [transfer].into(),
+        next_transfer: 8,
+        taken: [(incarnation(3).peer, 9)].into_iter().collect(),
+        removed: [incarnation(4)].into(),
+        takeover: Some(Box::new(proposal())),
+        leaves: true,
+        held: [held].into(),
+        gateways: [(subnet(), 60)].into(),
+        borrowed: [(subnet(), 70)].into(),
+        swarm_pools: [subnet()].into(),
+        subnets: [("web".to_owned(), subnet())].into(),
+        used: [(subnet(), 10)].into_iter().collect(),
+    };
+    assert_bytes("record/ring-state-key", wire::RING_STATE_KEY);
+    assert_value("record/ring-state", &record);
+}
+
+#[test]
+fn messages() {
+    let request = RangeRequest {
+        id: 1,
+        ring: (RingId(2), epoch(3)),
+        need: (subnet(), Range::new(4, 5), AddressSpace::Global),
+        taken: Some(6),
+    };
+    let consent = Consent {
+        agreement: proposal(),
+        revision: 7,
+        known: 8,
+    };
+    let refusal = |reason| Message::Refusal { id: 1, reason };
+    for (name, message) in [
+        ("request", Message::RangeRequest(request)),
+        ("in-use", refusal(Refusal::InUse("c1".to_owned()))),
+        ("swarm-owned", refusal(Refusal::SwarmOwned)),
+        (
+            "unavailable",
+            refusal(Refusal::Unavailable("no".to_owned())),
+        ),
+        ("am-i-alive", Message::AmIAlive),
+        ("alive", Message::Alive(incarnation(2))),
+        ("agreed", Message::Agreed(consent)),
+    ] {
+        assert_value::<Envelope>(&format!("ipam/{name}"), &(300, message));
+    }
+}

@@ -1,0 +1,54 @@
+//! Pins the formats of the network records (`docs/protocol.md`).
+
+use std::fmt::Debug;
+use std::net::SocketAddr;
+
+use ipnet::IpNet;
+
+use super::record::{EndpointRecord, LearnedRecord, Record, SegmentRecord};
+use crate::common::golden::{assert_bytes, assert_format};
+use crate::common::types::{Mac, SegmentId};
+
+const MAC: Mac = Mac::new([2, 0, 0, 0, 0, 1]);
+
+fn assert_record<T: Record + PartialEq + Debug>(name: &str, record: &T) {
+    assert_format(name, record, T::encode, |bytes| T::decode(bytes).ok());
+}
+
+fn subnets() -> Vec<IpNet> {
+    vec![
+        "fd00::/64".parse().unwrap(),
+        "10.40.0.0/16".parse().unwrap(),
+    ]
+}
+
+#[test]
+fn segment_names() {
+    let segment = SegmentId::of_subnets(subnets());
+    assert_bytes("segment/id", SegmentRecord::key(&segment).id);
+    assert_bytes("segment/tag", segment.tag().to_be_bytes());
+}
+
+#[test]
+fn records() {
+    let segment = SegmentRecord {
+        underlay_mtu: 1500,
+        mtu: 1450,
+        host: "host1".to_owned(),
+        encrypted: true,
+    };
+    assert_record("record/segment", &segment);
+    let endpoint = EndpointRecord {
+        segment: SegmentId::of_name("web"),
+        mac: MAC,
+        ipv4: Some([10, 40, 0, 1].into()),
+        ipv6: Some("fd00::1".parse().unwrap()),
+        container: Some("c1".to_owned()),
+        claim: 300,
+    };
+    assert_record("record/endpoint", &endpoint);
+    let addresses = [(MAC, 300)].into();
+    assert_record("record/learned", &LearnedRecord { addresses });
+    assert_record("record/trust", &subnets());
+    assert_record("record/mapping", &SocketAddr::from(([192, 0, 2, 1], 6783)));
+}
