@@ -17,7 +17,7 @@ use zeroize::Zeroizing;
 use crate::common::types::PeerId;
 use crate::datapath::probe_io;
 use crate::dns::fuzz as dns;
-use crate::ipam::allocator::bootstrap::PaxosRecord;
+use crate::ipam::paxos::PaxosRecord;
 use crate::ipam::ring::PeerRingState;
 use crate::ipam::wire as ipam;
 use crate::linux::tap::VnetHeader;

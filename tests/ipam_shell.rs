@@ -15,8 +15,8 @@ use weave_net::common::types::PeerId;
 use weave_net::config::PeerAddress;
 use weave_net::ipam::gc::MISSES_TO_COLLECT;
 use weave_net::ipam::{
-    AddressRequest, AddressSpace, Config, InUse, Init, Ipam, IpamError, MeshCommand, Pool,
-    PoolRequest,
+    AddressRequest, AddressSpace, Config, InUse, Init, Ipam, IpamError, IpamState, MeshCommand,
+    Pool, PoolRequest,
 };
 use weave_net::mesh::{Key, Kind, Mesh, MeshConfig, MeshEvent};
 
@@ -362,7 +362,7 @@ async fn full_disk_rejects_changes_but_serves_lookups() {
     };
     assert!(matches!(error, IpamError::Store(_)), "{error}");
     assert_eq!(host.ipam.lookup("first").unwrap(), [first]);
-    assert_eq!(host.ipam.status().unwrap().state, "no space on the disk");
+    assert_eq!(host.ipam.status().unwrap().state, IpamState::DiskFull);
     std::fs::remove_file(filler).unwrap();
     let deadline = Instant::now() + Duration::from_secs(60);
     let after = loop {

@@ -7,7 +7,7 @@
 //! Every address has at most one owner at any time, and only the owner allocates it.
 //!
 //! - **Bootstrap.** The founders of the ring are chosen once, either by Paxos among the expected
-//!   peers ([`allocator::bootstrap`]) or from a seed list in the settings. Founder *i* of *n* owns
+//!   peers ([`paxos`]) or from a seed list in the settings. Founder *i* of *n* owns
 //!   slot *i* of every ring subnet, including future ones. A new subnet therefore needs no
 //!   consensus, and every founder can allocate from it immediately.
 //! - **Transfers.** Only the owner can transfer a range (`allocator/transfer.rs`). In one durable
@@ -52,10 +52,10 @@ use self::holder::Holder;
 use self::shell::Shared;
 use self::state::Entry;
 use crate::common::types::PeerId;
+use crate::config::TAKEOVER_AFTER;
 use crate::mesh::Mesh;
 use crate::network::Networks;
 
-mod addresses;
 pub mod allocator;
 pub mod clock;
 pub mod gc;
@@ -64,6 +64,7 @@ mod golden;
 pub mod holder;
 pub mod journal;
 pub mod network_pools;
+pub mod paxos;
 pub mod pools;
 mod quorum;
 pub mod range;
@@ -80,7 +81,7 @@ pub mod wire;
 pub use allocator::MeshCommand;
 pub use gc::{InUse, Reconciled, SwarmUsage};
 pub use pools::Pool;
-pub use status::{IpamStatus, PeerShare, SpaceStatus};
+pub use status::{IpamState, IpamStatus, PeerShare, SpaceStatus};
 
 /// How the ring is bootstrapped.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -112,6 +113,20 @@ pub struct Config {
     /// How long a peer must be unreachable before a majority takes over its ranges. `None` disables
     /// automatic takeover.
     pub takeover_after: Option<Duration>,
+}
+
+impl Config {
+    /// Creates a configuration with default values for all other settings.
+    pub fn new(me: PeerId, nickname: impl Into<String>, range: IpNet) -> Self {
+        Self {
+            me,
+            nickname: nickname.into(),
+            range: range.trunc(),
+            default_subnet: range.trunc(),
+            init: Init::Consensus { expected: 1 },
+            takeover_after: Some(TAKEOVER_AFTER),
+        }
+    }
 }
 
 /// Docker's address spaces, one for local networks and one for swarm networks.

@@ -93,6 +93,31 @@ pub fn address(net: &IpNet, number: u128) -> IpAddr {
     }
 }
 
+/// Formats ranges for the log, as in `10.32.0.0-10.39.255.255,10.40.0.7`. Each range is paired with
+/// its subnet. Lists at most eight ranges, and counts the rest.
+pub fn describe(ranges: impl IntoIterator<Item = (IpNet, Range)>) -> String {
+    let mut ranges = ranges.into_iter().fuse();
+    let format = |(net, range): (IpNet, Range)| {
+        let (first, last) = (address(&net, range.first), address(&net, range.last));
+        if first == last {
+            first.to_string()
+        } else {
+            format!("{first}-{last}")
+        }
+    };
+    let listed = ranges
+        .by_ref()
+        .take(8)
+        .map(format)
+        .collect::<Vec<_>>()
+        .join(",");
+    match ranges.count() {
+        0 if listed.is_empty() => "none".to_owned(),
+        0 => listed,
+        more => format!("{listed} and {more} more"),
+    }
+}
+
 /// A set of addresses, stored as disjoint, non-adjacent ranges.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RangeSet(BTreeMap<u128, u128>);

@@ -10,18 +10,18 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::clock::Reading;
 use super::holder::Holder;
 use super::network_pools::NetworkPools;
+use super::paxos::Ballot;
 use super::pools::Pool;
-use super::range::{Range, RangeSet, number};
+use super::range::{Range, RangeSet, address, number};
 use super::ring::{
     Epoch, Held, Incarnation, PeerRingState, RingId, TakeoverProposal, Transfer, slots_of,
 };
 use super::table::Table;
 use super::wire;
 use crate::common::types::PeerId;
-use crate::ipam::allocator::bootstrap::Ballot;
-use crate::ipam::clock::Reading;
 
 /// A ring subnet and an address within it.
 pub type AddressKey = (IpNet, u128);
@@ -378,6 +378,29 @@ impl State {
         (self.ring_subnet(subnet), number(address))
     }
 
+    /// Returns the key of a container's address, given with its prefix length.
+    pub fn container_key(&self, net: &IpNet) -> AddressKey {
+        let is_inside = self.range.contains(&net.addr());
+        let ring_subnet = if is_inside { self.range } else { net.trunc() };
+        (ring_subnet, number(net.addr()))
+    }
+
+    /// Returns the addresses of a container.
+    pub fn lookup(&self, container: &str) -> Vec<IpNet> {
+        let mut found = Vec::new();
+        for ((ring_subnet, n), holders) in self.in_use() {
+            for holder in holders {
+                if let Holder::Container(name, prefix) = holder
+                    && name == container
+                    && let Ok(net) = IpNet::new(address(&ring_subnet, n), *prefix)
+                {
+                    found.push(net);
+                }
+            }
+        }
+        found
+    }
+
     /// Returns this peer's ranges in a ring subnet, whether or not it has opened the subnet.
     pub fn owned(&self, ring_subnet: &IpNet) -> Cow<'_, RangeSet> {
         match (self.owned_ranges.get(ring_subnet), &self.ring_info) {
@@ -518,6 +541,29 @@ impl State {
         self.in_use()
             .filter(|(_, holders)| !holders.iter().all(Holder::is_gateway))
             .count()
+    }
+
+    /// Returns this peer's current incarnation.
+    pub fn incarnation(&self) -> Incarnation {
+        Incarnation {
+            peer: self.owner,
+            generation: self.generation,
+        }
+    }
+
+    /// Returns whether transfers are suspended for a takeover.
+    pub fn is_frozen(&self) -> bool {
+        self.agreed.is_some()
+    }
+
+    /// Returns the ID of this peer's ring.
+    pub fn ring_id(&self) -> Option<RingId> {
+        self.ring_info.as_ref().map(|ring_info| ring_info.ring_id)
+    }
+
+    /// Returns the ID and epoch of this peer's ring.
+    pub fn ring(&self) -> Option<(RingId, Epoch)> {
+        Some((self.ring_id()?, self.epoch()))
     }
 
     /// Returns the latest ring epoch known to this peer.

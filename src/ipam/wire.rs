@@ -118,7 +118,7 @@ mod tests {
 
     use super::super::ring::tests::any_peer_state;
     use super::*;
-    use crate::ipam::allocator::bootstrap::PaxosRecord;
+    use crate::ipam::paxos::PaxosRecord;
     use crate::ipam::ring::PeerRingState;
 
     proptest! {

@@ -11,7 +11,7 @@ use crate::common::types::{NetworkId, SegmentId, Vni};
 use crate::common::warnings::Warning;
 use crate::config::{EffectiveSetting, Rejected, Scope};
 use crate::dns::DnsStatus;
-use crate::ipam::IpamStatus;
+use crate::ipam::{IpamState, IpamStatus};
 use crate::linux::link::LinkTraffic;
 use crate::mesh::{ConnectionState, ConnectionStatus, MeshStatus};
 use crate::network::{EndpointStatus, RouteStatus};
@@ -225,16 +225,16 @@ fn isolation_warning(connections: &[ConnectionStatus]) -> Option<Warning> {
 
 fn ipam_problems(ipam: &IpamStatus) -> Vec<Warning> {
     let mut problems = Vec::new();
-    let remedy = match ipam.state.as_str() {
-        "awaiting consensus" => Some(
+    let remedy = match ipam.state {
+        IpamState::AwaitingConsensus => Some(
             "start the missing peers, or set --ipalloc-init=consensus=N to the actual number of \
              peers (as a plugin setting: EXTRA_ARGS=--ipalloc-init=consensus=N)",
         ),
-        "cut off" => Some("run `weave status connections` to see why the peers are unreachable"),
-        "no space on the disk" => {
-            Some("free up space in /var/lib/weave; the daemon keeps retrying")
+        IpamState::Fenced => {
+            Some("run `weave status connections` to see why the peers are unreachable")
         }
-        _ => None,
+        IpamState::DiskFull => Some("free up space in /var/lib/weave; the daemon keeps retrying"),
+        IpamState::Idle | IpamState::Ready => None,
     };
     if let Some(remedy) = remedy {
         let message = format!("no new addresses: {}", ipam.reason);
@@ -518,7 +518,7 @@ pub(crate) mod examples {
             active,
         };
         IpamStatus {
-            state: "ready".into(),
+            state: IpamState::Ready,
             reason: "this host owns 524288 addresses of 10.32.0.0/12".into(),
             range: "10.32.0.0/12".parse().unwrap(),
             default_subnet: "10.32.0.0/12".parse().unwrap(),

@@ -23,10 +23,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
+use tracing::{debug, info, warn};
 
+use super::context::Context;
+use super::transfer::serve_claims;
 use crate::common::types::PeerId;
-use crate::ipam::allocator::Allocator;
-use crate::ipam::range::{Range, RangeSet};
+use crate::ipam::range::{Range, RangeSet, describe};
 use crate::ipam::ring::{Epoch, Incarnation, PeerRingState, TakeoverProposal};
 use crate::ipam::state::Entry;
 use crate::ipam::wire::{Consent, Message};
@@ -44,9 +46,18 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Start delay per reachable peer with a lower ID, so that usually only one peer makes an attempt.
 const STAGGER_DELAY: Duration = Duration::from_secs(3);
 
+/// This peer's part in takeovers: as the taker, as a consenting member, or as the evicted peer.
+#[derive(Debug, Default)]
+pub(super) struct Takeovers {
+    attempt: Option<Attempt>,
+    last_attempt: Option<Incarnation>,
+    /// A notice for the operator if this peer's previous incarnation was evicted.
+    eviction_notice: Option<String>,
+}
+
 /// This peer's attempt to take over the ranges of an incarnation.
 #[derive(Debug)]
-pub(crate) struct Attempt {
+struct Attempt {
     incarnation: Incarnation,
     since: Instant,
     /// For each consenting peer, its incarnation and the revision that lists everything it owns.
@@ -55,57 +66,18 @@ pub(crate) struct Attempt {
     known: u64,
 }
 
-impl Allocator {
-    /// Returns whether transfers are suspended for a takeover.
-    pub(crate) fn is_frozen(&self) -> bool {
-        self.state.agreed.is_some()
-    }
-
-    /// Returns the peers whose consent is required to evict an incarnation.
-    ///
-    /// This excludes unreachable peers that an operator or the swarm has removed, or that a
-    /// majority considers timed out.
-    pub(crate) fn required(&self, incarnation: Incarnation) -> BTreeSet<PeerId> {
-        let latest = |peer| {
-            self.view
-                .incarnations(peer)
-                .next_back()
-                .map(|(incarnation, _)| *incarnation)
-        };
-        let majority = self.has_majority();
-        let gone = |peer: &PeerId| {
-            let dead = self.is_evicted(*peer) || majority && self.is_timed_out(*peer);
-            dead && !self.reachable.contains(peer)
-        };
-        let members = self.members().map(|(peer, _)| peer);
-        members
-            .chain(self.reachable.iter().copied())
-            .filter(|peer| *peer != self.config.me && !gone(peer))
-            .filter(|peer| *peer != incarnation.peer || latest(*peer) != Some(incarnation))
-            .collect()
-    }
-
-    fn is_timed_out(&self, peer: PeerId) -> bool {
-        let since = self.unreachable_since.get(&peer);
-        self.config
-            .takeover_after
-            .zip(since)
-            .is_some_and(|(after, since)| self.now.duration_since(*since) >= after)
-    }
-
-    pub(crate) fn advance_takeovers(&mut self) {
-        self.update_consent();
-        if self.ring_id().is_none() {
+impl Takeovers {
+    /// Updates this peer's consent, and starts or advances its own attempt.
+    pub(super) fn advance(&mut self, cx: &mut Context, retransmit: bool) {
+        self.update_consent(cx, retransmit);
+        if cx.state().ring_id().is_none() {
             return;
         }
-        let members = self.members().map(|(peer, _)| peer);
-        let missing: Vec<PeerId> = members.filter(|p| !self.reachable.contains(p)).collect();
-        for peer in missing {
-            self.unreachable_since.entry(peer).or_insert(self.now);
-        }
+        let now = cx.now();
+        cx.peers.start_timeouts(cx.ledger.state(), now);
         if self.attempt.is_none() {
-            let due = self.due();
-            let taker = self.state.agreed.map(|agreed| agreed.taker);
+            let due = due(cx);
+            let taker = cx.state().agreed.map(|agreed| agreed.taker);
             // Rotate through the candidates, since one takeover may depend on another.
             let next = due
                 .iter()
@@ -117,145 +89,177 @@ impl Allocator {
                 .or(due.first());
             if let Some(&incarnation) = next {
                 self.last_attempt = Some(incarnation);
-                self.attempt(incarnation);
+                self.attempt(cx, incarnation);
             }
         }
         if self.attempt.is_some() {
-            self.advance_attempt();
+            self.advance_attempt(cx);
         }
     }
 
-    /// Returns the incarnations whose ranges are due for takeover.
-    fn due(&self) -> Vec<Incarnation> {
-        let ring_id = self.ring_id();
-        let majority = LazyCell::new(|| self.has_majority());
-        let incarnations = self.view.iter().filter(|(incarnation, peer_state)| {
-            Some(peer_state.ring_id) == ring_id && !self.state.removed.contains(incarnation)
-        });
-        incarnations
-            .map(|(incarnation, _)| *incarnation)
-            .filter(|incarnation| {
-                self.is_known_gone(incarnation) || self.is_timed_out(incarnation.peer) && *majority
-            })
-            .collect()
+    /// Handles a member's consent to this peer's proposal.
+    pub(super) fn handle_agreed(&mut self, cx: &Context, from: Incarnation, consent: &Consent) {
+        let agreement = consent.agreement;
+        if cx.state().agreed == Some(agreement) {
+            let attempt = self.attempt.as_mut();
+            if let Some(attempt) =
+                attempt.filter(|attempt| attempt.incarnation == agreement.incarnation)
+            {
+                attempt.agreed.insert(from.peer, (from, consent.revision));
+                attempt.known = attempt.known.max(consent.known);
+            }
+        }
     }
 
-    fn is_known_gone(&self, incarnation: &Incarnation) -> bool {
-        let last = self.view.of(incarnation.peer);
-        let past = incarnation.peer == self.config.me
-            || last.is_some_and(|last| last.generation != incarnation.generation);
-        let silent = !self.reachable.contains(&incarnation.peer);
-        past || silent && self.is_evicted(incarnation.peer)
+    /// Applies the epoch and the evictions in a member's ring state. Returns `false` if the state
+    /// is from an earlier epoch and must be ignored.
+    pub(super) fn handle_peer_state(
+        &mut self,
+        cx: &mut Context,
+        peer: PeerId,
+        peer_state: &PeerRingState,
+    ) -> bool {
+        if peer_state.epoch > cx.state().epoch() {
+            let is_removed = cx.state().removed.contains(&peer_state.incarnation(peer));
+            self.enter(
+                cx,
+                peer_state.epoch,
+                is_removed.then_some(&*peer_state.nickname),
+            );
+        } else if peer_state.epoch < cx.state().epoch() {
+            return false;
+        }
+        let removed: Vec<Incarnation> = peer_state
+            .removed
+            .difference(&cx.state().removed)
+            .copied()
+            .collect();
+        if !removed.is_empty() {
+            cx.peers.persist(&mut cx.ledger);
+        }
+        for incarnation in removed {
+            self.learn_removed(cx, incarnation, peer);
+        }
+        true
     }
 
-    /// Returns whether an operator or the swarm has removed a peer, either on this host or on the
-    /// peer itself.
-    fn is_evicted(&self, peer: PeerId) -> bool {
-        self.evicted.contains(&peer)
-            || self
-                .view
-                .of(peer)
-                .is_some_and(|peer_state| peer_state.leaves)
+    /// Starts a new incarnation if other peers know a later one of this peer, which means that its
+    /// state was lost or restored from an older copy.
+    pub(super) fn check_own_history(&mut self, cx: &mut Context) {
+        let last = cx.peers.view().incarnations(cx.config().me).next_back();
+        let Some((incarnation, peer_state)) = last else {
+            return;
+        };
+        if incarnation.generation > cx.state().generation {
+            let next_transfer = peer_state.next_transfer.saturating_add(1 << 32);
+            warn!("the IPAM state on this host was lost or is outdated; rejoining the ring");
+            self.start_incarnation(cx, incarnation.generation.max(next_transfer));
+        }
     }
 
-    /// Returns whether the peers not presumed dead form a majority, which rules out a competing
-    /// decision by the rest.
-    fn has_majority(&self) -> bool {
-        let dead = |peer| self.is_evicted(peer) || self.is_timed_out(peer);
-        !self.is_fenced() && self.is_majority(|peer| !dead(peer))
+    /// Starts an incarnation whose generation number is above `at_least` and the current one.
+    pub(super) fn start_incarnation(&mut self, cx: &mut Context, at_least: u64) {
+        let generation = cx.state().generation.max(at_least) + 1;
+        self.attempt = None;
+        cx.ledger.persist(Entry::NewIncarnation(generation));
     }
 
-    fn attempt(&mut self, incarnation: Incarnation) {
-        let rank = self
-            .reachable
-            .iter()
-            .filter(|peer| **peer < self.config.me)
+    pub(super) fn is_attempting(&self) -> bool {
+        self.attempt.is_some()
+    }
+
+    pub(super) fn cancel_attempt(&mut self) {
+        self.attempt = None;
+    }
+
+    /// Returns a notice for the operator if this peer's previous incarnation was evicted.
+    pub(super) fn eviction_notice(&self) -> Option<&str> {
+        self.eviction_notice.as_deref()
+    }
+
+    fn attempt(&mut self, cx: &Context, incarnation: Incarnation) {
+        let rank = cx
+            .peers
+            .reachable()
+            .filter(|peer| **peer < cx.config().me)
             .count();
         // Start immediately if an operator is waiting.
-        let wait = if self.evicted.contains(&incarnation.peer) {
+        let wait = if cx.peers.is_evicted_here(incarnation.peer) {
             Duration::ZERO
         } else {
             STAGGER_DELAY * rank.min(20) as u32
         };
         self.attempt = Some(Attempt {
             incarnation,
-            since: self.now + wait,
+            since: cx.now() + wait,
             agreed: BTreeMap::new(),
             known: 0,
         });
     }
 
-    fn advance_attempt(&mut self) {
+    fn advance_attempt(&mut self, cx: &mut Context) {
         let Some(attempt) = &self.attempt else {
             return;
         };
         let (incarnation, since) = (attempt.incarnation, attempt.since);
-        if !self.due().contains(&incarnation) || self.now > since + ATTEMPT_TIMEOUT + RETRY_DELAY {
-            self.abort();
+        if !due(cx).contains(&incarnation) || cx.now() > since + ATTEMPT_TIMEOUT + RETRY_DELAY {
+            self.abort(cx);
             self.attempt = None;
             return;
         }
-        if self.now < since {
+        if cx.now() < since {
             return;
         }
-        let known = self
-            .view
+        let known = cx
+            .peers
+            .view()
             .get(&incarnation)
             .map_or(0, |peer_state| peer_state.revision);
         let behind = self.attempt.as_ref().is_some_and(|a| a.known > known);
-        if self.now > since + ATTEMPT_TIMEOUT || behind && self.now > since + CATCH_UP_TIMEOUT {
-            return self.abort();
+        if cx.now() > since + ATTEMPT_TIMEOUT || behind && cx.now() > since + CATCH_UP_TIMEOUT {
+            return self.abort(cx);
         }
-        let me = self.incarnation();
+        let me = cx.state().incarnation();
         // Do not wait for a takeover whose taker is the peer being evicted.
         let busy = |agreed: &TakeoverProposal| agreed.taker != me && agreed.taker != incarnation;
-        if self.state.agreed.as_ref().is_some_and(busy) {
+        if cx.state().agreed.as_ref().is_some_and(busy) {
             return;
         }
-        let required = self.required(incarnation);
-        if required.iter().any(|peer| !self.reachable.contains(peer)) {
-            return self.abort();
+        let required = required(cx, incarnation);
+        if required.iter().any(|peer| !cx.peers.is_reachable(*peer)) {
+            return self.abort(cx);
         }
-        let next = self.epoch_after(&required);
+        let next = epoch_after(cx, &required);
         let begins_epoch = |agreed: &TakeoverProposal| agreed.next != agreed.epoch;
-        if self
-            .state
+        if cx
+            .state()
             .agreed
             .is_none_or(|agreed| agreed.taker == incarnation)
         {
-            self.persist(Entry::Agree(TakeoverProposal {
+            debug!(
+                peer = cx.peers.label(incarnation.peer),
+                "proposing a takeover"
+            );
+            cx.ledger.persist(Entry::Agree(TakeoverProposal {
                 incarnation,
                 taker: me,
-                number: self.state.revision + 1,
-                known_gone: self.is_known_gone(&incarnation),
-                epoch: self.state.epoch(),
+                number: cx.state().revision + 1,
+                known_gone: is_known_gone(cx, &incarnation),
+                epoch: cx.state().epoch(),
                 next,
             }));
-        } else if next != self.state.epoch()
-            && !self.state.agreed.as_ref().is_some_and(begins_epoch)
+        } else if next != cx.state().epoch()
+            && !cx.state().agreed.as_ref().is_some_and(begins_epoch)
         {
             // Another peer has been presumed dead since the proposal was published.
-            return self.abort();
+            return self.abort(cx);
         }
-        if self.is_agreed(&required) {
-            self.take_over(incarnation);
-        }
-    }
-
-    /// Returns the epoch that follows a takeover with the consent of `required`.
-    fn epoch_after(&self, required: &BTreeSet<PeerId>) -> Epoch {
-        let epoch = self.state.epoch();
-        if self.members().all(|(peer, _)| required.contains(&peer)) {
-            return epoch;
-        }
-        let agreeing = required.len() as u64 + 1;
-        Epoch {
-            weight: epoch.weight.saturating_add(agreeing * agreeing),
-            taker: Some((self.incarnation(), self.state.revision + 1)),
+        if self.is_agreed(cx, &required) {
+            self.take_over(cx, incarnation);
         }
     }
 
-    fn is_agreed(&self, required: &BTreeSet<PeerId>) -> bool {
+    fn is_agreed(&self, cx: &Context, required: &BTreeSet<PeerId>) -> bool {
         let Some(attempt) = &self.attempt else {
             return false;
         };
@@ -265,97 +269,77 @@ impl Allocator {
         let seen = required.iter().all(|peer| {
             let agreed = attempt.agreed.get(peer);
             agreed.is_some_and(|(incarnation, agreed)| {
-                revision(self.view.get(incarnation)) >= *agreed
+                revision(cx.peers.view().get(incarnation)) >= *agreed
             })
         });
-        seen && revision(self.view.get(&attempt.incarnation)) >= attempt.known
+        seen && revision(cx.peers.view().get(&attempt.incarnation)) >= attempt.known
     }
 
-    fn take_over(&mut self, incarnation: Incarnation) {
-        let dead = self.view.get(&incarnation).cloned();
-        let (Some(dead), Some(mine)) = (dead, self.state.to_peer_state("")) else {
+    fn take_over(&mut self, cx: &mut Context, incarnation: Incarnation) {
+        let dead = cx.peers.view().get(&incarnation).cloned();
+        let (Some(dead), Some(mine)) = (dead, cx.state().to_peer_state("")) else {
             return;
         };
         let left = |ring_subnet| {
             (
                 ring_subnet,
-                self.left_by(incarnation, &dead, &mine, &ring_subnet),
+                left_by(cx, incarnation, &dead, &mine, &ring_subnet),
             )
         };
-        let owned_ranges = self.ring_subnets().into_iter().map(left).collect();
-        self.persist(Entry::TakeOver {
+        let owned_ranges: BTreeMap<_, _> = cx.ring_subnets().into_iter().map(left).collect();
+        // The main range is missing from `owned_ranges` until a peer has opened it.
+        let mut ranges = owned_ranges.clone();
+        ranges
+            .entry(dead.range)
+            .or_insert_with(|| dead.owned(&dead.range));
+        info!(
+            peer = incarnation.peer.called(&dead.nickname),
+            ranges = %describe_all(&ranges),
+            reason = eviction_reason(cx, incarnation),
+            "took over the IP ranges of a peer"
+        );
+        cx.ledger.persist(Entry::TakeOver {
             incarnation,
             announced: dead.removed.clone(),
             slots: dead.slots,
             owned_ranges,
         });
-        self.after_removal(incarnation);
+        self.after_removal(cx, incarnation);
         // Serve claims before allocating: containers on other hosts may already use some of these
         // addresses.
-        let members: Vec<(PeerId, PeerRingState)> = self
+        let members: Vec<(PeerId, PeerRingState)> = cx
             .members()
             .map(|(p, peer_state)| (p, peer_state.clone()))
             .collect();
         for (peer, peer_state) in members {
-            self.serve_claims(peer_state.incarnation(peer), &peer_state);
+            serve_claims(cx, peer_state.incarnation(peer), &peer_state);
         }
     }
 
-    /// Computes the ranges that an evicted incarnation leaves in a ring subnet.
-    ///
-    /// These are its own ranges and its incoming and outgoing transfers, minus everything that
-    /// belongs to this or another peer.
-    fn left_by(
-        &self,
-        incarnation: Incarnation,
-        dead: &PeerRingState,
-        mine: &PeerRingState,
-        ring_subnet: &IpNet,
-    ) -> RangeSet {
-        let transfers = |peer_state: &PeerRingState, to_dead: bool| -> Vec<Range> {
-            peer_state
-                .transfers
-                .iter()
-                .filter(|transfer| {
-                    transfer.ring_subnet == *ring_subnet && (transfer.to == incarnation) == to_dead
-                })
-                .map(|transfer| transfer.range)
-                .collect()
-        };
-        let mut left = dead.owned(ring_subnet);
-        left.extend(transfers(dead, false));
-        for peer_state in self
-            .view
-            .iter()
-            .map(|(_, peer_state)| peer_state)
-            .chain([mine])
-        {
-            left.extend(transfers(peer_state, true));
+    fn learn_removed(&mut self, cx: &mut Context, incarnation: Incarnation, taker: PeerId) {
+        if let Some(dead) = cx.peers.view().get(&incarnation) {
+            let subnets = dead.owned_ranges.keys().chain([&dead.range]);
+            let ranges = subnets
+                .map(|subnet| (*subnet, dead.owned(subnet)))
+                .collect();
+            info!(
+                peer = incarnation.peer.called(&dead.nickname),
+                ranges = %describe_all(&ranges),
+                taker = cx.peers.label(taker),
+                "a peer was evicted and its IP ranges were taken over"
+            );
         }
-        let others = self.view.iter().filter(|(other, peer_state)| {
-            let is_mine = other.peer == self.config.me;
-            **other != incarnation && !is_mine && peer_state.ring_id == mine.ring_id
-        });
-        for peer_state in others.map(|(_, peer_state)| peer_state).chain([mine]) {
-            let owned = peer_state.owned(ring_subnet);
-            let taken = owned.iter().chain(transfers(peer_state, false));
-            taken.for_each(|range| left.remove(range));
-        }
-        left
-    }
-
-    pub(crate) fn learn_removed(&mut self, incarnation: Incarnation) {
-        self.persist(Entry::Removed(incarnation));
-        if incarnation == self.incarnation() {
-            if self.state.has_owned_ranges() {
-                self.report_eviction(None);
+        cx.ledger.persist(Entry::Removed(incarnation));
+        if incarnation == cx.state().incarnation() {
+            if cx.state().has_owned_ranges() {
+                self.report_eviction(cx, None);
             }
-            self.start_incarnation(0);
+            self.start_incarnation(cx, 0);
         }
-        self.after_removal(incarnation);
+        self.after_removal(cx, incarnation);
     }
 
-    fn report_eviction(&mut self, removed: Option<&str>) {
+    fn report_eviction(&mut self, cx: &Context, removed: Option<&str>) {
         let text = match removed {
             Some(other) => format!(
                 "this host and {other} evicted each other and took over each other's IP ranges; \
@@ -365,7 +349,9 @@ impl Allocator {
                      rejoined the ring"
                 .to_owned(),
         };
-        self.removal = Some(text);
+        let ranges = describe_all(&cx.state().owned_ranges);
+        warn!(%ranges, "{text}");
+        self.eviction_notice = Some(text);
     }
 
     /// Enters a later epoch.
@@ -376,103 +362,78 @@ impl Allocator {
     ///
     /// `removed` is the nickname of the peer that advertised the epoch, if this side had evicted
     /// that peer in turn.
-    pub(crate) fn enter(&mut self, epoch: Epoch, removed: Option<&str>) {
-        if self.state.has_agreed_to(epoch) {
-            return self.persist(Entry::EnterEpoch(epoch));
+    fn enter(&mut self, cx: &mut Context, epoch: Epoch, removed: Option<&str>) {
+        if cx.state().has_agreed_to(epoch) {
+            return cx.ledger.persist(Entry::EnterEpoch(epoch));
         }
-        if self.state.has_owned_ranges() {
-            self.report_eviction(removed);
-            self.start_incarnation(0);
+        if cx.state().has_owned_ranges() {
+            self.report_eviction(cx, removed);
+            self.start_incarnation(cx, 0);
         }
-        self.persist(Entry::EnterEpoch(epoch));
+        cx.ledger.persist(Entry::EnterEpoch(epoch));
         self.attempt = None;
-        // Ring states from the previous epoch are obsolete.
-        self.view
-            .retain(|peer_state| peer_state.epoch == epoch || peer_state.epoch == Epoch::default());
-        self.reprocess_all();
-        self.view_dirty = true;
+        cx.peers.enter_epoch(epoch);
     }
 
-    fn after_removal(&mut self, incarnation: Incarnation) {
-        self.view.remove(&incarnation);
+    fn after_removal(&mut self, cx: &mut Context, incarnation: Incarnation) {
+        cx.peers.remove(incarnation);
         self.attempt
             .take_if(|attempt| attempt.incarnation == incarnation);
-        if self.view.of(incarnation.peer).is_none() {
-            self.evicted.remove(&incarnation.peer);
-        }
     }
 
-    fn abort(&mut self) {
-        let me = self.incarnation();
-        if self.state.agreed.is_some_and(|agreed| agreed.taker == me) {
-            self.persist(Entry::AbortTakeover);
+    fn abort(&mut self, cx: &mut Context) {
+        let me = cx.state().incarnation();
+        if cx.state().agreed.is_some_and(|agreed| agreed.taker == me) {
+            cx.ledger.persist(Entry::AbortTakeover);
         }
         if let Some(attempt) = &mut self.attempt {
             attempt.agreed.clear();
         }
     }
 
-    pub(crate) fn handle_am_i_alive(&mut self, incarnation: Incarnation) {
-        let from = incarnation.peer;
-        let is_removed = self.state.removed.contains(&incarnation);
-        // The sender will learn of the takeover from the taker's ring state.
-        if is_removed
-            || self
-                .state
-                .agreed
-                .is_some_and(|agreed| agreed.incarnation == incarnation)
-        {
-            return;
-        }
-        // Restart the takeover timeout, even if the mesh has not yet reported the peer as
-        // reachable.
-        if let Some(since) = self.unreachable_since.get_mut(&from) {
-            *since = self.now;
-        }
-        self.send(from, &Message::Alive(incarnation));
-    }
-
     /// Consents to other peers' proposals one at a time, and withdraws consent from aborted ones.
-    fn update_consent(&mut self) {
-        if self
-            .state
+    fn update_consent(&mut self, cx: &mut Context, retransmit: bool) {
+        if cx
+            .state()
             .agreed
-            .is_some_and(|agreed| self.is_aborted(&agreed))
+            .is_some_and(|agreed| self.is_aborted(cx, &agreed))
         {
-            self.persist(Entry::AbortTakeover);
+            cx.ledger.persist(Entry::AbortTakeover);
         }
-        let proposal: Vec<TakeoverProposal> = self
-            .view
+        let proposals: Vec<TakeoverProposal> = cx
+            .peers
+            .view()
             .latest()
-            .filter(|(peer, _)| self.reachable.contains(peer))
+            .filter(|(peer, _)| cx.peers.is_reachable(*peer))
             .filter_map(|(_, peer_state)| peer_state.takeover.as_deref().copied())
             .collect();
-        proposal
-            .into_iter()
-            .for_each(|proposal| self.consider(proposal));
+        for proposal in proposals {
+            self.consider(cx, proposal, retransmit);
+        }
     }
 
-    fn is_aborted(&self, agreed: &TakeoverProposal) -> bool {
+    fn is_aborted(&self, cx: &Context, agreed: &TakeoverProposal) -> bool {
         let taker = agreed.taker;
-        if taker == self.incarnation() {
+        if taker == cx.state().incarnation() {
             return self.attempt.is_none();
         }
-        let is_withdrawn = self.view.of(taker.peer).is_some_and(|peer_state| {
+        let is_withdrawn = cx.peers.view().of(taker.peer).is_some_and(|peer_state| {
             let is_newer =
                 peer_state.incarnation(taker.peer) != taker || peer_state.revision >= agreed.number;
             // A peer without a ring will learn of the completed takeover when it joins.
-            let is_same_ring = self
+            let is_same_ring = cx
+                .state()
                 .ring_id()
                 .is_none_or(|ring_id| ring_id == peer_state.ring_id);
             let is_done = is_same_ring && peer_state.removed.contains(&agreed.incarnation);
             is_newer && peer_state.takeover.as_deref() != Some(agreed) && !is_done
         });
-        is_withdrawn || self.state.removed.contains(&taker)
+        is_withdrawn || cx.state().removed.contains(&taker)
     }
 
-    fn consider(&mut self, proposal: TakeoverProposal) {
-        let (incarnation, me) = (proposal.incarnation, self.incarnation());
-        let stale = |incarnation: &Incarnation| self.state.removed.contains(incarnation);
+    fn consider(&mut self, cx: &mut Context, proposal: TakeoverProposal, retransmit: bool) {
+        let (incarnation, me) = (proposal.incarnation, cx.state().incarnation());
+        let stale = |incarnation: &Incarnation| cx.state().removed.contains(incarnation);
         if stale(&incarnation)
             || stale(&proposal.taker)
             || incarnation == me
@@ -480,53 +441,203 @@ impl Allocator {
         {
             return;
         }
-        if self.ring_id().is_some() && proposal.epoch != self.state.epoch() {
+        if cx.state().ring_id().is_some() && proposal.epoch != cx.state().epoch() {
             // One of the two peers has not yet learned of an earlier takeover.
             return;
         }
         if !proposal.known_gone
-            && !self.is_timed_out(incarnation.peer)
-            && !self.is_known_gone(&incarnation)
+            && !is_timed_out(cx, incarnation.peer)
+            && !is_known_gone(cx, &incarnation)
         {
             return;
         }
-        match self.state.agreed {
+        match cx.state().agreed {
             Some(agreed) if agreed == proposal => {
                 // Retransmit in case the consent was lost.
-                if self.ticked {
-                    self.send_consent(proposal);
+                if retransmit {
+                    send_consent(cx, proposal);
                 }
                 return;
             }
-            Some(agreed) if agreed.taker == me && proposal.taker.peer < me.peer => self.abort(),
+            Some(agreed) if agreed.taker == me && proposal.taker.peer < me.peer => self.abort(cx),
             Some(agreed) if agreed.taker != incarnation => return,
             _ => {}
         }
-        self.persist(Entry::Agree(proposal));
-        self.send_consent(proposal);
+        debug!(
+            peer = cx.peers.label(incarnation.peer),
+            taker = cx.peers.label(proposal.taker.peer),
+            "consenting to a takeover"
+        );
+        cx.ledger.persist(Entry::Agree(proposal));
+        send_consent(cx, proposal);
     }
+}
 
-    fn send_consent(&mut self, agreement: TakeoverProposal) {
-        let known = self.view.get(&agreement.incarnation);
-        let ring_info = self.ring_id().is_some();
-        let consent = Consent {
-            agreement,
-            revision: if ring_info { self.state.revision } else { 0 },
-            known: known.map_or(0, |peer_state| peer_state.revision),
-        };
-        self.send(agreement.taker.peer, &Message::Agreed(consent));
-    }
+/// Returns the peers whose consent is required to evict an incarnation.
+///
+/// This excludes unreachable peers that an operator or the swarm has removed, or that a
+/// majority considers timed out.
+pub(super) fn required(cx: &Context, incarnation: Incarnation) -> BTreeSet<PeerId> {
+    let latest = |peer| {
+        cx.peers
+            .view()
+            .incarnations(peer)
+            .next_back()
+            .map(|(incarnation, _)| *incarnation)
+    };
+    let majority = has_majority(cx);
+    let gone = |peer: &PeerId| {
+        let dead = cx.peers.is_evicted(*peer) || majority && is_timed_out(cx, *peer);
+        dead && !cx.peers.is_reachable(*peer)
+    };
+    let members = cx.members().map(|(peer, _)| peer);
+    members
+        .chain(cx.peers.reachable().copied())
+        .filter(|peer| *peer != cx.config().me && !gone(peer))
+        .filter(|peer| *peer != incarnation.peer || latest(*peer) != Some(incarnation))
+        .collect()
+}
 
-    pub(crate) fn handle_agreed(&mut self, from: Incarnation, consent: &Consent) {
-        let agreement = consent.agreement;
-        if self.state.agreed == Some(agreement) {
-            let attempt = self.attempt.as_mut();
-            if let Some(attempt) =
-                attempt.filter(|attempt| attempt.incarnation == agreement.incarnation)
-            {
-                attempt.agreed.insert(from.peer, (from, consent.revision));
-                attempt.known = attempt.known.max(consent.known);
-            }
-        }
+/// Confirms to a fenced peer that it has not been evicted, if that is so.
+pub(super) fn handle_am_i_alive(cx: &mut Context, incarnation: Incarnation) {
+    let from = incarnation.peer;
+    let is_removed = cx.state().removed.contains(&incarnation);
+    // The sender will learn of the takeover from the taker's ring state.
+    if is_removed
+        || cx
+            .state()
+            .agreed
+            .is_some_and(|agreed| agreed.incarnation == incarnation)
+    {
+        return;
     }
+    // Restart the takeover timeout, even if the mesh has not yet reported the peer as
+    // reachable.
+    let now = cx.now();
+    cx.peers.restart_timeout(from, now);
+    cx.ledger.send(from, &Message::Alive(incarnation));
+}
+
+fn is_timed_out(cx: &Context, peer: PeerId) -> bool {
+    let passed = cx.peers.unreachable_for(peer, cx.now());
+    passed
+        .zip(cx.config().takeover_after)
+        .is_some_and(|(passed, after)| passed >= after)
+}
+
+/// Returns the incarnations whose ranges are due for takeover.
+fn due(cx: &Context) -> Vec<Incarnation> {
+    let ring_id = cx.state().ring_id();
+    let majority = LazyCell::new(|| has_majority(cx));
+    let incarnations = cx.peers.view().iter().filter(|(incarnation, peer_state)| {
+        Some(peer_state.ring_id) == ring_id && !cx.state().removed.contains(incarnation)
+    });
+    incarnations
+        .map(|(incarnation, _)| *incarnation)
+        .filter(|incarnation| {
+            is_known_gone(cx, incarnation) || is_timed_out(cx, incarnation.peer) && *majority
+        })
+        .collect()
+}
+
+fn is_known_gone(cx: &Context, incarnation: &Incarnation) -> bool {
+    let last = cx.peers.view().of(incarnation.peer);
+    let past = incarnation.peer == cx.config().me
+        || last.is_some_and(|last| last.generation != incarnation.generation);
+    let silent = !cx.peers.is_reachable(incarnation.peer);
+    past || silent && cx.peers.is_evicted(incarnation.peer)
+}
+
+/// Returns whether the peers not presumed dead form a majority, which rules out a competing
+/// decision by the rest.
+fn has_majority(cx: &Context) -> bool {
+    let dead = |peer| cx.peers.is_evicted(peer) || is_timed_out(cx, peer);
+    !cx.is_fenced() && cx.peers.is_majority(cx.state(), |peer| !dead(peer))
+}
+
+/// Returns the epoch that follows a takeover with the consent of `required`.
+fn epoch_after(cx: &Context, required: &BTreeSet<PeerId>) -> Epoch {
+    let epoch = cx.state().epoch();
+    if cx.members().all(|(peer, _)| required.contains(&peer)) {
+        return epoch;
+    }
+    let agreeing = required.len() as u64 + 1;
+    Epoch {
+        weight: epoch.weight.saturating_add(agreeing * agreeing),
+        taker: Some((cx.state().incarnation(), cx.state().revision + 1)),
+    }
+}
+
+/// Computes the ranges that an evicted incarnation leaves in a ring subnet.
+///
+/// These are its own ranges and its incoming and outgoing transfers, minus everything that
+/// belongs to this or another peer.
+fn left_by(
+    cx: &Context,
+    incarnation: Incarnation,
+    dead: &PeerRingState,
+    mine: &PeerRingState,
+    ring_subnet: &IpNet,
+) -> RangeSet {
+    let transfers = |peer_state: &PeerRingState, to_dead: bool| -> Vec<Range> {
+        peer_state
+            .transfers
+            .iter()
+            .filter(|transfer| {
+                transfer.ring_subnet == *ring_subnet && (transfer.to == incarnation) == to_dead
+            })
+            .map(|transfer| transfer.range)
+            .collect()
+    };
+    let mut left = dead.owned(ring_subnet);
+    left.extend(transfers(dead, false));
+    for peer_state in cx
+        .peers
+        .view()
+        .iter()
+        .map(|(_, peer_state)| peer_state)
+        .chain([mine])
+    {
+        left.extend(transfers(peer_state, true));
+    }
+    let others = cx.peers.view().iter().filter(|(other, peer_state)| {
+        let is_mine = other.peer == cx.config().me;
+        **other != incarnation && !is_mine && peer_state.ring_id == mine.ring_id
+    });
+    for peer_state in others.map(|(_, peer_state)| peer_state).chain([mine]) {
+        let owned = peer_state.owned(ring_subnet);
+        let taken = owned.iter().chain(transfers(peer_state, false));
+        taken.for_each(|range| left.remove(range));
+    }
+    left
+}
+
+fn send_consent(cx: &mut Context, agreement: TakeoverProposal) {
+    let known = cx.peers.view().get(&agreement.incarnation);
+    let ring_info = cx.state().ring_id().is_some();
+    let consent = Consent {
+        agreement,
+        revision: if ring_info { cx.state().revision } else { 0 },
+        known: known.map_or(0, |peer_state| peer_state.revision),
+    };
+    cx.ledger
+        .send(agreement.taker.peer, &Message::Agreed(consent));
+}
+
+fn eviction_reason(cx: &Context, incarnation: Incarnation) -> &'static str {
+    if cx.peers.is_evicted(incarnation.peer) {
+        "removed"
+    } else if is_known_gone(cx, &incarnation) {
+        "rejoined without its ranges"
+    } else {
+        "unreachable for longer than IPALLOC_TAKEOVER_AFTER"
+    }
+}
+
+fn describe_all(ranges: &BTreeMap<IpNet, RangeSet>) -> String {
+    describe(
+        ranges
+            .iter()
+            .flat_map(|(subnet, set)| set.iter().map(|range| (*subnet, range))),
+    )
 }

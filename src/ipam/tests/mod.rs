@@ -12,8 +12,8 @@ use super::ring::{Epoch, Incarnation, RingId, Transfer};
 use super::state::{Entry, RingInfo, State};
 use super::*;
 use crate::config::TAKEOVER_AFTER;
-use crate::ipam::allocator::bootstrap::{Ballot, PaxosRecord};
 use crate::ipam::clock::Reading;
+use crate::ipam::paxos::{Ballot, PaxosRecord};
 use crate::ipam::wire::{Message, Refusal};
 
 mod collection;
@@ -663,7 +663,7 @@ fn founders(count: u8, now: Instant) -> Vec<Peer> {
 
 /// Restarts a peer from its durable state with the given clock reading.
 fn rebooted(peer: &Peer, clock: Reading, now: Instant) -> Peer {
-    let config = peer.allocator.config.clone();
+    let config = peer.allocator.config().clone();
     let rng = ChaCha8Rng::seed_from_u64(7);
     Peer {
         allocator: Allocator::new(config, peer.allocator.state().clone(), clock, rng, now),

@@ -19,6 +19,7 @@ use clap::builder::PossibleValue;
 
 use self::text::{State, Text, state_cell};
 use super::report::Report;
+use crate::ipam::IpamState;
 
 /// Whether the output is coloured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -120,9 +121,9 @@ pub fn overview(report: &Report, style: Style) -> String {
         State::Plain,
     );
     if let Some(ipam) = &report.ipam {
-        let state = match ipam.state.as_str() {
-            "ready" | "idle" => State::Plain,
-            _ => State::Bad,
+        let state = match ipam.state {
+            IpamState::Ready | IpamState::Idle => State::Plain,
+            IpamState::AwaitingConsensus | IpamState::Fenced | IpamState::DiskFull => State::Bad,
         };
         line("IPAM", format!("{} ({})", ipam.state, ipam.reason), state);
     }

@@ -1,0 +1,105 @@
+//! The state that all of the allocator's protocols work on.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Instant;
+
+use ipnet::IpNet;
+use rand_chacha::ChaCha8Rng;
+
+use super::fence::Fence;
+use super::ledger::Ledger;
+use super::peers::Peers;
+use crate::common::types::PeerId;
+use crate::ipam::clock::Reading;
+use crate::ipam::ring::PeerRingState;
+use crate::ipam::state::State;
+use crate::ipam::{Config, Init};
+
+/// This peer's replica of the ring, with the settings and the current time.
+///
+/// The components are exposed so that they can be borrowed separately. Each guards its own state.
+#[derive(Debug)]
+pub(super) struct Context {
+    pub(super) ledger: Ledger,
+    pub(super) peers: Peers,
+    pub(super) fence: Fence,
+    pub(super) rng: ChaCha8Rng,
+    config: Config,
+    now: Instant,
+}
+
+impl Context {
+    pub(super) fn new(
+        config: Config,
+        state: State,
+        clock: Reading,
+        rng: ChaCha8Rng,
+        now: Instant,
+    ) -> Self {
+        Self {
+            peers: Peers::new(&state),
+            fence: Fence::new(config.takeover_after, &state, clock, now),
+            ledger: Ledger::new(state),
+            rng,
+            config,
+            now,
+        }
+    }
+
+    pub(super) fn config(&self) -> &Config {
+        &self.config
+    }
+
+    /// Changes the bootstrap mode, the only setting that can change at run time.
+    pub(super) fn set_init(&mut self, init: Init) {
+        if self.config.init != init {
+            self.config.init = init;
+            self.ledger.mark_dirty();
+        }
+    }
+
+    pub(super) fn now(&self) -> Instant {
+        self.now
+    }
+
+    pub(super) fn set_now(&mut self, now: Instant) {
+        self.now = now;
+    }
+
+    pub(super) fn state(&self) -> &State {
+        self.ledger.state()
+    }
+
+    /// Iterates over the other members of this ring and their latest ring states.
+    pub(super) fn members(&self) -> impl Iterator<Item = (PeerId, &PeerRingState)> {
+        self.peers.members(self.state())
+    }
+
+    /// Returns whether this peer is fenced and must not allocate.
+    pub(super) fn is_fenced(&self) -> bool {
+        self.fence.is_fenced(self.state(), self.now)
+    }
+
+    /// Returns the ring subnets that any peer has opened.
+    pub(super) fn ring_subnets(&self) -> BTreeSet<IpNet> {
+        let theirs = self
+            .peers
+            .view()
+            .iter()
+            .flat_map(|(_, peer_state)| peer_state.owned_ranges.keys());
+        theirs
+            .chain(self.state().owned_ranges.keys())
+            .copied()
+            .collect()
+    }
+
+    /// Returns whether the address is in the subnet of a swarm network.
+    pub(super) fn is_swarm_address(&self, address: IpAddr) -> bool {
+        let theirs = self
+            .members()
+            .flat_map(|(_, peer_state)| &peer_state.swarm_pools);
+        let mut pools = self.state().swarm_pools.iter().chain(theirs);
+        pools.any(|pool| pool.contains(&address))
+    }
+}

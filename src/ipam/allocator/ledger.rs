@@ -1,0 +1,186 @@
+//! This peer's durable state, and the queue of actions that keeps effects behind journal writes.
+
+use std::collections::VecDeque;
+
+use bytes::Bytes;
+
+use super::suspects::Suspects;
+use crate::common::types::PeerId;
+use crate::ipam::Response;
+use crate::ipam::holder::Holder;
+use crate::ipam::state::{AddressKey, Entry, State};
+use crate::ipam::wire::{self, Message};
+
+/// An I/O operation that the shell must perform for the allocator.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Action {
+    /// Write the entry to the journal.
+    Persist(Entry),
+    /// Send a command to the mesh.
+    Mesh(MeshCommand),
+    /// Complete a request.
+    Reply {
+        /// The request ID.
+        request: u64,
+        /// The result of the request.
+        result: Response,
+    },
+}
+
+/// A command for the mesh. Valid only while this peer's ID is
+/// [`Config::me`](crate::ipam::Config::me).
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum MeshCommand {
+    /// Publish or withdraw one of this peer's ring records.
+    Publish {
+        /// The record's key.
+        key: Bytes,
+        /// The record's value; `None` removes the record.
+        value: Option<Bytes>,
+    },
+    /// Send a message. Delivery is not guaranteed.
+    Send {
+        /// The recipient.
+        to: PeerId,
+        /// The message.
+        payload: Bytes,
+    },
+}
+
+/// Owns the durable state, so that it cannot change without a journal entry.
+#[derive(Debug)]
+pub(super) struct Ledger {
+    state: State,
+    actions: VecDeque<Action>,
+    /// Kept here because it must observe every entry.
+    suspects: Suspects,
+    /// Whether anything has happened that the protocols have yet to process.
+    dirty: bool,
+    store_error: Option<String>,
+    /// The state before `weave reset`, kept for rollback until the shell collects the reset's
+    /// actions.
+    before_reset: Option<Box<State>>,
+}
+
+impl Ledger {
+    pub(super) fn new(state: State) -> Self {
+        Self {
+            suspects: Suspects::new(&state),
+            state,
+            actions: VecDeque::new(),
+            dirty: true,
+            store_error: None,
+            before_reset: None,
+        }
+    }
+
+    pub(super) fn state(&self) -> &State {
+        &self.state
+    }
+
+    pub(super) fn suspects(&self) -> &Suspects {
+        &self.suspects
+    }
+
+    pub(super) fn suspects_mut(&mut self) -> &mut Suspects {
+        &mut self.suspects
+    }
+
+    /// Applies an entry and queues it for the journal.
+    pub(super) fn persist(&mut self, entry: Entry) {
+        let revision = self.state.revision;
+        self.state.apply(&entry);
+        self.suspects.observe(&entry);
+        // A new revision must be published, and may unblock pending work.
+        self.dirty |= self.state.revision != revision;
+        self.actions.push_back(Action::Persist(entry));
+    }
+
+    /// Records a holder of an address. Returns the entry that undoes this, or `None` if the holder
+    /// was already recorded.
+    pub(super) fn hold(&mut self, key: AddressKey, holder: &Holder) -> Option<Entry> {
+        if self.state.holders(&key).contains(holder) {
+            return None;
+        }
+        self.persist(Entry::Hold(key, holder.clone()));
+        Some(Entry::Release(key, holder.clone()))
+    }
+
+    /// Removes a holder of an address, if it is recorded.
+    pub(super) fn release_holder(&mut self, key: AddressKey, holder: &Holder) {
+        if self.state.holders(&key).contains(holder) {
+            self.persist(Entry::Release(key, holder.clone()));
+        }
+    }
+
+    pub(super) fn reply(&mut self, request: u64, result: Response) {
+        self.actions.push_back(Action::Reply { request, result });
+    }
+
+    pub(super) fn send(&mut self, to: PeerId, message: &Message) {
+        let payload = wire::encode(&(self.state.generation, message));
+        self.command(MeshCommand::Send { to, payload });
+    }
+
+    /// Publishes one of this peer's records.
+    pub(super) fn publish(&mut self, key: &'static [u8], value: Bytes) {
+        self.command(MeshCommand::Publish {
+            key: Bytes::from_static(key),
+            value: Some(value),
+        });
+    }
+
+    fn command(&mut self, command: MeshCommand) {
+        self.actions.push_back(Action::Mesh(command));
+    }
+
+    pub(super) fn pop_action(&mut self) -> Option<Action> {
+        self.actions.pop_front()
+    }
+
+    /// Requests another round of processing.
+    pub(super) fn mark_dirty(&mut self) {
+        self.dirty = true;
+    }
+
+    pub(super) fn mark_clean(&mut self) {
+        self.dirty = false;
+    }
+
+    pub(super) fn is_dirty(&self) -> bool {
+        self.dirty
+    }
+
+    /// Records that this peer is leaving, and keeps the earlier state for [`Self::undo_reset`].
+    pub(super) fn reset(&mut self) {
+        self.before_reset
+            .get_or_insert_with(|| Box::new(self.state.clone()));
+        self.persist(Entry::Leave);
+    }
+
+    pub(super) fn take_before_reset(&mut self) -> Option<Box<State>> {
+        self.before_reset.take()
+    }
+
+    /// Restores the ring ownership of `before`. No entry is needed, because the journal is
+    /// rewritten from a snapshot after a failed write.
+    pub(super) fn undo_reset(&mut self, before: State) {
+        self.state = before.with_uses_of(&self.state);
+        self.dirty = true;
+    }
+
+    pub(super) fn store_error(&self) -> Option<&str> {
+        self.store_error.as_deref()
+    }
+
+    /// Drops the queued actions, which depend on entries that were not written.
+    pub(super) fn store_failed(&mut self, error: String) {
+        self.actions.clear();
+        self.store_error = Some(error);
+    }
+
+    pub(super) fn store_recovered(&mut self) {
+        self.store_error = None;
+        self.persist(Entry::Started);
+    }
+}

@@ -1,0 +1,43 @@
+//! Publishes this peer's Paxos record and ring state when they change.
+
+use super::context::Context;
+use crate::ipam::paxos::PaxosRecord;
+use crate::ipam::ring::PeerRingState;
+use crate::ipam::wire;
+
+/// The records that this peer has last published.
+#[derive(Debug, Default)]
+pub(super) struct Publisher {
+    votes: Option<PaxosRecord>,
+    ring_state: Option<PeerRingState>,
+}
+
+impl Publisher {
+    pub(super) fn publish_votes(&mut self, cx: &mut Context, votes: PaxosRecord) {
+        if self.votes.as_ref() != Some(&votes) {
+            cx.ledger.publish(wire::PAXOS_KEY, wire::encode(&votes));
+            self.votes = Some(votes);
+        }
+    }
+
+    /// Publishes a new revision of the ring state. With `refresh`, also publishes changes to the
+    /// fields that may lag behind.
+    pub(super) fn publish_ring_state(&mut self, cx: &mut Context, refresh: bool) {
+        let (state, published) = (cx.state(), self.ring_state.as_ref());
+        let revision = published.map(|published| (published.generation, published.revision));
+        if !refresh && revision == Some((state.generation, state.revision)) {
+            return;
+        }
+        let Some(mut peer_state) = state.to_peer_state(&cx.config().nickname) else {
+            return;
+        };
+        peer_state.sequence = published.map_or(0, |published| published.sequence);
+        if published == Some(&peer_state) {
+            return;
+        }
+        peer_state.sequence += 1;
+        cx.ledger
+            .publish(wire::RING_STATE_KEY, wire::encode(&peer_state));
+        self.ring_state = Some(peer_state);
+    }
+}

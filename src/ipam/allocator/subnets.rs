@@ -1,0 +1,311 @@
+//! Assigns subnets to networks, and tracks the pools that Docker has requested.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, Instant};
+
+use ipnet::IpNet;
+use rand::RngExt;
+
+use super::context::Context;
+use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION, SubnetPool, subnet_v6};
+use crate::ipam::state::{AddressKey, Entry};
+use crate::ipam::{AddressRequest, AddressSpace, InUse, IpamError, Pool, PoolRequest};
+
+/// Window for detecting a pool that overlaps a network on the host.
+///
+/// Docker then requests the pool again at once, without releasing it or creating the network, and
+/// would keep doing so indefinitely.
+const COLLISION_WINDOW: Duration = Duration::from_secs(2);
+
+/// How long a network counts as being created after the request for its pool or one of its reserved
+/// addresses. Needed when another network driver creates it. Allows for the disk write between two
+/// requests, which may take a second.
+const CREATION_WINDOW: Duration = Duration::from_secs(5);
+
+/// What Docker's requests have revealed about its networks. The assigned subnets themselves are
+/// durable state.
+#[derive(Debug, Default)]
+pub(super) struct Subnets {
+    /// Pools of the local networks that Docker is creating, by subnet, with the time of the last
+    /// request for each.
+    creating: BTreeMap<IpNet, (Pool, Instant)>,
+    /// The pools requested so far for the most recent swarm network.
+    requested_pools: BTreeSet<Pool>,
+}
+
+impl Subnets {
+    /// Allocates a pool.
+    pub(super) fn request_pool(
+        &mut self,
+        cx: &mut Context,
+        request: &PoolRequest,
+    ) -> Result<Pool, IpamError> {
+        let subnet = match request.subnet {
+            Some(subnet) => given_subnet(cx, subnet)?,
+            None if request.range.is_some() => {
+                return Err(IpamError::Invalid(
+                    "--ip-range requires --subnet".to_owned(),
+                ));
+            }
+            None => self.chosen_subnet(cx, request)?,
+        };
+        let pool = Pool::new(request.space, subnet, request.range)?;
+        cx.ledger.suspects_mut().pool_requested(subnet);
+        match request.space {
+            AddressSpace::Local => {
+                self.creating.insert(subnet, (pool, cx.now()));
+            }
+            AddressSpace::Global => {
+                record_swarm_pool(cx, subnet);
+                if request.continues {
+                    forget_network(cx, self.requested_pools.clone());
+                } else {
+                    self.requested_pools.clear();
+                }
+                self.requested_pools.insert(pool);
+                record_network(cx, self.requested_pools.clone());
+            }
+        }
+        Ok(pool)
+    }
+
+    /// Releases a pool.
+    pub(super) fn release_pool(&mut self, cx: &mut Context, pool: Pool) {
+        let subnet = pool.subnet;
+
+        // Docker releases all pools of a network together.
+        let networks = cx.state().networks.iter().filter(|n| n.contains(&pool));
+        for pools in networks.cloned().collect::<Vec<_>>() {
+            forget_network(cx, pools);
+        }
+        self.creating.remove(&subnet);
+        if pool.space == AddressSpace::Global && cx.state().swarm_pools.contains(&subnet) {
+            cx.ledger.persist(Entry::SwarmPool(subnet, false));
+        }
+        if pool.space == AddressSpace::Local && cx.state().swarm_pools.contains(&subnet) {
+            // The last task on this host has ended, but the swarm network still exists.
+            return;
+        }
+        let subnets = cx.state().subnets.iter();
+        let gone = subnets.filter(|(_, other)| *other == subnet);
+        for gone in gone.cloned().collect::<Vec<_>>() {
+            cx.ledger.persist(Entry::Subnet(gone, false));
+        }
+    }
+
+    /// Records that Docker has created a network with these subnets. Later address requests are for
+    /// containers.
+    pub(super) fn network_created(&mut self, cx: &mut Context, subnets: &[IpNet]) {
+        let pools = subnets
+            .iter()
+            .filter_map(|subnet| self.creating.remove(&subnet.trunc()))
+            .map(|(pool, _)| pool)
+            .collect();
+        record_network(cx, pools);
+    }
+
+    /// Returns whether a request is for a gateway or an auxiliary address. Such a request extends
+    /// the time for which its network counts as being created.
+    pub(super) fn is_reservation(&mut self, cx: &Context, request: &AddressRequest) -> bool {
+        let (pool, subnet) = (request.pool, request.pool.subnet);
+        // Swarm managers reserve the auxiliary addresses of their networks themselves.
+        let is_swarm_address = cx.is_swarm_address(subnet.network());
+        let creating = self
+            .creating
+            .get_mut(&subnet)
+            .filter(|(_, at)| cx.now() < *at + CREATION_WINDOW && !is_swarm_address);
+        let auxiliary =
+            pool.space == AddressSpace::Local && request.address.is_some() && creating.is_some();
+        if let Some((_, at)) = creating.filter(|_| request.gateway || auxiliary) {
+            *at = cx.now();
+        }
+        request.gateway || auxiliary
+    }
+
+    /// Returns the key of an address that was allocated through `pool`.
+    pub(super) fn address_key(&self, cx: &Context, pool: Pool, address: IpAddr) -> AddressKey {
+        let known = cx.state().networks.pool_of(&pool, address);
+        let mut others = cx.state().swarm_pools.iter();
+        // Until Docker reveals which pools belong together, search all swarm pools.
+        let other = || others.find(|pool| pool.contains(&address)).copied();
+        let subnet = known.map(|known| known.subnet).or_else(other);
+        cx.state()
+            .address_key(&subnet.unwrap_or(pool.subnet), address)
+    }
+
+    fn chosen_subnet(&self, cx: &mut Context, request: &PoolRequest) -> Result<IpNet, IpamError> {
+        let name = request.options.get(NAME_OPTION).filter(|n| !n.is_empty());
+        let Some(name) = name else {
+            return fresh_subnet(cx, request.v6, request.size);
+        };
+        if let Some(size) = request.size {
+            return Err(IpamError::Invalid(format!(
+                "cannot choose a /{size} subnet for network {name}: a named network has the same \
+                 subnet on all hosts; omit --subnet"
+            )));
+        }
+        let subnet = named_subnet(cx, name, request.v6);
+        let named = (name.clone(), subnet);
+        let is_recorded = !request.v6 && name != DEFAULT_NETWORK;
+        let is_new = is_recorded && !cx.state().subnets.contains(&named);
+        let previous = self.creating.get(&subnet).filter(|_| !is_new);
+        let is_repeated = previous.is_some_and(|(_, at)| cx.now() < *at + COLLISION_WINDOW);
+        let is_taken_by_unnamed = cx.state().subnets.contains(&(String::new(), subnet));
+        if request.space == AddressSpace::Local && (is_repeated || is_taken_by_unnamed) {
+            return Err(IpamError::Invalid(format!(
+                "subnet {subnet} of network {name} overlaps another network on this host: \
+                 specify a different one with --subnet"
+            )));
+        }
+        if is_new {
+            cx.ledger.persist(Entry::Subnet(named, true));
+        }
+        Ok(subnet)
+    }
+}
+
+/// Records that `pools` belong to one network.
+pub(super) fn record_network(cx: &mut Context, pools: BTreeSet<Pool>) {
+    if pools.len() > 1 && !cx.state().networks.contains(&pools) {
+        cx.ledger.persist(Entry::Network(pools, true));
+    }
+}
+
+/// Forgets the network that has exactly these pools.
+pub(super) fn forget_network(cx: &mut Context, pools: BTreeSet<Pool>) {
+    if cx.state().networks.contains(&pools) {
+        cx.ledger.persist(Entry::Network(pools, false));
+    }
+}
+
+/// Records the subnet of a swarm network, unless it is known.
+pub(super) fn record_swarm_pool(cx: &mut Context, subnet: IpNet) {
+    if !cx.state().swarm_pools.contains(&subnet) {
+        cx.ledger.persist(Entry::SwarmPool(subnet, true));
+    }
+}
+
+/// Validates a subnet that the user has specified, and clears its host bits.
+pub(super) fn given_subnet(cx: &Context, subnet: IpNet) -> Result<IpNet, IpamError> {
+    let (subnet, range) = (subnet.trunc(), cx.state().range);
+    if subnet != range && subnet.contains(&range) {
+        return Err(IpamError::Invalid(format!(
+            "subnet {subnet} contains {range}, the range reserved for networks without \
+                 --subnet: choose a smaller subnet, or change IPALLOC_RANGE"
+        )));
+    }
+    Ok(subnet)
+}
+
+/// Records the subnets of Docker's existing networks, so that other hosts assign them only to
+/// networks with the same name.
+///
+/// Unnamed networks on other hosts may still use the same subnets if users specified them
+/// explicitly.
+pub(super) fn adopt_subnets(cx: &mut Context, in_use: &InUse) {
+    let subnet_pool = SubnetPool::of(cx.state().range);
+    for (name, subnet) in in_use.names.iter().filter(|(name, _)| !name.is_empty()) {
+        let known = cx.state().subnets.iter().map(|(known, _)| known.as_str());
+        let is_known = known.chain([DEFAULT_NETWORK]).any(|known| known == name);
+        if !is_known && subnet_pool.has(subnet) {
+            cx.ledger
+                .persist(Entry::Subnet((name.clone(), *subnet), true));
+        }
+    }
+    let named: BTreeSet<IpNet> = subnets(cx)
+        .filter(|(name, _)| !name.is_empty())
+        .map(|(_, subnet)| *subnet)
+        .chain([cx.config().default_subnet])
+        .collect();
+    for subnet in in_use.pools.difference(&named) {
+        let nameless = (String::new(), *subnet);
+        if subnet_pool.has(subnet) && !cx.state().subnets.contains(&nameless) {
+            cx.ledger.persist(Entry::Subnet(nameless, true));
+        }
+    }
+}
+
+fn named_subnet(cx: &Context, name: &String, v6: bool) -> IpNet {
+    if v6 {
+        return subnet_v6(name);
+    }
+    if name == DEFAULT_NETWORK {
+        return cx.config().default_subnet.trunc();
+    }
+    let range = cx.state().range;
+    let mut subnets = subnets(cx);
+    let known = subnets.find(|(other, subnet)| other == name && range.contains(subnet));
+    if let Some((_, known)) = known {
+        return *known;
+    }
+    let taken = subnets_taken(cx);
+    let subnet_pool = SubnetPool::of(range);
+    let start = subnet_pool.start(name);
+    (0..subnet_pool.count())
+        .map(|step| subnet_pool.get(start.wrapping_add(step)))
+        .find(|subnet| !taken.contains(subnet))
+        .unwrap_or_else(|| subnet_pool.get(start))
+}
+
+/// Iterates over the subnets of networks on all hosts, starting with this host's.
+fn subnets(cx: &Context) -> impl Iterator<Item = &(String, IpNet)> {
+    let others = cx.members().flat_map(|(_, peer_state)| &peer_state.subnets);
+    cx.state().subnets.iter().chain(others)
+}
+
+/// Returns the subnets that are already assigned to a network.
+fn subnets_taken(cx: &Context) -> BTreeSet<IpNet> {
+    let taken = subnets(cx).map(|(_, subnet)| *subnet);
+    taken.chain([cx.config().default_subnet]).collect()
+}
+
+fn fresh_subnet(cx: &mut Context, v6: bool, size: Option<u8>) -> Result<IpNet, IpamError> {
+    let range = cx.state().range;
+    let wrong_size = |size, expected| {
+        let text = format!("expected a subnet of {expected}, got /{size} in --subnet");
+        IpamError::Invalid(text)
+    };
+    if v6 {
+        let name: u128 = cx.rng.random();
+        let subnet = subnet_v6(&format!("fresh {name:x}"));
+        let Some(size) = size else {
+            return Ok(subnet);
+        };
+        let sized = IpNet::new(subnet.network(), size).ok();
+        // A site prefix has 48 bits (RFC 4193, section 3.1).
+        let sized = sized.filter(|_| (48..=126).contains(&size));
+        let expected = || wrong_size(size, "/48 to /126".to_owned());
+        return sized.map(|subnet| subnet.trunc()).ok_or_else(expected);
+    }
+    let taken = subnets_taken(cx);
+    let is_free = |subnet: &IpNet| {
+        let overlaps = taken
+            .iter()
+            .filter(|taken| **taken != range)
+            .any(|taken| taken.contains(subnet) || subnet.contains(taken));
+        !overlaps && !taken.contains(subnet)
+    };
+    let usual = SubnetPool::of(range);
+    let subnet_pool = match size {
+        Some(size) => usual
+            .sized(size)
+            .ok_or_else(|| wrong_size(size, format!("a size within {range}")))?,
+        None => usual,
+    };
+    // A random start makes it unlikely that two hosts choose the same subnet.
+    let start = cx.rng.random_range(0..subnet_pool.count());
+    let mut subnets = (0..subnet_pool.count()).map(|step| subnet_pool.get(start + step));
+    let Some(subnet) = subnets.find(is_free) else {
+        return Err(IpamError::Exhausted {
+            pool: cx.state().range.to_string(),
+            reason: format!(
+                "all {} subnets are assigned to networks",
+                subnet_pool.count()
+            ),
+        });
+    };
+    cx.ledger
+        .persist(Entry::Subnet((String::new(), subnet), true));
+    Ok(subnet)
+}
