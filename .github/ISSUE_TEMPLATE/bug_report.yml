@@ -21,7 +21,7 @@ body:
       description: >
         Run it as root on each affected host, and paste or attach the output. It contains host and
         container names and addresses, but not the password. If the daemon isn't running, attach
-        `/run/weave/log` instead.
+        the output of `weave logs` instead.
     validations:
       required: true
   - type: textarea

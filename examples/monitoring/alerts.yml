@@ -7,7 +7,7 @@ groups:
         for: 2m
         annotations:
           summary: "The Weave Net daemon on {{ $labels.instance }} is not responding"
-          remedy: "Check the log with journalctl -u docker (plugin) or journalctl -u weave (systemd service)."
+          remedy: "Check the log with weave logs (plugin) or journalctl -u weave (systemd service)."
       - alert: WeaveProblems
         expr: weave_problems > 0
         for: 10m

@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use ipnet::IpNet;
+use tracing::{Instrument, debug};
 
 use super::record::Attachment;
 use super::{AttachError, Shared, interface, refused};
@@ -44,13 +45,15 @@ impl Shared {
             }
             self.unplug(attachment).await;
         }
-        self.plug(attachment, namespace).await?;
+        let span = attachment.span();
+        self.plug(attachment, namespace).instrument(span).await?;
         Ok(true)
     }
 
     /// Removes an attachment's endpoint with its interface.
     pub(super) async fn unplug(&self, attachment: &Attachment) {
-        self.remove_endpoint(attachment.endpoint()).await;
+        let remove = self.remove_endpoint(attachment.endpoint());
+        remove.instrument(attachment.span()).await;
     }
 
     /// Removes an endpoint and waits until its interface is gone.
@@ -135,6 +138,7 @@ impl Shared {
         };
         match plugged.await {
             Ok(plugged) => {
+                debug!(container = plugged.name, address = %plugged.address, "attached an address");
                 *attachment = plugged;
                 Ok(())
             }

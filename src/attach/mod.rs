@@ -448,6 +448,7 @@ impl Shared {
             .release(&attachment.holder, Some(address))
             .await;
         if let Err(error) = released {
+            let _entered = attachment.span().entered();
             tracing::warn!(%error, %address, "failed to release an address");
         }
     }

@@ -10,6 +10,7 @@ use tokio::time::Instant;
 
 use super::AttachmentReport;
 use super::endpoints::{Attached, AttachedEndpoints};
+use crate::common::spans;
 use crate::common::types::{DnsName, EndpointId, Mac, NetworkId, SegmentId};
 use crate::common::warnings::Warning;
 use crate::datapath::port_name;
@@ -100,6 +101,11 @@ impl Attachment {
         let digest = Sha256::digest(format!("{} {}", self.container, self.address).as_bytes());
         let digits: String = digest.iter().map(|byte| format!("{byte:02x}")).collect();
         digits.parse().expect("hex digits are a valid endpoint ID")
+    }
+
+    /// Returns the log span for work on the endpoint.
+    pub(super) fn span(&self) -> tracing::Span {
+        spans::endpoint(self.network().as_str(), self.endpoint().short())
     }
 
     /// Returns the name of the endpoint's bridge port.

@@ -95,7 +95,7 @@ impl Client {
         let Ok(result) = timeout(TIMEOUT, exchange).await else {
             return Err(CommandError::Failed(format!(
                 "the daemon did not respond within {} s on {}\n\
-                 check its log; for the plugin, run: journalctl -u docker",
+                 to check its log, run: weave logs",
                 TIMEOUT.as_secs(),
                 self.path.display()
             )));

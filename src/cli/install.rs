@@ -1,6 +1,6 @@
 //! Installs the managed plugin in Docker, and waits until its daemon responds.
 
-use std::fs::{self, File, TryLockError};
+use std::fs::{File, TryLockError};
 use std::io;
 use std::time::Duration;
 
@@ -12,7 +12,7 @@ use super::error::CommandError;
 use super::terminal;
 use crate::common::store::{Store, StoreError};
 use crate::config::{Paths, RawSettings};
-use crate::daemon::supervisor;
+use crate::daemon::log_file::{LogReader, tail};
 use crate::docker::engine::{Engine, EngineError, Plugin};
 
 /// Name of the plugin and its drivers. A plugin from a registry is prefixed with the registry.
@@ -192,13 +192,14 @@ async fn enable(
     paths: &Paths,
 ) -> Result<(), CommandError> {
     terminal::progress("starting the daemon");
-    // Remove the previous daemon's log, so that a failure shows only output from this start.
-    let _ = fs::remove_file(supervisor::log_file(paths));
+    // Skip the previous daemon's lines, so that a failure shows only output from this start.
+    let mut log = LogReader::new(paths.plugin_log());
+    let _ = log.read();
     let error = match engine.enable_plugin(name).await {
         Err(error) if !error.is_conflict() => error,
         enabled => return Ok(enabled?),
     };
-    let mut text = format!("the plugin failed to start: {error}\n{}", log_tail(paths));
+    let mut text = format!("the plugin failed to start: {error}\n{}", log_tail(log));
     if is_first {
         // Report the original error even if the cleanup fails.
         let _ = engine.remove_plugin(name).await;
@@ -209,16 +210,12 @@ async fn enable(
     Err(CommandError::Failed(text))
 }
 
-/// Returns the last lines of the plugin's log, formatted for an error message.
-fn log_tail(paths: &Paths) -> String {
-    let path = supervisor::log_file(paths);
-    let Ok(log) = fs::read(&path) else {
-        return "for details, see Docker's log: journalctl -u docker".to_owned();
-    };
-    let log = String::from_utf8_lossy(&log);
-    let lines: Vec<&str> = log.lines().collect();
-    let end = &lines[lines.len().saturating_sub(LOG_LINES)..];
-    format!("last lines of {}:\n{}", path.display(), end.join("\n"))
+/// Returns the last unread lines of the plugin's log, formatted for an error message.
+fn log_tail(mut log: LogReader) -> String {
+    match tail(&log.read().unwrap_or_default(), LOG_LINES).trim_end() {
+        "" => "for details, see Docker's log: journalctl -u docker".to_owned(),
+        lines => format!("last lines of `weave logs`:\n{lines}"),
+    }
 }
 
 /// Fails if the running daemon is newer than this executable.
@@ -259,7 +256,7 @@ pub(super) async fn wait_for_daemon(client: &Client, paths: &Paths) -> Result<()
         if Instant::now() > deadline {
             let text = format!(
                 "timed out waiting for the daemon to start: {error}\n{}",
-                log_tail(paths)
+                log_tail(LogReader::new(paths.plugin_log()))
             );
             return Err(CommandError::Failed(text));
         }

@@ -16,6 +16,7 @@ mod golden;
 mod install;
 mod launch;
 mod logging;
+mod logs;
 mod manual;
 mod peer_report;
 mod preflight;
@@ -95,7 +96,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
             "stop-plugin",
         ],
     ),
-    ("Status", &["status", "report", "ps", "version"]),
+    ("Status", &["status", "report", "logs", "ps", "version"]),
     ("Peers", &["connect", "forget"]),
     ("Containers", &["attach", "detach", "expose", "hide"]),
     ("DNS", &["dns-add", "dns-remove", "dns-lookup", "dns-args"]),
@@ -139,6 +140,8 @@ enum Command {
     Status(status::Status),
     /// Show the full state of the daemon, for example for a bug report
     Report(status::Report),
+    /// Show the plugin's log, also after it has stopped or crashed
+    Logs(logs::Logs),
     /// Commands that the daemon executes.
     #[command(flatten)]
     Remote(control::Command),
@@ -269,6 +272,7 @@ fn run(cli: Cli, paths: Paths) -> u8 {
         Command::Remote(command) => execute(remote::run(&command, cli.json, &client)),
         Command::Status(command) => execute(command.run(&paths, &client)),
         Command::Report(command) => execute(command.run(&client)),
+        Command::Logs(command) => execute(command.run(&paths)),
         Command::Launch(command) => execute(command.run(&paths, &client, None)),
         Command::LaunchRouter(command) => execute(command.run(&paths, &client, Some(false))),
         Command::Stop => execute(launch::stop(&paths, &client)),

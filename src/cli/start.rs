@@ -56,7 +56,7 @@ impl Plugin {
             let _ = SigSet::all().thread_unblock();
             return start(&[], paths, self.id);
         }
-        match supervisor::supervise(&supervisor::log_file(&paths)) {
+        match supervisor::supervise(&paths.plugin_log()) {
             Ok(()) => OK,
             Err(error) => {
                 eprintln!("cannot run the plugin: {error}");
@@ -79,7 +79,7 @@ fn environment(is_plugin: bool) -> impl Iterator<Item = (OsString, OsString)> {
 fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
     memory::share_heap();
     let (settings, rejected) = Settings::load(environment(plugin.is_some()), args, &paths);
-    logging::start(settings.log_level, plugin.is_some());
+    logging::start(&settings.log_level, plugin.is_some());
     for rejected in &rejected {
         tracing::warn!("setting {rejected}");
     }

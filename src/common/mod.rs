@@ -7,6 +7,7 @@ pub(crate) mod golden;
 pub(crate) mod http_client;
 pub(crate) mod http_server;
 pub(crate) mod socket_file;
+pub(crate) mod spans;
 pub mod store;
 pub mod task;
 pub mod types;

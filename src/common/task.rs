@@ -5,10 +5,13 @@ use std::panic::resume_unwind;
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::spawn_blocking;
+use tracing::Span;
 
-/// Runs a closure on the blocking thread pool and returns its result. Panics are propagated.
+/// Runs a closure on the blocking thread pool and returns its result. Panics and the current
+/// log span are propagated.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    match spawn_blocking(work).await {
+    let span = Span::current();
+    match spawn_blocking(move || span.in_scope(work)).await {
         Ok(done) => done,
         Err(error) => match error.try_into_panic() {
             Ok(panic) => resume_unwind(panic),

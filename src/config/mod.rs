@@ -18,6 +18,7 @@ mod file;
 mod ipalloc;
 mod layer;
 mod load;
+mod log_filter;
 mod password;
 mod paths;
 mod peers;
@@ -35,6 +36,7 @@ pub use self::docker_socket::DockerSocket;
 pub use self::file::read_small;
 pub use self::ipalloc::AllocationInit;
 pub use self::load::Rejected;
+pub use self::log_filter::LogFilter;
 pub use self::password::PasswordState;
 pub use self::paths::{HOST_ROOT_VARIABLE, Paths};
 pub use self::peers::{Host, PeerAddress};
@@ -44,7 +46,7 @@ pub use self::raw::RawSettings;
 pub use self::settings::{ENABLED_BY_LAUNCH, EffectiveSetting, Settings};
 pub use self::source::Source;
 pub use self::tls::{TlsFiles, TlsSource};
-pub use self::values::{DEFAULT_RANGE, LegacySocket, LogLevel, Scope, TAKEOVER_AFTER};
+pub use self::values::{DEFAULT_RANGE, LegacySocket, Scope, TAKEOVER_AFTER};
 
 #[cfg(test)]
 mod tests;

@@ -58,6 +58,11 @@ impl Paths {
         self.root.join("run/weave/control.sock")
     }
 
+    /// Returns the file that holds the plugin's recent log output.
+    pub fn plugin_log(&self) -> PathBuf {
+        self.root.join("run/weave/log")
+    }
+
     /// Returns the Docker Engine API socket, by default `/run/docker.sock`.
     pub fn docker_socket(&self) -> PathBuf {
         match &self.docker_socket {

@@ -9,10 +9,10 @@ use ipnet::{IpNet, Ipv4Net};
 use regex_lite::Regex;
 use serde::{Deserialize, Serialize};
 
-use super::values::{
-    self, LegacySocket, LogLevel, Scope, Show, any, named, number, parsed, some, switch,
+use super::values::{self, LegacySocket, Scope, Show, any, named, number, parsed, some, switch};
+use super::{
+    AllocationInit, DockerSocket, LogFilter, PasswordState, PeerAddress, Port, ProxyAddress, Source,
 };
-use super::{AllocationInit, DockerSocket, PasswordState, PeerAddress, Port, ProxyAddress, Source};
 use crate::common::types::{DnsName, Secret};
 
 /// Settings that `weave launch` and `weave daemon` enable by default. They default to off in a
@@ -286,9 +286,9 @@ settings! {
     "--hostname-replacement" => One("TEXT") hostname_replacement: Option<String> = None, "none";
         any,
 
-    /// Log level: error, warning, info, debug or trace
-    "LOG_LEVEL", "--log-level" => One("LEVEL") log_level: LogLevel = LogLevel::Info;
-        named("`error`, `warning`, `info`, `debug` or `trace`"),
+    /// Log level (error, warning, info, debug or trace), also per module: info,ipam=debug
+    "LOG_LEVEL", "--log-level" => One("LEVEL") log_level: LogFilter = LogFilter::default();
+        LogFilter::parse,
 }
 
 /// Keys of the settings that need special handling.

@@ -55,22 +55,6 @@ impl fmt::Display for Scope {
     }
 }
 
-/// The minimum severity of log messages.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum LogLevel {
-    /// Errors.
-    Error,
-    /// Errors and warnings.
-    #[value(alias = "warn")]
-    Warning,
-    /// Errors, warnings and state changes.
-    Info,
-    /// Adds diagnostic details.
-    Debug,
-    /// All messages, including those from dependencies.
-    Trace,
-}
-
 /// A legacy driver socket. These drivers can create local-scope networks even on a swarm node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum LegacySocket {
@@ -299,7 +283,7 @@ show! {
     PathBuf => |path| path.display().to_string();
     Duration => |time| humantime::format_duration(*time).to_string();
     Port => |port| port.0.to_string();
-    Scope, LogLevel => name;
+    Scope => name;
     u16, u32, usize, String, Regex, DnsName => ToString::to_string;
     IpAddr, SocketAddr, IpNet, Ipv4Net => ToString::to_string;
     PeerAddress, ProxyAddress, DockerSocket, AllocationInit => ToString::to_string;

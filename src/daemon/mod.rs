@@ -7,6 +7,7 @@
 mod context;
 mod dns;
 mod ipam;
+pub(crate) mod log_file;
 mod readiness;
 pub(crate) mod supervisor;
 

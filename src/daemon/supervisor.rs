@@ -3,8 +3,9 @@
 //!
 //! Docker restarts plugins too, but permanently disables one that exits within 0.5 s of a restart.
 
-use std::fs::{self, File};
-use std::io::{self, BufRead, BufReader, Read, Seek, SeekFrom, Write};
+use std::fs;
+use std::io::{self, BufRead, BufReader, Read, Write};
+use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
@@ -13,30 +14,28 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use nix::sys::signal::{SigSet, Signal, kill};
-use nix::unistd::Pid;
+use nix::unistd::{AccessFlags, Pid, access};
 use parking_lot::Mutex;
 
-use crate::config::Paths;
+use super::log_file::LogWriter;
 use crate::linux::mount_namespace;
 
 /// Mount point of the plugin's socket directory. On the host, the directory is named after the
 /// plugin ID (moby, `daemon/pkg/plugin/manager_linux.go`).
 const SOCKET_DIR: &str = "/run/docker/plugins";
 
+/// The executable's path inside the plugin, as in the manifest.
+const PROGRAM: &str = "/weave";
+
+const OWN_EXECUTABLE: &str = "/proc/self/exe";
+const MOUNTINFO: &str = "/proc/self/mountinfo";
+
 /// Minimum interval between two starts of the daemon.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Size in bytes at which the log file is truncated. dockerd's log has the complete output.
-const MAX_LOG_SIZE: u64 = 256 << 10;
-
-/// Returns the path of the file that holds the plugin's recent log output.
-pub(crate) fn log_file(paths: &Paths) -> PathBuf {
-    paths.run().join("weave/log")
-}
-
 /// Runs the daemon, restarting it until it exits successfully or a signal requests shutdown.
 pub(crate) fn supervise(log: &Path) -> io::Result<()> {
-    let mounts = fs::read_to_string("/proc/self/mountinfo")?;
+    let mounts = fs::read_to_string(MOUNTINFO)?;
     let id = plugin_id(&mounts).ok_or_else(|| {
         io::Error::other("not started by Docker; to run the daemon manually, use `weave daemon`")
     })?;
@@ -45,11 +44,12 @@ pub(crate) fn supervise(log: &Path) -> io::Result<()> {
         .into_iter()
         .collect();
     signals.thread_block()?;
-    let log = Arc::new(Mutex::new(Log::open(log)?));
+    let log = Arc::new(Mutex::new(LogWriter::open(log)?));
     loop {
         let started = Instant::now();
-        let mut daemon = Command::new("/proc/self/exe")
-            .arg0("/weave")
+        let program = program_on_host(&mounts).unwrap_or_else(|| OWN_EXECUTABLE.into());
+        let mut daemon = Command::new(program)
+            .arg0(PROGRAM)
             .args(["plugin", id])
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
@@ -70,18 +70,56 @@ pub(crate) fn supervise(log: &Path) -> io::Result<()> {
         let line = format!("the daemon exited unexpectedly ({status}); restarting it\n");
         // Neither a closed pipe nor a full disk may prevent the restart.
         let _ = io::stderr().write_all(line.as_bytes());
-        let _ = log.lock().add(line.as_bytes());
+        let _ = log.lock().append(line.as_bytes());
         thread::sleep(RESTART_INTERVAL.saturating_sub(started.elapsed()));
     }
 }
 
-/// Extracts the plugin ID from the source of the socket directory's mount (proc(5),
-/// `/proc/pid/mountinfo`, fields 4 and 5).
+/// A line of `/proc/PID/mountinfo` (proc(5), fields 3 to 5).
+struct Mount<'a> {
+    device: &'a str,
+    /// The mounted directory, relative to the root of its file system.
+    source: &'a str,
+    target: &'a str,
+}
+
+fn mounts(mountinfo: &str) -> impl Iterator<Item = Mount<'_>> {
+    mountinfo.lines().filter_map(|line| {
+        let mut fields = line.split(' ').skip(2);
+        Some(Mount {
+            device: fields.next()?,
+            source: fields.next()?,
+            target: fields.next()?,
+        })
+    })
+}
+
+/// Extracts the plugin ID from the source of the socket directory's mount.
 fn plugin_id(mountinfo: &str) -> Option<&str> {
-    mountinfo.lines().find_map(|line| {
-        let mut fields = line.split(' ').skip(3);
-        let on_host = fields.next()?;
-        (fields.next() == Some(SOCKET_DIR)).then(|| on_host.rsplit('/').next())?
+    let mount = mounts(mountinfo).find(|mount| mount.target == SOCKET_DIR)?;
+    mount.source.rsplit('/').next()
+}
+
+/// Returns the path of this executable in the host's mount namespace, if it has one.
+///
+/// Backtraces and `perf` read symbols from the path that a process was started with, and
+/// [`PROGRAM`] does not exist on the host.
+fn program_on_host(plugin_mounts: &str) -> Option<PathBuf> {
+    let host_mounts = fs::read_to_string(MOUNTINFO).ok()?;
+    let id = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    let own = id(Path::new(OWN_EXECUTABLE))?;
+    roots_on_host(plugin_mounts, &host_mounts)
+        .map(|root| root.join(PROGRAM.trim_start_matches('/')))
+        .find(|path| id(path) == Some(own) && access(path, AccessFlags::X_OK).is_ok())
+}
+
+/// Returns the paths at which the host has mounted the plugin's root directory.
+fn roots_on_host(plugin_mounts: &str, host_mounts: &str) -> impl Iterator<Item = PathBuf> {
+    let root = mounts(plugin_mounts).find(|mount| mount.target == "/");
+    mounts(host_mounts).filter_map(move |mount| {
+        let root = root.as_ref().filter(|root| root.device == mount.device)?;
+        let below = Path::new(root.source).strip_prefix(mount.source).ok()?;
+        Some(Path::new(mount.target).join(below))
     })
 }
 
@@ -103,7 +141,7 @@ fn wait(daemon: &mut Child, signals: &SigSet) -> io::Result<(ExitStatus, bool)> 
 fn copy(
     from: Option<impl Read + Send + 'static>,
     mut to: impl Write + Send + 'static,
-    log: &Arc<Mutex<Log>>,
+    log: &Arc<Mutex<LogWriter>>,
 ) -> Option<JoinHandle<()>> {
     let (mut from, log) = (BufReader::new(from?), Arc::clone(log));
     Some(thread::spawn(move || {
@@ -111,53 +149,10 @@ fn copy(
         while from.read_until(b'\n', &mut line).is_ok_and(|read| read > 0) {
             // Ignore write errors: the pipe has no reader while dockerd is down.
             let _ = to.write_all(&line);
-            let _ = log.lock().add(&line);
+            let _ = log.lock().append(&line);
             line.clear();
         }
     }))
-}
-
-/// A size-limited log file that retains the most recent lines.
-struct Log {
-    file: File,
-    size: u64,
-}
-
-impl Log {
-    fn open(path: &Path) -> io::Result<Self> {
-        if let Some(directory) = path.parent() {
-            fs::create_dir_all(directory)?;
-        }
-        let file = File::options()
-            .read(true)
-            .append(true)
-            .create(true)
-            .open(path)?;
-        let size = file.metadata()?.len();
-        Ok(Self { file, size })
-    }
-
-    fn add(&mut self, line: &[u8]) -> io::Result<()> {
-        if self.size > MAX_LOG_SIZE {
-            self.drop_older_half()?;
-        }
-        self.size += line.len() as u64;
-        self.file.write_all(line)
-    }
-
-    /// Shortens the file in place, so that the lines before a crash are always available.
-    fn drop_older_half(&mut self) -> io::Result<()> {
-        let length = self.file.metadata()?.len();
-        self.file
-            .seek(SeekFrom::Start(length.saturating_sub(MAX_LOG_SIZE / 2)))?;
-        let mut reader = BufReader::new(&self.file);
-        reader.skip_until(b'\n')?;
-        let mut recent = Vec::new();
-        reader.read_to_end(&mut recent)?;
-        self.file.set_len(0)?;
-        self.size = recent.len() as u64;
-        self.file.write_all(&recent)
-    }
 }
 
 #[cfg(test)]
@@ -179,18 +174,12 @@ mod tests {
     }
 
     #[test]
-    fn the_log_is_bounded_and_keeps_the_most_recent_lines() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = log_file(&Paths::below(dir.path()));
-        let line = |number: usize| format!("{number:04000}\n");
-        for number in 0..200 {
-            let mut log = Log::open(&path).unwrap();
-            log.add(line(number).as_bytes()).unwrap();
-            let text = fs::read_to_string(&path).unwrap();
-            let recent: String = (number.saturating_sub(30)..=number).map(line).collect();
-            assert!(text.ends_with(&recent), "after line {number}");
-            assert!(text.lines().all(|line| line.len() == 4000));
-            assert!(text.len() as u64 <= MAX_LOG_SIZE + 4001);
-        }
+    fn the_root_directory_is_located_on_the_host() {
+        let plugin = "9 8 8:2 /@var/lib/docker/plugins/3f2a/rootfs / ro - btrfs /dev/vdb rw\n";
+        let host = "1 0 8:1 / / rw - ext4 /dev/vda rw\n\
+                    2 1 8:2 /@home /home rw - btrfs /dev/vdb rw\n\
+                    3 1 8:2 /@var /var rw - btrfs /dev/vdb rw\n";
+        let expected = Path::new("/var/lib/docker/plugins/3f2a/rootfs");
+        assert_eq!(Vec::from_iter(roots_on_host(plugin, host)), [expected]);
     }
 }

@@ -8,13 +8,16 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::watch;
 use tokio::time::Instant;
+use tracing::{Instrument, Span, info_span};
 
 use super::error::CallError;
 use super::scope::ScopeSelector;
 use super::{network_spec, wire};
+use crate::common::spans;
+use crate::common::types::{EndpointId, NetworkId};
 use crate::config::Scope;
 use crate::docker::engine::Engine;
-use crate::ipam::Ipam;
+use crate::ipam::{Ipam, Pool};
 use crate::network::Networks;
 
 /// Timeout for every call.
@@ -82,7 +85,11 @@ impl Calls {
         let call = path.trim_start_matches('/').to_owned();
         let (this, name) = (self.clone(), call.clone());
         let begin = Instant::now();
-        match run_detached(async move { this.dispatch(&name, &body).await }).await {
+        let span = span(&body);
+        let dispatch = async move { this.dispatch(&name, &body).await };
+        let result = run_detached(dispatch.instrument(span.clone())).await;
+        let _entered = span.enter();
+        match result {
             Ok(response) => {
                 tracing::debug!(call, took = ?begin.elapsed(), "plugin call succeeded");
                 (StatusCode::OK, response)
@@ -172,6 +179,22 @@ impl Calls {
     ) -> Result<Value, CallError> {
         let drivers = wait_for_value(&mut self.drivers, READY_TIMEOUT).await?;
         method(&drivers, parse(body)?).await
+    }
+}
+
+/// Returns the log span of the network, endpoint or pool that a request names. Invalid IDs are
+/// left for the handler to report.
+fn span(body: &[u8]) -> Span {
+    let subject: wire::Subject = wire::parse(body).unwrap_or_default();
+    let network = subject.network_id.parse::<NetworkId>();
+    match (network, subject.endpoint_id.parse::<EndpointId>()) {
+        (Ok(network), Ok(endpoint)) => spans::endpoint(network.short(), endpoint.short()),
+        (Ok(network), Err(_)) => spans::network(network.short()),
+        // The IPAM driver knows a network only by its pool.
+        (Err(_), _) => match subject.pool_id.parse::<Pool>() {
+            Ok(pool) => info_span!("network", subnet = %pool.subnet),
+            Err(_) => Span::none(),
+        },
     }
 }
 

@@ -21,6 +21,19 @@ pub fn parse<T: DeserializeOwned + Default>(body: &[u8]) -> Result<T, serde_json
 }
 
 read_from_docker! {
+/// The fields of any request that identify the object that it concerns. Unset IDs are empty.
+pub struct Subject {
+    /// The network's ID.
+    #[serde(rename = "NetworkID")]
+    pub network_id: String,
+    /// The endpoint's ID.
+    #[serde(rename = "EndpointID")]
+    pub endpoint_id: String,
+    /// The pool's ID.
+    #[serde(rename = "PoolID")]
+    pub pool_id: String,
+}
+
 /// The body of `AllocateNetwork`, `FreeNetwork`, `CreateNetwork` and `DeleteNetwork`.
 pub struct NetworkRequest {
     /// The network's ID.

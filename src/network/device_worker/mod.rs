@@ -10,9 +10,10 @@ use std::time::Instant;
 use futures_util::future::BoxFuture;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
-use tracing::{info, warn};
+use tracing::{Instrument, Span, debug, info, info_span, warn};
 
 use self::work::{Job, Outcome, Subject, Work};
+use crate::common::types::SegmentId;
 use crate::datapath::{Datapath, DatapathError, DesiredState, PortSpec, port_name};
 
 /// A type-erased [`Datapath::apply`].
@@ -129,6 +130,7 @@ impl Shared {
 
     fn finish(&self, job: Job, result: Result<(), DatapathError>) {
         let desired = job.desired.to_string();
+        debug!(succeeded = result.is_ok(), "finished {desired}");
         let outcome = {
             let mut state = self.state();
             state.busy = None;
@@ -147,8 +149,10 @@ async fn run(shared: Arc<Shared>) {
     loop {
         match shared.next() {
             Ok(job) => {
-                let result = (shared.apply)(job.desired.clone()).await;
-                shared.finish(job, result);
+                let span = span(&job.desired);
+                let apply = (shared.apply)(job.desired.clone());
+                let result = apply.instrument(span.clone()).await;
+                span.in_scope(|| shared.finish(job, result));
             }
             Err(None) => shared.wake.notified().await,
             Err(Some(due)) => {
@@ -158,10 +162,26 @@ async fn run(shared: Arc<Shared>) {
     }
 }
 
+/// Returns the log span of a job. Devices belong to a segment, which several networks may share.
+fn span(desired: &DesiredState) -> Span {
+    let network = |segment: &SegmentId| info_span!("network", %segment);
+    match desired {
+        DesiredState::Segment(spec) => network(&spec.id),
+        DesiredState::Forwarding(segment, _) | DesiredState::Announced(segment, ..) => {
+            network(segment)
+        }
+        DesiredState::NoSegment(tag) => info_span!("network", tag = %format_args!("{tag:08x}")),
+        DesiredState::Port(port) => {
+            info_span!(parent: &network(&port.segment.id), "endpoint", id = %port.endpoint.short())
+        }
+        DesiredState::NoPort(port) => info_span!("endpoint", %port),
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::common::types::{Mac, SegmentId};
+    use crate::common::types::Mac;
     use crate::datapath::SegmentSpec;
     use crate::datapath::tests::MemoryDatapath;
 

@@ -37,7 +37,7 @@ assert_exit() { # CODE TEXT CMD...
   assert_contains "$output" "$2"
 }
 
-log_contains() { on "$1" grep -qF -- "$2" /run/weave/log; } # N WORDS
+log_contains() { weave "$1" logs | grep -qF -- "$2"; } # N WORDS
 
 has_weave_network() { [[ $(d "$1" network inspect -f '{{.Driver}}' weave) == weavemesh ]]; }
 

@@ -32,6 +32,11 @@ wait_for 20 d 3 run --rm --network web lab true
 assert_refused "used by" d 1 run --rm --network web --ip "$(address 3 c3 web)" lab true
 wait_for 10 reaches 3 c3 "$(run 1 c1 web; address 1 c1 web)"
 
+logs=$(weave 1 logs && weave 2 logs)
+assert_contains "$logs" 'took over the IP ranges of a peer peer="host3 ('
+assert_contains "$logs" 'its IP ranges were taken over peer="host3 ('
+assert_contains "$(weave 3 logs)" 'evicted this host'
+
 # Manual takeover.
 assert_refused "is still reachable" weave 1 rmpeer host3
 lab poweroff 3

@@ -42,6 +42,7 @@ weave 1 stop-proxy >/dev/null
 # `weave launch` and `weave stop` refuse, and point to systemctl.
 assert_refused 'systemctl disable --now weave' launch 1
 assert_refused 'systemctl stop weave' weave 1 stop
+assert_refused 'journalctl -u weave' weave 1 logs
 
 # Restart the service as systemd would.
 wait_for_preferred_transports

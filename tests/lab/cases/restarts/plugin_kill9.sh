@@ -14,7 +14,7 @@ for round in 1 2 3; do
   wait_for_recovery 1
   within 5 d 1 run --rm --network web lab true
 done
-assert_eq "$(on 1 grep -c 'daemon exited unexpectedly' /run/weave/log)" 3 "crashes in the plugin's log"
+assert_eq "$(weave 1 logs | grep -c 'daemon exited unexpectedly')" 3 "crashes in the plugin's log"
 assert_nothing_lost 2 "$ping12" "during daemon crashes"
 assert_nothing_lost 3 "$ping32" "between other hosts"
 

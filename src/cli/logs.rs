@@ -1,0 +1,84 @@
+//! `weave logs`: shows the plugin's log, for which Docker has no command.
+
+use std::os::fd::AsFd;
+use std::path::Path;
+use std::{fs, io};
+
+use clap::Args;
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, poll};
+use tokio::net::UnixStream;
+
+use super::error::CommandError;
+use super::terminal;
+use crate::config::Paths;
+use crate::daemon::log_file::{LogReader, tail};
+
+/// Interval between checks for new lines, in milliseconds.
+const POLL_INTERVAL_MS: u16 = 200;
+
+const SERVICE_HINT: &str = "for the log of the systemd service, run: journalctl -u weave";
+
+#[derive(Debug, Args)]
+pub(super) struct Logs {
+    /// Keep printing new lines, also across restarts of the plugin
+    #[arg(short, long)]
+    follow: bool,
+    /// Number of lines to show from the end of the log [default: all]
+    #[arg(short = 'n', long, value_name = "LINES")]
+    tail: Option<usize>,
+}
+
+impl Logs {
+    pub(super) async fn run(self, paths: &Paths) -> Result<(), CommandError> {
+        // A log file would be left over from an earlier run of the plugin.
+        if is_standalone_daemon(&paths.control_socket()).await {
+            return Err(CommandError::Failed(format!(
+                "the daemon is not running as a plugin, and logs to its standard error\n\
+                 {SERVICE_HINT}"
+            )));
+        }
+        let path = paths.plugin_log();
+        let failed = |error: io::Error| {
+            CommandError::Failed(format!("cannot read {}: {error}", path.display()))
+        };
+        let mut reader = LogReader::new(path.clone());
+        let history = reader.read().map_err(failed)?;
+        if !reader.exists() {
+            let missing = "there is no log: the plugin has not run since the last boot or reset";
+            if !self.follow {
+                return Err(CommandError::Failed(format!(
+                    "{missing}\nfor earlier output, run: journalctl -u docker\n{SERVICE_HINT}"
+                )));
+            }
+            eprintln!("weave: {missing}; waiting for it to start");
+        }
+        terminal::print(tail(&history, self.tail.unwrap_or(usize::MAX)))?;
+        while self.follow && !wait_for_closed_output()? {
+            terminal::print(&reader.read().map_err(failed)?)?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns whether `weave daemon` is listening on the control socket. Sends no request, because the
+/// log is needed most when the daemon does not respond.
+async fn is_standalone_daemon(socket: &Path) -> bool {
+    let stream = UnixStream::connect(socket).await.ok();
+    let pid = stream.and_then(|stream| stream.peer_cred().ok()?.pid());
+    let command_line = pid.and_then(|pid| fs::read(format!("/proc/{pid}/cmdline")).ok());
+    command_line
+        .is_some_and(|line| line.split(|byte| *byte == 0).nth(1) == Some(b"daemon".as_slice()))
+}
+
+/// Waits for one polling interval. Returns `true` as soon as standard output is closed, so that
+/// `weave logs -f | head` ends even if nothing more is logged.
+fn wait_for_closed_output() -> io::Result<bool> {
+    let stdout = io::stdout();
+    // Errors and hangups are reported without being requested (poll(2)).
+    let mut fds = [PollFd::new(stdout.as_fd(), PollFlags::empty())];
+    match poll(&mut fds, POLL_INTERVAL_MS) {
+        Err(Errno::EINTR) => Ok(false),
+        ready => Ok(ready? > 0),
+    }
+}
