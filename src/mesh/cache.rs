@@ -14,8 +14,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use super::gossip::message::{Delta, Message, Position};
+use super::gossip::replica::Replica;
 use super::session::handshake::PROTOCOL;
-use super::state::{Action, MeshState};
 use crate::common::types::PeerId;
 
 /// Batching delay for writes, since changes tend to arrive in bursts. It is short because changes
@@ -67,53 +67,37 @@ impl Cache {
         self.due.get_or_insert(soon.max(allowed));
     }
 
-    /// Returns the deadline for [`MeshState::flush_cache`].
+    /// Returns the deadline for [`flush`](Self::flush).
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
         self.due
     }
-}
 
-impl MeshState {
-    /// Applies a delta from the cache, with the same checks as a delta from the network.
-    ///
-    /// Records from before this host joined its swarm carry no proof, but are restored for the
-    /// grace period. The plugin restarts right after a join, and would otherwise disconnect its
-    /// containers from every peer that has not rejoined the mesh yet.
-    pub fn handle_cached(&mut self, delta: Delta, now: Instant) {
-        let owner = delta.owner;
-        if owner == self.config.id {
-            return;
+    /// Returns a write for each changed peer, if a flush is due.
+    pub(super) fn flush(&mut self, replica: &mut Replica, now: Instant) -> Vec<CacheWrite> {
+        let mut writes = Vec::new();
+        if self.due.take_if(|due| *due <= now).is_none() {
+            return writes;
         }
-        if self.authorize_delta(&delta, false, now) || self.pending_join.contains_key(&owner) {
-            self.apply_updates(delta, owner, now);
-        }
-    }
-
-    /// Emits a write for each changed peer, if a flush is due.
-    pub(super) fn flush_cache(&mut self, now: Instant) {
-        if self.cache.due.take_if(|due| *due <= now).is_none() {
-            return;
-        }
-        self.cache.written = Some(now);
-        for owner in std::mem::take(&mut self.cache.changed) {
-            let position = self.replica.position(owner);
+        self.written = Some(now);
+        for owner in std::mem::take(&mut self.changed) {
+            let position = replica.position(owner);
             // An excluded peer has the default position until it is readmitted.
             if position == Position::default() || position.is_forgotten() {
-                self.cache.files.remove(&owner);
-                self.push_action(Action::WriteCache(CacheWrite {
+                self.files.remove(&owner);
+                writes.push(CacheWrite {
                     owner,
                     bytes: Vec::new(),
                     replace: true,
-                }));
+                });
                 continue;
             }
-            let file = self.cache.files.entry(owner).or_default();
+            let file = self.files.entry(owner).or_default();
             let from = if file.appended_bytes > file.snapshot_bytes.max(COMPACTION_THRESHOLD) {
                 Position::default()
             } else {
                 file.position
             };
-            let Some(delta) = self.replica.delta(owner, from) else {
+            let Some(delta) = replica.delta(owner, from) else {
                 continue;
             };
             let replace = delta.from == 0;
@@ -125,12 +109,13 @@ impl MeshState {
             } else {
                 file.appended_bytes += bytes.len();
             }
-            self.push_action(Action::WriteCache(CacheWrite {
+            writes.push(CacheWrite {
                 owner,
                 bytes,
                 replace,
-            }));
+            });
         }
+        writes
     }
 }
 
@@ -216,8 +201,7 @@ mod tests {
     use rand_chacha::ChaCha8Rng;
 
     use super::*;
-    use crate::mesh::gossip::replica::Replica;
-    use crate::mesh::state::MeshStateConfig;
+    use crate::mesh::state::{Action, MeshState, MeshStateConfig};
     use crate::mesh::{Key, Kind};
 
     const OWNER: PeerId = PeerId::from_bytes([7; 16]);
@@ -244,14 +228,19 @@ mod tests {
 
     /// Replicates the owner's latest changes and flushes the cache.
     fn replicate(state: &mut MeshState, owner: &mut Replica, dir: &Path, now: Instant) {
-        let delta = owner.delta(OWNER, state.replica.position(OWNER)).unwrap();
-        state.apply_updates(delta, OWNER, now);
+        let peers = state.status(now).peers;
+        let known = peers.iter().find(|peer| peer.id == OWNER);
+        let position = Position {
+            epoch: 1,
+            version: known.map_or(0, |peer| peer.changes),
+        };
+        state.handle_cached(owner.delta(OWNER, position).unwrap(), now);
         write_changes(state, dir, now);
     }
 
     fn write_changes(state: &mut MeshState, dir: &Path, now: Instant) {
         while state.poll_action(now).is_some() {}
-        state.flush_cache(now + FLUSH_DELAY);
+        state.handle_timeout(now + FLUSH_DELAY);
         while let Some(action) = state.poll_queued() {
             if let Action::WriteCache(update) = action {
                 write(dir, &update).unwrap();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -13,24 +13,24 @@ use tokio::net::TcpStream;
 use tokio::sync::{Notify, mpsc};
 use tokio::time::{sleep, sleep_until, timeout};
 
+use super::config::MeshConfig;
 use super::events::Subscriber;
+use super::router::SendError;
 use super::shell::Shell;
-use super::state::{ConnId, PublishError, SendError};
+use super::state::PublishError;
 use super::{Key, Kind, MeshEvents, MeshStatus, cache};
 use crate::common::store::Store;
 use crate::common::task::run_blocking;
-use crate::common::types::{PeerId, Secret};
-use crate::config::{Paths, PeerAddress};
+use crate::common::types::PeerId;
+use crate::config::PeerAddress;
 use crate::mesh::dial::targets;
 use crate::mesh::gossip::message::Message;
 use crate::mesh::persistence;
+use crate::mesh::session::ConnId;
+use crate::mesh::session::connection::{ConnectionEvent, Handler};
 use crate::mesh::session::credentials::TunnelKeys;
 use crate::mesh::session::listener;
 use crate::mesh::session::membership::Swarm;
-use crate::resolver::Resolver;
-
-/// Default TCP port of the mesh, the same as the control port of the original Weave Net.
-const DEFAULT_PORT: u16 = 6783;
 
 /// Maximum number of accepted datagram streams waiting for the subscriber.
 const DATAGRAM_BACKLOG: usize = 16;
@@ -47,62 +47,6 @@ const BACKPRESSURE_INTERVAL: Duration = Duration::from_millis(10);
 /// How long to replay the cache before yielding the lock, and how long to yield it.
 const CACHE_LOAD_SLICE: Duration = Duration::from_millis(5);
 const CACHE_LOAD_PAUSE: Duration = Duration::from_millis(1);
-
-/// Configuration for [`Mesh::start`].
-#[derive(Debug, Clone)]
-pub struct MeshConfig {
-    /// The nickname of this peer.
-    pub nickname: String,
-    /// The version of the daemon.
-    pub version: String,
-    /// The address to listen on, or `None` for all addresses.
-    pub bind: Option<IpAddr>,
-    /// The addresses to advertise. If empty, the bind address is used; failing that, the local
-    /// addresses of the sessions and of the default routes.
-    pub advertise: Vec<IpAddr>,
-    /// The address on which to receive frames, or `None` to use the session address.
-    pub data_path: Option<IpAddr>,
-    /// The TCP port to listen on, and the default port of targets. 0 selects an ephemeral port.
-    pub port: u16,
-    /// The shared password with which peers authenticate each other.
-    pub password: Option<Secret>,
-    /// The previous password, which is also accepted during a password rotation.
-    pub old_password: Option<Secret>,
-    /// This host's swarm credentials, which authenticate peers if no password is set.
-    pub swarm: Swarm,
-    /// Whether to dial peers that are discovered through gossip.
-    pub discovery: bool,
-    /// Maximum number of concurrent sessions.
-    pub conn_limit: usize,
-    /// The initial targets, grouped by source (`settings`, ...).
-    pub targets: Vec<(String, Vec<PeerAddress>)>,
-    /// Resolves the host names of targets.
-    pub resolver: Resolver,
-    /// The directory in which other peers' records are cached until the host reboots. `None`
-    /// disables the cache.
-    pub cache: Option<PathBuf>,
-}
-
-impl Default for MeshConfig {
-    fn default() -> Self {
-        Self {
-            nickname: String::new(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
-            bind: None,
-            advertise: Vec::new(),
-            data_path: None,
-            port: DEFAULT_PORT,
-            password: None,
-            old_password: None,
-            swarm: Swarm::None,
-            discovery: true,
-            conn_limit: 200,
-            targets: Vec::new(),
-            resolver: Resolver::new(Paths::of_host()),
-            cache: None,
-        }
-    }
-}
 
 /// A cloneable handle to a running mesh. The mesh runs until [`stop`](Self::stop) is called.
 #[derive(Clone)]
@@ -182,8 +126,12 @@ impl Mesh {
             let mesh = mesh.clone();
             shell.background.spawn(async move {
                 mesh.load_cache(cache.as_deref()).await;
+                let on_bound = |address| mesh.change(|shell| shell.set_listening(address));
+                let on_accepted = |stream, remote: SocketAddr| {
+                    mesh.change(|shell| shell.accept(stream, remote, &mesh));
+                };
                 tokio::join!(
-                    listener::run(mesh.clone(), bound.ok(), bind, port),
+                    listener::run(bound.ok(), bind, port, on_bound, on_accepted),
                     targets::run(resolver, configured, port, on_resolved),
                     mesh.run(cache),
                 );
@@ -341,10 +289,10 @@ impl Mesh {
     }
 
     /// Drives timers and deferred work until the mesh stops, and writes cache updates to `cache`.
-    async fn run(self, cache: Option<PathBuf>) {
+    async fn run(&self, cache: Option<PathBuf>) {
         let mut host_check = tokio::time::interval(HOST_CHECK_INTERVAL);
         loop {
-            let (next, cache_writes) = self.lock().advance(&self);
+            let (next, cache_writes) = self.lock().advance(self);
             for entry in cache_writes {
                 let Some(dir) = &cache else { continue };
                 if let Err(error) = cache::write(dir, &entry) {
@@ -361,7 +309,7 @@ impl Mesh {
 
     /// Modifies the shell and executes the resulting actions. Deferred work is left to the driver
     /// task, which batches it across many changes under load.
-    pub(super) fn change<T>(&self, change: impl FnOnce(&mut Shell) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut Shell) -> T) -> T {
         let mut shell = self.lock();
         let changed = change(&mut shell);
         shell.execute_queued(self);
@@ -370,8 +318,18 @@ impl Mesh {
         changed
     }
 
-    /// Handles a received message. Applies backpressure to the sender while a subscriber lags.
-    pub(super) async fn handle_message(&self, conn: ConnId, message: Message) {
+    fn lock(&self) -> MutexGuard<'_, Shell> {
+        self.0.shell.lock()
+    }
+}
+
+impl Handler for Mesh {
+    fn handle_event(&self, conn: ConnId, event: ConnectionEvent) {
+        self.change(|shell| shell.handle_event(conn, event));
+    }
+
+    /// Applies backpressure to the sender while a subscriber lags.
+    async fn handle_message(&self, conn: ConnId, message: Message) {
         let receive_lock = self.0.receive_lock.lock().await;
         while self.lock().has_slow_subscribers() {
             sleep(BACKPRESSURE_INTERVAL).await;
@@ -381,9 +339,5 @@ impl Mesh {
         });
         drop(receive_lock);
         tokio::task::consume_budget().await;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Shell> {
-        self.0.shell.lock()
     }
 }

@@ -17,12 +17,13 @@ use bytes::Bytes;
 use rustls_pki_types::UnixTime;
 
 use crate::common::types::PeerId;
-use crate::mesh::gossip::message::{Delta, Position};
+use crate::mesh::gossip::message::Delta;
 use crate::mesh::gossip::records::PeerInfo;
+use crate::mesh::gossip::replica::Replica;
+use crate::mesh::session::Session;
 use crate::mesh::session::membership::{Member, Membership, Proof};
 use crate::mesh::session::refusal::Refusal;
-use crate::mesh::state::{Action, CloseCause, MeshState, Session};
-use crate::mesh::{Key, Kind, MeshEvent, codec};
+use crate::mesh::{Key, Kind, codec};
 
 /// How long to keep the records of a peer that was known before this host joined a swarm. The peer
 /// may be about to join too, and its containers stay connected in the meantime.
@@ -37,6 +38,21 @@ const DEFAULT_CERT_LIFETIME: Duration = Duration::from_secs(90 * 24 * 3600);
 
 /// Format version of [`Kind::REMOVED`] records, whose value is the expiry time of the removal.
 const FORMAT: u8 = 1;
+
+/// The decision on a delta.
+#[derive(Debug)]
+pub(super) enum Verdict {
+    /// Pass the delta on to the replica.
+    Accept,
+    /// Drop the delta.
+    Ignore,
+    /// Drop the delta and reject its owner.
+    Reject {
+        refusal: Refusal,
+        /// Whether the owner still publishes a proof.
+        has_proof: bool,
+    },
+}
 
 /// The authorization table, and the state with which managers detect removed nodes.
 #[derive(Debug, Default)]
@@ -58,12 +74,19 @@ pub(super) struct Members {
     clock: Option<(UnixTime, Instant)>,
     /// Whether the table has changes that have not been applied yet.
     has_changed: bool,
+    /// Peers known from before this host joined its swarm, each with its deadline for joining too.
+    pending_join: BTreeMap<PeerId, Instant>,
 }
 
 impl Members {
     /// Returns whether only swarm nodes are admitted.
     pub(super) fn is_restricted(&self) -> bool {
         self.is_restricted
+    }
+
+    /// Returns whether `peer` is within its grace period for proving membership.
+    pub(super) fn is_pending_join(&self, peer: PeerId) -> bool {
+        self.pending_join.contains_key(&peer)
     }
 
     /// Returns whether `peer` is authorized.
@@ -77,23 +100,13 @@ impl Members {
         self.membership.proof()
     }
 
-    fn is_manager(&self) -> bool {
-        self.membership.own().is_some_and(|own| own.is_manager)
-    }
-
     /// Removes the association between `peer` and its node.
     pub(super) fn forget(&mut self, peer: PeerId) {
         self.nodes.remove(&peer);
     }
 
-    fn time(&self, now: Instant) -> UnixTime {
-        let time = self.clock.map_or(Duration::ZERO, |(time, at)| {
-            Duration::from_secs(time.as_secs()) + now.saturating_duration_since(at)
-        });
-        UnixTime::since_unix_epoch(time)
-    }
-
-    fn set(&mut self, membership: Membership, is_restricted: bool) {
+    /// Replaces this host's membership.
+    pub(super) fn set(&mut self, membership: Membership, is_restricted: bool) {
         if membership.removed.swarm != self.membership.removed.swarm {
             self.nodes.clear();
             self.seen.clear();
@@ -103,6 +116,167 @@ impl Members {
         self.membership = membership;
         self.is_restricted = is_restricted;
         self.has_changed = true;
+    }
+
+    /// Sets the wall-clock time for certificate validation.
+    pub(super) fn set_time(&mut self, time: UnixTime, now: Instant) {
+        self.clock = Some((time, now));
+    }
+
+    /// Removes the known nodes that have been missing from a manager's node list for a while.
+    pub(super) fn handle_swarm_nodes(&mut self, nodes: BTreeSet<String>, now: Instant) {
+        let until = self.removal_expiry(now);
+        for node in self.compare(nodes, now) {
+            self.remove(node, until, now);
+        }
+    }
+
+    /// Applies a node removal record, provided that its owner is an authorized manager.
+    pub(super) fn apply_removal(&mut self, owner: PeerId, key: &Key, value: &[u8], now: Instant) {
+        let of_manager = self.nodes.get(&owner).is_some_and(|n| n.is_manager);
+        if of_manager
+            && self.admits(owner)
+            && let Ok(node) = str::from_utf8(&key.id)
+            && let Ok(until) = codec::decode::<u64>(FORMAT, value)
+        {
+            self.remove(node.to_owned(), until, now);
+        }
+    }
+
+    /// Returns the membership if the table has changed since the last call. The caller must then
+    /// publish the [`removal_records`](Self::removal_records) and reauthorize all peers.
+    pub(super) fn take_change(&mut self) -> Option<Membership> {
+        if !std::mem::take(&mut self.has_changed) {
+            return None;
+        }
+        if !self.is_restricted {
+            self.pending_join.clear();
+        }
+        Some(self.membership.clone())
+    }
+
+    /// Returns this peer's record for each removed node. Only a manager publishes values.
+    pub(super) fn removal_records(&self) -> Vec<(Key, Option<Bytes>)> {
+        let value = |until| self.is_manager().then(|| codec::encode(FORMAT, until));
+        let removed = self.membership.removed.until.iter();
+        removed
+            .map(|(node, until)| (removal_key(node), value(until)))
+            .collect()
+    }
+
+    /// Drops expired removals, and returns the keys of the records to delete.
+    pub(super) fn expire_removal_records(&mut self, now: Instant) -> Vec<Key> {
+        let nodes = self.expire_removals(now);
+        nodes.iter().map(|node| removal_key(node)).collect()
+    }
+
+    /// Returns the peers whose node has been verified.
+    pub(super) fn verified(&self) -> impl Iterator<Item = PeerId> {
+        self.nodes.keys().copied()
+    }
+
+    /// Authorizes a peer by its known node, falling back to the proof that it published.
+    pub(super) fn reauthorize(
+        &mut self,
+        peer: PeerId,
+        published: Option<&Proof>,
+        now: Instant,
+    ) -> Result<(), Refusal> {
+        match self.nodes.get(&peer) {
+            Some(member) => self.membership.admit(member)?,
+            None => self.authorize(peer, published, now)?,
+        }
+        self.pending_join.remove(&peer);
+        Ok(())
+    }
+
+    /// Authorizes the peer of a new session.
+    pub(super) fn authorize_session(&mut self, session: &Session) -> Result<(), Refusal> {
+        if !self.is_restricted {
+            return Ok(());
+        }
+        // `member` is missing if this host joined its swarm during the handshake.
+        let member = session.member.clone().ok_or(Refusal::OutsideSwarmThere)?;
+        self.register(session.peer, member)?;
+        self.pending_join.remove(&session.peer);
+        Ok(())
+    }
+
+    /// Decides whether the owner of a delta is authorized.
+    ///
+    /// `known` is the proof that the owner published before. `may_be_outdated` is true if the delta
+    /// was relayed although the owner is a neighbour.
+    ///
+    /// A delta with an invalid signature never changes the table. It is passed on to the replica,
+    /// which rejects it.
+    pub(super) fn authorize_delta(
+        &mut self,
+        delta: &Delta,
+        known: Option<&Proof>,
+        may_be_outdated: bool,
+        replica: &Replica,
+        now: Instant,
+    ) -> Verdict {
+        let owner = delta.owner;
+        if !self.is_restricted || delta.position().is_forgotten() {
+            return Verdict::Accept;
+        }
+        let mut entries = delta.entries.iter().rev();
+        let Some(entry) = entries.find(|entry| entry.key == PeerInfo::key()) else {
+            return if self.admits(owner) {
+                Verdict::Accept
+            } else {
+                Verdict::Ignore
+            };
+        };
+        let info = entry.value.as_deref().and_then(PeerInfo::decode);
+        let proof = info.and_then(|info| info.proof);
+        let is_known = proof.is_some() && proof.as_ref() == known && self.admits(owner);
+        if is_known || !replica.is_update(delta) {
+            return Verdict::Accept;
+        }
+        // A relayed record without a proof may predate the peer's join. Trust its live session.
+        if proof.is_none() && may_be_outdated {
+            return Verdict::Ignore;
+        }
+        if let Err(refusal) = self.authorize(owner, proof.as_ref(), now) {
+            let has_proof = proof.is_some();
+            return Verdict::Reject { refusal, has_proof };
+        }
+        self.pending_join.remove(&owner);
+        Verdict::Accept
+    }
+
+    /// Revokes a peer's authorization. Returns whether it must be excluded now.
+    ///
+    /// A peer that may be about to join the swarm is granted [`JOIN_GRACE_PERIOD`] instead.
+    pub(super) fn reject(&mut self, peer: PeerId, refusal: &Refusal, now: Instant) -> bool {
+        self.forget(peer);
+        if refusal.is_resolved_by_joining() {
+            self.pending_join
+                .entry(peer)
+                .or_insert(now + JOIN_GRACE_PERIOD);
+            return false;
+        }
+        self.pending_join.remove(&peer);
+        true
+    }
+
+    /// Returns the peers that did not join the swarm in time and must be excluded, once.
+    pub(super) fn take_overdue(&mut self, now: Instant) -> Vec<PeerId> {
+        let overdue = self.pending_join.extract_if(.., |_, until| *until <= now);
+        overdue.map(|(peer, _)| peer).collect()
+    }
+
+    fn is_manager(&self) -> bool {
+        self.membership.own().is_some_and(|own| own.is_manager)
+    }
+
+    fn time(&self, now: Instant) -> UnixTime {
+        let time = self.clock.map_or(Duration::ZERO, |(time, at)| {
+            Duration::from_secs(time.as_secs()) + now.saturating_duration_since(at)
+        });
+        UnixTime::since_unix_epoch(time)
     }
 
     /// Associates a peer with its node, unless the node is not admitted.
@@ -126,19 +300,6 @@ impl Members {
         match self.membership.identify(peer, proof, self.time(now))? {
             Some(member) => self.register(peer, member),
             None => Ok(()),
-        }
-    }
-
-    /// Authorizes a peer by its known node, falling back to the proof that it published.
-    fn reauthorize(
-        &mut self,
-        peer: PeerId,
-        published: Option<&Proof>,
-        now: Instant,
-    ) -> Result<(), Refusal> {
-        match self.nodes.get(&peer) {
-            Some(member) => self.membership.admit(member),
-            None => self.authorize(peer, published, now),
         }
     }
 
@@ -217,199 +378,9 @@ impl Members {
     }
 }
 
-impl MeshState {
-    /// Sets this host's swarm membership, and whether only swarm nodes are admitted.
-    ///
-    /// [`Action::Membership`] returns the membership with an up-to-date list of removed nodes.
-    pub fn handle_membership(
-        &mut self,
-        membership: Membership,
-        is_restricted: bool,
-        time: UnixTime,
-        now: Instant,
-    ) {
-        self.handle_time(time, now);
-        self.members.set(membership, is_restricted);
-        self.publish_info(now);
-        self.dialer.reset_backoff(now);
-        // Reprocess removals that arrived before this host could verify the manager's certificate.
-        let removals: Vec<_> = self
-            .replica
-            .records()
-            .filter(|(_, key, _)| key.kind == Kind::REMOVED)
-            .map(|(owner, key, value)| (owner, key, value.to_vec()))
-            .collect();
-        for (owner, key, value) in removals {
-            self.apply_removal(owner, &key, &value, now);
-        }
-    }
-
-    /// Sets the wall-clock time for certificate validation. Call this periodically, because the
-    /// clock can be stepped.
-    pub fn handle_time(&mut self, time: UnixTime, now: Instant) {
-        self.members.clock = Some((time, now));
-    }
-
-    /// Handles the swarm's node IDs, as listed by a manager. Nodes missing from the list are
-    /// excluded from the whole mesh.
-    ///
-    /// Call this periodically, even if the list has not changed.
-    pub fn handle_swarm_nodes(&mut self, nodes: BTreeSet<String>, now: Instant) {
-        let until = self.members.removal_expiry(now);
-        for node in self.members.compare(nodes, now) {
-            self.members.remove(node, until, now);
-        }
-    }
-
-    /// Applies a node removal record, provided that its owner is an authorized manager.
-    pub(super) fn apply_removal(&mut self, owner: PeerId, key: &Key, value: &[u8], now: Instant) {
-        let of_manager = self.members.nodes.get(&owner).is_some_and(|n| n.is_manager);
-        if of_manager
-            && self.members.admits(owner)
-            && let Ok(node) = str::from_utf8(&key.id)
-            && let Ok(until) = codec::decode::<u64>(FORMAT, value)
-        {
-            self.members.remove(node.to_owned(), until, now);
-        }
-    }
-
-    /// Applies pending changes to the table: publishes removals and reauthorizes all peers.
-    pub(super) fn apply_members(&mut self, now: Instant) {
-        if !std::mem::take(&mut self.members.has_changed) {
-            return;
-        }
-        let membership = self.members.membership.clone();
-        let removed = Arc::clone(&membership.removed);
-        self.push_action(Action::Membership(membership));
-        let is_manager = self.members.is_manager();
-        for (node, until) in &removed.until {
-            let value = is_manager.then(|| codec::encode(FORMAT, until));
-            self.publish_removal(node, value, now);
-        }
-        if !self.members.is_restricted {
-            self.pending_join.clear();
-            return;
-        }
-        let mut peers: BTreeSet<_> = self.infos.keys().copied().collect();
-        peers.extend(self.links.values().map(|link| link.session.peer));
-        peers.extend(self.members.nodes.keys().copied());
-        for peer in peers {
-            let published = self.infos.get(&peer).and_then(|info| info.proof.as_ref());
-            match self.members.reauthorize(peer, published, now) {
-                Ok(()) => {
-                    self.pending_join.remove(&peer);
-                }
-                Err(refusal) => self.reject(peer, &refusal, now),
-            }
-        }
-    }
-
-    fn publish_removal(&mut self, node: &str, value: Option<Bytes>, now: Instant) {
-        let key = Key::new(Kind::REMOVED, node.as_bytes().to_vec());
-        self.publish_own(key, value, now);
-    }
-
-    /// Authorizes the peer of a new session.
-    pub(super) fn authorize_session(&mut self, session: &Session) -> Result<(), Refusal> {
-        if !self.members.is_restricted {
-            return Ok(());
-        }
-        // `member` is missing if this host joined its swarm during the handshake.
-        let member = session.member.clone().ok_or(Refusal::OutsideSwarmThere)?;
-        self.members.register(session.peer, member)?;
-        self.pending_join.remove(&session.peer);
-        Ok(())
-    }
-
-    /// Returns whether the owner of a delta is authorized.
-    ///
-    /// A delta with an invalid signature never changes the table. It is passed on to the replica,
-    /// which rejects it.
-    pub(super) fn authorize_delta(
-        &mut self,
-        delta: &Delta,
-        from_owner: bool,
-        now: Instant,
-    ) -> bool {
-        let owner = delta.owner;
-        if !self.members.is_restricted || owner == self.config.id || delta.to == Position::FORGOTTEN
-        {
-            return true;
-        }
-        let mut entries = delta.entries.iter().rev();
-        let Some(entry) = entries.find(|entry| entry.key == PeerInfo::key()) else {
-            return self.members.admits(owner);
-        };
-        let proof = entry
-            .value
-            .as_ref()
-            .and_then(|info| PeerInfo::decode(info))
-            .and_then(|i| i.proof);
-        let known = self.infos.get(&owner).and_then(|info| info.proof.as_ref());
-        let is_known = proof.is_some() && proof.as_ref() == known && self.members.admits(owner);
-        if is_known || !self.replica.is_update(delta) {
-            return true;
-        }
-        // A relayed record without a proof may predate the peer's join. Trust its live session.
-        if proof.is_none() && !from_owner && !self.conns_of(owner).is_empty() {
-            return false;
-        }
-        let Err(refusal) = self.members.authorize(owner, proof.as_ref(), now) else {
-            self.pending_join.remove(&owner);
-            return true;
-        };
-        if let Some(info) = self.infos.get_mut(&owner)
-            && proof.is_none()
-        {
-            // The peer has withdrawn its proof.
-            info.proof = None;
-        }
-        self.reject(owner, &refusal, now);
-        false
-    }
-
-    /// Closes a peer's sessions and excludes it. A peer that may be about to join the swarm keeps
-    /// its records for [`JOIN_GRACE_PERIOD`].
-    fn reject(&mut self, peer: PeerId, refusal: &Refusal, now: Instant) {
-        self.members.forget(peer);
-        let reason = refusal.to_string();
-        for conn in self.conns_of(peer) {
-            self.close(conn, &reason);
-            self.drop_link(conn, &reason, CloseCause::Deliberate, now);
-        }
-        if refusal.is_resolved_by_joining() {
-            self.pending_join
-                .entry(peer)
-                .or_insert(now + JOIN_GRACE_PERIOD);
-        } else {
-            self.exclude(peer, now);
-        }
-    }
-
-    /// Excludes peers that did not join the swarm in time, and drops expired removals.
-    pub(super) fn expire_members(&mut self, now: Instant) {
-        let late = self.pending_join.iter().filter(|(_, until)| **until <= now);
-        for peer in late.map(|(peer, _)| *peer).collect::<Vec<_>>() {
-            self.exclude(peer, now);
-        }
-        for node in self.members.expire_removals(now) {
-            self.publish_removal(&node, None, now);
-        }
-    }
-
-    /// Drops a peer's records. Its IPAM ring records are kept, because it may be readmitted.
-    pub(super) fn exclude(&mut self, peer: PeerId, now: Instant) {
-        self.pending_join.remove(&peer);
-        self.cache.mark_dirty(peer, now);
-        for key in self.replica.suspend(peer, |key| key.kind == Kind::RING) {
-            self.process_record(peer, key, None, now);
-        }
-        self.touched.insert(peer);
-        if self.reported.remove(&peer).is_some() {
-            self.event(MeshEvent::Unreachable { peer });
-        }
-        self.event(MeshEvent::Excluded { peer });
-    }
+/// Returns the key of the record that publishes the removal of `node`.
+fn removal_key(node: &str) -> Key {
+    Key::new(Kind::REMOVED, node.as_bytes().to_vec())
 }
 
 #[cfg(test)]

@@ -4,10 +4,13 @@
 //! records, so that every peer eventually holds the records of all peers. Most values are opaque to
 //! the mesh: higher layers define the format of each [`Kind`].
 
+mod action;
 mod cache;
 pub mod codec;
+mod config;
 pub mod datagrams;
 mod dial;
+mod duplicate_identity;
 mod events;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
@@ -16,14 +19,17 @@ mod golden;
 pub mod gossip;
 mod handle;
 mod members;
+mod peers;
 mod persistence;
+mod problems;
+mod rate_limit;
 pub mod relay_auth;
+mod router;
 pub mod session;
 mod shell;
 pub mod signature;
 pub mod state;
 mod status;
-mod swarm;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -34,9 +40,11 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
 pub use self::cache::CacheWrite;
+pub use self::config::MeshConfig;
 pub use self::events::MeshEvents;
-pub use self::handle::{Mesh, MeshConfig};
-pub use self::state::{PublishError, SendError};
+pub use self::handle::Mesh;
+pub use self::router::SendError;
+pub use self::state::PublishError;
 use crate::common::types::PeerId;
 pub use crate::mesh::session::credentials::TunnelKeys;
 pub use crate::mesh::session::membership::{Member, Membership, Proof, Removed, Swarm, SwarmNode};

@@ -2,11 +2,12 @@
 
 use std::time::Duration;
 
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use super::state::KnownPeer;
-use super::swarm::StoredMembership;
+use super::dial::KnownPeer;
+use super::session::membership::{Proof, Removed};
 use crate::common::store::{Store, StoreError};
 use crate::common::warnings::{Warning, Warnings};
 use crate::mesh::session::identity::Identity;
@@ -27,6 +28,14 @@ pub(super) struct PersistentState {
     pub(super) membership: StoredMembership,
     /// Whether the stored key must be replaced because another host has the same one.
     pub(super) is_cloned: bool,
+}
+
+/// The swarm membership state that survives a restart.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct StoredMembership {
+    /// The last proof that this host presented. A locked manager cannot sign a new one.
+    pub(super) shown: Option<Proof>,
+    pub(super) removed: Removed,
 }
 
 impl PersistentState {

@@ -14,11 +14,15 @@ use rustls_pki_types::UnixTime;
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinHandle, JoinSet};
+use tracing::{Instrument, Span, field};
 
+use super::action::Action;
+use super::config::{MeshConfig, MeshStateConfig};
 use super::events::Subscriber;
-use super::handle::{Mesh, MeshConfig};
-use super::persistence::PersistentState;
-use super::state::{Action, ConnId, MeshState, MeshStateConfig, Session};
+use super::persistence::{PersistentState, StoredMembership};
+use super::session::membership::{Membership, Removed, Swarm};
+use super::session::{ConnId, Session};
+use super::state::MeshState;
 use super::{CacheWrite, MeshCounters, MeshEvent, MeshStatus, cache};
 use crate::common::store::Store;
 use crate::common::types::Secret;
@@ -26,7 +30,9 @@ use crate::common::warnings::{Warning, Warnings};
 use crate::mesh::dial::targets::TargetsBySource;
 use crate::mesh::gossip::message::Message;
 use crate::mesh::session::admission::HandshakeLimiter;
-use crate::mesh::session::connection::{self, CLOSE_TIMEOUT, SendQueue, SendQueueReceiver};
+use crate::mesh::session::connection::{
+    self, CLOSE_TIMEOUT, ConnectionEvent, Handler, SendQueue, SendQueueReceiver,
+};
 use crate::mesh::session::credentials::{Credentials, StretchedPassword};
 use crate::mesh::session::handshake::Role;
 use crate::mesh::session::identity::Identity;
@@ -42,13 +48,16 @@ struct Connection {
     task: AbortHandle,
     /// The local address, once the session is established.
     local_ip: Option<IpAddr>,
-    /// The remote peer's display name, once the session is established.
-    peer: Option<String>,
+    /// Whether this is an established session with another peer.
+    is_session: bool,
+    /// Carries the remote address and, after the handshake, the peer's name. Events name it as their
+    /// parent, because one connection's task often acts on other connections.
+    span: Span,
 }
 
 /// The mesh state machine and the resources that it drives.
 pub(super) struct Shell {
-    pub(super) config: MeshConfig,
+    config: MeshConfig,
     pub(super) credentials: Arc<Credentials>,
     pub(super) state: MeshState,
     /// The state to persist, watched by `writer`.
@@ -131,9 +140,9 @@ impl Shell {
     }
 
     /// Processes timers and deferred work. Returns the next deadline and the pending cache updates.
-    pub(super) fn advance(&mut self, mesh: &Mesh) -> (Instant, Vec<CacheWrite>) {
+    pub(super) fn advance(&mut self, handler: &impl Handler) -> (Instant, Vec<CacheWrite>) {
         self.state.handle_timeout(Instant::now());
-        self.execute_all(mesh);
+        self.execute_all(handler);
         while self.tasks.try_join_next().is_some() {}
         let next = self.state.poll_timeout().map(|(at, _)| at);
         (
@@ -143,24 +152,27 @@ impl Shell {
     }
 
     /// Executes all actions, including those produced by deferred work.
-    pub(super) fn execute_all(&mut self, mesh: &Mesh) {
+    pub(super) fn execute_all(&mut self, handler: &impl Handler) {
         while let Some(action) = self.state.poll_action(Instant::now()) {
-            self.execute(action, mesh);
+            self.execute(action, handler);
         }
     }
 
     /// Executes only the actions that are already queued.
-    pub(super) fn execute_queued(&mut self, mesh: &Mesh) {
+    pub(super) fn execute_queued(&mut self, handler: &impl Handler) {
         while let Some(action) = self.state.poll_queued() {
-            self.execute(action, mesh);
+            self.execute(action, handler);
         }
     }
 
-    fn execute(&mut self, action: Action, mesh: &Mesh) {
+    fn execute(&mut self, action: Action, handler: &impl Handler) {
         match action {
-            Action::Dial { conn, address } => self.spawn_connection(conn, |credentials, outbox| {
-                connection::dial(conn, address, credentials, outbox, mesh.clone())
-            }),
+            Action::Dial { conn, address } => {
+                self.spawn_connection(conn, address, |credentials, outbox| {
+                    tracing::debug!("dialling");
+                    connection::dial(conn, address, credentials, outbox, handler.clone())
+                })
+            }
             Action::Send { conn, message } => self.send(conn, &message),
             Action::Close { conn, reason } => self.close(conn, &reason),
             Action::Membership(membership) => self.set_membership(membership),
@@ -244,7 +256,7 @@ impl Shell {
     }
 
     /// Starts the handshake on an inbound connection, unless its source is rate limited.
-    pub(super) fn accept(&mut self, stream: TcpStream, remote: SocketAddr, mesh: &Mesh) {
+    pub(super) fn accept(&mut self, stream: TcpStream, remote: SocketAddr, handler: &impl Handler) {
         let (conn, now) = (self.state.accept(), Instant::now());
         if !self.admission.begin(conn, remote.ip(), now) {
             tracing::debug!(%remote, "rejecting connection: handshake rate limit exceeded");
@@ -255,7 +267,8 @@ impl Shell {
             self.close(excess, "too many pending handshakes");
         }
         let role = Role::Responder;
-        self.spawn_connection(conn, |credentials, outbox| {
+        self.spawn_connection(conn, remote, |credentials, outbox| {
+            tracing::debug!("accepted connection");
             connection::run(
                 conn,
                 stream,
@@ -263,7 +276,7 @@ impl Shell {
                 role,
                 credentials,
                 outbox,
-                mesh.clone(),
+                handler.clone(),
             )
         });
     }
@@ -271,23 +284,47 @@ impl Shell {
     fn spawn_connection<F>(
         &mut self,
         conn: ConnId,
+        address: SocketAddr,
         run: impl FnOnce(Arc<Credentials>, SendQueueReceiver) -> F,
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
         let (queue, outbox) = connection::queue(&self.counters);
-        let run = run(Arc::clone(&self.credentials), outbox);
+        let span = tracing::info_span!(parent: None, "peer", %address, name = field::Empty);
+        let run = span.in_scope(|| run(Arc::clone(&self.credentials), outbox));
         let connection = Connection {
             queue,
-            task: self.tasks.spawn(run),
+            task: self.tasks.spawn(run.instrument(span.clone())),
             local_ip: None,
-            peer: None,
+            is_session: false,
+            span,
         };
         self.connections.insert(conn, connection);
     }
 
-    /// Handles a completed handshake.
-    pub(super) fn handle_session(&mut self, conn: ConnId, session: Session) {
+    /// Handles an event from a connection's task.
+    pub(super) fn handle_event(&mut self, conn: ConnId, event: ConnectionEvent) {
+        match event {
+            ConnectionEvent::Established(session) => self.handle_session(conn, session),
+            ConnectionEvent::Failed {
+                remote,
+                refusal,
+                penalty,
+            } => {
+                self.handle_failure(conn, remote, &refusal, penalty);
+            }
+            ConnectionEvent::Datagrams(stream) => self.handle_datagrams(conn, stream),
+            // The ping only has to trigger a TCP acknowledgement, so the pong is ignored.
+            ConnectionEvent::Silent => self.send(conn, &Message::Ping(0)),
+            ConnectionEvent::CaughtUp => {
+                tracing::debug!("the send queue has drained; resynchronizing");
+                self.state.handle_caught_up(conn);
+            }
+            ConnectionEvent::Closed(reason) => self.handle_closed(conn, &reason),
+        }
+    }
+
+    fn handle_session(&mut self, conn: ConnId, session: Session) {
         let now = Instant::now();
         let Some(connection) = self.connections.get_mut(&conn) else {
             return;
@@ -296,9 +333,10 @@ impl Shell {
         connection.local_ip = Some(session.local.ip());
         // A host with this peer's own key does not count as a session.
         if session.peer != self.credentials.identity.id() {
-            let peer = session.peer.called(&session.nickname);
-            tracing::info!(peer, remote = %session.remote, "session established");
-            connection.peer = Some(peer);
+            let name = session.peer.called(&session.nickname);
+            connection.span.record("name", name);
+            tracing::info!(parent: &connection.span, "session established");
+            connection.is_session = true;
             self.counters.lock().sessions += 1;
         }
         self.state.handle_session(conn, session, now);
@@ -306,7 +344,7 @@ impl Shell {
     }
 
     /// Handles a failed connection and charges `penalty` to its source address.
-    pub(super) fn handle_failure(
+    fn handle_failure(
         &mut self,
         conn: ConnId,
         remote: SocketAddr,
@@ -320,13 +358,13 @@ impl Shell {
         let was_accepted = self.admission.end(conn, penalty, now);
         // Report inbound authentication failures such as a wrong password, but not port scans.
         if !was_accepted || refusal.is_auth_failure() {
-            tracing::debug!(%remote, %refusal, "failed to establish session");
+            tracing::debug!(%refusal, "failed to establish session");
             self.state.handle_dial_failed(conn, remote, refusal, now);
         }
     }
 
     /// Hands a connection that carries tunnel datagrams to its subscriber.
-    pub(super) fn handle_datagrams(&mut self, conn: ConnId, stream: TcpStream) {
+    fn handle_datagrams(&mut self, conn: ConnId, stream: TcpStream) {
         // The connection is still unauthenticated.
         self.admission.end(conn, Penalty::NonMember, Instant::now());
         // The connection is closed if there is no subscriber or its queue is full.
@@ -338,7 +376,7 @@ impl Shell {
     }
 
     /// Handles a session that was closed by the remote peer or by a transport failure.
-    pub(super) fn handle_closed(&mut self, conn: ConnId, reason: &str) {
+    fn handle_closed(&mut self, conn: ConnId, reason: &str) {
         if let Some(connection) = self.connections.remove(&conn) {
             self.log_close(&connection, reason);
             self.state.handle_closed(conn, reason, Instant::now());
@@ -346,7 +384,7 @@ impl Shell {
     }
 
     /// Queues a message on a session. Does nothing if the session has been closed.
-    pub(super) fn send(&mut self, conn: ConnId, message: &Message) {
+    fn send(&mut self, conn: ConnId, message: &Message) {
         if let Some(connection) = self.connections.get(&conn)
             && connection.queue.push(message).is_err()
         {
@@ -374,9 +412,74 @@ impl Shell {
     }
 
     fn log_close(&mut self, connection: &Connection, reason: &str) {
-        if let Some(peer) = &connection.peer {
-            tracing::info!(peer, reason, "session closed");
+        if connection.is_session {
+            tracing::info!(parent: &connection.span, reason, "session closed");
             self.counters.lock().terminations += 1;
+        } else {
+            tracing::debug!(parent: &connection.span, reason, "connection closed");
+        }
+    }
+
+    /// Updates this host's swarm credentials.
+    pub(super) fn set_swarm(&mut self, swarm: Swarm) {
+        if self.config.swarm != swarm {
+            self.config.swarm = swarm;
+            self.renew_membership();
+        }
+    }
+
+    /// Recomputes this host's membership. If it is in a swarm but cannot prove it, all peers are
+    /// rejected.
+    fn renew_membership(&mut self) {
+        let (peer, time) = (self.credentials.identity.id(), UnixTime::now());
+        let stored = self.persistent.borrow().membership.clone();
+        let removed = Arc::new(stored.removed);
+        let build = |swarm| {
+            let shown = stored.shown.as_ref();
+            Membership::new(swarm, peer, &removed, shown, time)
+        };
+        let membership = build(self.config.swarm.clone())
+            .or_else(|error| build(Swarm::Unproven(error.to_string())))
+            .unwrap_or_default();
+        let has_password = !self.credentials.passwords.is_empty();
+        match membership.unproven().filter(|_| !has_password) {
+            Some(reason) => {
+                let what = format!(
+                    "cannot prove this host's swarm membership, so all peers are rejected: {reason}"
+                );
+                self.warnings.set("swarm", Warning::new(what, ""));
+            }
+            None => self.warnings.clear("swarm"),
+        }
+        let is_restricted = membership.is_in_swarm() && !has_password;
+        let now = Instant::now();
+        self.state
+            .handle_membership(membership, is_restricted, time, now);
+    }
+
+    /// Uses `membership` for future handshakes and persists it.
+    fn set_membership(&mut self, membership: Membership) {
+        let before = self.persistent.borrow().membership.clone();
+        let nodes: Vec<_> = membership
+            .removed
+            .until
+            .keys()
+            .filter(|node| !before.removed.until.contains_key(*node))
+            .collect();
+        if !nodes.is_empty() {
+            tracing::warn!(?nodes, "excluding nodes that were removed from the swarm");
+        }
+        let stored = StoredMembership {
+            shown: membership.proof().cloned().or_else(|| before.shown.clone()),
+            removed: Removed::clone(&membership.removed),
+        };
+        self.credentials = Arc::new(Credentials {
+            membership,
+            ..Credentials::clone(&self.credentials)
+        });
+        if stored != before {
+            let change = |persistent: &mut PersistentState| persistent.membership = stored;
+            self.persistent.send_modify(change);
         }
     }
 
@@ -408,11 +511,11 @@ impl Shell {
 
     /// Closes all sessions. Returns the connection tasks, which are still flushing, and the task
     /// that writes the persistent state.
-    pub(super) fn end(&mut self, mesh: &Mesh) -> (JoinSet<()>, Option<JoinHandle<()>>) {
+    pub(super) fn end(&mut self, handler: &impl Handler) -> (JoinSet<()>, Option<JoinHandle<()>>) {
         // Send records that were published just before the shutdown.
-        self.advance(mesh);
+        self.advance(handler);
         self.state.shutdown(Instant::now());
-        self.execute_queued(mesh);
+        self.execute_queued(handler);
         for conn in self.connections.keys().copied().collect::<Vec<_>>() {
             self.close(conn, "shutting down");
         }
@@ -479,7 +582,7 @@ mod tests {
     use crate::mesh::gossip::message::Delta;
     use crate::mesh::session::handshake::Handshake;
     use crate::mesh::session::handshake::tests::credentials;
-    use crate::mesh::{Key, Kind};
+    use crate::mesh::{Key, Kind, Mesh};
 
     fn peer(address: SocketAddr) -> PeerAddress {
         address.to_string().parse().unwrap()

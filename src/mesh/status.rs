@@ -2,23 +2,40 @@
 
 use std::time::Instant;
 
-use super::state::{ConnId, Link, MeshState};
+use super::config::MeshStateConfig;
+use super::dial::Neighbourhood;
+use super::dial::dialer::Dialer;
+use super::gossip::replica::Replica;
+use super::gossip::topology::Topology;
+use super::members::Members;
+use super::peers::Peers;
+use super::problems::Problems;
+use super::session::ConnId;
+use super::session::table::{Link, Sessions};
 use super::{ConnectionState, ConnectionStatus, MeshCounters, MeshStatus, PeerStatus};
 use crate::common::types::PeerId;
-use crate::mesh::dial::dialer::Neighbourhood;
 
-impl MeshState {
-    /// Returns the status of the mesh. The shell fills in `listening`, `password` and `counters`,
-    /// and appends its own warnings.
-    pub fn status(&self, now: Instant) -> MeshStatus {
+/// A read-only view of the parts of the state machine that the status covers.
+pub(super) struct StatusView<'a> {
+    pub(super) config: &'a MeshStateConfig,
+    pub(super) sessions: &'a Sessions,
+    pub(super) dialer: &'a Dialer,
+    pub(super) replica: &'a Replica,
+    pub(super) topology: &'a Topology,
+    pub(super) peers: &'a Peers,
+    pub(super) members: &'a Members,
+    pub(super) problems: &'a Problems,
+}
+
+impl StatusView<'_> {
+    pub(super) fn status(&self, now: Instant) -> MeshStatus {
         let mut connections: Vec<_> = self
-            .links
+            .sessions
             .iter()
-            .map(|(conn, link)| self.established(*conn, link))
+            .map(|(conn, link)| self.established(conn, link))
             .collect();
         connections.extend(self.attempts(now));
-        let mut warnings: Vec<_> = self.warnings.iter().cloned().collect();
-        warnings.extend(self.refusals(now));
+        let mut warnings: Vec<_> = self.problems.list(now).collect();
         let targets = self.dialer.targets();
         let unresolved = targets.iter().filter_map(|target| {
             let error = target.error.as_ref()?;
@@ -50,28 +67,28 @@ impl MeshState {
     }
 
     fn established(&self, conn: ConnId, link: &Link) -> ConnectionStatus {
-        let peer = link.session.peer;
-        let reason = if self.active.get(&peer) == Some(&conn) {
+        let peer = link.peer();
+        let reason = if self.sessions.active().get(&peer) == Some(&conn) {
             String::new()
         } else {
             "inactive: another session with this peer is in use".to_owned()
         };
         ConnectionStatus {
-            address: link.session.remote,
-            outbound: link.dialled.is_some(),
+            address: link.session().remote,
+            outbound: link.is_outbound(),
             state: ConnectionState::Established,
             reason,
             peer: Some(peer),
             nickname: self.nickname(peer),
-            rtt: link.rtt,
+            rtt: link.rtt(),
             retry_in: None,
         }
     }
 
     fn attempts(&self, now: Instant) -> impl Iterator<Item = ConnectionStatus> {
         let neighbourhood = Neighbourhood {
-            neighbours: &self.active,
-            reachable: &self.reported,
+            neighbours: self.sessions.active(),
+            reachable: self.peers.reachable(),
         };
         let attempts = self.dialer.statuses(neighbourhood, now).into_iter();
         attempts.map(|attempt| ConnectionStatus {
@@ -82,7 +99,7 @@ impl MeshState {
 
     fn peer(&self, id: PeerId) -> PeerStatus {
         let own = id == self.config.id;
-        let info = self.infos.get(&id);
+        let info = self.peers.info(id);
         let (addresses, version) = if own {
             (self.config.addresses.clone(), self.config.version.clone())
         } else {
@@ -106,6 +123,6 @@ impl MeshState {
         if peer == self.config.id {
             return Some(self.config.nickname.clone());
         }
-        Some(self.infos.get(&peer)?.nickname.clone())
+        Some(self.peers.info(peer)?.nickname.clone())
     }
 }

@@ -20,8 +20,9 @@ use rand_chacha::ChaCha8Rng;
 
 use super::view::ActiveView;
 use crate::common::backoff::Backoff;
+use super::{AddressSource, KnownPeer, Neighbourhood};
 use crate::common::types::PeerId;
-use crate::mesh::state::{ConnId, KnownPeer};
+use crate::mesh::session::ConnId;
 use crate::mesh::{ConnectionState, ConnectionStatus, DialOutcome, Refusal, TargetStatus};
 
 /// Retry delay before the exponential backoff starts.
@@ -69,20 +70,6 @@ const MAX_SEEN_FAILURES: u32 = 12;
 /// Minimum interval between scans. A large mesh has many candidates.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(20);
 
-/// How an address of a peer was learned, from most to least reliable.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum AddressSource {
-    /// Some peer successfully dialled this address.
-    Reached,
-    /// The peer advertises this address.
-    Advertised,
-    /// An inbound connection from the peer came from this address.
-    Seen,
-}
-
-/// The known addresses of one peer.
-pub(crate) type Addresses = BTreeMap<SocketAddr, AddressSource>;
-
 #[derive(Debug)]
 struct Candidate {
     /// Whether the address is a configured target.
@@ -119,19 +106,6 @@ impl Candidate {
             failure: None,
             refusal: None,
         }
-    }
-}
-
-/// This peer's current neighbours and all reachable peers.
-#[derive(Debug, Clone, Copy)]
-pub(crate) struct Neighbourhood<'a> {
-    pub(crate) neighbours: &'a BTreeMap<PeerId, ConnId>,
-    pub(crate) reachable: &'a BTreeMap<PeerId, Option<IpAddr>>,
-}
-
-impl Neighbourhood<'_> {
-    pub(crate) fn reaches(&self, peer: PeerId) -> bool {
-        self.reachable.contains_key(&peer)
     }
 }
 

@@ -4,3 +4,56 @@ pub(crate) mod dialer;
 pub(crate) mod session_limit;
 pub(crate) mod targets;
 pub(crate) mod view;
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+
+use crate::common::types::PeerId;
+use crate::mesh::session::ConnId;
+
+/// A peer and its addresses, as persisted on disk.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct KnownPeer {
+    /// The peer.
+    pub id: PeerId,
+    /// The peer's addresses, in order of preference.
+    pub addresses: Vec<SocketAddr>,
+}
+
+/// How an address of a peer was learned, from most to least reliable.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum AddressSource {
+    /// Some peer successfully dialled this address.
+    Reached,
+    /// The peer advertises this address.
+    Advertised,
+    /// An inbound connection from the peer came from this address.
+    Seen,
+}
+
+impl AddressSource {
+    /// Returns the source of an address that was learned from an outbound or inbound session.
+    pub(crate) fn of_session(is_outbound: bool) -> Self {
+        if is_outbound {
+            Self::Reached
+        } else {
+            Self::Seen
+        }
+    }
+}
+
+/// The known addresses of one peer.
+pub(crate) type Addresses = BTreeMap<SocketAddr, AddressSource>;
+
+/// This peer's current neighbours and all reachable peers.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Neighbourhood<'a> {
+    pub(crate) neighbours: &'a BTreeMap<PeerId, ConnId>,
+    pub(crate) reachable: &'a BTreeMap<PeerId, Option<IpAddr>>,
+}
+
+impl Neighbourhood<'_> {
+    pub(crate) fn reaches(&self, peer: PeerId) -> bool {
+        self.reachable.contains_key(&peer)
+    }
+}

@@ -10,13 +10,16 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt;
 
+use rand_chacha::ChaCha8Rng;
+
+use super::dialer::Dialer;
 use crate::common::types::PeerId;
-use crate::mesh::dial::dialer::AddressSource;
-use crate::mesh::gossip::message::{Goodbye, Message};
-use crate::mesh::state::{CloseCause, ConnId, MeshState, Session};
+use crate::mesh::gossip::topology::Topology;
+use crate::mesh::session::ConnId;
+use crate::mesh::session::table::{Link, Sessions};
 
 /// Maximum number of peers in a redirect.
-const MAX_REDIRECTS: usize = 4;
+pub(crate) const MAX_REDIRECTS: usize = 4;
 
 /// Maximum number of rejected peers tracked.
 const MAX_REJECTED: usize = 256;
@@ -24,128 +27,128 @@ const MAX_REJECTED: usize = 256;
 /// How long a rejected peer is tracked.
 const REJECTION_RETENTION: Duration = Duration::from_secs(30);
 
-/// Peers recently rejected at the session limit, with the time and their listening address.
-#[derive(Debug, Default)]
-pub(crate) struct RejectedPeers(VecDeque<(Instant, PeerId, SocketAddr)>);
-
-impl RejectedPeers {
-    /// Records a rejection. Returns whether the peer had already been rejected recently.
-    fn record(&mut self, peer: PeerId, address: SocketAddr, now: Instant) -> bool {
-        let old = |at: Instant| now.duration_since(at) > REJECTION_RETENTION;
-        while self.0.len() >= MAX_REJECTED || self.0.front().is_some_and(|(at, ..)| old(*at)) {
-            self.0.pop_front();
-        }
-        let before = self.0.iter().position(|(_, rejected, _)| *rejected == peer);
-        if let Some(before) = before {
-            self.0.remove(before);
-        }
-        self.0.push_back((now, peer, address));
-        before.is_some()
-    }
+/// What to do about a session with a new neighbour.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Admission {
+    Accept,
+    /// Accept it after closing this other session.
+    Evict(ConnId),
+    Refuse,
 }
 
-impl MeshState {
-    /// Returns whether a new session can be kept, evicting a neighbour if necessary.
-    pub(crate) fn make_room(&mut self, session: &Session, dialled: bool, now: Instant) -> bool {
-        if self.dialer.has_room(self.active.len()) {
-            return true;
+/// Decides which sessions to refuse or evict.
+#[derive(Debug)]
+pub(crate) struct SessionLimit {
+    /// The configured limit. The dialer's own limit may be lower, and is exceeded up to this one to
+    /// admit a peer that no other peer had capacity for.
+    hard_limit: usize,
+    /// Recently rejected peers, with the time and their listening address.
+    rejected: VecDeque<(Instant, PeerId, SocketAddr)>,
+}
+
+impl SessionLimit {
+    pub(crate) fn new(hard_limit: usize) -> Self {
+        Self {
+            hard_limit,
+            rejected: VecDeque::new(),
         }
-        let peer = session.peer;
-        if self.topology.reaches(peer) {
-            return false;
-        }
-        let address = SocketAddr::new(session.remote.ip(), session.listen_port);
-        if !dialled && !self.rejected_peers.record(peer, address, now) {
-            return false;
-        }
-        self.evict_neighbour(1, now) || self.active.len() < self.config.conn_limit
     }
 
-    /// Evicts neighbours while above the session limit. The limit can be exceeded to admit a peer
-    /// that no other peer had capacity for.
-    pub(crate) fn trim(&mut self, now: Instant) {
-        while self.dialer.has_too_many(self.active.len()) && self.evict_neighbour(2, now) {}
-    }
-
-    /// Evicts a random neighbour with more than `min_links` links. Returns false if there is none.
-    fn evict_neighbour(&mut self, min_links: usize, now: Instant) -> bool {
-        let spare: Vec<_> = self
-            .active
-            .iter()
-            .filter(|(other, _)| self.topology.degree(**other) > min_links)
-            .map(|(_, conn)| *conn)
-            .collect();
-        if spare.is_empty() {
-            return false;
-        }
-        let victim = spare[self.rng.random_range(0..spare.len())];
-        self.send_limit_reached(victim);
-        let reason = "evicted to stay within the connection limit";
-        self.close(victim, reason);
-        self.drop_link(victim, reason, CloseCause::SessionLimit, now);
-        true
-    }
-
-    /// Closes a new session because the limit has been reached.
-    pub(crate) fn refuse(
+    /// Decides on a session with a peer that is not a neighbour yet.
+    pub(crate) fn admit(
         &mut self,
-        conn: ConnId,
-        peer: PeerId,
-        dialled: Option<SocketAddr>,
+        link: &Link,
+        sessions: &Sessions,
+        topology: &Topology,
+        dialer: &Dialer,
+        rng: &mut ChaCha8Rng,
         now: Instant,
-    ) {
-        if let Some(address) = dialled {
-            let reason = "this host reached its connection limit".to_owned();
-            self.dialer.retry(address, reason, now);
-        } else if !self.topology.reaches(peer) {
-            let others = self.redirect_candidates(peer);
-            self.send_on(conn, Message::Redirect(others));
+    ) -> Admission {
+        let neighbours = sessions.active().len();
+        if dialer.has_room(neighbours) {
+            return Admission::Accept;
         }
-        self.send_limit_reached(conn);
-        self.close(conn, "connection limit reached");
-    }
-
-    fn send_limit_reached(&mut self, conn: ConnId) {
-        let limit = self.active.len() as u32;
-        self.send_on(conn, Message::Goodbye(Goodbye::ConnectionLimit { limit }));
+        if topology.reaches(link.peer())
+            || !link.is_outbound() && !self.record_rejection(link.peer(), link.address(), now)
+        {
+            return Admission::Refuse;
+        }
+        match choose_victim(1, sessions, topology, rng) {
+            Some(victim) => Admission::Evict(victim),
+            None if neighbours < self.hard_limit => Admission::Accept,
+            None => Admission::Refuse,
+        }
     }
 
     /// Returns a random sample of neighbours and recently rejected peers, excluding `peer`.
-    fn redirect_candidates(&mut self, peer: PeerId) -> Vec<(PeerId, SocketAddr)> {
-        let neighbours = self
-            .active
+    pub(crate) fn redirects(
+        &self,
+        peer: PeerId,
+        sessions: &Sessions,
+        rng: &mut ChaCha8Rng,
+    ) -> Vec<(PeerId, SocketAddr)> {
+        let neighbours = sessions
+            .active()
             .values()
-            .filter_map(|conn| self.links.get(conn))
-            .map(|link| (link.session.peer, link.address()));
-        let rejected_peers = self
-            .rejected_peers
-            .0
-            .iter()
-            .map(|(_, peer, address)| (*peer, *address));
+            .filter_map(|conn| sessions.get(*conn))
+            .map(|link| (link.peer(), link.address()));
+        let rejected = self.rejected.iter();
         let mut all: Vec<_> = neighbours
-            .chain(rejected_peers)
+            .chain(rejected.map(|(_, peer, address)| (*peer, *address)))
             .filter(|(other, _)| *other != peer)
             .collect();
         let mut others = Vec::new();
         while others.len() < MAX_REDIRECTS && !all.is_empty() {
-            others.push(all.swap_remove(self.rng.random_range(0..all.len())));
+            others.push(all.swap_remove(rng.random_range(0..all.len())));
         }
         others
     }
 
-    /// Learns the addresses in a redirect. Redirects on inbound connections are ignored.
-    pub(crate) fn handle_redirect(
-        &mut self,
-        conn: ConnId,
-        others: &[(PeerId, SocketAddr)],
-        now: Instant,
-    ) {
-        let is_outbound = self
-            .links
-            .get(&conn)
-            .is_some_and(|link| link.dialled.is_some());
-        for (peer, address) in others.iter().take(MAX_REDIRECTS).filter(|_| is_outbound) {
-            self.dialer.learn(*peer, *address, AddressSource::Seen, now);
+    /// Records a rejection. Returns whether the peer had already been rejected recently.
+    fn record_rejection(&mut self, peer: PeerId, address: SocketAddr, now: Instant) -> bool {
+        let old = |at: Instant| now.duration_since(at) > REJECTION_RETENTION;
+        while self.rejected.len() >= MAX_REJECTED
+            || self.rejected.front().is_some_and(|(at, ..)| old(*at))
+        {
+            self.rejected.pop_front();
         }
+        let before = self
+            .rejected
+            .iter()
+            .position(|(_, rejected, _)| *rejected == peer);
+        if let Some(before) = before {
+            self.rejected.remove(before);
+        }
+        self.rejected.push_back((now, peer, address));
+        before.is_some()
     }
+}
+
+/// Returns a session to evict if there are more neighbours than the dialer allows.
+pub(crate) fn excess(
+    sessions: &Sessions,
+    topology: &Topology,
+    dialer: &Dialer,
+    rng: &mut ChaCha8Rng,
+) -> Option<ConnId> {
+    if !dialer.has_too_many(sessions.active().len()) {
+        return None;
+    }
+    choose_victim(2, sessions, topology, rng)
+}
+
+/// Returns the session of a random neighbour that has more than `min_links` links.
+fn choose_victim(
+    min_links: usize,
+    sessions: &Sessions,
+    topology: &Topology,
+    rng: &mut ChaCha8Rng,
+) -> Option<ConnId> {
+    let spare: Vec<_> = sessions
+        .active()
+        .iter()
+        .filter(|(peer, _)| topology.degree(**peer) > min_links)
+        .map(|(_, conn)| *conn)
+        .collect();
+    (!spare.is_empty()).then(|| spare[rng.random_range(0..spare.len())])
 }

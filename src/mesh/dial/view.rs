@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
 
-use super::dialer::{Addresses, Neighbourhood};
+use super::{Addresses, Neighbourhood};
 use crate::common::types::PeerId;
 
 /// Maximum number of other peers for which the mesh is fully connected.
@@ -273,8 +273,8 @@ mod tests {
     use rand::SeedableRng;
 
     use super::*;
-    use crate::mesh::dial::dialer::AddressSource;
-    use crate::mesh::state::ConnId;
+    use crate::mesh::dial::AddressSource;
+    use crate::mesh::session::ConnId;
 
     fn peer(number: u8) -> PeerId {
         PeerId::from_bytes([number; 16])

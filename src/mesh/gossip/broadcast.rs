@@ -16,20 +16,21 @@
 //! peer was forgotten, which other peers create. It is ignored while that peer is reachable, and
 //! the peer is notified so that it can refute it.
 
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-use bytes::Bytes;
 use rand::RngExt;
+use rand_chacha::ChaCha8Rng;
 
 use super::message::{Delta, Digest, Message, Position};
-use super::records::{LinkInfo, PeerInfo};
-use super::replica::Applied;
+use super::replica::{Applied, Replica};
+use super::summary;
 use crate::common::types::PeerId;
-use crate::mesh::dial::dialer::AddressSource;
-use crate::mesh::state::{ConnId, MeshState};
-use crate::mesh::{Key, Kind, MeshEvent};
+use crate::mesh::action::Actions;
+use crate::mesh::router::Router;
+use crate::mesh::session::ConnId;
+use crate::mesh::session::table::{Link, Sessions};
 
 /// Batching delay for lazy-push announcements. An announcement costs more than the update itself,
 /// so each should cover several.
@@ -51,69 +52,379 @@ const MAX_FORWARD_DELAY: Duration = Duration::from_millis(250);
 /// Time to wait for requested updates before requesting them from another neighbour.
 const GRAFT_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl MeshState {
-    /// Starts anti-entropy on a session that this peer initiated.
-    pub(crate) fn start_sync(&mut self, conn: ConnId) {
-        let Some(link) = self.links.get(&conn) else {
-            return;
-        };
-        let digest = if link.was_reachable {
-            self.replica
-                .digest_of([self.config.id, link.session.peer], true)
-        } else {
-            self.replica.digest()
-        };
-        self.send_digest(conn, digest);
-    }
+/// The parts of the mesh that the protocol works with, borrowed for one step.
+pub(crate) struct Context<'a> {
+    pub(crate) replica: &'a mut Replica,
+    pub(crate) router: &'a mut Router,
+    pub(crate) sessions: &'a Sessions,
+    pub(crate) rng: &'a mut ChaCha8Rng,
+    pub(crate) actions: &'a mut Actions,
+    pub(crate) now: Instant,
+}
 
-    /// Sends a digest unless it is empty.
-    pub(crate) fn send_digest(&mut self, conn: ConnId, digest: Digest) {
-        if digest.covers.is_some() || !digest.positions.is_empty() {
-            self.send_on(conn, Message::Digest(digest));
-        }
-    }
-
-    /// Sends a full digest to a slow neighbour whose send queue has drained, so that it can request
-    /// the deltas that were dropped in the meantime.
-    pub fn handle_caught_up(&mut self, conn: ConnId) {
+impl Context<'_> {
+    /// Sends a digest of all owners, to which the neighbour replies with everything that is missing.
+    pub(crate) fn send_full_digest(&mut self, conn: ConnId) {
         self.send_digest(conn, self.replica.digest());
     }
 
-    pub(crate) fn handle_digest(&mut self, conn: ConnId, digest: Digest, now: Instant) {
-        let Some(link) = self.links.get_mut(&conn) else {
-            return;
+    /// Starts an anti-entropy round with a random neighbour.
+    pub(crate) fn send_summary(&mut self) {
+        if let Some(conn) = self.sessions.choose(self.rng) {
+            self.actions.send(conn, summary::summarize(self.replica));
+        }
+    }
+
+    /// Requests the updates of `owners` (Plumtree's `GRAFT`).
+    fn request(&mut self, conn: ConnId, owners: impl IntoIterator<Item = PeerId>) {
+        self.send_digest(conn, self.replica.digest_of(owners, true));
+    }
+
+    /// Sends a digest unless it is empty.
+    fn send_digest(&mut self, conn: ConnId, digest: Digest) {
+        if digest.covers.is_some() || !digest.positions.is_empty() {
+            self.actions.send(conn, Message::Digest(digest));
+        }
+    }
+}
+
+/// This peer's place in the broadcast trees of all owners.
+#[derive(Debug)]
+pub(crate) struct Broadcast {
+    own: PeerId,
+    neighbours: BTreeMap<ConnId, Neighbour>,
+    /// The owners with changes that have not been pushed yet, and their position before those.
+    changed: BTreeMap<PeerId, Position>,
+    /// The owners in `changed` whose links changed.
+    urgent: BTreeSet<PeerId>,
+    /// The session that last delivered new updates of each owner.
+    parents: BTreeMap<PeerId, ConnId>,
+    requests: BTreeMap<PeerId, Request>,
+    /// The prunes that have not been sent yet.
+    prunes: BTreeMap<ConnId, BTreeSet<PeerId>>,
+    forward_at: Option<Instant>,
+    /// The earliest time at which the next batch of updates may be forwarded.
+    next_forward: Instant,
+    announce_at: Option<Instant>,
+}
+
+/// The replication state of one session.
+#[derive(Debug)]
+struct Neighbour {
+    peer: PeerId,
+    is_outbound: bool,
+    /// Whether the peer was reachable before the session, and so is probably up to date.
+    was_reachable: bool,
+    /// Whether the neighbour has sent its first digest.
+    is_synced: bool,
+    views: BTreeMap<PeerId, OwnerView>,
+    /// The owners whose position is to be announced.
+    lazy: BTreeSet<PeerId>,
+}
+
+/// A neighbour's replication state for one owner.
+#[derive(Debug, Clone, Copy, Default)]
+struct OwnerView {
+    known: Position,
+    /// Whether the neighbour is an eager-push peer for this owner.
+    eager: bool,
+}
+
+/// An outstanding request for one owner's updates.
+#[derive(Debug, Clone, Copy)]
+struct Request {
+    position: Position,
+    conn: ConnId,
+    sent: Instant,
+}
+
+/// The result of [`Broadcast::compare_digest`], to be passed to [`Broadcast::reply_to_digest`].
+#[derive(Debug)]
+pub(crate) struct Comparison {
+    conn: ConnId,
+    /// The owners whose positions the reply lists, or `None` for all.
+    reply: Option<Vec<PeerId>>,
+    own_position: Position,
+}
+
+impl Comparison {
+    /// Returns the neighbour's position for this peer's own records.
+    pub(crate) fn own_position(&self) -> Position {
+        self.own_position
+    }
+}
+
+impl Broadcast {
+    pub(crate) fn new(own: PeerId, now: Instant) -> Self {
+        Self {
+            own,
+            neighbours: BTreeMap::new(),
+            changed: BTreeMap::new(),
+            urgent: BTreeSet::new(),
+            parents: BTreeMap::new(),
+            requests: BTreeMap::new(),
+            prunes: BTreeMap::new(),
+            forward_at: None,
+            next_forward: now,
+            announce_at: None,
+        }
+    }
+
+    /// Adds a session. `was_reachable` is whether its peer was already reachable without it.
+    pub(crate) fn add_session(&mut self, conn: ConnId, link: &Link, was_reachable: bool) {
+        let neighbour = Neighbour {
+            peer: link.peer(),
+            is_outbound: link.is_outbound(),
+            was_reachable,
+            is_synced: false,
+            views: BTreeMap::new(),
+            lazy: BTreeSet::new(),
         };
-        let peer = link.session.peer;
-        let first = !std::mem::replace(&mut link.synced, true);
-        let must_reply = first && link.dialled.is_none();
-        let covers_all = digest.covers.is_some();
-        let compares_all = !covers_all && !link.was_reachable;
-        if !link.lazy.is_empty() {
-            self.schedule_announce(now);
+        self.neighbours.insert(conn, neighbour);
+    }
+
+    pub(crate) fn remove_session(&mut self, conn: ConnId) {
+        self.neighbours.remove(&conn);
+        self.prunes.remove(&conn);
+    }
+
+    /// Starts anti-entropy on a new session, if this peer initiated it.
+    pub(crate) fn start_sync(&self, conn: ConnId, cx: &mut Context<'_>) {
+        match self.neighbours.get(&conn).filter(|n| n.is_outbound) {
+            Some(neighbour) if neighbour.was_reachable => {
+                cx.request(conn, [self.own, neighbour.peer]);
+            }
+            Some(_) => cx.send_full_digest(conn),
+            None => {}
+        }
+    }
+
+    /// Schedules a push of the changes to an owner's records since `before`.
+    pub(crate) fn mark_changed(&mut self, owner: PeerId, before: Position) {
+        let changed = self.changed.entry(owner).or_insert(before);
+        *changed = before.min(*changed);
+    }
+
+    /// Shortens the delay for announcing the changes of `owner`, because its links have changed.
+    pub(crate) fn mark_urgent(&mut self, owner: PeerId) {
+        self.urgent.insert(owner);
+    }
+
+    /// Compares a neighbour's digest with the replica, and pushes or announces the listed owners'
+    /// updates that the neighbour is missing.
+    ///
+    /// The reply is a separate step, so that it can include an epoch bump in between.
+    pub(crate) fn compare_digest(
+        &mut self,
+        conn: ConnId,
+        digest: &Digest,
+        cx: &mut Context<'_>,
+    ) -> Option<Comparison> {
+        let neighbour = self.neighbours.get_mut(&conn)?;
+        let peer = neighbour.peer;
+        let is_first = !std::mem::replace(&mut neighbour.is_synced, true);
+        let must_reply = is_first && !neighbour.is_outbound;
+        let lists_all = must_reply && digest.covers.is_none() && !neighbour.was_reachable;
+        if !neighbour.lazy.is_empty() {
+            self.schedule_announce(cx);
         }
         let mut wanted = Vec::new();
-        for (owner, theirs) in &digest.positions {
-            if self.compare(conn, *owner, *theirs, &digest, now) {
-                wanted.push(*owner);
+        let mut own_position = Position::default();
+        for &(owner, theirs) in &digest.positions {
+            if owner == self.own {
+                own_position = own_position.max(theirs);
             }
-        }
-        for owner in self.replica.missing_in(&digest) {
-            if let Some(link) = self.links.get_mut(&conn) {
-                link.views.entry(owner).or_default().eager = owner != self.config.id;
+            if self.compare(conn, owner, theirs, digest, cx) {
+                wanted.push(owner);
             }
-            self.push(conn, owner, Position::default());
-        }
-        if must_reply && compares_all {
-            self.send_digest(conn, self.replica.digest());
-            return;
         }
         if must_reply {
-            wanted.push(peer);
-            wanted.push(self.config.id);
+            wanted.extend([peer, self.own]);
         }
         wanted.sort();
         wanted.dedup();
-        self.send_digest(conn, self.replica.digest_of(wanted, true));
+        Some(Comparison {
+            conn,
+            reply: (!lists_all).then_some(wanted),
+            own_position,
+        })
+    }
+
+    /// Pushes the owners that a digest omits, and requests the updates that the replica is missing.
+    pub(crate) fn reply_to_digest(
+        &mut self,
+        digest: &Digest,
+        Comparison { conn, reply, .. }: Comparison,
+        cx: &mut Context<'_>,
+    ) {
+        for owner in cx.replica.missing_in(digest) {
+            if let Some(neighbour) = self.neighbours.get_mut(&conn) {
+                neighbour.views.entry(owner).or_default().eager = owner != self.own;
+            }
+            self.push(conn, owner, Position::default(), cx);
+        }
+        match reply {
+            Some(owners) => cx.request(conn, owners),
+            None => cx.send_full_digest(conn),
+        }
+    }
+
+    /// Replies to an anti-entropy summary with a digest for each range that differs.
+    pub(crate) fn handle_summary(&self, conn: ConnId, theirs: &[u32], cx: &mut Context<'_>) {
+        if self.neighbours.get(&conn).is_some_and(|n| n.is_synced) {
+            for digest in summary::differences(cx.replica, theirs) {
+                cx.send_digest(conn, digest);
+            }
+        }
+    }
+
+    /// Records the position of the sender of a delta. Returns whether to apply the delta, in which
+    /// case the outcome must be passed to [`handle_applied`](Self::handle_applied).
+    pub(crate) fn screen_delta(
+        &mut self,
+        conn: ConnId,
+        delta: &Delta,
+        cx: &mut Context<'_>,
+    ) -> bool {
+        let (owner, theirs) = (delta.owner, delta.position());
+        let Some(neighbour) = self.neighbours.get_mut(&conn) else {
+            return false;
+        };
+        let view = neighbour.views.entry(owner).or_default();
+        view.known = view.known.max(theirs);
+        if owner == self.own {
+            return true;
+        }
+        if theirs.is_forgotten() && cx.router.reaches(owner, cx.now) {
+            self.notify_forgotten(owner, theirs, conn, cx);
+            return false;
+        }
+        owner == neighbour.peer || !theirs.is_far_ahead_of(cx.replica.position(owner))
+    }
+
+    /// Updates the tree of `owner` after a delta up to `theirs` was received on `conn`.
+    pub(crate) fn handle_applied(
+        &mut self,
+        conn: ConnId,
+        owner: PeerId,
+        theirs: Position,
+        applied: &Applied,
+        cx: &mut Context<'_>,
+    ) {
+        match applied {
+            Applied::Updated { .. } => {
+                self.parents.insert(owner, conn);
+                self.requests.remove(&owner);
+            }
+            Applied::Known => {
+                let is_from_owner = self.neighbours.get(&conn).is_some_and(|n| n.peer == owner);
+                let is_parent = self.parents.get(&owner) == Some(&conn);
+                if !is_from_owner && !is_parent && theirs <= cx.replica.position(owner) {
+                    self.prunes.entry(conn).or_default().insert(owner);
+                }
+            }
+            Applied::Gap => cx.request(conn, [owner]),
+            Applied::Own(_) | Applied::Refused(_) => {}
+        }
+    }
+
+    /// Switches a neighbour to lazy push for `owners`.
+    pub(crate) fn handle_prune(&mut self, conn: ConnId, owners: &[PeerId]) {
+        let Some(neighbour) = self.neighbours.get_mut(&conn) else {
+            return;
+        };
+        for owner in owners {
+            if let Some(view) = neighbour.views.get_mut(owner) {
+                view.eager = false;
+            }
+        }
+    }
+
+    /// Handles the withdrawal of a link between two peers. If either is a neighbour, it no longer
+    /// gets the other's updates directly, so their position is announced to it.
+    pub(crate) fn handle_link_withdrawn(&mut self, from: PeerId, to: PeerId, cx: &mut Context<'_>) {
+        for (peer, owner) in [(to, from), (from, to)] {
+            if let Some(conn) = cx.sessions.active().get(&peer)
+                && let Some(neighbour) = self.neighbours.get_mut(conn)
+                && peer != owner
+                && owner != self.own
+            {
+                neighbour.lazy.insert(owner);
+                self.schedule_announce(cx);
+            }
+        }
+    }
+
+    /// Repairs the broadcast trees that used the lost session, by grafting onto a random neighbour.
+    pub(crate) fn repair_trees(&mut self, lost: ConnId, cx: &mut Context<'_>) {
+        let parents = self.parents.extract_if(.., |_, conn| *conn == lost);
+        let requests = self.requests.extract_if(.., |_, sent| sent.conn == lost);
+        let orphans: BTreeSet<_> = parents
+            .map(|(owner, _)| owner)
+            .chain(requests.map(|(owner, _)| owner))
+            .filter(|owner| !cx.sessions.is_neighbour(*owner))
+            .collect();
+        if !orphans.is_empty()
+            && let Some(conn) = cx.sessions.choose(cx.rng)
+        {
+            cx.request(conn, orphans);
+        }
+    }
+
+    /// Pushes this peer's own changes, forwards those of other peers and sends pending prunes.
+    ///
+    /// Returns the owners whose changes were forwarded.
+    pub(crate) fn push_changes(&mut self, cx: &mut Context<'_>) -> Vec<PeerId> {
+        if self.changed.remove(&self.own).is_some() {
+            self.push_own(cx);
+        }
+        let mut forwarded = Vec::new();
+        self.forward_at = None;
+        if self.next_forward > cx.now && !self.changed.is_empty() {
+            self.forward_at = Some(self.next_forward);
+        } else if !self.changed.is_empty() {
+            let wait = FORWARD_DELAY_PER_OWNER * self.changed.len() as u32;
+            self.next_forward = cx.now + wait.min(MAX_FORWARD_DELAY);
+            for (owner, before) in std::mem::take(&mut self.changed) {
+                self.forward(owner, before, cx);
+                forwarded.push(owner);
+            }
+        }
+        for (conn, owners) in std::mem::take(&mut self.prunes) {
+            let owners = owners.into_iter().collect();
+            cx.actions.send(conn, Message::Prune(owners));
+        }
+        forwarded
+    }
+
+    /// Sends the pending lazy-push announcements, if they are due.
+    pub(crate) fn announce_if_due(&mut self, cx: &mut Context<'_>) {
+        if self.announce_at.take_if(|at| *at <= cx.now).is_none() {
+            return;
+        }
+        for (peer, conn) in cx.sessions.active() {
+            let Some(neighbour) = self.neighbours.get_mut(conn).filter(|n| n.is_synced) else {
+                continue;
+            };
+            let lazy = std::mem::take(&mut neighbour.lazy);
+            let unknown = lazy.into_iter().filter(|owner| {
+                let known = neighbour.views.get(owner).map(|view| view.known);
+                let has_more = known.unwrap_or_default() < cx.replica.position(*owner);
+                has_more && !cx.router.topology().covered(*owner, *peer)
+            });
+            let digest = cx.replica.digest_of(unknown, false);
+            cx.send_digest(*conn, digest);
+        }
+    }
+
+    /// Returns the deadline for [`push_changes`](Self::push_changes).
+    pub(crate) fn forward_timeout(&self) -> Option<Instant> {
+        self.forward_at
+    }
+
+    /// Returns the deadline for [`announce_if_due`](Self::announce_if_due).
+    pub(crate) fn announce_timeout(&self) -> Option<Instant> {
+        self.announce_at
     }
 
     /// Compares the local and the neighbour's version of one owner's records, and pushes or
@@ -124,15 +435,15 @@ impl MeshState {
         owner: PeerId,
         theirs: Position,
         digest: &Digest,
-        now: Instant,
+        cx: &mut Context<'_>,
     ) -> bool {
-        let own = self.config.id;
-        let mine = self.replica.position(owner);
-        let Some(link) = self.links.get_mut(&conn) else {
+        let own = self.own;
+        let mine = cx.replica.position(owner);
+        let Some(neighbour) = self.neighbours.get_mut(&conn) else {
             return false;
         };
-        let peer = link.session.peer;
-        let view = link.views.entry(owner).or_default();
+        let peer = neighbour.peer;
+        let view = neighbour.views.entry(owner).or_default();
         // A neighbour cannot be ahead on this peer's own records. If it is, resend all of them.
         let is_impossible = owner == own && theirs > mine;
         view.known = if is_impossible {
@@ -149,10 +460,10 @@ impl MeshState {
         if theirs < mine {
             // An owner that is behind on its own records has lost its state or has a duplicate.
             if digest.is_request || owner == own || owner == peer {
-                self.push(conn, owner, theirs);
+                self.push(conn, owner, theirs, cx);
             } else if !view.eager {
-                link.lazy.insert(owner);
-                self.schedule_announce(now);
+                neighbour.lazy.insert(owner);
+                self.schedule_announce(cx);
             }
             return false;
         }
@@ -160,393 +471,116 @@ impl MeshState {
             return false;
         }
         if owner == own {
-            self.bump_epoch(theirs, now);
             // Request the records, because they may come from another host with the same key.
             return !theirs.is_forgotten();
         }
-        if theirs.is_forgotten() && !self.replica.contains(owner) || theirs.is_far_ahead_of(mine) {
+        if theirs.is_forgotten() && !cx.replica.contains(owner) || theirs.is_far_ahead_of(mine) {
             return false;
         }
-        if theirs.is_forgotten() && self.reaches(owner, now) {
-            self.notify_forgotten(owner, theirs, conn, now);
+        if theirs.is_forgotten() && cx.router.reaches(owner, cx.now) {
+            self.notify_forgotten(owner, theirs, conn, cx);
             return false;
         }
-        if let Some((position, requested_on, at)) = self.requests.get(&owner)
-            && *position >= theirs
-            && let Some(link) = self.links.get(requested_on)
-            && now < *at + GRAFT_TIMEOUT + 2 * link.rtt.unwrap_or_default()
+        if let Some(request) = self.requests.get(&owner)
+            && request.position >= theirs
+            && let Some(link) = cx.sessions.get(request.conn)
+            && cx.now < request.sent + GRAFT_TIMEOUT + 2 * link.rtt().unwrap_or_default()
         {
             return false;
         }
-        self.requests.insert(owner, (theirs, conn, now));
+        let request = Request {
+            position: theirs,
+            conn,
+            sent: cx.now,
+        };
+        self.requests.insert(owner, request);
         true
     }
 
     /// Notifies a reachable peer that it has been marked as forgotten, so that it starts a new
     /// epoch. Rate limited to once per second.
-    fn notify_forgotten(&mut self, owner: PeerId, theirs: Position, from: ConnId, now: Instant) {
-        let last_sent = self.requests.get(&owner).map(|(_, _, at)| *at);
-        let next = self.route(owner).map(|(next, _)| next);
-        if let Some(next) = next.filter(|next| *next != from)
-            && last_sent.is_none_or(|at| now >= at + GRAFT_TIMEOUT)
+    fn notify_forgotten(
+        &mut self,
+        owner: PeerId,
+        position: Position,
+        from: ConnId,
+        cx: &mut Context<'_>,
+    ) {
+        let last = self.requests.get(&owner);
+        if let Some((conn, _)) = cx.router.route(owner, cx.sessions)
+            && conn != from
+            && last.is_none_or(|last| cx.now >= last.sent + GRAFT_TIMEOUT)
         {
-            self.requests.insert(owner, (theirs, next, now));
+            let request = Request {
+                position,
+                conn,
+                sent: cx.now,
+            };
+            self.requests.insert(owner, request);
             let digest = Digest {
                 is_request: false,
                 covers: None,
-                positions: vec![(owner, theirs)],
+                positions: vec![(owner, position)],
             };
-            self.send_on(next, Message::Digest(digest));
+            cx.send_digest(conn, digest);
         }
     }
 
-    fn push(&mut self, conn: ConnId, owner: PeerId, theirs: Position) {
-        let delta = self.replica.delta(owner, theirs);
-        let mine = self.replica.position(owner);
-        let Some(link) = self.links.get_mut(&conn) else {
+    fn push(&mut self, conn: ConnId, owner: PeerId, theirs: Position, cx: &mut Context<'_>) {
+        let Some(neighbour) = self.neighbours.get_mut(&conn) else {
             return;
         };
-        let view = link.views.entry(owner).or_default();
-        view.known = mine;
-        if let Some(delta) = delta {
-            self.send_on(conn, Message::Delta(delta));
+        neighbour.views.entry(owner).or_default().known = cx.replica.position(owner);
+        if let Some(delta) = cx.replica.delta(owner, theirs) {
+            cx.actions.send(conn, Message::Delta(delta));
         }
     }
 
-    pub(crate) fn handle_delta(&mut self, conn: ConnId, delta: Delta, now: Instant) {
-        let link = self.links.get(&conn);
-        let from_owner = link.is_some_and(|link| link.session.peer == delta.owner);
-        if self.authorize_delta(&delta, from_owner, now) {
-            self.process_delta(conn, delta, now);
-        }
-    }
-
-    fn process_delta(&mut self, conn: ConnId, delta: Delta, now: Instant) {
-        let owner = delta.owner;
-        let theirs = Position {
-            epoch: delta.epoch,
-            version: delta.to,
-        };
-        let Some(link) = self.links.get_mut(&conn) else {
-            return;
-        };
-        let sender = link.session.peer;
-        let view = link.views.entry(owner).or_default();
-        view.known = view.known.max(theirs);
-        if owner == self.config.id {
-            let duplicate = duplicate_addresses(&delta, self.config.instance);
-            self.verify_duplicate(&duplicate, now);
-        } else if theirs.is_forgotten() && self.reaches(owner, now) {
-            self.notify_forgotten(owner, theirs, conn, now);
-            return;
-        } else if owner != sender && theirs.is_far_ahead_of(self.replica.position(owner)) {
-            return;
-        }
-        match self.apply_updates(delta, sender, now) {
-            Applied::Updated { .. } => {
-                self.parents.insert(owner, conn);
-                self.requests.remove(&owner);
-            }
-            Applied::Known => self.prune(conn, owner, theirs),
-            Applied::Gap => {
-                let digest = self.replica.digest_of([owner], true);
-                self.send_digest(conn, digest);
-            }
-            Applied::Own(theirs) => self.bump_epoch(theirs, now),
-            Applied::Refused(reason) => {
-                let from = self
-                    .links
-                    .get(&conn)
-                    .map_or_else(String::new, |link| link.session.remote.to_string());
-                self.warn(format!("rejected gossip update from {from}: {reason}"));
+    fn push_own(&mut self, cx: &mut Context<'_>) {
+        for conn in cx.sessions.active().values() {
+            let neighbour = self.neighbours.get(conn).filter(|n| n.is_synced);
+            if let Some(view) = neighbour.and_then(|n| n.views.get(&self.own)) {
+                self.push(*conn, self.own, view.known, cx);
             }
         }
     }
 
-    /// Applies a delta to the replica and processes the changed records.
-    pub(crate) fn apply_updates(&mut self, delta: Delta, sender: PeerId, now: Instant) -> Applied {
-        let owner = delta.owner;
-        let mut applied = self.replica.apply(delta, sender, now);
-        if let Applied::Updated {
-            before,
-            changes,
-            forgotten,
-        } = &mut applied
-        {
-            let changed = self.changed.entry(owner).or_insert(*before);
-            *changed = (*before).min(*changed);
-            let changes = std::mem::take(changes);
-            if *forgotten {
-                self.handle_forgotten(owner, changes, now);
-                return applied;
-            }
-            for (key, value) in changes {
-                self.process_record(owner, key, value, now);
-            }
-            if *before == Position::default() || before.is_forgotten() {
-                self.touched.insert(owner);
-            }
-        }
-        applied
-    }
-
-    fn prune(&mut self, conn: ConnId, owner: PeerId, theirs: Position) {
-        let from_owner = self
-            .links
-            .get(&conn)
-            .is_some_and(|link| link.session.peer == owner);
-        let first = self.parents.get(&owner) == Some(&conn);
-        if !from_owner && !first && theirs <= self.replica.position(owner) {
-            self.prunes.entry(conn).or_default().insert(owner);
-        }
-    }
-
-    pub(crate) fn handle_prune(&mut self, conn: ConnId, owners: &[PeerId]) {
-        let Some(link) = self.links.get_mut(&conn) else {
-            return;
-        };
-        for owner in owners {
-            if let Some(view) = link.views.get_mut(owner) {
-                view.eager = false;
-            }
-        }
-    }
-
-    /// Updates the mesh's own state for a changed record, and emits the corresponding event.
-    pub(crate) fn process_record(
-        &mut self,
-        owner: PeerId,
-        key: Key,
-        value: Option<Bytes>,
-        now: Instant,
-    ) {
-        match key.kind {
-            Kind::LINK => self.process_link_record(owner, &key, value.as_ref(), now),
-            Kind::PEER => {
-                self.process_peer_record(owner, value.as_ref(), now);
-                self.event(MeshEvent::Record { owner, key, value });
-            }
-            Kind::REMOVED => {
-                if let Some(value) = &value {
-                    self.apply_removal(owner, &key, value, now);
-                }
-                self.event(MeshEvent::Record { owner, key, value });
-            }
-            _ => self.event(MeshEvent::Record { owner, key, value }),
-        }
-    }
-
-    fn process_peer_record(&mut self, owner: PeerId, value: Option<&Bytes>, now: Instant) {
-        match value.and_then(|value| PeerInfo::decode(value)) {
-            Some(info) => {
-                self.dialer.advertise(owner, &info.addresses, now);
-                self.schedule_persist(now);
-                self.infos.insert(owner, info);
-            }
-            None => {
-                self.infos.remove(&owner);
-            }
-        }
-        self.touched.insert(owner);
-    }
-
-    fn process_link_record(
-        &mut self,
-        owner: PeerId,
-        key: &Key,
-        value: Option<&Bytes>,
-        now: Instant,
-    ) {
-        let Some(neighbour) = LinkInfo::neighbour(key) else {
-            return;
-        };
-        self.urgent.insert(owner);
-        if value.is_none() {
-            self.topology.withdraw(owner, neighbour);
-            self.announce_to(neighbour, owner, now);
-            self.announce_to(owner, neighbour, now);
-            return;
-        }
-        self.topology.advertise(owner, neighbour);
-        self.learn_address(owner, neighbour, now);
-        self.learn_address(neighbour, owner, now);
-    }
-
-    /// Learns the address of `of` from the link record of `from`, provided that both ends advertise
-    /// the link. This stops a peer from directing dials in the name of peers it never connected to.
-    fn learn_address(&mut self, from: PeerId, of: PeerId, now: Instant) {
-        let own = self.config.id;
-        if from == own || of == own || self.replica.get(of, &LinkInfo::key(from)).is_none() {
-            return;
-        }
-        let value = self.replica.get(from, &LinkInfo::key(of));
-        if let Some(info) = value.and_then(LinkInfo::decode) {
-            let source = if info.dialled {
-                AddressSource::Reached
-            } else {
-                AddressSource::Seen
-            };
-            self.dialer.learn(of, info.address, source, now);
-            self.schedule_persist(now);
-        }
-    }
-
-    /// Schedules an announcement of the position of `owner` to a neighbour that may have lost its
-    /// direct link to that owner.
-    fn announce_to(&mut self, neighbour: PeerId, owner: PeerId, now: Instant) {
-        let Some(conn) = self.active.get(&neighbour) else {
-            return;
-        };
-        if let Some(link) = self.links.get_mut(conn)
-            && neighbour != owner
-            && owner != self.config.id
-        {
-            link.lazy.insert(owner);
-            self.schedule_announce(now);
-        }
-    }
-
-    fn schedule_announce(&mut self, now: Instant) {
-        if self.announce_at.is_none() {
-            let wait = self.rng.random_range(LAZY_PUSH_DELAY);
-            self.announce_at = Some(now + wait + 2 * self.round_trip());
-        }
-    }
-
-    /// Returns the mean round-trip time of all sessions.
-    fn round_trip(&self) -> Duration {
-        let known = self.links.values().filter_map(|link| link.rtt);
-        let (sum, count) = known.fold((Duration::ZERO, 0), |(sum, count), rtt| {
-            (sum + rtt, count + 1)
-        });
-        sum / count.max(1)
-    }
-
-    /// Pushes this peer's own changes, forwards those of other peers and sends pending prunes.
-    pub(crate) fn push_changes(&mut self, now: Instant) {
-        if self.changed.remove(&self.config.id).is_some() {
-            self.push_own();
-        }
-        self.forward_at = None;
-        if self.next_forward > now && !self.changed.is_empty() {
-            self.forward_at = Some(self.next_forward);
-        } else if !self.changed.is_empty() {
-            let wait = FORWARD_DELAY_PER_OWNER * self.changed.len() as u32;
-            self.next_forward = now + wait.min(MAX_FORWARD_DELAY);
-            for (owner, before) in std::mem::take(&mut self.changed) {
-                self.cache.mark_dirty(owner, now);
-                self.forward(owner, before, now);
-            }
-        }
-        for (conn, owners) in std::mem::take(&mut self.prunes) {
-            let owners = owners.into_iter().collect();
-            self.send_on(conn, Message::Prune(owners));
-        }
-    }
-
-    fn push_own(&mut self) {
-        let own = self.config.id;
-        let all: Vec<_> = self.active.values().copied().collect();
-        for conn in all {
-            let link = self.links.get(&conn).filter(|link| link.synced);
-            if let Some(view) = link.and_then(|link| link.views.get(&own)) {
-                self.push(conn, own, view.known);
-            }
-        }
-    }
-
-    fn forward(&mut self, owner: PeerId, before: Position, now: Instant) {
-        let mine = self.replica.position(owner);
+    fn forward(&mut self, owner: PeerId, before: Position, cx: &mut Context<'_>) {
+        let mine = cx.replica.position(owner);
         let is_urgent = self.urgent.remove(&owner);
-        let mut pushes = Vec::new();
         let mut announces = false;
-        for (peer, conn) in &self.active {
+        for (peer, conn) in cx.sessions.active() {
             // This neighbour receives the updates directly from the owner.
-            if self.topology.covered(owner, *peer) {
+            if cx.router.topology().covered(owner, *peer) {
                 continue;
             }
-            let Some(link) = self.links.get_mut(conn) else {
+            let Some(neighbour) = self.neighbours.get_mut(conn) else {
                 continue;
             };
-            let view = link.views.get(&owner).copied().unwrap_or_default();
+            let view = neighbour.views.get(&owner).copied().unwrap_or_default();
             if view.known >= mine {
                 continue;
             }
-            if view.eager && link.synced {
-                pushes.push((*conn, view.known));
+            if view.eager && neighbour.is_synced {
+                self.push(*conn, owner, view.known.max(before), cx);
             } else {
-                link.lazy.insert(owner);
+                neighbour.lazy.insert(owner);
                 announces = true;
             }
         }
         if announces {
-            self.schedule_announce(now);
+            self.schedule_announce(cx);
         }
         if announces && is_urgent {
-            let soon = now + URGENT_LAZY_PUSH_DELAY + self.round_trip();
+            let soon = cx.now + URGENT_LAZY_PUSH_DELAY + cx.sessions.mean_rtt();
             self.announce_at = self.announce_at.map(|at| at.min(soon));
         }
-        for (conn, known) in pushes {
-            self.push(conn, owner, known.max(before));
-        }
     }
 
-    /// Sends the pending lazy-push announcements.
-    pub(crate) fn announce(&mut self) {
-        let all: Vec<_> = self.active.values().copied().collect();
-        for conn in all {
-            let Some(link) = self.links.get_mut(&conn).filter(|link| link.synced) else {
-                continue;
-            };
-            let lazy = std::mem::take(&mut link.lazy);
-            let peer = link.session.peer;
-            let unknown: Vec<_> = lazy
-                .into_iter()
-                .filter(|owner| {
-                    let known = link.views.get(owner).map(|view| view.known);
-                    let has_more = known.unwrap_or_default() < self.replica.position(*owner);
-                    has_more && !self.topology.covered(*owner, peer)
-                })
-                .collect();
-            let digest = self.replica.digest_of(unknown, false);
-            self.send_digest(conn, digest);
+    fn schedule_announce(&mut self, cx: &mut Context<'_>) {
+        if self.announce_at.is_none() {
+            let wait = cx.rng.random_range(LAZY_PUSH_DELAY);
+            self.announce_at = Some(cx.now + wait + 2 * cx.sessions.mean_rtt());
         }
     }
-
-    /// Repairs the broadcast trees that used the lost session, by grafting onto a random neighbour.
-    pub(crate) fn repair_trees(&mut self, lost: ConnId) {
-        let lost_parents = self.parents.iter().filter(|(_, conn)| **conn == lost);
-        let lost_requests = self
-            .requests
-            .iter()
-            .filter(|(_, (_, conn, _))| *conn == lost);
-        let mut orphans: Vec<_> = lost_parents.map(|(owner, _)| *owner).collect();
-        orphans.extend(lost_requests.map(|(owner, _)| *owner));
-        orphans.retain(|owner| !self.active.contains_key(owner));
-        orphans.sort();
-        orphans.dedup();
-        self.parents.retain(|_, conn| *conn != lost);
-        self.requests.retain(|_, (_, conn, _)| *conn != lost);
-        if orphans.is_empty() || self.active.is_empty() {
-            return;
-        }
-        let chosen = self.rng.random_range(0..self.active.len());
-        if let Some(conn) = self.active.values().nth(chosen).copied() {
-            let digest = self.replica.digest_of(orphans, true);
-            self.send_digest(conn, digest);
-        }
-    }
-}
-
-/// Returns the addresses advertised in `delta` by any instance other than `instance`. For a delta
-/// with this peer's own records, these may belong to a host with the same key.
-fn duplicate_addresses(delta: &Delta, instance: u64) -> Vec<SocketAddr> {
-    delta
-        .entries
-        .iter()
-        .filter(|entry| entry.key == PeerInfo::key())
-        .filter_map(|entry| PeerInfo::decode(entry.value.as_ref()?))
-        .filter(|info| info.instance != instance)
-        .flat_map(|info| info.addresses)
-        .collect()
 }

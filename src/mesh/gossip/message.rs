@@ -90,6 +90,16 @@ pub struct Delta {
     pub signature: Option<Signature>,
 }
 
+impl Delta {
+    /// Returns the receiver's position after applying the delta.
+    pub(crate) fn position(&self) -> Position {
+        Position {
+            epoch: self.epoch,
+            version: self.to,
+        }
+    }
+}
+
 /// The sender's positions for a set of owners. The receiver requests any updates it is missing.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Digest {

@@ -195,10 +195,7 @@ impl Replica {
     }
 
     fn apply_delta(&mut self, delta: Delta, from: PeerId, now: Instant) -> Applied {
-        let theirs = Position {
-            epoch: delta.epoch,
-            version: delta.to,
-        };
+        let theirs = delta.position();
         if delta.owner == self.own {
             return if theirs > self.position(self.own) {
                 Applied::Own(theirs)
@@ -283,10 +280,7 @@ impl Replica {
         let owner = self.owners.get(&delta.owner);
         let known = owner.and_then(|owner| owner.signature.as_ref());
         let before = owner.filter(|_| !snapshot);
-        let position = Position {
-            epoch: delta.epoch,
-            version: delta.to,
-        };
+        let position = delta.position();
         let hash = signed_hash(position, delta.collected, before, &delta.entries);
         signature.verify(delta.owner, &hash, known)
     }
@@ -339,10 +333,7 @@ impl Replica {
     /// Returns whether a delta is newer than the replica and has a valid signature.
     pub(crate) fn is_update(&self, delta: &Delta) -> bool {
         let before = self.position(delta.owner);
-        let theirs = Position {
-            epoch: delta.epoch,
-            version: delta.to,
-        };
+        let theirs = delta.position();
         theirs > before && self.verify(delta, self.is_snapshot(delta))
     }
 

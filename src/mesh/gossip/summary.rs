@@ -5,33 +5,28 @@
 //! checksums differ.
 
 use super::message::{Digest, Message, Position};
+use super::replica::Replica;
 use crate::common::types::PeerId;
-use crate::mesh::state::{ConnId, MeshState};
 
 /// Number of ranges. The high bits of the first byte of a peer ID select the range.
 const RANGES: usize = 32;
 const RANGE_WIDTH: usize = 256 / RANGES;
 
-impl MeshState {
-    /// Starts an anti-entropy round with a neighbour.
-    pub(crate) fn send_summary(&mut self, conn: ConnId) {
-        let summary = summary(self.replica.positions());
-        self.send_on(conn, Message::Summary(summary));
-    }
+/// Returns the message that starts an anti-entropy round.
+pub(super) fn summarize(replica: &Replica) -> Message {
+    Message::Summary(summary(replica.positions()))
+}
 
-    /// Replies to a summary with a digest for each range that differs.
-    pub(crate) fn handle_summary(&mut self, conn: ConnId, theirs: &[u32]) {
-        let synced = self.links.get(&conn).is_some_and(|link| link.synced);
-        if !synced || theirs.len() != RANGES {
-            return;
-        }
-        let mine = summary(self.replica.positions());
-        let pairs = mine.iter().zip(theirs).enumerate();
-        for (range, _) in pairs.filter(|(_, (mine, theirs))| mine != theirs) {
-            let digest = digest(range, self.replica.positions());
-            self.send_digest(conn, digest);
-        }
+/// Returns a digest for each range in which a neighbour's summary differs from the replica.
+pub(super) fn differences(replica: &Replica, theirs: &[u32]) -> Vec<Digest> {
+    if theirs.len() != RANGES {
+        return Vec::new();
     }
+    let mine = summary(replica.positions());
+    (0..RANGES)
+        .filter(|range| mine[*range] != theirs[*range])
+        .map(|range| digest(range, replica.positions()))
+        .collect()
 }
 
 fn range_of(owner: PeerId) -> usize {

@@ -9,8 +9,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
+use super::ConnId;
 use super::refusal::Penalty;
-use crate::mesh::state::ConnId;
 
 /// Maximum number of inbound handshakes in progress.
 const MAX_HALF_OPEN: usize = 128;

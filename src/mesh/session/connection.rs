@@ -21,9 +21,8 @@ use super::framing::{self, Opener, Sealer};
 use super::handshake::{Established, Handshake, Role};
 use super::keepalive;
 use super::refusal::{Penalty, Refusal};
+use super::{ConnId, Session};
 use crate::mesh::gossip::message::Message;
-use crate::mesh::handle::Mesh;
-use crate::mesh::state::{ConnId, Session};
 use crate::mesh::{MeshCounters, datagrams};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -46,6 +45,35 @@ const LOW_WATERMARK: usize = 512 * 1024;
 const WRITE_BATCH_SIZE: usize = 64 * 1024;
 
 const READ_BUFFER_SIZE: usize = 8 * 1024;
+
+/// Receives the output of connection tasks.
+pub(crate) trait Handler: Clone + Send + Sync + 'static {
+    fn handle_event(&self, conn: ConnId, event: ConnectionEvent);
+
+    /// Handles a received message. The connection is not read until this completes.
+    fn handle_message(&self, conn: ConnId, message: Message) -> impl Future<Output = ()> + Send;
+}
+
+/// A change in the state of a connection.
+#[derive(Debug)]
+pub(crate) enum ConnectionEvent {
+    /// The handshake has completed.
+    Established(Session),
+    /// The connection attempt or the handshake failed. `penalty` is charged to `remote`.
+    Failed {
+        remote: SocketAddr,
+        refusal: Refusal,
+        penalty: Penalty,
+    },
+    /// The connection carries tunnel datagrams instead of a session.
+    Datagrams(TcpStream),
+    /// A keepalive reply is overdue, so something must be sent.
+    Silent,
+    /// The send queue has drained after deltas were dropped.
+    CaughtUp,
+    /// The session was closed by the remote peer or by a transport failure.
+    Closed(String),
+}
 
 /// The send queue of a connection. Dropping it closes the connection once it has been flushed.
 #[derive(Debug)]
@@ -140,18 +168,22 @@ pub(crate) async fn dial(
     address: SocketAddr,
     local: Arc<Credentials>,
     outbox: SendQueueReceiver,
-    mesh: Mesh,
+    handler: impl Handler,
 ) {
     let error = match timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await {
         Ok(Ok(stream)) => {
             let role = Role::Initiator;
-            return run(conn, stream, address, role, local, outbox, mesh).await;
+            return run(conn, stream, address, role, local, outbox, handler).await;
         }
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("timed out after {} s", DIAL_TIMEOUT.as_secs()),
     };
-    let refusal = Refusal::Unreachable(error);
-    mesh.change(|shell| shell.handle_failure(conn, address, &refusal, Penalty::None));
+    let failed = ConnectionEvent::Failed {
+        remote: address,
+        refusal: Refusal::Unreachable(error),
+        penalty: Penalty::None,
+    };
+    handler.handle_event(conn, failed);
 }
 
 /// Performs the handshake and runs the session until either side closes it.
@@ -162,19 +194,23 @@ pub(crate) async fn run(
     role: Role,
     local: Arc<Credentials>,
     outbox: SendQueueReceiver,
-    mesh: Mesh,
+    handler: impl Handler,
 ) {
     let (local_address, established) = match authenticate(&mut stream, role, &local).await {
         Ok(Some(session)) => session,
         Ok(None) => {
-            return mesh.change(|shell| shell.handle_datagrams(conn, stream));
+            return handler.handle_event(conn, ConnectionEvent::Datagrams(stream));
         }
         Err((penalty, refusal)) => {
-            mesh.change(|shell| shell.handle_failure(conn, remote, &refusal, penalty));
+            let failed = ConnectionEvent::Failed {
+                remote,
+                refusal,
+                penalty,
+            };
+            handler.handle_event(conn, failed);
             return linger(stream).await;
         }
     };
-    tracing::debug!(%remote, peer = %established.peer, "authenticated");
     let session = Session {
         peer: established.peer,
         nickname: established.details.nickname.clone(),
@@ -184,8 +220,8 @@ pub(crate) async fn run(
         local: canonical(local_address),
         listen_port: established.details.port,
     };
-    mesh.change(|shell| shell.handle_session(conn, session));
-    run_session(conn, stream, established, outbox, mesh).await;
+    handler.handle_event(conn, ConnectionEvent::Established(session));
+    run_session(conn, stream, established, outbox, handler).await;
 }
 
 /// Performs the handshake, with a timeout, and returns the local address and the result.
@@ -272,12 +308,11 @@ async fn run_session(
     stream: TcpStream,
     established: Established,
     outbox: SendQueueReceiver,
-    mesh: Mesh,
+    handler: impl Handler,
 ) {
     let (sealer, opener) = framing::split(established.transport, &established.trailing);
     let counters = Arc::clone(&outbox.counters);
-    // The ping only has to trigger a TCP acknowledgement, so the pong is ignored.
-    let ping = || mesh.change(|shell| shell.send(conn, &Message::Ping(0)));
+    let ping = || handler.handle_event(conn, ConnectionEvent::Silent);
     let watched = stream.as_fd().try_clone_to_owned();
     let (mut reader, mut writer) = stream.into_split();
     let watch = async {
@@ -287,12 +322,12 @@ async fn run_session(
         }
     };
     let reason = tokio::select! {
-        reason = read_loop(conn, &mut reader, opener, &counters, &mesh) => Some(reason),
-        written = write_loop(conn, &mut writer, sealer, outbox, &mesh) => written.err(),
+        reason = read_loop(conn, &mut reader, opener, &counters, &handler) => Some(reason),
+        written = write_loop(conn, &mut writer, sealer, outbox, &handler) => written.err(),
         reason = watch => Some(reason),
     };
     match reason {
-        Some(reason) => mesh.change(|shell| shell.handle_closed(conn, &reason)),
+        Some(reason) => handler.handle_event(conn, ConnectionEvent::Closed(reason)),
         None => {
             if let Ok(stream) = reader.reunite(writer) {
                 linger(stream).await;
@@ -307,7 +342,7 @@ async fn read_loop(
     reader: &mut OwnedReadHalf,
     mut opener: Opener,
     counters: &Mutex<MeshCounters>,
-    mesh: &Mesh,
+    handler: &impl Handler,
 ) -> String {
     loop {
         loop {
@@ -317,9 +352,8 @@ async fn read_loop(
                 Err(error) => return error.to_string(),
             };
             match message {
-                Ok(Some(message)) => mesh.handle_message(conn, message).await,
-                // Skip an unknown message type from a newer peer.
-                Ok(None) => {}
+                Ok(Some(message)) => handler.handle_message(conn, message).await,
+                Ok(None) => tracing::debug!("skipping an unknown message type from a newer peer"),
                 Err(error) => return error.to_string(),
             }
         }
@@ -344,7 +378,7 @@ async fn write_loop(
     writer: &mut OwnedWriteHalf,
     mut sealer: Sealer,
     mut outbox: SendQueueReceiver,
-    mesh: &Mesh,
+    handler: &impl Handler,
 ) -> Result<(), String> {
     while let Some(message) = outbox.next().await {
         let mut wire = Vec::new();
@@ -362,7 +396,7 @@ async fn write_loop(
             Err(_) => return Err("write timed out: the remote peer is not reading".to_owned()),
         }
         if outbox.has_caught_up() {
-            mesh.change(|shell| shell.state.handle_caught_up(conn));
+            handler.handle_event(conn, ConnectionEvent::CaughtUp);
         }
     }
     Ok(())

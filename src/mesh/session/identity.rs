@@ -15,7 +15,9 @@ use crate::common::types::{ParseError, PeerId};
 use crate::common::warnings::{Warning, Warnings};
 use crate::linux::clock;
 use crate::mesh::signature::{Signer, x25519_key};
-use crate::mesh::state::MIN_IDENTITY_LIFETIME;
+
+/// Minimum time between two regenerations of the identity.
+pub(crate) const MIN_IDENTITY_LIFETIME: Duration = Duration::from_secs(3600);
 
 /// Name of the identity document in the store.
 const DOCUMENT: &str = "identity";

@@ -5,11 +5,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use socket2::{Domain, Protocol, Socket, Type};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 
 use super::connection::canonical;
-use crate::mesh::handle::Mesh;
 
 /// Length of the kernel's accept queue.
 const BACKLOG: i32 = 256;
@@ -58,27 +57,30 @@ fn bind_to(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(socket.into())
 }
 
-/// Accepts connections until the task is cancelled. If there is no listener, retries binding first.
+/// Accepts connections until the task is cancelled. If there is no listener, retries binding first,
+/// and passes the outcome of each attempt to `on_bound`.
 pub(crate) async fn run(
-    mesh: Mesh,
     mut listener: Option<TcpListener>,
     host: Option<IpAddr>,
     port: u16,
+    on_bound: impl Fn(Result<SocketAddr, String>),
+    on_accepted: impl Fn(TcpStream, SocketAddr),
 ) {
     loop {
         let Some(bound) = &listener else {
             sleep(REBIND_DELAY).await;
             let bound = bind(host, port);
             let address = bound.as_ref().map_err(Clone::clone).and_then(local_address);
-            mesh.change(|shell| shell.set_listening(address));
+            on_bound(address);
             listener = bound.ok();
             continue;
         };
         match bound.accept().await {
-            Ok((stream, remote)) => {
-                mesh.change(|shell| shell.accept(stream, canonical(remote), &mesh));
+            Ok((stream, remote)) => on_accepted(stream, canonical(remote)),
+            Err(error) => {
+                tracing::debug!(%error, "failed to accept a connection");
+                sleep(ACCEPT_DELAY).await;
             }
-            Err(_) => sleep(ACCEPT_DELAY).await,
         }
     }
 }

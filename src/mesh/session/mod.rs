@@ -10,3 +10,39 @@ mod keepalive;
 pub(crate) mod listener;
 pub(crate) mod membership;
 pub(crate) mod refusal;
+pub(crate) mod table;
+
+use std::net::SocketAddr;
+
+use self::membership::Member;
+use crate::common::types::PeerId;
+
+/// Identifies a connection from the time it is dialled or accepted until it closes. Never reused.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ConnId(pub u64);
+
+/// The authenticated remote peer of a connection, and the connection's addresses.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Session {
+    /// The peer.
+    pub peer: PeerId,
+    /// The peer's nickname.
+    pub nickname: String,
+    /// The peer's swarm node, if the handshake verified swarm membership.
+    pub member: Option<Member>,
+    /// The peer's instance number.
+    pub instance: u64,
+    /// The remote address of the connection.
+    pub remote: SocketAddr,
+    /// The local address of the connection.
+    pub local: SocketAddr,
+    /// The TCP port on which the peer listens.
+    pub listen_port: u16,
+}
+
+impl Session {
+    /// Returns the address at which the peer listens, unless a NAT is in between.
+    pub(crate) fn listen_address(&self) -> SocketAddr {
+        SocketAddr::new(self.remote.ip(), self.listen_port)
+    }
+}

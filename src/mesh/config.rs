@@ -1,0 +1,105 @@
+//! Configuration of the mesh and of its state machine.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use super::dial::KnownPeer;
+use super::session::membership::Swarm;
+use super::signature::Signer;
+use crate::common::types::{PeerId, Secret};
+use crate::config::{Paths, PeerAddress};
+use crate::resolver::Resolver;
+
+/// Default TCP port of the mesh, the same as the control port of the original Weave Net.
+const DEFAULT_PORT: u16 = 6783;
+
+/// Configuration for [`Mesh::start`](crate::mesh::Mesh::start).
+#[derive(Debug, Clone)]
+pub struct MeshConfig {
+    /// The nickname of this peer.
+    pub nickname: String,
+    /// The version of the daemon.
+    pub version: String,
+    /// The address to listen on, or `None` for all addresses.
+    pub bind: Option<IpAddr>,
+    /// The addresses to advertise. If empty, the bind address is used; failing that, the local
+    /// addresses of the sessions and of the default routes.
+    pub advertise: Vec<IpAddr>,
+    /// The address on which to receive frames, or `None` to use the session address.
+    pub data_path: Option<IpAddr>,
+    /// The TCP port to listen on, and the default port of targets. 0 selects an ephemeral port.
+    pub port: u16,
+    /// The shared password with which peers authenticate each other.
+    pub password: Option<Secret>,
+    /// The previous password, which is also accepted during a password rotation.
+    pub old_password: Option<Secret>,
+    /// This host's swarm credentials, which authenticate peers if no password is set.
+    pub swarm: Swarm,
+    /// Whether to dial peers that are discovered through gossip.
+    pub discovery: bool,
+    /// Maximum number of concurrent sessions.
+    pub conn_limit: usize,
+    /// The initial targets, grouped by source (`settings`, ...).
+    pub targets: Vec<(String, Vec<PeerAddress>)>,
+    /// Resolves the host names of targets.
+    pub resolver: Resolver,
+    /// The directory in which other peers' records are cached until the host reboots. `None`
+    /// disables the cache.
+    pub cache: Option<PathBuf>,
+}
+
+impl Default for MeshConfig {
+    fn default() -> Self {
+        Self {
+            nickname: String::new(),
+            version: env!("CARGO_PKG_VERSION").to_owned(),
+            bind: None,
+            advertise: Vec::new(),
+            data_path: None,
+            port: DEFAULT_PORT,
+            password: None,
+            old_password: None,
+            swarm: Swarm::None,
+            discovery: true,
+            conn_limit: 200,
+            targets: Vec::new(),
+            resolver: Resolver::new(Paths::of_host()),
+            cache: None,
+        }
+    }
+}
+
+/// Initial configuration of a [`MeshState`](crate::mesh::state::MeshState).
+#[derive(Debug, Clone)]
+pub struct MeshStateConfig {
+    /// The identifier of this peer.
+    pub id: PeerId,
+    /// The start counter of this identity. Must increase with every start and stay below 2^31.
+    pub epoch: u64,
+    /// The instance number, which increases with every start. Of two hosts with the same key, the
+    /// one with the higher number must regenerate its identity.
+    pub instance: u64,
+    /// The nickname of this peer.
+    pub nickname: String,
+    /// The version of its daemon.
+    pub version: String,
+    /// The addresses to advertise, in order of preference.
+    pub addresses: Vec<SocketAddr>,
+    /// The address on which to receive frames, if it differs from the session address.
+    pub data_path: Option<IpAddr>,
+    /// Whether to dial peers that are discovered through gossip.
+    pub discovery: bool,
+    /// Maximum number of concurrent sessions.
+    pub conn_limit: usize,
+    /// How long a peer may be unreachable before it is removed permanently.
+    pub forget_after: Duration,
+    /// The peers persisted by the previous instance.
+    pub known: Vec<KnownPeer>,
+    /// When the identity was regenerated to resolve a duplicate, if it was.
+    pub renewed: Option<Instant>,
+    /// Signs this peer's records and messages. `None` disables both signing and verification, which
+    /// speeds up simulations of large meshes.
+    pub signer: Option<Arc<Signer>>,
+}

@@ -1,0 +1,120 @@
+//! Detects and resolves duplicate identities, which result from cloning a host with its state.
+//!
+//! Of two hosts with the same key, the one with the higher instance number regenerates its
+//! identity. Other peers can report a duplicate, but only a handshake with it counts as proof.
+
+use std::net::SocketAddr;
+use std::time::Instant;
+
+use super::action::{Action, Actions};
+use super::gossip::message::{Delta, Goodbye, Message};
+use super::gossip::records::PeerInfo;
+use super::problems::Problems;
+use super::rate_limit::RateLimit;
+use super::session::identity::MIN_IDENTITY_LIFETIME;
+use super::session::table::Sessions;
+use super::session::{ConnId, Session};
+
+/// The reason for closing a session because of a duplicate identity.
+pub(super) const CLOSE_REASON: &str = "duplicate peer identity";
+
+/// Maximum number of dials per minute to verify reports of a duplicate.
+const MAX_DIALS: usize = 8;
+
+/// Handles other hosts that have this peer's key.
+#[derive(Debug)]
+pub(super) struct DuplicateDetector {
+    instance: u64,
+    /// When the identity was last regenerated.
+    renewed: Option<Instant>,
+    dials: RateLimit,
+}
+
+impl DuplicateDetector {
+    pub(super) fn new(instance: u64, renewed: Option<Instant>) -> Self {
+        Self {
+            instance,
+            renewed,
+            dials: RateLimit::per_minute(MAX_DIALS),
+        }
+    }
+
+    /// Returns the addresses that another instance advertises in a delta of this peer's own
+    /// records. They may belong to a duplicate.
+    pub(super) fn suspects(&self, delta: &Delta) -> Vec<SocketAddr> {
+        delta
+            .entries
+            .iter()
+            .filter(|entry| entry.key == PeerInfo::key())
+            .filter_map(|entry| PeerInfo::decode(entry.value.as_ref()?))
+            .filter(|info| info.instance != self.instance)
+            .flat_map(|info| info.addresses)
+            .collect()
+    }
+
+    /// Returns whether the rate limit allows another dial to verify a report.
+    pub(super) fn may_dial(&mut self, now: Instant) -> bool {
+        self.dials.try_acquire(now)
+    }
+
+    /// Handles a session with a host that has this peer's key, and regenerates the identity if it
+    /// is this host that must. Returns a description of the conflict.
+    pub(super) fn handle_session(
+        &self,
+        session: &Session,
+        problems: &mut Problems,
+        actions: &mut Actions,
+        now: Instant,
+    ) -> String {
+        let evidence = format!("{} has the same identity as this host", session.remote);
+        let is_recent = |at| now.duration_since(at) < MIN_IDENTITY_LIFETIME;
+        // The other host compares the same two numbers and reaches the same decision.
+        let outcome = if self.instance <= session.instance {
+            "that host must generate a new one"
+        } else if self.renewed.is_some_and(is_recent) {
+            "keeping it because this host generated it less than an hour ago"
+        } else {
+            let evidence = evidence.clone();
+            actions.push(Action::RegenerateIdentity { evidence });
+            "generating a new one"
+        };
+        problems.warn(format!("{evidence}; {outcome}"));
+        evidence
+    }
+}
+
+/// Handles live sessions with two different hosts that share a key, by sending each the other's
+/// address.
+///
+/// Returns the sessions with the higher instance number, which the caller must close.
+pub(super) fn arbitrate(
+    conns: [ConnId; 2],
+    sessions: &Sessions,
+    problems: &mut Problems,
+    actions: &mut Actions,
+) -> Vec<ConnId> {
+    let [Some(one), Some(two)] = conns.map(|conn| sessions.get(conn)) else {
+        return Vec::new();
+    };
+    let (loser, winner, winner_conn) = if one.session().instance > two.session().instance {
+        (one, two, conns[1])
+    } else {
+        (two, one, conns[0])
+    };
+    actions.send(winner_conn, Message::DuplicateAt(vec![loser.address()]));
+    problems.warn(format!(
+        "two hosts share the identity of peer {}; the host at {} must generate a new one",
+        loser.peer().short(),
+        loser.session().remote
+    ));
+    let mut losers = sessions.conns_of(loser.peer());
+    losers.retain(|conn| {
+        let instance = sessions.get(*conn).map(|link| link.session().instance);
+        instance == Some(loser.session().instance)
+    });
+    for conn in &losers {
+        actions.send(*conn, Message::DuplicateAt(vec![winner.address()]));
+        actions.send(*conn, Message::Goodbye(Goodbye::DuplicateIdentity));
+    }
+    losers
+}
