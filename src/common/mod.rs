@@ -10,5 +10,6 @@ pub(crate) mod socket_file;
 pub(crate) mod spans;
 pub mod store;
 pub mod task;
+pub(crate) mod tick;
 pub mod types;
 pub mod warnings;

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use super::host::HostDatapath;
+use crate::common::tick;
 use crate::common::warnings::{Warning, Warnings};
 
 /// Interval between checks that the datapath's namespace is still mounted. The mount matters only
@@ -33,6 +34,6 @@ pub async fn keep_namespace_pinned(datapath: Arc<HostDatapath>, warnings: Warnin
                 warnings.set(topic, Warning::new(message, remedy));
             }
         }
-        tokio::time::sleep(NAMESPACE_CHECK_INTERVAL).await;
+        tick::sleep(NAMESPACE_CHECK_INTERVAL).await;
     }
 }

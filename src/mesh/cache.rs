@@ -135,14 +135,24 @@ pub(super) fn write(dir: &Path, update: &CacheWrite) -> io::Result<()> {
             _ => Ok(()),
         };
     }
-    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    let mut open = OpenOptions::new();
-    open.create(true).mode(0o600);
-    if !update.replace {
-        return open.append(true).open(path)?.write_all(&update.bytes);
+    match write_file(&path, update) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => {
+            DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+            write_file(&path, update)
+        }
+        written => written,
+    }
+}
+
+fn write_file(path: &Path, update: &CacheWrite) -> io::Result<()> {
+    let mut options = OpenOptions::new();
+    options.create(true).write(true).mode(0o600);
+    // Only an existing file must be replaced atomically, because readers skip a truncated tail.
+    if !update.replace || !path.try_exists()? {
+        return options.append(true).open(path)?.write_all(&update.bytes);
     }
     let new = path.with_extension("new");
-    open.write(true)
+    options
         .truncate(true)
         .open(&new)?
         .write_all(&update.bytes)?;

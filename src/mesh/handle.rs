@@ -201,11 +201,17 @@ impl Mesh {
 
     /// Sets the address on which this host receives frames, or `None` to use the session address.
     pub fn set_data_path(&self, address: Option<IpAddr>) {
-        self.change(|shell| shell.set_data_path(address));
+        // This is polled, so do not wake the driver task for nothing.
+        if self.lock().config().data_path != address {
+            self.change(|shell| shell.set_data_path(address));
+        }
     }
 
     /// Updates this host's swarm credentials.
     pub fn set_swarm(&self, swarm: Swarm) {
+        if self.lock().config().swarm == swarm {
+            return;
+        }
         self.change(|shell| {
             // The new membership starts from the stored list of removed nodes, so flush pending
             // removals to that list first.
@@ -300,7 +306,9 @@ impl Mesh {
                 }
             }
             tokio::select! {
-                () = self.0.changed.notified() => {}
+                // The scheduler runs a notified task next. Let the other connections deliver their
+                // messages first, so that one round of deferred work covers all of them.
+                () = self.0.changed.notified() => tokio::task::yield_now().await,
                 () = sleep_until(next.into()) => {}
                 _ = host_check.tick() => self.change(Shell::check_host),
             }

@@ -139,6 +139,10 @@ impl Shell {
         shell
     }
 
+    pub(super) fn config(&self) -> &MeshConfig {
+        &self.config
+    }
+
     /// Processes timers and deferred work. Returns the next deadline and the pending cache updates.
     pub(super) fn advance(&mut self, handler: &impl Handler) -> (Instant, Vec<CacheWrite>) {
         self.state.handle_timeout(Instant::now());
@@ -422,10 +426,8 @@ impl Shell {
 
     /// Updates this host's swarm credentials.
     pub(super) fn set_swarm(&mut self, swarm: Swarm) {
-        if self.config.swarm != swarm {
-            self.config.swarm = swarm;
-            self.renew_membership();
-        }
+        self.config.swarm = swarm;
+        self.renew_membership();
     }
 
     /// Recomputes this host's membership. If it is in a swarm but cannot prove it, all peers are
@@ -485,11 +487,9 @@ impl Shell {
 
     /// Sets the address on which this host receives frames.
     pub(super) fn set_data_path(&mut self, address: Option<IpAddr>) {
-        if self.config.data_path != address {
-            self.config.data_path = address;
-            self.state.handle_data_path(address, Instant::now());
-            self.check_addresses();
-        }
+        self.config.data_path = address;
+        self.state.handle_data_path(address, Instant::now());
+        self.check_addresses();
     }
 
     /// Polls the wall clock and the host's addresses, for which there are no change notifications.

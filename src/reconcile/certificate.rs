@@ -16,10 +16,10 @@ use pkcs8::EncryptedPrivateKeyInfoRef;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::watch;
-use tokio::time::sleep;
 use zeroize::Zeroizing;
 
 use crate::common::store::Store;
+use crate::common::tick;
 use crate::config::{Paths, read_small};
 use crate::docker::engine::Engine;
 use crate::docker::mirror;
@@ -157,7 +157,7 @@ impl Certificates {
             self.refresh(Some(&engine)).await;
             mesh.set_swarm(self.swarm.clone());
             mesh.set_data_path(self.data_path().filter(|_| listens_everywhere));
-            sleep(POLL_INTERVAL).await;
+            tick::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -236,7 +236,13 @@ impl Certificates {
             .map_or(Path::new(DEFAULT_DATA_ROOT), |location| {
                 location.data_root.as_path()
             });
-        dockerd_mounts::resolve(&self.paths.resolve(data_root)).join(name)
+        let data_root = self.paths.resolve(data_root);
+        // Without a socket there is no dockerd, and searching for one would scan all of `/proc` at
+        // every poll.
+        if matches!(self.paths.docker_socket().try_exists(), Ok(false)) {
+            return data_root.join(name);
+        }
+        dockerd_mounts::resolve(&data_root).join(name)
     }
 
     /// Reads a file under the data root. Blocking is acceptable, as the file is in the page cache.

@@ -12,8 +12,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
-use tokio::time::sleep;
 
+use crate::common::tick;
 use crate::common::types::{EndpointId, NetworkId};
 use crate::docker::engine::Engine;
 use crate::docker::mirror::Containers;
@@ -43,7 +43,7 @@ pub(super) async fn run(
     let (mut idle_endpoints, mut idle_networks) =
         (IdleTracker(BTreeMap::new()), IdleTracker(BTreeMap::new()));
     loop {
-        sleep(SCAN_INTERVAL).await;
+        tick::sleep(SCAN_INTERVAL).await;
         let mut endpoints = without_sandbox(&joined.borrow(), &run_dir);
         let mut all = networks.endpoints_by_network();
         all.retain(|network, _| !foreign(network));

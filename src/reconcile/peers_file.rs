@@ -8,9 +8,8 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
-
 use super::context::Context;
+use crate::common::tick;
 use crate::common::warnings::Warning;
 use crate::config::PeerAddress;
 
@@ -53,7 +52,7 @@ pub(super) async fn watch(context: Arc<Context>) {
             }
             last = Some(parsed);
         }
-        sleep(POLL_INTERVAL).await;
+        tick::sleep(POLL_INTERVAL).await;
     }
 }
 

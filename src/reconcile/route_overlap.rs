@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
-use tokio::time::sleep;
 
 use super::context::Context;
+use crate::common::tick;
 use crate::common::warnings::Warning;
 use crate::linux::link::Link;
 use crate::linux::route::Route;
@@ -30,7 +30,7 @@ pub(super) async fn watch_routes(context: Arc<Context>) {
             Ok(routes) => warnings.note("routes", overlap_warning(range, &routes, &exposed)),
             Err(error) => tracing::debug!(%error, "failed to list the host's routes"),
         }
-        sleep(ROUTES_INTERVAL).await;
+        tick::sleep(ROUTES_INTERVAL).await;
     }
 }
 

@@ -9,8 +9,8 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::sleep;
 
+use crate::common::tick;
 use crate::common::warnings::{Warning, Warnings};
 use crate::docker::engine::Engine;
 use crate::docker::mirror::Containers;
@@ -31,7 +31,7 @@ pub(super) async fn watch(
 ) {
     let mut previous = BTreeSet::new();
     loop {
-        sleep(INTERVAL).await;
+        tick::sleep(INTERVAL).await;
         let endpoints = joined.borrow().clone();
         let running = containers.borrow().clone();
         let suspects: BTreeSet<String> = running

@@ -19,6 +19,7 @@ use super::choice::Reason;
 use super::probe_schedule::{self, ActivePeers};
 use super::selector::{Action, PathSelector};
 use super::vxlan_probe::{ProbeResult, Target, VxlanProbes};
+use crate::common::tick;
 use crate::common::types::PeerId;
 use crate::common::warnings::{Warning, Warnings};
 use crate::datapath::{DatapathError, HostDatapath};
@@ -102,8 +103,8 @@ impl Shell {
         mut accepted: mpsc::Receiver<TcpStream>,
         mut updates: mpsc::UnboundedReceiver<Update>,
     ) {
-        let mut check = tokio::time::interval(TUNNEL_RETRY_INTERVAL);
-        let mut probe_round = tokio::time::interval(probe_schedule::PROBE_INTERVAL);
+        let mut check = tick::interval(TUNNEL_RETRY_INTERVAL);
+        let mut probe_round = tick::interval(probe_schedule::PROBE_INTERVAL);
         // Start the tunnel first: container traffic is waiting for it, and probing takes time.
         self.check_tunnel().await;
         loop {

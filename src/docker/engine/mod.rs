@@ -31,6 +31,7 @@ use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
 use crate::common::http_client;
+use crate::common::tick;
 
 /// The newest API version that this client has been tested with (Engine 28.5).
 pub const MAX_API_VERSION: (u16, u16) = (1, 51);
@@ -38,6 +39,10 @@ pub const MAX_API_VERSION: (u16, u16) = (1, 51);
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between attempts to reconnect to the Engine.
 const RETRY_DELAY: Duration = Duration::from_millis(250);
+/// Time within which an Engine that is being restarted normally listens again.
+const RESTART_TIME: Duration = Duration::from_secs(3);
+/// Delay between attempts after that, since the Engine may stay stopped indefinitely.
+const IDLE_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum duration of an Engine shutdown. systemd kills the Engine after 90 s.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Timeout for listing containers or tasks. Listing 50,000 containers takes several seconds.
@@ -141,8 +146,13 @@ impl Engine {
     /// retrying a request that failed to connect.
     pub async fn wait_until_reachable(&self) {
         sleep(RETRY_DELAY).await;
+        let since = Instant::now();
         while self.is_stopped().await || UnixStream::connect(&self.socket).await.is_err() {
-            sleep(RETRY_DELAY).await;
+            if since.elapsed() < RESTART_TIME {
+                sleep(RETRY_DELAY).await;
+            } else {
+                tick::sleep(IDLE_RETRY_DELAY).await;
+            }
         }
     }
 

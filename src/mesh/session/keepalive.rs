@@ -10,13 +10,13 @@
 
 use std::io;
 use std::os::fd::{AsFd, OwnedFd};
-use std::sync::LazyLock;
 use std::time::Duration;
 
 use socket2::{SockRef, TcpKeepalive};
 use tokio::net::TcpStream;
-use tokio::time::{Instant, sleep_until};
+use tokio::time::sleep_until;
 
+use crate::common::tick;
 use crate::linux::tcp;
 
 /// Idle time before the first keepalive probe, and the interval between probes. The kernel accepts
@@ -49,7 +49,7 @@ pub(super) async fn wait_until_dead(connection: OwnedFd, send_probe: impl Fn()) 
     // There is nothing to check until the silence can have reached the first threshold.
     let mut remaining = PROBE_AFTER;
     loop {
-        sleep_until(next_poll(remaining)).await;
+        sleep_until(tick::after(remaining, POLL_INTERVAL)).await;
         match tcp::silence(connection.as_fd()) {
             Ok(silence) if silence >= DEAD_AFTER => {
                 return format!(
@@ -65,11 +65,4 @@ pub(super) async fn wait_until_dead(connection: OwnedFd, send_probe: impl Fn()) 
             Err(error) => return error.to_string(),
         }
     }
-}
-
-/// Returns the first tick of the shared schedule that is more than `remaining` away.
-fn next_poll(remaining: Duration) -> Instant {
-    static FIRST: LazyLock<Instant> = LazyLock::new(Instant::now);
-    let ticks = (FIRST.elapsed() + remaining).as_millis() / POLL_INTERVAL.as_millis();
-    *FIRST + POLL_INTERVAL * (ticks as u32 + 1)
 }

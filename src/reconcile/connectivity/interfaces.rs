@@ -7,9 +7,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
-
 use super::{Context, arguments};
+use crate::common::tick;
 use crate::common::types::EndpointId;
 use crate::common::warnings::Warning;
 use crate::datapath::{HostDatapath, port_name};
@@ -31,7 +30,7 @@ struct Interface {
 pub async fn run(context: Context, datapath: Arc<HostDatapath>) {
     let mut suspects = Suspects::default();
     loop {
-        sleep(POLL_INTERVAL).await;
+        tick::sleep(POLL_INTERVAL).await;
         // Endpoints are read first, because a port exists before Docker reports its endpoint.
         let mut broken = interfaces(&context);
         if !broken.is_empty() {
