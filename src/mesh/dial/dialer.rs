@@ -19,8 +19,8 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 
 use super::view::ActiveView;
-use crate::common::backoff::Backoff;
 use super::{AddressSource, KnownPeer, Neighbourhood};
+use crate::common::backoff::Backoff;
 use crate::common::types::PeerId;
 use crate::mesh::session::ConnId;
 use crate::mesh::{ConnectionState, ConnectionStatus, DialOutcome, Refusal, TargetStatus};
