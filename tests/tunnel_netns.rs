@@ -5,6 +5,7 @@ mod stopwatch;
 use std::collections::BTreeMap;
 use std::io::IoSlice;
 use std::net::{SocketAddr, UdpSocket};
+use std::num::NonZeroUsize;
 use std::process::{Child, Command, Output as Outcome, Stdio};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Barrier, Mutex, Weak};
@@ -224,6 +225,7 @@ impl Lab {
                 address: None,
                 port: 6783,
                 streams: StreamAddresses::default(),
+                workers: NonZeroUsize::new(4),
             };
             let (mesh, me) = (self.mesh.clone(), host.peer);
             Tunnel::start(config, move |output| {
@@ -574,8 +576,8 @@ fn vlan_tagged_and_non_ip_frames_arrive_unchanged() {
                 from.write(&[IoSlice::new(&header), IoSlice::new(&frame)])
                     .unwrap();
                 thread::sleep(Duration::from_millis(10));
-                let mut buffer = vec![0; 70_000];
-                std::iter::from_fn(|| to.read(&mut buffer).ok().map(|len| buffer[..len].to_vec()))
+                let mut buffer = Vec::with_capacity(70_000);
+                std::iter::from_fn(|| to.read(&mut buffer).ok().map(|()| buffer.clone()))
                     .any(|read| read[VNET_HEADER..] == frame)
             });
         }

@@ -46,6 +46,7 @@ impl Transports {
             address: Some(address),
             port: PORT,
             streams: Default::default(),
+            workers: None,
         };
         let tunnel = Tunnel::start(config, move |output| {
             if let Output::Message(to, payload) = output {

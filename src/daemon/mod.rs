@@ -12,6 +12,7 @@ mod readiness;
 pub(crate) mod supervisor;
 
 use std::io;
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -187,6 +188,9 @@ async fn build(
         address: settings.host,
         port: settings.port.control(),
         vxlan_port: settings.port.vxlan(),
+        tunnel_workers: settings
+            .tunnel_workers
+            .and_then(|count| NonZeroUsize::new(count.into())),
         policy: policy.clone(),
         former_senders,
     };

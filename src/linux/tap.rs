@@ -6,7 +6,7 @@
 #![allow(unsafe_code)]
 
 use std::fs::{self, File, OpenOptions};
-use std::io::{self, IoSlice, Read, Write};
+use std::io::{self, IoSlice, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
@@ -175,12 +175,20 @@ impl Tap {
         check(got).is_ok()
     }
 
-    /// Reads one frame preceded by its virtio-net header, and returns their total length.
+    /// Replaces the contents of `buffer` with one frame, preceded by its virtio-net header. A frame
+    /// that exceeds the buffer's capacity is truncated.
     ///
     /// # Errors
     /// Returns `WouldBlock` if no frame is queued. Any other error means that the device is gone.
-    pub fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        (&self.file).read(buffer)
+    pub fn read(&self, buffer: &mut Vec<u8>) -> io::Result<()> {
+        buffer.clear();
+        let (start, capacity) = (buffer.as_mut_ptr(), buffer.capacity());
+        // SAFETY: the kernel writes at most `capacity` bytes to the vector's allocation.
+        let len = unsafe { libc::read(self.descriptor(), start.cast(), capacity) };
+        let len = usize::try_from(len).map_err(|_| io::Error::last_os_error())?;
+        // SAFETY: the kernel has initialised this many bytes.
+        unsafe { buffer.set_len(len.min(capacity)) };
+        Ok(())
     }
 
     /// Writes one frame from several buffers. The first must start with the virtio-net header.

@@ -23,8 +23,6 @@ const MAX_SEGMENTS: usize = 64;
 const MAX_SEND: usize = 65_507;
 /// Maximum number of messages per `sendmmsg` call.
 const SEND_BATCH: usize = 32;
-/// Size of each receive buffer. A GRO message holds up to 65,535 bytes.
-const RECEIVE_BUFFER: usize = 64 * 1024;
 /// Messages per `recvmmsg` call while GRO is coalescing. The total of 1 MiB fits in a core's L2
 /// cache.
 const RECEIVE_BATCH_GRO: usize = 16;
@@ -194,20 +192,12 @@ impl UdpSocket {
 
     /// Sends `transmits`, calling `failed` for datagrams that cannot be sent.
     ///
-    /// If the socket's send buffer is full, this blocks when `wait` is true and drops datagrams
-    /// otherwise.
-    pub fn send(
-        &self,
-        buffer: &[u8],
-        transmits: &[Transmit],
-        wait: bool,
-        mut failed: impl FnMut(SendFailure),
-    ) {
-        let flags = if wait { 0 } else { libc::MSG_DONTWAIT };
+    /// Never blocks. If the socket's send buffer is full, datagrams fail with `WouldBlock`.
+    pub fn send(&self, buffer: &[u8], transmits: &[Transmit], mut failed: impl FnMut(SendFailure)) {
         let mut rest = transmits;
         while let Some(first) = rest.first() {
             if !self.segmentation() && first.needs_gso() {
-                self.send_without_gso(buffer, first, flags, &mut failed);
+                self.send_without_gso(buffer, first, &mut failed);
                 rest = &rest[1..];
                 continue;
             }
@@ -217,11 +207,11 @@ impl UdpSocket {
                 rest.iter().take_while(|one| !one.needs_gso()).count()
             };
             let batch = &rest[..singles.min(SEND_BATCH)];
-            match self.send_batch(buffer, batch, flags) {
+            match self.send_batch(buffer, batch) {
                 Ok(sent) => rest = &rest[sent.max(1)..],
                 Err(error) => {
                     rest = &rest[1..];
-                    self.recover(buffer, first, flags, error, &mut failed);
+                    self.recover(buffer, first, error, &mut failed);
                 }
             }
         }
@@ -232,12 +222,8 @@ impl UdpSocket {
     /// # Errors
     /// Returns the OS error, such as `EMSGSIZE` if the datagram exceeds the device's MTU.
     pub fn send_one(&self, to: SocketAddr, datagram: &[u8]) -> io::Result<()> {
-        self.send_single(to, datagram, libc::MSG_DONTWAIT)
-    }
-
-    fn send_single(&self, to: SocketAddr, datagram: &[u8], flags: libc::c_int) -> io::Result<()> {
         self.socket
-            .send_to_with_flags(datagram, &self.mapped(to).into(), flags)
+            .send_to_with_flags(datagram, &self.mapped(to).into(), libc::MSG_DONTWAIT)
             .map(drop)
     }
 
@@ -245,21 +231,20 @@ impl UdpSocket {
         &self,
         buffer: &[u8],
         transmit: &Transmit,
-        flags: libc::c_int,
         error: io::Error,
         failed: &mut impl FnMut(SendFailure),
     ) {
         let needs_gso = transmit.needs_gso();
         match error.raw_os_error() {
-            Some(libc::EINTR) => self.send_without_gso(buffer, transmit, flags, failed),
+            Some(libc::EINTR) => self.send_without_gso(buffer, transmit, failed),
             // GSO requires checksum offload, which this device lacks (see `udp_send_skb`).
             Some(libc::EIO) if needs_gso => {
                 self.set_segmentation(false);
-                self.send_without_gso(buffer, transmit, flags, failed);
+                self.send_without_gso(buffer, transmit, failed);
             }
             // Datagrams that are rejected as a GSO message may still be accepted individually.
             Some(libc::EINVAL | libc::EMSGSIZE) if needs_gso => {
-                self.send_without_gso(buffer, transmit, flags, failed);
+                self.send_without_gso(buffer, transmit, failed);
             }
             _ => failed(SendFailure {
                 tag: transmit.tag,
@@ -273,12 +258,11 @@ impl UdpSocket {
         &self,
         buffer: &[u8],
         transmit: &Transmit,
-        flags: libc::c_int,
         failed: &mut impl FnMut(SendFailure),
     ) {
         for start in transmit.range.clone().step_by(transmit.segment.max(1)) {
             let end = transmit.range.end.min(start + transmit.segment);
-            if let Err(error) = self.send_single(transmit.to, &buffer[start..end], flags) {
+            if let Err(error) = self.send_one(transmit.to, &buffer[start..end]) {
                 failed(SendFailure {
                     tag: transmit.tag,
                     datagrams: 1,
@@ -288,12 +272,7 @@ impl UdpSocket {
         }
     }
 
-    fn send_batch(
-        &self,
-        buffer: &[u8],
-        batch: &[Transmit],
-        flags: libc::c_int,
-    ) -> io::Result<usize> {
+    fn send_batch(&self, buffer: &[u8], batch: &[Transmit]) -> io::Result<usize> {
         let mut addresses = [const { MaybeUninit::<SockAddr>::uninit() }; SEND_BATCH];
         let mut iovecs = [const { MaybeUninit::<libc::iovec>::uninit() }; SEND_BATCH];
         let mut controls = [const { MaybeUninit::<Control>::uninit() }; SEND_BATCH];
@@ -333,7 +312,7 @@ impl UdpSocket {
                 self.socket.as_raw_fd(),
                 messages.as_mut_ptr().cast(),
                 count as libc::c_uint,
-                flags as _,
+                libc::MSG_DONTWAIT as _,
             )
         };
         usize::try_from(sent).map_err(|_| io::Error::last_os_error())
@@ -372,11 +351,12 @@ impl UdpSocket {
         };
         let mut messages = [const { MaybeUninit::<libc::mmsghdr>::uninit() }; RECEIVE_BATCH];
         let mut iovecs = [const { MaybeUninit::<libc::iovec>::uninit() }; RECEIVE_BATCH];
-        let slots = buffers.data.chunks_exact_mut(buffers.each);
-        for (at, data) in slots.take(wanted).enumerate() {
+        for (at, data) in buffers.data.iter_mut().take(wanted).enumerate() {
+            data.clear();
+            data.reserve(buffers.each);
             let iovec = iovecs[at].write(libc::iovec {
                 iov_base: data.as_mut_ptr().cast(),
-                iov_len: data.len(),
+                iov_len: buffers.each,
             });
             // SAFETY: `msghdr` is plain data for which all zeroes is a valid value.
             let mut header: libc::msghdr = unsafe { mem::zeroed() };
@@ -409,6 +389,8 @@ impl UdpSocket {
             // SAFETY: the first `wanted` messages were initialised above, and `count <= wanted`.
             let message = unsafe { message.assume_init_ref() };
             let len = (message.msg_len as usize).min(buffers.each);
+            // SAFETY: the capacity is at least `each`, and the kernel has initialised `len` bytes.
+            unsafe { buffers.data[at].set_len(len) };
             let segment = buffers.controls[at].segment(message.msg_hdr.msg_controllen);
             let segment = segment.unwrap_or(len).clamp(1, len.max(1));
             buffers.aggregated |= segment < len;
@@ -445,7 +427,7 @@ impl AsFd for UdpSocket {
 
 /// Reusable buffers for one batch of incoming messages.
 pub struct ReceiveBuffers {
-    data: Vec<u8>,
+    data: Vec<Vec<u8>>,
     each: usize,
     addresses: Vec<libc::sockaddr_storage>,
     controls: Vec<Control>,
@@ -454,16 +436,12 @@ pub struct ReceiveBuffers {
 }
 
 impl ReceiveBuffers {
-    /// Allocates buffers large enough for GRO. Pages become resident only when they are used.
-    pub fn new() -> Self {
-        Self::of(RECEIVE_BUFFER)
-    }
-
-    /// Allocates buffers of `each` bytes per message. Longer datagrams are truncated.
+    /// Creates buffers of `each` bytes per message. Longer messages are truncated, and with GRO a
+    /// message holds up to 65,535 bytes. Pages become resident only when they are used.
     pub fn of(each: usize) -> Self {
         let nowhere = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0);
         Self {
-            data: vec![0; each * RECEIVE_BATCH],
+            data: vec![Vec::new(); RECEIVE_BATCH],
             each,
             // SAFETY: `sockaddr_storage` is plain data for which all zeroes is a valid value.
             addresses: vec![unsafe { mem::zeroed() }; RECEIVE_BATCH],
@@ -482,25 +460,12 @@ impl ReceiveBuffers {
 
     /// Returns the metadata and payload of the entry at index `at`.
     pub fn entry(&mut self, at: usize) -> (Received, &mut [u8]) {
-        let received = self.received[at];
-        let start = self.offset(at);
-        (received, &mut self.data[start..start + received.len])
+        (self.received[at], &mut self.data[at])
     }
 
-    /// Returns the whole backing buffer. Use [`offset`](Self::offset) to locate an entry.
-    pub fn bytes(&self) -> &[u8] {
-        &self.data
-    }
-
-    /// Returns the offset of an entry in [`bytes`](Self::bytes).
-    pub const fn offset(&self, at: usize) -> usize {
-        at * self.each
-    }
-}
-
-impl Default for ReceiveBuffers {
-    fn default() -> Self {
-        Self::new()
+    /// Returns the vector that holds the payload of an entry. The caller may swap it for another.
+    pub fn buffer(&mut self, at: usize) -> &mut Vec<u8> {
+        &mut self.data[at]
     }
 }
 
@@ -620,7 +585,7 @@ mod tests {
     }
 
     fn receive_all(socket: &UdpSocket, total: usize) -> Vec<Vec<u8>> {
-        let mut buffers = ReceiveBuffers::new();
+        let mut buffers = ReceiveBuffers::of(65_535);
         let (mut datagrams, mut bytes) = (Vec::new(), 0);
         while bytes < total {
             let mut fds = [PollFd::new(socket.as_fd(), PollFlags::POLLIN)];
@@ -645,7 +610,7 @@ mod tests {
             segment: 1000,
             tag: 7,
         });
-        one.send(&buffer, &transmits, true, |failure| panic!("{failure:?}"));
+        one.send(&buffer, &transmits, |failure| panic!("{failure:?}"));
         let datagrams = receive_all(&two, buffer.len());
         assert_eq!(datagrams.len(), 11);
         assert_eq!(datagrams.concat(), buffer);
@@ -674,7 +639,7 @@ mod tests {
         });
         let mut failures = Vec::new();
         let failed = |failure: SendFailure| failures.push((failure.tag, failure.datagrams));
-        one.send(&[0; 100], &transmits, true, failed);
+        one.send(&[0; 100], &transmits, failed);
         assert_eq!(failures, [(1, 3)]);
         assert_eq!(receive_all(&two, 100).len(), 2);
     }

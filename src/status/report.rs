@@ -433,6 +433,7 @@ pub(crate) mod examples {
                 peer(3),
             ],
             drops: BTreeMap::from([("unknown_session".to_owned(), 1)]),
+            congestion_drops: 0,
             problem: None,
         }
     }

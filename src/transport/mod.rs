@@ -28,6 +28,7 @@ pub mod vxlan_senders;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::num::NonZeroUsize;
 
 pub use self::shell::run;
 use crate::network::Policy;
@@ -41,6 +42,8 @@ pub struct Config {
     pub port: u16,
     /// The VXLAN UDP port.
     pub vxlan_port: u16,
+    /// Number of the tunnel's worker threads, or `None` for the default.
+    pub tunnel_workers: Option<NonZeroUsize>,
     /// Which transports may carry frames.
     pub policy: Policy,
     /// The hosts that the VXLAN filter allowed when the daemon started.

@@ -253,6 +253,7 @@ impl Shell {
             address: self.selector.config.address,
             port: self.selector.config.port,
             streams: self.streams.clone(),
+            workers: self.selector.config.tunnel_workers,
         };
         let (updates_tx, datapath) = (self.updates_tx.clone(), Arc::clone(&self.datapath));
         let output = move |output| {

@@ -44,6 +44,7 @@ impl Host {
             address: None,
             port: 7000,
             vxlan_port: 7001,
+            tunnel_workers: None,
             policy: Policy {
                 encrypt,
                 trusted: Vec::new(),

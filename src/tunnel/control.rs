@@ -1,64 +1,30 @@
 //! The tunnel's control thread.
 //!
 //! It drives key negotiation, probes every candidate path to each peer, selects the best working
-//! one, and publishes the result in the table that the sender and receiver threads read.
+//! one, and publishes the result in the table that the workers read.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::mpsc::{Receiver, RecvTimeoutError, Sender};
+use std::sync::mpsc::{Receiver, RecvTimeoutError};
 use std::time::{Duration, Instant};
 
 use nix::libc;
 
 use super::crypto::key_rotation::{KeyEvent, PeerKeys};
 use super::crypto::seal::{ReceiveKey, SendKey};
-use super::io::receiver::seal_probe;
+use super::events::Event;
+use super::io::shared::Shared;
 use super::io::stream::StreamAddresses;
 use super::packet::wire::{BodyKind, MAX_HOPS, Probe, RelayHeader};
 use super::path::probe::{BASE_PLPMTU, MAX_PLPMTU, Prober};
-use super::path::table::{Path, PeerEntry, Segment, Shared};
+use super::path::table::{Path, PeerEntry, Segment};
 use super::{Output, PathState, PeerRoute, TunnelPeerStatus, inner_mtu};
 use crate::common::types::{PeerId, SegmentId};
 use crate::linux::udp::UdpSocket;
 
 /// A request from the daemon, executed on the control thread.
 pub(super) type Command = Box<dyn FnOnce(&mut Control, Instant) + Send>;
-
-/// An event reported by the sender or receiver thread.
-pub(super) enum Event {
-    /// The first packet arrived for the receive key with this index.
-    FirstUse(u32),
-    /// A peer's newest packet arrived from a new address.
-    Roamed(PeerId, SocketAddr),
-    /// A probe reply arrived.
-    ProbeAcked(PeerId, Probe),
-    /// A packet could not be relayed because there is no path to this peer.
-    Unrouted(PeerId),
-    /// The paths to this peer should be probed now: either a send failed with `EMSGSIZE`, or a
-    /// probe arrived from a peer that is considered down.
-    ProbeNeeded(PeerId),
-}
-
-/// Bounded, non-blocking queue of events for the control thread.
-///
-/// Events are dropped when the queue is full. This is safe because their causes recur.
-#[derive(Clone)]
-pub(crate) struct Events {
-    pub(super) inputs: Sender<Input>,
-    pub(super) queued: Arc<AtomicUsize>,
-}
-
-impl Events {
-    pub(super) fn push(&self, event: Event) {
-        if self.queued.load(Ordering::Relaxed) < MAX_EVENTS {
-            self.queued.fetch_add(1, Ordering::Relaxed);
-            // Fails only during shutdown, when events no longer matter.
-            let _ = self.inputs.send(Input::Event(event));
-        }
-    }
-}
 
 /// An input that wakes the control thread.
 pub(super) enum Input {
@@ -70,8 +36,6 @@ pub(super) enum Input {
 /// How long all paths must be down before the keys are renegotiated. A peer that has restarted has
 /// lost its keys and cannot reply to probes.
 const RENEW_AFTER: Duration = Duration::from_secs(5);
-/// Maximum number of queued events.
-const MAX_EVENTS: usize = 1024;
 /// Maximum number of additional inputs handled before running timers and publishing the table.
 const MAX_INPUT_BATCH: usize = 256;
 
@@ -79,13 +43,11 @@ const MAX_INPUT_BATCH: usize = 256;
 pub(super) struct Control {
     pub(super) me: PeerId,
     pub(super) keys: PeerKeys,
-    pub(super) socket: Arc<UdpSocket>,
     pub(super) shared: Arc<Shared>,
     pub(super) output: Box<dyn Fn(Output) + Send>,
     pub(super) peers: BTreeMap<PeerId, Peer>,
     pub(super) segments: BTreeMap<SegmentId, Segment>,
     pub(super) receive: BTreeMap<u32, Arc<ReceiveKey>>,
-    pub(super) queued: Arc<AtomicUsize>,
     pub(super) streams: StreamAddresses,
     /// Number of probers created so far. It forms the upper half of each prober's sequence numbers,
     /// so a reply can match only one prober.
@@ -99,7 +61,7 @@ pub(super) struct Control {
 }
 
 pub(super) struct Peer {
-    /// The state published to the sender and receiver threads.
+    /// The state published to the workers.
     entry: PeerEntry,
     /// Route set by the daemon, or `None` if only the remote side wants the connection.
     route: Option<PeerRoute>,
@@ -175,7 +137,7 @@ impl Control {
             Input::Stop => return false,
             Input::Command(command) => command(self, now),
             Input::Event(event) => {
-                self.queued.fetch_sub(1, Ordering::Relaxed);
+                self.shared.events.mark_received();
                 self.handle_event(event, now);
             }
         }
@@ -262,6 +224,7 @@ impl Control {
         }
         // Sending packets does not notify the key state machine, so poll it for key usage here.
         self.keys_deadline = Some(now);
+        self.shared.buffers.trim();
     }
 
     /// Re-evaluates all paths that depend on this peer's address, after the address has changed.
@@ -373,7 +336,7 @@ impl Control {
                 self.probers += 1;
                 Prober::new(self.probers << 32, MAX_PLPMTU, now)
             });
-            send_probes(prober, &self.socket, key, to, relay, now);
+            send_probes(prober, &self.shared.socket, key, to, relay, now);
         }
         let (new, path) = state.select_path(candidates);
         let entry = &mut state.entry;
@@ -439,14 +402,13 @@ impl Control {
     fn publish_peers(&mut self) {
         self.dirty = false;
         let peers = self.peers.values().map(|peer| peer.entry.clone()).collect();
-        let table = self.shared.latest().with_peers(peers, &self.receive);
+        let table = self.shared.table().with_peers(peers, &self.receive);
         self.shared.publish(table);
     }
 
     fn publish_segments(&self) {
         let segments = self.segments.values().cloned().collect();
-        self.shared
-            .publish(self.shared.latest().with_segments(segments));
+        self.shared.publish_segments(segments);
     }
 
     pub(super) fn peer_statuses(&self, now: Instant) -> Vec<TunnelPeerStatus> {
@@ -556,7 +518,7 @@ fn send_probes(
             seq: request.seq,
             seen: None,
         };
-        let Some(packet) = seal_probe(key, relay, BodyKind::Probe, &probe, request.size.into())
+        let Some(packet) = key.seal_probe(relay, BodyKind::Probe, &probe, request.size.into())
         else {
             return;
         };

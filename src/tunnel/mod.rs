@@ -1,22 +1,25 @@
 //! The tunnel: an encrypted, authenticated user-space transport for container traffic over UDP.
 //!
-//! Each segment's bridge has a TAP port. The tunnel runs three threads:
+//! Each segment's bridge has a TAP port. Frames on it may be GSO super-frames, which hold many
+//! segments behind one set of headers. There are two kinds of thread:
 //!
-//! - The sender reads frames from the TAPs, then segments, encrypts and sends them. A frame may be
-//!   a GSO super-frame, which holds many segments behind one set of headers.
-//! - The receiver decrypts and coalesces packets and writes them to the TAPs. It also sends the
-//!   containers' immediate replies.
+//! - Workers move frames from the TAPs and packets from the UDP socket into per-flow queues, and
+//!   serve those queues fairly. They segment, encrypt and send the frames, and they decrypt,
+//!   coalesce and deliver the packets.
 //! - The control thread handles keys, probes and everything else that is not per-packet work.
 //!
 //! Keys are negotiated end to end over the mesh, so a relay cannot decrypt the packets that it
 //! forwards. [`packet::wire`] describes the wire format and what an eavesdropper can learn.
 //!
-//! [`crypto`], [`packet`] and [`path`] are sans-IO. The threads are in [`io`] and `control`.
+//! [`crypto`], [`packet`], [`path`] and `fair_queue` are sans-IO. The threads are in [`io`] and
+//! `control`.
 
 mod control;
 pub mod crypto;
 #[cfg(test)]
 mod golden;
+mod events;
+mod fair_queue;
 pub mod io;
 pub mod packet;
 pub mod path;
@@ -24,7 +27,9 @@ pub mod stats;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::num::NonZeroUsize;
 use std::sync::Arc;
 use std::sync::mpsc::{self, channel, sync_channel};
 use std::thread::{self, JoinHandle};
@@ -35,20 +40,17 @@ use rand::SeedableRng;
 use rand_chacha::ChaCha20Rng;
 use thiserror::Error;
 
-use self::control::{Control, Events, Input};
+use self::control::{Control, Input};
 use self::crypto::cipher::Cipher;
 use self::crypto::handshake::Identity;
 use self::crypto::key_rotation::PeerKeys;
 use self::crypto::seal::RawKey;
-use self::io::forwarder::{Forwarder, SharedForwarder};
-use self::io::poller::TapPoller;
-use self::io::receiver::Receiver;
-use self::io::replies::InlineReplies;
-use self::io::sender::Sender;
+use self::events::Events;
+use self::io::shared::Shared;
 use self::io::stream::StreamAddresses;
+use self::io::worker::{Readers, Worker};
 use self::packet::frame::ETHERNET;
-use self::path::table::{Path, Reader, Segment, Shared};
-use self::stats::Drops;
+use self::path::table::{Path, Segment};
 pub use self::status::{TunnelPeerStatus, TunnelStatus};
 use crate::common::forwarding::Forwarding;
 use crate::common::types::{PeerId, SegmentId, Vni};
@@ -57,6 +59,9 @@ use crate::linux::udp::UdpSocket;
 
 /// Default UDP port of the tunnel. Weave Net used the same port for encrypted traffic.
 pub const PORT: u16 = 6783;
+/// Maximum default number of workers. Only one worker at a time can read from the kernel in each
+/// direction, so more workers would mostly wait.
+const MAX_DEFAULT_WORKERS: usize = 8;
 /// Timeout for a response from the control thread.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -72,6 +77,8 @@ pub struct TunnelConfig {
     pub port: u16,
     /// Local addresses that stand in for peers reached over TCP.
     pub streams: StreamAddresses,
+    /// Number of worker threads, or `None` for one per CPU, up to eight.
+    pub workers: Option<NonZeroUsize>,
 }
 
 /// Error returned by tunnel operations.
@@ -150,12 +157,9 @@ pub enum Output {
 }
 
 /// Handle to the running tunnel. Dropping it stops the tunnel.
-#[derive(Debug)]
 pub struct Tunnel {
     inputs: mpsc::Sender<Input>,
     shared: Arc<Shared>,
-    socket: Arc<UdpSocket>,
-    drops: Arc<Drops>,
     threads: Vec<JoinHandle<()>>,
 }
 
@@ -172,19 +176,14 @@ impl Tunnel {
             let port = config.port;
             TunnelError::Listen { port, source }
         })?;
-        let socket = Arc::new(socket);
-        let shared = Shared::new().map_err(|errno| TunnelError::Thread(errno.into()))?;
-        let shared = Arc::new(shared);
         let (inputs, queue) = channel();
-        let events = Events {
-            inputs: inputs.clone(),
-            queued: Arc::default(),
-        };
+        let event_inputs = inputs.clone();
+        // Sending fails only during shutdown, when events no longer matter.
+        let events = Events::new(move |event| drop(event_inputs.send(Input::Event(event))));
+        let shared = Arc::new(Shared::new(socket, events).map_err(TunnelError::Thread)?);
         let mut tunnel = Self {
             inputs,
             shared: shared.clone(),
-            socket: socket.clone(),
-            drops: Arc::default(),
             threads: Vec::new(),
         };
         let me = config.peer;
@@ -196,35 +195,27 @@ impl Tunnel {
         let control = Control {
             me,
             keys: PeerKeys::new(identity, ChaCha20Rng::from_seed(rand::random())),
-            socket: socket.clone(),
             shared: shared.clone(),
             output: Box::new(output),
             peers: BTreeMap::new(),
             segments: BTreeMap::new(),
             receive: BTreeMap::new(),
-            queued: events.queued.clone(),
             streams: config.streams,
             probers: 0,
             active: BTreeSet::new(),
             keys_deadline: None,
             dirty: false,
         };
-        let [sender_table, receiver_table] = Reader::all(&shared);
-        let poller = TapPoller::new(sender_table.wake()).map_err(TunnelError::Thread)?;
-        let forwarder =
-            SharedForwarder::new(Forwarder::new(socket.clone(), events.clone()), poller);
-        let sender = Sender::new(sender_table, forwarder.clone());
-        let receiver = Receiver::new(
-            me,
-            receiver_table,
-            socket,
-            InlineReplies::new(forwarder),
-            events,
-            tunnel.drops.clone(),
-        );
         tunnel.spawn("weave-control", move || control.run(&queue))?;
-        tunnel.spawn("weave-send", move || sender.run())?;
-        tunnel.spawn("weave-receive", move || receiver.run())?;
+        let cpus = thread::available_parallelism().map_or(1, NonZeroUsize::get);
+        let workers = config
+            .workers
+            .map_or(cpus.min(MAX_DEFAULT_WORKERS), NonZeroUsize::get);
+        let readers = Arc::new(Readers::new(me));
+        for number in 0..workers {
+            let worker = Worker::new(shared.clone(), readers.clone());
+            tunnel.spawn(&format!("weave-worker{number}"), move || worker.run())?;
+        }
         Ok(tunnel)
     }
 
@@ -260,14 +251,14 @@ impl Tunnel {
 
     /// Probes the paths to these peers. Paths that are not probed are assumed to still work.
     ///
-    /// Must be called every second, because it also drives key rotation.
+    /// Must be called every second, because it also drives key rotation and frees spare buffers.
     pub fn verify(&self, peers: BTreeSet<PeerId>) {
         self.command(move |control, now| control.verify(&peers, now));
     }
 
     /// Returns the peers that were sent unicast frames or relayed packets since the last call.
     pub fn take_used(&self) -> BTreeSet<PeerId> {
-        let table = self.shared.latest();
+        let table = self.shared.table();
         table
             .peers
             .iter()
@@ -297,24 +288,25 @@ impl Tunnel {
             let _ = reply.try_send(control.peer_statuses(now));
         });
         let peers = response.recv_timeout(STATUS_TIMEOUT);
-        let table = self.shared.latest();
+        let table = self.shared.table();
         let all_taps = |has: fn(TapOffloads) -> bool| {
             let mut taps = table.segments.iter().map(|segment| segment.tap.offloads());
             !table.segments.is_empty() && taps.all(has)
         };
         let offloads = [
-            ("udp_segment", self.socket.segmentation()),
-            ("udp_gro", self.socket.aggregation()),
+            ("udp_segment", self.shared.socket.segmentation()),
+            ("udp_gro", self.shared.socket.aggregation()),
             ("tap_checksum", all_taps(|tap| tap.checksum)),
             ("tap_tcp", all_taps(|tap| tap.tcp)),
             ("tap_udp", all_taps(|tap| tap.udp)),
         ];
         let in_use = offloads.into_iter().filter(|(_, in_use)| *in_use);
         Ok(TunnelStatus {
-            listening: self.socket.local_addr().ok(),
+            listening: self.shared.socket.local_addr().ok(),
             offloads: in_use.map(|(name, _)| name.to_owned()).collect(),
             peers: peers.map_err(|_| TunnelError::Unresponsive)?,
-            drops: self.drops.snapshot(),
+            drops: self.shared.drops.snapshot(),
+            congestion_drops: self.shared.scheduler.dropped(),
             problem: None,
         })
     }
@@ -332,6 +324,12 @@ impl Tunnel {
         let thread = thread::Builder::new().name(name.to_owned()).spawn(drive);
         self.threads.push(thread.map_err(TunnelError::Thread)?);
         Ok(())
+    }
+}
+
+impl fmt::Debug for Tunnel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Tunnel").finish_non_exhaustive()
     }
 }
 

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
+use super::crypto::seal::OpenError;
 use crate::linux::link::Traffic;
 
 /// Reason for dropping a packet or frame.
@@ -59,6 +60,15 @@ impl DropReason {
     ];
 }
 
+impl From<OpenError> for DropReason {
+    fn from(error: OpenError) -> Self {
+        match error {
+            OpenError::Replayed => Self::Replayed,
+            OpenError::Forged => Self::Forged,
+        }
+    }
+}
+
 /// Drop counters, one per [`DropReason`].
 #[derive(Debug, Default)]
 pub struct Drops([AtomicU64; DropReason::ALL.len()]);
@@ -91,8 +101,8 @@ impl Drops {
 
 /// Packet and byte counters for one direction.
 ///
-/// Aligned to a cache line to avoid false sharing, since each direction is mostly updated by a
-/// different thread.
+/// Aligned to a cache line to avoid false sharing, since the directions are often updated by
+/// different workers.
 #[derive(Debug, Default)]
 #[repr(align(64))]
 pub struct TrafficCounter {

@@ -171,8 +171,7 @@ impl Datagrams {
         self.shared.counters.add(&self.counted);
         // Treat send errors, such as a full queue or a vanished client, as packet loss.
         let lost = |_| ();
-        self.socket
-            .send(&self.scratch.out, &self.replies, false, lost);
+        self.socket.send(&self.scratch.out, &self.replies, lost);
         for (at, verdict) in self.deferred.drain(..) {
             let slots = match verdict {
                 Verdict::Wait => &self.shared.waiting,

@@ -214,8 +214,14 @@ fn tunnel(metrics: &mut Snapshot, report: &Report) {
             ([peer_labels.clone(), cause].concat(), *count)
         })
     });
-    let unattributed = tunnel.drops.iter().map(|(cause, count)| {
-        let labels = labels(&[("peer", &""), ("id", &""), ("cause", cause)]);
+    let congestion =
+        Some(("congestion", &tunnel.congestion_drops)).filter(|(_, count)| **count > 0);
+    let unattributed = tunnel
+        .drops
+        .iter()
+        .map(|(cause, count)| (cause.as_str(), count));
+    let unattributed = unattributed.chain(congestion).map(|(cause, count)| {
+        let labels = labels(&[("peer", &""), ("id", &""), ("cause", &cause)]);
         (labels, *count)
     });
     metrics.counters(

@@ -25,6 +25,10 @@ pub(super) fn tunnel(report: &Report, text: &mut Text) {
     if !tunnel.drops.is_empty() {
         text.add_line(format!("dropped (unknown peer): {}", drops(&tunnel.drops)));
     }
+    if tunnel.congestion_drops > 0 {
+        let count = tunnel.congestion_drops;
+        text.add_line(format!("dropped (congestion control): {count}"));
+    }
     text.headers("PEER  PATH  TO  RTT  MTU  CIPHER  KEY AGE  SENT  RECEIVED  RELAYED  DROPPED");
     for peer in &tunnel.peers {
         let state = match peer.path.as_str() {

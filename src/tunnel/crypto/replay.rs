@@ -1,28 +1,34 @@
 //! Sliding-window replay protection, using the ring-buffer bitmap of RFC 6479.
 
-/// Number of words in the bitmap. One is spare, so that the window can advance a word at a time.
-const WORDS: usize = 257;
-const BITS: u64 = 64;
-
-/// Maximum distance behind the highest counter at which a packet is still accepted.
+/// Number of words in the bitmap (128 KiB). One is spare, so that the window can advance a word at
+/// a time.
 ///
-/// 16,384 full-size packets correspond to 180 ms at 1 Gb/s.
-pub const WINDOW: u64 = (WORDS as u64 - 1) * BITS;
+/// Flows overtake each other in the queues, and a worker may be preempted while the others carry
+/// on. The window of a million packets covers half a second at 23 Gb/s.
+const WORDS: u64 = 16 * 1024;
+const BITS: u64 = 64;
 
 /// Tracks which packet counters have been received.
 #[derive(Debug, Clone)]
 pub struct ReplayWindow {
     /// The highest received counter plus one.
     next: u64,
-    bitmap: [u64; WORDS],
+    /// Grows with the counters up to `words`, so that only busy keys pay for the large window.
+    bitmap: Vec<u64>,
+    words: u64,
 }
 
 impl ReplayWindow {
     /// Creates an empty window.
     pub const fn new() -> Self {
+        Self::with_words(WORDS)
+    }
+
+    const fn with_words(words: u64) -> Self {
         Self {
             next: 0,
-            bitmap: [0; WORDS],
+            bitmap: Vec::new(),
+            words,
         }
     }
 
@@ -36,10 +42,10 @@ impl ReplayWindow {
         if counter >= self.next {
             return counter != u64::MAX;
         }
-        if self.next - counter > WINDOW {
+        if self.next - counter > (self.words - 1) * BITS {
             return false;
         }
-        let (word, bit) = bit_position(counter);
+        let (word, bit) = self.bit_position(counter);
         self.bitmap[word] & bit == 0
     }
 
@@ -52,7 +58,7 @@ impl ReplayWindow {
         if latest {
             self.advance(counter);
         }
-        let (word, bit) = bit_position(counter);
+        let (word, bit) = self.bit_position(counter);
         self.bitmap[word] |= bit;
         if latest {
             Accepted::Latest
@@ -62,13 +68,20 @@ impl ReplayWindow {
     }
 
     fn advance(&mut self, counter: u64) {
+        let len = (counter / BITS + 1).min(self.words);
+        self.bitmap.resize(len as usize, 0);
         let highest = self.next.checked_sub(1).map_or(0, |c| c / BITS);
-        let words = (counter / BITS - highest).min(WORDS as u64);
+        let words = (counter / BITS - highest).min(self.words);
         for ahead in 1..=words {
-            let (word, _) = bit_position((highest + ahead) * BITS);
+            let (word, _) = self.bit_position((highest + ahead) * BITS);
             self.bitmap[word] = 0;
         }
         self.next = counter + 1;
+    }
+
+    fn bit_position(&self, counter: u64) -> (usize, u64) {
+        let word = (counter / BITS) % self.words;
+        (word as usize, 1 << (counter % BITS))
     }
 }
 
@@ -89,11 +102,6 @@ pub enum Accepted {
     Replayed,
 }
 
-fn bit_position(counter: u64) -> (usize, u64) {
-    let word = (counter / BITS) % WORDS as u64;
-    (word as usize, 1 << (counter % BITS))
-}
-
 #[cfg(test)]
 mod tests {
     use std::collections::BTreeSet;
@@ -102,9 +110,25 @@ mod tests {
 
     use super::*;
 
+    /// A smaller window than the real one, which is quicker to wrap around.
+    const WINDOW: u64 = 256 * BITS;
+
+    const fn small_window() -> ReplayWindow {
+        ReplayWindow::with_words(WINDOW / BITS + 1)
+    }
+
+    #[test]
+    fn memory_grows_with_use_up_to_a_limit() {
+        let mut window = ReplayWindow::new();
+        window.accept(100);
+        assert_eq!(window.bitmap.len(), 2);
+        window.accept(1 << 33);
+        assert_eq!(window.bitmap.len() as u64, WORDS);
+    }
+
     #[test]
     fn jump_beyond_the_window_rejects_older_counters() {
-        let mut window = ReplayWindow::new();
+        let mut window = small_window();
         assert_eq!(window.accept(5), Accepted::Latest);
         assert_eq!(window.accept(5 + 10 * WINDOW), Accepted::Latest);
         assert_eq!(window.accept(6), Accepted::Replayed);
@@ -137,7 +161,7 @@ mod tests {
     proptest! {
         #[test]
         fn window_matches_a_set_based_model(counters in counters()) {
-            let mut window = ReplayWindow::new();
+            let mut window = small_window();
             let mut seen = BTreeSet::new();
             for counter in counters {
                 let highest = seen.last().copied();

@@ -1,8 +1,10 @@
 //! Authenticated encryption (sealing) and decryption (opening) of packets with session keys.
 //!
-//! The packet counter is the nonce, so a counter must never be used twice with the same key.
+//! The packet counter is the nonce, so a counter must never be used twice with the same key. All
+//! workers share a key's counter, and reserve ranges of it atomically.
 
 use std::fmt;
+use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
@@ -12,7 +14,10 @@ use zeroize::Zeroizing;
 use super::cipher::{Cipher, CipherKey};
 use super::replay::{Accepted, ReplayWindow};
 use crate::common::types::PeerId;
-use crate::tunnel::packet::wire::{HEADER, Header, OVERHEAD, TAG};
+use crate::tunnel::packet::wire::{
+    BODY_HEADER, BodyHeader, BodyKind, HEADER, Header, OVERHEAD, Outer, Probe, RELAY_HEADER,
+    RelayHeader, TAG,
+};
 
 /// Maximum number of packets sealed with one key.
 ///
@@ -103,6 +108,28 @@ impl SendKey {
         *head = header;
         self.key.seal(nonce(counter), &header, body, tail);
     }
+
+    /// Builds a sealed probe or probe reply, padded to at least `size` bytes. Returns `None` if the
+    /// key is exhausted.
+    pub fn seal_probe(
+        &self,
+        relay: Option<RelayHeader>,
+        kind: BodyKind,
+        probe: &Probe,
+        size: usize,
+    ) -> Option<Vec<u8>> {
+        let prefix = relay.map_or(0, |_| RELAY_HEADER);
+        let len = size.max(prefix + OVERHEAD + Probe::LEN);
+        let mut packet = vec![0; len];
+        if let Some(relay) = relay {
+            packet[..prefix].copy_from_slice(&relay.encode());
+        }
+        let inside = &mut packet[prefix + HEADER..];
+        inside[..BODY_HEADER].copy_from_slice(&BodyHeader::new(kind, 0).encode());
+        inside[BODY_HEADER..BODY_HEADER + Probe::LEN].copy_from_slice(&probe.encode());
+        self.seal(self.reserve_probe()?, &mut packet[prefix..]);
+        Some(packet)
+    }
 }
 
 impl fmt::Debug for SendKey {
@@ -159,27 +186,33 @@ impl ReceiveKey {
     /// Fails if the packet is replayed or not authentic. The replay window is then unchanged, but
     /// the contents of `packet` are unspecified.
     pub fn open<'a>(&self, packet: &'a mut [u8]) -> Result<(&'a mut [u8], bool), OpenError> {
-        if packet.len() < OVERHEAD {
-            return Err(OpenError::Forged);
-        }
-        let (header, sealed) = packet.split_at_mut(HEADER);
-        let counter = header
-            .last_chunk()
-            .copied()
-            .map_or(u64::MAX, u64::from_be_bytes);
-        let mut window = self.lock();
-        if !window.is_new(counter) {
+        if !self.lock().is_new(counter(packet)?) {
             return Err(OpenError::Replayed);
         }
-        let body = self
-            .key
-            .open(nonce(counter), header, sealed)
-            .ok_or(OpenError::Forged)?;
-        match window.accept(counter) {
-            Accepted::Latest => Ok((body, true)),
-            Accepted::Late => Ok((body, false)),
-            Accepted::Replayed => Err(OpenError::Replayed),
-        }
+        let (counter, body) = self.decrypt(packet)?;
+        Ok((body, accept(&mut self.lock(), counter)?))
+    }
+
+    /// Like [`open`](Self::open) for several packets, given as ranges of `buffer`. Returns one
+    /// result per packet. Workers contend for the replay window only once per call.
+    pub fn open_all(
+        &self,
+        buffer: &mut [u8],
+        packets: impl Iterator<Item = Range<usize>>,
+    ) -> Vec<Result<(), OpenError>> {
+        let decrypt = |range: Range<usize>| Ok(self.decrypt(&mut buffer[range])?.0);
+        let counters: Vec<Result<u64, OpenError>> = packets.map(decrypt).collect();
+        let mut window = self.lock();
+        let check = |counter: Result<u64, OpenError>| accept(&mut window, counter?).map(drop);
+        counters.into_iter().map(check).collect()
+    }
+
+    /// Authenticates and decrypts a packet without checking for replays.
+    fn decrypt<'a>(&self, packet: &'a mut [u8]) -> Result<(u64, &'a mut [u8]), OpenError> {
+        let counter = counter(packet)?;
+        let (header, sealed) = packet.split_at_mut(HEADER);
+        let body = self.key.open(nonce(counter), header, sealed);
+        Ok((counter, body.ok_or(OpenError::Forged)?))
     }
 
     fn lock(&self) -> MutexGuard<'_, ReplayWindow> {
@@ -190,6 +223,23 @@ impl ReceiveKey {
 impl fmt::Debug for ReceiveKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "ReceiveKey({:?}, {:08x})", self.peer, self.index)
+    }
+}
+
+/// Returns the counter of a sealed packet.
+fn counter(packet: &[u8]) -> Result<u64, OpenError> {
+    match Outer::decode(packet) {
+        Some(Outer::Sealed(header)) => Ok(header.counter),
+        _ => Err(OpenError::Forged),
+    }
+}
+
+/// Records an authenticated counter, and returns whether it is the highest so far.
+fn accept(window: &mut ReplayWindow, counter: u64) -> Result<bool, OpenError> {
+    match window.accept(counter) {
+        Accepted::Latest => Ok(true),
+        Accepted::Late => Ok(false),
+        Accepted::Replayed => Err(OpenError::Replayed),
     }
 }
 
@@ -231,6 +281,41 @@ mod tests {
             b"sixteen bytes..."
         );
         assert_eq!(receive.open(&mut packet.clone()), Err(OpenError::Replayed));
+    }
+
+    #[test]
+    fn concurrent_workers_never_share_a_counter() {
+        let (send, _) = keys(Cipher::Aes256Gcm);
+        let reserve = |count| {
+            let ranges = (0..1000).map(|_| send.reserve(count).unwrap());
+            ranges
+                .flat_map(|first| first..first + count)
+                .collect::<Vec<_>>()
+        };
+        let mut counters = std::thread::scope(|scope| {
+            let workers = [1, 2, 3, 45].map(|count| scope.spawn(move || reserve(count)));
+            workers.map(|worker| worker.join().unwrap()).concat()
+        });
+        counters.sort_unstable();
+        assert!(counters.into_iter().eq(0..51_000));
+    }
+
+    #[test]
+    fn slow_worker_opens_its_packets_exactly_once() {
+        let (send, receive) = keys(Cipher::Aes256Gcm);
+        let slow = seal(&send, b"sixteen bytes...");
+        // Other workers get half a second ahead, at two million packets per second.
+        send.reserve(1_000_000);
+        assert!(receive.open(&mut seal(&send, b"sixteen bytes...")).is_ok());
+        let mut forged = slow.clone();
+        forged[HEADER] ^= 1;
+        let mut buffer = [&forged[..], &slow, &slow].concat();
+        let packets = (0..3).map(|at| at * slow.len()..(at + 1) * slow.len());
+        assert_eq!(
+            receive.open_all(&mut buffer, packets),
+            [Err(OpenError::Forged), Ok(()), Err(OpenError::Replayed)]
+        );
+        assert_eq!(receive.open(&mut slow.clone()), Err(OpenError::Replayed));
     }
 
     #[test]

@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use nix::libc;
 
+use super::shared::Shared;
 use crate::common::types::Vni;
 use crate::linux::tap::{Gso, VnetHeader};
-use crate::linux::udp::{Transmit, UdpSocket};
-use crate::tunnel::control::{Event, Events};
+use crate::linux::udp::Transmit;
 use crate::tunnel::crypto::seal::SendKey;
+use crate::tunnel::events::Event;
 use crate::tunnel::fragment_count;
 use crate::tunnel::packet::frame::ETHERNET;
 use crate::tunnel::packet::gso::{MAX_PER_FRAME, Plan, Segments};
@@ -25,21 +26,18 @@ use crate::tunnel::stats::{DropReason, PeerCounters};
 const ARENA_SIZE: usize = 512 * 1024;
 /// Maximum size in bytes of a frame that is packed with others. Two such frames fit into one
 /// datagram on a 1,500-byte underlay.
-pub(crate) const MAX_PACKED_FRAME: usize = 700;
+const MAX_PACKED_FRAME: usize = 700;
 
 /// A batch of sealed packets waiting to be sent.
 pub(crate) struct Outbox {
-    socket: Arc<UdpSocket>,
-    events: Events,
+    shared: Arc<Shared>,
     arena: Vec<u8>,
     used: usize,
     transmits: Vec<Transmit>,
     packers: Vec<Packer>,
-    /// Whether to block when the socket buffer is full, instead of dropping packets.
-    blocking: bool,
 }
 
-/// Collects small frames for one peer and segment until the datagram is full or the TAP is drained.
+/// Collects small frames for one peer and segment until the datagram is full or the turn ends.
 struct Packer {
     slot: Slot,
     segment: usize,
@@ -48,21 +46,14 @@ struct Packer {
 }
 
 impl Outbox {
-    pub(crate) fn new(socket: Arc<UdpSocket>, events: Events) -> Self {
+    pub(crate) fn new(shared: Arc<Shared>) -> Self {
         Self {
-            socket,
-            events,
+            shared,
             arena: vec![0; ARENA_SIZE],
             used: 0,
             transmits: Vec::with_capacity(256),
             packers: Vec::new(),
-            blocking: true,
         }
-    }
-
-    /// Sets whether to block when the socket buffer is full, instead of dropping packets.
-    pub(crate) fn set_blocking(&mut self, blocking: bool) {
-        self.blocking = blocking;
     }
 
     /// Queues a frame for one peer. It may not be sent until [`flush`](Self::flush) is called.
@@ -73,7 +64,7 @@ impl Outbox {
         slot: Slot,
         frame: &[u8],
         vnet: &VnetHeader,
-        scratch: &mut [u8],
+        scratch: &mut Vec<u8>,
     ) {
         let Some(route) = Route::new(table, segment, slot) else {
             return;
@@ -110,10 +101,9 @@ impl Outbox {
             }
             Plan::DatagramsTooLarge(segments) => {
                 for index in 0..segments.count() {
-                    let len = segments.len(index);
-                    let single = segments.write_frame(frame, index, &mut scratch[..len]);
-                    let datagram = &scratch[..len];
-                    if !self.send_large(&route, datagram, &single) {
+                    scratch.resize(segments.len(index), 0);
+                    let single = segments.write_frame(frame, index, scratch);
+                    if !self.send_large(&route, scratch, &single) {
                         break;
                     }
                 }
@@ -352,20 +342,17 @@ impl Outbox {
         if self.transmits.is_empty() {
             return;
         }
-        let events = &self.events;
-        self.socket.send(
-            &self.arena[..self.used],
-            &self.transmits,
-            self.blocking,
-            |failure| {
+        let events = &self.shared.events;
+        self.shared
+            .socket
+            .send(&self.arena[..self.used], &self.transmits, |failure| {
                 let peer = &table.peers[failure.tag];
                 let lost = failure.datagrams as u64;
                 peer.counters.drops.add(DropReason::SendFailed, lost);
                 if failure.error.raw_os_error() == Some(libc::EMSGSIZE) {
                     events.push(Event::ProbeNeeded(peer.id));
                 }
-            },
-        );
+            });
         self.transmits.clear();
         self.used = 0;
     }

@@ -1,9 +1,23 @@
-//! The tunnel's I/O: the sender and receiver threads, and the TCP fallback.
+//! The tunnel's I/O: the worker threads and the TCP fallback.
+//!
+//! ```text
+//! TAP devices -> tap_reader ----+                 +-> forwarder, batch -> UDP socket
+//!                               +-> scheduler ----+
+//! UDP socket --> socket_reader -+                 +-> delivery ---------> TAP devices
+//! ```
+//!
+//! Every worker runs all of these stages. The kernel's queues are FIFOs, so workers empty them
+//! before doing anything else, and a backlog forms only in the scheduler's per-flow queues.
 
-pub(crate) mod batch;
-pub(crate) mod forwarder;
-pub(crate) mod poller;
-pub(crate) mod receiver;
-pub(crate) mod replies;
-pub(crate) mod sender;
+mod batch;
+mod buffers;
+mod delivery;
+mod forwarder;
+mod job;
+mod poller;
+mod scheduler;
+pub(crate) mod shared;
+mod socket_reader;
 pub mod stream;
+mod tap_reader;
+pub(crate) mod worker;

@@ -1,36 +1,45 @@
-//! The epoll set with which the sender thread waits for frames.
+//! The epoll set with which the workers wait for frames and datagrams.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
+use nix::sys::eventfd::{EfdFlags, EventFd};
 
 use crate::linux::tap::Tap;
+use crate::linux::udp::UdpSocket;
 
 /// Maximum number of events returned by one wait.
 const MAX_EVENTS: usize = 64;
 
-/// An epoll set of TAP devices, in which another thread can temporarily pause individual devices.
+/// A level-triggered epoll set of the UDP socket and the TAP devices.
 #[derive(Debug)]
-pub(crate) struct TapPoller {
+pub(crate) struct Poller {
     epoll: Epoll,
+    stop: EventFd,
 }
 
-impl TapPoller {
-    /// Creates a set that contains only the wakeup descriptor.
-    pub(crate) fn new(wake: impl AsFd) -> io::Result<Self> {
+impl Poller {
+    /// Creates a set without TAP devices.
+    pub(crate) fn new(socket: &UdpSocket) -> io::Result<Self> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
-        let event = event(EpollFlags::EPOLLIN, wake.as_fd().as_raw_fd());
-        epoll.add(wake, event)?;
-        Ok(Self { epoll })
+        let stop = EventFd::from_flags(EfdFlags::EFD_CLOEXEC)?;
+        epoll.add(&stop, readable(&stop))?;
+        epoll.add(socket, readable(socket))?;
+        Ok(Self { epoll, stop })
     }
 
-    /// Blocks until at least one descriptor is readable, and stores those descriptors in `ready`.
-    pub(crate) fn wait(&self, ready: &mut Vec<RawFd>) {
+    /// Stores the readable descriptors in `ready`. If `block` is set, waits until there is one.
+    pub(crate) fn poll(&self, block: bool, ready: &mut Vec<RawFd>) {
         ready.clear();
         let mut events = [EpollEvent::empty(); MAX_EVENTS];
+        let timeout = if block {
+            EpollTimeout::NONE
+        } else {
+            EpollTimeout::ZERO
+        };
         // With a valid descriptor and buffer, the only possible error is `EINTR`.
-        let count = self.epoll.wait(&mut events, EpollTimeout::NONE);
+        let count = self.epoll.wait(&mut events, timeout);
         let descriptors = events[..count.unwrap_or(0)].iter().map(EpollEvent::data);
         ready.extend(descriptors.filter_map(|data| RawFd::try_from(data).ok()));
     }
@@ -48,24 +57,14 @@ impl TapPoller {
         let _ = self.epoll.delete(tap);
     }
 
-    /// Suppresses events for a TAP until [`resume`](Self::resume), while the caller reads it
-    /// itself. A needless wakeup costs about 30 µs on a virtual machine.
-    pub(crate) fn pause(&self, tap: &Tap) {
-        let mut nothing = event(EpollFlags::empty(), tap.descriptor());
-        // Fails if the TAP is not in the set, in which case there is nothing to pause.
-        let _ = self.epoll.modify(tap, &mut nothing);
-    }
-
-    /// Re-enables events for a TAP. Any frames still queued are reported immediately.
-    pub(crate) fn resume(&self, tap: &Tap) {
-        let _ = self.epoll.modify(tap, &mut readable(tap));
+    /// Makes all current and future calls to [`poll`](Self::poll) return at once.
+    pub(crate) fn stop(&self) {
+        // Fails only if the counter overflows.
+        let _ = self.stop.write(1);
     }
 }
 
-fn readable(tap: &Tap) -> EpollEvent {
-    event(EpollFlags::EPOLLIN, tap.descriptor())
-}
-
-fn event(flags: EpollFlags, descriptor: RawFd) -> EpollEvent {
-    EpollEvent::new(flags, u64::from(descriptor.unsigned_abs()))
+fn readable(file: impl AsFd) -> EpollEvent {
+    let descriptor = file.as_fd().as_raw_fd();
+    EpollEvent::new(EpollFlags::EPOLLIN, descriptor.unsigned_abs().into())
 }

@@ -1,5 +1,7 @@
 //! Parses the headers of Ethernet frames and computes Internet checksums.
 
+use std::ops::Range;
+
 /// Length of an Ethernet header without VLAN tags, in bytes.
 pub const ETHERNET: usize = 14;
 /// The protocol number of TCP (IANA).
@@ -165,11 +167,15 @@ impl Layout {
     /// Returns the unfolded sum of the pseudo-header for a transport segment of `len` bytes (RFC
     /// 9293, section 3.1; RFC 8200, section 8.1).
     pub fn pseudo_sum(&self, headers: &[u8], len: usize) -> u64 {
-        let addresses = match self.version {
+        sum(&headers[self.addresses()]) + u64::from(self.protocol) + len as u64
+    }
+
+    /// Returns the position of the source and destination addresses in the frame.
+    pub fn addresses(&self) -> Range<usize> {
+        match self.version {
             Version::V4 => self.l3 + 12..self.l3 + 20,
             Version::V6 => self.l3 + 8..self.l3 + 40,
-        };
-        sum(&headers[addresses]) + u64::from(self.protocol) + len as u64
+        }
     }
 }
 

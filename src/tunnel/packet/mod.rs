@@ -1,5 +1,6 @@
 //! Packet processing: wire format, segmentation, coalescing, fragmentation and ICMP errors.
 
+pub(crate) mod flow;
 pub mod fragment;
 pub mod frame;
 pub mod gro;

@@ -16,6 +16,7 @@
 //! larger frame are all encrypted.
 
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
+use std::ops::Range;
 
 use crate::common::types::PeerId;
 use crate::linux::tap::Gso;
@@ -292,6 +293,12 @@ impl Probe {
             seen: (port != 0).then(|| SocketAddr::new(ip, port)),
         })
     }
+}
+
+/// Returns the position of the body within the position of a sealed packet, which must be at least
+/// [`OVERHEAD`] bytes long.
+pub const fn body_range(packet: &Range<usize>) -> Range<usize> {
+    packet.start + HEADER + BODY_HEADER..packet.end - TAG
 }
 
 fn array<const N: usize>(bytes: &[u8], at: usize) -> Option<[u8; N]> {

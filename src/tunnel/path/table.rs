@@ -1,16 +1,12 @@
-//! The lookup table of the sender and receiver threads.
+//! The workers' lookup table.
 //!
 //! Tables are immutable snapshots, in the style of read-copy-update. The control thread publishes a
-//! new table, and each reader switches to it before its next batch. Lookups take no lock.
+//! new table, and each worker uses it from its next batch on. Lookups take no lock.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::SocketAddr;
 use std::os::fd::RawFd;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-
-use nix::sys::eventfd::{EfdFlags, EventFd};
-use parking_lot::Mutex;
 
 use crate::common::forwarding::Forwarding;
 use crate::common::types::{PeerId, Vni};
@@ -150,105 +146,4 @@ impl Path {
 pub(crate) struct ReceiveEntry {
     pub(crate) key: Arc<ReceiveKey>,
     pub(crate) slot: Slot,
-}
-
-/// The latest table and the shutdown flag, shared by all tunnel threads.
-#[derive(Debug)]
-pub(crate) struct Shared {
-    generation: AtomicU64,
-    table: Mutex<Arc<Table>>,
-    stop: AtomicBool,
-    /// One eventfd per reader, signalled on a new table and on shutdown.
-    wake: [EventFd; 2],
-}
-
-impl Shared {
-    /// Creates the shared state with an empty table.
-    pub(crate) fn new() -> nix::Result<Self> {
-        let wake = || EventFd::from_flags(EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC);
-        Ok(Self {
-            generation: AtomicU64::default(),
-            table: Mutex::default(),
-            stop: AtomicBool::default(),
-            wake: [wake()?, wake()?],
-        })
-    }
-
-    /// Replaces the table for all readers.
-    pub(crate) fn publish(&self, table: Table) {
-        *self.table.lock() = Arc::new(table);
-        self.generation.fetch_add(1, Ordering::Release);
-        self.wake();
-    }
-
-    /// Signals the reader threads to exit.
-    pub(crate) fn stop(&self) {
-        self.stop.store(true, Ordering::Relaxed);
-        self.wake();
-    }
-
-    fn wake(&self) {
-        for reader in &self.wake {
-            // Fails only if 2^64 wakeups are pending.
-            let _ = reader.write(1);
-        }
-    }
-
-    /// Returns the latest table.
-    pub(crate) fn latest(&self) -> Arc<Table> {
-        self.table.lock().clone()
-    }
-}
-
-/// A thread's snapshot of the table.
-#[derive(Debug)]
-pub(crate) struct Reader {
-    shared: Arc<Shared>,
-    /// Index of this reader's eventfd in `Shared::wake`.
-    number: usize,
-    generation: u64,
-    table: Arc<Table>,
-}
-
-impl Reader {
-    /// Creates the readers for the sender and receiver threads.
-    pub(crate) fn all(shared: &Arc<Shared>) -> [Self; 2] {
-        [0, 1].map(|number| Self {
-            number,
-            generation: u64::MAX,
-            table: shared.latest(),
-            shared: Arc::clone(shared),
-        })
-    }
-
-    /// Returns `true` if the thread should exit.
-    pub(crate) fn is_stopped(&self) -> bool {
-        self.shared.stop.load(Ordering::Relaxed)
-    }
-
-    /// Returns the eventfd that signals a new table or shutdown. The caller must read it to clear
-    /// the signal.
-    pub(crate) fn wake(&self) -> &EventFd {
-        &self.shared.wake[self.number]
-    }
-
-    /// Switches to the latest table. Returns `true` if the snapshot changed.
-    pub(crate) fn refresh(&mut self) -> bool {
-        if self.is_latest() {
-            return false;
-        }
-        self.generation = self.shared.generation.load(Ordering::Acquire);
-        self.table = self.shared.latest();
-        true
-    }
-
-    /// Returns `true` if no newer table has been published.
-    pub(crate) fn is_latest(&self) -> bool {
-        self.shared.generation.load(Ordering::Acquire) == self.generation
-    }
-
-    /// Returns the current snapshot.
-    pub(crate) fn table(&self) -> Arc<Table> {
-        self.table.clone()
-    }
 }
