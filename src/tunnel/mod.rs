@@ -41,10 +41,9 @@ use rand_chacha::ChaCha20Rng;
 use thiserror::Error;
 
 use self::control::{Control, Input};
-use self::crypto::cipher::Cipher;
+use self::crypto::cipher::{Cipher, RawKey};
 use self::crypto::handshake::Identity;
 use self::crypto::key_rotation::PeerKeys;
-use self::crypto::seal::RawKey;
 use self::events::Events;
 use self::io::shared::Shared;
 use self::io::stream::StreamAddresses;

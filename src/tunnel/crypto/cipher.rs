@@ -3,9 +3,12 @@
 use std::fmt;
 
 use ring::aead::{AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce, UnboundKey};
+use zeroize::Zeroizing;
 
-use super::seal::RawKey;
 use crate::tunnel::packet::wire::TAG;
+
+/// Raw key material, zeroed on drop.
+pub type RawKey = Zeroizing<[u8; 32]>;
 
 /// An AEAD cipher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -98,7 +101,6 @@ impl CipherKey {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
-    use zeroize::Zeroizing;
 
     use super::*;
 

@@ -11,8 +11,7 @@ use snow::{Builder, HandshakeState};
 use thiserror::Error;
 use zeroize::Zeroizing;
 
-use super::cipher::Cipher;
-use super::seal::RawKey;
+use super::cipher::{Cipher, RawKey};
 use crate::common::types::PeerId;
 
 const PATTERN: &str = "Noise_XX_25519_ChaChaPoly_SHA256";

@@ -9,9 +9,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use parking_lot::{Mutex, MutexGuard};
 use thiserror::Error;
-use zeroize::Zeroizing;
 
-use super::cipher::{Cipher, CipherKey};
+use super::cipher::{Cipher, CipherKey, RawKey};
 use super::replay::{Accepted, ReplayWindow};
 use crate::common::types::PeerId;
 use crate::tunnel::packet::wire::{
@@ -36,9 +35,6 @@ pub enum OpenError {
     #[error("packet authentication failed")]
     Forged,
 }
-
-/// Raw key material, zeroed on drop.
-pub type RawKey = Zeroizing<[u8; 32]>;
 
 /// Key and packet counter for traffic to a peer.
 pub struct SendKey {
@@ -252,6 +248,7 @@ fn nonce(counter: u64) -> [u8; 12] {
 #[cfg(test)]
 mod tests {
     use proptest::prelude::*;
+    use zeroize::Zeroizing;
 
     use super::*;
 
