@@ -19,7 +19,7 @@ OTHERS := test --locked $(ROOT_TESTS) --bins --test '*'
 TARGET = $(shell rustc -vV | sed -n 's/^host: //p')
 AS_SHIPPED := RUSTFLAGS="-C target-feature=+crt-static"
 
-.PHONY: help deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests clients engines lab-test test page-test upgrade-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-crowd bench-recovery fuzz
+.PHONY: help deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests clients engines lab-test test page-test upgrade-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-multicast bench-crowd bench-recovery fuzz
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | column -t -s $$'\t'
@@ -124,6 +124,9 @@ bench-crowd: plugin ## measure the cost of many remote containers to one host (a
 
 bench-recovery: $(if $(BUNDLE),,plugin) ## measure failure detection and restart times, as stated in the README (as root, on an idle machine)
 	tests/lab/measure/recovery.sh
+
+bench-multicast: plugin ## count the packets sent for multicast and ARP, and measure the multicast rate with 2 and 20 hosts (as root; OTHER=another binary to compare with)
+	tests/lab/measure/multicast.sh $(OTHER) plugin/rootfs/weave
 
 # Also measures GotaTun, a Rust implementation of WireGuard, if it is on PATH.
 bench: plugin ## compare with other container networks and write benches/RESULTS.md (as root; OTHER=another binary to compare with, OTHER_NAME=its commit, OPTIONS=--help)

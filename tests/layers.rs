@@ -7,7 +7,7 @@ use std::path::Path;
 use regex_lite::Regex;
 
 /// The top-level modules, from the lowest layer to the highest.
-const ORDER: [&str; 22] = [
+const ORDER: [&str; 23] = [
     "common",
     "config",
     "resolver",
@@ -18,6 +18,7 @@ const ORDER: [&str; 22] = [
     "firewall",
     "network",
     "transport",
+    "multicast",
     "services",
     "ipam",
     "dns",

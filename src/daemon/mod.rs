@@ -34,6 +34,7 @@ use crate::firewall::reconciler::Firewall;
 use crate::ipam::Ipam;
 use crate::linux::open_files;
 use crate::mesh::{Kind, Mesh, MeshConfig};
+use crate::multicast;
 use crate::network::{self, Networks, Policy, Stores};
 use crate::plugin::calls::Drivers;
 use crate::proxy::{Proxy, bind_mounts};
@@ -102,6 +103,10 @@ pub async fn run(
         Arc::clone(&daemon.datapath),
         daemon.context.warnings.clone(),
     ));
+    tasks.spawn(multicast::run(
+        Arc::clone(&daemon.datapath),
+        daemon.networks.clone(),
+    ));
     tasks.spawn(path_mtu::watch(
         Arc::clone(&daemon.path_mtus),
         daemon.mesh.clone(),
@@ -136,6 +141,9 @@ pub async fn run(
         if daemon.datapath.is_available() {
             // The namespace may have been deleted since the last periodic check.
             let _ = daemon.datapath.pin_namespace().await;
+            if let Err(error) = daemon.datapath.stop_pruning().await {
+                tracing::warn!(%error, "new multicast listeners may be missed until the next start");
+            }
         }
         daemon.mesh.stop().await;
         tasks.shutdown().await;
@@ -394,7 +402,12 @@ async fn start_networks(
         mtu.unwrap_or(DEFAULT_MTU),
         Arc::clone(datapath),
         stores,
-        mesh.subscribe_to(&[Kind::SEGMENT, Kind::ENDPOINT, Kind::LEARNED]),
+        mesh.subscribe_to(&[
+            Kind::SEGMENT,
+            Kind::ENDPOINT,
+            Kind::LEARNED,
+            Kind::LISTENERS,
+        ]),
         mesh.publisher(),
     )
     .await

@@ -5,9 +5,9 @@
 //! namespace. The container end of each veth pair is also created there, so that Docker can find
 //! it. The devices outlive the daemon, so VXLAN and host-local traffic continue across a restart.
 
-mod announcement;
 #[cfg(test)]
 mod golden;
+pub(crate) mod frames;
 mod host;
 pub mod mtu;
 pub mod namespace_pin;
@@ -19,7 +19,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
 
-pub use host::{DatapathConfig, HostDatapath, NAMESPACE, ProbeSockets, probe_frame};
+pub use host::{DatapathConfig, HostDatapath, NAMESPACE, ProbeSockets, PruningLimits, probe_frame};
 use thiserror::Error;
 
 use crate::common::forwarding::Forwarding;
@@ -164,6 +164,11 @@ pub trait Datapath: Send + Sync + 'static {
     ///
     /// The first call returns immediately.
     fn learned(&self) -> impl Future<Output = Result<Learned, DatapathError>> + Send;
+}
+
+/// Returns the name of the bridge for the segment with this tag.
+pub fn bridge_name(tag: u32) -> String {
+    format!("br-{tag:08x}")
 }
 
 /// Returns the name of the TAP device for the segment with this tag.

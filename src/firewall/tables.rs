@@ -79,10 +79,7 @@ impl Rules {
         for (key @ (family, set), wanted) in &self.sets {
             let before = before.get(key).unwrap_or(&empty);
             batch.family = *family;
-            let gone: Vec<_> = before.difference(wanted).cloned().collect();
-            batch.delete_elements(set, &gone);
-            let new: Vec<_> = wanted.difference(before).cloned().collect();
-            batch.add_elements(set, &new);
+            batch.change_elements(set, before, wanted);
         }
     }
 }

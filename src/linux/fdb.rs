@@ -6,8 +6,7 @@ use std::net::IpAddr;
 use std::os::fd::OwnedFd;
 
 use netlink_packet_core::{
-    NLM_F_ACK, NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage,
-    NetlinkPayload,
+    NLM_F_APPEND, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload,
 };
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::neighbour::{
@@ -143,13 +142,13 @@ impl Netlink {
     }
 }
 
-/// Applies bulk changes to the FDBs of a network namespace.
+/// Applies bulk changes to the FDBs and [MDBs](super::mdb) of a network namespace.
 ///
 /// A large network needs 100,000 changes at once. Unlike [`Netlink`], this sends them in batches
 /// with one ACK per batch.
 #[derive(Debug)]
 pub struct FdbWriter {
-    socket: OwnedFd,
+    pub(super) socket: OwnedFd,
     /// Sequence number of the last change sent. Errors refer to changes by their sequence number.
     last: u32,
 }
@@ -170,37 +169,48 @@ impl FdbWriter {
     /// # Errors
     /// Returns the first error. The other changes may still have been applied.
     pub fn change(&mut self, changes: &[FdbChange]) -> Result<()> {
+        self.send(changes, FdbChange::encode, FdbChange::tolerates)
+    }
+
+    /// Sends the message that `encode` builds for each change, and ignores the errors that
+    /// `tolerates` accepts.
+    pub(super) fn send<C>(
+        &mut self,
+        changes: &[C],
+        encode: impl Fn(&C) -> Vec<u8>,
+        tolerates: fn(&C, Errno) -> bool,
+    ) -> Result<()> {
         let results = changes
             .chunks(MAX_BATCH)
-            .map(|batch| self.send_batch(batch));
+            .map(|batch| self.send_batch(batch, &encode, tolerates));
         // Do not short-circuit: every batch is sent even after an error.
         results.fold(Ok(()), Result::and)
     }
 
-    fn send_batch(&mut self, changes: &[FdbChange]) -> Result<()> {
+    fn send_batch<C>(
+        &mut self,
+        changes: &[C],
+        encode: impl Fn(&C) -> Vec<u8>,
+        tolerates: fn(&C, Errno) -> bool,
+    ) -> Result<()> {
         let first = self.last.wrapping_add(1);
         self.last = self.last.wrapping_add(changes.len() as u32);
         let mut bytes = Vec::new();
         for (number, change) in (0..).zip(changes) {
-            let (message, flags) = change.request();
-            let mut message = NetlinkMessage::from(message);
-            message.header.flags = NLM_F_REQUEST | flags;
-            message.header.sequence_number = first.wrapping_add(number);
+            let (mut message, sequence) = (encode(change), first.wrapping_add(number));
+            nfnetlink::set_sequence(&mut message, sequence);
             // Only the last change requests an ACK. The others get a response only on failure.
-            if message.header.sequence_number == self.last {
-                message.header.flags |= NLM_F_ACK;
+            if sequence == self.last {
+                nfnetlink::request_ack(&mut message);
             }
-            message.finalize();
-            let start = bytes.len();
-            bytes.resize(start + message.buffer_len(), 0);
-            message.serialize(&mut bytes[start..]);
+            bytes.extend(message);
         }
         let mut result = Ok(());
         nfnetlink::send_all(&self.socket, &bytes, self.last, |number, code| {
             let errno = Errno::from_raw(code);
             // Late responses to an earlier call are out of range and ignored.
             let change = changes.get(number.wrapping_sub(first) as usize);
-            if change.is_some_and(|change| !change.tolerates(errno)) && result.is_ok() {
+            if change.is_some_and(|change| !tolerates(change, errno)) && result.is_ok() {
                 let message = String::new();
                 result = Err(NetlinkError::Refused { errno, message });
             }
@@ -228,6 +238,16 @@ impl FdbChange {
             // Deleting a port also deletes its entries.
             Self::Remove(_) => errno == Errno::ENOENT || errno == Errno::ENODEV,
         }
+    }
+
+    fn encode(&self) -> Vec<u8> {
+        let (message, flags) = self.request();
+        let mut message = NetlinkMessage::from(message);
+        message.header.flags = NLM_F_REQUEST | flags;
+        message.finalize();
+        let mut bytes = vec![0; message.buffer_len()];
+        message.serialize(&mut bytes);
+        bytes
     }
 
     fn request(&self) -> Request {
@@ -346,11 +366,7 @@ fn parse_address(address: &NeighbourAddress) -> Option<IpAddr> {
     match address {
         NeighbourAddress::Inet(ip) => Some((*ip).into()),
         NeighbourAddress::Inet6(ip) => Some((*ip).into()),
-        NeighbourAddress::Other(bytes) => match bytes.len() {
-            4 => Some(<[u8; 4]>::try_from(&bytes[..]).ok()?.into()),
-            16 => Some(<[u8; 16]>::try_from(&bytes[..]).ok()?.into()),
-            _ => None,
-        },
+        NeighbourAddress::Other(bytes) => nfnetlink::address(bytes),
         _ => None,
     }
 }

@@ -189,7 +189,7 @@ impl Netlink {
     /// Creates a bridge without STP, VLANs or multicast snooping, and with a limit on learned
     /// addresses.
     ///
-    /// Snooping is disabled because it would cut off listeners when there is no querier.
+    /// Snooping is disabled because the daemon tracks listeners itself, and only between hosts.
     ///
     /// The bridge starts with the minimum MTU, and the caller must set the real one. Unless its MTU
     /// is changed after creation, a bridge inherits it from its ports.

@@ -11,6 +11,8 @@ pub mod fdb;
 pub mod input_probe;
 pub mod interfaces;
 pub mod link;
+pub mod mdb;
+pub mod membership;
 pub mod memory;
 pub mod mount_namespace;
 pub mod netlink;

@@ -1,9 +1,10 @@
 //! Low-level encoding and transport of netlink(7) messages.
 //!
 //! Used for the netfilter subsystems (`linux/netfilter/nfnetlink.h`), which the rtnetlink client
-//! does not cover, and for bulk FDB updates.
+//! does not cover, and for bulk FDB and MDB updates.
 
 use std::io;
+use std::net::IpAddr;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::sys::socket::{
@@ -188,6 +189,21 @@ pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
 pub(super) fn find_attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     let mut found = attributes(bytes).filter(|(k, _)| *k == kind);
     found.next().map(|(_, content)| content)
+}
+
+/// Encodes an IP address as an attribute's payload.
+pub(super) fn octets(address: IpAddr) -> Vec<u8> {
+    match address {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    }
+}
+
+/// Decodes an IP address, whose length determines its family.
+pub(super) fn address(payload: &[u8]) -> Option<IpAddr> {
+    let ipv4 = <[u8; 4]>::try_from(payload).map(IpAddr::from);
+    ipv4.or(<[u8; 16]>::try_from(payload).map(IpAddr::from))
+        .ok()
 }
 
 #[cfg(test)]

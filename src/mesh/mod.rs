@@ -86,9 +86,11 @@ impl Kind {
     pub const LEARNED: Self = Self(13);
     /// Marks another kind as fully published; see [`Key::complete`].
     ///
-    /// This must be the highest kind, so that the markers come last when a peer republishes its
-    /// records.
+    /// When a peer republishes its records, the markers follow all lower kinds. Records of a higher
+    /// kind may be missing briefly, so their absence must be harmless.
     pub const COMPLETE: Self = Self(14);
+    /// The multicast groups that the peer's containers listen to on a segment.
+    pub const LISTENERS: Self = Self(15);
 }
 
 /// Identifies a record among the records of its owner.

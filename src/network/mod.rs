@@ -25,9 +25,13 @@ use thiserror::Error;
 
 pub use self::address_spec::AddressSpec;
 pub use self::networks::{Networks, Stores};
+pub use self::record::Listeners;
 pub use self::route::{Policy, Route, Transport};
 pub use self::state::CoreConfig as Config;
-pub use self::status::{EndpointStatus, NetworkStatus, RouteStatus, SegmentStatus};
+pub use self::status::{
+    EndpointStatus, FloodedHost, GroupStatus, MulticastStatus, NetworkStatus, RouteStatus,
+    SegmentStatus,
+};
 use crate::common::types::{EndpointId, Mac, NetworkId, ParseError, PeerId, SegmentId, Vni};
 
 /// The option that carries a network's VNI from the swarm manager to all nodes.
@@ -90,6 +94,9 @@ pub struct NetworkOptions {
     /// Whether `weave attach` or `weave expose` defined the network, rather than Docker.
     #[serde(default)]
     pub for_attachments: bool,
+    /// `works.weave.prune=false`: multicast and ARP requests are sent to all hosts.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub flood: bool,
 }
 
 /// An endpoint as requested by Docker.
@@ -137,6 +144,9 @@ pub struct Joined {
 
 /// The local endpoints that are joined to a container.
 pub type JoinedEndpoints = BTreeMap<EndpointId, Joined>;
+
+/// The segments that use pruning, with the bridge port names of their local containers.
+pub type PrunedPorts = BTreeMap<SegmentId, BTreeSet<String>>;
 
 /// This host's endpoints, by network. Networks without endpoints are included.
 pub type EndpointsByNetwork = BTreeMap<NetworkId, BTreeSet<EndpointId>>;

@@ -27,11 +27,11 @@ use super::state::{
     Action, Attachments, CoreConfig, Definitions, NetworkState, PATHS_DOCUMENT, SavedPaths,
 };
 use super::{
-    Attachment, EndpointSpec, EndpointStatus, EndpointsByNetwork, JoinedEndpoints, NetworkError,
-    NetworkSpec, NetworkStatus, Route, SharedPeers,
+    Attachment, EndpointSpec, EndpointStatus, EndpointsByNetwork, JoinedEndpoints, Listeners,
+    MulticastStatus, NetworkError, NetworkSpec, NetworkStatus, PrunedPorts, Route, SharedPeers,
 };
 use crate::common::store::{Store, StoreError};
-use crate::common::types::{EndpointId, Mac, NetworkId, PeerId};
+use crate::common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId};
 use crate::datapath::{Datapath, host_name};
 use crate::mesh::{Key, MeshEvents};
 
@@ -118,6 +118,7 @@ struct Inner {
     /// The last known path to each peer.
     saved_paths: Document<SavedPaths>,
     joined: watch::Sender<JoinedEndpoints>,
+    pruned_ports: watch::Sender<PrunedPorts>,
     shared: watch::Sender<SharedPeers>,
     publish: Box<dyn Fn(Key, Option<Bytes>) + Send + Sync>,
 }
@@ -164,6 +165,7 @@ impl Networks {
         core.handle_started();
         let inner = Inner {
             joined: watch::Sender::new(core.joined()),
+            pruned_ports: watch::Sender::new(core.pruned_ports()),
             shared: watch::Sender::new(SharedPeers::new()),
             state: Mutex::new(State { core, mesh_events }),
             devices: DeviceWorker::start(Arc::clone(&datapath)),
@@ -357,6 +359,27 @@ impl Networks {
         self.inner.joined.subscribe()
     }
 
+    /// Subscribes to the segments whose multicast listeners must be tracked.
+    pub fn pruned_ports(&self) -> watch::Receiver<PrunedPorts> {
+        self.inner.pruned_ports.subscribe()
+    }
+
+    /// Advertises the listeners among a segment's local containers. If they are not known, pass
+    /// the reason for status output; other hosts then send this host all groups.
+    pub fn listeners(&self, segment: &SegmentId, listeners: Result<Listeners, String>) {
+        self.with_core(|core| core.handle_listeners(segment, listeners));
+    }
+
+    /// Returns whether `mac` belongs to an endpoint on another host, and to none on this one.
+    pub fn is_remote(&self, segment: &SegmentId, mac: Mac) -> bool {
+        self.with_core(|core| core.is_remote(segment, mac))
+    }
+
+    /// Returns the multicast groups and listeners of each segment.
+    pub fn multicast_status(&self) -> Vec<MulticastStatus> {
+        self.with_core(|core| core.multicast_status())
+    }
+
     /// Returns the status of segments, endpoints and routes to peers.
     pub fn status(&self) -> NetworkStatus {
         let mut status = self.with_core(|core| core.status());
@@ -461,12 +484,16 @@ impl Networks {
     }
 
     async fn save_definitions(&self) -> Result<(), NetworkError> {
+        self.with_core(|core| send_if_changed(&self.inner.pruned_ports, core.pruned_ports()));
         self.save(|inner| &inner.definitions, |core| core.definitions())
             .await
     }
 
     async fn save_attachments(&self) -> Result<(), NetworkError> {
-        self.with_core(|core| send_if_changed(&self.inner.joined, core.joined()));
+        self.with_core(|core| {
+            send_if_changed(&self.inner.joined, core.joined());
+            send_if_changed(&self.inner.pruned_ports, core.pruned_ports());
+        });
         self.save(|inner| &inner.attachments, |core| core.attachments())
             .await
     }
@@ -557,7 +584,6 @@ mod tests {
     use super::super::record::{EndpointRecord, Record};
     use super::super::{NetworkOptions, Pool};
     use super::*;
-    use crate::common::types::SegmentId;
     use crate::datapath::Arrival;
     use crate::datapath::tests::MemoryDatapath;
     use crate::mesh::{Kind, MeshEvent};

@@ -1,12 +1,14 @@
-//! The gossip records that advertise a peer's segments, endpoints and learned MAC addresses.
+//! The gossip records that advertise a peer's segments, endpoints, learned MAC addresses and
+//! multicast listeners.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::common::forwarding::Groups;
 use crate::common::types::{EndpointId, Mac, SegmentId};
 use crate::mesh::codec::FormatError;
 use crate::mesh::{Key, Kind, codec};
@@ -51,6 +53,19 @@ pub(crate) struct LearnedRecord {
     pub addresses: BTreeMap<Mac, u64>,
 }
 
+/// The multicast groups that a peer needs. Keyed by segment ID.
+///
+/// A peer without this record gets all groups.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Listeners {
+    /// The groups that its containers listen to, at most [`MAX_GROUPS`](Self::MAX_GROUPS).
+    Groups(BTreeSet<IpAddr>),
+    /// All groups, because one of its containers is a multicast router.
+    Router,
+    /// All groups, because its containers listen to too many to list.
+    TooMany,
+}
+
 /// Advertises one of a peer's endpoints. Keyed by the short endpoint ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct EndpointRecord {
@@ -84,6 +99,36 @@ impl LearnedRecord {
     /// Returns the record key for a segment.
     pub(crate) fn key(segment: &SegmentId) -> Key {
         Key::new(Kind::LEARNED, segment.as_str().to_owned())
+    }
+}
+
+impl Listeners {
+    /// Maximum number of groups per peer and segment. The record then has up to 17 KiB.
+    pub const MAX_GROUPS: usize = 1024;
+
+    /// Returns the record key for a segment.
+    pub(crate) fn key(segment: &SegmentId) -> Key {
+        Key::new(Kind::LISTENERS, segment.as_str().to_owned())
+    }
+
+    /// Enforces the limit, and drops addresses for which the kernel must not get an entry.
+    pub(super) fn validated(mut self) -> Self {
+        if let Self::Groups(groups) = &mut self {
+            if groups.len() > Self::MAX_GROUPS {
+                return Self::TooMany;
+            }
+            groups.retain(|group| Groups::is_prunable(*group));
+        }
+        self
+    }
+
+    /// Returns the groups, or the reason why the peer needs all of them.
+    pub(super) fn groups(&self) -> Result<&BTreeSet<IpAddr>, &'static str> {
+        match self {
+            Self::Groups(groups) => Ok(groups),
+            Self::Router => Err("one of its containers is a multicast router"),
+            Self::TooMany => Err("its containers listen to too many groups"),
+        }
     }
 }
 
@@ -155,6 +200,7 @@ mod tests {
         fn no_value_makes_decoding_panic(value: Vec<u8>) {
             let _ = SegmentRecord::decode(&value);
             let _ = LearnedRecord::decode(&value);
+            let _ = Listeners::decode(&value);
             let _ = EndpointRecord::decode(&value);
         }
     }

@@ -66,6 +66,41 @@ pub struct EndpointStatus {
     pub local: bool,
 }
 
+/// Where one segment's multicast and address resolution requests are sent.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MulticastStatus {
+    /// The segment's identifier.
+    pub segment: SegmentId,
+    /// The IDs of the local Docker networks on the segment. Status reports replace them with names.
+    pub networks: Vec<String>,
+    /// Why this host floods multicast regardless of listeners, if it does.
+    pub multicast_flooded: Option<String>,
+    /// Why this host floods ARP requests and neighbour solicitations, if it does.
+    pub arp_flooded: Option<String>,
+    /// The groups that have listeners, except those that are always flooded.
+    pub groups: Vec<GroupStatus>,
+    /// The hosts that receive all groups, including this one.
+    pub flooded_hosts: Vec<FloodedHost>,
+}
+
+/// A multicast group and its listeners.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GroupStatus {
+    /// The group's address.
+    pub group: IpAddr,
+    /// The nicknames of the hosts whose containers listen to the group.
+    pub hosts: Vec<String>,
+}
+
+/// A host that receives all multicast groups.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FloodedHost {
+    /// The host's nickname.
+    pub host: String,
+    /// Why the host receives all groups.
+    pub reason: String,
+}
+
 /// The route to one peer. The caller fills in the nickname and the MTU.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RouteStatus {

@@ -26,6 +26,8 @@ const ENCRYPTED_OPTION: &str = "encrypted";
 const SEGMENT_OPTION: &str = "works.weave.network";
 /// The option that enables or disables multicast for a network or a single endpoint.
 pub(crate) const MULTICAST_OPTION: &str = "works.weave.multicast";
+/// The option that, if false, sends multicast and ARP requests to all hosts.
+const PRUNE_OPTION: &str = "works.weave.prune";
 
 /// Minimum MTU, in bytes, that IPv4 requires (RFC 791, section 3.2).
 const MIN_MTU: u16 = 68;
@@ -88,6 +90,7 @@ pub(crate) fn parse_options(
         segment: option(options, SEGMENT_OPTION, parse_segment)?,
         mtu: option(options, MTU_OPTION, parse_mtu)?,
         multicast: option(options, MULTICAST_OPTION, parse_multicast)?,
+        flood: option(options, PRUNE_OPTION, |text| parse_bool(PRUNE_OPTION, text))? == Some(false),
         internal: false,
         encrypted: options.contains_key(ENCRYPTED_OPTION),
         interface_prefix: option(options, PREFIX_OPTION, parse_prefix)?,
@@ -236,6 +239,7 @@ mod tests {
             (MTU_OPTION, "67"),
             (MTU_OPTION, "65536"),
             (MULTICAST_OPTION, "maybe"),
+            (PRUNE_OPTION, "maybe"),
             (VNI_OPTION, "0"),
             (SEGMENT_OPTION, ""),
             (SEGMENT_OPTION, "a/b"),

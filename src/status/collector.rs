@@ -23,7 +23,7 @@ use crate::docker::mirror::Mirror;
 use crate::ipam::Ipam;
 use crate::linux::link::LinkTraffic;
 use crate::mesh::{Kind, Mesh};
-use crate::network::{NetworkStatus, Networks, RouteStatus};
+use crate::network::{MulticastStatus, NetworkStatus, Networks, RouteStatus};
 use crate::plugin::scope::ScopeSelector;
 use crate::plugin::sockets::Sockets;
 use crate::proxy::Proxy;
@@ -90,7 +90,8 @@ impl ReportSource for Collector {
     /// sections that display them.
     async fn report(&self, sections: &[Section]) -> Report {
         use Section::{
-            Connections, Dns, Endpoints, Ipam, Networks, Peers, Plugin, Services, Targets, Tunnel,
+            Connections, Dns, Endpoints, Ipam, Multicast, Networks, Peers, Plugin, Services,
+            Targets, Tunnel,
         };
         let wanted = |of: &[Section]| sections.iter().any(|section| of.contains(section));
         let caches = &self.caches;
@@ -155,12 +156,14 @@ impl ReportSource for Collector {
         });
         let segments = segments.collect();
         let mut endpoints = network.endpoints;
+        let network_name = |id: &str| {
+            let id: NetworkId = id.parse().ok()?;
+            Some(networks.get(&id).cloned().unwrap_or(id.short().to_owned()))
+        };
         for endpoint in &mut endpoints {
-            let id = endpoint.network.take();
-            let id = id.and_then(|id| id.parse::<NetworkId>().ok());
-            let name = |id: NetworkId| networks.get(&id).cloned().unwrap_or(id.short().to_owned());
-            endpoint.network = id.map(name);
+            endpoint.network = endpoint.network.as_deref().and_then(network_name);
         }
+        let multicast = wanted(&[Multicast]).then(|| self.multicast_status(network_name));
         if wanted(&[Endpoints]) {
             endpoints.extend(run_blocking(|| self.networks.remote_endpoints()));
         }
@@ -197,6 +200,7 @@ impl ReportSource for Collector {
             tunnel: datapath.tunnel,
             segments,
             endpoints,
+            multicast: multicast.unwrap_or_default(),
             attachments: attachments.unwrap_or_default(),
             services,
             capabilities: datapath.capabilities,
@@ -226,6 +230,23 @@ impl Collector {
             vxlan,
             capabilities: capabilities(&self.datapath).await,
         }
+    }
+
+    fn multicast_status(&self, name: impl Fn(&str) -> Option<String>) -> Vec<MulticastStatus> {
+        let limits = self.datapath.pruning_limits();
+        let mut segments = run_blocking(|| self.networks.multicast_status());
+        for segment in &mut segments {
+            segment.networks = segment.networks.iter().filter_map(|id| name(id)).collect();
+            if let Some(error) = &limits.multicast {
+                let reason = format!("pruning over VXLAN needs Linux 6.4 or later: {error}");
+                segment.multicast_flooded.get_or_insert(reason);
+            }
+            if let Some(error) = &limits.resolution {
+                let reason = format!("pruning needs nftables for bridges: {error}");
+                segment.arp_flooded.get_or_insert(reason);
+            }
+        }
+        segments
     }
 
     fn scope_report(&self) -> Option<ScopeReport> {

@@ -14,7 +14,7 @@ use crate::dns::DnsStatus;
 use crate::ipam::{IpamState, IpamStatus};
 use crate::linux::link::LinkTraffic;
 use crate::mesh::{ConnectionState, ConnectionStatus, MeshStatus};
-use crate::network::{EndpointStatus, RouteStatus};
+use crate::network::{EndpointStatus, MulticastStatus, RouteStatus};
 use crate::plugin::sockets::SocketStatus;
 use crate::proxy::ProxyStatus;
 use crate::services::ServiceStatus;
@@ -52,6 +52,9 @@ pub struct Report {
     pub segments: Vec<SegmentReport>,
     /// Container endpoints. Remote endpoints are included only on request.
     pub endpoints: Vec<EndpointStatus>,
+    /// The multicast groups and listeners of each segment. Included only on request.
+    #[serde(default)]
+    pub multicast: Vec<MulticastStatus>,
     /// Addresses added by `weave attach` and `weave expose`.
     #[serde(default)]
     pub attachments: Vec<AttachmentReport>,
@@ -290,7 +293,7 @@ pub(crate) mod examples {
     use crate::ipam::{PeerShare, SpaceStatus};
     use crate::linux::link::Traffic;
     use crate::mesh::{MeshCounters, PeerStatus, TargetStatus};
-    use crate::network::{Route, Transport};
+    use crate::network::{FloodedHost, GroupStatus, Route, Transport};
     use crate::proxy::ListenerStatus;
     use crate::services::{BackendStatus, Certainty, TaskState};
     use crate::tunnel::TunnelPeerStatus;
@@ -354,6 +357,20 @@ pub(crate) mod examples {
                     },
                     ..LinkTraffic::default()
                 }),
+            }],
+            multicast: vec![MulticastStatus {
+                segment: segment.clone(),
+                networks: vec!["web".into()],
+                multicast_flooded: None,
+                arp_flooded: Some("the network has fewer than 16 hosts".into()),
+                groups: vec![GroupStatus {
+                    group: [239, 1, 1, 1].into(),
+                    hosts: vec!["node1".into(), "node2".into()],
+                }],
+                flooded_hosts: vec![FloodedHost {
+                    host: "node3".into(),
+                    reason: "its daemon is not reachable".into(),
+                }],
             }],
             endpoints: vec![EndpointStatus {
                 endpoint: "fedcba9876543210".parse().unwrap(),

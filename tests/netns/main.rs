@@ -3,6 +3,7 @@
 //! Requires root and iproute2, but not Docker.
 
 mod lab;
+mod pruning;
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::sync::Arc;

@@ -43,7 +43,7 @@ impl RemotePort {
 
     /// Returns the egress port for `via` and, for VXLAN, the destination host. The tunnel does its
     /// own lookup.
-    fn towards(via: Via) -> (Self, Option<IpAddr>) {
+    pub(super) fn towards(via: Via) -> (Self, Option<IpAddr>) {
         match via {
             Via::Vxlan(host @ IpAddr::V4(_)) => (Self::Vxlan(Family::Ipv4), Some(host)),
             Via::Vxlan(host @ IpAddr::V6(_)) => (Self::Vxlan(Family::Ipv6), Some(host)),

@@ -8,6 +8,7 @@ mod devices;
 mod forwarding;
 mod probe;
 pub mod probe_frame;
+mod resolution;
 mod underlay;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,10 +23,11 @@ use nix::errno::Errno;
 use parking_lot::{Mutex, MutexGuard};
 pub use probe::ProbeSockets;
 use probe::ProbeTargets;
+use resolution::Resolution;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-use super::{Datapath, DatapathError, DesiredState, Inventory, Learned, SegmentSpec, announcement};
+use super::{Datapath, DatapathError, DesiredState, Inventory, Learned, SegmentSpec, frames};
 use crate::common::forwarding::Forwarding;
 use crate::common::types::{Mac, PeerId, SegmentId};
 use crate::linux::fdb::{self, FdbWriter, Learning};
@@ -59,6 +61,15 @@ pub struct DatapathConfig {
     pub vxlan_port: u16,
 }
 
+/// The kernel's errors that make this host flood traffic that it would otherwise prune.
+#[derive(Debug, Clone, Default)]
+pub struct PruningLimits {
+    /// Why multicast over VXLAN is flooded.
+    pub multicast: Option<String>,
+    /// Why ARP requests and neighbour solicitations are flooded.
+    pub resolution: Option<String>,
+}
+
 /// Handle to this host's datapath. Clones refer to the same datapath.
 ///
 /// If the datapath cannot be opened, the daemon keeps running with an
@@ -83,6 +94,10 @@ struct Inner {
     teardown: Mutex<Netlink>,
     /// Serialises segment creation and removal, which would otherwise undo each other.
     segments: Mutex<()>,
+    /// Has its own lock, because loading 100,000 addresses must not delay Docker's calls.
+    resolution: Mutex<Resolution>,
+    /// The result of the latest forwarding update, so that status requests wait for no other lock.
+    pruning_limits: Mutex<PruningLimits>,
     announcer: PacketSocket,
     /// Subscription to bridge learning events, opened on first use.
     learning: tokio::sync::Mutex<Option<Learning>>,
@@ -117,6 +132,8 @@ impl HostDatapath {
             weave: weave.clone(),
             vxlan_port: config.vxlan_port,
             port_owner: None,
+            mdb_unsupported: None,
+            is_stopping: false,
             segments: BTreeMap::new(),
             tunnel: Arc::clone(&tunnel),
         };
@@ -126,6 +143,8 @@ impl HostDatapath {
             reader: Mutex::new(netlink(&weave)?),
             teardown: Mutex::new(netlink(&weave)?),
             segments: Mutex::new(()),
+            resolution: Mutex::new(Resolution::new(weave.clone())),
+            pruning_limits: Mutex::default(),
             announcer: PacketSocket::open(&weave).map_err(unsupported("packet sockets"))?,
             learning: tokio::sync::Mutex::default(),
             probed: Arc::default(),
@@ -197,6 +216,31 @@ impl HostDatapath {
     pub async fn limitations(&self) -> Result<Vec<DatapathError>, DatapathError> {
         self.run("detect kernel features", |inner| Ok(inner.limitations()))
             .await
+    }
+
+    /// Returns what the kernel has been unable to prune.
+    pub fn pruning_limits(&self) -> PruningLimits {
+        let limits = self
+            .inner
+            .as_ref()
+            .map(|inner| inner.pruning_limits.lock().clone());
+        limits.unwrap_or_default()
+    }
+
+    /// Makes the kernel flood multicast and ARP requests from now on.
+    ///
+    /// Call this before exiting. Otherwise, hosts whose containers join a group while the daemon is
+    /// stopped do not receive it.
+    ///
+    /// # Errors
+    /// Fails if the datapath is unavailable or the kernel's entries cannot be removed.
+    pub async fn stop_pruning(&self) -> Result<(), DatapathError> {
+        self.run("stop pruning multicast", |inner| {
+            let stopped = inner.devices().stop_pruning();
+            inner.resolution.lock().stop();
+            stopped
+        })
+        .await
     }
 
     /// Returns the network namespace that holds the devices.
@@ -343,12 +387,20 @@ impl Inner {
         forwarding: Forwarding,
     ) -> Result<(), DatapathError> {
         let mut netlink = self.reader.lock();
+        let neighbours = forwarding.neighbours.clone();
         let bridge_to_dump = self.devices().set_desired_forwarding(segment, forwarding)?;
         let found = bridge_to_dump
             .map(|bridge| netlink.fdb(bridge))
             .transpose()
             .map_err(step(|| format!("read the forwarding table of {segment}")))?;
         let forwarded = self.devices().apply_forwarding(segment, found);
+        let multicast = self.devices().mdb_unsupported.clone();
+        let mut resolution = self.resolution.lock();
+        resolution.set(segment.tag(), neighbours);
+        *self.pruning_limits.lock() = PruningLimits {
+            multicast,
+            resolution: resolution.failure().map(str::to_owned),
+        };
         if bridge_to_dump.is_some() {
             // Dumping and diffing the entries of 100,000 containers allocates 40 MB.
             memory::release();
@@ -376,6 +428,7 @@ impl Inner {
         // Take this lock first. It may be held indefinitely, and waiting for it while holding
         // `segments` would block the creation of new segments.
         let mut netlink = self.teardown.lock();
+        self.resolution.lock().set(tag, None);
         let _guard = self.segments.lock();
         self.devices().forget_segment(tag);
         let errors: Vec<_> = devices::names(tag)
@@ -412,7 +465,7 @@ impl Inner {
     ) -> Result<(), DatapathError> {
         let bridge = self.devices().segment(segment)?.bridge;
         for address in addresses {
-            let frame = announcement::frame(mac, *address);
+            let frame = frames::announcement(mac, *address);
             self.announcer
                 .send(bridge, &frame)
                 .map_err(step(|| format!("announce {address} at {mac}")))?;

@@ -43,8 +43,11 @@ from_libc! {
     NFT_META_PROTOCOL,
     NFT_NAT_DNAT,
     NFT_NG_RANDOM,
+    NFT_PAYLOAD_LL_HEADER,
     NFT_PAYLOAD_NETWORK_HEADER,
     NFT_PAYLOAD_TRANSPORT_HEADER,
+    NFT_REG32_00,
+    NFT_REG32_SIZE,
     NFT_REG_1,
     NFT_REG_SIZE,
     NFT_REG_VERDICT,
@@ -52,6 +55,8 @@ from_libc! {
     NFT_SET_MAP,
     NFT_SET_TIMEOUT,
 }
+
+pub(super) const NFT_DYNSET_OP_DELETE: u32 = 2;
 
 pub(super) const NFTA_BITWISE_SREG: u16 = 1;
 pub(super) const NFTA_BITWISE_DREG: u16 = 2;
@@ -107,6 +112,7 @@ pub(super) const NFTA_PAYLOAD_DREG: u16 = 1;
 pub(super) const NFTA_PAYLOAD_BASE: u16 = 2;
 pub(super) const NFTA_PAYLOAD_OFFSET: u16 = 3;
 pub(super) const NFTA_PAYLOAD_LEN: u16 = 4;
+pub(super) const NFTA_PAYLOAD_SREG: u16 = 5;
 
 pub(super) const NFTA_RULE_CHAIN: u16 = 2;
 pub(super) const NFTA_RULE_EXPRESSIONS: u16 = 4;

@@ -5,8 +5,10 @@
 
 mod constants;
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::os::fd::OwnedFd;
 use std::time::Duration;
 
 use nix::sys::socket::{setsockopt, sockopt};
@@ -14,8 +16,8 @@ use thiserror::Error;
 
 use self::constants::*;
 use super::nfnetlink::{
-    self, Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, message, open,
-    request_ack, set_sequence,
+    self, Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, message,
+    octets, open, request_ack, set_sequence,
 };
 
 /// An error from an nftables request. A rejected batch has no effect.
@@ -98,7 +100,7 @@ pub const PRIORITY_FILTER: i32 = 0;
 /// Priority of source NAT (`NF_IP_PRI_NAT_SRC`).
 pub const PRIORITY_SOURCE_NAT: i32 = 100;
 
-/// The data type of a set's keys.
+/// The data type of a set's keys, or of a map's values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum KeyType {
     /// An IPv4 address.
@@ -109,6 +111,12 @@ pub enum KeyType {
     Number,
     /// An interface name.
     Interface,
+    /// A MAC address.
+    Mac,
+    /// A 32-bit label in host byte order.
+    Mark,
+    /// Two values, each padded to a multiple of 4 bytes. See [`Expr::append`].
+    Pair(&'static Self, &'static Self),
 }
 
 /// A verdict, which drops a packet or transfers control to another chain.
@@ -131,6 +139,8 @@ pub enum Data {
     Verdict(Verdict),
     /// The value is an address.
     Address(IpAddr),
+    /// The value is of another type, in the kernel's encoding.
+    Bytes(Vec<u8>),
 }
 
 /// An element of a set or map.
@@ -148,6 +158,13 @@ pub struct Element {
 /// stops at the first expression that does not match.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Expr {
+    /// Loads bytes from the Ethernet header.
+    LinkHeader {
+        /// The offset of the first byte.
+        offset: u32,
+        /// The number of bytes.
+        length: u32,
+    },
     /// Loads bytes from the network header.
     NetworkHeader {
         /// The offset of the first byte.
@@ -170,6 +187,8 @@ pub enum Expr {
     InputInterface,
     /// Loads the name of the output interface.
     OutputInterface,
+    /// Evaluates a load at a byte offset into the register. See [`Expr::append`].
+    Append(u32, Box<Self>),
     /// Applies a bitwise AND to the register.
     Mask(Vec<u8>),
     /// Matches if the register equals this value.
@@ -185,6 +204,8 @@ pub enum Expr {
     },
     /// Adds the register's value to a set created with [`Batch::add_dynamic_set`].
     Dynset(String),
+    /// Removes the register's value from such a set. Needs Linux 5.4.
+    DynsetDelete(String),
     /// Looks up the register's value in a verdict map and applies the verdict.
     VerdictMap(String),
     /// Looks up the register's value in a map and loads the result.
@@ -195,6 +216,8 @@ pub enum Expr {
     Address(IpAddr),
     /// Rewrites the destination address to the address in the register.
     DestinationNat(Family),
+    /// Rewrites the destination MAC address to the address in the register.
+    SetDestinationMac,
     /// Rewrites the source address to that of the output interface.
     Masquerade,
     /// Counts packets and bytes.
@@ -211,6 +234,11 @@ pub struct Batch {
     table: &'static str,
     messages: Vec<(Vec<u8>, String)>,
 }
+
+/// A connection for frequent transactions. Closing one after a deletion waits for an RCU grace
+/// period, which [`Batch::apply`] does every time.
+#[derive(Debug)]
+pub struct Connection(OwnedFd);
 
 const FLAG_CREATE: u16 = libc::NLM_F_CREATE as u16;
 const FLAG_APPEND: u16 = libc::NLM_F_APPEND as u16;
@@ -414,7 +442,7 @@ impl Batch {
     /// Appends a rule to a chain.
     pub fn add_rule(&mut self, chain: &str, exprs: &[Expr]) {
         let list = exprs.iter().fold(Attributes::new(), |list, expr| {
-            list.nested(NFTA_LIST_ELEM, &expr.encode())
+            list.nested(NFTA_LIST_ELEM, &expr.encode(NFT_REG_1))
         });
         let body = self
             .table_attribute()
@@ -457,13 +485,20 @@ impl Batch {
 
     /// Creates a map from integers to IPv4 addresses unless it exists.
     pub fn add_address_map(&mut self, map: &str) {
-        let (kind, length) = KeyType::Ipv4.encode();
-        let body = self
-            .set(map, KeyType::Number)
+        self.add_map(map, KeyType::Number, KeyType::Ipv4);
+    }
+
+    /// Creates a map unless it exists.
+    pub fn add_map(&mut self, map: &str, key: KeyType, value: KeyType) {
+        let (kind, length) = value.encode();
+        let mut body = self
+            .set(map, key)
             .number(NFTA_SET_FLAGS, NFT_SET_MAP)
             .number(NFTA_SET_DATA_TYPE, kind)
-            .number(NFTA_SET_DATA_LEN, length)
-            .bytes(NFTA_SET_USERDATA, &HOST_BYTE_ORDER);
+            .number(NFTA_SET_DATA_LEN, length);
+        if matches!(key, KeyType::Number | KeyType::Interface) {
+            body = body.bytes(NFTA_SET_USERDATA, &HOST_BYTE_ORDER);
+        }
         self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("map {map}"));
     }
 
@@ -483,49 +518,28 @@ impl Batch {
         self.elements(NFT_MSG_DELSETELEM, 0, set, elements);
     }
 
+    /// Turns the elements `before` of a set or map into `after`, and leaves all others alone.
+    pub fn change_elements(
+        &mut self,
+        set: &str,
+        before: &BTreeSet<Element>,
+        after: &BTreeSet<Element>,
+    ) {
+        let gone: Vec<_> = before.difference(after).cloned().collect();
+        self.delete_elements(set, &gone);
+        let new: Vec<_> = after.difference(before).cloned().collect();
+        self.add_elements(set, &new);
+    }
+
     /// Commits the batch in the calling thread's network namespace.
     ///
     /// # Errors
     /// If the kernel rejects a change, the error identifies it and nothing is modified.
     pub fn apply(&self) -> Result<(), NftError> {
-        let Some(last) = self.messages.len().checked_sub(1) else {
+        if self.messages.is_empty() {
             return Ok(());
-        };
-        let socket = open().map_err(|error| NftError::Socket(error.into()))?;
-        let mut bytes = batch_delimiter(NFNL_MSG_BATCH_BEGIN, 0);
-        for (index, (message, _)) in self.messages.iter().enumerate() {
-            let mut message = message.clone();
-            // The sequence number maps an error back to its message.
-            set_sequence(&mut message, index as u32 + 1);
-            if index == last {
-                request_ack(&mut message);
-            }
-            bytes.extend(message);
         }
-        bytes.extend(batch_delimiter(
-            NFNL_MSG_BATCH_END,
-            self.messages.len() as u32 + 1,
-        ));
-        let length = bytes.len();
-        if setsockopt(&socket, sockopt::SndBufForce, &(2 * length)).is_err() {
-            // Forcing requires privileges. The normal limit is enough for all but large batches.
-            let _ = setsockopt(&socket, sockopt::SndBuf, &(2 * length));
-        }
-        let mut refusal = None;
-        // The first error aborts the whole transaction.
-        let sent = nfnetlink::send_all(&socket, &bytes, last as u32 + 1, |number, code| {
-            refusal = Some((number, code));
-            false
-        });
-        sent.map_err(NftError::Socket)?;
-        let Some((number, code)) = refusal else {
-            return Ok(());
-        };
-        let refused = self.messages.get((number as usize).wrapping_sub(1));
-        Err(NftError::Refused {
-            what: refused.map_or_else(|| "the batch".to_owned(), |(_, what)| what.clone()),
-            source: io::Error::from_raw_os_error(code),
-        })
+        Connection::open()?.apply(self)
     }
 
     /// Returns the attribute that names the table. It has the same type in all messages
@@ -565,6 +579,62 @@ impl Batch {
     }
 }
 
+impl Connection {
+    /// Opens a connection in the calling thread's network namespace.
+    ///
+    /// # Errors
+    /// Fails if the kernel has no netfilter sockets.
+    pub fn open() -> Result<Self, NftError> {
+        open()
+            .map(Self)
+            .map_err(|error| NftError::Socket(error.into()))
+    }
+
+    /// Commits a batch.
+    ///
+    /// # Errors
+    /// See [`Batch::apply`]. The connection may then hold further errors, and must be dropped.
+    pub fn apply(&self, batch: &Batch) -> Result<(), NftError> {
+        let Some(last) = batch.messages.len().checked_sub(1) else {
+            return Ok(());
+        };
+        let mut bytes = batch_delimiter(NFNL_MSG_BATCH_BEGIN, 0);
+        for (index, (message, _)) in batch.messages.iter().enumerate() {
+            let mut message = message.clone();
+            // The sequence number maps an error back to its message.
+            set_sequence(&mut message, index as u32 + 1);
+            if index == last {
+                request_ack(&mut message);
+            }
+            bytes.extend(message);
+        }
+        bytes.extend(batch_delimiter(
+            NFNL_MSG_BATCH_END,
+            batch.messages.len() as u32 + 1,
+        ));
+        let length = bytes.len();
+        if setsockopt(&self.0, sockopt::SndBufForce, &(2 * length)).is_err() {
+            // Forcing requires privileges. The normal limit is enough for all but large batches.
+            let _ = setsockopt(&self.0, sockopt::SndBuf, &(2 * length));
+        }
+        let mut refusal = None;
+        // The first error aborts the whole transaction.
+        let sent = nfnetlink::send_all(&self.0, &bytes, last as u32 + 1, |number, code| {
+            refusal = Some((number, code));
+            false
+        });
+        sent.map_err(NftError::Socket)?;
+        let Some((number, code)) = refusal else {
+            return Ok(());
+        };
+        let refused = batch.messages.get((number as usize).wrapping_sub(1));
+        Err(NftError::Refused {
+            what: refused.map_or_else(|| "the batch".to_owned(), |(_, what)| what.clone()),
+            source: io::Error::from_raw_os_error(code),
+        })
+    }
+}
+
 impl Element {
     /// Creates an element of an IPv4 address set.
     pub fn ipv4(address: Ipv4Addr) -> Self {
@@ -573,10 +643,7 @@ impl Element {
 
     /// Creates an element of an IPv4 or IPv6 address set.
     pub fn address(address: IpAddr) -> Self {
-        let key = match address {
-            IpAddr::V4(ip) => ip.octets().to_vec(),
-            IpAddr::V6(ip) => ip.octets().to_vec(),
-        };
+        let key = octets(address);
         Self { key, data: None }
     }
 
@@ -606,12 +673,8 @@ impl Element {
         match &self.data {
             None => element,
             Some(Data::Verdict(verdict)) => element.nested(NFTA_SET_ELEM_DATA, &verdict.encode()),
-            Some(Data::Address(IpAddr::V4(ip))) => {
-                element.nested(NFTA_SET_ELEM_DATA, &value(&ip.octets()))
-            }
-            Some(Data::Address(IpAddr::V6(ip))) => {
-                element.nested(NFTA_SET_ELEM_DATA, &value(&ip.octets()))
-            }
+            Some(Data::Address(ip)) => element.nested(NFTA_SET_ELEM_DATA, &value(&octets(*ip))),
+            Some(Data::Bytes(bytes)) => element.nested(NFTA_SET_ELEM_DATA, &value(bytes)),
         }
     }
 }
@@ -625,6 +688,13 @@ impl KeyType {
             Self::Ipv6 => (8, 16),
             Self::Number => (4, 4),
             Self::Interface => (41, 16),
+            Self::Mac => (9, 6),
+            Self::Mark => (19, 4),
+            Self::Pair(first, second) => {
+                let (first, second) = (first.encode(), second.encode());
+                let length = first.1.next_multiple_of(4) + second.1.next_multiple_of(4);
+                ((first.0 << 6) | second.0, length)
+            }
         }
     }
 }
@@ -660,18 +730,34 @@ impl Expr {
         ]
     }
 
-    fn encode(&self) -> Attributes {
+    /// Returns an expression that loads a header field at `offset` into the register, to form the
+    /// key of a [`KeyType::Pair`]. `offset` is the padded length of the first value, in bytes.
+    pub fn append(offset: u32, field: Self) -> Self {
+        Self::Append(offset, Box::new(field))
+    }
+
+    /// Encodes the expression. Header fields and metadata are loaded into the register `into`.
+    fn encode(&self, into: u32) -> Attributes {
+        let payload = |base, offset: &u32, length: &u32| {
+            payload(NFTA_PAYLOAD_DREG, into, base, *offset, *length)
+        };
         match self {
+            Self::LinkHeader { offset, length } => payload(NFT_PAYLOAD_LL_HEADER, offset, length),
             Self::NetworkHeader { offset, length } => {
-                payload(NFT_PAYLOAD_NETWORK_HEADER, *offset, *length)
+                payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)
             }
             Self::TransportHeader { offset, length } => {
-                payload(NFT_PAYLOAD_TRANSPORT_HEADER, *offset, *length)
+                payload(NFT_PAYLOAD_TRANSPORT_HEADER, offset, length)
             }
-            Self::EtherType => meta(NFT_META_PROTOCOL),
-            Self::Protocol => meta(NFT_META_L4PROTO),
-            Self::InputInterface => meta(NFT_META_IIFNAME),
-            Self::OutputInterface => meta(NFT_META_OIFNAME),
+            Self::EtherType => meta(NFT_META_PROTOCOL, into),
+            Self::Protocol => meta(NFT_META_L4PROTO, into),
+            Self::InputInterface => meta(NFT_META_IIFNAME, into),
+            Self::OutputInterface => meta(NFT_META_OIFNAME, into),
+            // The 32-bit registers overlay the 128-bit ones.
+            Self::Append(offset, field) => field.encode(NFT_REG32_00 + offset / NFT_REG32_SIZE),
+            Self::SetDestinationMac => {
+                self::payload(NFTA_PAYLOAD_SREG, NFT_REG_1, NFT_PAYLOAD_LL_HEADER, 0, 6)
+            }
             Self::Mask(mask) => {
                 let body = Attributes::new()
                     .number(NFTA_BITWISE_SREG, NFT_REG_1)
@@ -690,12 +776,8 @@ impl Expr {
                 let flags = if *inverted { NFT_LOOKUP_F_INV } else { 0 };
                 expression("lookup", &body.number(NFTA_LOOKUP_FLAGS, flags))
             }
-            Self::Dynset(set) => {
-                let body = Attributes::new()
-                    .text(NFTA_DYNSET_SET_NAME, set)
-                    .number(NFTA_DYNSET_OP, NFT_DYNSET_OP_ADD);
-                expression("dynset", &body.number(NFTA_DYNSET_SREG_KEY, NFT_REG_1))
-            }
+            Self::Dynset(set) => dynset(set, NFT_DYNSET_OP_ADD),
+            Self::DynsetDelete(set) => dynset(set, NFT_DYNSET_OP_DELETE),
             Self::VerdictMap(map) => lookup(map, NFT_REG_VERDICT),
             Self::Lookup(map) => lookup(map, NFT_REG_1),
             Self::Numgen(modulus) => {
@@ -706,10 +788,7 @@ impl Expr {
                 expression("numgen", &body)
             }
             Self::Address(address) => {
-                let octets = match address {
-                    IpAddr::V4(ip) => value(&ip.octets()),
-                    IpAddr::V6(ip) => value(&ip.octets()),
-                };
+                let octets = value(&octets(*address));
                 let body = Attributes::new().number(NFTA_IMMEDIATE_DREG, NFT_REG_1);
                 expression("immediate", &body.nested(NFTA_IMMEDIATE_DATA, &octets))
             }
@@ -733,16 +812,17 @@ impl Expr {
     }
 }
 
-fn meta(key: u32) -> Attributes {
+fn meta(key: u32, register: u32) -> Attributes {
     let body = Attributes::new()
-        .number(NFTA_META_DREG, NFT_REG_1)
+        .number(NFTA_META_DREG, register)
         .number(NFTA_META_KEY, key);
     expression("meta", &body)
 }
 
-fn payload(base: u32, offset: u32, length: u32) -> Attributes {
+/// Builds a load or a store, depending on whether `direction` is `NFTA_PAYLOAD_DREG` or `_SREG`.
+fn payload(direction: u16, register: u32, base: u32, offset: u32, length: u32) -> Attributes {
     let body = Attributes::new()
-        .number(NFTA_PAYLOAD_DREG, NFT_REG_1)
+        .number(direction, register)
         .number(NFTA_PAYLOAD_BASE, base)
         .number(NFTA_PAYLOAD_OFFSET, offset)
         .number(NFTA_PAYLOAD_LEN, length);
@@ -754,6 +834,13 @@ fn compare(operation: u32, data: &[u8]) -> Attributes {
         .number(NFTA_CMP_SREG, NFT_REG_1)
         .number(NFTA_CMP_OP, operation);
     expression("cmp", &body.nested(NFTA_CMP_DATA, &value(data)))
+}
+
+fn dynset(set: &str, operation: u32) -> Attributes {
+    let body = Attributes::new()
+        .text(NFTA_DYNSET_SET_NAME, set)
+        .number(NFTA_DYNSET_OP, operation);
+    expression("dynset", &body.number(NFTA_DYNSET_SREG_KEY, NFT_REG_1))
 }
 
 fn lookup(map: &str, destination: u32) -> Attributes {

@@ -5,18 +5,25 @@
 //! addresses.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
+use super::multicast::Flooding;
+use super::neighbours::LocalAddresses;
 use super::remote::Address;
 use super::{NetworkState, Peer};
 use crate::common::forwarding::{Forwarding, Via};
 use crate::common::types::{Mac, PeerId, SegmentId};
+use crate::network::record::EndpointRecord;
 
 /// The forwarding last sent to the datapath, and the next hops it was computed from.
 #[derive(Debug, Default)]
 pub(super) struct Installed {
-    forwarding: Forwarding,
+    pub(super) forwarding: Forwarding,
     next_hops: BTreeMap<PeerId, NextHop>,
+    /// Why `forwarding` has no groups.
+    pub(super) flooding: Option<Flooding>,
+    local_addresses: LocalAddresses,
 }
 
 /// How a segment's frames reach a peer.
@@ -35,6 +42,10 @@ pub(super) struct Changes {
     next_hops: bool,
     /// MAC addresses that may have moved.
     macs: BTreeSet<Mac>,
+    /// Whether multicast listeners may have changed.
+    groups: bool,
+    /// Remote IP addresses whose owner may have changed.
+    ips: BTreeSet<IpAddr>,
 }
 
 impl NetworkState {
@@ -49,6 +60,23 @@ impl NetworkState {
             let changes = self.changes.entry(name.clone()).or_default();
             changes.next_hops |= next_hops;
             changes.macs.extend(macs);
+        }
+    }
+
+    /// Marks a segment's multicast groups for recomputation.
+    pub(super) fn groups_changed(&mut self, name: &SegmentId) {
+        if self.segments.contains_key(name) {
+            self.changes.entry(name.clone()).or_default().groups = true;
+        }
+    }
+
+    /// Marks the IP addresses of a remote endpoint for recomputation, if their owners are tracked.
+    pub(super) fn owners_changed(&mut self, record: &EndpointRecord) {
+        let segment = self.segments.get(&record.segment);
+        let installed = segment.and_then(|segment| segment.installed.as_ref());
+        if installed.is_some_and(|installed| installed.forwarding.neighbours.is_some()) {
+            let changes = self.changes.entry(record.segment.clone()).or_default();
+            changes.ips.extend(record.addresses());
         }
     }
 
@@ -84,6 +112,22 @@ impl NetworkState {
                 installed.next_hops = next_hops;
             }
         }
+        if changes.groups || is_changed {
+            let peers = installed.next_hops.iter().map(|(id, hop)| (*id, hop.via));
+            let groups = self.groups(name, peers);
+            installed.flooding = groups.as_ref().err().copied();
+            if groups.as_ref().ok() != installed.forwarding.groups.as_deref() {
+                is_changed = true;
+                installed.forwarding.groups = groups.ok().map(Arc::new);
+            }
+        }
+        is_changed |= self.update_neighbours(
+            name,
+            installed.next_hops.len() + 1,
+            changes.ips,
+            &mut installed.local_addresses,
+            &mut installed.forwarding.neighbours,
+        );
         let here: BTreeSet<_> = self.endpoints_on(name).map(|e| e.assigned_mac).collect();
         for mac in macs {
             let (unicast, learned) = if here.contains(&mac) {

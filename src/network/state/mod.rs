@@ -10,6 +10,8 @@
 mod container_mtu;
 mod forwarding;
 mod learned;
+mod multicast;
+mod neighbours;
 mod remote;
 mod routes;
 mod segment;
@@ -28,7 +30,7 @@ use sha2::{Digest, Sha256};
 use self::forwarding::{Changes, Installed};
 use self::remote::{Address, RemoteIndex};
 use self::vni::vni_of;
-use super::record::{EndpointRecord, Record, SegmentRecord};
+use super::record::{EndpointRecord, Listeners, Record, SegmentRecord};
 use super::{
     EXPOSED, EndpointSpec, EndpointsByNetwork, HOST, Joined, JoinedEndpoints, NetworkError,
     NetworkSpec, Policy, Route, SharedPeers, Transport, VNI_OPTION,
@@ -115,6 +117,8 @@ struct Segment {
     installed: Option<Installed>,
     /// MAC addresses learned from local containers, with their claim numbers.
     learned: BTreeMap<Mac, u64>,
+    /// The listeners among the local containers, or the reason why they are not known.
+    listeners: Option<Result<Listeners, String>>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -140,6 +144,7 @@ struct Peer {
     /// Boxed to save memory: B-tree nodes may be half empty, and a mesh can have 100,000 endpoints.
     endpoints: BTreeMap<Box<[u8]>, Box<EndpointRecord>>,
     segments: BTreeMap<SegmentId, SegmentRecord>,
+    listeners: BTreeMap<SegmentId, Listeners>,
     /// The route to the peer, once probing has selected one.
     route: Option<Route>,
 }
@@ -220,10 +225,12 @@ impl NetworkState {
     /// Publishes the markers that declare this host's segment and endpoint records complete.
     ///
     /// Peers then discard any records from the previous run that were not republished. After a
-    /// reboot, that includes every endpoint.
+    /// reboot, that includes every endpoint. It also includes all multicast listeners, so peers
+    /// send this host every group until it has queried its containers again.
     pub(super) fn handle_started(&mut self) {
         self.publish_complete(Kind::SEGMENT);
         self.publish_complete(Kind::ENDPOINT);
+        self.publish_complete(Kind::LISTENERS);
     }
 
     fn publish(&mut self, key: Key, value: Option<Bytes>) {
@@ -338,13 +345,17 @@ impl NetworkState {
             segment.networks.remove(id);
             if segment.networks.is_empty() {
                 self.set_learned(&name, BTreeMap::new());
-                self.segments.remove(&name);
+                let removed = self.segments.remove(&name);
+                if let Some(Ok(_)) = removed.and_then(|segment| segment.listeners) {
+                    self.publish(Listeners::key(&name), None);
+                }
                 self.shared_peers_dirty = true;
                 self.changes.remove(&name);
                 self.request_devices(DesiredState::NoSegment(name.tag()));
                 self.publish(SegmentRecord::key(&name), None);
             } else {
                 self.refresh_segment(&name);
+                self.groups_changed(&name);
             }
         }
         true
@@ -672,6 +683,7 @@ impl NetworkState {
         self.networks.insert(spec.id.clone(), spec);
         self.refresh_segment(&name);
         self.forwarding_changed(&name, true, []);
+        self.groups_changed(&name);
     }
 
     /// Removes the swarm networks selected by `among` that have no local endpoints.
@@ -736,6 +748,7 @@ impl NetworkState {
             Kind::SEGMENT => self.handle_segment_record(owner, key, value.as_deref()),
             Kind::ENDPOINT => self.handle_endpoint_record(owner, key, value.as_deref()),
             Kind::LEARNED => self.handle_learned_record(owner, key, value.as_ref()),
+            Kind::LISTENERS => self.handle_listeners_record(owner, key, value.as_deref()),
             _ => {}
         }
     }

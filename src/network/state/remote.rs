@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 
 use super::{NetworkState, describe_holder};
 use crate::common::types::{Mac, PeerId, SegmentId};
@@ -19,12 +20,13 @@ pub(super) enum Address {
 /// The remote addresses on one segment.
 #[derive(Debug, Default)]
 pub(super) struct RemoteIndex {
-    /// Number of endpoints for each address, owner and claim number.
-    endpoints: BTreeMap<(Address, PeerId, u64), usize>,
+    /// For each address, owner and claim number: the number of endpoints, and the MAC address of
+    /// the latest one.
+    endpoints: BTreeMap<(Address, PeerId, u64), (u32, Mac)>,
     /// The claim number for each learned MAC address and peer.
     learned: BTreeMap<(Mac, PeerId), u64>,
     /// Number of endpoints per peer.
-    peers: BTreeMap<PeerId, usize>,
+    peers: BTreeMap<PeerId, u32>,
 }
 
 impl RemoteIndex {
@@ -35,7 +37,7 @@ impl RemoteIndex {
 
     /// Returns the total number of endpoints.
     pub(super) fn count(&self) -> usize {
-        self.peers.values().sum()
+        self.peers.values().map(|count| *count as usize).sum()
     }
 
     /// Returns whether `peer` has endpoints on the segment.
@@ -45,9 +47,24 @@ impl RemoteIndex {
 
     /// Returns the peers that have an endpoint with `address`, and their claim numbers.
     pub(super) fn holders(&self, address: Address) -> impl Iterator<Item = (PeerId, u64)> {
-        let first = (address, MIN_PEER, 0);
-        let holders = self.endpoints.range(first..=(address, MAX_PEER, u64::MAX));
+        let holders = self.endpoints.range(claims_to(address));
         holders.map(|((_, peer, claim), _)| (*peer, *claim))
+    }
+
+    /// Returns the MAC address for each claim to `address`, or `None` if endpoints share the claim.
+    pub(super) fn owners(&self, address: IpAddr) -> impl Iterator<Item = Option<Mac>> {
+        let holders = self.endpoints.range(claims_to(Address::Ip(address)));
+        holders.map(|(_, (count, mac))| (*count == 1).then_some(*mac))
+    }
+
+    /// Returns the IP addresses of all endpoints.
+    pub(super) fn ip_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.endpoints
+            .keys()
+            .filter_map(|(address, ..)| match address {
+                Address::Ip(ip) => Some(*ip),
+                Address::Mac(_) => None,
+            })
     }
 
     /// Returns the peers that have learned `mac`, and their claim numbers.
@@ -64,16 +81,21 @@ impl RemoteIndex {
     fn add(&mut self, owner: PeerId, record: &EndpointRecord) {
         for address in addresses_of(record) {
             let key = (address, owner, record.claim);
-            *self.endpoints.entry(key).or_default() += 1;
+            let (count, mac) = self.endpoints.entry(key).or_insert((0, record.mac));
+            (*count, *mac) = (*count + 1, record.mac);
         }
         *self.peers.entry(owner).or_default() += 1;
     }
 
     fn remove(&mut self, owner: PeerId, record: &EndpointRecord) {
         for address in addresses_of(record) {
-            decrement(&mut self.endpoints, &(address, owner, record.claim));
+            decrement(
+                &mut self.endpoints,
+                &(address, owner, record.claim),
+                |(count, _)| count,
+            );
         }
-        decrement(&mut self.peers, &owner);
+        decrement(&mut self.peers, &owner, |count| count);
     }
 
     /// Replaces a peer's learned addresses and returns those that changed.
@@ -105,8 +127,13 @@ fn addresses_of(record: &EndpointRecord) -> impl Iterator<Item = Address> {
     ips.chain([Address::Mac(record.mac)])
 }
 
-fn decrement<K: Ord>(counts: &mut BTreeMap<K, usize>, key: &K) {
-    if let Some(count) = counts.get_mut(key) {
+fn claims_to(address: Address) -> RangeInclusive<(Address, PeerId, u64)> {
+    (address, MIN_PEER, 0)..=(address, MAX_PEER, u64::MAX)
+}
+
+/// Decrements the count in an entry, and removes the entry at zero.
+fn decrement<K: Ord, V>(counts: &mut BTreeMap<K, V>, key: &K, count_of: fn(&mut V) -> &mut u32) {
+    if let Some(count) = counts.get_mut(key).map(count_of) {
         *count -= 1;
         if *count == 0 {
             counts.remove(key);
@@ -189,6 +216,7 @@ impl NetworkState {
             had != remote.has(owner)
         });
         self.forwarding_changed(&record.segment, is_other_peer, [record.mac]);
+        self.owners_changed(record);
     }
 
     /// Replaces the addresses that a peer has learned on a segment.

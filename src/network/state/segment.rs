@@ -7,8 +7,8 @@ use super::vni::vni_of;
 use super::{Action, Endpoint, NetworkState, Peer};
 use crate::common::types::SegmentId;
 use crate::datapath::{DesiredState, SegmentSpec, mtu};
-use crate::network::SharedPeers;
 use crate::network::record::{Record, SegmentRecord};
+use crate::network::{NetworkSpec, SharedPeers};
 
 impl NetworkState {
     /// Updates a segment's devices and record if they are out of date.
@@ -54,12 +54,14 @@ impl NetworkState {
 
     /// Returns whether any local network on the segment has the `encrypted` option.
     pub(super) fn is_encrypted(&self, name: &SegmentId) -> bool {
-        self.segments
-            .get(name)
-            .into_iter()
-            .flat_map(|segment| &segment.networks)
-            .filter_map(|id| self.networks.get(id))
-            .any(|spec| spec.options.encrypted)
+        self.networks_on(name).any(|spec| spec.options.encrypted)
+    }
+
+    /// Returns the local networks on a segment.
+    pub(super) fn networks_on(&self, name: &SegmentId) -> impl Iterator<Item = &NetworkSpec> {
+        let segment = self.segments.get(name).into_iter();
+        let ids = segment.flat_map(|segment| &segment.networks);
+        ids.filter_map(|id| self.networks.get(id))
     }
 
     /// Returns the peers that share a segment with this host, and the packet size VXLAN needs to

@@ -933,7 +933,7 @@ pub(super) struct Host {
     pub(super) id: PeerId,
     number: u8,
     pub(super) core: NetworkState,
-    published: BTreeMap<Key, Bytes>,
+    pub(super) published: BTreeMap<Key, Bytes>,
     withdrawn: BTreeSet<Key>,
     /// The records that the simulated mesh has received from other peers.
     received: BTreeMap<(PeerId, Key), Bytes>,
@@ -1007,7 +1007,7 @@ impl Host {
         self.add("swarm0", "10.9.0.0/16", options);
     }
 
-    fn add(&mut self, id: &str, subnet: &str, options: NetworkOptions) {
+    pub(super) fn add(&mut self, id: &str, subnet: &str, options: NetworkOptions) {
         let pool = Pool {
             subnet: subnet.parse().unwrap(),
             gateway: None,
@@ -1052,7 +1052,7 @@ impl Host {
     }
 
     /// Drains the pending actions and applies published records to the simulated mesh.
-    fn actions(&mut self) -> Vec<Action> {
+    pub(super) fn actions(&mut self) -> Vec<Action> {
         let mut actions = Vec::new();
         while let Some(action) = self.core.poll_action() {
             if let Action::Publish(key, value) = &action {

@@ -78,11 +78,7 @@ impl NetworkState {
     }
 
     fn subnets(&self, name: &SegmentId) -> BTreeSet<IpNet> {
-        self.segments
-            .get(name)
-            .into_iter()
-            .flat_map(|segment| &segment.networks)
-            .filter_map(|id| self.networks.get(id))
+        self.networks_on(name)
             .flat_map(|spec| &spec.pools)
             .map(|pool| pool.subnet)
             .collect()

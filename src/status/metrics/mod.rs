@@ -280,7 +280,7 @@ fn segments(metrics: &mut Snapshot, report: &Report) {
     );
     metrics.counters(
         "weave_vxlan_drops_total",
-        "VXLAN drops and errors in both directions, by segment",
+        "VXLAN drops and errors in both directions, including unwanted multicast, by segment",
         samples(&vxlan, |p| p.dropped),
     );
     metrics.gauge(

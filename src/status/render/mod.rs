@@ -4,6 +4,7 @@ mod connections;
 mod dns;
 mod ipam;
 mod mesh;
+mod multicast;
 mod networks;
 mod plugin;
 mod proxy;
@@ -43,6 +44,8 @@ pub enum Section {
     Networks,
     /// Container endpoints on all hosts.
     Endpoints,
+    /// Multicast groups and the hosts that listen to them.
+    Multicast,
     /// Virtual IPs of swarm services.
     Services,
     /// IP address ownership and usage per peer.
@@ -63,7 +66,7 @@ impl Section {
     /// Returns whether the section grows with the number of containers in the cluster. The overview
     /// shows only counts for such sections.
     pub const fn is_large(self) -> bool {
-        matches!(self, Self::Endpoints | Self::Dns)
+        matches!(self, Self::Endpoints | Self::Multicast | Self::Dns)
     }
 
     /// Returns the sections that the overview needs.
@@ -162,6 +165,7 @@ pub fn section(report: &Report, section: Section, style: Style) -> String {
         Section::Targets => mesh::targets,
         Section::Networks => networks::networks,
         Section::Endpoints => networks::endpoints,
+        Section::Multicast => multicast::multicast,
         Section::Services => networks::services,
         Section::Ipam => ipam::ipam,
         Section::Dns => dns::dns,

@@ -7,6 +7,21 @@ fn shown(section: Section) -> String {
 }
 
 #[test]
+fn multicast_lists_listeners_and_explains_flooding() {
+    assert_eq!(
+        shown(Section::Multicast),
+        "\
+NETWORK  GROUP      LISTENERS
+web      239.1.1.1  node1 node2
+
+NETWORK  FLOODED    TO         REASON
+web      ARP, NDP   all hosts  the network has fewer than 16 hosts
+web      multicast  node3      its daemon is not reachable
+"
+    );
+}
+
+#[test]
 fn overview_starts_with_warnings() {
     assert_eq!(
         overview(&examples::report(), Style::Plain),

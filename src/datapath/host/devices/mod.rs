@@ -5,6 +5,7 @@
 //! the FDB back from the kernel.
 
 mod errors;
+mod groups;
 mod remote_ports;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -13,12 +14,14 @@ use std::sync::{Arc, OnceLock};
 use nix::errno::Errno;
 
 use self::errors::PortOwner;
+use self::groups::SegmentMdb;
 use super::forwarding::{self, Ports, RemotePort};
 use super::step;
 use crate::common::forwarding::Forwarding;
 use crate::common::types::{Mac, SegmentId};
 use crate::datapath::{
-    Arrival, DatapathError, Inventory, Learned, PortSpec, SegmentSpec, host_name, port_name,
+    Arrival, DatapathError, Inventory, Learned, PortSpec, SegmentSpec, bridge_name, host_name,
+    port_name,
 };
 use crate::linux::fdb::{self, FdbChange, FdbEntry, FdbWriter, MovePolicy};
 use crate::linux::link::{Family, Link, VethSpec};
@@ -29,7 +32,6 @@ use crate::tunnel::Tunnel;
 
 /// Prefix of every name returned by [`port_name`].
 const PORT_PREFIX: &str = "vp";
-const BRIDGE_PREFIX: &str = "br-";
 
 /// The desired device state, and the netlink sockets used to apply it.
 #[derive(Debug)]
@@ -41,6 +43,10 @@ pub(super) struct Devices {
     pub(super) fdb: FdbWriter,
     pub(super) vxlan_port: u16,
     pub(super) port_owner: PortOwner,
+    /// The error with which the kernel has rejected MDB entries.
+    pub(super) mdb_unsupported: Option<String>,
+    /// Whether the daemon is shutting down, and therefore floods all multicast.
+    pub(super) is_stopping: bool,
     /// Desired state of each segment, keyed by tag.
     pub(super) segments: BTreeMap<u32, Segment>,
     /// Set once the tunnel has started.
@@ -57,6 +63,7 @@ pub(super) struct Segment {
     learned: BTreeSet<Mac>,
     /// State last written to the kernel, or `None` if it must be read back.
     pub(super) applied: Option<Applied>,
+    mdb: SegmentMdb,
     /// Set while the bridge's FDB is being dumped. [`Devices::apply_forwarding`] applies the
     /// forwarding state once the dump is complete.
     reading: bool,
@@ -126,6 +133,7 @@ impl Devices {
             forwarding: None,
             learned: BTreeSet::new(),
             applied: None,
+            mdb: SegmentMdb::default(),
             reading: false,
             tap: None,
         });
@@ -204,7 +212,7 @@ impl Devices {
         if let Some(segment) = self.segments.get_mut(&tag) {
             segment.applied = Some(known);
         }
-        Ok(())
+        self.apply_groups(tag)
     }
 
     fn change_fdb(&mut self, tag: u32, changes: &[FdbChange]) -> Result<(), DatapathError> {
@@ -410,8 +418,10 @@ impl Devices {
         let changes = forwarding::changes(&current, &forwarding::entries(&forwarding, &ports));
         errors.extend(self.change_fdb(tag, &changes).err());
         if let Some(segment) = self.segments.get_mut(&tag) {
+            segment.mdb.set_ports(&ports.remote);
             segment.applied = errors.is_empty().then_some(Applied { forwarding, ports });
         }
+        errors.extend(self.apply_groups(tag).err());
         errors.extend(tap_result.err());
         combine_errors(errors)
     }
@@ -438,10 +448,6 @@ pub(super) fn combine_errors(mut errors: Vec<DatapathError>) -> Result<(), Datap
         1 => Err(errors.remove(0)),
         _ => Err(DatapathError::Multiple(errors)),
     }
-}
-
-fn bridge_name(tag: u32) -> String {
-    format!("{BRIDGE_PREFIX}{tag:08x}")
 }
 
 /// Parses the segment tag from the name of a segment's device.

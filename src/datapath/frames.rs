@@ -1,4 +1,4 @@
-//! Builds gratuitous ARP and unsolicited neighbour advertisement frames.
+//! Builds the frames that the daemon itself sends to containers.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -6,16 +6,15 @@ use crate::common::types::Mac;
 use crate::tunnel::packet::frame::{fold, sum};
 
 const BROADCAST: Mac = Mac::new([0xff; 6]);
-/// Ethernet address of the all-nodes multicast group `ff02::1` (RFC 2464, section 7).
-const ALL_NODES_MAC: Mac = Mac::new([0x33, 0x33, 0, 0, 0, 1]);
-const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+/// The all-nodes multicast group (RFC 4291, section 2.7.1).
+pub(crate) const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ETHERTYPE_ARP: u16 = 0x0806;
-const ETHERTYPE_IPV6: u16 = 0x86dd;
+pub(crate) const ETHERTYPE_IPV6: u16 = 0x86dd;
 /// IPv6 next header value for ICMPv6 (RFC 4443, section 1).
-const ICMPV6: u8 = 58;
+pub(crate) const ICMPV6: u8 = 58;
 
 /// Builds a frame that announces to the whole segment that `address` is at `mac`.
-pub(super) fn frame(mac: Mac, address: IpAddr) -> Vec<u8> {
+pub(super) fn announcement(mac: Mac, address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(ip) => arp_announcement(mac, ip),
         IpAddr::V6(ip) => neighbour_advertisement(mac, ip),
@@ -44,10 +43,10 @@ fn neighbour_advertisement(mac: Mac, ip: Ipv6Addr) -> Vec<u8> {
     // Target link-layer address option: type 2, length 1 (in units of 8 bytes).
     body.extend([2, 1]);
     body.extend(mac.octets());
-    let sum = checksum(ip, ALL_NODES, &body);
+    let sum = icmpv6_checksum(ip, ALL_NODES, &body);
     body[2..4].copy_from_slice(&sum.to_be_bytes());
 
-    let mut frame = ethernet(ALL_NODES_MAC, mac, ETHERTYPE_IPV6);
+    let mut frame = ethernet(multicast_mac(ALL_NODES.into()), mac, ETHERTYPE_IPV6);
     // Version 6, payload length, next header, hop limit. Receivers require a hop limit of 255.
     frame.extend([0x60, 0, 0, 0, 0, body.len() as u8, ICMPV6, 255]);
     frame.extend(ip.octets());
@@ -56,17 +55,37 @@ fn neighbour_advertisement(mac: Mac, ip: Ipv6Addr) -> Vec<u8> {
     frame
 }
 
-fn ethernet(to: Mac, from: Mac, ethertype: u16) -> Vec<u8> {
+/// Returns the MAC address of a group (RFC 1112, section 6.4, and RFC 2464, section 7).
+pub(crate) fn multicast_mac(group: IpAddr) -> Mac {
+    match group {
+        IpAddr::V4(ip) => {
+            let [_, a, b, c] = ip.octets();
+            Mac::new([0x01, 0x00, 0x5e, a & 0x7f, b, c])
+        }
+        IpAddr::V6(ip) => {
+            let [.., a, b, c, d] = ip.octets();
+            Mac::new([0x33, 0x33, a, b, c, d])
+        }
+    }
+}
+
+/// Builds an Ethernet header.
+pub(crate) fn ethernet(to: Mac, from: Mac, ethertype: u16) -> Vec<u8> {
     [&to.octets()[..], &from.octets(), &ethertype.to_be_bytes()].concat()
 }
 
 /// Computes the ICMPv6 checksum, including the pseudo-header (RFC 4443, section 2.3).
-fn checksum(from: Ipv6Addr, to: Ipv6Addr, body: &[u8]) -> u16 {
+pub(crate) fn icmpv6_checksum(from: Ipv6Addr, to: Ipv6Addr, body: &[u8]) -> u16 {
     let mut bytes = [from.octets(), to.octets()].concat();
     bytes.extend((body.len() as u32).to_be_bytes());
     bytes.extend([0, 0, 0, ICMPV6]);
     bytes.extend(body);
-    !fold(sum(&bytes))
+    checksum(&bytes)
+}
+
+/// Computes the Internet checksum (RFC 1071).
+pub(crate) fn checksum(bytes: &[u8]) -> u16 {
+    !fold(sum(bytes))
 }
 
 #[cfg(test)]
@@ -77,7 +96,7 @@ mod tests {
 
     #[test]
     fn arp_announcement_targets_the_senders_address() {
-        let frame = frame(MAC, "10.0.0.1".parse().unwrap());
+        let frame = announcement(MAC, "10.0.0.1".parse().unwrap());
         assert_eq!(frame.len(), 14 + 28);
         assert_eq!(&frame[..6], &[0xff; 6]);
         assert_eq!(&frame[6..12], &MAC.octets());
@@ -88,8 +107,8 @@ mod tests {
     #[test]
     fn neighbour_advertisement_has_a_valid_checksum() {
         let ip: Ipv6Addr = "fd00::1".parse().unwrap();
-        let frame = frame(MAC, ip.into());
+        let frame = announcement(MAC, ip.into());
         assert_eq!(frame.len(), 14 + 40 + 32);
-        assert_eq!(checksum(ip, ALL_NODES, &frame[54..]), 0);
+        assert_eq!(icmpv6_checksum(ip, ALL_NODES, &frame[54..]), 0);
     }
 }

@@ -1,0 +1,161 @@
+//! Runs one querier per segment, on a packet socket that is bound to the segment's bridge.
+
+use std::collections::BTreeSet;
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use tokio::sync::watch;
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, sleep_until};
+use tracing::debug;
+
+use super::packet;
+use super::querier::Querier;
+use crate::common::types::SegmentId;
+use crate::datapath::{HostDatapath, bridge_name};
+use crate::linux::membership::MembershipSocket;
+use crate::linux::netns::NetNs;
+use crate::network::{Networks, PrunedPorts};
+
+/// Delay before reopening the socket, usually because the bridge is still being created.
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Pause after each batch of reports. Containers can join groups at any rate, and every change is
+/// gossiped to all hosts.
+const BATCH_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Maximum number of frames per batch, which bounds the CPU time that a container can cause.
+const MAX_BATCH: usize = 1024;
+
+/// The status of a segment while its querier starts.
+const LEARNING: &str = "its listeners are not known yet";
+
+/// Tracks the local listeners on each segment that uses pruning, and reports them to `networks`.
+pub async fn run(datapath: Arc<HostDatapath>, networks: Networks) {
+    // Without a datapath there are no containers.
+    let Ok(namespace) = datapath.namespace() else {
+        return;
+    };
+    let mut ports = networks.pruned_ports();
+    let mut started = BTreeSet::new();
+    let mut running = FuturesUnordered::new();
+    loop {
+        for id in ports.borrow_and_update().keys() {
+            if started.insert(id.clone()) {
+                let segment = Segment {
+                    id: id.clone(),
+                    networks: networks.clone(),
+                    ports: networks.pruned_ports(),
+                };
+                running.push(segment.run(namespace));
+            }
+        }
+        tokio::select! {
+            Some(id) = running.next() => drop(started.remove(&id)),
+            changed = ports.changed() => if changed.is_err() {
+                return;
+            },
+        }
+    }
+}
+
+struct Segment {
+    id: SegmentId,
+    networks: Networks,
+    ports: watch::Receiver<PrunedPorts>,
+}
+
+impl Segment {
+    /// Runs until the segment is removed or stops using pruning, and returns its ID.
+    async fn run(mut self, namespace: &NetNs) -> SegmentId {
+        while self.ports.borrow().contains_key(&self.id) {
+            let reason = match self.open_and_serve(namespace).await {
+                Ok(()) => LEARNING.to_owned(),
+                Err(error) => format!("cannot read membership reports from its bridge: {error}"),
+            };
+            self.networks.listeners(&self.id, Err(reason));
+            sleep(RETRY_DELAY).await;
+        }
+        self.id
+    }
+
+    async fn open_and_serve(&mut self, namespace: &NetNs) -> io::Result<()> {
+        let (namespace, bridge) = (namespace.clone(), bridge_name(self.id.tag()));
+        let socket = spawn_blocking(move || MembershipSocket::open(&namespace, &bridge)).await??;
+        let result = self.serve(&socket).await;
+        // Closing a packet socket waits for an RCU grace period.
+        spawn_blocking(move || drop(socket));
+        result
+    }
+
+    async fn serve(&mut self, socket: &MembershipSocket) -> io::Result<()> {
+        let mut querier = Querier::new(Instant::now());
+        loop {
+            let Some(ports) = self.ports.borrow_and_update().get(&self.id).cloned() else {
+                return Ok(());
+            };
+            let now = Instant::now();
+            querier.set_ports(ports, now);
+            if self.receive(socket, &mut querier, now)? {
+                querier.handle_timeout(now);
+            }
+            if socket.take_loss()? {
+                debug!(segment = %self.id, "membership reports were lost; querying again");
+                querier.handle_loss(now);
+            }
+            let listeners = querier.listeners().ok_or_else(|| LEARNING.to_owned());
+            self.networks.listeners(&self.id, listeners);
+            send_queries(socket, &mut querier).await;
+            sleep(BATCH_INTERVAL).await;
+            tokio::select! {
+                ready = socket.readable() => ready?,
+                () = sleep_until(querier.poll_timeout().into()) => {}
+                // The sender lives as long as `self.networks`.
+                _ = self.ports.changed() => {}
+            }
+        }
+    }
+
+    /// Passes a batch of reports to the querier. Returns `true` if no more are waiting.
+    fn receive(
+        &self,
+        socket: &MembershipSocket,
+        querier: &mut Querier,
+        now: Instant,
+    ) -> io::Result<bool> {
+        let mut buffer = vec![0; usize::from(u16::MAX)];
+        for _ in 0..MAX_BATCH {
+            let Some(frame) = socket.try_receive(&mut buffer)? else {
+                return Ok(true);
+            };
+            // The bridge also delivers the reports of remote containers. One that suppresses other
+            // reports may be standing in for a local listener.
+            if let Some(report) = packet::parse(frame)
+                && (report.suppresses || !self.networks.is_remote(&self.id, report.sender))
+            {
+                for change in report.changes {
+                    querier.handle_change(change, now);
+                }
+            }
+        }
+        Ok(false)
+    }
+}
+
+/// Sends the pending queries on the containers' ports. Bypassing the bridge keeps them on this
+/// host.
+async fn send_queries(socket: &MembershipSocket, querier: &mut Querier) {
+    while let Some(query) = querier.poll_query() {
+        let frame = packet::query(query.group, query.max_response);
+        for port in &query.ports {
+            // This is expected while a container starts or stops.
+            if let Err(error) = socket.send(port, &frame) {
+                debug!(port, %error, "failed to send a membership query");
+            }
+            tokio::task::consume_budget().await;
+        }
+    }
+}
