@@ -3,7 +3,7 @@
 #![allow(unsafe_code)]
 
 use std::io;
-use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::os::fd::AsRawFd;
 
 use nix::errno::Errno;
 use nix::libc;
@@ -104,12 +104,6 @@ impl MembershipSocket {
     pub fn send(&self, device: &str, frame: &[u8]) -> io::Result<()> {
         let socket = self.0.get_ref();
         socket.send(index_of(socket, device)?, frame)
-    }
-}
-
-impl AsRawFd for PacketSocket {
-    fn as_raw_fd(&self) -> RawFd {
-        self.as_fd().as_raw_fd()
     }
 }
 

@@ -143,12 +143,12 @@ impl Resolution {
     fn reconcile(&mut self) {
         match &mut self.state {
             State::Absent if self.wanted.is_empty() => return,
-            State::Installed(connection, installed) if !self.wanted.is_empty() => {
-                // This fails if another program has changed the table, which is then rebuilt.
-                if update(connection, installed, &self.wanted).is_ok() {
-                    installed.clone_from(&self.wanted);
-                    return;
-                }
+            // The update fails if another program has changed the table, which is then rebuilt.
+            State::Installed(connection, installed)
+                if !self.wanted.is_empty()
+                    && update(connection, installed, &self.wanted).is_ok() =>
+            {
+                return installed.clone_from(&self.wanted);
             }
             _ => {}
         }

@@ -67,6 +67,7 @@ listener() { # N
 # Asserts that ten broadcasts and ten multicasts from each host reach all others exactly once.
 assert_delivered_once() { # N
   local number
+  for ((number = 1; number <= $1; number++)); do wait_for 10 knows_listeners $number "$1"; done
   on_all "$1" forget
   on_all "$1" say
   for ((number = 1; number <= $1; number++)); do wait_for 5 complete $number "$1"; done
@@ -76,6 +77,7 @@ assert_delivered_once() { # N
   done
 }
 
+knows_listeners() { weave "$1" status multicast | matches -E "^web +239.1.2.3( +host[0-9]+){$2}$"; } # N OF
 forget() { d "$1" exec "c$1" truncate -s 0 /tmp/heard; } # N
 say() { # N
   d "$1" exec "c$1" sh -c "for i in 0 1 2 3 4 5 6 7 8 9; do echo c$1 \$i | socat -u - UDP4-DATAGRAM:10.40.255.255:7001,broadcast

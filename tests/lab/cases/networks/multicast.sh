@@ -14,21 +14,29 @@ run 1 sender one
 run 2 receiver one
 multicast_route 1 sender >/dev/null || fail "no multicast route"
 
-assert_delivered() { # BYTES: a multicast datagram of this size must arrive
+# Succeeds once the join has reached host 1, and its kernel unless that floods.
+forwards() { # GROUP
+  local mdb
+  weave 1 status multicast | matches -E "^one +$1 +host2" || return 1
+  mdb=$(on 1 bridge -n weave mdb show)
+  [[ -z $mdb || $mdb == *"grp $1 "* ]]
+}
+
+assert_delivered() { # GROUP BYTES: a multicast datagram of this size must arrive
   local address dev
   address=$(address 2 receiver one)
   dev=$(interface 2 receiver "$address")
   d 2 exec receiver sh -c 'rm -f /tmp/heard'
-  d 2 exec -d receiver sh -c "socat -u UDP4-RECV:5000,ip-add-membership=239.1.2.3:$dev,reuseaddr CREATE:/tmp/heard"
-  wait_for 5 d 2 exec receiver sh -c "/usr/bin/ip maddr show dev $dev | grep -q 239.1.2.3"
-  d 1 exec sender sh -c "truncate -s $1 /tmp/said; socat -u -b 9000 OPEN:/tmp/said,rdonly UDP4-DATAGRAM:239.1.2.3:5000,ip-multicast-ttl=4"
+  d 2 exec -d receiver sh -c "socat -u UDP4-RECV:5000,ip-add-membership=$1:$dev,reuseaddr CREATE:/tmp/heard"
+  wait_for 10 forwards "$1"
+  d 1 exec sender sh -c "truncate -s $2 /tmp/said; socat -u -b 9000 OPEN:/tmp/said,rdonly UDP4-DATAGRAM:$1:5000,ip-multicast-ttl=4"
   arrived() { [[ $(d 2 exec receiver stat -c %s /tmp/heard) == "$1" ]]; }
-  wait_for 5 arrived "$1"
+  wait_for 5 arrived "$2"
   d 2 exec receiver killall socat
 }
-assert_delivered 100
+assert_delivered 239.1.2.3 100
 # A fragmented datagram.
-assert_delivered 5000
+assert_delivered 239.1.2.4 5000
 
 # Limited broadcast.
 d 2 exec -d receiver sh -c 'rm -f /tmp/heard; socat -u UDP4-RECV:5001 CREATE:/tmp/heard'
