@@ -5,9 +5,9 @@
 //! namespace. The container end of each veth pair is also created there, so that Docker can find
 //! it. The devices outlive the daemon, so VXLAN and host-local traffic continue across a restart.
 
+pub(crate) mod frames;
 #[cfg(test)]
 mod golden;
-pub(crate) mod frames;
 mod host;
 pub mod mtu;
 pub mod namespace_pin;

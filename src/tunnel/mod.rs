@@ -16,10 +16,10 @@
 
 mod control;
 pub mod crypto;
-#[cfg(test)]
-mod golden;
 mod events;
 mod fair_queue;
+#[cfg(test)]
+mod golden;
 pub mod io;
 pub mod packet;
 pub mod path;
