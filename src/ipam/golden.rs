@@ -7,7 +7,7 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 use super::AddressSpace;
-use super::allocator::bootstrap::{Ballot, PaxosRecord};
+use super::paxos::{Ballot, PaxosRecord};
 use super::range::Range;
 use super::ring::{Epoch, Held, Incarnation, PeerRingState, RingId, TakeoverProposal, Transfer};
 use super::wire::{self, Consent, Envelope, Message, RangeRequest, Refusal};
