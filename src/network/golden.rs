@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 
 use ipnet::IpNet;
 
-use super::record::{EndpointRecord, LearnedRecord, Record, SegmentRecord};
+use super::record::{EndpointRecord, LearnedRecord, Listeners, Record, SegmentRecord};
 use crate::common::golden::{assert_bytes, assert_format};
 use crate::common::types::{Mac, SegmentId};
 
@@ -49,6 +49,12 @@ fn records() {
     assert_record("record/endpoint", &endpoint);
     let addresses = [(MAC, 300)].into();
     assert_record("record/learned", &LearnedRecord { addresses });
+    let groups = ["239.1.1.1", "ff15::123"].map(|group| group.parse().unwrap());
+    assert_record("record/listeners", &Listeners::Groups(groups.into()));
+    assert_record("record/listeners-router", &Listeners::Router);
+    assert_record("record/listeners-too-many", &Listeners::TooMany);
+    let kind = Listeners::key(&endpoint.segment).kind;
+    assert_bytes("record/listeners-kind", [kind.0]);
     assert_record("record/trust", &subnets());
     assert_record("record/mapping", &SocketAddr::from(([192, 0, 2, 1], 6783)));
 }
