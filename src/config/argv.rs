@@ -12,6 +12,8 @@ pub(super) struct UnterminatedQuote;
 
 /// Splits `text` into arguments as a POSIX shell does, except that there are no comments.
 pub(super) fn split(text: &str) -> Result<Vec<String>, UnterminatedQuote> {
+    // shlex does not split at a carriage return, which a file with DOS line endings leaves behind.
+    let text = text.trim_end_matches('\r').replace("\r\n", "\n");
     // shlex would silently drop everything after `--nickname #1`, including a password. NUL stands
     // in for `#`, because it cannot occur in an environment variable.
     let args = shlex::split(&text.replace('#', "\0")).ok_or(UnterminatedQuote)?;
@@ -133,6 +135,11 @@ mod tests {
         check("'it'\"'\"'s'", &["it's"]);
         let args = ["it's", "", "a \"b\" \\"].map(str::to_owned);
         assert_eq!(split(&join(&args)), Ok(args.into()));
+    }
+
+    #[test]
+    fn dos_line_endings_are_not_part_of_an_argument() {
+        assert_eq!(split("a\r\nb c\r").unwrap(), ["a", "b", "c"]);
     }
 
     #[test]

@@ -131,12 +131,8 @@ impl Loader {
 
     fn split_extra_args(&mut self, text: &str) -> Vec<String> {
         argv::split(text).unwrap_or_else(|error| {
-            // The arguments cannot be told apart, so fail closed if any resembles a password flag.
-            let password = text
-                .split(|c: char| !c.is_ascii_alphanumeric() && c != '-')
-                .filter(|word| word.starts_with('-'))
-                .filter_map(settings::closest)
-                .find(|setting| setting.guards_mesh());
+            // The arguments may have set a password or the listen address, so fail closed.
+            let password = settings::by_key(PASSWORD);
             self.reject(password, EXTRA_ARGS, None, error.to_string());
             Vec::new()
         })

@@ -330,11 +330,7 @@ fn assert_fails_closed((settings, rejected): (Settings, Vec<Rejected>), case: &s
 
 #[test]
 fn extra_args_with_an_unterminated_quote_are_rejected() {
-    let (settings, rejected) = load(&[("EXTRA_ARGS", "--mtu 1400 --nickname 'a")], &[]);
-    assert_eq!(settings.effective(), Settings::default().effective());
-    let message = "EXTRA_ARGS is ignored: unterminated quote or trailing backslash";
-    assert_eq!(rejected[0].to_string(), message);
-    for extra in ["--password 'hunter2", "--nickname 'a -password-file=/p"] {
+    for extra in ["--password 'hunter2", "--host 10.0.0.5 --nickname bob's"] {
         assert_fails_closed(load(&[("EXTRA_ARGS", extra)], &[]), extra);
     }
 }
