@@ -170,13 +170,14 @@ impl Message<'_> {
         if entry.key.first_use() {
             events.push(Event::FirstUse(receiver));
         }
-        let known = [peer.address, peer.stream].contains(&Some(self.from));
-        if latest && !relayed && !known {
-            events.push(Event::Roamed(peer.id, self.from));
-        }
         let Some(header) = BodyHeader::decode(plaintext) else {
             return peer.counters.drops.count(DropReason::Malformed);
         };
+        // The original of a later segment may still be queued, and thus not in the replay window.
+        let known = [peer.address, peer.stream].contains(&Some(self.from));
+        if latest && header.index == 0 && !relayed && !known {
+            events.push(Event::Roamed(peer.id, self.from));
+        }
         let body = body_range(&range);
         match header.kind {
             BodyKind::Segment(_) => {
@@ -369,7 +370,7 @@ fn same_job(one: &((FlowId, u32), Packet), two: &((FlowId, u32), Packet)) -> boo
 #[cfg(test)]
 mod tests {
     use std::net::Ipv4Addr;
-    use std::sync::Arc;
+    use std::sync::{Arc, mpsc};
 
     use zeroize::Zeroizing;
 
@@ -390,13 +391,16 @@ mod tests {
         shared: Shared,
         reader: SocketReader,
         key: SendKey,
+        events: mpsc::Receiver<Event>,
     }
 
     impl Fixture {
         fn new() -> Self {
             let raw = Zeroizing::new([7; 32]);
             let socket = UdpSocket::bind(Some(Ipv4Addr::LOCALHOST.into()), 0).unwrap();
-            let shared = Shared::new(socket, Events::new(drop)).unwrap();
+            let (sender, events) = mpsc::channel();
+            let send = move |event| sender.send(event).unwrap();
+            let shared = Shared::new(socket, Events::new(send)).unwrap();
             let key = Arc::new(ReceiveKey::new(Cipher::Aes256Gcm, &raw, PEER, 9));
             let peers = [PeerEntry::new(PEER)].into();
             shared.publish(Table::default().with_peers(peers, &[(9, key)].into()));
@@ -404,6 +408,7 @@ mod tests {
                 shared,
                 reader: SocketReader::new(PeerId::from_bytes([2; 16])),
                 key: SendKey::new(Cipher::Aes256Gcm, &raw, 9),
+                events,
             }
         }
 
@@ -502,6 +507,22 @@ mod tests {
             assert_eq!(flow, fixture.flow(port));
             assert_eq!(fixture.open(&mut job), [body]);
         }
+    }
+
+    #[test]
+    fn a_copy_of_a_queued_segment_does_not_change_the_peers_address() {
+        let mut fixture = Fixture::new();
+        let roams = |fixture: &Fixture| {
+            let events = fixture.events.try_iter();
+            events
+                .filter(|event| matches!(event, Event::Roamed(..)))
+                .count()
+        };
+        let segments = fixture.super_frame(1, 3);
+        fixture.receive(&segments);
+        assert_eq!(roams(&fixture), 1);
+        fixture.receive(&segments[2..]);
+        assert_eq!(roams(&fixture), 0);
     }
 
     #[test]
