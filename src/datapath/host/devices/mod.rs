@@ -400,6 +400,10 @@ impl Devices {
             .filter_map(|port| Some((mac_of(port)?, port.index)))
             .collect();
         let ports = Ports { remote, local };
+        // Even without forwarding state, a shutdown must find the previous daemon's MDB entries.
+        if let Some(segment) = self.segments.get_mut(&tag) {
+            segment.mdb.set_ports(&ports.remote);
+        }
         let Some(forwarding) = forwarding else {
             errors.extend(tap_result.err());
             return combine_errors(errors);
@@ -418,7 +422,6 @@ impl Devices {
         let changes = forwarding::changes(&current, &forwarding::entries(&forwarding, &ports));
         errors.extend(self.change_fdb(tag, &changes).err());
         if let Some(segment) = self.segments.get_mut(&tag) {
-            segment.mdb.set_ports(&ports.remote);
             segment.applied = errors.is_empty().then_some(Applied { forwarding, ports });
         }
         errors.extend(self.apply_groups(tag).err());
