@@ -237,9 +237,10 @@ impl Certificates {
                 location.data_root.as_path()
             });
         let data_root = self.paths.resolve(data_root);
-        // Without a socket there is no dockerd, and searching for one would scan all of `/proc` at
-        // every poll.
-        if matches!(self.paths.docker_socket().try_exists(), Ok(false)) {
+        // Searching for a dockerd that is not running would scan all of `/proc` at every poll.
+        let is_absent = |path: PathBuf| matches!(path.try_exists(), Ok(false));
+        let pid_file = self.paths.run().join("docker.pid");
+        if is_absent(self.paths.docker_socket()) && is_absent(pid_file) {
             return data_root.join(name);
         }
         dockerd_mounts::resolve(&data_root).join(name)
