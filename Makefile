@@ -74,7 +74,7 @@ unit-tests:
 
 other-tests:
 	@$(PART) 'build of the other tests' $(BUILD) $(OTHERS) --no-run
-	@$(PART) 'simulations, namespaces, processes' cargo $(OTHERS)
+	@$(PART) 'simulations, namespaces, processes' cargo $(OTHERS) --no-fail-fast
 
 clients:
 	@$(PART) 'build of the client with bollard' cargo build --quiet --locked --manifest-path $(BOLLARD)/Cargo.toml --target-dir $(BOLLARD)/target

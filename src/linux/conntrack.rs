@@ -265,7 +265,15 @@ mod tests {
             let linger = Some(std::time::Duration::ZERO);
             socket2::SockRef::from(&aborted).set_linger(linger).unwrap();
             drop(aborted);
-            let found = flows().unwrap();
+            // A process that another test is spawning may briefly hold a copy of the socket.
+            let mut found = flows().unwrap();
+            for _ in 0..600 {
+                if found.iter().any(|flow| !flow.open) {
+                    break;
+                }
+                std::thread::sleep(std::time::Duration::from_millis(100));
+                found = flows().unwrap();
+            }
             assert!(found.iter().all(Flow::is_connection));
             let (open, closed): (Vec<_>, Vec<_>) = found.into_iter().partition(|flow| flow.open);
             assert_eq!((open.len(), closed.len()), (1, 1));
