@@ -7,13 +7,13 @@
 
 mesh_up 2 LOG_LEVEL=warn,ipam=info,weave_net::plugin=debug
 for number in 1 2; do wait_for 8 weave $number prime; done
-ipam_network 2 web --subnet 10.33.0.0/24
+ipam_network 2 web --subnet 10.99.0.0/24
 # Each host owns one half of the subnet, so one of these addresses needs a transfer.
-run 1 low web --ip 10.33.0.7
-run 1 high web --ip 10.33.0.207
+run 1 low web --ip 10.99.0.7
+run 1 high web --ip 10.99.0.207
 log_contains 1 'joined the IPAM ring'
-weave 1 logs | grep -qE 'received an IP range from a peer peer="host2 .* range=10\.33\.0\.(7|207)$'
-weave 2 logs | grep -qE 'transferred an IP range to a peer peer="host1 .* range=10\.33\.0\.(7|207)$'
+weave 1 logs | grep -qE 'received an IP range from a peer peer="host2 .* range=10\.99\.0\.(7|207)$'
+weave 2 logs | grep -qE 'transferred an IP range to a peer peer="host1 .* range=10\.99\.0\.(7|207)$'
 ids=$(d 1 inspect -f '{{with .NetworkSettings.Networks.web}}{{.NetworkID}} {{.EndpointID}}{{end}}' low)
 log_contains 1 "DEBUG network{id=${ids:0:12}}:endpoint{id=${ids:65:12}}: plugin call succeeded"
 [[ $(weave 1 logs) != *'DEBUG'*'finished setting up segment'* ]] || fail 'the network module logs at debug'
