@@ -75,6 +75,7 @@ unit-tests:
 other-tests:
 	@$(PART) 'build of the other tests' $(BUILD) $(OTHERS) --no-run
 	@$(PART) 'simulations, namespaces, processes' cargo $(OTHERS) --no-fail-fast
+	@$(PART) 'examples in the documentation' cargo test --locked $(ROOT_TESTS) --doc
 
 clients:
 	@$(PART) 'build of the client with bollard' cargo build --quiet --locked --manifest-path $(BOLLARD)/Cargo.toml --target-dir $(BOLLARD)/target
