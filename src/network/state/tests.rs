@@ -901,8 +901,8 @@ fn devices_created_from_an_outdated_spec_are_corrected() {
         ..wanted.clone()
     };
     host.core.handle_plugged(&id, &outdated).unwrap();
-    let mended = Action::Devices(DesiredState::Segment(wanted.clone()));
-    assert_eq!(host.actions(), [mended]);
+    let repaired = Action::Devices(DesiredState::Segment(wanted.clone()));
+    assert_eq!(host.actions(), [repaired]);
     host.core.handle_delete_network(&"n1".parse().unwrap());
     host.actions();
     assert!(host.core.handle_plugged(&id, &wanted).is_err());
