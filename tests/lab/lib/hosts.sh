@@ -201,7 +201,7 @@ reaches_not() { # N CONTAINER ADDRESS
 # Asserts that nothing from the sender arrives in the victim while it pings the victim's address.
 # Captures at the victim, so that a leak in one direction is detected too.
 assert_isolated() { # N SENDER M VICTIM ADDRESS [PING-ARGS...]
-  local frames=$WORK/isolated sender victim macs capture output mac
+  local frames=$WORK/isolated payload=leak${EPOCHREALTIME: -6} sender victim macs capture output mac
   sender=$(container_pid "$1" "$2") victim=$(container_pid "$3" "$4")
   [[ -n $(interface "$3" "$4" "$5") ]] || fail "assert_isolated: $4 does not have the address '$5'"
   # This omits the interface on docker_gwbridge, which the two may legitimately share.
@@ -211,19 +211,23 @@ assert_isolated() { # N SENDER M VICTIM ADDRESS [PING-ARGS...]
   on "$3" nsenter -t "$victim" -n tcpdump --immediate-mode -Alnei any 'arp or icmp' >"$frames" 2>"$frames.log" &
   capture=$!
   wait_for 5 grep -q 'listening on' "$frames.log"
-  # The payloads spell "leaked" and "marker". The marker shows that the capture works.
-  output=$(on "$1" nsenter -t "$sender" -n ping -n -c 5 -i 0.1 -W 2 -p 6c65616b6564 "${@:6}" "$5" 2>&1) &&
+  # The payload is unique to this call. If the victim was the sender of an earlier one, its kernel
+  # quotes those pings in ICMP errors to itself when ARP times out, which may be now.
+  output=$(on "$1" nsenter -t "$sender" -n ping -n -c 5 -i 0.1 -W 2 -p "$(hex "$payload")" "${@:6}" "$5" 2>&1) &&
     fail "$2 reaches $4"
   [[ $output == *' packets transmitted, 0 received'* ]] || fail "assert_isolated: $2 could not ping $5: $output"
-  on "$3" nsenter -t "$victim" -n ping -n -c 1 -p 6d61726b6572 127.0.0.1 >/dev/null
+  # The marker shows that the capture works.
+  on "$3" nsenter -t "$victim" -n ping -n -c 1 -p "$(hex marker)" 127.0.0.1 >/dev/null
   wait_for 5 grep -q marker "$frames"
   on "$3" pkill -f '^tcpdump .* arp or icmp$'
   wait "$capture" || true
-  if grep -B 1 leaked "$frames"; then fail "a packet from $2 arrived in $4"; fi
+  if grep -B 1 "$payload" "$frames"; then fail "a packet from $2 arrived in $4"; fi
   for mac in $macs; do
     if grep -F "$mac" "$frames"; then fail "a frame from $2 arrived in $4"; fi
   done
 }
+
+hex() { printf %s "$1" | od -An -tx1 | tr -d ' \n'; } # TEXT
 
 # Pings with the largest packet that the MTU allows, with fragmentation prohibited.
 reaches_with_mtu() { # N CONTAINER ADDRESS MTU
