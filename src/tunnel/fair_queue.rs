@@ -139,11 +139,6 @@ impl<T> FairQueue<T> {
         !self.sparse.is_empty() || !self.bulk.is_empty()
     }
 
-    /// Returns `true` if any items are queued, even for flows that are part of a turn.
-    pub(crate) fn has_backlog(&self) -> bool {
-        self.backlog > 0
-    }
-
     /// Returns the number of items dropped so far.
     pub(crate) fn dropped(&self) -> u64 {
         self.dropped

@@ -6,8 +6,8 @@
 //! UDP socket --> socket_reader -+                 +-> delivery ---------> TAP devices
 //! ```
 //!
-//! Every worker runs all of these stages. The kernel's queues are FIFOs, so workers empty them
-//! before doing anything else, and a backlog forms only in the scheduler's per-flow queues.
+//! Every worker runs all of these stages. The kernel's queues are FIFOs, so workers read from
+//! them faster than they send, and a backlog forms only in the scheduler's per-flow queues.
 
 mod batch;
 mod buffers;

@@ -2,8 +2,8 @@
 //!
 //! This is the leader/followers pattern: one idle worker waits for input, and the others park.
 //! Waking a thread takes longer than forwarding a small frame, so the leader serves light traffic
-//! alone. It wakes a follower only when it starts a long turn and leaves a backlog behind. The
-//! follower then serves another flow or becomes the leader.
+//! alone. It wakes a follower only when it starts a long turn while another flow is waiting. A
+//! single stream stays with one worker, which is faster than moving its buffers between CPUs.
 
 use std::time::Instant;
 
@@ -70,8 +70,7 @@ impl Scheduler {
         let now = Instant::now();
         let mut state = self.state.lock();
         if state.queue.start(turn, now) {
-            let needs_leader = !state.has_leader && state.queue.has_backlog();
-            if turn.is_long() && (needs_leader || state.queue.has_waiting()) {
+            if turn.is_long() && state.queue.has_waiting() {
                 self.unpark.notify_one();
             }
             drop(state);
