@@ -6,7 +6,7 @@
 //! |---|---|
 //! | Entry points | [`cli`], [`daemon`] |
 //! | Interfaces | [`control`], [`status`], [`proxy`], [`reconcile`], [`attach`], [`plugin`], [`docker`] |
-//! | Features | [`dns`], [`ipam`], [`services`], [`multicast`], [`transport`], [`network`] |
+//! | Features | [`dns`], [`ipam`], [`policy`], [`services`], [`multicast`], [`transport`], [`network`] |
 //! | Mechanisms | [`firewall`], [`datapath`], [`tunnel`], [`mesh`] |
 //! | Base | [`linux`], [`resolver`], [`config`], [`common`] |
 //!
@@ -34,6 +34,7 @@ pub mod mesh;
 pub mod multicast;
 pub mod network;
 pub mod plugin;
+pub mod policy;
 pub mod proxy;
 pub mod reconcile;
 pub mod resolver;

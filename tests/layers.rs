@@ -7,7 +7,7 @@ use std::path::Path;
 use regex_lite::Regex;
 
 /// The top-level modules, from the lowest layer to the highest.
-const ORDER: [&str; 23] = [
+const ORDER: [&str; 24] = [
     "common",
     "config",
     "resolver",
@@ -20,6 +20,7 @@ const ORDER: [&str; 23] = [
     "transport",
     "multicast",
     "services",
+    "policy",
     "ipam",
     "dns",
     "docker",

@@ -10,8 +10,10 @@ use super::{AttachError, Shared, interface, refused};
 use crate::common::task::blocking;
 use crate::common::types::{EndpointId, Mac};
 use crate::datapath::{Datapath, DesiredState, port_name};
+use crate::docker::engine::EngineError;
 use crate::linux::netns::NetNs;
 use crate::network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool};
+use crate::policy::Workload;
 
 impl Shared {
     /// Creates or repairs an attachment's interface. Returns whether anything was missing.
@@ -94,10 +96,24 @@ impl Shared {
         })
     }
 
+    /// Returns the name and labels of an attachment's container.
+    async fn workload(&self, attachment: &Attachment) -> Result<Workload, EngineError> {
+        if attachment.is_host() {
+            return Ok(Workload::default());
+        }
+        let container = self.deps.engine.container(&attachment.container).await?;
+        let name = container.name.trim_start_matches('/');
+        self.deps
+            .workloads
+            .of_container(name, &container.config.labels, &container.image)
+            .await
+    }
+
     /// Creates an attachment's endpoint and moves its interface into `namespace`.
     async fn plug(&self, attachment: &mut Attachment, namespace: NetNs) -> Result<(), AttachError> {
         let networks = &self.deps.networks;
         let (network, endpoint) = (attachment.network(), attachment.endpoint());
+        let workload = self.workload(attachment).await.map_err(refused)?;
         let definition = NetworkSpec {
             id: network.clone(),
             pools: vec![Pool {
@@ -119,7 +135,10 @@ impl Shared {
             endpoint: endpoint.clone(),
             ipv4,
             ipv6,
-            mac: Some(Mac::of_ip(attachment.address.addr())),
+            // Network policy tells the holders of an IP address apart by their MAC addresses.
+            mac: attachment
+                .is_host()
+                .then(|| Mac::of_ip(attachment.address.addr())),
             wants_multicast: Some(attachment.multicast),
         };
         networks.create_endpoint(spec).await.map_err(refused)?;
@@ -127,6 +146,11 @@ impl Shared {
             let sandbox = attachment.sandbox.clone();
             let joined = networks.join(network, endpoint.clone(), sandbox).await;
             let joined = joined.map_err(refused)?;
+            self.deps
+                .policy
+                .admit(&endpoint, workload)
+                .await
+                .map_err(refused)?;
             let plugged = Attachment {
                 attached: true,
                 routes: joined.connected_routes,

@@ -40,8 +40,10 @@ use crate::common::warnings::{Warning, Warnings};
 use crate::config::Paths;
 use crate::datapath::HostDatapath;
 use crate::docker::engine::{ContainerDetail, Engine, Network};
+use crate::docker::workloads::Workloads;
 use crate::ipam::Ipam;
 use crate::network::{AddressSpec, NetworkStatus, Networks};
+use crate::policy::Enforcer;
 
 /// Name of the stored document that lists the attachments.
 const DOCUMENT: &str = "attachments";
@@ -81,6 +83,8 @@ pub(super) struct Dependencies {
     pub(super) engine: Engine,
     pub(super) ipam: Ipam,
     pub(super) networks: Networks,
+    pub(super) policy: Enforcer,
+    pub(super) workloads: Workloads,
     pub(super) datapath: Arc<HostDatapath>,
     pub(super) store: Store,
     pub(super) default_subnet: IpNet,
@@ -131,11 +135,12 @@ impl Attachments {
     /// Returns the active attachments for the status report.
     pub(super) async fn report(&self) -> Vec<AttachmentReport> {
         let ports = self.shared.ports().await;
+        let endpoints = self.shared.deps.networks.ports().borrow().clone();
         let saved = self.shared.saved.borrow();
         saved
             .iter()
             .filter(|a| a.has_port(ports.as_ref()).unwrap_or(a.attached))
-            .map(Attachment::report)
+            .filter_map(|a| Some(a.report(endpoints.get(&a.endpoint())?.mac)))
             .collect()
     }
 

@@ -118,14 +118,14 @@ impl Attachment {
         ports.map(|ports| ports.contains(&self.port()))
     }
 
-    pub(super) fn report(&self) -> AttachmentReport {
+    pub(super) fn report(&self, mac: Mac) -> AttachmentReport {
         AttachmentReport {
             container: self.container.clone(),
             name: self.name.clone(),
             endpoint: self.endpoint(),
             interface: self.interface.clone(),
             address: self.address,
-            mac: Mac::of_ip(self.address.addr()),
+            mac,
             masquerade: self.masquerade,
         }
     }

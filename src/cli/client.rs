@@ -7,12 +7,13 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::BodyExt;
 use hyper::{Request, StatusCode};
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 use tokio::time::timeout;
 
 use super::error::CommandError;
 use crate::common::http_client::{self, RequestError};
-use crate::control::{COMMAND_TIMEOUT, Command};
+use crate::control::{COMMAND_TIMEOUT, Command, PolicyCommand};
 use crate::status::Report;
 use crate::status::render::Section;
 
@@ -46,7 +47,8 @@ impl Client {
         self.sections(&Section::short()).await
     }
 
-    async fn sections(&self, sections: &[Section]) -> Result<Report, CommandError> {
+    /// Returns the report, omitting the lists that `sections` do not need.
+    pub(super) async fn sections(&self, sections: &[Section]) -> Result<Report, CommandError> {
         let names: Vec<_> = sections.iter().map(Section::to_string).collect();
         let report = self
             .get(&format!("/report?only={}", names.join(",")))
@@ -68,6 +70,15 @@ impl Client {
         let body = serde_json::to_vec(command).map_err(io::Error::from)?;
         let result = self.send(url, Request::post(url).body(body.into())).await?;
         Ok(serde_json::from_str(&result).map_err(io::Error::from)?)
+    }
+
+    /// Queries network policy.
+    pub(super) async fn policy<T: DeserializeOwned>(
+        &self,
+        command: PolicyCommand,
+    ) -> Result<T, CommandError> {
+        let response = self.command(&Command::Policy(command)).await?;
+        Ok(serde_json::from_str(&response.concat()).map_err(io::Error::from)?)
     }
 
     async fn send(

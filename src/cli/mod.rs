@@ -11,6 +11,7 @@ mod dns_args;
 mod docker_env;
 mod docker_host;
 mod error;
+mod flows;
 #[cfg(test)]
 mod golden;
 mod install;
@@ -30,6 +31,7 @@ mod status;
 mod template;
 mod terminal;
 mod toggle;
+mod trace;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -73,6 +75,17 @@ forwards it. If a password is set, this includes all traffic between hosts, exce
 
 weaveDNS and the API proxy stop as well.";
 
+const FLOWS_HELP: &str = "\
+The flows of containers that have a policy are always counted. Those of other containers are \
+counted only while this command runs, which takes three seconds without --watch.";
+
+const TRACE_HELP: &str = "\
+Exit codes:
+  0  the destination is reachable
+  1  it is not, or the trace could not be completed
+  2  invalid arguments, or the source is not running on this host
+  3  the daemon is not running";
+
 /// The commands that take [`SettingArgs`], and whether their help lists them.
 const WITH_SETTINGS: [(&str, bool); 5] = [
     ("launch", true),
@@ -83,7 +96,7 @@ const WITH_SETTINGS: [(&str, bool); 5] = [
 ];
 
 /// Groups of commands in the top-level help. Hidden commands belong to no group.
-const GROUPS: [(&str, &[&str]); 8] = [
+const GROUPS: [(&str, &[&str]); 9] = [
     (
         "Daemon",
         &[
@@ -97,6 +110,7 @@ const GROUPS: [(&str, &[&str]); 8] = [
         ],
     ),
     ("Status", &["status", "report", "logs", "ps", "version"]),
+    ("Network policy", &["flows", "policy", "trace"]),
     ("Peers", &["connect", "forget"]),
     ("Containers", &["attach", "detach", "expose", "hide"]),
     ("DNS", &["dns-add", "dns-remove", "dns-lookup", "dns-args"]),
@@ -142,6 +156,15 @@ enum Command {
     Report(status::Report),
     /// Show the plugin's log, also after it has stopped or crashed
     Logs(logs::Logs),
+    /// Show which containers on this host talk to whom, and the verdicts of network policy
+    #[command(after_help = FLOWS_HELP)]
+    Flows(flows::Flows),
+    /// Suggest network policy labels
+    #[command(subcommand)]
+    Policy(flows::Policy),
+    /// Explain whether one container can reach another, and probe the connection
+    #[command(after_help = TRACE_HELP)]
+    Trace(trace::Trace),
     /// Commands that the daemon executes.
     #[command(flatten)]
     Remote(control::Command),
@@ -273,6 +296,9 @@ fn run(cli: Cli, paths: Paths) -> u8 {
         Command::Status(command) => execute(command.run(&paths, &client)),
         Command::Report(command) => execute(command.run(&client)),
         Command::Logs(command) => execute(command.run(&paths)),
+        Command::Flows(command) => execute(command.run(&client)),
+        Command::Policy(command) => execute(command.run(&client)),
+        Command::Trace(command) => execute(command.run(&paths, &client)),
         Command::Launch(command) => execute(command.run(&paths, &client, None)),
         Command::LaunchRouter(command) => execute(command.run(&paths, &client, Some(false))),
         Command::Stop => execute(launch::stop(&paths, &client)),

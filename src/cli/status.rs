@@ -60,7 +60,7 @@ impl Status {
         if !self.watch {
             return Ok(terminal::print(&client.get(&url).await?)?);
         }
-        loop {
+        while terminal::has_reader() {
             // Keep watching after an error, since the daemon may be restarting.
             let text = client
                 .get(&url)
@@ -69,6 +69,7 @@ impl Status {
             terminal::redraw(&text)?;
             tokio::time::sleep(WATCH_INTERVAL).await;
         }
+        Ok(())
     }
 }
 

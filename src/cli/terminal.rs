@@ -1,6 +1,9 @@
 //! Output helpers that adapt to whether the stream is a terminal.
 
 use std::io::{self, IsTerminal, Write};
+use std::os::fd::AsFd;
+
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
 use crate::status::render::Style;
 
@@ -22,6 +25,16 @@ pub(super) fn print(text: &str) -> io::Result<()> {
         Err(error) if error.kind() != io::ErrorKind::BrokenPipe => Err(error),
         _ => Ok(()),
     }
+}
+
+/// Returns `false` once standard output is a pipe whose reader has exited.
+pub(super) fn has_reader() -> bool {
+    let out = io::stdout();
+    // Errors are reported without being requested (poll(2)).
+    poll(
+        &mut [PollFd::new(out.as_fd(), PollFlags::empty())],
+        PollTimeout::ZERO,
+    ) != Ok(1)
 }
 
 /// Prints notices to standard error.

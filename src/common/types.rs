@@ -29,6 +29,18 @@ impl ParseError {
     }
 }
 
+/// Parses the value of a Boolean label or driver option.
+///
+/// # Errors
+/// Fails unless `text` is `true`, `1`, `yes` or `on`, or their opposite, in any case.
+pub fn parse_bool(text: &str) -> Result<bool, ParseError> {
+    match text.to_ascii_lowercase().as_str() {
+        "true" | "1" | "yes" | "on" => Ok(true),
+        "false" | "0" | "no" | "off" => Ok(false),
+        _ => Err(ParseError::new("true or false", text)),
+    }
+}
+
 /// Implements `Serialize` and `Deserialize` in terms of `Display` and `FromStr`.
 macro_rules! as_text {
     ($($name:ty),+) => {$(

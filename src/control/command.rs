@@ -12,8 +12,9 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 use crate::attach::AttachCommand;
-use crate::common::types::DnsName;
+use crate::common::types::{DnsName, SegmentId};
 use crate::config::PeerAddress;
+use crate::policy::Traffic;
 use crate::status::ReportSource;
 
 /// Timeout for a request on the control socket.
@@ -80,6 +81,9 @@ pub enum Command {
         /// Name to look up, with or without the domain
         name: DnsName,
     },
+    /// Queries network policy. The response is one JSON document.
+    #[command(skip)]
+    Policy(PolicyCommand),
     /// Enables or disables a component. The response is its new state, `true` or `false`.
     #[command(skip)]
     Switch {
@@ -87,6 +91,28 @@ pub enum Command {
         part: Component,
         /// The desired state. `None` keeps the stored state, and enables a component that has none.
         on: Option<bool>,
+    },
+}
+
+/// The requests behind `weave flows`, `weave policy` and `weave trace`.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase", deny_unknown_fields)]
+pub enum PolicyCommand {
+    /// Counts the flows of all containers for a few seconds. The response is whether that was not
+    /// the case already.
+    Monitor,
+    /// Returns the [observations of all hosts](crate::policy::Survey).
+    Survey,
+    /// Returns the [decision](crate::policy::Decision) on a connection.
+    Decide {
+        /// The segment of both addresses.
+        segment: SegmentId,
+        /// The client's address.
+        from: IpAddr,
+        /// The server's address.
+        to: IpAddr,
+        /// The protocol and port.
+        traffic: Traffic,
     },
 }
 

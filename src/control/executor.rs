@@ -5,8 +5,11 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use parking_lot::Mutex;
+use serde_json::{Value, json};
 
-use super::command::{AddressCommand, Command, Component, Control, ControlError, DnsEntryArgs};
+use super::command::{
+    AddressCommand, Command, Component, Control, ControlError, DnsEntryArgs, PolicyCommand,
+};
 use super::targets::Targets;
 use super::toggles::Toggles;
 use crate::attach::{AttachCommand, AttachError, Attachments};
@@ -18,6 +21,8 @@ use crate::config::PeerAddress;
 use crate::dns::{Dns, DnsError, NameRequest};
 use crate::ipam::{Ipam, IpamError};
 use crate::mesh::Mesh;
+use crate::policy::Enforcer;
+use crate::status::nicknames::Nicknames;
 use crate::status::render::Section;
 use crate::status::{Collector, Report, ReportSource};
 
@@ -32,6 +37,7 @@ pub struct Executor {
     pub(crate) toggles: Arc<Toggles>,
     pub(crate) mesh: Mesh,
     pub(crate) ipam: Ipam,
+    pub(crate) policy: Enforcer,
     /// The weaveDNS server, if enabled.
     pub(crate) dns: Option<Dns>,
     pub(crate) attachments: Attachments,
@@ -81,6 +87,10 @@ impl Control for Executor {
                 removed.map(no_output).map_err(dns_error)
             }
             Command::DnsLookup { name } => Ok(to_strings(self.dns()?.lookup(&name))),
+            Command::Policy(command) => self
+                .policy(command)
+                .await
+                .map(|json| vec![json.to_string()]),
             Command::Switch { part, on } => self.switch(part, on).map(to_strings),
         }
     }
@@ -153,6 +163,32 @@ impl Executor {
             }
         };
         result.map(to_strings).map_err(ipam_error)
+    }
+
+    async fn policy(&self, command: PolicyCommand) -> Result<Value, ControlError> {
+        match command {
+            PolicyCommand::Monitor => {
+                self.policy
+                    .monitor()
+                    .await
+                    .map(Value::from)
+                    .map_err(|error| {
+                        ControlError::Refused(format!(
+                            "cannot count flows: {error}; the kernel needs CONFIG_NF_TABLES_BRIDGE"
+                        ))
+                    })
+            }
+            PolicyCommand::Survey => {
+                let names = Nicknames::of(Some(&self.mesh.status()));
+                Ok(json!(self.policy.survey(|peer| names.get(peer)).await))
+            }
+            PolicyCommand::Decide {
+                segment,
+                from,
+                to,
+                traffic,
+            } => Ok(json!(self.policy.decide(&segment, from, to, traffic))),
+        }
     }
 
     async fn attach(&self, mut command: AttachCommand) -> Result<Vec<String>, ControlError> {

@@ -8,6 +8,7 @@ pub mod toggles;
 
 pub use self::command::{
     AddressCommand, COMMAND_TIMEOUT, Command, Component, Control, ControlError, DnsEntryArgs,
+    PolicyCommand,
 };
 pub use self::executor::Executor;
 pub use self::targets::Targets;

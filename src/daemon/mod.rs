@@ -30,6 +30,7 @@ use crate::config::{Paths, Rejected, Settings};
 use crate::control::{Executor, Targets, socket};
 use crate::datapath::{DatapathConfig, HostDatapath, namespace_pin};
 use crate::dns::Dns;
+use crate::docker::workloads::Workloads;
 use crate::firewall::reconciler::Firewall;
 use crate::ipam::Ipam;
 use crate::linux::open_files;
@@ -37,6 +38,7 @@ use crate::mesh::{Kind, Mesh, MeshConfig};
 use crate::multicast;
 use crate::network::{self, Networks, Policy, Stores};
 use crate::plugin::calls::Drivers;
+use crate::policy::{self, Enforcer};
 use crate::proxy::{Proxy, bind_mounts};
 use crate::reconcile;
 use crate::reconcile::certificate::Certificates;
@@ -59,6 +61,8 @@ struct Daemon {
     context: DaemonContext,
     mesh: Mesh,
     networks: Networks,
+    policy: Enforcer,
+    workloads: Workloads,
     ipam: Ipam,
     services: Services,
     /// The weaveDNS server, if enabled.
@@ -202,7 +206,15 @@ async fn build(
         policy: policy.clone(),
         former_senders,
     };
+    let runtime_store = stores.runtime.clone();
     let networks = start_networks(&context, policy, stores, &mesh, &datapath).await;
+    let policy = start_policy(runtime_store, &mesh, &networks, &datapath);
+    let workloads = Workloads::new(
+        context.engine.clone(),
+        context.docker.is_connected.clone(),
+        context.paths.clone(),
+        context.store.clone(),
+    );
     let services = Services::start(
         mesh.id(),
         mesh.instance(),
@@ -218,6 +230,8 @@ async fn build(
         networks: networks.clone(),
         ipam: ipam.clone(),
         engine: context.engine.clone(),
+        policy: policy.clone(),
+        workloads: workloads.clone(),
     }));
     tasks.spawn(context.notify_when_ready());
 
@@ -226,6 +240,8 @@ async fn build(
             engine: context.engine.clone(),
             ipam: ipam.clone(),
             networks: networks.clone(),
+            policy: policy.clone(),
+            workloads: workloads.clone(),
             datapath: Arc::clone(&datapath),
             store: context.store.clone(),
             default_subnet: settings.default_subnet(),
@@ -248,6 +264,8 @@ async fn build(
         context,
         mesh,
         networks,
+        policy,
+        workloads,
         ipam,
         services,
         dns,
@@ -275,6 +293,8 @@ fn reconcile_context(daemon: &Daemon) -> reconcile::Context {
         mesh: daemon.mesh.clone(),
         datapath: daemon.datapath.clone(),
         networks: daemon.networks.clone(),
+        policy: daemon.policy.clone(),
+        workloads: daemon.workloads.clone(),
         services: daemon.services.clone(),
         ipam: daemon.ipam.clone(),
         dns: daemon.dns.clone(),
@@ -296,6 +316,7 @@ fn status_collector(daemon: &Daemon) -> Collector {
         datapath: daemon.datapath.clone(),
         path_mtus: daemon.path_mtus.clone(),
         networks: daemon.networks.clone(),
+        policy: daemon.policy.clone(),
         services: daemon.services.clone(),
         ipam: daemon.ipam.clone(),
         dns: daemon.dns.clone(),
@@ -316,6 +337,7 @@ fn serve_status(daemon: &Daemon, tasks: &mut JoinSet<()>) {
         warnings: warnings(),
         store: daemon.context.store.clone(),
         toggles: daemon.context.toggles.clone(),
+        policy: daemon.policy.clone(),
         mesh: daemon.mesh.clone(),
         ipam: daemon.ipam.clone(),
         dns: daemon.dns.clone(),
@@ -411,4 +433,26 @@ async fn start_networks(
         mesh.publisher(),
     )
     .await
+}
+
+fn start_policy(
+    store: Store,
+    mesh: &Mesh,
+    networks: &Networks,
+    datapath: &HostDatapath,
+) -> Enforcer {
+    let sender = mesh.clone();
+    Enforcer::start(policy::Dependencies {
+        me: mesh.id(),
+        networks: networks.clone(),
+        namespace: datapath.namespace().ok().cloned(),
+        store,
+        mesh_events: mesh.subscribe_to(&[Kind::POLICY, Kind::MEMBER]),
+        publish: mesh.publisher(),
+        send: move |to, payload| {
+            if let Err(error) = sender.send(to, Kind::POLICY, payload) {
+                tracing::warn!(%error, "failed to send a message about network policy");
+            }
+        },
+    })
 }

@@ -1,6 +1,8 @@
 //! The Docker Engine API client ([`engine`]), and a cache of the Engine's state that follows its
 //! event stream ([`mirror`]).
 
+pub mod data_root;
 pub mod engine;
 pub(crate) mod json;
 pub mod mirror;
+pub mod workloads;

@@ -91,6 +91,10 @@ impl Kind {
     pub const COMPLETE: Self = Self(14);
     /// The multicast groups that the peer's containers listen to on a segment.
     pub const LISTENERS: Self = Self(15);
+    /// Whether the peer supports network policy, and the segments on which it uses it.
+    pub const POLICY: Self = Self(16);
+    /// The identity and access rules of an endpoint on a segment that uses network policy.
+    pub const MEMBER: Self = Self(17);
 }
 
 /// Identifies a record among the records of its owner.

@@ -17,7 +17,9 @@ mod state;
 mod status;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -97,6 +99,20 @@ pub struct NetworkOptions {
     /// `works.weave.prune=false`: multicast and ARP requests are sent to all hosts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub flood: bool,
+    /// The options for network policy.
+    #[serde(flatten)]
+    pub access: AccessOptions,
+}
+
+/// A network's options for network policy.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AccessOptions {
+    /// `works.weave.allow`: the sources that may connect to every container on the network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub allow: Option<Arc<str>>,
+    /// `works.weave.audit`: denials are recorded instead of enforced.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub audit: bool,
 }
 
 /// An endpoint as requested by Docker.
@@ -145,6 +161,24 @@ pub struct Joined {
 /// The local endpoints that are joined to a container.
 pub type JoinedEndpoints = BTreeMap<EndpointId, Joined>;
 
+/// An endpoint that has a bridge port.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Port {
+    /// The segment of the endpoint's network.
+    pub segment: SegmentId,
+    /// The endpoint's MAC address.
+    pub mac: Mac,
+    /// The endpoint's IP addresses.
+    pub addresses: Vec<IpAddr>,
+    /// The path of the container's network namespace. It is empty for the host.
+    pub sandbox: PathBuf,
+    /// The options of the endpoint's network. They do not apply to the host.
+    pub access: AccessOptions,
+}
+
+/// The local endpoints that have a bridge port, including those of the host.
+pub type Ports = BTreeMap<EndpointId, Port>;
+
 /// The segments that use pruning, with the bridge port names of their local containers.
 pub type PrunedPorts = BTreeMap<SegmentId, BTreeSet<String>>;
 
@@ -192,7 +226,7 @@ pub enum NetworkError {
     )]
     AddressInUse {
         /// The address.
-        address: std::net::IpAddr,
+        address: IpAddr,
         /// The container or endpoint that uses it.
         holder: String,
         /// The nickname of the holder's host.
@@ -205,7 +239,7 @@ pub enum NetworkError {
     )]
     SwarmAddressInUse {
         /// The address.
-        address: std::net::IpAddr,
+        address: IpAddr,
         /// The container that uses it.
         holder: String,
         /// The nickname of the holder's host.

@@ -27,8 +27,9 @@ use super::state::{
     Action, Attachments, CoreConfig, Definitions, NetworkState, PATHS_DOCUMENT, SavedPaths,
 };
 use super::{
-    Attachment, EndpointSpec, EndpointStatus, EndpointsByNetwork, JoinedEndpoints, Listeners,
-    MulticastStatus, NetworkError, NetworkSpec, NetworkStatus, PrunedPorts, Route, SharedPeers,
+    AccessOptions, Attachment, EndpointSpec, EndpointStatus, EndpointsByNetwork, JoinedEndpoints,
+    Listeners, MulticastStatus, NetworkError, NetworkSpec, NetworkStatus, Ports, PrunedPorts,
+    Route, SharedPeers,
 };
 use crate::common::store::{Store, StoreError};
 use crate::common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId};
@@ -118,6 +119,7 @@ struct Inner {
     /// The last known path to each peer.
     saved_paths: Document<SavedPaths>,
     joined: watch::Sender<JoinedEndpoints>,
+    ports: watch::Sender<Ports>,
     pruned_ports: watch::Sender<PrunedPorts>,
     shared: watch::Sender<SharedPeers>,
     publish: Box<dyn Fn(Key, Option<Bytes>) + Send + Sync>,
@@ -165,6 +167,7 @@ impl Networks {
         core.handle_started();
         let inner = Inner {
             joined: watch::Sender::new(core.joined()),
+            ports: watch::Sender::new(core.ports()),
             pruned_ports: watch::Sender::new(core.pruned_ports()),
             shared: watch::Sender::new(SharedPeers::new()),
             state: Mutex::new(State { core, mesh_events }),
@@ -359,6 +362,18 @@ impl Networks {
         self.inner.joined.subscribe()
     }
 
+    /// Subscribes to the local endpoints that have a bridge port. The port of a removed endpoint
+    /// is deleted asynchronously.
+    pub fn ports(&self) -> watch::Receiver<Ports> {
+        self.inner.ports.subscribe()
+    }
+
+    /// Returns a network's segment and its options for network policy, or `None` if the network is
+    /// unknown.
+    pub fn access(&self, network: &NetworkId) -> Option<(SegmentId, AccessOptions)> {
+        self.with_core(|core| core.access(network))
+    }
+
     /// Subscribes to the segments whose multicast listeners must be tracked.
     pub fn pruned_ports(&self) -> watch::Receiver<PrunedPorts> {
         self.inner.pruned_ports.subscribe()
@@ -484,7 +499,10 @@ impl Networks {
     }
 
     async fn save_definitions(&self) -> Result<(), NetworkError> {
-        self.with_core(|core| send_if_changed(&self.inner.pruned_ports, core.pruned_ports()));
+        self.with_core(|core| {
+            send_if_changed(&self.inner.ports, core.ports());
+            send_if_changed(&self.inner.pruned_ports, core.pruned_ports());
+        });
         self.save(|inner| &inner.definitions, |core| core.definitions())
             .await
     }
@@ -492,6 +510,7 @@ impl Networks {
     async fn save_attachments(&self) -> Result<(), NetworkError> {
         self.with_core(|core| {
             send_if_changed(&self.inner.joined, core.joined());
+            send_if_changed(&self.inner.ports, core.ports());
             send_if_changed(&self.inner.pruned_ports, core.pruned_ports());
         });
         self.save(|inner| &inner.attachments, |core| core.attachments())

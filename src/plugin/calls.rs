@@ -17,8 +17,10 @@ use crate::common::spans;
 use crate::common::types::{EndpointId, NetworkId};
 use crate::config::Scope;
 use crate::docker::engine::Engine;
+use crate::docker::workloads::Workloads;
 use crate::ipam::{Ipam, Pool};
 use crate::network::Networks;
+use crate::policy::Enforcer;
 
 /// Timeout for every call.
 ///
@@ -42,6 +44,10 @@ pub struct Drivers {
     pub ipam: Ipam,
     /// The Docker client, used to fetch the definitions of unknown networks.
     pub engine: Engine,
+    /// Network policy, which admits each endpoint.
+    pub policy: Enforcer,
+    /// The source of the containers' names and labels.
+    pub workloads: Workloads,
 }
 
 /// The request handler for one plugin socket. Clones share the same state.
@@ -251,6 +257,8 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+    use crate::common::store::Store;
+    use crate::config::Paths;
     use crate::plugin::tests::twins::{IpamTwin, NetworksTwin};
 
     const METHODS: [&str; 19] = [
@@ -280,10 +288,14 @@ mod tests {
     }
 
     fn calls(networks: Networks, ipam: Ipam) -> Calls {
+        let engine = Engine::new("/nonexistent/docker.sock");
+        let (paths, store) = (Paths::below("/nonexistent"), Store::at("/nonexistent"));
         let drivers = Drivers {
+            policy: Enforcer::in_memory(networks.clone()),
+            workloads: Workloads::new(engine.clone(), watch::channel(false).1, paths, store),
             networks,
             ipam,
-            engine: Engine::new("/nonexistent/docker.sock"),
+            engine,
         };
         let drivers = watch::channel(Some(drivers)).1;
         Calls::new(known(Scope::Local), drivers)

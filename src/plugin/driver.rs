@@ -131,7 +131,17 @@ impl Drivers {
             let (network, endpoint) = (network.clone(), endpoint.clone());
             self.networks.join(network, endpoint, sandbox.clone())
         };
-        let attachment = self.with_definition(join).await?;
+        let needs_identity = self.policy.needs_identity(&network);
+        let workload = self
+            .workloads
+            .of_endpoint(&network, &endpoint, needs_identity);
+        // The port stays down until Docker has received the response.
+        let (attachment, workload) = tokio::join!(self.with_definition(join), workload);
+        let attachment = attachment?;
+        if let Err(error) = self.policy.admit(&endpoint, workload).await {
+            self.networks.leave(endpoint).await;
+            return Err(error.into());
+        }
         let routes = attachment.connected_routes.iter().map(|destination| {
             json!({ "Destination": destination.to_string(), "RouteType": CONNECTED, "NextHop": "" })
         });

@@ -10,6 +10,7 @@ use crate::docker::engine::EngineError;
 use crate::ipam::IpamError;
 use crate::linux::interfaces::InterfaceAddress;
 use crate::network::NetworkError;
+use crate::policy::AdmitError;
 
 /// An error from handling a plugin call.
 #[derive(Debug, Error)]
@@ -52,6 +53,9 @@ pub(super) enum CallError {
     /// The network subsystem returned an error.
     #[error(transparent)]
     Network(#[from] NetworkError),
+    /// Network policy refused the container.
+    #[error(transparent)]
+    Policy(#[from] AdmitError),
     /// IPAM returned an error.
     #[error(transparent)]
     Ipam(#[from] IpamError),

@@ -6,9 +6,10 @@ use ipnet::IpNet;
 use serde_json::Value;
 
 use super::wire;
-use crate::common::types::{NetworkId, ParseError};
+use crate::common::types::{self, NetworkId, ParseError};
 use crate::docker::engine;
-use crate::network::{NetworkError, NetworkOptions, NetworkSpec, Pool, VNI_OPTION};
+use crate::network::{AccessOptions, NetworkError, NetworkOptions, NetworkSpec, Pool, VNI_OPTION};
+use crate::policy::{ALLOW, AUDIT, Rules};
 
 /// Where the Engine puts the user's `--opt` values (libnetwork `netlabel.GenericData`).
 const GENERIC: &str = "com.docker.network.generic";
@@ -94,6 +95,13 @@ pub(crate) fn parse_options(
         internal: false,
         encrypted: options.contains_key(ENCRYPTED_OPTION),
         interface_prefix: option(options, PREFIX_OPTION, parse_prefix)?,
+        access: AccessOptions {
+            allow: option(options, ALLOW, |text| {
+                let rules: Rules = text.parse().map_err(in_option(ALLOW))?;
+                Ok(rules.to_string().into())
+            })?,
+            audit: option(options, AUDIT, |text| parse_bool(AUDIT, text))? == Some(true),
+        },
     })
 }
 
@@ -192,11 +200,7 @@ fn parse_mtu(text: &str) -> Result<u16, NetworkError> {
 }
 
 fn parse_bool(option: &str, text: &str) -> Result<bool, NetworkError> {
-    match text.to_ascii_lowercase().as_str() {
-        "true" | "1" | "yes" | "on" => Ok(true),
-        "false" | "0" | "no" | "off" => Ok(false),
-        _ => Err(invalid(option, "true or false", text)),
-    }
+    types::parse_bool(text).map_err(in_option(option))
 }
 
 fn invalid(option: &str, expected: &'static str, got: impl Into<String>) -> NetworkError {

@@ -5,7 +5,7 @@
 //! about to expire, and on `docker swarm ca --rotate`. It deletes them when the node leaves.
 
 use std::net::IpAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -13,7 +13,6 @@ use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD_NO_PAD;
 use bytes::Bytes;
 use pkcs8::EncryptedPrivateKeyInfoRef;
-use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
@@ -21,9 +20,9 @@ use zeroize::Zeroizing;
 use crate::common::store::Store;
 use crate::common::tick;
 use crate::config::{Paths, read_small};
+use crate::docker::data_root::DataRoot;
 use crate::docker::engine::Engine;
 use crate::docker::mirror;
-use crate::linux::dockerd_mounts;
 use crate::mesh::{Mesh, Swarm, SwarmNode};
 use crate::plugin::scope::Membership;
 
@@ -44,26 +43,14 @@ const STATE_FILE: &str = "swarm/docker-state.json";
 /// Maximum size of each file in bytes. Typical files are a few hundred bytes long.
 const MAX_FILE_BYTES: u64 = 64 << 10;
 
-/// Docker's default data root.
-const DEFAULT_DATA_ROOT: &str = "/var/lib/docker";
-
 /// How long the key and certificate may mismatch while the Engine replaces them.
 const ROTATION_GRACE: Duration = Duration::from_secs(10);
 
 /// How long the previous root CA stays trusted after a rotation, which reaches nodes seconds apart.
 const PREVIOUS_ROOT_LIFETIME: Duration = Duration::from_secs(600);
 
-/// The name of the stored document that records the data root.
-const DOCUMENT: &str = "swarm";
-
 /// Prefix of a swarm unlock key (swarmkit, `encryption`).
 const UNLOCK_PREFIX: &str = "SWMKEY-1-";
-
-/// The data root that the Engine last reported.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct DataRoot {
-    data_root: PathBuf,
-}
 
 /// The contents of the three files.
 #[derive(Clone, PartialEq, Eq)]
@@ -92,7 +79,7 @@ impl Certificates {
     pub async fn start(paths: Paths, store: Store) -> Self {
         let mut certificates = Self {
             paths,
-            location: store.load(DOCUMENT).ok().flatten(),
+            location: DataRoot::load(&store),
             store,
             files: Err(String::new()),
             since: Instant::now(),
@@ -148,11 +135,11 @@ impl Certificates {
             let reported = docker.borrow().as_ref().map(|swarm| DataRoot {
                 data_root: swarm.data_root.clone(),
             });
-            if reported.is_some() && reported != self.location {
-                if let Err(error) = self.store.save(DOCUMENT, &reported) {
+            if let Some(reported) = reported.filter(|root| self.location.as_ref() != Some(root)) {
+                if let Err(error) = reported.save(&self.store) {
                     tracing::warn!(%error, "failed to save the location of Docker's data root");
                 }
-                self.location = reported;
+                self.location = Some(reported);
             }
             self.refresh(Some(&engine)).await;
             mesh.set_swarm(self.swarm.clone());
@@ -230,20 +217,8 @@ impl Certificates {
     }
 
     fn path(&self, name: &str) -> PathBuf {
-        let data_root = self
-            .location
-            .as_ref()
-            .map_or(Path::new(DEFAULT_DATA_ROOT), |location| {
-                location.data_root.as_path()
-            });
-        let data_root = self.paths.resolve(data_root);
-        // Searching for a dockerd that is not running would scan all of `/proc` at every poll.
-        let is_absent = |path: PathBuf| matches!(path.try_exists(), Ok(false));
-        let pid_file = self.paths.run().join("docker.pid");
-        if is_absent(self.paths.docker_socket()) && is_absent(pid_file) {
-            return data_root.join(name);
-        }
-        dockerd_mounts::resolve(&data_root).join(name)
+        let data_root = self.location.clone().unwrap_or_default();
+        data_root.resolve(&self.paths).join(name)
     }
 
     /// Reads a file under the data root. Blocking is acceptable, as the file is in the page cache.

@@ -14,10 +14,12 @@ use crate::datapath::HostDatapath;
 use crate::dns::Dns;
 use crate::docker::engine::Engine;
 use crate::docker::mirror::Mirror;
+use crate::docker::workloads::Workloads;
 use crate::ipam::Ipam;
 use crate::mesh::Mesh;
 use crate::network::Networks;
 use crate::plugin::scope::ScopeSelector;
+use crate::policy::Enforcer;
 use crate::services::Services;
 
 /// Delay before listing Docker's plugins again.
@@ -41,6 +43,8 @@ pub struct Context {
     pub(crate) mesh: Mesh,
     pub(crate) datapath: Arc<HostDatapath>,
     pub(crate) networks: Networks,
+    pub(crate) policy: Enforcer,
+    pub(crate) workloads: Workloads,
     pub(crate) services: Services,
     pub(crate) ipam: Ipam,
     /// The weaveDNS server, if enabled.

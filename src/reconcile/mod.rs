@@ -16,6 +16,7 @@ pub(crate) mod dns_reachability;
 mod endpoint_gc;
 mod node_eviction;
 mod peers_file;
+mod policy_labels;
 pub mod quorum;
 mod route_overlap;
 mod sandboxes;
@@ -52,6 +53,7 @@ pub fn start(context: Context, tasks: &mut JoinSet<()>) {
 
     // Addresses, DNS entries and interfaces follow the containers' lifecycle.
     tasks.spawn(sync::sync_containers(shared()));
+    tasks.spawn(policy_labels::sync(shared()));
     tasks.spawn(endpoint_gc::run(
         engine(),
         context.networks.clone(),
@@ -95,6 +97,7 @@ pub fn start(context: Context, tasks: &mut JoinSet<()>) {
         ));
     }
     tasks.spawn(subnet_mismatch::watch(shared()));
+    tasks.spawn(policy_labels::warn_about_misplaced(shared()));
     tasks.spawn(route_overlap::watch_routes(shared()));
     let listens_at = settings.host.filter(|_| settings.peers.is_empty());
     tasks.spawn(compatibility::watch(

@@ -26,6 +26,7 @@ use crate::mesh::{Kind, Mesh};
 use crate::network::{MulticastStatus, NetworkStatus, Networks, RouteStatus};
 use crate::plugin::scope::ScopeSelector;
 use crate::plugin::sockets::Sockets;
+use crate::policy::{Enforcer, NetworkView, PolicyStatus};
 use crate::proxy::Proxy;
 use crate::services::{Services, ServicesStatus};
 use crate::transport::path_mtu::PathMtus;
@@ -45,6 +46,7 @@ pub struct Collector {
     pub(crate) datapath: Arc<HostDatapath>,
     pub(crate) path_mtus: Arc<Mutex<PathMtus>>,
     pub(crate) networks: Networks,
+    pub(crate) policy: Enforcer,
     pub(crate) services: Services,
     pub(crate) ipam: Ipam,
     /// The weaveDNS server, if enabled.
@@ -60,6 +62,7 @@ pub(crate) struct StatusCaches {
     services: StatusCache<ServicesStatus>,
     attachments: StatusCache<Vec<AttachmentReport>>,
     datapath: StatusCache<DatapathStatus>,
+    policy: StatusCache<PolicyStatus>,
 }
 
 /// The state of the datapath.
@@ -79,6 +82,7 @@ impl Default for StatusCaches {
             services: StatusCache::new("the service load balancer"),
             attachments: StatusCache::new("the attachment manager"),
             datapath: StatusCache::new("the datapath"),
+            policy: StatusCache::new("network policy"),
         }
     }
 }
@@ -90,16 +94,16 @@ impl ReportSource for Collector {
     /// sections that display them.
     async fn report(&self, sections: &[Section]) -> Report {
         use Section::{
-            Connections, Dns, Endpoints, Ipam, Multicast, Networks, Peers, Plugin, Services,
-            Targets, Tunnel,
+            Connections, Dns, Endpoints, Flows, Ipam, Multicast, Networks, Peers, Plugin, Policy,
+            Services, Targets, Tunnel,
         };
         let wanted = |of: &[Section]| sections.iter().any(|section| of.contains(section));
         let caches = &self.caches;
         // The datapath status includes nicknames and routes, so it needs the mesh and the networks.
         let datapath_sections = [Connections, Peers, Networks, Tunnel, Plugin];
         let needs_datapath = wanted(&datapath_sections);
-        let needs_networks = needs_datapath || wanted(&[Endpoints]);
-        let needs_mesh = needs_datapath || wanted(&[Targets, Services, Dns]);
+        let needs_networks = needs_datapath || wanted(&[Endpoints, Policy, Flows]);
+        let needs_mesh = needs_datapath || wanted(&[Targets, Services, Dns, Policy]);
         let mesh = needs_mesh.then(|| self.mesh.status());
         let network = needs_networks.then(|| self.networks.status());
         let ipam = wanted(&[Ipam]).then(|| self.ipam.status().ok());
@@ -154,7 +158,24 @@ impl ReportSource for Collector {
                 vxlan: datapath.vxlan.get(&segment.segment.tag()).copied(),
             }
         });
-        let segments = segments.collect();
+        let segments: Vec<_> = segments.collect();
+        let views = network
+            .segments
+            .iter()
+            .zip(&segments)
+            .map(|(status, report)| NetworkView {
+                segment: report.id.clone(),
+                name: report.name(),
+                hosts: status
+                    .peers
+                    .iter()
+                    .map(|peer| (*peer, names.get(*peer)))
+                    .collect(),
+            });
+        let policy = self.policy.status(views.collect());
+        let (policy, policy_warning) = caches.policy.get_or_stale(wanted(&[Policy]), policy).await;
+        let mut policy = policy.unwrap_or_default();
+        warnings.extend(policy.warnings.drain(..).chain(policy_warning));
         let mut endpoints = network.endpoints;
         let network_name = |id: &str| {
             let id: NetworkId = id.parse().ok()?;
@@ -185,7 +206,7 @@ impl ReportSource for Collector {
             status.tombstones = tombstones.copied().unwrap_or(0);
             status
         });
-        Report {
+        let mut report = Report {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_seconds: self.started.elapsed().as_secs(),
             scope: self.scope_report(),
@@ -205,7 +226,16 @@ impl ReportSource for Collector {
             services,
             capabilities: datapath.capabilities,
             plugin_sockets: self.sockets.report(),
+            policy,
+            flows: Vec::new(),
+        };
+        if wanted(&[Flows]) {
+            for mut flow in self.policy.flows().await {
+                flow.network = report.network_name(&flow.key.segment);
+                report.flows.push(flow);
+            }
         }
+        report
     }
 }
 

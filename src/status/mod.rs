@@ -5,7 +5,7 @@ mod cache;
 mod collector;
 pub mod http;
 mod metrics;
-mod nicknames;
+pub(crate) mod nicknames;
 pub mod render;
 pub mod report;
 pub(crate) mod serve;

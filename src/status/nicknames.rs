@@ -6,15 +6,15 @@ use crate::common::types::PeerId;
 use crate::mesh::MeshStatus;
 
 /// The nicknames of all peers.
-pub(super) struct Nicknames(BTreeMap<PeerId, String>);
+pub(crate) struct Nicknames(BTreeMap<PeerId, String>);
 
 impl Nicknames {
-    pub(super) fn of(mesh: Option<&MeshStatus>) -> Self {
+    pub(crate) fn of(mesh: Option<&MeshStatus>) -> Self {
         let peers = mesh.into_iter().flat_map(|mesh| &mesh.peers);
         Self(peers.map(|p| (p.id, p.nickname.clone())).collect())
     }
 
-    pub(super) fn get(&self, peer: PeerId) -> String {
+    pub(crate) fn get(&self, peer: PeerId) -> String {
         let known = self.0.get(&peer).filter(|name| !name.is_empty());
         known.cloned().unwrap_or_else(|| peer.short())
     }

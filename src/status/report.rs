@@ -16,6 +16,7 @@ use crate::linux::link::LinkTraffic;
 use crate::mesh::{ConnectionState, ConnectionStatus, MeshStatus};
 use crate::network::{EndpointStatus, MulticastStatus, RouteStatus};
 use crate::plugin::sockets::SocketStatus;
+use crate::policy::{Flow, PolicyStatus};
 use crate::proxy::ProxyStatus;
 use crate::services::ServiceStatus;
 use crate::tunnel::TunnelStatus;
@@ -55,6 +56,12 @@ pub struct Report {
     /// The multicast groups and listeners of each segment. Included only on request.
     #[serde(default)]
     pub multicast: Vec<MulticastStatus>,
+    /// The protected containers on this host, and violations of their policies.
+    #[serde(default)]
+    pub policy: PolicyStatus,
+    /// The flows that this host has seen. Included only on request.
+    #[serde(default)]
+    pub flows: Vec<Flow>,
     /// Addresses added by `weave attach` and `weave expose`.
     #[serde(default)]
     pub attachments: Vec<AttachmentReport>,
@@ -134,11 +141,28 @@ pub fn no_password(port: u16) -> Warning {
     Warning::new(message, "set the same WEAVE_PASSWORD on all hosts")
 }
 
+impl SegmentReport {
+    /// Returns the name of the segment's first Docker network, or its ID if there is none.
+    pub fn name(&self) -> String {
+        let name = self
+            .networks
+            .iter()
+            .find_map(|network| network.name.clone());
+        name.unwrap_or_else(|| self.id.to_string())
+    }
+}
+
 impl Report {
     /// Returns the effective value of the setting with this name, as status displays it.
     pub fn setting(&self, name: &str) -> Option<&str> {
         let setting = self.settings.iter().find(|entry| entry.setting == name)?;
         Some(&setting.value)
+    }
+
+    /// Returns the name under which the user knows a segment.
+    pub fn network_name(&self, id: &SegmentId) -> String {
+        let segment = self.segments.iter().find(|segment| segment.id == *id);
+        segment.map_or_else(|| id.to_string(), SegmentReport::name)
     }
 
     /// Returns the number of endpoints on other hosts, summed over all segments.
@@ -294,6 +318,7 @@ pub(crate) mod examples {
     use crate::linux::link::Traffic;
     use crate::mesh::{MeshCounters, PeerStatus, TargetStatus};
     use crate::network::{FloodedHost, GroupStatus, Route, Transport};
+    use crate::policy::{FlowKey, Guard, Identity, Mode, Protected, Reason, Verdict, Violations};
     use crate::proxy::ListenerStatus;
     use crate::services::{BackendStatus, Certainty, TaskState};
     use crate::tunnel::TunnelPeerStatus;
@@ -358,6 +383,10 @@ pub(crate) mod examples {
                     ..LinkTraffic::default()
                 }),
             }],
+            policy: policy(&segment),
+            flows: ["api.1", "api.2"]
+                .map(|client| flow(client, &segment))
+                .into(),
             multicast: vec![MulticastStatus {
                 segment: segment.clone(),
                 networks: vec!["web".into()],
@@ -609,6 +638,50 @@ pub(crate) mod examples {
             },
             tombstones: BTreeMap::from([(5, 5)]),
             warnings: vec!["192.0.2.9 has another password".into()],
+        }
+    }
+
+    fn policy(segment: &SegmentId) -> PolicyStatus {
+        let protected = Protected {
+            container: "shop".into(),
+            segment: segment.clone(),
+            guard: Guard {
+                mode: Mode::Enforce,
+                label: "backup:5432".parse().ok(),
+                option: None,
+            },
+            missing_sources: vec!["backup".into()],
+        };
+        let violations = Violations {
+            segment: segment.clone(),
+            service: "db".into(),
+            packets: [(Reason::Denied, 6), (Reason::Spoofed, 0)].into(),
+        };
+        PolicyStatus {
+            protected: vec![protected],
+            violations: vec![violations],
+            warnings: Vec::new(),
+        }
+    }
+
+    fn flow(client: &str, segment: &SegmentId) -> Flow {
+        let task = |name: &str| Identity {
+            name: name.into(),
+            project: None,
+            service: name.split('.').next().map(Into::into),
+        };
+        Flow {
+            key: FlowKey {
+                client: task(client),
+                server: task("db.1"),
+                port: "5432".parse().unwrap(),
+                verdict: Verdict::Denied,
+                segment: segment.clone(),
+            },
+            network: "web".into(),
+            packets: 3,
+            bytes: 180,
+            idle_seconds: 12,
         }
     }
 }

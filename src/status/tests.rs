@@ -24,6 +24,7 @@ use crate::control::socket::tests::Fake;
 use crate::ipam::PeerShare;
 use crate::mesh::{ConnectionState, ConnectionStatus, PeerStatus};
 use crate::network::{EndpointStatus, Route, RouteStatus, Transport};
+use crate::policy::{Flow, FlowKey, Identity, Verdict};
 
 /// A name that injects a script unless the page escapes it.
 const HOSTILE: &str = "<img src=x onerror=alert(1)>";
@@ -38,6 +39,8 @@ const INSPECT_SCRIPT: &str = r#"new Promise(done => {
       circles: count('#graph circle'), names: count('#graph text:not(.rtt)'), times: count('#graph text.rtt'),
       vxlan: count('#graph line[style*="--vxlan"]'), tunnel: count('#graph line[style*="--tunnel"]'),
       bad: count('#graph line[style*="--bad"]'), images: count('img'),
+      services: count('#flows .node'), allowed: count('#flows .edge.allowed'),
+      audited: count('#flows .edge.audited'), denied: count('#flows .edge.denied'),
       connections: count('#connections tr') - 1, networks: count('#networks tr') - 1,
       endpoints: count('#endpoints tr') - 1, shares: count('#ipam .share'),
       problems: count('#problems li'), hidden: document.getElementById('problems').hidden,
@@ -158,8 +161,15 @@ impl Browser {
         self.call("Runtime.evaluate", &evaluate)["result"]["value"].take()
     }
 
-    fn screenshot(&mut self, file: &Path) {
-        let shot = self.call("Page.captureScreenshot", &json!({"format": "png"}));
+    /// Saves a picture of the element that a CSS selector matches.
+    fn screenshot(&mut self, selector: &str, file: &Path) {
+        let expression = format!(
+            "({{...document.querySelector('{selector}').getBoundingClientRect().toJSON(), scale: 1}})"
+        );
+        let evaluate = json!({"expression": expression, "returnByValue": true});
+        let clip = self.call("Runtime.evaluate", &evaluate)["result"]["value"].take();
+        let capture = json!({"format": "png", "clip": clip, "captureBeyondViewport": true});
+        let shot = self.call("Page.captureScreenshot", &capture);
         let png = base64::prelude::BASE64_STANDARD.decode(shot["data"].as_str().unwrap());
         fs::create_dir_all(file.parent().unwrap()).unwrap();
         fs::write(file, png.unwrap()).unwrap();
@@ -290,7 +300,44 @@ fn report(peers: usize) -> Report {
             local: n == 1,
         }
     }));
+    report.flows = flows(&segment);
     report
+}
+
+/// Returns the flows of a three-tier stack in which the API has two replicas.
+fn flows(segment: &SegmentId) -> Vec<Flow> {
+    let party = |name: &str| {
+        let (project, service) = name.trim_end_matches(['1', '2']).split_once('/').unwrap();
+        Identity {
+            name: name.into(),
+            project: Some(project.into()),
+            service: Some(service.into()),
+        }
+    };
+    let flows = [
+        ("edge/traefik", "shop/web", "80", Verdict::Allowed),
+        ("edge/traefik", "blog/ghost", "2368", Verdict::Allowed),
+        ("shop/web", "shop/api1", "8080", Verdict::Allowed),
+        ("shop/web", "shop/api2", "8080", Verdict::Allowed),
+        ("shop/api1", "shop/db", "5432", Verdict::Allowed),
+        ("shop/api1", "shop/cache", "6379", Verdict::Audited),
+        ("blog/ghost", "shop/api1", "8080", Verdict::Denied),
+        ("shop/web", "shop/db", "5432", Verdict::Denied),
+    ];
+    let flows = flows.map(|(client, server, port, verdict)| Flow {
+        key: FlowKey {
+            client: party(client),
+            server: party(server),
+            port: port.parse().unwrap(),
+            verdict,
+            segment: segment.clone(),
+        },
+        network: "shop".into(),
+        packets: 12,
+        bytes: 3400,
+        idle_seconds: 1,
+    });
+    flows.into()
 }
 
 #[test]
@@ -326,6 +373,10 @@ fn page_renders_small_and_large_meshes_in_both_themes() {
                 ("endpoints", peers + 1),
                 ("shares", peers),
                 ("problems", problems),
+                ("services", 6),
+                ("allowed", 4),
+                ("audited", 1),
+                ("denied", 2),
             ] {
                 assert_eq!(seen[key], expected, "{key}, {peers} peers, {scheme}");
             }
@@ -334,11 +385,9 @@ fn page_renders_small_and_large_meshes_in_both_themes() {
                 assert_eq!(seen[key], expected, "{key}, {peers} peers, {scheme}");
             }
             backgrounds.insert(seen["background"].to_string());
-            let file = format!(
-                "{}/target/page/{scheme}-{peers}.png",
-                env!("CARGO_MANIFEST_DIR")
-            );
-            browser.screenshot(Path::new(&file));
+            let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("target/page");
+            browser.screenshot("body", &directory.join(format!("{scheme}-{peers}.png")));
+            browser.screenshot("#traffic", &directory.join(format!("{scheme}-flows.png")));
         }
     }
     assert_eq!(backgrounds.len(), 2, "light and dark themes must differ");
@@ -347,9 +396,14 @@ fn page_renders_small_and_large_meshes_in_both_themes() {
     let mut expected_report = report(9);
     expected_report.mesh.as_mut().unwrap().peers[3].nickname = HOSTILE.into();
     expected_report.endpoints[2].container = Some(HOSTILE.into());
+    // This also closes a cycle, and adds a flow between two replicas.
+    expected_report.flows[1].key.client.service = Some(HOSTILE.into());
+    expected_report.flows[7].key.client = expected_report.flows[4].key.server.clone();
+    expected_report.flows[7].key.server = expected_report.flows[0].key.client.clone();
+    expected_report.flows[3].key.client = expected_report.flows[2].key.server.clone();
     *fake.report.lock().unwrap() = Some(expected_report);
     let seen = browser.inspect(9);
     assert_eq!(seen["images"], 0);
-    assert!(seen["text"].as_str().unwrap().matches(HOSTILE).count() >= 3);
+    assert!(seen["text"].as_str().unwrap().matches(HOSTILE).count() >= 4);
     assert_eq!(browser.errors, Vec::<String>::new());
 }

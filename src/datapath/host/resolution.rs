@@ -38,7 +38,7 @@ struct Protocol {
     owners: &'static str,
     /// The unanswered requests, as the sender's MAC address and the target's IP address.
     pending: &'static str,
-    address: &'static KeyType,
+    address: KeyType,
     /// The field with the message type, and its values.
     kind: Expr,
     request: &'static [u8],
@@ -54,7 +54,7 @@ const ARP: Protocol = Protocol {
     chain: "requests4",
     owners: "owners4",
     pending: "pending4",
-    address: &KeyType::Ipv4,
+    address: KeyType::Ipv4,
     kind: field(6, 2),
     request: &[0, 1],
     response: &[0, 2],
@@ -67,7 +67,7 @@ const NDP: Protocol = Protocol {
     chain: "requests6",
     owners: "owners6",
     pending: "pending6",
-    address: &KeyType::Ipv6,
+    address: KeyType::Ipv6,
     kind: field(40, 1),
     request: &[135],
     response: &[136],
@@ -189,7 +189,7 @@ fn rules() -> Batch {
     batch.add_map(PORTS, KeyType::Interface, KeyType::Mark);
     batch.add_set(
         OWN_ADDRESSES,
-        KeyType::Pair(&KeyType::Interface, &KeyType::Ipv4),
+        KeyType::concat([KeyType::Interface, KeyType::Ipv4]),
     );
 
     // Announcements ask for the sender's own address. Probes (RFC 5227) and takeovers come from an
@@ -235,9 +235,9 @@ fn rules() -> Batch {
 impl Protocol {
     /// Adds the protocol's sets and chain. Requests that match one of `exemptions` are flooded.
     fn add(&self, batch: &mut Batch, exemptions: impl IntoIterator<Item = Vec<Expr>>) {
-        let owners_key = KeyType::Pair(&KeyType::Mark, self.address);
+        let owners_key = KeyType::concat([KeyType::Mark, self.address]);
         batch.add_map(self.owners, owners_key, KeyType::Mac);
-        let pending_key = KeyType::Pair(&KeyType::Mac, self.address);
+        let pending_key = KeyType::concat([KeyType::Mac, self.address]);
         batch.add_dynamic_set(self.pending, pending_key, PENDING_TIMEOUT);
         batch.add_chain(self.chain);
 

@@ -263,6 +263,23 @@ impl Engine {
         self.clone().with_timeout(LIST_TIMEOUT).get(&path).await
     }
 
+    /// Lists the containers in any state that match a filter, such as `label` or `name`. This reads
+    /// a snapshot, so it does not wait for containers that are starting.
+    pub async fn find_containers(
+        &self,
+        filter: &str,
+        value: &str,
+    ) -> Result<Vec<Container>, EngineError> {
+        let filter = filters(filter, &[value]);
+        self.get(&format!("/containers/json?all=true&filters={filter}"))
+            .await
+    }
+
+    /// Inspects an image by ID.
+    pub async fn image(&self, id: &str) -> Result<Image, EngineError> {
+        self.get(&format!("/images/{}/json", escape(id))).await
+    }
+
     /// Inspects a container by name or ID.
     pub async fn container(&self, name: &str) -> Result<ContainerDetail, EngineError> {
         self.get(&format!("/containers/{}/json", escape(name)))

@@ -89,6 +89,8 @@ pub struct Service {
 pub struct ServiceSpec {
     /// The service's name.
     pub name: String,
+    /// The labels of the service itself, which its containers do not get.
+    pub labels: BTreeMap<String, String>,
 }
 
 /// The virtual IPs of a [`Service`].
@@ -182,12 +184,16 @@ pub struct Network {
     pub ipam: NetworkIpam,
     /// The options for the network's driver.
     pub options: BTreeMap<String, String>,
+    /// The network's labels.
+    pub labels: BTreeMap<String, String>,
     /// The connected containers by ID. Only reported when a single network is inspected.
     pub containers: BTreeMap<String, NetworkContainer>,
 }
 
 /// A container on a [`Network`].
 pub struct NetworkContainer {
+    /// The container's name.
+    pub name: String,
     /// The endpoint's identifier.
     #[serde(rename = "EndpointID")]
     pub endpoint_id: String,
@@ -246,6 +252,9 @@ pub struct Container {
     pub id: String,
     /// The container's names, each beginning with a slash.
     pub names: Vec<String>,
+    /// The ID of the container's image.
+    #[serde(rename = "ImageID")]
+    pub image_id: String,
     /// The container's state: `running`, `exited`, ...
     pub state: String,
     /// The human-readable state, including health: `Up 2 minutes (healthy)`.
@@ -272,6 +281,8 @@ pub struct ContainerDetail {
     pub id: String,
     /// The container's name, beginning with a slash.
     pub name: String,
+    /// The ID of the container's image.
+    pub image: String,
     /// The container's runtime state.
     pub state: ContainerState,
     /// The host-independent configuration.
@@ -280,6 +291,12 @@ pub struct ContainerDetail {
     pub host_config: HostConfig,
     /// The container's endpoints.
     pub network_settings: NetworkSettings,
+}
+
+/// The response to `GET /images/ID/json`.
+pub struct Image {
+    /// The defaults for containers that are created from the image.
+    pub config: ContainerConfig,
 }
 
 /// The runtime state of a container.

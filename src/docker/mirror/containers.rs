@@ -25,6 +25,8 @@ pub struct Container {
     pub id: String,
     /// The container's name.
     pub name: String,
+    /// The ID of the container's image.
+    pub image: String,
     /// The container's labels.
     pub labels: BTreeMap<String, String>,
     /// The container's readiness, derived from its health check and whether it is paused.
@@ -65,6 +67,7 @@ impl Container {
             state: state(&container.state, health.unwrap_or_default()),
             attachments: attachments(container.network_settings),
             labels: container.labels,
+            image: container.image_id,
             id: container.id,
             detail: None,
         }
@@ -91,6 +94,7 @@ impl Container {
             id: container.id,
             name: container.name.trim_start_matches('/').to_owned(),
             labels: config.labels,
+            image: container.image,
             state,
             attachments: attachments(networks),
             detail: Some(detail),

@@ -64,6 +64,11 @@ pub struct Mirror {
     pub swarm: watch::Receiver<Option<Swarm>>,
     /// The swarm's services.
     pub services: watch::Receiver<KnownServices>,
+    /// The names of the services that have the policy label on themselves instead of on their
+    /// containers. Only managers know them.
+    pub misplaced_policies: watch::Receiver<Vec<String>>,
+    /// Whether the Engine is sending events. It does not while it restarts its containers.
+    pub is_connected: watch::Receiver<bool>,
     /// The containers' addresses on the gateway bridge. Only refreshed on [request](Self::request).
     pub gateway: watch::Receiver<Gateway>,
     changes: watch::Sender<Containers>,
@@ -82,6 +87,8 @@ impl Mirror {
             networks: watch::Sender::default(),
             swarm: watch::Sender::default(),
             services: watch::Sender::default(),
+            misplaced_policies: watch::Sender::default(),
+            is_connected: watch::Sender::default(),
             gateway: watch::Sender::default(),
         };
         let mirror = Self {
@@ -89,6 +96,8 @@ impl Mirror {
             networks: synchronizer.networks.subscribe(),
             swarm: synchronizer.swarm.subscribe(),
             services: synchronizer.services.subscribe(),
+            misplaced_policies: synchronizer.misplaced_policies.subscribe(),
+            is_connected: synchronizer.is_connected.subscribe(),
             gateway: synchronizer.gateway.subscribe(),
             changes: synchronizer.containers.clone(),
             low_priority: synchronizer.low_priority.clone(),
@@ -132,7 +141,7 @@ enum QueryResult {
     Containers(Vec<engine::Container>),
     Networks(Vec<Network>),
     Swarm(Swarm),
-    Services(BTreeMap<ServiceId, Service>),
+    Services((BTreeMap<ServiceId, Service>, Vec<String>)),
     /// `None` if the container does not exist.
     Container(Option<ContainerDetail>),
     Gateway(Network),
@@ -162,6 +171,8 @@ struct Synchronizer {
     networks: watch::Sender<Option<Vec<Network>>>,
     swarm: watch::Sender<Option<Swarm>>,
     services: watch::Sender<KnownServices>,
+    misplaced_policies: watch::Sender<Vec<String>>,
+    is_connected: watch::Sender<bool>,
     gateway: watch::Sender<Gateway>,
 }
 
@@ -172,6 +183,7 @@ impl Synchronizer {
                 Ok(()) => tracing::debug!("Docker closed the event stream"),
                 Err(error) => tracing::debug!(%error, "failed to read Docker events"),
             }
+            self.is_connected.send_replace(false);
             self.engine.wait_until_reachable().await;
         }
     }
@@ -180,6 +192,7 @@ impl Synchronizer {
     async fn sync(&mut self) -> Result<(), EngineError> {
         // Subscribe before listing, so that no change falls between the two.
         let mut events = self.engine.events(&EVENT_TYPES).await?;
+        self.is_connected.send_replace(true);
         for list in [Query::Containers, Query::Networks, Query::Swarm] {
             self.queries.request(list, Instant::now());
         }
@@ -293,7 +306,10 @@ impl Synchronizer {
                 return Outcome::Settled;
             }
             QueryResult::Swarm(swarm) => return self.apply_swarm(swarm, now),
-            QueryResult::Services(services) => replace(&self.services, Some(services)),
+            QueryResult::Services((services, misplaced)) => {
+                replace(&self.misplaced_policies, misplaced);
+                replace(&self.services, Some(services))
+            }
         };
         if is_new {
             Outcome::Changed
@@ -306,6 +322,7 @@ impl Synchronizer {
         if swarm.is_known_non_manager() {
             self.queries.cancel(&Query::Services);
             replace(&self.services, None);
+            replace(&self.misplaced_policies, Vec::new());
         } else if swarm.info.control_available && !self.queries.contains(&Query::Services) {
             self.queries.request(Query::Services, now);
         }

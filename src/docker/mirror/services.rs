@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::docker::engine::{Engine, EngineError, parse_address};
+use crate::policy::ALLOW;
 use crate::services::{Service, ServiceId};
 
 /// The driver for which Docker implements virtual IPs itself.
@@ -12,12 +13,19 @@ const OVERLAY: &str = "overlay";
 /// The services by ID; `None` unless the Engine is a manager.
 pub type KnownServices = Option<BTreeMap<ServiceId, Service>>;
 
-/// Fetches the services that have an IPv4 virtual IP on a network other than an overlay.
-pub(super) async fn find(engine: &Engine) -> Result<BTreeMap<ServiceId, Service>, EngineError> {
-    let services = engine.services().await?.into_iter();
+/// Fetches the services that have an IPv4 virtual IP on a network other than an overlay, and the
+/// names of those that have the policy label themselves.
+pub(super) async fn find(
+    engine: &Engine,
+) -> Result<(BTreeMap<ServiceId, Service>, Vec<String>), EngineError> {
+    let services = engine.services().await?;
+    let labelled = services
+        .iter()
+        .filter(|service| service.spec.labels.contains_key(ALLOW));
+    let labelled = labelled.map(|service| service.spec.name.clone()).collect();
     let overlays = engine.networks(OVERLAY).await?.into_iter();
     let overlays: BTreeSet<String> = overlays.map(|network| network.id).collect();
-    let known = services.map(|service| {
+    let known = services.into_iter().map(|service| {
         let vips = service
             .endpoint
             .virtual_ips
@@ -33,9 +41,8 @@ pub(super) async fn find(engine: &Engine) -> Result<BTreeMap<ServiceId, Service>
         };
         (ServiceId(service.id), value)
     });
-    Ok(known
-        .filter(|(_, service)| !service.vips.is_empty())
-        .collect())
+    let known = known.filter(|(_, service)| !service.vips.is_empty());
+    Ok((known.collect(), labelled))
 }
 
 #[cfg(test)]
@@ -56,7 +63,7 @@ mod tests {
             Some("1.41"),
             [("/services", SERVICES), ("/networks", OVERLAYS)],
         );
-        let found = find(&fake.engine()).await.unwrap();
+        let (found, _) = find(&fake.engine()).await.unwrap();
         assert_eq!(found.len(), 1);
         let web = &found[&ServiceId("s1".to_owned())];
         assert_eq!(web.name, "web");

@@ -2,7 +2,7 @@
 //!
 //! The `libc` crate does not define the attribute types (`NFTA_*`), so they are listed here.
 
-pub(super) use libc::{NF_DROP, NFT_DATA_VERDICT, NFT_GOTO, NFT_JUMP, NFT_RETURN};
+pub(super) use libc::{NF_ACCEPT, NF_DROP, NFT_DATA_VERDICT, NFT_GOTO, NFT_JUMP, NFT_RETURN};
 
 /// Redefines `libc` constants, which are `c_int`, with the type that they have on the wire.
 macro_rules! from_libc {
@@ -25,6 +25,7 @@ from_libc! {
     NFT_MSG_NEWRULE,
     NFT_MSG_DELRULE,
     NFT_MSG_NEWSET,
+    NFT_MSG_GETSET,
     NFT_MSG_DELSET,
     NFT_MSG_NEWSETELEM,
     NFT_MSG_GETSETELEM,
@@ -34,8 +35,11 @@ from_libc! {
 from_libc! {
     u32:
     NFT_CMP_EQ,
+    NFT_CMP_GTE,
+    NFT_CMP_LTE,
     NFT_CMP_NEQ,
     NFT_DYNSET_OP_ADD,
+    NFT_DYNSET_OP_UPDATE,
     NFT_LOOKUP_F_INV,
     NFT_META_IIFNAME,
     NFT_META_L4PROTO,
@@ -74,15 +78,25 @@ pub(super) const NFTA_CMP_SREG: u16 = 1;
 pub(super) const NFTA_CMP_OP: u16 = 2;
 pub(super) const NFTA_CMP_DATA: u16 = 3;
 
+pub(super) const NFTA_COUNTER_BYTES: u16 = 1;
+pub(super) const NFTA_COUNTER_PACKETS: u16 = 2;
+
 pub(super) const NFTA_DATA_VALUE: u16 = 1;
 pub(super) const NFTA_DATA_VERDICT: u16 = 2;
 
 pub(super) const NFTA_DYNSET_SET_NAME: u16 = 1;
 pub(super) const NFTA_DYNSET_OP: u16 = 3;
 pub(super) const NFTA_DYNSET_SREG_KEY: u16 = 4;
+pub(super) const NFTA_DYNSET_TIMEOUT: u16 = 6;
+pub(super) const NFTA_DYNSET_EXPR: u16 = 7;
 
 pub(super) const NFTA_EXPR_NAME: u16 = 1;
 pub(super) const NFTA_EXPR_DATA: u16 = 2;
+
+pub(super) const NFTA_EXTHDR_DREG: u16 = 1;
+pub(super) const NFTA_EXTHDR_TYPE: u16 = 2;
+pub(super) const NFTA_EXTHDR_OFFSET: u16 = 3;
+pub(super) const NFTA_EXTHDR_LEN: u16 = 4;
 
 pub(super) const NFTA_HOOK_HOOKNUM: u16 = 1;
 pub(super) const NFTA_HOOK_PRIORITY: u16 = 2;
@@ -123,12 +137,16 @@ pub(super) const NFTA_SET_KEY_TYPE: u16 = 4;
 pub(super) const NFTA_SET_KEY_LEN: u16 = 5;
 pub(super) const NFTA_SET_DATA_TYPE: u16 = 6;
 pub(super) const NFTA_SET_DATA_LEN: u16 = 7;
+pub(super) const NFTA_SET_DESC: u16 = 9;
 pub(super) const NFTA_SET_ID: u16 = 10;
 pub(super) const NFTA_SET_TIMEOUT: u16 = 11;
 pub(super) const NFTA_SET_USERDATA: u16 = 13;
 
+pub(super) const NFTA_SET_DESC_SIZE: u16 = 1;
+
 pub(super) const NFTA_SET_ELEM_KEY: u16 = 1;
 pub(super) const NFTA_SET_ELEM_DATA: u16 = 2;
+pub(super) const NFTA_SET_ELEM_EXPR: u16 = 7;
 
 pub(super) const NFTA_SET_ELEM_LIST_TABLE: u16 = 1;
 pub(super) const NFTA_SET_ELEM_LIST_SET: u16 = 2;

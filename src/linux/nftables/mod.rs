@@ -4,6 +4,7 @@
 //! not required. A [`Batch`] is applied atomically and modifies only its own table.
 
 mod constants;
+mod expr;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,6 +16,8 @@ use nix::sys::socket::{setsockopt, sockopt};
 use thiserror::Error;
 
 use self::constants::*;
+pub use self::expr::{Expr, Family, Verdict};
+use self::expr::{milliseconds, value};
 use super::nfnetlink::{
     self, Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, message,
     octets, open, request_ack, set_sequence,
@@ -48,24 +51,6 @@ impl NftError {
     }
 }
 
-/// The address family of a table (`NFPROTO_*` in `linux/netfilter.h`).
-#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Family {
-    /// Rules for IPv4.
-    Ipv4 = 2,
-    /// Rules for IPv6.
-    Ipv6 = 10,
-    /// Rules for IPv4 and IPv6.
-    Inet = 1,
-    /// Rules for bridged frames, including those delivered from a bridge port to the host.
-    Bridge = 7,
-}
-
-impl Family {
-    /// All families.
-    pub const ALL: [Self; 4] = [Self::Ipv4, Self::Ipv6, Self::Inet, Self::Bridge];
-}
-
 /// The type of a base chain (`NFTA_CHAIN_TYPE`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChainKind {
@@ -93,6 +78,8 @@ pub enum Hook {
 /// Priority before connection tracking and NAT (`NF_IP_PRI_RAW`, or `NF_BR_PRI_NAT_DST_BRIDGED` on
 /// bridges).
 pub const PRIORITY_RAW: i32 = -300;
+/// Priority of filtering on bridges (`NF_BR_PRI_FILTER_BRIDGED`).
+pub const PRIORITY_BRIDGE_FILTER: i32 = -200;
 /// Priority of destination NAT (`NF_IP_PRI_NAT_DST`).
 pub const PRIORITY_DESTINATION_NAT: i32 = -100;
 /// Priority of filtering (`NF_IP_PRI_FILTER`).
@@ -115,21 +102,17 @@ pub enum KeyType {
     Mac,
     /// A 32-bit label in host byte order.
     Mark,
-    /// Two values, each padded to a multiple of 4 bytes. See [`Expr::append`].
-    Pair(&'static Self, &'static Self),
-}
-
-/// A verdict, which drops a packet or transfers control to another chain.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
-    /// Drops the packet.
-    Drop,
-    /// Returns to the calling chain.
-    Return,
-    /// Evaluates another chain, and continues in this one if that chain returns.
-    Jump(String),
-    /// Evaluates another chain without returning to this one.
-    Goto(String),
+    /// A layer 4 protocol number.
+    Protocol,
+    /// A TCP or UDP port.
+    Port,
+    /// Several values. See [`KeyType::concat`].
+    Concat {
+        /// The data type ID that `nft` displays.
+        id: u32,
+        /// The total length in bytes.
+        length: u32,
+    },
 }
 
 /// The value of an element in a map.
@@ -152,78 +135,13 @@ pub struct Element {
     pub data: Option<Data>,
 }
 
-/// An expression in a rule.
-///
-/// Expressions are evaluated in order and share one register (`NFT_REG_1`). Evaluation of the rule
-/// stops at the first expression that does not match.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Expr {
-    /// Loads bytes from the Ethernet header.
-    LinkHeader {
-        /// The offset of the first byte.
-        offset: u32,
-        /// The number of bytes.
-        length: u32,
-    },
-    /// Loads bytes from the network header.
-    NetworkHeader {
-        /// The offset of the first byte.
-        offset: u32,
-        /// The number of bytes.
-        length: u32,
-    },
-    /// Loads bytes from the transport header.
-    TransportHeader {
-        /// The offset of the first byte.
-        offset: u32,
-        /// The number of bytes.
-        length: u32,
-    },
-    /// Loads the EtherType.
-    EtherType,
-    /// Loads the layer 4 protocol number.
-    Protocol,
-    /// Loads the name of the input interface.
-    InputInterface,
-    /// Loads the name of the output interface.
-    OutputInterface,
-    /// Evaluates a load at a byte offset into the register. See [`Expr::append`].
-    Append(u32, Box<Self>),
-    /// Applies a bitwise AND to the register.
-    Mask(Vec<u8>),
-    /// Matches if the register equals this value.
-    Equals(Vec<u8>),
-    /// Matches if the register does not equal this value.
-    NotEquals(Vec<u8>),
-    /// Matches if the register's value is in a set.
-    InSet {
-        /// The name of the set.
-        set: String,
-        /// Whether to invert the match.
-        inverted: bool,
-    },
-    /// Adds the register's value to a set created with [`Batch::add_dynamic_set`].
-    Dynset(String),
-    /// Removes the register's value from such a set. Needs Linux 5.4.
-    DynsetDelete(String),
-    /// Looks up the register's value in a verdict map and applies the verdict.
-    VerdictMap(String),
-    /// Looks up the register's value in a map and loads the result.
-    Lookup(String),
-    /// Loads a random integer less than this modulus.
-    Numgen(u32),
-    /// Loads this address.
-    Address(IpAddr),
-    /// Rewrites the destination address to the address in the register.
-    DestinationNat(Family),
-    /// Rewrites the destination MAC address to the address in the register.
-    SetDestinationMac,
-    /// Rewrites the source address to that of the output interface.
-    Masquerade,
-    /// Counts packets and bytes.
-    Counter,
-    /// Applies a verdict.
-    Verdict(Verdict),
+/// The packets and bytes that [`Expr::Count`] has counted.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub struct Counter {
+    /// The number of packets. A GSO super-packet counts as one.
+    pub packets: u64,
+    /// Their total length in bytes, without the Ethernet header.
+    pub bytes: u64,
 }
 
 /// A transaction: changes to one table that are applied atomically.
@@ -243,6 +161,10 @@ pub struct Connection(OwnedFd);
 const FLAG_CREATE: u16 = libc::NLM_F_CREATE as u16;
 const FLAG_APPEND: u16 = libc::NLM_F_APPEND as u16;
 
+/// Maximum number of elements in a dynamic set. The kernel preallocates buckets for the low 16 bits
+/// of this number (`nft_rhash_init`), so a multiple of 65,536 starts with a small table.
+const DYNAMIC_SET_SIZE: u32 = 4 << 16;
+
 /// Set user data that makes `nft list` display keys in host byte order. It is a TLV with type 0
 /// (libnftnl's `NFTNL_UDATA_SET_KEYBYTEORDER`), length 4 and value 1.
 const HOST_BYTE_ORDER: [u8; 6] = if cfg!(target_endian = "little") {
@@ -257,7 +179,8 @@ const HOST_BYTE_ORDER: [u8; 6] = if cfg!(target_endian = "little") {
 /// Fails if the kernel cannot be queried.
 pub fn has_table(family: Family, table: &str) -> Result<bool, NftError> {
     let body = Attributes::new().text(NFTA_TABLE_NAME, table);
-    match query(NFT_MSG_GETTABLE, FLAG_ACK, family, &body, |_| ()) {
+    let socket = Connection::open()?.0;
+    match query(&socket, NFT_MSG_GETTABLE, FLAG_ACK, family, &body, |_| ()) {
         Err(source) if source.raw_os_error() == Some(libc::ENOENT) => Ok(false),
         Err(source) => {
             let what = format!("the lookup of table {table}");
@@ -272,26 +195,8 @@ pub fn has_table(family: Family, table: &str) -> Result<bool, NftError> {
 /// # Errors
 /// Fails if the set does not exist.
 pub fn keys(family: Family, table: &str, set: &str) -> Result<Vec<Vec<u8>>, NftError> {
-    let body = Attributes::new()
-        .text(NFTA_SET_ELEM_LIST_TABLE, table)
-        .text(NFTA_SET_ELEM_LIST_SET, set);
-    let mut keys = Vec::new();
-    let all = query(NFT_MSG_GETSETELEM, FLAG_DUMP, family, &body, |body| {
-        // Skip `struct nfgenmsg`.
-        let list = body
-            .get(4..)
-            .and_then(|body| find_attribute(body, NFTA_SET_ELEM_LIST_ELEMENTS));
-        for (_, element) in attributes(list.unwrap_or_default()) {
-            let key = find_attribute(element, NFTA_SET_ELEM_KEY)
-                .and_then(|key| find_attribute(key, NFTA_DATA_VALUE));
-            keys.extend(key.map(<[u8]>::to_vec));
-        }
-    });
-    all.map_err(|source| {
-        let what = format!("the listing of set {set}");
-        NftError::Refused { what, source }
-    })?;
-    Ok(keys)
+    let elements = Connection::open()?.counters(family, table, set)?;
+    Ok(elements.into_iter().map(|(key, _)| key).collect())
 }
 
 /// A base chain of type `filter`.
@@ -313,7 +218,7 @@ pub fn filter_chains(hook: Hook) -> Result<Vec<FilterChain>, NftError> {
     let parse = |family, body: &[u8]| {
         // Skip `struct nfgenmsg`.
         let chain = body.get(4..)?;
-        let text = |kind| str::from_utf8(find_attribute(chain, kind)?.strip_suffix(b"\0")?).ok();
+        let text = |kind| find_text(chain, kind);
         let number = find_attribute(find_attribute(chain, NFTA_CHAIN_HOOK)?, NFTA_HOOK_HOOKNUM)?;
         let is_on_hook = number == (hook as u32).to_be_bytes();
         (is_on_hook && text(NFTA_CHAIN_TYPE)? == "filter").then_some(FilterChain {
@@ -322,11 +227,19 @@ pub fn filter_chains(hook: Hook) -> Result<Vec<FilterChain>, NftError> {
             name: text(NFTA_CHAIN_NAME)?.to_owned(),
         })
     };
-    let everything = Attributes::new();
+    let (socket, everything) = (Connection::open()?.0, Attributes::new());
     let mut chains = Vec::new();
     for family in [Family::Ipv4, Family::Inet] {
         let collect = |body: &[u8]| chains.extend(parse(family, body));
-        query(NFT_MSG_GETCHAIN, FLAG_DUMP, family, &everything, collect).map_err(|source| {
+        query(
+            &socket,
+            NFT_MSG_GETCHAIN,
+            FLAG_DUMP,
+            family,
+            &everything,
+            collect,
+        )
+        .map_err(|source| {
             let what = "the listing of chains".to_owned();
             NftError::Refused { what, source }
         })?;
@@ -336,6 +249,7 @@ pub fn filter_chains(hook: Hook) -> Result<Vec<FilterChain>, NftError> {
 
 /// Sends a query and calls `handle` with the body of each response message.
 fn query(
+    socket: &OwnedFd,
     kind: u16,
     flags: u16,
     family: Family,
@@ -344,7 +258,27 @@ fn query(
 ) -> io::Result<()> {
     let kind = (NFNL_SUBSYS_NFTABLES << 8) | kind;
     let request = message(kind, FLAG_REQUEST | flags, family as u8, 0, &body.0);
-    nfnetlink::query(&open()?, &request, |_, body| handle(body))
+    nfnetlink::query(socket, &request, |_, body| handle(body))
+}
+
+fn find_text(attributes: &[u8], kind: u16) -> Option<&str> {
+    str::from_utf8(find_attribute(attributes, kind)?.strip_suffix(b"\0")?).ok()
+}
+
+/// Returns the key of a dumped element, and its counter if it has one.
+fn parse_element(element: &[u8]) -> Option<(Vec<u8>, Counter)> {
+    let key = find_attribute(find_attribute(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
+    let number = |kind| {
+        let counter = find_attribute(find_attribute(element, NFTA_SET_ELEM_EXPR)?, NFTA_EXPR_DATA)?;
+        Some(u64::from_be_bytes(
+            find_attribute(counter, kind)?.try_into().ok()?,
+        ))
+    };
+    let counter = Counter {
+        packets: number(NFTA_COUNTER_PACKETS).unwrap_or(0),
+        bytes: number(NFTA_COUNTER_BYTES).unwrap_or(0),
+    };
+    Some((key.to_vec(), counter))
 }
 
 impl Batch {
@@ -406,7 +340,7 @@ impl Batch {
             .table_attribute()
             .text(NFTA_CHAIN_NAME, chain)
             .nested(NFTA_CHAIN_HOOK, &hook_attributes)
-            .number(NFTA_CHAIN_POLICY, libc::NF_ACCEPT as u32)
+            .number(NFTA_CHAIN_POLICY, NF_ACCEPT as u32)
             .text(NFTA_CHAIN_TYPE, kind);
         self.push(
             NFT_MSG_NEWCHAIN,
@@ -465,21 +399,32 @@ impl Batch {
     /// Creates a dynamic set unless it exists. Rules add its elements, which expire after
     /// `timeout`.
     pub fn add_dynamic_set(&mut self, set: &str, key: KeyType, timeout: Duration) {
-        let timeout = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
+        let size = Attributes::new().number(NFTA_SET_DESC_SIZE, DYNAMIC_SET_SIZE);
         let body = self
             .set(set, key)
             .number(NFTA_SET_FLAGS, NFT_SET_TIMEOUT | NFT_SET_EVAL)
-            .bytes(NFTA_SET_TIMEOUT, &timeout.to_be_bytes());
+            .nested(NFTA_SET_DESC, &size)
+            .bytes(NFTA_SET_TIMEOUT, &milliseconds(timeout));
+        self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("set {set}"));
+    }
+
+    /// Creates a set for [`Expr::Count`] unless it exists. It holds up to 65,535 elements, which do
+    /// not expire.
+    pub fn add_counter_set(&mut self, set: &str, key: KeyType) {
+        let body = self.set(set, key).number(NFTA_SET_FLAGS, NFT_SET_EVAL);
         self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("set {set}"));
     }
 
     /// Creates a verdict map unless it exists.
     pub fn add_verdict_map(&mut self, map: &str, key: KeyType) {
-        let body = self
+        let mut body = self
             .set(map, key)
             .number(NFTA_SET_FLAGS, NFT_SET_MAP)
             .number(NFTA_SET_DATA_TYPE, NFT_DATA_VERDICT)
             .number(NFTA_SET_DATA_LEN, NFT_REG_SIZE);
+        if key == KeyType::Interface {
+            body = body.bytes(NFTA_SET_USERDATA, &HOST_BYTE_ORDER);
+        }
         self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("map {map}"));
     }
 
@@ -506,6 +451,12 @@ impl Batch {
     pub fn delete_set(&mut self, set: &str) {
         let body = self.table_attribute().text(NFTA_SET_NAME, set);
         self.push(NFT_MSG_DELSET, 0, body, format!("the removal of {set}"));
+    }
+
+    /// Deletes all elements of a set or map.
+    pub fn flush_set(&mut self, set: &str) {
+        let body = self.table_attribute().text(NFTA_SET_ELEM_LIST_SET, set);
+        self.push(NFT_MSG_DELSETELEM, 0, body, format!("the flush of {set}"));
     }
 
     /// Adds elements to a set or map.
@@ -588,6 +539,88 @@ impl Connection {
         open()
             .map(Self)
             .map_err(|error| NftError::Socket(error.into()))
+    }
+
+    /// Returns the keys of a set with their counters.
+    ///
+    /// # Errors
+    /// Fails if the set does not exist.
+    pub fn counters(
+        &self,
+        family: Family,
+        table: &str,
+        set: &str,
+    ) -> Result<Vec<(Vec<u8>, Counter)>, NftError> {
+        let body = Attributes::new()
+            .text(NFTA_SET_ELEM_LIST_TABLE, table)
+            .text(NFTA_SET_ELEM_LIST_SET, set);
+        let mut elements = Vec::new();
+        self.dump(
+            NFT_MSG_GETSETELEM,
+            family,
+            &body,
+            &format!("set {set}"),
+            |message| {
+                let list = find_attribute(message, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
+                elements.extend(attributes(list).filter_map(|(_, element)| parse_element(element)));
+            },
+        )?;
+        Ok(elements)
+    }
+
+    /// Returns the names of a table's chains.
+    ///
+    /// # Errors
+    /// Fails if the kernel cannot be queried.
+    pub fn chains(&self, family: Family, table: &str) -> Result<Vec<String>, NftError> {
+        self.names(NFT_MSG_GETCHAIN, NFTA_CHAIN_NAME, family, table)
+    }
+
+    /// Returns the names of a table's sets and maps.
+    ///
+    /// # Errors
+    /// Fails if the kernel cannot be queried.
+    pub fn sets(&self, family: Family, table: &str) -> Result<Vec<String>, NftError> {
+        self.names(NFT_MSG_GETSET, NFTA_SET_NAME, family, table)
+    }
+
+    fn names(
+        &self,
+        kind: u16,
+        attribute: u16,
+        family: Family,
+        table: &str,
+    ) -> Result<Vec<String>, NftError> {
+        let mut names = Vec::new();
+        self.dump(
+            kind,
+            family,
+            &Attributes::new(),
+            &format!("table {table}"),
+            |message| {
+                if find_text(message, NFTA_TABLE_NAME) == Some(table) {
+                    names.extend(find_text(message, attribute).map(str::to_owned));
+                }
+            },
+        )?;
+        Ok(names)
+    }
+
+    /// Requests a dump, and calls `handle` with the attributes of each message.
+    fn dump(
+        &self,
+        kind: u16,
+        family: Family,
+        body: &Attributes,
+        what: &str,
+        mut handle: impl FnMut(&[u8]),
+    ) -> Result<(), NftError> {
+        // Skip `struct nfgenmsg`.
+        let handle = |message: &[u8]| handle(message.get(4..).unwrap_or_default());
+        query(&self.0, kind, FLAG_DUMP, family, body, handle).map_err(|source| {
+            let what = format!("the listing of {what}");
+            NftError::Refused { what, source }
+        })
     }
 
     /// Commits a batch.
@@ -680,6 +713,20 @@ impl Element {
 }
 
 impl KeyType {
+    /// Returns the type of a key that consists of up to five values, each padded to a multiple of 4
+    /// bytes. See [`Expr::append`].
+    pub fn concat(parts: impl IntoIterator<Item = Self>) -> Self {
+        let (id, length) = parts.into_iter().fold((0, 0), |(id, length), part| {
+            ((id << 6) | part.encode().0, length + part.padded_length())
+        });
+        Self::Concat { id, length }
+    }
+
+    /// Returns the number of bytes that a value of this type occupies in a concatenation.
+    pub const fn padded_length(self) -> u32 {
+        self.encode().1.next_multiple_of(NFT_REG32_SIZE)
+    }
+
     /// Returns the data type ID and the length in bytes. The IDs are defined by `nft` for display,
     /// and are opaque to the kernel.
     const fn encode(self) -> (u32, u32) {
@@ -690,175 +737,11 @@ impl KeyType {
             Self::Interface => (41, 16),
             Self::Mac => (9, 6),
             Self::Mark => (19, 4),
-            Self::Pair(first, second) => {
-                let (first, second) = (first.encode(), second.encode());
-                let length = first.1.next_multiple_of(4) + second.1.next_multiple_of(4);
-                ((first.0 << 6) | second.0, length)
-            }
+            Self::Protocol => (12, 1),
+            Self::Port => (13, 2),
+            Self::Concat { id, length } => (id, length),
         }
     }
-}
-
-impl Verdict {
-    fn encode(&self) -> Attributes {
-        let (code, chain) = match self {
-            Self::Drop => (NF_DROP, None),
-            Self::Jump(chain) => (NFT_JUMP, Some(chain)),
-            Self::Goto(chain) => (NFT_GOTO, Some(chain)),
-            Self::Return => (NFT_RETURN, None),
-        };
-        let verdict = Attributes::new().number(NFTA_VERDICT_CODE, code as u32);
-        let verdict = match chain {
-            Some(chain) => verdict.text(NFTA_VERDICT_CHAIN, chain),
-            None => verdict,
-        };
-        Attributes::new().nested(NFTA_DATA_VERDICT, &verdict)
-    }
-}
-
-impl Expr {
-    /// Returns expressions that match a layer 4 protocol and destination port.
-    pub fn to_port(protocol: u8, port: u16) -> [Self; 4] {
-        [
-            Self::Protocol,
-            Self::Equals(vec![protocol]),
-            Self::TransportHeader {
-                offset: 2,
-                length: 2,
-            },
-            Self::Equals(port.to_be_bytes().to_vec()),
-        ]
-    }
-
-    /// Returns an expression that loads a header field at `offset` into the register, to form the
-    /// key of a [`KeyType::Pair`]. `offset` is the padded length of the first value, in bytes.
-    pub fn append(offset: u32, field: Self) -> Self {
-        Self::Append(offset, Box::new(field))
-    }
-
-    /// Encodes the expression. Header fields and metadata are loaded into the register `into`.
-    fn encode(&self, into: u32) -> Attributes {
-        let payload = |base, offset: &u32, length: &u32| {
-            payload(NFTA_PAYLOAD_DREG, into, base, *offset, *length)
-        };
-        match self {
-            Self::LinkHeader { offset, length } => payload(NFT_PAYLOAD_LL_HEADER, offset, length),
-            Self::NetworkHeader { offset, length } => {
-                payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)
-            }
-            Self::TransportHeader { offset, length } => {
-                payload(NFT_PAYLOAD_TRANSPORT_HEADER, offset, length)
-            }
-            Self::EtherType => meta(NFT_META_PROTOCOL, into),
-            Self::Protocol => meta(NFT_META_L4PROTO, into),
-            Self::InputInterface => meta(NFT_META_IIFNAME, into),
-            Self::OutputInterface => meta(NFT_META_OIFNAME, into),
-            // The 32-bit registers overlay the 128-bit ones.
-            Self::Append(offset, field) => field.encode(NFT_REG32_00 + offset / NFT_REG32_SIZE),
-            Self::SetDestinationMac => {
-                self::payload(NFTA_PAYLOAD_SREG, NFT_REG_1, NFT_PAYLOAD_LL_HEADER, 0, 6)
-            }
-            Self::Mask(mask) => {
-                let body = Attributes::new()
-                    .number(NFTA_BITWISE_SREG, NFT_REG_1)
-                    .number(NFTA_BITWISE_DREG, NFT_REG_1)
-                    .number(NFTA_BITWISE_LEN, mask.len() as u32)
-                    .nested(NFTA_BITWISE_MASK, &value(mask))
-                    .nested(NFTA_BITWISE_XOR, &value(&vec![0; mask.len()]));
-                expression("bitwise", &body)
-            }
-            Self::Equals(data) => compare(NFT_CMP_EQ, data),
-            Self::NotEquals(data) => compare(NFT_CMP_NEQ, data),
-            Self::InSet { set, inverted } => {
-                let body = Attributes::new()
-                    .text(NFTA_LOOKUP_SET, set)
-                    .number(NFTA_LOOKUP_SREG, NFT_REG_1);
-                let flags = if *inverted { NFT_LOOKUP_F_INV } else { 0 };
-                expression("lookup", &body.number(NFTA_LOOKUP_FLAGS, flags))
-            }
-            Self::Dynset(set) => dynset(set, NFT_DYNSET_OP_ADD),
-            Self::DynsetDelete(set) => dynset(set, NFT_DYNSET_OP_DELETE),
-            Self::VerdictMap(map) => lookup(map, NFT_REG_VERDICT),
-            Self::Lookup(map) => lookup(map, NFT_REG_1),
-            Self::Numgen(modulus) => {
-                let body = Attributes::new()
-                    .number(NFTA_NG_DREG, NFT_REG_1)
-                    .number(NFTA_NG_MODULUS, *modulus)
-                    .number(NFTA_NG_TYPE, NFT_NG_RANDOM);
-                expression("numgen", &body)
-            }
-            Self::Address(address) => {
-                let octets = value(&octets(*address));
-                let body = Attributes::new().number(NFTA_IMMEDIATE_DREG, NFT_REG_1);
-                expression("immediate", &body.nested(NFTA_IMMEDIATE_DATA, &octets))
-            }
-            Self::DestinationNat(family) => {
-                let body = Attributes::new()
-                    .number(NFTA_NAT_TYPE, NFT_NAT_DNAT)
-                    .number(NFTA_NAT_FAMILY, *family as u32)
-                    .number(NFTA_NAT_REG_ADDR_MIN, NFT_REG_1);
-                expression("nat", &body)
-            }
-            Self::Masquerade => expression("masq", &Attributes::new()),
-            Self::Counter => expression("counter", &Attributes::new()),
-            Self::Verdict(verdict) => {
-                let body = Attributes::new().number(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT);
-                expression(
-                    "immediate",
-                    &body.nested(NFTA_IMMEDIATE_DATA, &verdict.encode()),
-                )
-            }
-        }
-    }
-}
-
-fn meta(key: u32, register: u32) -> Attributes {
-    let body = Attributes::new()
-        .number(NFTA_META_DREG, register)
-        .number(NFTA_META_KEY, key);
-    expression("meta", &body)
-}
-
-/// Builds a load or a store, depending on whether `direction` is `NFTA_PAYLOAD_DREG` or `_SREG`.
-fn payload(direction: u16, register: u32, base: u32, offset: u32, length: u32) -> Attributes {
-    let body = Attributes::new()
-        .number(direction, register)
-        .number(NFTA_PAYLOAD_BASE, base)
-        .number(NFTA_PAYLOAD_OFFSET, offset)
-        .number(NFTA_PAYLOAD_LEN, length);
-    expression("payload", &body)
-}
-
-fn compare(operation: u32, data: &[u8]) -> Attributes {
-    let body = Attributes::new()
-        .number(NFTA_CMP_SREG, NFT_REG_1)
-        .number(NFTA_CMP_OP, operation);
-    expression("cmp", &body.nested(NFTA_CMP_DATA, &value(data)))
-}
-
-fn dynset(set: &str, operation: u32) -> Attributes {
-    let body = Attributes::new()
-        .text(NFTA_DYNSET_SET_NAME, set)
-        .number(NFTA_DYNSET_OP, operation);
-    expression("dynset", &body.number(NFTA_DYNSET_SREG_KEY, NFT_REG_1))
-}
-
-fn lookup(map: &str, destination: u32) -> Attributes {
-    let body = Attributes::new()
-        .text(NFTA_LOOKUP_SET, map)
-        .number(NFTA_LOOKUP_SREG, NFT_REG_1)
-        .number(NFTA_LOOKUP_DREG, destination);
-    expression("lookup", &body)
-}
-
-fn expression(name: &str, body: &Attributes) -> Attributes {
-    Attributes::new()
-        .text(NFTA_EXPR_NAME, name)
-        .nested(NFTA_EXPR_DATA, body)
-}
-
-fn value(bytes: &[u8]) -> Attributes {
-    Attributes::new().bytes(NFTA_DATA_VALUE, bytes)
 }
 
 /// Builds the message that begins or ends a batch. Both carry the subsystem ID.

@@ -32,8 +32,8 @@ use self::remote::{Address, RemoteIndex};
 use self::vni::vni_of;
 use super::record::{EndpointRecord, Listeners, Record, SegmentRecord};
 use super::{
-    EXPOSED, EndpointSpec, EndpointsByNetwork, HOST, Joined, JoinedEndpoints, NetworkError,
-    NetworkSpec, Policy, Route, SharedPeers, Transport, VNI_OPTION,
+    AccessOptions, EXPOSED, EndpointSpec, EndpointsByNetwork, HOST, Joined, JoinedEndpoints,
+    NetworkError, NetworkSpec, Policy, Port, Ports, Route, SharedPeers, Transport, VNI_OPTION,
 };
 use crate::common::forwarding::Via;
 use crate::common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId, Vni};
@@ -660,6 +660,45 @@ impl NetworkState {
             Some((id.clone(), joined))
         };
         self.endpoints.iter().filter_map(joined).collect()
+    }
+
+    /// Returns the endpoints that have a bridge port.
+    pub(super) fn ports(&self) -> Ports {
+        let port = |(id, endpoint): (&EndpointId, &Endpoint)| {
+            let sandbox = endpoint.sandbox.clone()?;
+            let is_host = sandbox.as_os_str().is_empty();
+            let (segment, access) = self.access(&endpoint.spec.network)?;
+            let port = Port {
+                segment,
+                mac: endpoint.assigned_mac,
+                addresses: endpoint.addresses(),
+                sandbox,
+                access: if is_host {
+                    AccessOptions::default()
+                } else {
+                    access
+                },
+            };
+            Some((id.clone(), port))
+        };
+        self.endpoints.iter().filter_map(port).collect()
+    }
+
+    /// Returns a network's segment and its options for network policy.
+    pub(super) fn access(&self, id: &NetworkId) -> Option<(SegmentId, AccessOptions)> {
+        let spec = self.networks.get(id)?;
+        let segment = segment_of(spec);
+        // A container that `weave attach` adds to the segment of a Docker network gets its options.
+        let siblings = self
+            .segments
+            .get(&segment)
+            .filter(|_| spec.options.for_attachments);
+        let siblings = siblings.into_iter().flat_map(|segment| &segment.networks);
+        let inherited = siblings
+            .filter_map(|id| Some(&self.networks.get(id)?.options.access))
+            .find(|access| **access != AccessOptions::default());
+        let access = inherited.unwrap_or(&spec.options.access).clone();
+        Some((segment, access))
     }
 
     /// Returns this host's networks with their endpoints.

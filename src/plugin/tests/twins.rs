@@ -4,16 +4,20 @@ use tokio::sync::mpsc;
 
 use crate::common::types::PeerId;
 use crate::docker::engine::Engine;
+use crate::docker::workloads::Workloads;
 use crate::ipam::{self, Init, Ipam};
 use crate::mesh::MeshEvent;
 use crate::network::Networks;
 use crate::plugin::calls::Drivers;
+use crate::policy::Enforcer;
 
 /// Returns drivers that use both doubles and `engine`, and the guards that keep them alive.
 pub(in crate::plugin) fn drivers(engine: Engine) -> (Drivers, (NetworksTwin, IpamTwin)) {
     let (networks, networks_guard) = NetworksTwin::start();
     let (ipam, ipam_guard) = IpamTwin::start();
     let drivers = Drivers {
+        policy: Enforcer::in_memory(networks.clone()),
+        workloads: Workloads::of_empty_host(engine.clone(), networks_guard.dir.path()),
         networks,
         ipam,
         engine,
@@ -23,13 +27,13 @@ pub(in crate::plugin) fn drivers(engine: Engine) -> (Drivers, (NetworksTwin, Ipa
 
 /// Owns the state directory of a [`Networks`] with in-memory devices.
 pub(in crate::plugin) struct NetworksTwin {
-    _dir: tempfile::TempDir,
+    dir: tempfile::TempDir,
 }
 
 impl NetworksTwin {
     pub(in crate::plugin) fn start() -> (Networks, Self) {
         let dir = tempfile::tempdir().unwrap();
-        (Networks::in_memory(dir.path()), Self { _dir: dir })
+        (Networks::in_memory(dir.path()), Self { dir })
     }
 }
 

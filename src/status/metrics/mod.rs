@@ -37,6 +37,7 @@ pub(super) fn page(report: &Report) -> Result<String, fmt::Error> {
     tunnel(&mut metrics, report);
     segments(&mut metrics, report);
     services(&mut metrics, report);
+    policy(&mut metrics, report);
     ipam(&mut metrics, report);
     dns(&mut metrics, report);
     metrics.encode()
@@ -151,6 +152,35 @@ fn connections(metrics: &mut Snapshot, report: &Report, mesh: &MeshStatus) {
         "weave_connections",
         "Peer connections by state, type (fastdp is VXLAN, sleeve is the tunnel) and encryption",
         counts,
+    );
+}
+
+fn policy(metrics: &mut Snapshot, report: &Report) {
+    metrics.gauge(
+        "weave_policy_endpoints",
+        "Local endpoints that have a network policy",
+        report.policy.protected.len(),
+    );
+    let samples = report.policy.violations.iter().flat_map(|violations| {
+        let (network, service) = (
+            report.network_name(&violations.segment),
+            &violations.service,
+        );
+        violations.packets.iter().map(move |(reason, packets)| {
+            (
+                labels(&[
+                    ("network", &network),
+                    ("service", service),
+                    ("reason", reason),
+                ]),
+                *packets,
+            )
+        })
+    });
+    metrics.counters(
+        "weave_policy_violations_total",
+        "Packets that network policy denied, would have denied in audit mode, or dropped as spoofed",
+        samples,
     );
 }
 

@@ -7,6 +7,7 @@ mod mesh;
 mod multicast;
 mod networks;
 mod plugin;
+mod policy;
 mod proxy;
 mod settings;
 mod text;
@@ -46,6 +47,10 @@ pub enum Section {
     Endpoints,
     /// Multicast groups and the hosts that listen to them.
     Multicast,
+    /// The network policies of the containers on this host.
+    Policy,
+    /// The flows recorded so far; see also `weave flows`.
+    Flows,
     /// Virtual IPs of swarm services.
     Services,
     /// IP address ownership and usage per peer.
@@ -66,7 +71,10 @@ impl Section {
     /// Returns whether the section grows with the number of containers in the cluster. The overview
     /// shows only counts for such sections.
     pub const fn is_large(self) -> bool {
-        matches!(self, Self::Endpoints | Self::Multicast | Self::Dns)
+        matches!(
+            self,
+            Self::Endpoints | Self::Multicast | Self::Flows | Self::Dns
+        )
     }
 
     /// Returns the sections that the overview needs.
@@ -123,6 +131,9 @@ pub fn overview(report: &Report, style: Style) -> String {
         format!("{local} local, {remote} remote"),
         State::Plain,
     );
+    if let Some(summary) = policy::summary(&report.policy) {
+        line("Policy", summary, State::Plain);
+    }
     if let Some(ipam) = &report.ipam {
         let state = match ipam.state {
             IpamState::Ready | IpamState::Idle => State::Plain,
@@ -166,6 +177,8 @@ pub fn section(report: &Report, section: Section, style: Style) -> String {
         Section::Networks => networks::networks,
         Section::Endpoints => networks::endpoints,
         Section::Multicast => multicast::multicast,
+        Section::Policy => policy::policy,
+        Section::Flows => policy::flows,
         Section::Services => networks::services,
         Section::Ipam => ipam::ipam,
         Section::Dns => dns::dns,

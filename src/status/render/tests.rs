@@ -22,6 +22,31 @@ web      multicast  node3      its daemon is not reachable
 }
 
 #[test]
+fn policy_lists_rules_and_violations() {
+    assert_eq!(
+        shown(Section::Policy),
+        "\
+CONTAINER  NETWORK  MODE     LABEL        NETWORK OPTION  MISSING SOURCES
+shop       web      enforce  backup:5432  -               backup
+
+SERVICE  NETWORK  VIOLATION  PACKETS
+db       web      denied     6
+"
+    );
+}
+
+#[test]
+fn the_replicas_of_a_service_share_a_row_of_flows() {
+    assert_eq!(
+        shown(Section::Flows),
+        "\
+FROM  TO  PORT      VERDICT  PACKETS  BYTES  IDLE  NETWORK
+api   db  5432/tcp  denied   6        360 B  12s   web
+"
+    );
+}
+
+#[test]
 fn overview_starts_with_warnings() {
     assert_eq!(
         overview(&examples::report(), Style::Plain),
@@ -43,6 +68,7 @@ Warnings
         Scope:  local (this engine is not part of a swarm)
      Networks:  1 local, 1 segment known
     Endpoints:  1 local, 0 remote
+       Policy:  enforced on 1 endpoint; no container matches backup
          IPAM:  ready (this host owns 524288 addresses of 10.32.0.0/12)
           DNS:  listening on 172.17.0.1:53, 2 in weave.local
         Proxy:  unix:///var/run/weave/weave.sock

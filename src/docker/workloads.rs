@@ -1,0 +1,259 @@
+//! Finds the name and labels of the container behind an endpoint, for network policy.
+//!
+//! Docker passes neither to a network driver, and inspecting a container blocks while it is
+//! starting. Inspecting the network and listing containers do not.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fs, io};
+
+use parking_lot::Mutex;
+use tokio::sync::watch;
+use tokio::time::timeout;
+
+use super::data_root::DataRoot;
+use super::engine::{Engine, EngineError, found};
+use crate::common::store::Store;
+use crate::common::task::blocking;
+use crate::common::types::{EndpointId, NetworkId};
+use crate::config::Paths;
+use crate::policy::{ALLOW, AUDIT, Workload};
+
+/// Timeout for identifying a starting container. It leaves half of a plugin call's time.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// The same while the Engine is not known to respond. It answers no request until it has restarted
+/// its containers, which waits for this lookup.
+const RESTART_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
+
+/// Number of images at which the cache of their labels is cleared.
+const MAX_IMAGES: usize = 256;
+
+type LabelMap = BTreeMap<String, String>;
+
+/// A cloneable handle for looking up workloads.
+#[derive(Debug, Clone)]
+pub struct Workloads {
+    engine: Engine,
+    is_connected: watch::Receiver<bool>,
+    paths: Paths,
+    store: Store,
+    /// The labels of images by ID. They never change.
+    images: Arc<Mutex<BTreeMap<String, Arc<LabelMap>>>>,
+    /// The directories of the containers that are known to have no policy label.
+    unlabelled: Arc<Mutex<BTreeSet<PathBuf>>>,
+}
+
+impl Workloads {
+    /// Creates a handle. `is_connected` tells whether the Engine's API is up, and `store` has the
+    /// [`DataRoot`].
+    pub fn new(
+        engine: Engine,
+        is_connected: watch::Receiver<bool>,
+        paths: Paths,
+        store: Store,
+    ) -> Self {
+        Self {
+            engine,
+            is_connected,
+            paths,
+            store,
+            images: Arc::default(),
+            unlabelled: Arc::default(),
+        }
+    }
+
+    /// Returns the workload of an endpoint, during Docker's `Join` call.
+    ///
+    /// Unless `needs_identity` is set, a container without policy labels may be left unnamed. If
+    /// Docker does not respond, the labels are unknown, unless no container on this host has any.
+    pub async fn of_endpoint(
+        &self,
+        network: &NetworkId,
+        endpoint: &EndpointId,
+        needs_identity: bool,
+    ) -> Workload {
+        let limit = if *self.is_connected.borrow() {
+            LOOKUP_TIMEOUT
+        } else {
+            RESTART_LOOKUP_TIMEOUT
+        };
+        let reason = match timeout(limit, self.look_up(network, endpoint, needs_identity)).await {
+            Ok(Ok(Some(workload))) => return workload,
+            Ok(Ok(None)) => "Docker does not list it".to_owned(),
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => format!("Docker did not respond within {limit:?}"),
+        };
+        let this = self.clone();
+        if let Ok(false) = blocking(move || this.has_labels_on_disk()).await {
+            return Workload::default();
+        }
+        tracing::info!(
+            reason,
+            "failed to identify the container; it stays closed until Docker reports it"
+        );
+        Workload::UNKNOWN
+    }
+
+    /// Returns the workload of a container, given its name, its labels and the ID of its image.
+    ///
+    /// # Errors
+    /// Fails if the image has to be inspected and Docker does not respond.
+    pub async fn of_container(
+        &self,
+        name: &str,
+        labels: &LabelMap,
+        image: &str,
+    ) -> Result<Workload, EngineError> {
+        if !Workload::depends_on_image(labels) {
+            return Ok(Workload::new(name, labels, &LabelMap::new()));
+        }
+        if let Some(inherited) = self.images.lock().get(image) {
+            return Ok(Workload::new(name, labels, inherited));
+        }
+        let Some(inspected) = found(self.engine.image(image).await)? else {
+            tracing::warn!(
+                container = name,
+                "the container's image was removed, so network policy treats all of its labels as \
+                 inherited; recreate the container"
+            );
+            return Ok(Workload::new(name, labels, labels));
+        };
+        let workload = Workload::new(name, labels, &inspected.config.labels);
+        let mut images = self.images.lock();
+        if images.len() >= MAX_IMAGES {
+            images.clear();
+        }
+        images.insert(image.to_owned(), Arc::new(inspected.config.labels));
+        Ok(workload)
+    }
+
+    async fn look_up(
+        &self,
+        network: &NetworkId,
+        endpoint: &EndpointId,
+        needs_identity: bool,
+    ) -> Result<Option<Workload>, EngineError> {
+        // Inspecting a network takes longer the more endpoints it has, so avoid it if possible.
+        if !needs_identity {
+            let labelled = |label| self.engine.find_containers("label", label);
+            let (allowing, audited) = tokio::try_join!(labelled(ALLOW), labelled(AUDIT))?;
+            if allowing.is_empty() && audited.is_empty() {
+                return Ok(Some(Workload::default()));
+            }
+        }
+        let mut endpoints = self
+            .engine
+            .network(network.as_str())
+            .await?
+            .containers
+            .into_values();
+        let Some(joining) = endpoints.find(|other| other.endpoint_id == endpoint.as_str()) else {
+            return Ok(None);
+        };
+        let name = joining.name;
+        let candidates = self
+            .engine
+            .find_containers("name", &format!("^/?{name}$"))
+            .await?;
+        match candidates.iter().find(|container| container.name() == name) {
+            Some(container) => self
+                .of_container(&name, &container.labels, &container.image_id)
+                .await
+                .map(Some),
+            None => Ok(None),
+        }
+    }
+
+    /// Returns whether any container mentions a policy label in the configuration that Docker wrote
+    /// when it created the container (moby, `container/container.go`).
+    fn has_labels_on_disk(&self) -> io::Result<bool> {
+        let root = DataRoot::load(&self.store).ok_or(io::ErrorKind::NotFound)?;
+        let mut unlabelled = self.unlabelled.lock();
+        let directories = fs::read_dir(root.resolve(&self.paths).join("containers"))?;
+        let directories: BTreeSet<_> = directories
+            .map(|entry| Ok(entry?.path()))
+            .collect::<io::Result<_>>()?;
+        unlabelled.retain(|directory| directories.contains(directory));
+        for directory in &directories - &unlabelled {
+            let config = match fs::read_to_string(directory.join("config.v2.json")) {
+                // The container is being created or removed.
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+                config => config?,
+            };
+            if config.contains(ALLOW) || config.contains(AUDIT) {
+                return Ok(true);
+            }
+            unlabelled.insert(directory);
+        }
+        Ok(false)
+    }
+}
+
+#[cfg(test)]
+impl Workloads {
+    /// Returns a handle for a host without containers, whose state is in `dir`.
+    pub(crate) fn of_empty_host(engine: Engine, dir: &std::path::Path) -> Self {
+        let (paths, store) = (Paths::below(dir), Store::at(dir));
+        DataRoot::default().save(&store).unwrap();
+        fs::create_dir_all(DataRoot::default().resolve(&paths).join("containers")).unwrap();
+        Self::new(engine, watch::channel(true).1, paths, store)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::docker::engine::tests::FakeEngine;
+    use crate::policy::Labels;
+
+    async fn look_up(workloads: &Workloads) -> Workload {
+        workloads
+            .of_endpoint(&"n1".parse().unwrap(), &"e1".parse().unwrap(), false)
+            .await
+    }
+
+    #[tokio::test]
+    async fn a_joining_container_is_found_by_its_endpoint() {
+        let containers = r#"[
+            {"Id":"c2","Names":["/db.1"],"ImageID":"i2","Labels":{"works.weave.allow":"*"}},
+            {"Id":"c1","Names":["/db"],"ImageID":"i1","Labels":{"works.weave.allow":"api"}}]"#;
+        let fake = FakeEngine::start(
+            Some("1.41"),
+            [
+                (
+                    "/networks/n1",
+                    r#"{"Containers":{"ep-e1":{"Name":"db","EndpointID":"e1"}}}"#,
+                ),
+                ("/containers/json", containers),
+                ("/images/i1/json", r#"{"Config":{"Labels":null}}"#),
+            ],
+        );
+        let dir = tempfile::tempdir().unwrap();
+        let workload = look_up(&Workloads::of_empty_host(fake.engine(), dir.path())).await;
+        let labels = [(ALLOW.to_owned(), "api".to_owned())].into();
+        assert_eq!(workload, Workload::new("db", &labels, &LabelMap::new()));
+    }
+
+    #[tokio::test]
+    async fn without_docker_a_container_is_closed_if_any_has_a_label() {
+        let dir = tempfile::tempdir().unwrap();
+        let workloads = Workloads::of_empty_host(Engine::new("/nonexistent"), dir.path());
+        let create = |id: &str, config: &str| {
+            let directory = dir.path().join("var/lib/docker/containers").join(id);
+            fs::create_dir(&directory).unwrap();
+            fs::write(directory.join("config.v2.json"), config).unwrap();
+        };
+        create("c1", r#"{"Config":{"Labels":{}}}"#);
+        assert_eq!(look_up(&workloads).await, Workload::default());
+        create(
+            "c2",
+            r#"{"Config":{"Labels":{"works.weave.allow":"none"}}}"#,
+        );
+        assert_eq!(look_up(&workloads).await.labels, Labels::Unknown);
+        fs::remove_dir_all(dir.path().join("var")).unwrap();
+        assert_eq!(look_up(&workloads).await.labels, Labels::Unknown);
+    }
+}

@@ -1,0 +1,132 @@
+//! The sets in which the kernel counts flows and denials, and the decoding of their keys.
+
+use std::net::IpAddr;
+
+use serde::{Deserialize, Serialize};
+
+use super::rule::{Protocol, Traffic};
+use crate::common::types::Mac;
+
+/// The set that counts packets by port and [`Reason`]. Unlike a [`FlowSet`], it cannot fill up.
+pub(super) const TOTALS: &str = "totals";
+
+/// A set that counts flows by local port, peer MAC address, peer IP address, protocol and server
+/// port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum FlowSet {
+    /// Allowed flows to a local container.
+    Inbound,
+    /// Flows from a local container, whatever their destination does with them.
+    Outbound,
+    Denied,
+    Audited,
+}
+
+/// Why a packet violated the policy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Reason {
+    /// No rule allowed it, and it was dropped.
+    Denied,
+    /// No rule allowed it, but it was let through in audit mode.
+    Audited,
+    /// Its sender used the address of another endpoint, and it was dropped.
+    Spoofed,
+}
+
+/// What one of the kernel's counters counts.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum Subject {
+    Flow {
+        set: FlowSet,
+        port: String,
+        mac: Mac,
+        address: IpAddr,
+        traffic: Traffic,
+    },
+    Total {
+        port: String,
+        reason: Reason,
+    },
+}
+
+/// One of the sets with counters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum CounterSet {
+    /// A flow set for this IP version.
+    Flows(FlowSet, u8),
+    Totals,
+}
+
+impl FlowSet {
+    pub(super) const ALL: [Self; 4] = [Self::Inbound, Self::Outbound, Self::Denied, Self::Audited];
+
+    /// Returns the name of the chain that adds to the set, which is also the prefix of the set's.
+    pub(super) const fn chain(self) -> &'static str {
+        match self {
+            Self::Inbound => "inbound",
+            Self::Outbound => "outbound",
+            Self::Denied => "denied",
+            Self::Audited => "audited",
+        }
+    }
+
+    pub(super) fn name(self, ip_version: u8) -> String {
+        format!("{}{ip_version}", self.chain())
+    }
+}
+
+impl Reason {
+    /// All reasons.
+    pub const ALL: [Self; 3] = [Self::Denied, Self::Audited, Self::Spoofed];
+}
+
+impl std::fmt::Display for Reason {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.serialize(f)
+    }
+}
+
+impl CounterSet {
+    pub(super) fn all() -> impl Iterator<Item = Self> {
+        let flows = FlowSet::ALL
+            .into_iter()
+            .flat_map(|set| [Self::Flows(set, 4), Self::Flows(set, 6)]);
+        flows.chain([Self::Totals])
+    }
+
+    pub(super) fn name(self) -> String {
+        match self {
+            Self::Flows(set, version) => set.name(version),
+            Self::Totals => TOTALS.to_owned(),
+        }
+    }
+
+    /// Decodes a key, whose fields are padded to multiples of 4 bytes.
+    pub(super) fn decode(self, key: &[u8]) -> Option<Subject> {
+        let (port, rest) = key.split_first_chunk::<{ libc::IFNAMSIZ }>()?;
+        let port = str::from_utf8(port).ok()?.trim_end_matches('\0').to_owned();
+        let Self::Flows(set, _) = self else {
+            let reason = *Reason::ALL.get(u32::from_ne_bytes(rest.try_into().ok()?) as usize)?;
+            return Some(Subject::Total { port, reason });
+        };
+        let (mac, rest) = rest.split_first_chunk::<8>()?;
+        let (address, &[protocol, _, _, _, high, low, _, _]) = rest.split_last_chunk()?;
+        let ipv4 = <[u8; 4]>::try_from(address).map(IpAddr::from);
+        let number = u16::from_be_bytes([high, low]);
+        Some(Subject::Flow {
+            set,
+            port,
+            mac: Mac::new(*mac.first_chunk()?),
+            address: ipv4
+                .or(<[u8; 16]>::try_from(address).map(IpAddr::from))
+                .ok()?,
+            traffic: match i32::from(protocol) {
+                libc::IPPROTO_TCP => Traffic::Port(Protocol::Tcp, number),
+                libc::IPPROTO_UDP => Traffic::Port(Protocol::Udp, number),
+                libc::IPPROTO_ICMP | libc::IPPROTO_ICMPV6 => Traffic::Ping,
+                _ => Traffic::Other(protocol),
+            },
+        })
+    }
+}

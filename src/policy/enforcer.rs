@@ -1,0 +1,587 @@
+//! The I/O layer around the policy state machine.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use bytes::Bytes;
+use nix::errno::Errno;
+use nix::net::if_::if_nametoindex;
+use parking_lot::{Mutex, MutexGuard};
+use thiserror::Error;
+use tokio::sync::{Notify, watch};
+use tokio::time::{sleep, sleep_until, timeout};
+use tracing::{debug, warn};
+
+use super::counters::CounterSet;
+use super::flows::FlowLog;
+use super::member::Decision;
+use super::record::{Body, Message, decode, encode};
+use super::requests::Requests;
+use super::rule::Traffic;
+use super::state::{NetworkView, PolicyState, Workloads};
+use super::status::{Flow, PolicyStatus};
+use super::suggest::{Observation, Survey};
+use super::table::{CounterReader, Table};
+use super::workload::{Labels, Workload};
+use crate::common::store::Store;
+use crate::common::task::{blocking, run_blocking};
+use crate::common::types::{EndpointId, NetworkId, PeerId, SegmentId};
+use crate::linux::netns::NetNs;
+use crate::linux::nftables::NftError;
+use crate::mesh::gossip::message::MAX_PAYLOAD;
+use crate::mesh::{Key, MeshEvent, MeshEvents};
+use crate::network::{AccessOptions, Networks, Ports};
+
+/// Name of the stored document with the local workloads.
+const DOCUMENT: &str = "workloads";
+
+/// How long a starting container waits for other hosts to update their rules. After that, its first
+/// packets may be dropped, and TCP retransmits them.
+const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval at which a host checks whether a record that it must confirm has arrived.
+const CONFIRM_POLL_INTERVAL: Duration = Duration::from_millis(2);
+
+/// How long other hosts may take to report their observations.
+const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long a starting container waits for the records that the previous daemon cached.
+const REPLAY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long all ports count their flows after a call to [`Enforcer::monitor`].
+const MONITOR_LEASE: Duration = Duration::from_secs(10);
+
+/// Interval for reading the counters and retrying a failed installation.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
+/// The same while the deletion of a port is awaited.
+const DELETION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Maximum number of mesh events per transaction.
+const MESH_BATCH_SIZE: usize = 1000;
+
+/// The reason why a container must not start.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum AdmitError {
+    /// A policy label is malformed.
+    #[error("{0}")]
+    Label(String),
+    /// The container is protected, but its rules could not be installed.
+    #[error(
+        "cannot enforce network policy on this host: {0}; the kernel needs nftables for bridges \
+         (CONFIG_NF_TABLES_BRIDGE)"
+    )]
+    Kernel(String),
+    /// The daemon has not loaded the endpoints of other hosts yet.
+    #[error("network policy is still being restored after a restart of the daemon; try again")]
+    Restoring,
+    /// The endpoint was removed in the meantime.
+    #[error("endpoint {0} has left its network")]
+    Left(EndpointId),
+}
+
+/// The subsystems that policy depends on.
+pub struct Dependencies<P, S> {
+    /// This peer's ID.
+    pub me: PeerId,
+    /// The source of the local ports.
+    pub networks: Networks,
+    /// The namespace of the bridges, or `None` if there is no datapath.
+    pub namespace: Option<NetNs>,
+    /// A store that is cleared on reboot.
+    pub store: Store,
+    /// The records and messages of the kinds `POLICY` and `MEMBER`.
+    pub mesh_events: MeshEvents,
+    /// Publishes or withdraws a record.
+    pub publish: P,
+    /// Sends a message of the kind `POLICY`.
+    pub send: S,
+}
+
+/// A cloneable handle to network policy on this host.
+#[derive(Clone)]
+pub struct Enforcer(Arc<Inner>);
+
+/// The locking order is `flows`, `table`, `state`.
+struct Inner {
+    state: Mutex<PolicyState>,
+    /// Held during a transaction, so that updates reach the kernel in order.
+    table: Mutex<Option<Table>>,
+    flows: Mutex<FlowLog>,
+    /// Whether the table may be changed. The table of a previous daemon is left alone until the mesh
+    /// has replayed the records that it was compiled from.
+    is_ready: watch::Sender<bool>,
+    /// Wakes the background task, whose deadline may have changed.
+    wake: Notify,
+    requests: Requests,
+    networks: Networks,
+    ports: watch::Receiver<Ports>,
+    namespace: Option<NetNs>,
+    store: Store,
+    publish: Box<dyn Fn(Key, Option<Bytes>) + Send + Sync>,
+}
+
+impl Enforcer {
+    /// Adopts the existing ports and starts the background task.
+    pub fn start<P, S>(dependencies: Dependencies<P, S>) -> Self
+    where
+        P: Fn(Key, Option<Bytes>) + Send + Sync + 'static,
+        S: Fn(PeerId, Bytes) + Send + Sync + 'static,
+    {
+        let Dependencies {
+            me,
+            networks,
+            namespace,
+            store,
+            mesh_events,
+            publish,
+            send,
+        } = dependencies;
+        let table = namespace.clone().map(Table::new);
+        let has_table = run_blocking(|| table.as_ref().is_some_and(Table::exists));
+        let stored = store.load::<Workloads>(DOCUMENT).unwrap_or_else(|error| {
+            warn!(%error, "failed to read the stored labels; ports stay closed until Docker reports them");
+            None
+        });
+        let ports = networks.ports();
+        let state = PolicyState::new(me, &ports.borrow(), stored.unwrap_or_default(), has_table);
+        let enforcer = Self(Arc::new(Inner {
+            state: Mutex::new(state),
+            table: Mutex::new(table),
+            flows: Mutex::default(),
+            is_ready: watch::Sender::new(!has_table),
+            wake: Notify::new(),
+            requests: Requests::new(Box::new(send)),
+            networks,
+            ports,
+            namespace,
+            store,
+            publish: Box::new(publish),
+        }));
+        tokio::spawn(enforcer.clone().run(mesh_events));
+        enforcer
+    }
+
+    /// Returns whether a new container on `network` must be identified before it starts, even if it
+    /// has no policy labels.
+    pub fn needs_identity(&self, network: &NetworkId) -> bool {
+        self.0
+            .networks
+            .access(network)
+            .is_none_or(|(segment, options)| {
+                options != AccessOptions::default() || self.0.state.lock().needs_identity(&segment)
+            })
+    }
+
+    /// Installs the rules of an endpoint that has joined its network. The container must not get
+    /// its interface before this succeeds.
+    ///
+    /// Waits briefly for the hosts whose rules depend on the endpoint.
+    ///
+    /// # Errors
+    /// Fails if the container's policy cannot be enforced. The caller must then remove the port.
+    pub async fn admit(&self, endpoint: &EndpointId, workload: Workload) -> Result<(), AdmitError> {
+        if let Labels::Invalid(error) = workload.labels {
+            return Err(AdmitError::Label(error));
+        }
+        let mut is_ready = self.0.is_ready.subscribe();
+        if timeout(REPLAY_TIMEOUT, is_ready.wait_for(|is_ready| *is_ready))
+            .await
+            .is_err()
+        {
+            return Err(AdmitError::Restoring);
+        }
+        let (segment, had_policy) = self.0.change(|state, now| {
+            let ports = self.0.ports.borrow();
+            state.handle_ports(&ports, now);
+            let port = ports
+                .get(endpoint)
+                .ok_or_else(|| AdmitError::Left(endpoint.clone()))?;
+            state.handle_admit(endpoint, port, workload);
+            Ok((port.segment.clone(), state.has_policy(&port.segment)))
+        })?;
+        self.0.wake.notify_one();
+        let hosts = {
+            let state = self.0.state.lock();
+            if !state.has_ports() {
+                return Ok(());
+            }
+            let mut hosts = state.responsive_hosts();
+            if had_policy {
+                hosts = &hosts & &state.hosts_allowing(endpoint);
+            } else {
+                // The first protected endpoint makes all hosts start to validate sources.
+                let shared = self.0.networks.shared();
+                hosts.retain(|host| {
+                    state.has_policy(&segment) && shared.borrow().contains_key(host)
+                });
+            }
+            hosts
+        };
+        let confirm = Body::Confirm(endpoint.short().to_owned());
+        let (confirmed, ()) = tokio::join!(
+            self.0.requests.send(&hosts, confirm, CONFIRM_TIMEOUT),
+            self.install()
+        );
+        if confirmed.len() < hosts.len() {
+            debug!(
+                missing = hosts.len() - confirmed.len(),
+                "not all hosts confirmed the endpoint in time"
+            );
+        }
+        let state = self.0.state.lock();
+        match state.failure() {
+            Some(failure) if state.is_protected(endpoint) => {
+                Err(AdmitError::Kernel(failure.clone()))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Updates the workloads of admitted endpoints, once Docker has reported their containers.
+    pub fn identify(&self, workloads: &BTreeMap<EndpointId, Workload>) {
+        self.0.change(|state, _| {
+            for (endpoint, workload) in workloads {
+                state.handle_identified(endpoint, workload);
+            }
+        });
+        self.0.wake.notify_one();
+    }
+
+    /// Makes all local ports count their flows for the next ten seconds. Returns whether some did
+    /// not do so already.
+    ///
+    /// # Errors
+    /// Fails if the kernel rejects the rules.
+    pub async fn monitor(&self) -> Result<bool, String> {
+        let is_new = self.0.change(|state, now| {
+            state.handle_monitor(now + MONITOR_LEASE);
+            state.has_uncounted_ports()
+        });
+        self.0.wake.notify_one();
+        self.install().await;
+        self.0
+            .state
+            .lock()
+            .failure()
+            .cloned()
+            .map_or(Ok(is_new), Err)
+    }
+
+    /// Returns the flows that this host has seen in the last 24 hours.
+    pub async fn flows(&self) -> Vec<Flow> {
+        let inner = Arc::clone(&self.0);
+        blocking(move || inner.read_counters().flows(Instant::now())).await
+    }
+
+    /// Returns the protected containers, the violations and the warnings.
+    pub async fn status(&self, networks: Vec<NetworkView>) -> PolicyStatus {
+        let inner = Arc::clone(&self.0);
+        blocking(move || {
+            let mut flows = inner.read_counters();
+            let state = inner.state.lock();
+            PolicyStatus {
+                violations: flows.violations(state.violation_owners()),
+                ..state.status(&networks)
+            }
+        })
+        .await
+    }
+
+    /// Decides on a connection between two addresses of a segment, which may be on any hosts.
+    pub fn decide(
+        &self,
+        segment: &SegmentId,
+        from: IpAddr,
+        to: IpAddr,
+        traffic: Traffic,
+    ) -> Decision {
+        self.0.state.lock().decide(segment, from, to, traffic)
+    }
+
+    /// Collects the observations of all hosts. `nickname` names those that do not respond.
+    pub async fn survey(&self, nickname: impl Fn(PeerId) -> String) -> Survey {
+        let (hosts, mut incomplete) = {
+            let state = self.0.state.lock();
+            (state.responsive_hosts(), state.enforcing_hosts())
+        };
+        let responses = self
+            .0
+            .requests
+            .send(&hosts, Body::Observe, SURVEY_TIMEOUT)
+            .await;
+        let mut all = self.observations().await;
+        for (host, response) in responses {
+            if let Body::Observed {
+                observations,
+                is_truncated,
+            } = response
+            {
+                all.extend(observations);
+                incomplete.remove(&host);
+                incomplete.extend(is_truncated.then_some(host));
+            }
+        }
+        Survey {
+            observations: all,
+            incomplete: incomplete.into_iter().map(nickname).collect(),
+        }
+    }
+
+    async fn observations(&self) -> BTreeSet<Observation> {
+        let flows = self.flows().await.into_iter().map(|flow| flow.key);
+        let flows = flows.filter(|flow| flow.server.name.parse::<IpAddr>().is_err());
+        let mut observations: BTreeSet<_> = flows
+            .map(|flow| {
+                Observation::new(&flow.server, Some((&flow.client, flow.port, flow.verdict)))
+            })
+            .collect();
+        observations.extend(
+            self.0
+                .state
+                .lock()
+                .servers()
+                .map(|server| Observation::new(server, None)),
+        );
+        observations
+    }
+
+    async fn run(self, mut mesh_events: MeshEvents) {
+        let mut ports = self.0.ports.clone();
+        let (mut events, mut maintained) = (Vec::new(), Instant::now());
+        loop {
+            let has_failed = self.0.change(|state, now| {
+                state.handle_ports(&ports.borrow_and_update(), now);
+                state.failure().is_some()
+            });
+            // Maintenance retries after a failure.
+            if !has_failed {
+                self.install().await;
+            }
+            let deadline = self.0.next_deadline(maintained);
+            tokio::select! {
+                count = mesh_events.recv_many(&mut events, MESH_BATCH_SIZE) => {
+                    if count == 0 {
+                        return;
+                    }
+                    self.handle_mesh_events(std::mem::take(&mut events));
+                }
+                Ok(()) = ports.changed() => {}
+                () = self.0.wake.notified() => {}
+                () = sleep_until(deadline.unwrap_or(maintained).into()), if deadline.is_some() => {
+                    let inner = Arc::clone(&self.0);
+                    blocking(move || inner.maintain()).await;
+                    maintained = Instant::now();
+                }
+            }
+        }
+    }
+
+    fn handle_mesh_events(&self, events: Vec<MeshEvent>) {
+        let mut messages = Vec::new();
+        let mut is_current = false;
+        self.0.change(|state, now| {
+            for event in events {
+                match event {
+                    MeshEvent::Message { from, payload, .. } => {
+                        messages.extend(decode::<Message>(&payload).map(|message| (from, message)));
+                    }
+                    MeshEvent::Current => is_current = true,
+                    event => state.handle_mesh_event(event, now),
+                }
+            }
+        });
+        if is_current {
+            self.0.is_ready.send_replace(true);
+        }
+        for (from, message) in messages {
+            match message.body {
+                Body::Confirm(endpoint) => drop(tokio::spawn(
+                    self.clone().confirm(from, message.id, endpoint),
+                )),
+                Body::Observe => drop(tokio::spawn(self.clone().report(from, message.id))),
+                Body::Confirmed | Body::Observed { .. } => {
+                    self.0.requests.handle_response(from, message)
+                }
+            }
+        }
+    }
+
+    /// Responds once the kernel's table includes another host's endpoint. The request may have
+    /// overtaken the endpoint's record.
+    async fn confirm(self, host: PeerId, id: u64, endpoint: String) {
+        let member = (host, endpoint.into());
+        let arrival = async {
+            while !self.0.state.lock().has_member(&member) {
+                sleep(CONFIRM_POLL_INTERVAL).await;
+            }
+        };
+        if timeout(CONFIRM_TIMEOUT, arrival).await.is_ok() {
+            self.install().await;
+            self.0.requests.respond(host, id, Body::Confirmed);
+        }
+    }
+
+    async fn report(self, host: PeerId, id: u64) {
+        let mut observations = self.observations().await;
+        // The encoding of each element has a version byte, which leaves room for the header.
+        let (total, mut size) = (observations.len(), size_of::<Message>());
+        observations.retain(|observation| {
+            size += encode(observation).len();
+            size <= MAX_PAYLOAD
+        });
+        let is_truncated = observations.len() < total;
+        self.0.requests.respond(
+            host,
+            id,
+            Body::Observed {
+                observations,
+                is_truncated,
+            },
+        );
+    }
+
+    /// Waits until the kernel's table reflects all earlier changes, or the attempt has failed.
+    async fn install(&self) {
+        let is_idle = |state: &PolicyState| !state.has_ports() && !state.has_update();
+        if !is_idle(&self.0.state.lock()) {
+            let inner = Arc::clone(&self.0);
+            blocking(move || inner.install()).await;
+        }
+    }
+}
+
+impl Inner {
+    /// Changes the state and publishes the resulting records.
+    fn change<T>(&self, change: impl FnOnce(&mut PolicyState, Instant) -> T) -> T {
+        let mut state = self
+            .state
+            .try_lock()
+            .unwrap_or_else(|| run_blocking(|| self.state.lock()));
+        let now = Instant::now();
+        let result = change(&mut state, now);
+        for (key, value) in state.refresh(now) {
+            (self.publish)(key, value);
+        }
+        result
+    }
+
+    /// Returns when maintenance is due next. A host without policy has no timer.
+    fn next_deadline(&self, maintained: Instant) -> Option<Instant> {
+        let state = self.state.lock();
+        let interval = if state.blocked().is_empty() {
+            MAINTENANCE_INTERVAL
+        } else {
+            DELETION_INTERVAL
+        };
+        let is_active = state.has_ports() || state.failure().is_some();
+        is_active
+            .then(|| maintained + interval)
+            .into_iter()
+            .chain(state.poll_timeout())
+            .min()
+    }
+
+    fn maintain(&self) {
+        drop(self.read_counters());
+        let mut deleted = self.state.lock().blocked();
+        if let Some(namespace) = self.namespace.as_ref().filter(|_| !deleted.is_empty()) {
+            let is_deleted = |port: &String| if_nametoindex(port.as_str()) == Err(Errno::ENODEV);
+            if namespace.run(|| deleted.retain(is_deleted)).is_err() {
+                deleted.clear();
+            }
+        }
+        self.change(|state, _| state.handle_deleted(&deleted));
+        self.install();
+    }
+
+    fn install(&self) {
+        if !*self.is_ready.borrow() {
+            return;
+        }
+        let mut table = self.table.lock();
+        let (ports, elements) = self.state.lock().take_update();
+        let failure = match &mut *table {
+            Some(table) => {
+                let snapshot = || self.state.lock().take_snapshot();
+                table
+                    .apply(&ports, elements, snapshot)
+                    .err()
+                    .map(|error| error.to_string())
+            }
+            None => (!ports.is_empty()).then(|| "the datapath is unavailable".to_owned()),
+        };
+        let workloads = self.change(|state, _| {
+            if let Some(error) = failure.as_ref().filter(|_| state.failure().is_none()) {
+                warn!(
+                    error,
+                    "failed to install the rules of network policy; retrying"
+                );
+            }
+            state.handle_installed(failure);
+            state.take_workloads()
+        });
+        if let Some(Err(error)) = workloads.map(|workloads| self.store.save(DOCUMENT, &workloads)) {
+            warn!(%error, "failed to store the labels; a restart closes ports until Docker reports them");
+        }
+    }
+
+    /// Adds the kernel's counters to the flow log, and returns the log.
+    fn read_counters(&self) -> MutexGuard<'_, FlowLog> {
+        let mut flows = self.flows.lock();
+        let is_installed = {
+            let state = self.state.lock();
+            state.has_ports() && state.failure().is_none()
+        };
+        let Some(namespace) = self.namespace.as_ref().filter(|_| is_installed) else {
+            flows.handle_reset();
+            return flows;
+        };
+        let mut read = || -> Result<(), NftError> {
+            let reader = CounterReader::open(namespace)?;
+            for set in CounterSet::all() {
+                let counters = reader.read(set)?;
+                let state = self.state.lock();
+                let expired = flows.handle_counters(
+                    set,
+                    counters,
+                    |subject| state.attribute(subject),
+                    Instant::now(),
+                );
+                drop(state);
+                reader.delete(set, expired)?;
+            }
+            Ok(())
+        };
+        if let Err(error) = read() {
+            debug!(%error, "failed to read the flow counters; rebuilding the table");
+            self.table.lock().iter_mut().for_each(Table::invalidate);
+            self.wake.notify_one();
+        }
+        flows
+    }
+}
+
+impl fmt::Debug for Enforcer {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Enforcer").finish_non_exhaustive()
+    }
+}
+
+#[cfg(test)]
+impl Enforcer {
+    /// Returns an enforcer without a kernel or peers.
+    pub(crate) fn in_memory(networks: Networks) -> Self {
+        Self::start(Dependencies {
+            me: PeerId::from_bytes([1; 16]),
+            networks,
+            namespace: None,
+            store: Store::at("/dev/null"),
+            mesh_events: tokio::sync::mpsc::channel(1).1,
+            publish: |_, _| {},
+            send: |_, _| {},
+        })
+    }
+}

@@ -1,0 +1,49 @@
+//! Pins the formats of the policy's records and messages (`docs/protocol.md`).
+
+use std::fmt::Debug;
+
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+use super::member::Member;
+use super::member::tests::port;
+use super::record::{Body, Interest, Message, Support, decode, encode};
+use super::workload::tests::workload;
+use super::{ALLOW, AUDIT, Observation, Traffic, Verdict};
+use crate::common::golden::{assert_bytes, assert_format};
+use crate::mesh::Kind;
+
+fn assert_record<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, record: &T) {
+    assert_format(name, record, encode, decode);
+}
+
+#[test]
+fn records_and_messages() {
+    assert_bytes("policy/kinds", [Kind::POLICY.0, Kind::MEMBER.0]);
+    assert_record(
+        "policy/support",
+        &Support {
+            failure: Some("no".to_owned()),
+        },
+    );
+    assert_record("policy/interest", &Interest { is_enforcing: true });
+    let db = workload("shop/db", &[(ALLOW, "api:5432"), (AUDIT, "true")]);
+    assert_record("policy/member", &Member::new(&port(1, Some("edge/*")), &db));
+    let db = db.identity.unwrap();
+    let observed = Body::Observed {
+        observations: [Observation::new(
+            &db,
+            Some((&db, Traffic::Ping, Verdict::Audited)),
+        )]
+        .into(),
+        is_truncated: true,
+    };
+    for (name, body) in [
+        ("policy/confirm", Body::Confirm("e1".to_owned())),
+        ("policy/confirmed", Body::Confirmed),
+        ("policy/observe", Body::Observe),
+        ("policy/observed", observed),
+    ] {
+        assert_record(name, &Message { id: 300, body });
+    }
+}

@@ -1,0 +1,311 @@
+//! An endpoint as policy sees it, and the definition of which connections it accepts.
+
+use std::fmt;
+use std::net::{IpAddr, Ipv6Addr};
+
+use serde::{Deserialize, Serialize};
+
+use super::rule::{Entry, Name, Rules, Source, Traffic};
+use super::workload::{Identity, Labels, Workload};
+use crate::common::types::{Mac, SegmentId};
+use crate::network::Port;
+
+/// An endpoint with its identity and rules.
+///
+/// Names and addresses are gossiped in one record, so that an address never has the name of its
+/// previous holder.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Member {
+    pub segment: SegmentId,
+    pub mac: Mac,
+    /// The addresses that Docker assigned. See also [`Member::all_addresses`].
+    pub addresses: Vec<IpAddr>,
+    /// `None` for the host's own endpoints, and until Docker has reported the container.
+    pub identity: Option<Identity>,
+    /// `None` if the endpoint accepts all connections.
+    pub guard: Option<Guard>,
+}
+
+/// The rules that protect an endpoint.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Guard {
+    /// Whether the rules are enforced.
+    pub mode: Mode,
+    /// The rules from the container's label.
+    pub label: Option<Rules>,
+    /// The rules from the network's option.
+    pub option: Option<Rules>,
+}
+
+/// What happens to connections that no rule allows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Mode {
+    /// They are dropped.
+    Enforce,
+    /// They are recorded and let through.
+    Audit,
+    /// They are dropped, because the container's labels are unknown or malformed.
+    Closed,
+}
+
+/// What policy does with a connection.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Verdict {
+    /// It is dropped.
+    Denied,
+    /// It would be dropped, but the destination is in audit mode.
+    Audited,
+    /// A rule allows it, or the destination has no policy.
+    Allowed,
+}
+
+/// A verdict with its explanation.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Decision {
+    /// The verdict.
+    pub verdict: Verdict,
+    /// The deciding rule, or why none applies.
+    pub reason: String,
+}
+
+impl Member {
+    pub(super) fn new(port: &Port, workload: &Workload) -> Self {
+        let access = &port.access;
+        // The driver has validated the option. If the state file was edited, allow nobody.
+        let option = access
+            .allow
+            .as_ref()
+            .map(|text| text.parse().unwrap_or_default());
+        let (mode, label) = match &workload.labels {
+            Labels::Unknown | Labels::Invalid(_) => (Mode::Closed, None),
+            Labels::Valid {
+                allow,
+                is_inherited,
+                audit,
+            } => {
+                let is_audited = audit.unwrap_or(access.audit);
+                // The user may have repeated the image's value, so it still restricts an open
+                // container. It never adds to what the network allows.
+                let label = allow.clone().filter(|_| !is_inherited || option.is_none());
+                (
+                    if is_audited {
+                        Mode::Audit
+                    } else {
+                        Mode::Enforce
+                    },
+                    label,
+                )
+            }
+        };
+        let is_guarded = mode != Mode::Enforce || label.is_some() || option.is_some();
+        Self {
+            segment: port.segment.clone(),
+            mac: port.mac,
+            addresses: port.addresses.clone(),
+            identity: workload.identity.clone(),
+            guard: is_guarded.then_some(Guard {
+                mode,
+                label,
+                option,
+            }),
+        }
+    }
+
+    /// Returns the assigned addresses and, if IPv6 is enabled, the link-local one that Linux derives
+    /// from the MAC address (RFC 4291, appendix A).
+    pub(super) fn all_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let [a, b, c, d, e, f] = self.mac.octets();
+        let link_local = [
+            0xfe,
+            0x80,
+            0,
+            0,
+            0,
+            0,
+            0,
+            0,
+            a ^ 2,
+            b,
+            c,
+            0xff,
+            0xfe,
+            d,
+            e,
+            f,
+        ];
+        let has_ipv6 = self.addresses.iter().any(IpAddr::is_ipv6);
+        let link_local = has_ipv6.then(|| Ipv6Addr::from(link_local).into());
+        self.addresses.iter().copied().chain(link_local)
+    }
+
+    /// Returns every name that the endpoint's container has.
+    pub(super) fn names(&self) -> impl Iterator<Item = Name> {
+        self.identity.iter().flat_map(Identity::names)
+    }
+
+    /// Returns the entries of the label and of the network's option.
+    pub(super) fn entries(&self) -> impl Iterator<Item = &Entry> {
+        let lists = self
+            .guard
+            .iter()
+            .flat_map(|guard| [&guard.label, &guard.option]);
+        lists.flatten().flat_map(|rules| &rules.0)
+    }
+
+    /// Returns the names that `source` stands for in this endpoint's rules.
+    pub(super) fn resolve(&self, source: &Source) -> impl Iterator<Item = Name> + use<> {
+        let project = self.identity.as_ref().and_then(|own| own.project.as_ref());
+        let names = match (source, project) {
+            (Source::Named(plain @ Name::Plain(service)), Some(project)) => [
+                Some(Name::Service(project.clone(), service.clone())),
+                Some(plain.clone()),
+            ],
+            (Source::Named(name), _) => [Some(name.clone()), None],
+            (Source::Subnet(_) | Source::Any, _) => [None, None],
+        };
+        names.into_iter().flatten()
+    }
+
+    /// Returns whether `source` refers to `client` by name.
+    pub(super) fn refers_to(&self, source: &Source, client: &Self) -> bool {
+        self.resolve(source)
+            .any(|name| client.names().any(|own| own == name))
+    }
+
+    /// Decides on a new connection to this endpoint from `address`, which belongs to `client`.
+    pub(super) fn decide(
+        &self,
+        client: Option<&Self>,
+        address: IpAddr,
+        traffic: Traffic,
+    ) -> Decision {
+        let decision = |verdict, reason| Decision { verdict, reason };
+        let Some(guard) = &self.guard else {
+            return decision(Verdict::Allowed, "the destination has no policy".to_owned());
+        };
+        let matches = |entry: &&Entry| {
+            entry.covers(traffic)
+                && match &entry.source {
+                    Source::Any => true,
+                    Source::Subnet(subnet) => subnet.contains(&address),
+                    named => client.is_some_and(|client| self.refers_to(named, client)),
+                }
+        };
+        let mut lists = Vec::new();
+        for (origin, rules) in [("label", &guard.label), ("network option", &guard.option)] {
+            let Some(rules) = rules else { continue };
+            if let Some(entry) = rules.0.iter().find(matches) {
+                return decision(
+                    Verdict::Allowed,
+                    format!("`{entry}` in the {origin} matches"),
+                );
+            }
+            lists.push(format!("the {origin} `{rules}`"));
+        }
+        let client = client.and_then(|client| client.identity.clone());
+        let client = client.unwrap_or_else(|| Identity::of_address(address));
+        let reason = match guard.mode {
+            Mode::Closed => "the destination's labels are unknown or malformed".to_owned(),
+            _ if lists.is_empty() => "the destination allows no sources".to_owned(),
+            _ => format!(
+                "nothing in {} matches {traffic} from {client}",
+                lists.join(" or ")
+            ),
+        };
+        match guard.mode {
+            Mode::Audit => decision(Verdict::Audited, reason),
+            Mode::Enforce | Mode::Closed => decision(Verdict::Denied, reason),
+        }
+    }
+}
+
+impl fmt::Display for Mode {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+impl fmt::Display for Verdict {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+#[cfg(test)]
+pub(super) mod tests {
+    use super::*;
+    use crate::network::AccessOptions;
+    use crate::policy::workload::tests::workload;
+    use crate::policy::{ALLOW, AUDIT};
+
+    /// Returns the port of the endpoint with 10.40.0.`number` and fd00::`number`.
+    pub(in crate::policy) fn port(number: u8, option: Option<&str>) -> Port {
+        let ipv6 = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, number.into());
+        Port {
+            segment: SegmentId::of_name("web"),
+            mac: Mac::new([2, 0, 0, 0, 0, number]),
+            addresses: vec![[10, 40, 0, number].into(), ipv6.into()],
+            sandbox: format!("/ns/{number}").into(),
+            access: AccessOptions {
+                allow: option.map(Into::into),
+                audit: false,
+            },
+        }
+    }
+
+    pub(in crate::policy) fn member(number: u8, name: &str, allow: Option<&str>) -> Member {
+        let labels: Vec<_> = allow.map(|allow| (ALLOW, allow)).into_iter().collect();
+        Member::new(&port(number, None), &workload(name, &labels))
+    }
+
+    fn decide(server: &Member, client: &str, traffic: &str) -> Decision {
+        let client = member(9, client, None);
+        server.decide(Some(&client), client.addresses[0], traffic.parse().unwrap())
+    }
+
+    #[test]
+    fn the_label_adds_to_the_network_option() {
+        let db = workload("shop/db", &[(ALLOW, "api:5432")]);
+        let db = Member::new(&port(1, Some("edge/*")), &db);
+        assert_eq!(
+            decide(&db, "shop/api", "5432").reason,
+            "`api:5432` in the label matches"
+        );
+        assert_eq!(decide(&db, "api", "5432").verdict, Verdict::Allowed);
+        assert_eq!(
+            decide(&db, "edge/proxy", "ip/112").verdict,
+            Verdict::Allowed
+        );
+        assert_eq!(
+            decide(&db, "blog/api", "5432").reason,
+            "nothing in the label `api:5432` or the network option `edge/*` matches 5432/tcp from blog/api"
+        );
+    }
+
+    #[test]
+    fn an_inherited_label_restricts_but_never_grants() {
+        let labels = [(ALLOW.to_owned(), "api".to_owned())].into();
+        let inherited = Workload::new("db", &labels, &labels);
+        let verdict = |option, client| {
+            decide(&Member::new(&port(1, option), &inherited), client, "80").verdict
+        };
+        assert_eq!(verdict(Some("none"), "api"), Verdict::Denied);
+        assert_eq!(verdict(None, "other"), Verdict::Denied);
+    }
+
+    #[test]
+    fn audit_alone_records_everything_and_unknown_labels_close() {
+        let verdict = |workload| decide(&Member::new(&port(1, None), &workload), "c", "80").verdict;
+        assert_eq!(
+            verdict(workload("db", &[(AUDIT, "true")])),
+            Verdict::Audited
+        );
+        assert_eq!(
+            verdict(workload("db", &[(AUDIT, "false")])),
+            Verdict::Allowed
+        );
+        assert_eq!(verdict(Workload::UNKNOWN), Verdict::Denied);
+    }
+}

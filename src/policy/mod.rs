@@ -1,0 +1,34 @@
+//! Network policy: which containers may connect to which, and a log of the flows between them.
+//!
+//! A container's label and its network's option list the sources that may connect ([`Rules`]). Once
+//! a segment has a protected endpoint, all hosts gossip the names and addresses of their endpoints
+//! on it. Each host compiles them into nftables sets, which the rules of its bridge ports refer to.
+//! A segment without policy has no records and no rules. [`Enforcer`] is the entry point.
+
+mod compiler;
+mod counters;
+mod enforcer;
+mod flows;
+#[cfg(test)]
+mod golden;
+mod member;
+mod record;
+mod requests;
+mod rule;
+mod ruleset;
+mod state;
+mod status;
+mod suggest;
+mod table;
+#[cfg(test)]
+mod tests;
+mod workload;
+
+pub use self::counters::Reason;
+pub use self::enforcer::{AdmitError, Dependencies, Enforcer};
+pub use self::member::{Decision, Guard, Mode, Verdict};
+pub use self::rule::{Entry, Name, PortRange, Protocol, Rules, Source, Traffic};
+pub use self::state::NetworkView;
+pub use self::status::{Flow, FlowKey, PolicyStatus, Protected, Violations};
+pub use self::suggest::{Observation, Survey};
+pub use self::workload::{ALLOW, AUDIT, Identity, Labels, Workload};

@@ -1,0 +1,73 @@
+//! The gossip records and unicast messages of network policy.
+
+use std::collections::BTreeSet;
+
+use bytes::Bytes;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+
+use super::suggest::Observation;
+use crate::common::types::SegmentId;
+use crate::mesh::{Key, Kind, codec};
+
+const FORMAT_VERSION: u8 = 1;
+
+/// Advertises that a host implements network policy. Older versions do not publish it.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Support {
+    /// Why the host has failed to install its rules.
+    pub failure: Option<String>,
+}
+
+/// Asks all hosts to publish their [members](super::member::Member) on a segment. Segments without
+/// any such record cost nothing.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Serialize, Deserialize)]
+pub(super) struct Interest {
+    /// Whether the host has protected endpoints there, so that all hosts must validate source
+    /// addresses. Otherwise it only needs names for its flows.
+    pub is_enforcing: bool,
+}
+
+/// A message between two hosts. A response has the ID of its request.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Message {
+    pub id: u64,
+    pub body: Body,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) enum Body {
+    /// Requests a response once the receiver's rules include the sender's endpoint with this ID.
+    Confirm(String),
+    /// The response to `Confirm`.
+    Confirmed,
+    /// Requests what the receiver has observed.
+    Observe,
+    /// The response to `Observe`.
+    Observed {
+        observations: BTreeSet<Observation>,
+        /// Whether some did not fit into the message.
+        is_truncated: bool,
+    },
+}
+
+impl Support {
+    pub(super) fn key() -> Key {
+        Key::new(Kind::POLICY, Bytes::new())
+    }
+}
+
+impl Interest {
+    pub(super) fn key(segment: &SegmentId) -> Key {
+        Key::new(Kind::POLICY, segment.as_str().to_owned())
+    }
+}
+
+pub(super) fn encode(value: &impl Serialize) -> Bytes {
+    codec::encode(FORMAT_VERSION, value)
+}
+
+/// Returns `None` for a malformed value, or one from a newer version.
+pub(super) fn decode<T: DeserializeOwned>(value: &[u8]) -> Option<T> {
+    codec::decode(FORMAT_VERSION, value).ok()
+}

@@ -1,0 +1,247 @@
+use super::*;
+use crate::policy::member::Verdict;
+use crate::policy::member::tests::port;
+use crate::policy::workload::ALLOW;
+use crate::policy::workload::tests::workload;
+
+/// A host whose endpoint `n` is `e{n}`, with the addresses of [`port`].
+pub(in crate::policy) struct TestHost {
+    pub state: PolicyState,
+    ports: Ports,
+    pub now: Instant,
+}
+
+impl TestHost {
+    pub(in crate::policy) fn new(number: u8) -> Self {
+        let me = PeerId::from_bytes([number; 16]);
+        Self {
+            state: PolicyState::new(me, &Ports::new(), Workloads::new(), false),
+            ports: Ports::new(),
+            now: Instant::now(),
+        }
+    }
+
+    pub(in crate::policy) fn admit(
+        &mut self,
+        number: u8,
+        option: Option<&str>,
+        workload: Workload,
+    ) {
+        self.ports.insert(endpoint(number), port(number, option));
+        self.state
+            .handle_admit(&endpoint(number), &port(number, option), workload);
+    }
+
+    pub(in crate::policy) fn remove(&mut self, number: u8) {
+        self.ports.remove(&endpoint(number));
+        self.state.handle_ports(&self.ports, self.now);
+    }
+
+    fn start(&mut self, number: u8, name: &str, allow: Option<&str>) {
+        let labels: Vec<_> = allow.map(|allow| (ALLOW, allow)).into_iter().collect();
+        self.admit(number, None, workload(name, &labels));
+    }
+
+    fn warnings(&self, other: &Self) -> String {
+        let network = NetworkView {
+            segment: SegmentId::of_name("web"),
+            name: "web".to_owned(),
+            hosts: [(other.state.me, "other".to_owned())].into(),
+        };
+        let warnings = self.state.status(&[network]).warnings;
+        warnings
+            .into_iter()
+            .map(|warning| warning.message)
+            .collect()
+    }
+}
+
+pub(in crate::policy) fn endpoint(number: u8) -> EndpointId {
+    format!("e{number}").parse().unwrap()
+}
+
+/// Exchanges records until neither host has anything to publish.
+pub(in crate::policy) fn exchange(a: &mut TestHost, b: &mut TestHost) {
+    let deliver = |from: &mut TestHost, to: &mut TestHost| {
+        let (owner, records) = (from.state.me, from.state.refresh(from.now));
+        let has_changes = !records.is_empty();
+        for (key, value) in records {
+            to.state
+                .handle_mesh_event(MeshEvent::Record { owner, key, value }, to.now);
+        }
+        has_changes
+    };
+    while deliver(a, b) | deliver(b, a) {}
+}
+
+/// Returns a host with `shop/db`, which allows `api:80`, and one with `shop/api`.
+fn server_and_client() -> (TestHost, TestHost) {
+    let (mut server, mut client) = (TestHost::new(1), TestHost::new(2));
+    server.start(1, "shop/db", Some("api:80, backup"));
+    client.start(2, "shop/api", None);
+    exchange(&mut server, &mut client);
+    (server, client)
+}
+
+#[test]
+fn without_policy_there_are_no_rules_and_no_records_of_endpoints() {
+    let mut host = TestHost::new(1);
+    host.start(1, "shop/db", None);
+    let records = host.state.refresh(host.now);
+    assert_eq!(
+        records,
+        [(Support::key(), Some(encode(&Support::default())))]
+    );
+    assert!(!host.state.has_update() && host.state.poll_timeout().is_none());
+}
+
+#[test]
+fn all_hosts_validate_sources_while_any_has_a_protected_endpoint() {
+    let (mut server, mut client) = server_and_client();
+    assert!(client.state.ports["vpe2"].as_ref().unwrap().checks_source);
+    assert_eq!(
+        client.state.hosts_allowing(&endpoint(2)),
+        [server.state.me].into()
+    );
+
+    server.remove(1);
+    exchange(&mut server, &mut client);
+    assert!(client.state.has_ports(), "the server may be restarting");
+    server.now = server.state.poll_timeout().unwrap();
+    exchange(&mut server, &mut client);
+    assert!(!client.state.has_ports());
+    assert!(server.state.members.is_empty() && server.state.segments.is_empty());
+}
+
+#[test]
+fn a_removed_port_is_blocked_until_it_is_deleted() {
+    let (mut server, mut client) = server_and_client();
+    server.remove(1);
+    exchange(&mut server, &mut client);
+    assert_eq!(*server.state.ports, [("vpe1".to_owned(), None)].into());
+    server.state.handle_deleted(&["vpe1".to_owned()]);
+    exchange(&mut server, &mut client);
+    assert!(!server.state.has_ports());
+}
+
+#[test]
+fn a_container_may_send_from_the_addresses_of_all_its_endpoints() {
+    let (mut server, mut client) = server_and_client();
+    let second = Port {
+        sandbox: port(2, None).sandbox,
+        ..port(3, None)
+    };
+    client
+        .state
+        .handle_admit(&endpoint(3), &second, Workload::default());
+    client.start(4, "other", None);
+    exchange(&mut server, &mut client);
+    let counts = client
+        .state
+        .ports
+        .values()
+        .flatten()
+        .map(|rules| rules.addresses.len());
+    assert_eq!(Vec::from_iter(counts), [6, 6, 3]);
+}
+
+#[test]
+fn a_remote_container_changes_no_rules() {
+    let (mut server, mut client) = server_and_client();
+    let (before, _) = server.state.take_update();
+    client.start(3, "backup", Some("none"));
+    exchange(&mut server, &mut client);
+    let (after, elements) = server.state.take_update();
+    assert!(Arc::ptr_eq(&before, &after));
+    assert_eq!(elements.len(), 8);
+}
+
+#[test]
+fn a_reused_address_inherits_nothing() {
+    let (mut server, mut client) = server_and_client();
+    let verdict = |host: &TestHost| {
+        let [from, to] = [2, 1].map(|last| [10, 40, 0, last].into());
+        host.state
+            .decide(&SegmentId::of_name("web"), from, to, "80".parse().unwrap())
+            .verdict
+    };
+    assert_eq!([verdict(&server), verdict(&client)], [Verdict::Allowed; 2]);
+    client.remove(2);
+    client.start(2, "intruder", None);
+    exchange(&mut server, &mut client);
+    assert_eq!([verdict(&server), verdict(&client)], [Verdict::Denied; 2]);
+    let (_, elements) = server.state.take_snapshot();
+    assert!(
+        !elements
+            .iter()
+            .any(|element| matches!(element, SetElement::Client { .. }))
+    );
+}
+
+#[test]
+fn after_a_restart_a_port_without_a_stored_workload_is_closed_if_there_is_a_table() {
+    let (mut server, _) = server_and_client();
+    let stored = server.state.take_workloads().unwrap();
+    let restart =
+        |stored, has_table| PolicyState::new(server.state.me, &server.ports, stored, has_table);
+    let restored = restart(stored, true);
+    assert_eq!(
+        restored.local["vpe1"].member,
+        server.state.local["vpe1"].member
+    );
+    assert!(restart(Workloads::new(), true).is_protected(&endpoint(1)));
+    assert!(!restart(Workloads::new(), false).is_protected(&endpoint(1)));
+}
+
+#[test]
+fn monitoring_counts_flows_without_filtering_and_expires() {
+    let (mut host, mut other) = (TestHost::new(1), TestHost::new(2));
+    host.start(1, "a", None);
+    other.start(2, "b", None);
+    host.state.handle_monitor(host.now + Duration::from_secs(5));
+    exchange(&mut host, &mut other);
+    let rules = host.state.ports["vpe1"].as_ref().unwrap();
+    assert!(rules.counts_flows && !rules.checks_source && rules.filter.is_none());
+    assert!(host.state.members.len() == 2 && !other.state.has_ports());
+    host.now = host.state.poll_timeout().unwrap();
+    exchange(&mut host, &mut other);
+    assert!(!host.state.has_ports());
+}
+
+#[test]
+fn status_names_missing_sources_and_hosts_that_do_not_enforce() {
+    let (mut server, mut client) = server_and_client();
+    assert_eq!(
+        server.state.status(&[]).protected[0].missing_sources,
+        ["backup"]
+    );
+    assert_eq!(server.warnings(&client), "");
+    assert!(
+        server
+            .warnings(&TestHost::new(3))
+            .contains("NOT enforced on other: its version")
+    );
+
+    client
+        .state
+        .handle_installed(Some("no nf_tables".to_owned()));
+    exchange(&mut server, &mut client);
+    assert!(
+        server
+            .warnings(&client)
+            .contains("NOT enforced on other: no nf_tables")
+    );
+    assert!(
+        client
+            .warnings(&server)
+            .contains("NOT enforced on this host: no nf_tables")
+    );
+
+    client.admit(3, Some("edge/*"), workload("c", &[]));
+    exchange(&mut server, &mut client);
+    assert!(
+        server
+            .warnings(&client)
+            .contains("not set on this host, but `edge/*` on other")
+    );
+}

@@ -1,0 +1,81 @@
+//! Status types for network policy.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::counters::Reason;
+use super::member::{Guard, Verdict};
+use super::rule::Traffic;
+use super::workload::Identity;
+use crate::common::types::SegmentId;
+use crate::common::warnings::Warning;
+
+/// The state of network policy on this host.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct PolicyStatus {
+    /// The local containers that have a policy.
+    pub protected: Vec<Protected>,
+    /// The packets that violated a policy.
+    pub violations: Vec<Violations>,
+    /// Problems that need an operator's attention. Status reports move them to their warnings.
+    #[serde(skip)]
+    pub warnings: Vec<Warning>,
+}
+
+/// A local container with a policy, on one network.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Protected {
+    /// The container's name, or the ID of its endpoint until the name is known.
+    pub container: String,
+    /// The endpoint's segment.
+    pub segment: SegmentId,
+    /// The container's rules.
+    #[serde(flatten)]
+    pub guard: Guard,
+    /// The sources in the rules that match no container on the network.
+    pub missing_sources: Vec<String>,
+}
+
+/// The unicast packets that violated a policy at the local containers of a service.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Violations {
+    /// The segment on which they were seen.
+    pub segment: SegmentId,
+    /// The service that received them, or that sent spoofed ones. Empty for other containers, whose
+    /// names are often random.
+    pub service: String,
+    /// The number of packets for each reason.
+    pub packets: BTreeMap<Reason, u64>,
+}
+
+/// The two parties of a flow and its verdict.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub struct FlowKey {
+    /// The party that opened the connections.
+    pub client: Identity,
+    /// The party that they were sent to.
+    pub server: Identity,
+    /// The protocol and the server's port.
+    pub port: Traffic,
+    /// What the server's policy does with them.
+    pub verdict: Verdict,
+    /// The segment that carried them.
+    pub segment: SegmentId,
+}
+
+/// The traffic from one client to one port of a server, of which at least one is on this host.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Flow {
+    /// The parties and the verdict.
+    #[serde(flatten)]
+    pub key: FlowKey,
+    /// The name of the network. Filled in by the caller.
+    pub network: String,
+    /// The packets in both directions. A GSO super-packet counts as one.
+    pub packets: u64,
+    /// The total length of their IP packets.
+    pub bytes: u64,
+    /// The time since the last packet was noticed, in seconds.
+    pub idle_seconds: u64,
+}
