@@ -17,6 +17,8 @@ for_tests=(
 # Tools that Debian does not package are installed here.
 tools=/opt/weave-net-tools
 from_conda_forge=(actionlint=1.7.12 cargo-deny=0.19.0)
+# Stays out of PATH, where Debian's Compose 1.29 serves the oldest engine.
+compose=docker-compose=5.5.1
 case ${1:-} in
   '') ;;
   release) packages+=(python3-venv) ;;
@@ -70,13 +72,13 @@ if [[ -n ${1:-} ]] && ! cmp -s "$requirements" $tools/python/requirements.txt; t
   cp "$requirements" $tools/python/
 fi
 
-# Only `make check` needs these, so the tests and the demo must remain usable without them.
-if [[ ${1:-} == tests && $(cat $tools/conda/installed 2>/dev/null) != "${from_conda_forge[*]}" ]]; then
+# Only `make check` and one lab case need these, so the rest must remain usable without them.
+if [[ ${1:-} == tests && $(cat $tools/conda/installed 2>/dev/null) != "${from_conda_forge[*]} $compose" ]]; then
   if command -v micromamba >/dev/null; then
     rm -rf $tools/conda
-    micromamba create --quiet --yes --prefix $tools/conda --override-channels --channel conda-forge "${from_conda_forge[@]}"
+    micromamba create --quiet --yes --prefix $tools/conda --override-channels --channel conda-forge "${from_conda_forge[@]}" $compose
     for tool in "${from_conda_forge[@]}"; do ln -sf "$tools/conda/bin/${tool%=*}" /usr/local/bin/; done
-    echo "${from_conda_forge[*]}" >$tools/conda/installed
+    echo "${from_conda_forge[*]} $compose" >$tools/conda/installed
   elif ! hash "${from_conda_forge[@]%=*}" 2>/dev/null; then
     echo "deps: 'make check' needs ${from_conda_forge[*]}, which Debian does not package." >&2
     echo "deps: install micromamba and repeat this command, or put the tools' own release binaries in /usr/local/bin" >&2

@@ -53,6 +53,7 @@ def run_rounds(lab, arguments):
     cluster.set_up(lab)
     runner = Runner(lab, cluster)
     lab.background(runner.monitor.record_trend)
+    runner.intruder.start()
     start = time.monotonic()
     try:
         for steps in rounds:
@@ -61,7 +62,7 @@ def run_rounds(lab, arguments):
                 break
     finally:
         heading = f"==== {title}, {(time.monotonic() - start) / 60:.1f} minutes"
-        summary = f"{heading}\n{report.summary(runner.rounds, runner.monitor)}\n"
+        summary = f"{heading}\n{report.summary(runner)}\n"
         (lab.logs / "summary.txt").write_text(summary)
         print(f"\n{summary}", end="")
     return not any(result.violations for result in runner.rounds)

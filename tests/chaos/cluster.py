@@ -43,6 +43,10 @@ def _container_names(letters):
 # Container names and the numbers of their hosts.
 PROXY_CONTAINERS = _container_names("pq")
 CONTAINERS = _container_names("abc") | PROXY_CONTAINERS
+# These containers also listen on PRIVATE_PORT, where network policy allows only the TRUSTED ones.
+PROTECTED = _container_names("cq")
+TRUSTED = _container_names("a")
+PRIVATE_PORT = 81
 
 
 def network_of(address):

@@ -17,8 +17,11 @@ from .cluster import (
     DOCKER_VIA_PROXY,
     DOMAIN,
     DUAL_STACK_NETWORK,
+    PRIVATE_PORT,
+    PROTECTED,
     PROXY_SOCKET,
     SUBNETS,
+    TRUSTED,
     USER_NETWORKS,
     Cluster,
     ipv4_subnet,
@@ -200,6 +203,20 @@ def ipv6_reachability(context):
                 yield Finding(_path(source, peers[address]), detail)
 
     return _probe_from([i for i in context.snapshot.interfaces if i.ipv6], probe)
+
+
+@invariant
+def allowed_connections(context):
+    """Network policy lets trusted containers connect to the private port of protected ones."""
+
+    def probe(source):
+        peers = [peer for peer in _peers(context, source) if peer.container.name in PROTECTED]
+        targets = {address: peer for peer in peers for address in peer.addresses}
+        for address in targets.keys() - probes.tcp_listeners(targets, PRIVATE_PORT):
+            yield Finding(_path(source, targets[address]), f"{address}: no connection")
+
+    trusted = [i for i in context.snapshot.interfaces if i.container.name in TRUSTED]
+    return _probe_from(trusted, probe)
 
 
 @invariant

@@ -13,6 +13,7 @@ ATTEMPT_TIMEOUT = 0.5
 # The port of tests/lab/clients/answer.pl, which runs in every container.
 ANSWER_PORT = 80
 ETH_P_ARP = 0x0806
+TCP_ESTABLISHED = 1
 ICMPV6_ECHO_REQUEST, ICMPV6_ECHO_REPLY = 128, 129
 DNS_TYPES = {4: 1, 6: 28}  # A and AAAA, by IP version
 
@@ -65,6 +66,24 @@ def tcp_backend(address):
             return ip_address(connection.recv(100).decode().partition(" ")[0])
     except (OSError, ValueError):
         return None
+
+
+def tcp_listeners(addresses, port):
+    """Connects to all addresses at once. Returns those that accept."""
+    with contextlib.ExitStack() as stack:
+        clients = {}
+        for address in addresses:
+            family = socket.AF_INET if address.version == 4 else socket.AF_INET6
+            clients[address] = stack.enter_context(socket.socket(family))
+            clients[address].setblocking(False)
+            clients[address].connect_ex((str(address), port))
+        time.sleep(ATTEMPT_TIMEOUT)
+        # The first byte of `struct tcp_info` is the state.
+        return {
+            address
+            for address, client in clients.items()
+            if client.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 1)[0] == TCP_ESTABLISHED
+        }
 
 
 def resolve(server, names):

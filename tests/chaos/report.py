@@ -21,8 +21,9 @@ def round_line(result):
     return "\n".join([line, *(f"  {violation}" for violation in result.violations)])
 
 
-def summary(rounds, monitor):
+def summary(runner):
     """Describes a whole run."""
+    rounds, monitor = runner.rounds, runner.monitor
     operations = sum(result.operations for result in rounds)
     succeeded = sum(result.succeeded for result in rounds)
     faults = Counter(kind for result in rounds for kind in result.faults)
@@ -33,6 +34,7 @@ def summary(rounds, monitor):
         f"operations:         {operations} ({succeeded} succeeded)",
         f"faults:             {_tally(faults)}",
         f"interventions:      {_tally(interventions)}",
+        f"denied connections: {runner.intruder.attempts} attempts",
         f"convergence:        {_convergence(rounds)}",
         *_memory_table(monitor.samples),
         *_memory_trend(monitor.witness_memory.copy()),

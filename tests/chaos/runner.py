@@ -9,6 +9,7 @@ from .cluster import network_of
 from .convergence import converge
 from .faults import Fault, FaultInjector
 from .forgotten_addresses import ForgottenAddresses
+from .intruder import Intruder
 from .resources import ResourceMonitor
 from .workload import Workload
 
@@ -41,6 +42,7 @@ class Runner:
     def __init__(self, lab, cluster):
         self.rounds = []
         self.monitor = ResourceMonitor(lab)
+        self.intruder = Intruder(lab)
         self._lab = lab
         self._cluster = cluster
         self._workload = Workload(lab)
@@ -81,6 +83,7 @@ class Runner:
             lasting = lasting | startup.lasting | (resources - self._known)
             remaining = remaining | startup.remaining | resources
             self._workload.start_stopped_containers()
+        lasting = lasting | self.intruder.take_violations()
         self._known = remaining
 
         result = Round(

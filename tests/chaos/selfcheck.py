@@ -7,13 +7,14 @@ import socket
 import time
 from dataclasses import replace
 
-from . import invariants, resources, snapshot
+from . import intruder, invariants, resources, snapshot
 from .cluster import (
     ATTACH_NETWORK,
     DEFAULT_NETWORK,
     DUAL_STACK_NETWORK,
     MANAGER,
     PLAIN_NETWORK,
+    PRIVATE_PORT,
     PROXY_SOCKET,
     WITNESS,
     Cluster,
@@ -32,6 +33,8 @@ DETECTION_TIMEOUT = 120
 FIXTURE = [
     run_container("h1a", DUAL_STACK_NETWORK),
     run_container("h2a", DUAL_STACK_NETWORK),
+    run_container("h2c", DUAL_STACK_NETWORK),
+    run_container("h2b", DUAL_STACK_NETWORK),
     run_container("h1b", PLAIN_NETWORK),
     run_container("h3a", DEFAULT_NETWORK),
     run_via_proxy("h2p", "10.32.200.1/12"),
@@ -48,9 +51,11 @@ class Target:
         self.cluster = Cluster(swarm=True, hardened=False)
         self.workload = Workload(lab)
         self.monitor = resources.ResourceMonitor(lab, MAX_MEMORY_GROWTH_KB)
+        self.intruder = intruder.Intruder(lab)
 
     def set_up(self):
         self.cluster.set_up(self.lab)
+        self.intruder.start()
         for operation in FIXTURE:
             if not self.workload.perform(operation):
                 raise LabError(f"`{operation.command}` failed: see {self.lab.logs}/events.log")
@@ -62,6 +67,8 @@ class Target:
         """Returns the violations of one invariant, from the same functions that a round calls."""
         if name in resources.INVARIANTS:
             violations = self.monitor.check()
+        elif name == intruder.INVARIANT:
+            violations = self.intruder.take_violations()
         elif name == invariants.STARTUP:
             violations = invariants.check_startup(self.lab)
         else:
@@ -102,7 +109,8 @@ class Target:
 def run(lab):
     """Tries all sabotages and prints a line for each. Returns whether all were detected."""
     names = [function.__name__ for function in invariants.STATE_INVARIANTS]
-    names += [invariants.AVAILABILITY, invariants.STARTUP, *resources.INVARIANTS]
+    names += [invariants.AVAILABILITY, invariants.STARTUP, intruder.INVARIANT]
+    names += resources.INVARIANTS
     if missing := set(names) - SABOTAGES.keys():
         raise LabError(f"invariants without a sabotage: {sorted(missing)}")
     target = Target(lab)
@@ -196,6 +204,18 @@ def ipv4_reachability(target):
 @sabotage
 def ipv6_reachability(target):
     return target.dropping("h1a", "icmpv6 type echo-reply")
+
+
+@sabotage
+def allowed_connections(target):
+    return target.dropping("h2c", f"tcp sport {PRIVATE_PORT}")
+
+
+@sabotage
+def denied_connections(target):
+    """Bypasses the filter. The daemon rebuilds its table once it is restarted."""
+    bypass = "ip netns exec weave nft flush map bridge weave-policy outputs"
+    return target.on_host(2, bypass, "weave stop && weave launch")
 
 
 @sabotage

@@ -174,6 +174,11 @@ def virtual_ips(service):
     return [ip_interface(entry["Addr"]).ip for entry in entries if entry.get("Addr")]
 
 
+def own_addresses():
+    """The addresses under test in the network namespace of the calling thread."""
+    return {address for interface in _read_interfaces(None) for address in interface.addresses}
+
+
 @contextlib.contextmanager
 def _reading(host):
     try:

@@ -12,8 +12,11 @@ from .cluster import (
     DOCKER_VIA_PROXY,
     DUAL_STACK_NETWORK,
     MANAGER,
+    PRIVATE_PORT,
+    PROTECTED,
     PROXY_CONTAINERS,
     PROXY_NETWORK,
+    TRUSTED,
     USER_NETWORKS,
     ipv4_subnet,
 )
@@ -68,7 +71,13 @@ def create_service(network, replicas):
 
 
 def _replace(name, docker, flags):
-    return f"docker rm -f {name} 2>/dev/null; {docker} run -d --name {name} {flags} lab answer 0"
+    command = "answer 0"
+    if name in PROTECTED:
+        sources = ["*:80", "*:80/udp", *(f"{client}:{PRIVATE_PORT}" for client in TRUSTED)]
+        flags += f" --label 'works.weave.allow={','.join(sources)}'"
+        listener = f"/usr/bin/socat TCP6-LISTEN:{PRIVATE_PORT},fork,reuseaddr PIPE"
+        command = f"sh -c '{listener} & exec {command}'"
+    return f"docker rm -f {name} 2>/dev/null; {docker} run -d --name {name} {flags} lab {command}"
 
 
 def _service_name(network):

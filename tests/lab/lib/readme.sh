@@ -14,8 +14,8 @@ readme_prepare() { # N
   # Debian's static busybox cannot resolve names, so wget is replaced with a script.
   d "$1" run --name made lab sh -c '
     mkdir /www; echo hello >/www/index.html; rm /bin/wget
-    printf "%s\n" "#!/bin/sh" "for url; do :; done" \
-      "printf \"GET / HTTP/1.0\\r\\n\\r\\n\" | socat -t 5 - TCP:\${url#http://}:80,connect-timeout=5 | sed \"1,/^.\$/d\"" \
+    printf "%s\n" "#!/bin/sh" "for url; do :; done" "server=\${url#http://}" "case \$server in *:*) ;; *) server=\$server:80 ;; esac" \
+      "printf \"GET / HTTP/1.0\\r\\n\\r\\n\" | socat -t 5 - TCP:\$server,connect-timeout=5 | sed \"1,/^.\$/d\"" \
       >/bin/wget; chmod +x /bin/wget'
   d "$1" commit made alpine:latest >/dev/null
   d "$1" commit --change 'CMD ["busybox","httpd","-f","-h","/www"]' made nginx:alpine >/dev/null

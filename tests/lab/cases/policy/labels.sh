@@ -1,0 +1,77 @@
+#!/usr/bin/env bash
+# A label protects a container within a host and across hosts, for IPv4 and IPv6, over VXLAN and
+# the tunnel. Hosts without policy have no rules.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/policy.sh"
+
+mesh_up 2
+for number in 1 2; do network $number web --subnet 10.40.0.0/16 --ipv6 --subnet fd00:40::/64; done
+at() { echo "--ip 10.40.0.$1 --ip6 fd00:40::$1"; } # NUMBER
+run 1 near web $(at 2) $(member_of shop/api)
+run 2 api web $(at 3) $(member_of shop/api)
+run 2 other web $(at 4) $(member_of blog/api)
+for number in 1 2; do has_no_policy_table $number; done
+
+# Flows are visible without a policy, for as long as the command runs.
+server 1 open web $(at 5)
+weave 1 flows --watch --json >"$WORK/watch" &
+wait_for 5 test -s "$WORK/watch"
+sees_open_flow() { echoes 2 other tcp 10.40.0.5 80 && has_flow 1 'blog/api open 80/tcp allowed'; }
+wait_for 10 sees_open_flow
+on 1 pkill -f 'weave flows --watch'
+wait_for 15 has_no_policy_table 1
+
+assert_refused "invalid label $ALLOW on container bad: expected a port" run 1 bad web --label "$ALLOW=api:http"
+assert_refused "$ALLOW: expected" network 1 bad -o "$ALLOW=api 80"
+
+# The client `near` has the same project, and `other` has the same service name in another one.
+server 1 db web $(at 10) $(member_of shop/db) --label "$ALLOW=shop/api:80, shop/api:81/udp, late, 10.40.9.0/24:81"
+check() {
+  local address
+  for address in 10.40.0.10 fd00:40::10; do
+    assert_allowed 2 api tcp $address 80
+    assert_allowed 2 api udp $address 81 4000
+    assert_denied 2 api tcp $address 81
+    assert_denied 2 other tcp $address 80
+  done
+}
+check
+assert_allowed 1 near tcp 10.40.0.10 80
+assert_denied 1 near udp 10.40.0.10 80
+assert_denied 1 open tcp 10.40.0.10 80
+assert_allowed 1 db tcp 10.40.0.5 80
+assert_allowed 1 db udp fd00:40::5 80 4000
+assert_contains "$(weave 1 status)" 'no container matches late'
+wait_for 5 has_flow 1 'blog/api shop/db 80/tcp denied'
+(($(violations 1 denied) > 0)) || fail 'no denials were counted'
+
+# The very first datagram of a new client arrives.
+for attempt in 1 2 3; do
+  assert_eq "$(d 2 run --rm --name late --network web $(at 2$attempt) lab sh -c \
+    'echo first | /usr/bin/socat -t 30 - UDP:10.40.0.10:80,readbytes=6')" first
+done
+
+# An address of no endpoint matches only subnets, and that of another endpoint cannot be used.
+for address in 10.40.9.1 10.40.0.3; do inside 2 other ip address add $address/32 dev eth0; done
+assert_allowed 2 other tcp 10.40.0.10 81 1 10.40.9.1
+assert_denied 2 other tcp 10.40.0.10 80 1 10.40.9.1
+assert_denied 2 other tcp 10.40.0.10 80 1 10.40.0.3
+(($(violations 2 spoofed) > 0)) || fail 'no spoofed packets were counted'
+inside 2 other ip address del 10.40.0.3/32 dev eth0
+
+assert_exit 0 '`shop/api:80` in the label matches' weave 2 trace api db:80
+assert_exit 0 'ping to fd00:40::10: replied' weave 2 trace shop/api fd00:40::10
+assert_exit 1 'nothing listens' weave 2 trace api 10.40.0.5:82
+assert_exit 1 'FAIL  name' weave 2 trace api nowhere:80
+assert_exit 2 'running on this host' weave 2 trace db api
+
+for number in 1 2; do
+  lab plugin $number disable -f
+  lab plugin $number set WEAVE_PASSWORD=secret
+  lab plugin $number enable
+done
+wait_for 20 uses_transport 1 2 tunnel
+check
+
+d 1 rm -f db >/dev/null
+for number in 1 2; do wait_for 20 has_no_policy_table $number; done

@@ -1,0 +1,34 @@
+#!/usr/bin/env bash
+# Takes the shop in examples/ from audit to enforcement in a swarm, through virtual IPs.
+# Long: scheduled first.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/policy.sh"
+. "$LIB/readme.sh"
+document=$REPO/examples/README.md
+
+is_enforced() {
+  [[ $(for number in 1 2; do value $number '{{range .policy.protected}}{{.mode}} {{end}}'; done | xargs) == 'enforce enforce enforce' ]]
+}
+runs_web() { [[ -n $(task_container "$1" shop_web) ]]; } # N
+web_host() { if runs_web 1; then echo 1; else runs_web 2 && echo 2; fi; }
+
+cp -rT "$REPO/examples" "$WORK/examples"
+swarm_up 2
+for number in 1 2; do readme_prepare $number; done
+readme_follow 'Audit in a swarm'
+wait_for 60 has_suggestion 1
+readme_follow 'Enforce in a swarm'
+wait_for 60 is_enforced
+wait_for 30 web_host
+assert_shop_is_protected "$(web_host)"
+assert_exit 0 'is the virtual IP of shop_api' weave "$(web_host)" trace web api:8080
+
+# The network's option applies on all nodes, and a service's own label is a mistake.
+network 1 public -o "$ALLOW=proxy:80"
+vip_service backend public 2 --label "$ALLOW=none"
+wait_for 5 has_warning 1 'has no effect on service backend'
+for name in proxy intruder; do service $name public 1 --constraint node.hostname==host2; done
+wait_for 60 has_ready_tasks 2 backend 2
+wait_for 10 weave 2 trace proxy backend:80
+assert_exit 1 'nothing in the network option `proxy:80` matches' weave 2 trace intruder backend:80
+assert_denied 2 "$(task_container 2 intruder)" tcp "$(vip backend)" 80

@@ -1,0 +1,71 @@
+# Helpers for the network policy cases. Source after hosts.sh.
+# shellcheck shell=bash
+. "$LIB/launch.sh"
+. "$LIB/services.sh"
+
+ALLOW=works.weave.allow
+
+# Starts a container that echoes on TCP and UDP ports 80 and 81, over IPv4 and IPv6.
+server() { # N NAME NETWORK [ARGS...]
+  d "$1" run -d --init --name "$2" --network "$3" "${@:4}" lab sh -c '
+    for port in 80 81; do
+      /usr/bin/socat -b 9000 TCP6-LISTEN:$port,fork,reuseaddr PIPE &
+      /usr/bin/socat -b 9000 UDP6-RECVFROM:$port,fork PIPE &
+    done; wait' >/dev/null
+  wait_for 5 is_listening "$1" "$2"
+}
+is_listening() { [[ $(inside "$1" "$2" ss -Hltun '( sport = 80 or sport = 81 )' | wc -l) == 4 ]]; }
+
+# Prints the flags that make a container a service of a Compose project.
+member_of() { echo "--label com.docker.compose.project=${1%/*} --label com.docker.compose.service=${1#*/}"; } # PROJECT/SERVICE
+
+# Sends SIZE bytes to an echo server. Exits with 0 if they come back, and with 3 on a timeout.
+echoes() { # N CONTAINER tcp|udp ADDRESS PORT [SIZE [SOURCE]]
+  inside "$1" "$2" python3 -S "$CLIENTS/echo.py" "${@:3}"
+}
+
+assert_allowed() { wait_for 5 echoes "$@"; } # as for echoes
+
+# A refusal or a missing route would mean that the test is wrong, so this insists on a timeout.
+assert_denied() { # as for echoes
+  local code=0
+  echoes "$@" || code=$?
+  assert_eq $code 3 "exit code of the denied connection $*"
+}
+
+has_policy_table() { on "$1" ip netns exec weave nft list tables | matches weave-policy; } # N
+has_no_policy_table() { ! has_policy_table "$1"; }
+
+has_flow() { weave "$1" status flows | tr -s ' ' | matches -F "$2 "; } # N 'FROM TO PORT VERDICT'
+
+# Prints the number of packets that violated a policy on host N.
+violations() { # N REASON
+  on "$1" curl -sf http://127.0.0.1:6782/metrics | awk "/^weave_policy_violations_total.*reason=\"$2\"/ {sum += \$2} END {print sum + 0}"
+}
+
+# ---- the example ---------------------------------------------------------------------------------
+
+# Runs a command of examples/README.md. Debian's Compose 1.29 cannot recreate containers on later
+# engines, and the current one does not support 20.10.
+typed() { # N COMMAND
+  local compose=/opt/weave-net-tools/conda/bin/docker-compose
+  [[ $(d "$1" version -f '{{.Server.Version}}') != 20.* ]] || compose=docker-compose
+  local command=${2/docker compose/$compose}
+  on "$1" env IMAGE=alpine bash -c "cd '$WORK/examples'; PATH='$BUNDLE/rootfs':\$PATH; $command"
+}
+
+# The labels that `weave policy suggest shop` must arrive at.
+has_suggestion() { # N
+  [[ $(weave "$1" policy suggest shop | grep -v '#' | tr -d ' \n') == \
+    "services:api:labels:$ALLOW:\"web:8080\"db:labels:$ALLOW:\"api:5432\"web:labels:$ALLOW:\"none\"" ]]
+}
+
+# Checks the shop under enforcement, given the host of its web tier.
+assert_shop_is_protected() { # N
+  wait_for 30 weave "$1" trace shop/web api:8080
+  wait_for 30 shop_works "$1"
+  assert_exit 1 'denied: nothing in the label `api:5432` matches 5432/tcp from shop/web' weave "$1" trace web db:5432
+  assert_exit 1 'no response' weave "$1" trace web api:8081
+  assert_contains "$(weave "$1" flows --denied | tr -s ' ')" 'shop/web shop/db 5432/tcp denied'
+}
+shop_works() { d "$1" exec "$(d "$1" ps -q -f name=shop.web)" cat /tmp/index.html | matches 'Hello from db'; } # N
