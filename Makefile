@@ -19,7 +19,7 @@ OTHERS := test --locked $(ROOT_TESTS) --bins --test '*'
 TARGET = $(shell rustc -vV | sed -n 's/^host: //p')
 AS_SHIPPED := RUSTFLAGS="-C target-feature=+crt-static"
 
-.PHONY: help deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests clients engines lab-test test page-test upgrade-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-multicast bench-crowd bench-recovery fuzz
+.PHONY: help deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests clients engines lab-test test page-test upgrade-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-multicast bench-crowd bench-policy bench-recovery fuzz
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | column -t -s $$'\t'
@@ -122,6 +122,9 @@ bench-mesh: plugin ## measure the CPU and memory use of a large mesh (as root; O
 
 bench-crowd: plugin ## measure the cost of many remote containers to one host (as root; OTHER=another binary to compare with, CONTAINERS="0 1000 10000 100000")
 	tests/lab/measure/crowd.sh $(OTHER) plugin/rootfs/weave
+
+bench-policy: plugin ## measure the cost of network policy (as root; OTHER=a binary without it to compare container starts with, CONTAINERS="10 100000")
+	tests/lab/measure/policy.sh plugin/rootfs/weave $(OTHER)
 
 bench-recovery: $(if $(BUNDLE),,plugin) ## measure failure detection and restart times, as stated in the README (as root, on an idle machine)
 	tests/lab/measure/recovery.sh

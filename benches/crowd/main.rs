@@ -1,10 +1,11 @@
 //! Simulates a large mesh, for measuring one real host that joins it.
 //!
-//! Usage: `crowd FIRST-ADDRESS HOSTS CONTAINERS [names]`
+//! Usage: `crowd FIRST-ADDRESS HOSTS CONTAINERS [names] [policy]`
 //!
 //! The hosts use consecutive addresses, all of which must be local. Their containers exist only as
 //! records, on one unnamed network with the subnet 10.0.0.0/8. With `names`, the hosts also publish
-//! DNS records, as they would with `WEAVE_DNS=true`.
+//! DNS records, as they would with `WEAVE_DNS=true`. With `policy`, they publish the
+//! records of network policy, in which every container belongs to the service `crowd/client`.
 //!
 //! Containers are distributed evenly, except that the last host has at most 100, like a typical
 //! host. All later changes happen there. This matters because a peer signs all its records, so a
@@ -42,8 +43,7 @@ use weave_net::mesh::{Key, Kind, Mesh, MeshConfig, MeshEvent, codec};
 
 use self::transports::Transports;
 
-/// The format version of network records (`src/network/record.rs`) and DNS records
-/// (`src/dns/record.rs`).
+/// The format version of the records (`docs/protocol.md`).
 const RECORD_VERSION: u8 = 1;
 
 /// Delay between creating a container's endpoint and learning its name.
@@ -57,6 +57,13 @@ const NEIGHBOURS: u32 = 12;
 
 /// The port of the mesh and of the tunnel.
 const PORT: u16 = 6783;
+
+/// The optional records that the hosts publish.
+#[derive(Clone, Copy)]
+struct Options {
+    names: bool,
+    policy: bool,
+}
 
 /// A simulated container. All its properties are derived from its global index.
 #[derive(Clone, Copy)]
@@ -84,6 +91,23 @@ impl Container {
         (key, codec::encode(RECORD_VERSION, &record))
     }
 
+    /// Returns the records that `options` select.
+    fn optional(self, options: Options) -> impl Iterator<Item = (Key, Bytes)> {
+        let names = options.names.then(|| self.names());
+        names
+            .into_iter()
+            .chain(options.policy.then(|| self.member()))
+    }
+
+    /// Returns the record for network policy.
+    fn member(self) -> (Key, Bytes) {
+        let identity = Some((self.name(), Some("crowd"), Some("client")));
+        let addresses = vec![IpAddr::from(self.address())];
+        let record = (segment(), self.mac(), addresses, identity, None::<()>);
+        let key = Key::new(Kind::MEMBER, format!("{:012x}", self.0));
+        (key, codec::encode(RECORD_VERSION, &record))
+    }
+
     /// Returns the DNS record.
     fn names(self) -> (Key, Bytes) {
         let addresses = vec![IpAddr::from(self.address())];
@@ -103,7 +127,7 @@ fn segment() -> SegmentId {
 fn records(
     host: &str,
     containers: impl Iterator<Item = Container>,
-    names: bool,
+    options: Options,
 ) -> Vec<(Key, Bytes)> {
     let (underlay_mtu, mtu, encrypted) = (1500_u16, 1450_u16, false);
     let membership = codec::encode(RECORD_VERSION, &(underlay_mtu, mtu, host, encrypted));
@@ -111,9 +135,15 @@ fn records(
         Key::new(Kind::SEGMENT, segment().as_str().to_owned()),
         membership,
     )];
+    let support = codec::encode(RECORD_VERSION, &None::<String>);
+    records.extend(
+        options
+            .policy
+            .then(|| (Key::new(Kind::POLICY, ""), support)),
+    );
     for container in containers {
         records.push(container.endpoint(true));
-        records.extend(names.then(|| container.names()));
+        records.extend(container.optional(options));
     }
     records
 }
@@ -181,7 +211,7 @@ fn publish(host: &Mesh, key: Key, value: Option<Bytes>) {
 }
 
 /// Publishes the records of a new container. Returns its start time in seconds since midnight UTC.
-async fn start_container(host: &Mesh, container: Container, names: bool) -> f64 {
+async fn start_container(host: &Mesh, container: Container, options: Options) -> f64 {
     let now = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .expect("a time after 1970");
@@ -192,8 +222,7 @@ async fn start_container(host: &Mesh, container: Container, names: bool) -> f64 
         sleep(NAME_DELAY).await;
         let (key, value) = container.endpoint(true);
         publish(&host, key, Some(value));
-        if names {
-            let (key, value) = container.names();
+        for (key, value) in container.optional(options) {
             publish(&host, key, Some(value));
         }
     });
@@ -214,7 +243,7 @@ async fn change(
     pause: Duration,
     count: u32,
     churn: &mut Churn,
-    names: bool,
+    options: Options,
 ) -> String {
     let mut starts = Vec::new();
     let mut due = Instant::now();
@@ -223,13 +252,13 @@ async fn change(
             // Stop an older container, because the newest has not published its name yet.
             let ended = Container(churn.next - SPARE_CONTAINERS);
             publish(host, ended.endpoint(true).0, None);
-            if names {
-                publish(host, ended.names().0, None);
+            for (key, _) in ended.optional(options) {
+                publish(host, key, None);
             }
         } else {
             let container = Container(churn.next);
             churn.next += 1;
-            let at = start_container(host, container, names).await;
+            let at = start_container(host, container, options).await;
             starts.push(format!("{} {at:.6}", container.mac()));
         }
         churn.stops = !churn.stops;
@@ -244,13 +273,17 @@ async fn change(
 async fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let [first, hosts, containers, options @ ..] = &arguments[..] else {
-        eprintln!("usage: crowd FIRST-ADDRESS HOSTS CONTAINERS [names]");
+        eprintln!("usage: crowd FIRST-ADDRESS HOSTS CONTAINERS [names] [policy]");
         std::process::exit(2);
     };
     let first: Ipv4Addr = first.parse().expect("an IPv4 address");
     let hosts: u32 = hosts.parse().expect("a number of hosts");
     let containers: u32 = containers.parse().expect("a number of containers");
-    let names = options.iter().any(|option| option == "names");
+    let has = |name: &str| options.iter().any(|option| option == name);
+    let options = Options {
+        names: has("names"),
+        policy: has("policy"),
+    };
 
     let began = Instant::now();
     let of_last = containers.min(100);
@@ -266,7 +299,7 @@ async fn main() {
         };
         Host {
             address: Ipv4Addr::from(u32::from(first) + number).into(),
-            records: records(&nickname, (share(number)..end).map(Container), names),
+            records: records(&nickname, (share(number)..end).map(Container), options),
             nickname,
             mesh_size: hosts,
         }
@@ -281,7 +314,7 @@ async fn main() {
     // hosts.
     let last = &start(host(others), &neighbours[..1]);
     distant::start((0..distant).map(host).collect(), &neighbours).await;
-    let records = containers as usize * (1 + usize::from(names));
+    let records = containers as usize * (1 + Container(0).optional(options).count());
     wait_for_convergence(&neighbours, hosts as usize, records).await;
     println!("ready {:.1}", began.elapsed().as_secs_f64());
 
@@ -290,7 +323,7 @@ async fn main() {
         stops: false,
     };
     for _ in 0..SPARE_CONTAINERS {
-        start_container(last, Container(churn.next), names).await;
+        start_container(last, Container(churn.next), options).await;
         churn.next += 1;
     }
     for line in std::io::stdin().lock().lines().map_while(Result::ok) {
@@ -305,7 +338,7 @@ async fn main() {
             ["change", pause, count] => {
                 let pause = Duration::from_millis(pause.parse().expect("milliseconds"));
                 let count = count.parse().expect("a number of changes");
-                change(last, pause, count, &mut churn, names).await
+                change(last, pause, count, &mut churn, options).await
             }
             ["cpu", pid] => {
                 let pid = Pid::from_raw(pid.parse().expect("a process"));

@@ -12,12 +12,7 @@ set -euo pipefail
 (($# > 0)) || { sed -n '2,11s/^# //p' "$0" >&2; exit 2; }
 cd "$(dirname "$0")/../../.."
 CONTAINERS=${CONTAINERS:-0 1000 10000 100000}
-if [[ -z ${CROWD:-} ]]; then
-  CROWD=$(cargo test --locked --no-run --bench crowd --message-format=json 2>/dev/null |
-    jq -r 'select(.target.name == "crowd").executable // empty')
-  [[ -n $CROWD ]] || { echo 'crowd.sh: benches/crowd cannot be built: see `cargo test --no-run --bench crowd`' >&2; exit 1; }
-  export CROWD
-fi
+. tests/lab/lib/crowd.sh
 if (($# > 1)) || [[ $CONTAINERS == *' '* ]]; then
   for count in $CONTAINERS; do
     for binary; do
@@ -30,7 +25,7 @@ fi
 binary=$(realpath "$1") count=$CONTAINERS
 hosts=${HOSTS:-1000} changes=${CHANGES:-30}
 export LAB=${LAB:-crowd} PLUGIN=weaveworks/net-plugin:latest
-switch=weave-lab-$LAB peers=weave-lab-$LAB-peers work=$(mktemp -d)
+work=$(mktemp -d)
 export BUNDLE=$work/bundle
 
 lab() { tests/lab/lab.sh "$@"; }
@@ -40,7 +35,7 @@ started=()
 clean() {
   trap - EXIT INT TERM
   ((${#started[@]} == 0)) || kill "${started[@]}" 2>/dev/null || true
-  ip netns del "$peers" 2>/dev/null || true
+  crowd_stop
   lab down >/dev/null 2>&1 || true
   rm -rf "$work"
 }
@@ -57,25 +52,12 @@ lab image
 lab plugin 1 install ${NAMES:+WEAVE_DNS=true}
 for pid in $(pgrep -f '^/weave plugin'); do ! grep -q "/weave-lab/$LAB/host1/" "/proc/$pid/cgroup" || daemon=$pid; done
 
-ip netns add "$peers"
-ip -n "$switch" link add peers type veth peer name eth0 netns "$peers"
-ip -n "$switch" link set peers master br0 up
-ip -n "$peers" link set lo up
-ip -n "$peers" link set eth0 up
-# All simulated hosts are behind one router.
-ip -n "$peers" addr add 192.168.77.20/24 dev eth0
-ip -n "$peers" route add local 192.168.80.0/20 dev lo
-on 1 ip route add 192.168.80.0/20 via 192.168.77.20
-mkfifo "$work/in" "$work/out"
-ip netns exec "$peers" "$CROWD" 192.168.80.1 "$hosts" "$count" ${NAMES:+names} <"$work/in" >"$work/out" 2>"$work/log" &
-started+=($!)
-exec {to}>"$work/in" {from}<"$work/out"
-read -r _ ready <&"$from" || { cat "$work/log" >&2; exit 1; }
+crowd_start "$work" "$hosts" "$count" ${NAMES:+names}
+crowd_route 1
 echo "$count containers on $hosts hosts, which know each other after $ready s"
 
 # ---- measuring -------------------------------------------------------------------------------------------
 
-ask() { echo "$*" >&"$to"; read -r answer <&"$from"; }
 calc() { awk "BEGIN {printf \"%.${2:-0}f\", $1}"; }
 median() { sort -n | awk '{v[NR] = $1} END {print NR ? v[int((NR + 1) / 2)] : "?"}'; }
 
@@ -162,8 +144,8 @@ begin
 profile take-in take_in
 echo "all taken in: $took_in s, $(calc "$(spent) / 1000" 1) s of processor time"
 profile rest idle
-echo "at rest: $(calc "$idle / 10" 2) % of a processor, $(awk '/^VmRSS/ {rss = $2} /^VmHWM/ {most = $2}
-  END {printf "%.0f MB, at most %.0f", rss / 1024, most / 1024}' "/proc/$daemon/status")"
+echo "at rest: $(calc "$idle / 10" 2) % of a processor, $(awk '/^VmRSS/ {rss = $2} /^VmHWM/ {most = $2} /^RssAnon/ {anonymous = $2}
+  END {printf "%.0f MB (%.0f anonymous), at most %.0f", rss / 1024, anonymous / 1024, most / 1024}' "/proc/$daemon/status")"
 on 1 "$BUNDLE/rootfs/weave" status | grep -E 'Peers|Connections|Transports' || true
 
 TZ=UTC nsenter --net="$namespace" bridge -t monitor fdb >"$work/fdb" 2>/dev/null &
