@@ -170,9 +170,16 @@ impl Workloads {
     /// Returns whether any container mentions a policy label in the configuration that Docker wrote
     /// when it created the container (moby, `container/container.go`).
     fn has_labels_on_disk(&self) -> io::Result<bool> {
-        let root = DataRoot::load(&self.store).ok_or(io::ErrorKind::NotFound)?;
+        let reported = DataRoot::load(&self.store);
+        let root = reported.clone().unwrap_or_default().resolve(&self.paths);
+        let directories = match fs::read_dir(root.join("containers")) {
+            // There is no Docker on this host, and another program is calling the driver.
+            Err(error) if error.kind() == io::ErrorKind::NotFound && reported.is_none() => {
+                return Ok(false);
+            }
+            directories => directories?,
+        };
         let mut unlabelled = self.unlabelled.lock();
-        let directories = fs::read_dir(root.resolve(&self.paths).join("containers"))?;
         let directories: BTreeSet<_> = directories
             .map(|entry| Ok(entry?.path()))
             .collect::<io::Result<_>>()?;
@@ -255,5 +262,18 @@ mod tests {
         assert_eq!(look_up(&workloads).await.labels, Labels::Unknown);
         fs::remove_dir_all(dir.path().join("var")).unwrap();
         assert_eq!(look_up(&workloads).await.labels, Labels::Unknown);
+    }
+
+    #[tokio::test]
+    async fn a_host_that_never_had_docker_has_no_labels() {
+        let dir = tempfile::tempdir().unwrap();
+        let (paths, store) = (Paths::below(dir.path()), Store::at(dir.path()));
+        let workloads = Workloads::new(
+            Engine::new("/nonexistent"),
+            watch::channel(false).1,
+            paths,
+            store,
+        );
+        assert_eq!(look_up(&workloads).await, Workload::default());
     }
 }
