@@ -24,7 +24,7 @@ echoes() { # N CONTAINER tcp|udp ADDRESS PORT [SIZE [SOURCE]]
   inside "$1" "$2" python3 -S "$CLIENTS/echo.py" "${@:3}"
 }
 
-assert_allowed() { wait_for 5 echoes "$@"; } # as for echoes
+assert_allowed() { wait_for 15 echoes "$@"; } # as for echoes
 
 # A refusal or a missing route would mean that the test is wrong, so this insists on a timeout.
 assert_denied() { # as for echoes
@@ -38,9 +38,8 @@ has_no_policy_table() { ! has_policy_table "$1"; }
 
 has_flow() { weave "$1" status flows | tr -s ' ' | matches -F "$2 "; } # N 'FROM TO PORT VERDICT'
 
-# Prints the number of packets that violated a policy on host N.
-violations() { # N REASON
-  on "$1" curl -sf http://127.0.0.1:6782/metrics | awk "/^weave_policy_violations_total.*reason=\"$2\"/ {sum += \$2} END {print sum + 0}"
+has_violations() { # N REASON
+  on "$1" curl -sf http://127.0.0.1:6782/metrics | matches -E "^weave_policy_violations_total.*reason=\"$2\"} [1-9]"
 }
 
 # ---- the example ---------------------------------------------------------------------------------

@@ -14,6 +14,7 @@ assert_allowed 2 friend tcp 10.40.0.10 80
 # Pings 100 times per second throughout. Not one may be answered.
 inside 2 intruder ping -n -i 0.01 10.40.0.10 >"$WORK/pings" 2>&1 &
 
+wait_for_preferred_transports
 lab plugin 1 disable -f
 assert_allowed 2 friend tcp 10.40.0.10 80
 # Host 1 cannot learn that the address has a new holder.
