@@ -198,8 +198,8 @@ impl Compiler {
     /// Returns the rules for a local endpoint, whose selectors must have been passed to
     /// [`select`](Self::select), or `None` if it needs none.
     ///
-    /// `addresses` are those of all of its container's endpoints on the segment, because Linux sends
-    /// from any of them on any interface.
+    /// `addresses` are those of all of its container's endpoints on the segment, because Linux
+    /// sends from any of them on any interface.
     pub(super) fn port_rules(
         &self,
         member: &Member,

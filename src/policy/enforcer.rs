@@ -110,8 +110,8 @@ struct Inner {
     /// Held during a transaction, so that updates reach the kernel in order.
     table: Mutex<Option<Table>>,
     flows: Mutex<FlowLog>,
-    /// Whether the table may be changed. The table of a previous daemon is left alone until the mesh
-    /// has replayed the records that it was compiled from.
+    /// Whether the table may be changed. The table of a previous daemon is left alone until the
+    /// mesh has replayed the records that it was compiled from.
     is_ready: watch::Sender<bool>,
     /// Wakes the background task, whose deadline may have changed.
     wake: Notify,

@@ -113,8 +113,8 @@ impl Member {
         }
     }
 
-    /// Returns the assigned addresses and, if IPv6 is enabled, the link-local one that Linux derives
-    /// from the MAC address (RFC 4291, appendix A).
+    /// Returns the assigned addresses and, if IPv6 is enabled, the link-local one that Linux
+    /// derives from the MAC address (RFC 4291, appendix A).
     pub(super) fn all_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let [a, b, c, d, e, f] = self.mac.octets();
         let link_local = [

@@ -91,7 +91,7 @@ pub enum Expr {
     AtLeast(Vec<u8>),
     /// Matches if the register is at most this big-endian value.
     AtMost(Vec<u8>),
-    /// Matches if the register's value is in a set, and updates the element's counter if it has one.
+    /// Matches if the register's value is in a set, and updates the element's counter, if any.
     InSet {
         /// The name of the set.
         set: String,
@@ -104,7 +104,7 @@ pub enum Expr {
     /// Like [`Dynset`](Self::Dynset), but also sets the timeout of a new or existing element.
     DynsetUpdate(String, Duration),
     /// Counts the packet for the register's value, in a set created with
-    /// [`Batch::add_counter_set`](super::Batch::add_counter_set). Does not match if the set is full.
+    /// [`Batch::add_counter_set`](super::Batch::add_counter_set). Fails to match in a full set.
     Count(String),
     /// Removes the register's value from such a set. Needs Linux 5.4.
     DynsetDelete(String),
