@@ -127,7 +127,7 @@ fn filter(rules: &mut Rules, family: Family, port: u16, addresses: &BTreeSet<IpA
         ];
         batch.add_rule(chain, &[datagrams, &drop_others].concat());
     }
-    batch.add_dynamic_set(USED_SET, key, USED_TIMEOUT);
+    batch.add_dynamic_set(USED_SET, key, USED_TIMEOUT, None);
     let record_use = [
         // The VNI follows the UDP header (8 bytes) and the VXLAN flags (4 bytes).
         Expr::TransportHeader {

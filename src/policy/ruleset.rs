@@ -40,6 +40,10 @@ const SPOOFED: &str = "spoofed";
 const TCP_TIMEOUT: Duration = Duration::from_secs(5 * 24 * 3600);
 const DATAGRAM_TIMEOUT: Duration = Duration::from_secs(120);
 
+/// Maximum number of requests recorded per port and IP version. It is a multiple of 65,536 so that
+/// the kernel preallocates nothing (see [`Batch::add_dynamic_set`]).
+const MAX_REQUESTS: u32 = 4 << 16;
+
 /// The start of Linux's default `ip_local_port_range`.
 const FIRST_EPHEMERAL_PORT: u16 = 32768;
 
@@ -200,7 +204,12 @@ pub(super) fn add_port(batch: &mut Batch, port: &str, rules: Option<&PortRules>)
         if rules.filter.is_some() {
             for ip in VERSIONS {
                 let key = request(ip, Direction::Sent, Request::Echo).map(|field| field.1);
-                batch.add_dynamic_set(&ip.requests(port), KeyType::concat(key), DATAGRAM_TIMEOUT);
+                batch.add_dynamic_set(
+                    &ip.requests(port),
+                    KeyType::concat(key),
+                    DATAGRAM_TIMEOUT,
+                    Some(MAX_REQUESTS),
+                );
             }
         }
         // A chain must exist before a rule refers to it.

@@ -238,7 +238,7 @@ impl Protocol {
         let owners_key = KeyType::concat([KeyType::Mark, self.address]);
         batch.add_map(self.owners, owners_key, KeyType::Mac);
         let pending_key = KeyType::concat([KeyType::Mac, self.address]);
-        batch.add_dynamic_set(self.pending, pending_key, PENDING_TIMEOUT);
+        batch.add_dynamic_set(self.pending, pending_key, PENDING_TIMEOUT, None);
         batch.add_chain(self.chain);
 
         let answered = [

@@ -161,10 +161,6 @@ pub struct Connection(OwnedFd);
 const FLAG_CREATE: u16 = libc::NLM_F_CREATE as u16;
 const FLAG_APPEND: u16 = libc::NLM_F_APPEND as u16;
 
-/// Maximum number of elements in a dynamic set. The kernel preallocates buckets for the low 16 bits
-/// of this number (`nft_rhash_init`), so a multiple of 65,536 starts with a small table.
-const DYNAMIC_SET_SIZE: u32 = 4 << 16;
-
 /// Set user data that makes `nft list` display keys in host byte order. It is a TLV with type 0
 /// (libnftnl's `NFTNL_UDATA_SET_KEYBYTEORDER`), length 4 and value 1.
 const HOST_BYTE_ORDER: [u8; 6] = if cfg!(target_endian = "little") {
@@ -398,13 +394,25 @@ impl Batch {
 
     /// Creates a dynamic set unless it exists. Rules add its elements, which expire after
     /// `timeout`.
-    pub fn add_dynamic_set(&mut self, set: &str, key: KeyType, timeout: Duration) {
-        let size = Attributes::new().number(NFTA_SET_DESC_SIZE, DYNAMIC_SET_SIZE);
-        let body = self
+    ///
+    /// The set holds up to `size` elements, or 65,535 by default. The kernel preallocates buckets
+    /// for the low 16 bits of `size` (`nft_rhash_init`), so a multiple of 65,536 starts with a
+    /// small table.
+    pub fn add_dynamic_set(
+        &mut self,
+        set: &str,
+        key: KeyType,
+        timeout: Duration,
+        size: Option<u32>,
+    ) {
+        let mut body = self
             .set(set, key)
             .number(NFTA_SET_FLAGS, NFT_SET_TIMEOUT | NFT_SET_EVAL)
-            .nested(NFTA_SET_DESC, &size)
             .bytes(NFTA_SET_TIMEOUT, &milliseconds(timeout));
+        if let Some(size) = size {
+            let description = Attributes::new().number(NFTA_SET_DESC_SIZE, size);
+            body = body.nested(NFTA_SET_DESC, &description);
+        }
         self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("set {set}"));
     }
 
