@@ -192,7 +192,7 @@ pub(super) fn find_attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
 }
 
 /// Encodes an IP address as an attribute's payload.
-pub(super) fn octets(address: IpAddr) -> Vec<u8> {
+pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
     match address {
         IpAddr::V4(ip) => ip.octets().to_vec(),
         IpAddr::V6(ip) => ip.octets().to_vec(),
@@ -200,7 +200,7 @@ pub(super) fn octets(address: IpAddr) -> Vec<u8> {
 }
 
 /// Decodes an IP address, whose length determines its family.
-pub(super) fn address(payload: &[u8]) -> Option<IpAddr> {
+pub(crate) fn address(payload: &[u8]) -> Option<IpAddr> {
     let ipv4 = <[u8; 4]>::try_from(payload).map(IpAddr::from);
     ipv4.or(<[u8; 16]>::try_from(payload).map(IpAddr::from))
         .ok()

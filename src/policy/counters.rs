@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 
 use super::rule::{Protocol, Traffic};
 use crate::common::types::Mac;
+use crate::linux::nftables;
 
 /// The set that counts packets by port and [`Reason`]. Unlike a [`FlowSet`], it cannot fill up.
 pub(super) const TOTALS: &str = "totals";
@@ -112,15 +113,12 @@ impl CounterSet {
         };
         let (mac, rest) = rest.split_first_chunk::<8>()?;
         let (address, &[protocol, _, _, _, high, low, _, _]) = rest.split_last_chunk()?;
-        let ipv4 = <[u8; 4]>::try_from(address).map(IpAddr::from);
         let number = u16::from_be_bytes([high, low]);
         Some(Subject::Flow {
             set,
             port,
             mac: Mac::new(*mac.first_chunk()?),
-            address: ipv4
-                .or(<[u8; 16]>::try_from(address).map(IpAddr::from))
-                .ok()?,
+            address: nftables::address(address)?,
             traffic: match i32::from(protocol) {
                 libc::IPPROTO_TCP => Traffic::Port(Protocol::Tcp, number),
                 libc::IPPROTO_UDP => Traffic::Port(Protocol::Udp, number),

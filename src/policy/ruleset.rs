@@ -22,7 +22,7 @@ use super::counters::{FlowSet, Reason, TOTALS};
 use super::rule::{PortRange, Protocol};
 use crate::common::types::Mac;
 use crate::linux::nftables::{
-    Batch, ChainKind, Data, Element, Expr, Hook, KeyType, PRIORITY_BRIDGE_FILTER, Verdict,
+    Batch, ChainKind, Data, Element, Expr, Hook, KeyType, PRIORITY_BRIDGE_FILTER, Verdict, octets,
 };
 
 /// The base chain.
@@ -789,10 +789,6 @@ fn zero(kind: KeyType) -> Field {
         Expr::Immediate(vec![0; kind.padded_length() as usize]),
         kind,
     )
-}
-
-fn octets(address: IpAddr) -> Vec<u8> {
-    Element::address(address).key
 }
 
 const fn network(offset: u32, length: u32) -> Expr {

@@ -252,7 +252,7 @@ fn create_table(batch: &mut Batch) {
             set: ADDRESSES.to_owned(),
             inverted: false,
         },
-        Expr::Address(Ipv4Addr::LOCALHOST.into()),
+        Expr::Immediate(Ipv4Addr::LOCALHOST.octets().to_vec()),
         Expr::DestinationNat(Family::Ipv4),
     ];
     batch.add_rule(OUTPUT, &reset);

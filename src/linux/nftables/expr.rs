@@ -1,10 +1,9 @@
 //! The expressions and verdicts that rules consist of.
 
-use std::net::IpAddr;
 use std::time::Duration;
 
 use super::constants::*;
-use crate::linux::nfnetlink::{Attributes, octets};
+use crate::linux::nfnetlink::Attributes;
 
 /// The address family of a table (`NFPROTO_*` in `linux/netfilter.h`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,8 +113,6 @@ pub enum Expr {
     Lookup(String),
     /// Loads a random integer less than this modulus.
     Numgen(u32),
-    /// Loads this address.
-    Address(IpAddr),
     /// Rewrites the destination address to the address in the register.
     DestinationNat(Family),
     /// Rewrites the destination MAC address to the address in the register.
@@ -249,7 +246,6 @@ impl Expr {
                     .number(NFTA_NG_TYPE, NFT_NG_RANDOM);
                 expression("numgen", &body)
             }
-            Self::Address(address) => Self::Immediate(octets(*address)).encode(into),
             Self::DestinationNat(family) => {
                 let body = Attributes::new()
                     .number(NFTA_NAT_TYPE, NFT_NAT_DNAT)

@@ -19,9 +19,10 @@ use self::constants::*;
 pub use self::expr::{Expr, Family, Verdict};
 use self::expr::{milliseconds, value};
 use super::nfnetlink::{
-    self, Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, message,
-    octets, open, request_ack, set_sequence,
+    self, Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, message, open,
+    request_ack, set_sequence,
 };
+pub(crate) use super::nfnetlink::{address, octets};
 
 /// An error from an nftables request. A rejected batch has no effect.
 #[derive(Debug, Error)]
@@ -384,11 +385,7 @@ impl Batch {
 
     /// Creates a set unless it exists.
     pub fn add_set(&mut self, set: &str, key: KeyType) {
-        let mut body = self.set(set, key).number(NFTA_SET_FLAGS, 0);
-        if key == KeyType::Interface {
-            // Without this, `nft list` does not display the names.
-            body = body.bytes(NFTA_SET_USERDATA, &HOST_BYTE_ORDER);
-        }
+        let body = self.set(set, key).number(NFTA_SET_FLAGS, 0);
         self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("set {set}"));
     }
 
@@ -425,14 +422,11 @@ impl Batch {
 
     /// Creates a verdict map unless it exists.
     pub fn add_verdict_map(&mut self, map: &str, key: KeyType) {
-        let mut body = self
+        let body = self
             .set(map, key)
             .number(NFTA_SET_FLAGS, NFT_SET_MAP)
             .number(NFTA_SET_DATA_TYPE, NFT_DATA_VERDICT)
             .number(NFTA_SET_DATA_LEN, NFT_REG_SIZE);
-        if key == KeyType::Interface {
-            body = body.bytes(NFTA_SET_USERDATA, &HOST_BYTE_ORDER);
-        }
         self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("map {map}"));
     }
 
@@ -444,14 +438,11 @@ impl Batch {
     /// Creates a map unless it exists.
     pub fn add_map(&mut self, map: &str, key: KeyType, value: KeyType) {
         let (kind, length) = value.encode();
-        let mut body = self
+        let body = self
             .set(map, key)
             .number(NFTA_SET_FLAGS, NFT_SET_MAP)
             .number(NFTA_SET_DATA_TYPE, kind)
             .number(NFTA_SET_DATA_LEN, length);
-        if matches!(key, KeyType::Number | KeyType::Interface) {
-            body = body.bytes(NFTA_SET_USERDATA, &HOST_BYTE_ORDER);
-        }
         self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("map {map}"));
     }
 
@@ -509,12 +500,18 @@ impl Batch {
 
     fn set(&self, set: &str, key: KeyType) -> Attributes {
         let (kind, length) = key.encode();
-        self.table_attribute()
+        let body = self
+            .table_attribute()
             .text(NFTA_SET_NAME, set)
             .number(NFTA_SET_KEY_TYPE, kind)
             .number(NFTA_SET_KEY_LEN, length)
             // Lets rules in the same batch refer to the set.
-            .number(NFTA_SET_ID, self.messages.len() as u32 + 1)
+            .number(NFTA_SET_ID, self.messages.len() as u32 + 1);
+        match key {
+            // Without this, `nft list` does not display such keys correctly.
+            KeyType::Number | KeyType::Interface => body.bytes(NFTA_SET_USERDATA, &HOST_BYTE_ORDER),
+            _ => body,
+        }
     }
 
     fn elements(&mut self, message: u16, flags: u16, set: &str, elements: &[Element]) {
