@@ -135,7 +135,7 @@ impl Shared {
             endpoint: endpoint.clone(),
             ipv4,
             ipv6,
-            // Network policy tells the holders of an IP address apart by their MAC addresses.
+            // Network policy distinguishes successive owners of an IP address by MAC address.
             mac: attachment
                 .is_host()
                 .then(|| Mac::of_ip(attachment.address.addr())),

@@ -47,8 +47,8 @@ pub struct Workloads {
 }
 
 impl Workloads {
-    /// Creates a handle. `is_connected` tells whether the Engine's API is up, and `store` has the
-    /// [`DataRoot`].
+    /// Creates a handle. `is_connected` reports whether the Engine's API is up, and `store`
+    /// contains the [`DataRoot`].
     pub fn new(
         engine: Engine,
         is_connected: watch::Receiver<bool>,

@@ -342,7 +342,7 @@ fn selected(
             let Some(&selector) = selectors.get(&Selector::Client(name.clone())) else {
                 continue;
             };
-            // The kernel cannot tell endpoints with the same addresses apart, so they get only the
+            // The kernel cannot distinguish endpoints with the same addresses, so they get only the
             // names that all of them have.
             let is_unambiguous = |address: &IpAddr| {
                 group.iter().all(|(_, other)| {

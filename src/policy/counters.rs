@@ -8,7 +8,8 @@ use super::rule::{Protocol, Traffic};
 use crate::common::types::Mac;
 use crate::linux::nftables;
 
-/// The set that counts packets by port and [`Reason`]. Unlike a [`FlowSet`], it cannot fill up.
+/// The set that counts packets by port and [`Reason`]. Unlike in a [`FlowSet`], a sender cannot
+/// create more elements by varying its addresses or ports.
 pub(super) const TOTALS: &str = "totals";
 
 /// A set that counts flows by local port, peer MAC address, peer IP address, protocol and server

@@ -21,7 +21,7 @@ use super::member::Decision;
 use super::record::{Body, Message, decode, encode};
 use super::requests::Requests;
 use super::rule::Traffic;
-use super::state::{NetworkView, PolicyState, Workloads};
+use super::state::{NetworkView, PolicyState, StoredWorkloads};
 use super::status::{Flow, PolicyStatus};
 use super::suggest::{Observation, Survey};
 use super::table::{CounterReader, Table};
@@ -141,7 +141,7 @@ impl Enforcer {
         } = dependencies;
         let table = namespace.clone().map(Table::new);
         let has_table = run_blocking(|| table.as_ref().is_some_and(Table::exists));
-        let stored = store.load::<Workloads>(DOCUMENT).unwrap_or_else(|error| {
+        let stored = store.load::<StoredWorkloads>(DOCUMENT).unwrap_or_else(|error| {
             warn!(%error, "failed to read the stored labels; ports stay closed until Docker reports them");
             None
         });

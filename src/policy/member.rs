@@ -73,7 +73,7 @@ pub struct Decision {
 impl Member {
     pub(super) fn new(port: &Port, workload: &Workload) -> Self {
         let access = &port.access;
-        // The driver has validated the option. If the state file was edited, allow nobody.
+        // The driver has validated the option. If the stored value is invalid, deny all sources.
         let option = access
             .allow
             .as_ref()

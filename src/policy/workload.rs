@@ -1,4 +1,4 @@
-//! What a container's labels say about it: who it is, and who may connect to it.
+//! A container's identity and inbound policy, parsed from its labels.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -15,7 +15,7 @@ ATTEMPT_INTERVAL, SEARCH_INTERVAL = 0.2, 1
 class Intruder:
     """Connects to the private port from every container that is not trusted.
 
-    Only protected containers listen there, so any success is a violation, whoever has the address.
+    Only protected containers listen there, so any successful connection is a violation.
     """
 
     def __init__(self, lab):

@@ -32,7 +32,7 @@ const DEPARTED_LIFETIME: Duration = Duration::from_secs(60);
 const MAX_DEPARTED: usize = 1024;
 
 /// The workloads of the local endpoints, which are stored while the table exists.
-pub(super) type Workloads = BTreeMap<EndpointId, Workload>;
+pub(super) type StoredWorkloads = BTreeMap<EndpointId, Workload>;
 
 /// The policy of all segments, as this host knows it.
 #[derive(Debug)]
@@ -98,7 +98,12 @@ impl PolicyState {
     ///
     /// If the kernel `has_table`, a port without a stored workload may be protected, and stays
     /// closed until Docker reports its labels.
-    pub(super) fn new(me: PeerId, ports: &Ports, mut stored: Workloads, has_table: bool) -> Self {
+    pub(super) fn new(
+        me: PeerId,
+        ports: &Ports,
+        mut stored: StoredWorkloads,
+        has_table: bool,
+    ) -> Self {
         let mut state = Self {
             me,
             local: BTreeMap::new(),
@@ -336,7 +341,7 @@ impl PolicyState {
     }
 
     /// Returns the workloads to store, if they have changed since the last call.
-    pub(super) fn take_workloads(&mut self) -> Option<Workloads> {
+    pub(super) fn take_workloads(&mut self) -> Option<StoredWorkloads> {
         let locals = self.local.values().filter(|_| !self.ports.is_empty());
         let workloads = locals.map(|local| (local.endpoint.clone(), local.workload.clone()));
         std::mem::take(&mut self.are_workloads_changed).then(|| workloads.collect())

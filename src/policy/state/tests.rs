@@ -15,7 +15,7 @@ impl TestHost {
     pub(in crate::policy) fn new(number: u8) -> Self {
         let me = PeerId::from_bytes([number; 16]);
         Self {
-            state: PolicyState::new(me, &Ports::new(), Workloads::new(), false),
+            state: PolicyState::new(me, &Ports::new(), StoredWorkloads::new(), false),
             ports: Ports::new(),
             now: Instant::now(),
         }
@@ -189,8 +189,8 @@ fn after_a_restart_a_port_without_a_stored_workload_is_closed_if_there_is_a_tabl
         restored.local["vpe1"].member,
         server.state.local["vpe1"].member
     );
-    assert!(restart(Workloads::new(), true).is_protected(&endpoint(1)));
-    assert!(!restart(Workloads::new(), false).is_protected(&endpoint(1)));
+    assert!(restart(StoredWorkloads::new(), true).is_protected(&endpoint(1)));
+    assert!(!restart(StoredWorkloads::new(), false).is_protected(&endpoint(1)));
 }
 
 #[test]
