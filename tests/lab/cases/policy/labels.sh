@@ -78,3 +78,12 @@ check
 
 d 1 rm -f db >/dev/null
 for number in 1 2; do wait_for 20 has_no_policy_table $number; done
+
+# The network's options apply to containers without labels, and a label overrides its audit mode.
+network 1 trial --subnet 10.41.0.0/16 -o "$ALLOW=none" -o works.weave.audit=true
+run 1 visitor trial
+server 1 observed trial --ip 10.41.0.10
+server 1 enforced trial --ip 10.41.0.11 --label works.weave.audit=false
+assert_allowed 1 visitor tcp 10.41.0.10 80
+wait_for 5 has_flow 1 'visitor observed 80/tcp audited'
+assert_denied 1 visitor tcp 10.41.0.11 80
