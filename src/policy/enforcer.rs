@@ -585,3 +585,51 @@ impl Enforcer {
         })
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool};
+    use crate::policy::ALLOW;
+    use crate::policy::workload::tests::workload;
+
+    #[tokio::test]
+    async fn only_protected_containers_are_rejected_if_rules_cannot_be_installed() {
+        let dir = tempfile::tempdir().unwrap();
+        let networks = Networks::in_memory(dir.path());
+        let enforcer = Enforcer::in_memory(networks.clone());
+        let network: NetworkId = "n1".parse().unwrap();
+        let spec = NetworkSpec {
+            id: network.clone(),
+            pools: vec![Pool {
+                subnet: "10.5.0.0/16".parse().unwrap(),
+                gateway: None,
+            }],
+            options: NetworkOptions::default(),
+        };
+        networks.create(spec).await.unwrap();
+        let start = async |number: u8, workload| {
+            let endpoint: EndpointId = format!("e{number}").parse().unwrap();
+            let spec = EndpointSpec {
+                network: network.clone(),
+                endpoint: endpoint.clone(),
+                ipv4: Some(format!("10.5.0.{number}/16").parse().unwrap()),
+                ipv6: None,
+                mac: None,
+                wants_multicast: None,
+            };
+            networks.create_endpoint(spec).await.unwrap();
+            let sandbox = Some(format!("/ns/{number}").into());
+            let joined = networks.join(network.clone(), endpoint.clone(), sandbox);
+            joined.await.unwrap();
+            enforcer.admit(&endpoint, workload).await
+        };
+
+        let protected = start(2, workload("db", &[(ALLOW, "api")])).await;
+        assert!(
+            matches!(protected, Err(AdmitError::Kernel(_))),
+            "{protected:?}"
+        );
+        start(3, workload("api", &[])).await.unwrap();
+    }
+}
