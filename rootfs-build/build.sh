@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the static binary and assembles the bundle for `docker plugin create` in plugin/.
 # BINARY=path uses a prebuilt static binary. ARCH=amd64 or arm64 selects the target (default:
-# native).
+# native). PROFILE=quick builds without optimisation (default: release).
 set -euo pipefail
 shopt -s inherit_errexit
 
@@ -10,7 +10,13 @@ cd "$(dirname "$0")/.."
 fail() { echo "plugin: $*" >&2; exit 1; }
 
 build() {
-  local cargo_version target host
+  local cargo_version target host profile=${PROFILE:-release}
+  case $profile in
+    release) echo 'Building the optimised binary. The first build takes about 10 minutes on two cores.' >&2 ;;
+    quick) echo 'Building an unoptimised binary. The first build takes about 3 minutes on two cores.' >&2 ;;
+    *) fail "expected PROFILE=release or PROFILE=quick, got '$profile'" ;;
+  esac
+
   command -v cargo >/dev/null || fail "cargo is missing: run 'make deps'"
   cargo_version=$(cargo --version | cut -d' ' -f2)
   [[ $(printf '%s\n' 1.95 "$cargo_version" | sort -V | head -n 1) == 1.95 ]] ||
@@ -31,8 +37,8 @@ build() {
   fi
   # An explicit target keeps the flag from applying to build scripts and procedural macros.
   RUSTFLAGS="-C target-feature=+crt-static" \
-    cargo build --release --locked --bin weave --target "$target" >&2
-  echo "${CARGO_TARGET_DIR:-target}/$target/release/weave"
+    cargo build --profile "$profile" --locked --bin weave --target "$target" >&2
+  echo "${CARGO_TARGET_DIR:-target}/$target/$profile/weave"
 }
 
 binary=${BINARY:-}
