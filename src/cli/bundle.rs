@@ -12,16 +12,16 @@ use crate::docker::engine::{Engine, EngineError, Plugin};
 use crate::linux::dockerd_mounts;
 
 /// The plugin's manifest.
-const MANIFEST: &str = include_str!("../../config.json");
+pub(super) const MANIFEST: &str = include_str!("../../config.json");
 
 /// Environment variables by name.
 pub(super) type Variables = BTreeMap<String, String>;
 
 /// Returns the request body for `POST /plugins/create`. Docker creates the mount points itself.
-pub(super) fn archive(program: &[u8]) -> io::Result<Vec<u8>> {
+pub(super) fn archive(manifest: &str, program: &[u8]) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
     for (path, mode, content) in [
-        ("config.json", 0o644, MANIFEST.as_bytes()),
+        ("config.json", 0o644, manifest.as_bytes()),
         ("rootfs/weave", 0o755, program),
     ] {
         let mut header = tar::Header::new_ustar();
@@ -53,10 +53,19 @@ pub(super) async fn has_program(
     engine: &Engine,
     paths: &Paths,
 ) -> Result<bool, EngineError> {
+    let installed = self::program(plugin, engine, paths).await?;
+    Ok(installed.is_some_and(|installed| installed == program))
+}
+
+/// Returns the plugin's executable, or `None` if it cannot be read.
+pub(super) async fn program(
+    plugin: &Plugin,
+    engine: &Engine,
+    paths: &Paths,
+) -> Result<Option<Vec<u8>>, EngineError> {
     let data_root = engine.info().await?.docker_root_dir;
     let plugins = dockerd_mounts::resolve(&paths.resolve(Path::new(&data_root))).join("plugins");
-    let installed = fs::read(plugins.join(&plugin.id).join("rootfs/weave"));
-    Ok(installed.is_ok_and(|installed| installed == program))
+    Ok(fs::read(plugins.join(&plugin.id).join("rootfs/weave")).ok())
 }
 
 #[cfg(test)]
@@ -69,7 +78,7 @@ mod tests {
     fn tar_can_extract_the_archive() {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("plugin.tar");
-        fs::write(&file, archive(b"#!/bin/sh\n").unwrap()).unwrap();
+        fs::write(&file, archive(MANIFEST, b"#!/bin/sh\n").unwrap()).unwrap();
         let unpacked = Command::new("tar")
             .arg("-C")
             .arg(dir.path())

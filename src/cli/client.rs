@@ -1,7 +1,6 @@
 //! HTTP client for the daemon's control socket.
 
 use std::io;
-use std::path::PathBuf;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +12,9 @@ use tokio::time::timeout;
 
 use super::error::CommandError;
 use crate::common::http_client::{self, RequestError};
+use crate::config::Paths;
 use crate::control::{COMMAND_TIMEOUT, Command, PolicyCommand};
+use crate::daemon::failed_start;
 use crate::status::Report;
 use crate::status::render::Section;
 
@@ -23,13 +24,15 @@ const TIMEOUT: Duration = COMMAND_TIMEOUT.saturating_add(Duration::from_secs(3))
 /// A client of the daemon. Each request opens a new connection.
 #[derive(Debug)]
 pub(super) struct Client {
-    path: PathBuf,
+    paths: Paths,
 }
 
 impl Client {
-    /// Creates a client for the socket at `path`, without connecting.
-    pub(super) fn new(path: PathBuf) -> Self {
-        Self { path }
+    /// Creates a client for this host's control socket, without connecting.
+    pub(super) fn new(paths: &Paths) -> Self {
+        Self {
+            paths: paths.clone(),
+        }
     }
 
     /// Sends a GET request and returns the body of the response.
@@ -89,8 +92,9 @@ impl Client {
         let failed =
             |reason: String| CommandError::Failed(format!("request to {url} failed: {reason}"));
         let request = request.map_err(|error| failed(error.to_string()))?;
+        let path = self.paths.control_socket();
         let exchange = async {
-            let response = http_client::request(&self.path, request).await;
+            let response = http_client::request(&path, request).await;
             let response = response.map_err(|error| match error {
                 RequestError::NotConnected(reason) => self.unreachable(reason),
                 RequestError::Broken(error) => failed(error.to_string()),
@@ -108,7 +112,7 @@ impl Client {
                 "the daemon did not respond within {} s on {}\n\
                  to check its log, run: weave logs",
                 TIMEOUT.as_secs(),
-                self.path.display()
+                path.display()
             )));
         };
         let (status, text) = result?;
@@ -122,10 +126,15 @@ impl Client {
     }
 
     fn unreachable(&self, reason: io::Error) -> CommandError {
-        let path = self.path.clone();
-        match reason.kind() {
-            io::ErrorKind::PermissionDenied => CommandError::NotRoot { path, reason },
-            _ => CommandError::NotRunning { path, reason },
+        let path = self.paths.control_socket();
+        if reason.kind() == io::ErrorKind::PermissionDenied {
+            return CommandError::NotRoot { path, reason };
+        }
+
+        CommandError::NotRunning {
+            path,
+            reason,
+            failed_start: failed_start::cause(&self.paths),
         }
     }
 }

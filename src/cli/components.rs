@@ -7,6 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use super::client::Client;
 use super::error::CommandError;
+use crate::daemon::DATAPATH_WARNING_PREFIX;
 use crate::dns::{self, DnsStatus};
 use crate::docker::engine::Engine;
 use crate::ipam::pools::DEFAULT_NETWORK;
@@ -29,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The components to wait for.
 #[derive(Debug, Default)]
 pub(super) struct Components<'a> {
-    /// The mesh listener, and weaveDNS if it is enabled.
+    /// The datapath, the mesh listener, and weaveDNS if it is enabled.
     pub(super) core: bool,
     /// The network and IPAM driver sockets.
     pub(super) drivers: bool,
@@ -92,7 +93,7 @@ impl Components<'_> {
             {
                 let lines: Vec<_> = failures.into_iter().map(|f| f.message).collect();
                 return Err(CommandError::Failed(format!(
-                    "the daemon is running, but these components are not serving:\n  {}",
+                    "the daemon started, but these components are not serving:\n  {}",
                     lines.join("\n  ")
                 )));
             }
@@ -107,12 +108,13 @@ impl Components<'_> {
                 let remedy = "free the port, or change --port or --host";
                 failures.push(Failure::listener("mesh", cause, remedy, false));
             }
+            failures.extend(datapath_failure(report));
             failures.extend(dns_failure(report));
         }
         if self.drivers {
             failures.extend(report.plugin_sockets.iter().filter_map(|socket| {
                 let component = format!("driver socket {}", socket.path);
-                let remedy = "stop the program that uses the socket, or run `weave stop-plugin`";
+                let remedy = "stop the program that uses the socket, or launch with --plugin=false";
                 Some(Failure::listener(
                     &component,
                     socket.error.as_ref()?,
@@ -149,6 +151,14 @@ impl Components<'_> {
     }
 }
 
+fn datapath_failure(report: &Report) -> Option<Failure> {
+    report.warnings.iter().find_map(|warning| {
+        let cause = warning.message.strip_prefix(DATAPATH_WARNING_PREFIX)?;
+        let remedy = &warning.remedy;
+        Some(Failure::new("datapath", cause, remedy, Duration::ZERO))
+    })
+}
+
 fn dns_failure(report: &Report) -> Option<Failure> {
     let cause = report.dns.as_ref()?.listening.as_ref().err()?;
     // With `dockerd --bridge=none`, there is no bridge to listen on until a container starts.
@@ -165,7 +175,7 @@ fn dns_failure(report: &Report) -> Option<Failure> {
 }
 
 fn proxy_failures(report: &Report) -> Vec<Failure> {
-    let remedy = "correct -H and the TLS flags of `weave launch`, or run `weave stop-proxy`";
+    let remedy = "correct -H and the TLS flags of `weave launch`, or launch with --proxy=false";
     let Some(proxy) = &report.proxy else {
         return vec![Failure::listener("API proxy", "not started", remedy, true)];
     };

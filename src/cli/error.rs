@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use thiserror::Error;
 
-use super::{FAILED, NOT_RUNNING, USAGE};
+use super::{FAILED, NOT_RUNNING, USAGE, advice};
 use crate::common::store::StoreError;
 use crate::config::InvalidSetting;
 use crate::docker::engine::EngineError;
@@ -15,21 +15,26 @@ use crate::docker::engine::EngineError;
 pub(super) enum CommandError {
     /// No daemon listens on the control socket.
     #[error(
-        "the daemon is not running: {}: {reason}\n\
-         to start it, run: weave launch",
-        path.display()
+        "the daemon is not running: {}\nto start it, run: weave launch",
+        match failed_start {
+            Some(cause) => format!("the plugin failed to start: {cause}"),
+            None => format!("{}: {reason}", path.display()),
+        }
     )]
     NotRunning {
         /// The path of the control socket.
         path: PathBuf,
         /// The error from connecting to the socket.
         reason: io::Error,
+        /// Why the plugin could not start the daemon, if it tried.
+        failed_start: Option<String>,
     },
     /// The user may not open the control socket, which only root can access.
     #[error(
         "cannot connect to the daemon: {}: {reason}\n\
-         this command requires root; try: sudo weave ...",
-        path.display()
+         this command requires root; {}",
+        path.display(),
+        advice::as_root("weave ...")
     )]
     NotRoot {
         /// The path of the control socket.

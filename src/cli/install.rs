@@ -1,5 +1,6 @@
 //! Installs the managed plugin in Docker, and waits until its daemon responds.
 
+use std::fmt::Display;
 use std::fs::{File, TryLockError};
 use std::io;
 use std::time::Duration;
@@ -9,10 +10,12 @@ use tokio::time::{Instant, sleep};
 use super::bundle::{self, Variables};
 use super::client::Client;
 use super::error::CommandError;
-use super::terminal;
+use super::{advice, terminal};
 use crate::common::store::{Store, StoreError};
 use crate::config::{Paths, RawSettings};
+use crate::control::socket;
 use crate::daemon::log_file::{LogReader, tail};
+use crate::daemon::supervisor::CRASH_MESSAGE;
 use crate::docker::engine::{Engine, EngineError, Plugin};
 
 /// Name of the plugin and its drivers. A plugin from a registry is prefixed with the registry.
@@ -28,6 +31,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Number of log lines to show when the plugin fails to start.
 const LOG_LINES: usize = 20;
+
+/// Number of crashes after which a start counts as failed. A cloned host restarts its daemon once.
+const MAX_CRASHES: usize = 2;
 
 /// How long to retry while Docker is busy with another operation on the plugin.
 const BUSY_TIMEOUT: Duration = Duration::from_secs(120);
@@ -125,29 +131,27 @@ fn is_concurrent_change(error: &EngineError) -> bool {
 }
 
 /// Installs `program` as the plugin, applies `settings`, and starts or restarts it.
+///
+/// Returns a reader for what the new daemon logs.
 pub(super) async fn install(
     engine: &Engine,
     program: &[u8],
     settings: &RawSettings,
     paths: &Paths,
     configured: Configured<'_>,
-) -> Result<(), CommandError> {
+) -> Result<LogReader, CommandError> {
     let first = find(engine, paths).await?;
     // Keep the name of a plugin from a registry, because networks refer to their driver by name.
     let name = first.as_ref().map_or(NAME, |plugin| &plugin.name);
-    let installed = retry(async || {
+
+    retry(async || {
         prepare(engine, name, program, settings, paths).await?;
         if let Some(plugin) = find(engine, paths).await? {
             configured(&plugin)?;
         }
-        enable(engine, name, first.is_none(), paths).await
-    });
-    installed.await.map_err(|error| match error {
-        CommandError::Engine(_) | CommandError::Store(_) => CommandError::Failed(format!(
-            "{error}\nthe settings are saved; run `weave launch` again to apply them"
-        )),
-        error => error,
+        enable(engine, name, paths).await
     })
+    .await
 }
 
 /// Ensures that a disabled plugin with this executable and these settings exists.
@@ -174,7 +178,7 @@ async fn prepare(
     }
     if !is_same {
         terminal::progress("creating the plugin");
-        let archive = bundle::archive(program)?;
+        let archive = bundle::archive(bundle::MANIFEST, program)?;
         engine.create_plugin(name, archive.into()).await?;
     }
     let environment: Vec<String> = variables(settings)
@@ -184,38 +188,33 @@ async fn prepare(
     Ok(engine.set_plugin(name, &environment).await?)
 }
 
-/// Enables the plugin. If a first installation fails to start, it is removed again.
-async fn enable(
-    engine: &Engine,
-    name: &str,
-    is_first: bool,
-    paths: &Paths,
-) -> Result<(), CommandError> {
+/// Enables the plugin, and returns a reader for what it logs.
+async fn enable(engine: &Engine, name: &str, paths: &Paths) -> Result<LogReader, CommandError> {
     terminal::progress("starting the daemon");
-    // Skip the previous daemon's lines, so that a failure shows only output from this start.
-    let mut log = LogReader::new(paths.plugin_log());
-    let _ = log.read();
-    let error = match engine.enable_plugin(name).await {
-        Err(error) if !error.is_conflict() => error,
-        enabled => return Ok(enabled?),
-    };
-    let mut text = format!("the plugin failed to start: {error}\n{}", log_tail(log));
-    if is_first {
-        // Report the original error even if the cleanup fails.
-        let _ = engine.remove_plugin(name).await;
-    } else {
-        text += "\nthe plugin is disabled: containers cannot start on its networks until \
-                 `weave launch` succeeds";
+    let mut log = log_from_now(paths);
+
+    match engine.enable_plugin(name).await {
+        Ok(()) => Ok(log),
+        Err(error) if error.is_conflict() => Err(error.into()),
+        Err(error) => Err(failed_start(&error, &log.read().unwrap_or_default())),
     }
-    Err(CommandError::Failed(text))
 }
 
-/// Returns the last unread lines of the plugin's log, formatted for an error message.
-fn log_tail(mut log: LogReader) -> String {
-    match tail(&log.read().unwrap_or_default(), LOG_LINES).trim_end() {
-        "" => "for details, see Docker's log: journalctl -u docker".to_owned(),
-        lines => format!("last lines of `weave logs`:\n{lines}"),
-    }
+/// Returns a reader that skips what earlier daemons have logged.
+pub(super) fn log_from_now(paths: &Paths) -> LogReader {
+    let mut log = LogReader::new(paths.plugin_log());
+    // An unreadable log has nothing to skip.
+    let _ = log.read();
+    log
+}
+
+/// Builds the error for a failed start from its cause and the end of its `log`.
+fn failed_start(cause: &dyn Display, log: &str) -> CommandError {
+    let details = match tail(log, LOG_LINES).trim_end() {
+        "" => format!("for details, {}", advice::docker_log()),
+        lines => format!("last lines of its log:\n{lines}"),
+    };
+    CommandError::Failed(format!("the plugin failed to start: {cause}\n{details}"))
 }
 
 /// Fails if the running daemon is newer than this executable.
@@ -239,35 +238,69 @@ fn parse_version(version: &str) -> Vec<u64> {
 /// Fails if a daemon other than the plugin is running.
 pub(super) async fn check_no_other_daemon(client: &Client) -> Result<(), CommandError> {
     if client.get("/healthz").await.is_ok() {
-        return Err(CommandError::Failed(
+        return Err(CommandError::Failed(format!(
             "cannot launch the plugin: another Weave daemon is already running on this host\n\
-             to inspect it, run: weave status\n\
-             if it is a service, stop it with: systemctl disable --now weave\n\
-             if it is a container from an earlier version, remove it with: docker rm -f weave"
-                .to_owned(),
-        ));
+             to inspect it, run: weave status\n{}",
+            advice::stop_service("disable --now")
+        )));
     }
     Ok(())
 }
 
-pub(super) async fn wait_for_daemon(client: &Client, paths: &Paths) -> Result<(), CommandError> {
+/// Waits until the daemon responds, or until it is clear from the plugin or its `log` that it
+/// will not.
+pub(super) async fn wait_for_daemon(
+    client: &Client,
+    mut log: LogReader,
+) -> Result<(), CommandError> {
     let deadline = Instant::now() + READY_TIMEOUT;
-    while let Err(error) = client.get("/healthz").await {
-        if Instant::now() > deadline {
-            let text = format!(
-                "timed out waiting for the daemon to start: {error}\n{}",
-                log_tail(LogReader::new(paths.plugin_log()))
-            );
-            return Err(CommandError::Failed(text));
+    let mut logged = String::new();
+    loop {
+        let error = match client.get("/healthz").await {
+            Ok(_) => return Ok(()),
+            Err(CommandError::NotRunning {
+                failed_start: Some(cause),
+                ..
+            }) => {
+                let text = format!("the plugin failed to start: {cause}");
+                return Err(CommandError::Failed(text));
+            }
+            Err(error) => error,
+        };
+
+        logged += &log.read().unwrap_or_default();
+        if let Some(cause) = failure_in_log(&logged) {
+            return Err(failed_start(&cause, &logged));
         }
+        if Instant::now() > deadline {
+            return Err(failed_start(&format!("timed out: {error}"), &logged));
+        }
+
         sleep(POLL_INTERVAL).await;
     }
-    Ok(())
+}
+
+/// Returns why the daemon will not respond, if its log shows that.
+fn failure_in_log(log: &str) -> Option<&'static str> {
+    if log.matches(CRASH_MESSAGE).count() >= MAX_CRASHES {
+        Some("the daemon keeps crashing")
+    } else if log.contains(socket::WARNING_PREFIX) {
+        Some("the daemon has no control socket")
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_single_restart_is_not_a_failed_start() {
+        let crash = format!("{CRASH_MESSAGE} (signal: 6); restarting it\n");
+        assert_eq!(failure_in_log(&crash), None);
+        assert!(failure_in_log(&crash.repeat(2)).is_some());
+    }
 
     #[test]
     fn versions_are_compared_numerically() {

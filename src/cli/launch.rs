@@ -2,6 +2,7 @@
 //!
 //! Launch validates its input, applies it, and verifies the result against the daemon's report.
 //! It succeeds only if the daemon runs with the requested settings and all components are serving.
+//! Otherwise it restores what it has changed.
 
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
@@ -17,15 +18,17 @@ use super::docker_host::DockerHost;
 use super::error::CommandError;
 use super::install::{self, NAME, VERSION};
 use super::peer_report::{self, PeerLine};
+use super::rollback::Snapshot;
 use super::saved_settings::{self, SavedSettings};
-use super::{bundle, docker_env, preflight, terminal};
-use crate::common::store::{self, Store};
+use super::{advice, bundle, docker_env, preflight, terminal};
+use crate::common::store::{self, Store, StoreError};
 use crate::common::types::Secret;
 use crate::config::{
     DockerSocket, ENABLED_BY_LAUNCH, PasswordState, Paths, PeerAddress, ProxyAddress, RawSettings,
     SettingArgs, Settings, Source, TlsSource,
 };
-use crate::control::{Command, Component, Targets};
+use crate::control::{Command, Component, OVERRIDE_DOCUMENTS, Targets};
+use crate::daemon::failed_start;
 use crate::docker::engine::{Engine, Plugin, daemon_tls};
 use crate::status::Report;
 use crate::status::report::no_password;
@@ -65,16 +68,20 @@ impl Launch {
     ) -> Result<(), CommandError> {
         terminal::notices(self.settings.validate(std::env::vars_os())?);
         if !nix::unistd::geteuid().is_root() {
-            let text = "launching the plugin requires root (rootless Docker and Podman are not \
-                        supported)\ntry: sudo weave launch";
-            return Err(CommandError::Failed(text.to_owned()));
+            return Err(CommandError::Failed(format!(
+                "launching the plugin requires root (rootless Docker and Podman are not \
+                 supported)\n{}",
+                advice::as_root("weave launch")
+            )));
         }
+
         let environment = std::env::vars_os().filter_map(|(name, value)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))
         });
         let requested = RawSettings::new(environment, &self.settings.arguments());
         let (given, _) = requested.load(paths);
         warn_ignored(&requested);
+
         let docker = DockerHost::connect(given.docker_socket.clone(), paths, client).await?;
         let paths = &paths.clone().with_docker_socket(Some(&docker.socket));
         let store = Store::open(paths.state())?;
@@ -92,9 +99,37 @@ impl Launch {
         let previous = launcher.previous_settings(&requested, &given, &docker.socket);
         // Naming peers replaces those that `weave connect` added.
         let reset_targets = !given.peers.is_empty() && self.resume != Some(true);
-        let settings = launcher.apply(&requested, &previous, reset_targets).await?;
-        install::wait_for_daemon(client, paths).await?;
+        let plan = launcher.plan(&requested, &previous, reset_targets).await?;
+        let switches = self.switches(parts, &requested, &given, &plan.wanted.load(paths).0);
 
+        if !plan.needs_restart {
+            // The plugin's settings may have been changed with `docker plugin set`.
+            if let Some(plugin) = &launcher.plugin {
+                launcher.save_applied(&plan, plugin)?;
+            }
+            install::wait_for_daemon(client, install::log_from_now(paths)).await?;
+            return launcher.verify(&plan, switches).await;
+        }
+
+        let snapshot = launcher.snapshot().await?;
+        let launched = async {
+            launcher.restart(&plan).await?;
+            launcher.verify(&plan, switches).await
+        };
+        match launched.await {
+            Ok(()) => Ok(()),
+            Err(error) => Err(snapshot.roll_back(error, client).await),
+        }
+    }
+
+    /// Returns which components this launch enables or disables.
+    fn switches(
+        &self,
+        parts: Option<bool>,
+        requested: &RawSettings,
+        given: &Settings,
+        settings: &Settings,
+    ) -> Switches {
         // Configuring a component implies a request for it, even after `weave stop-proxy`.
         let configures_drivers = ["WEAVE_LEGACY_SOCKETS", "WEAVE_DEFAULT_NETWORK"]
             .iter()
@@ -102,41 +137,11 @@ impl Launch {
         let needs_drivers = settings.default_network || !settings.legacy_sockets.is_empty();
         let implied_drivers = configures_drivers.then_some(needs_drivers);
         let implied_proxy = (!given.proxy_listen.is_empty()).then_some(true);
-        let drivers = switch(
-            client,
-            Component::Plugin,
-            self.plugin.or(parts).or(implied_drivers),
-        )
-        .await?;
-        let proxy = switch(
-            client,
-            Component::Proxy,
-            self.proxy.or(parts).or(implied_proxy),
-        )
-        .await?;
 
-        let components = Components {
-            core: true,
-            drivers: true,
-            proxy,
-            network: (drivers && settings.default_network)
-                .then(|| (&docker.engine, settings.default_subnet())),
-        };
-        let serving = components.wait(client).await;
-        let targets = Targets::load(&launcher.store)?;
-        let peers: Vec<PeerAddress> = targets
-            .wanted(&settings.peers)
-            .chain(targets.added())
-            .cloned()
-            .collect();
-        let (report, lines) = peer_report::wait(client, &peers).await?;
-        for line in &lines {
-            terminal::print(&format!("peer {}\n", line.text))?;
+        Switches {
+            drivers: self.plugin.or(parts).or(implied_drivers),
+            proxy: self.proxy.or(parts).or(implied_proxy),
         }
-        print_warnings(&report, &lines, &settings, &docker.engine).await?;
-        serving?;
-        verify_settings(&settings, &report)?;
-        Ok(terminal::print(&next_steps(&peers, drivers, proxy))?)
     }
 }
 
@@ -145,7 +150,7 @@ pub(super) async fn setup(paths: &Paths, client: &Client) -> Result<(), CommandE
     let engine = DockerHost::from_env(paths, client).await?.engine;
     install::retry(async || {
         if install::find(&engine, paths).await?.is_none() {
-            let archive = bundle::archive(&fs::read("/proc/self/exe")?)?;
+            let archive = bundle::archive(bundle::MANIFEST, &fs::read("/proc/self/exe")?)?;
             engine.create_plugin(NAME, archive.into()).await?;
         }
         Ok(())
@@ -166,13 +171,32 @@ pub(super) async fn stop(paths: &Paths, client: &Client) -> Result<(), CommandEr
         return Ok(());
     }
     match client.get("/healthz").await {
-        Ok(_) => Err(CommandError::Failed(
-            "the running daemon is not the plugin\n\
-             to stop the service, run: systemctl stop weave"
-                .to_owned(),
-        )),
+        Ok(_) => Err(CommandError::Failed(format!(
+            "the running daemon is not the plugin\n{}",
+            advice::stop_service("stop")
+        ))),
         Err(_) => Ok(terminal::print("weave is not running\n")?),
     }
+}
+
+/// Whether to enable each optional component. `None` keeps its state.
+#[derive(Debug, Clone, Copy)]
+struct Switches {
+    drivers: Option<bool>,
+    proxy: Option<bool>,
+}
+
+/// The validated outcome that a launch aims for.
+struct Plan {
+    /// This executable.
+    program: Vec<u8>,
+    /// The settings to give to the plugin.
+    wanted: RawSettings,
+    password: Option<PasswordFile>,
+    /// Whether to forget the changes made by `weave connect` and `weave forget`.
+    reset_targets: bool,
+    /// `false` if the plugin already runs this executable with these settings.
+    needs_restart: bool,
 }
 
 /// The state of the host at the start of a launch, read while holding the launch lock.
@@ -185,7 +209,7 @@ struct Launcher<'a> {
     plugin: Option<Plugin>,
 }
 
-impl Launcher<'_> {
+impl<'a> Launcher<'a> {
     /// Returns the settings that apply wherever this launch does not specify any.
     fn previous_settings(
         &self,
@@ -219,16 +243,18 @@ impl Launcher<'_> {
         previous.or(RawSettings::new([], &implied_listeners(given, self.paths)))
     }
 
-    /// Validates the settings, and restarts the plugin with them unless it already runs with them.
-    /// Returns the settings that the daemon is expected to report.
-    async fn apply(
+    /// Validates the settings and compares them with the plugin's. Changes nothing.
+    async fn plan(
         &self,
         requested: &RawSettings,
         previous: &RawSettings,
         reset_targets: bool,
-    ) -> Result<Settings, CommandError> {
-        let (paths, plugin) = (self.paths, self.plugin.as_ref());
+    ) -> Result<Plan, CommandError> {
+        let paths = self.paths;
+        let plugin = self.plugin.as_ref();
         let settings = preflight::check_settings(requested, previous, paths)?;
+        preflight::check_shared_files(paths)?;
+
         let program = fs::read("/proc/self/exe")?;
         let running = plugin.filter(|plugin| plugin.enabled);
         let is_same_program = match running {
@@ -240,6 +266,7 @@ impl Launcher<'_> {
             Some(_) => install::check_not_downgrade(self.client).await?,
             None => install::check_no_other_daemon(self.client).await?,
         }
+
         let current = running.map(saved_settings::variables);
         let current_settings = current
             .clone()
@@ -253,34 +280,98 @@ impl Launcher<'_> {
         if let Some(password) = &password {
             wanted = wanted.with_password_file(&password.name);
         }
-        let modified = || password.as_ref().and_then(PasswordFile::modified);
+
+        let modified = password.as_ref().and_then(PasswordFile::modified);
         let reset_targets = reset_targets && !Targets::load(&self.store)?.is_empty();
         let is_up_to_date = is_same_program
             && current == Some(install::variables(&wanted))
             && self.saved.is_applied_to(plugin)
-            && self.saved.has_password_version(modified())
+            && self.saved.has_password_version(modified)
             && password.as_ref().is_none_or(PasswordFile::is_written)
-            && !reset_targets;
-        if is_up_to_date {
-            // The plugin's settings may have been changed with `docker plugin set`.
-            if let Some(plugin) = running {
-                SavedSettings::applied(&wanted, plugin, modified()).save(&self.store)?;
-            }
-            return Ok(wanted.load(paths).0);
-        }
+            && !reset_targets
+            && failed_start::cause(paths).is_none();
 
+        Ok(Plan {
+            program,
+            wanted,
+            password,
+            reset_targets,
+            needs_restart: !is_up_to_date,
+        })
+    }
+
+    /// Records everything that [`Self::restart`] and [`Self::verify`] change.
+    async fn snapshot(&self) -> Result<Snapshot<'a>, CommandError> {
+        let mut files = vec![
+            self.paths.resolve(Path::new(PASSWORD_FILE)),
+            self.store.path(saved_settings::DOCUMENT),
+        ];
+        files.extend(OVERRIDE_DOCUMENTS.map(|name| self.store.path(name)));
+
+        Snapshot::take(self.engine, self.paths, self.plugin.clone(), files).await
+    }
+
+    /// Starts or restarts the plugin as planned, and waits until the daemon responds.
+    async fn restart(&self, plan: &Plan) -> Result<(), CommandError> {
         // From here on, the next launch completes this one if it is interrupted.
-        SavedSettings::pending(&wanted, plugin).save(&self.store)?;
-        if let Some(password) = &password {
+        SavedSettings::pending(&plan.wanted, self.plugin.as_ref()).save(&self.store)?;
+        if let Some(password) = &plan.password {
             password.write()?;
         }
-        if reset_targets {
+        if plan.reset_targets {
             Targets::forget_all(&self.store)?;
         }
-        let configured =
-            |plugin: &Plugin| SavedSettings::applied(&wanted, plugin, modified()).save(&self.store);
-        install::install(self.engine, &program, &wanted, paths, &configured).await?;
-        Ok(wanted.load(paths).0)
+
+        let configured = |plugin: &Plugin| self.save_applied(plan, plugin);
+        let log = install::install(
+            self.engine,
+            &plan.program,
+            &plan.wanted,
+            self.paths,
+            &configured,
+        )
+        .await?;
+        install::wait_for_daemon(self.client, log).await
+    }
+
+    fn save_applied(&self, plan: &Plan, plugin: &Plugin) -> Result<(), StoreError> {
+        let modified = plan.password.as_ref().and_then(PasswordFile::modified);
+        SavedSettings::applied(&plan.wanted, plugin, modified).save(&self.store)
+    }
+
+    /// Applies the switches, checks that the daemon serves with the planned settings, and prints
+    /// the outcome.
+    async fn verify(&self, plan: &Plan, switches: Switches) -> Result<(), CommandError> {
+        let client = self.client;
+        let (settings, _) = plan.wanted.load(self.paths);
+        let drivers = switch(client, Component::Plugin, switches.drivers).await?;
+        let proxy = switch(client, Component::Proxy, switches.proxy).await?;
+
+        let mut components = Components {
+            core: true,
+            drivers: true,
+            proxy,
+            network: None,
+        };
+        if drivers && settings.default_network {
+            components.network = Some((self.engine, settings.default_subnet()));
+        }
+        components.wait(client).await?;
+
+        let targets = Targets::load(&self.store)?;
+        let peers: Vec<PeerAddress> = targets
+            .wanted(&settings.peers)
+            .chain(targets.added())
+            .cloned()
+            .collect();
+        let (report, lines) = peer_report::wait(client, &peers).await?;
+        for line in &lines {
+            terminal::print(&format!("peer {}\n", line.text))?;
+        }
+        print_warnings(&report, &lines, &settings, self.engine).await?;
+
+        verify_settings(&settings, &report)?;
+        Ok(terminal::print(&next_steps(&peers, drivers, proxy))?)
     }
 }
 
@@ -388,15 +479,15 @@ fn verify_settings(expected: &Settings, report: &Report) -> Result<(), CommandEr
         let actual = report.setting(&setting.setting).unwrap_or("unknown");
         if setting.source != Source::Default && actual != setting.value {
             return Err(CommandError::Failed(format!(
-                "the daemon did not apply {}: expected '{}', but it uses '{actual}'\n\
-                 see `weave status settings`",
+                "the daemon did not apply {}: expected '{}', but it uses '{actual}'",
                 setting.setting, setting.value
             )));
         }
     }
     // A password file that the daemon cannot read shows up only here.
     if report.setting("WEAVE_PASSWORD") != Some(&expected.password_state.to_string()) {
-        let text = "the daemon did not apply the password setting\nsee `weave status settings`";
+        let text = "the daemon did not apply the password setting; check that dockerd can read the \
+                    password file";
         return Err(CommandError::Failed(text.to_owned()));
     }
     Ok(())

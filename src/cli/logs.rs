@@ -10,14 +10,13 @@ use nix::poll::{PollFd, PollFlags, poll};
 use tokio::net::UnixStream;
 
 use super::error::CommandError;
-use super::terminal;
+use super::{advice, terminal};
 use crate::config::Paths;
+use crate::daemon::failed_start;
 use crate::daemon::log_file::{LogReader, tail};
 
 /// Interval between checks for new lines, in milliseconds.
 const POLL_INTERVAL_MS: u16 = 200;
-
-const SERVICE_HINT: &str = "for the log of the systemd service, run: journalctl -u weave";
 
 #[derive(Debug, Args)]
 pub(super) struct Logs {
@@ -34,10 +33,19 @@ impl Logs {
         // A log file would be left over from an earlier run of the plugin.
         if is_standalone_daemon(&paths.control_socket()).await {
             return Err(CommandError::Failed(format!(
-                "the daemon is not running as a plugin, and logs to its standard error\n\
-                 {SERVICE_HINT}"
+                "the daemon is not running as a plugin, and logs to its standard error\n{}",
+                advice::service_log()
             )));
         }
+
+        // The log is missing or outdated, because the supervisor did not get as far as writing it.
+        if let Some(cause) = failed_start::cause(paths) {
+            terminal::print(&format!("the plugin failed to start: {cause}\n"))?;
+            if !self.follow {
+                return Ok(());
+            }
+        }
+
         let path = paths.plugin_log();
         let failed = |error: io::Error| {
             CommandError::Failed(format!("cannot read {}: {error}", path.display()))
@@ -48,7 +56,8 @@ impl Logs {
             let missing = "there is no log: the plugin has not run since the last boot or reset";
             if !self.follow {
                 return Err(CommandError::Failed(format!(
-                    "{missing}\nfor earlier output, run: journalctl -u docker\n{SERVICE_HINT}"
+                    "{missing}\nfor earlier output, {}",
+                    advice::docker_log()
                 )));
             }
             eprintln!("weave: {missing}; waiting for it to start");

@@ -3,6 +3,7 @@
 //! Most subcommands are clients of the daemon's control socket. `weave daemon` and `weave plugin`
 //! run the daemon itself.
 
+mod advice;
 mod bundle;
 mod client;
 mod components;
@@ -25,6 +26,7 @@ mod ps;
 mod remote;
 mod reset;
 mod retired;
+mod rollback;
 mod saved_settings;
 mod start;
 mod status;
@@ -290,7 +292,7 @@ fn command() -> clap::Command {
 }
 
 fn run(cli: Cli, paths: Paths) -> u8 {
-    let client = Client::new(paths.control_socket());
+    let client = Client::new(&paths);
     match cli.command {
         Command::Remote(command) => execute(remote::run(&command, cli.json, &client)),
         Command::Status(command) => execute(command.run(&paths, &client)),

@@ -3,6 +3,7 @@
 use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 
+use super::advice;
 use super::docker_host::is_proxy_address;
 use super::error::CommandError;
 use crate::config::{InvalidSetting, PasswordState, Paths, ProxyAddress, RawSettings, Settings};
@@ -55,6 +56,26 @@ pub(super) fn check_settings(
     Ok(merged)
 }
 
+/// Checks that this command sees the files of the Engine that it talks to.
+///
+/// The plugin and this command share a socket and a password file. They would miss each other if
+/// the Engine's socket came from another machine, or across the boundary of a container.
+pub(super) fn check_shared_files(paths: &Paths) -> Result<(), CommandError> {
+    // dockerd creates the directory at startup.
+    let directory = paths.legacy_plugins();
+    if directory.is_dir() {
+        return Ok(());
+    }
+
+    Err(CommandError::Failed(format!(
+        "nothing was changed, because the Docker Engine at {} does not share this host's files: {} \
+         does not exist\n\
+         run `weave launch` where dockerd runs, which is inside the container for Docker in Docker",
+        paths.docker_socket().display(),
+        directory.display()
+    )))
+}
+
 /// Checks that no other program uses a TCP port that the daemon is about to bind.
 ///
 /// `running` holds the settings of the running daemon, whose ports are released when it restarts.
@@ -77,9 +98,14 @@ pub(super) fn check_ports(
             && !is_held(address.port())
             && TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
         {
+            let remedy = if advice::has_command("ss") {
+                "find it with `ss -ltnp`"
+            } else {
+                "stop it"
+            };
             return Err(CommandError::Failed(format!(
                 "nothing was changed, because another program uses TCP port {}\n\
-                 find it with `ss -ltnp`, or choose another port with {flag}",
+                 {remedy}, or choose another port with {flag}",
                 address.port()
             )));
         }
@@ -103,7 +129,7 @@ fn check_local_addresses(settings: &Settings) -> Result<(), InvalidSetting> {
     ];
     for (flag, ip) in others.into_iter().chain(proxy) {
         if let Some(ip) = ip.filter(|ip| is_foreign(*ip)) {
-            let reason = "this host has no such address; see `ip address`";
+            let reason = "this host has no such address; use the address of one of its interfaces";
             return Err(InvalidSetting::new(flag, Some(&ip.to_string()), reason));
         }
     }

@@ -55,6 +55,7 @@ mod tests {
     use super::*;
     use crate::attach::AttachCommand;
     use crate::common::warnings::Warnings;
+    use crate::config::Paths;
     use crate::config::PeerAddress;
     use crate::control::socket;
     use crate::control::socket::tests::Fake;
@@ -62,14 +63,14 @@ mod tests {
     #[tokio::test]
     async fn commands_reach_the_daemon() {
         let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join("weave/control.sock");
+        let paths = Paths::below(dir.path());
         let fake = Arc::new(Fake::default());
         tokio::spawn(socket::serve(
-            path.clone(),
+            paths.control_socket(),
             fake.clone(),
             Warnings::default(),
         ));
-        let client = Client::new(path);
+        let client = Client::new(&paths);
         let peers: Vec<PeerAddress> = vec!["h1".parse().unwrap(), "[fd00::1]:7".parse().unwrap()];
         while let Err(error) = client.get("/healthz").await {
             assert!(matches!(error, CommandError::NotRunning { .. }), "{error}");

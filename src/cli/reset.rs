@@ -1,6 +1,7 @@
 //! `weave reset`: transfers this host's IP ranges to another peer, and removes the plugin and all
 //! of its state.
 
+use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
 
@@ -9,13 +10,14 @@ use clap::Args;
 use super::client::Client;
 use super::docker_host::DockerHost;
 use super::error::CommandError;
-use super::{containers, install, terminal};
+use super::{advice, containers, install, terminal};
 use crate::attach::AttachCommand;
 use crate::config::Paths;
 use crate::control::Command;
 use crate::datapath::NAMESPACE;
 use crate::docker::engine::Engine;
 use crate::firewall::tables;
+use crate::ipam::pools::DEFAULT_NETWORK;
 use crate::linux::netns::NetNs;
 use crate::reconcile::default_network;
 use crate::reconcile::default_network::LEGACY_DRIVER;
@@ -53,11 +55,11 @@ impl Reset {
         let plugin = install::find(engine, paths).await?;
         let is_enabled = plugin.as_ref().is_some_and(|plugin| plugin.enabled);
         if !is_enabled && client.get("/healthz").await.is_ok() {
-            return Ok(terminal::print(
-                "IP ranges transferred; the daemon is still running and keeps its state\n\
-                 to remove the service, run `systemctl disable --now weave` and then \
-                 `weave reset --force`\n",
-            )?);
+            return Ok(terminal::print(&format!(
+                "IP ranges transferred; the daemon is still running and keeps its state\n{}\n\
+                 then run: weave reset --force\n",
+                advice::stop_service("disable --now")
+            ))?);
         }
         let attached = containers::attached(client).await;
         let addresses = Vec::new();
@@ -70,7 +72,8 @@ impl Reset {
             engine.remove_plugin(&plugin.name).await?;
             docker.warn_proxy_stopped();
         }
-        remove_state(paths)?;
+        remove_runtime_state(paths)?;
+        remove_directory(&paths.state())?;
         containers::warn_of_affected(engine, paths).await;
         if !attached.is_empty() {
             eprintln!(
@@ -107,6 +110,14 @@ async fn remove_networks(engine: &Engine, driver: &str, is_running: bool) {
     }
 }
 
+/// Removes the network `weave`, if it is ours. Prints any error.
+pub(super) async fn remove_default_network(engine: &Engine) {
+    let network = engine.network(DEFAULT_NETWORK).await;
+    if network.is_ok_and(|network| network.driver == LEGACY_DRIVER) {
+        remove_network(engine, DEFAULT_NETWORK).await;
+    }
+}
+
 async fn remove_network(engine: &Engine, name: &str) {
     for remaining in (0..REMOVE_ATTEMPTS).rev() {
         match engine.remove_network(name).await {
@@ -120,19 +131,17 @@ async fn remove_network(engine: &Engine, name: &str) {
     }
 }
 
-fn remove_state(paths: &Paths) -> io::Result<()> {
+/// Removes what a reboot would remove: the devices, the firewall rules and the files in `/run`.
+pub(super) fn remove_runtime_state(paths: &Paths) -> io::Result<()> {
     NetNs::forget(&paths.run(), NAMESPACE)?;
     tables::remove().map_err(io::Error::other)?;
-    for directory in [paths.state(), paths.run().join("weave")] {
-        match fs::remove_dir_all(&directory) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                let directory = directory.display();
-                return Err(io::Error::other(format!(
-                    "cannot remove {directory}: {error}"
-                )));
-            }
-            _ => {}
-        }
+    remove_directory(&paths.run().join("weave"))
+}
+
+fn remove_directory(path: &Path) -> io::Result<()> {
+    if !path.is_dir() {
+        return Ok(());
     }
-    Ok(())
+    fs::remove_dir_all(path)
+        .map_err(|error| io::Error::other(format!("cannot remove {}: {error}", path.display())))
 }

@@ -15,7 +15,7 @@ use crate::config::RawSettings;
 use crate::docker::engine::Plugin;
 
 /// Name of the record in the store.
-const DOCUMENT: &str = "launch";
+pub(super) const DOCUMENT: &str = "launch";
 
 /// Name of the record that earlier versions wrote while they replaced the plugin.
 const LEGACY_DOCUMENT: &str = "replaced-plugin";

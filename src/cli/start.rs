@@ -8,7 +8,7 @@ use clap::Args;
 use nix::sys::signal::SigSet;
 
 use super::error::CommandError;
-use super::{FAILED, OK, logging, terminal};
+use super::{FAILED, OK, advice, logging, terminal};
 use crate::config::{ENABLED_BY_LAUNCH, Paths, SettingArgs, Settings};
 use crate::daemon::{self, supervisor};
 use crate::linux::memory;
@@ -32,8 +32,8 @@ impl Daemon {
         }
         if !nix::unistd::geteuid().is_root() {
             eprintln!(
-                "weave: the daemon requires root to create network devices and sockets\n\
-                 try: sudo weave daemon"
+                "weave: the daemon requires root to create network devices and sockets\n{}",
+                advice::as_root("weave daemon")
             );
             return FAILED;
         }

@@ -73,6 +73,11 @@ impl Store {
         &self.dir
     }
 
+    /// Returns the file that holds a document.
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.dir.join(format!("{name}.json"))
+    }
+
     /// Loads a document, or returns `None` if it does not exist.
     pub fn load<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, StoreError> {
         let path = self.path(name);
@@ -126,10 +131,6 @@ impl Store {
             .mode(0o700)
             .create(&self.dir)
             .map_err(io_error("create", &self.dir))
-    }
-
-    fn path(&self, name: &str) -> PathBuf {
-        self.dir.join(format!("{name}.json"))
     }
 }
 

@@ -38,7 +38,7 @@ pub use self::ipalloc::AllocationInit;
 pub use self::load::Rejected;
 pub use self::log_filter::LogFilter;
 pub use self::password::PasswordState;
-pub use self::paths::{HOST_ROOT_VARIABLE, Paths};
+pub use self::paths::{HOST_ROOT_VARIABLE, MANAGED_SOCKET_NAME, Paths};
 pub use self::peers::{Host, PeerAddress};
 pub use self::ports::Port;
 pub use self::proxy::{DEDICATED_PROXY_SOCKET, ProxyAddress};

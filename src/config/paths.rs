@@ -7,11 +7,23 @@ use super::DockerSocket;
 /// Environment variable that overrides the host's root directory, for tests.
 pub const HOST_ROOT_VARIABLE: &str = "WEAVE_HOST_ROOT";
 
+/// File name of the managed plugin's socket, as in the plugin manifest.
+pub const MANAGED_SOCKET_NAME: &str = "weave.sock";
+
+/// The directory for persistent state, relative to the root directory.
+const STATE: &str = "var/lib/weave";
+
+/// Where a snap sees the host's root directory. On the host itself, this directory is empty (snapd,
+/// `cmd/snap-confine/mount-support.c`).
+const SNAP_HOST_ROOT: &str = "var/lib/snapd/hostfs";
+
 /// Resolves the host paths that the daemon and the CLI use.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Paths {
     /// The host's root directory, or a temporary directory in tests.
     root: PathBuf,
+    /// The directory for persistent state.
+    state: PathBuf,
     /// The host path of the Docker socket, if it is not the default.
     docker_socket: Option<PathBuf>,
 }
@@ -24,8 +36,19 @@ impl Paths {
 
     /// Returns the paths relative to an alternative root directory.
     pub fn below(root: impl Into<PathBuf>) -> Self {
+        let root = root.into();
+
+        // A plugin of Docker's snap shares `/run` with the host, but has a read-only `/var/lib`.
+        let snap_host_root = root.join(SNAP_HOST_ROOT);
+        let state = if snap_host_root.join("var/lib").is_dir() {
+            snap_host_root.join(STATE)
+        } else {
+            root.join(STATE)
+        };
+
         Self {
-            root: root.into(),
+            root,
+            state,
             docker_socket: None,
         }
     }
@@ -50,7 +73,7 @@ impl Paths {
 
     /// Returns the directory for persistent state, `/var/lib/weave`.
     pub fn state(&self) -> PathBuf {
-        self.root.join("var/lib/weave")
+        self.state.clone()
     }
 
     /// Returns the daemon's control socket, which the CLI connects to.
@@ -79,16 +102,20 @@ impl Paths {
     /// Returns the socket of the managed plugin with this ID.
     ///
     /// Docker mounts the socket's directory into the plugin (moby,
-    /// `daemon/pkg/plugin/manager_linux.go`). The file name is set in the plugin manifest.
+    /// `daemon/pkg/plugin/manager_linux.go`).
     pub fn managed_socket(&self, plugin: &str) -> PathBuf {
-        self.legacy_plugins().join(plugin).join("weave.sock")
+        self.legacy_plugins().join(plugin).join(MANAGED_SOCKET_NAME)
     }
 
     /// Resolves a host path, such as one from a setting, against the root directory.
     pub fn resolve(&self, path: &Path) -> PathBuf {
+        if let Ok(rest) = path.strip_prefix(Path::new("/").join(STATE)) {
+            return self.state.join(rest);
+        }
         if path.starts_with(&self.root) {
             return path.to_owned();
         }
+
         // `/var/run` is a symlink to `/run` on all current Docker hosts.
         let path = match path.strip_prefix("/var/run") {
             Ok(rest) => Path::new("run").join(rest),
@@ -111,6 +138,20 @@ mod tests {
         assert_eq!(of("/t", "/etc/pw"), Path::new("/t/etc/pw"));
         assert_eq!(of("/t", "/var/run/pw"), Path::new("/t/run/pw"));
         assert_eq!(of("/t", "/t/run/pw"), Path::new("/t/run/pw"));
+    }
+
+    #[test]
+    fn a_snap_keeps_its_state_on_the_host() {
+        let root = tempfile::tempdir().unwrap();
+        let host = root.path().join(SNAP_HOST_ROOT);
+        std::fs::create_dir_all(&host).unwrap();
+        assert_eq!(Paths::below(root.path()).state(), root.path().join(STATE));
+
+        std::fs::create_dir_all(host.join("var/lib")).unwrap();
+        let paths = Paths::below(root.path());
+        assert_eq!(paths.state(), host.join(STATE));
+        let password = paths.resolve(Path::new("/var/lib/weave/password"));
+        assert_eq!(password, host.join(STATE).join("password"));
     }
 
     #[test]

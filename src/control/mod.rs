@@ -12,3 +12,6 @@ pub use self::command::{
 };
 pub use self::executor::Executor;
 pub use self::targets::Targets;
+
+/// The stored documents in which commands override the daemon's settings.
+pub const OVERRIDE_DOCUMENTS: [&str; 2] = [targets::DOCUMENT, toggles::DOCUMENT];

@@ -21,6 +21,9 @@ use crate::common::warnings::{Warning, Warnings};
 use crate::status::http;
 use crate::status::serve::{self, HttpResponse, Routes};
 
+/// The start of the warning that the socket could not be bound. `weave launch` finds it in the log.
+pub const WARNING_PREFIX: &str = "failed to listen on the control socket ";
+
 const TOPIC: &str = "control socket";
 
 /// Serves the control socket until the future is dropped. If binding fails, sets a warning and
@@ -32,7 +35,7 @@ pub async fn serve(path: PathBuf, control: Arc<impl Control>, warnings: Warnings
             Ok(bound) => break bound,
             Err(error) => {
                 let path = path.display();
-                let message = format!("failed to listen on the control socket {path}: {error}");
+                let message = format!("{WARNING_PREFIX}{path}: {error}");
                 let remedy = "stop any other Weave Net daemon; the `weave` command cannot reach \
                               this one until then";
                 warnings.set(TOPIC, Warning::new(message, remedy));

@@ -8,7 +8,7 @@ use crate::common::store::{Store, StoreError};
 use crate::config::PeerAddress;
 
 /// Name of the document in the store.
-const DOCUMENT: &str = "targets";
+pub(super) const DOCUMENT: &str = "targets";
 
 /// Overrides of the peers that the settings configure.
 ///

@@ -11,7 +11,7 @@ use crate::config::LegacySocket;
 use crate::control::{Component, ControlError};
 
 /// Name of the document in the store.
-const DOCUMENT: &str = "parts";
+pub(super) const DOCUMENT: &str = "parts";
 
 /// The persisted switches. `None` means that the component has never been switched.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -6,6 +6,7 @@
 
 mod context;
 mod dns;
+pub(crate) mod failed_start;
 mod ipam;
 pub(crate) mod log_file;
 mod readiness;
@@ -48,6 +49,9 @@ use crate::services::Services;
 use crate::status::{Collector, http};
 use crate::transport::path_mtu::{self, PathMtus};
 use crate::transport::{self, vxlan_senders};
+
+/// The start of the warning that no container can be attached. `weave launch` fails if it is set.
+pub(crate) const DATAPATH_WARNING_PREFIX: &str = "failed to open the datapath: ";
 
 /// Underlay MTU to assume if the kernel does not report one: that of Ethernet (RFC 894).
 const DEFAULT_MTU: u16 = 1500;
@@ -371,7 +375,12 @@ async fn open_datapath(context: &DaemonContext) -> HostDatapath {
     };
     let opened = blocking(move || HostDatapath::open(&config)).await;
     opened.unwrap_or_else(|error| {
-        tracing::error!(%error, "failed to open the datapath; containers cannot be attached");
+        let message = format!("{DATAPATH_WARNING_PREFIX}{error}");
+        let remedy = "use a kernel with network namespaces and packet sockets, and if Docker runs \
+                      in a container, make that container privileged";
+        context
+            .warnings
+            .set("datapath", Warning::new(message, remedy));
         HostDatapath::unavailable(error.to_string())
     })
 }

@@ -3,7 +3,7 @@
 //!
 //! Docker restarts plugins too, but permanently disables one that exits within 0.5 s of a restart.
 
-use std::fs;
+use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::os::unix::fs::MetadataExt;
 use std::os::unix::process::CommandExt;
@@ -16,9 +16,11 @@ use std::time::{Duration, Instant};
 use nix::sys::signal::{SigSet, Signal, kill};
 use nix::unistd::{AccessFlags, Pid, access};
 use parking_lot::Mutex;
+use thiserror::Error;
 
+use super::failed_start;
 use super::log_file::LogWriter;
-use crate::linux::mount_namespace;
+use crate::linux::mount_namespace::{self, EnterError};
 
 /// Mount point of the plugin's socket directory. On the host, the directory is named after the
 /// plugin ID (moby, `daemon/pkg/plugin/manager_linux.go`).
@@ -33,27 +35,95 @@ const MOUNTINFO: &str = "/proc/self/mountinfo";
 /// Minimum interval between two starts of the daemon.
 const RESTART_INTERVAL: Duration = Duration::from_secs(1);
 
+/// The start of the log message about a crash.
+pub(crate) const CRASH_MESSAGE: &str = "the daemon exited unexpectedly";
+
+/// An error that keeps the supervisor from running the daemon.
+#[derive(Debug, Error)]
+pub(crate) enum SupervisorError {
+    /// The process is not a managed plugin.
+    #[error("not started by Docker; to run the daemon manually, use `weave daemon`")]
+    NotAPlugin,
+    /// Docker's file system could not be entered.
+    #[error(transparent)]
+    Enter(#[from] EnterError),
+    /// A file could not be opened or executed.
+    #[error("cannot {operation} {}: {source}; {remedy}", path.display())]
+    File {
+        operation: &'static str,
+        path: PathBuf,
+        source: io::Error,
+        remedy: &'static str,
+    },
+    /// Waiting for the daemon or signalling it failed.
+    #[error("cannot supervise the daemon: {0}; start the plugin again")]
+    Process(#[from] io::Error),
+}
+
 /// Runs the daemon, restarting it until it exits successfully or a signal requests shutdown.
-pub(crate) fn supervise(log: &Path) -> io::Result<()> {
-    let mounts = fs::read_to_string(MOUNTINFO)?;
-    let id = plugin_id(&mounts).ok_or_else(|| {
-        io::Error::other("not started by Docker; to run the daemon manually, use `weave daemon`")
+///
+/// If the daemon cannot be started, [reports the cause](failed_start) until shutdown instead.
+pub(crate) fn supervise(log: &Path) -> Result<(), SupervisorError> {
+    let mounts = fs::read_to_string(MOUNTINFO).map_err(|source| SupervisorError::File {
+        operation: "read",
+        path: MOUNTINFO.into(),
+        source,
+        remedy: "check that /proc is mounted",
     })?;
-    mount_namespace::enter_host()?;
+    let id = plugin_id(&mounts).ok_or(SupervisorError::NotAPlugin)?;
+    let socket_dir = File::open(SOCKET_DIR).map_err(|_| SupervisorError::NotAPlugin)?;
+    failed_start::clear(Path::new(SOCKET_DIR));
+
+    match run_daemon(id, &mounts, log) {
+        Err(error @ (SupervisorError::Enter(_) | SupervisorError::File { .. })) => {
+            let _ = writeln!(io::stderr(), "the plugin failed to start: {error}");
+            Ok(failed_start::report(&error.to_string(), &socket_dir)?)
+        }
+        result => result,
+    }
+}
+
+fn run_daemon(id: &str, plugin_mounts: &str, log: &Path) -> Result<(), SupervisorError> {
+    mount_namespace::enter_parent()?;
+
     let signals: SigSet = [Signal::SIGTERM, Signal::SIGINT, Signal::SIGCHLD]
         .into_iter()
         .collect();
-    signals.thread_block()?;
-    let log = Arc::new(Mutex::new(LogWriter::open(log)?));
+    signals.thread_block().map_err(io::Error::from)?;
+
+    let log = LogWriter::open(log).map_err(|source| SupervisorError::File {
+        operation: "create the log",
+        path: log.to_owned(),
+        source,
+        remedy: "make sure that its directory can be created and is writable for dockerd",
+    })?;
+    let log = Arc::new(Mutex::new(log));
+
+    let mut has_started = false;
     loop {
         let started = Instant::now();
-        let program = program_on_host(&mounts).unwrap_or_else(|| OWN_EXECUTABLE.into());
-        let mut daemon = Command::new(program)
+        let program = program_on_host(plugin_mounts).unwrap_or_else(|| OWN_EXECUTABLE.into());
+        let spawned = Command::new(&program)
             .arg0(PROGRAM)
             .args(["plugin", id])
             .stdout(Stdio::piped())
             .stderr(Stdio::piped())
-            .spawn()?;
+            .spawn();
+        let mut daemon = match spawned {
+            Ok(daemon) => daemon,
+            // The cause is then temporary, such as a lack of memory, and Docker restarts us.
+            Err(error) if has_started => return Err(error.into()),
+            Err(source) => {
+                return Err(SupervisorError::File {
+                    operation: "execute the daemon",
+                    path: program,
+                    source,
+                    remedy: "check the host's limits on memory and processes",
+                });
+            }
+        };
+        has_started = true;
+
         // Keep the streams separate, because dockerd derives the log level from the stream.
         let streams = [
             copy(daemon.stdout.take(), io::stdout(), &log),
@@ -63,11 +133,13 @@ pub(crate) fn supervise(log: &Path) -> io::Result<()> {
         for stream in streams.into_iter().flatten() {
             let _ = stream.join();
         }
+
         // The daemon exits successfully when it needs Docker to query the plugin's scope again.
         if shutdown_requested || status.success() {
             return Ok(());
         }
-        let line = format!("the daemon exited unexpectedly ({status}); restarting it\n");
+
+        let line = format!("{CRASH_MESSAGE} ({status}); restarting it\n");
         // Neither a closed pipe nor a full disk may prevent the restart.
         let _ = io::stderr().write_all(line.as_bytes());
         let _ = log.lock().append(line.as_bytes());
@@ -100,7 +172,7 @@ fn plugin_id(mountinfo: &str) -> Option<&str> {
     mount.source.rsplit('/').next()
 }
 
-/// Returns the path of this executable in the host's mount namespace, if it has one.
+/// Returns the path of this executable in Docker's mount namespace, if it has one.
 ///
 /// Backtraces and `perf` read symbols from the path that a process was started with, and
 /// [`PROGRAM`] does not exist on the host.

@@ -1,8 +1,9 @@
 //! Resolves paths that dockerd reports when it runs in a mount namespace of its own.
 //!
 //! Ubuntu's snap and systemd units with `PrivateTmp=` or `MountFlags=slave` start dockerd that way.
-//! Its mounts, including the sandboxes, are then invisible to the host, but remain accessible
-//! through `/proc/PID/root` (proc(5)). That requires `CAP_SYS_PTRACE`.
+//! Its mounts, including the sandboxes, are then invisible to the `weave` command and to a daemon
+//! that runs as a service. They remain accessible through `/proc/PID/root` (proc(5)), which requires
+//! `CAP_SYS_PTRACE`.
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
@@ -10,6 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
+
+use super::processes;
 
 /// Maximum age of a scan of `/proc`. A scan takes about 10 µs per process, which is too slow for
 /// every lookup. It is repeated early when one of the processes that it found exits.
@@ -25,7 +28,9 @@ static LAST_SCAN: Mutex<Option<Scan>> = Mutex::new(None);
 /// The path is returned unchanged if it refers to the same file in both namespaces, if no dockerd
 /// is running, or if it is unknown which of several dockerd processes reported it.
 pub fn resolve(path: &Path) -> PathBuf {
-    let mut dockerds = processes().into_iter().filter(|process| process.is_dockerd);
+    let mut dockerds = docker_processes()
+        .into_iter()
+        .filter(|process| process.is_dockerd);
     match (dockerds.next(), dockerds.next()) {
         (Some(dockerd), None) => resolve_in(dockerd.pid, path),
         _ => path.to_owned(),
@@ -35,7 +40,7 @@ pub fn resolve(path: &Path) -> PathBuf {
 /// Returns `path` as seen in each of Docker's mount namespaces other than this process's own.
 pub(super) fn alternatives(path: &Path) -> Vec<PathBuf> {
     let own = namespace("self", "mnt");
-    processes()
+    docker_processes()
         .into_iter()
         .filter(|process| Some(process.mount_namespace) != own)
         .map(|process| path_in(process.pid, path))
@@ -90,10 +95,7 @@ struct Scan {
 
 impl Scan {
     fn run() -> Self {
-        let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-        let mut processes: Vec<_> = entries
-            .filter_map(|entry| Process::inspect(entry.file_name().to_str()?.parse().ok()?))
-            .collect();
+        let mut processes: Vec<_> = processes::all().filter_map(Process::inspect).collect();
         processes.sort_by_key(|process| (process.mount_namespace, !process.is_dockerd));
         processes.dedup_by_key(|process| process.mount_namespace);
         Self {
@@ -112,7 +114,7 @@ impl Scan {
     }
 }
 
-fn processes() -> Vec<Process> {
+fn docker_processes() -> Vec<Process> {
     let mut last = LAST_SCAN.lock();
     last.take_if(|scan| !scan.is_current());
     last.get_or_insert_with(Scan::run).processes.clone()

@@ -23,6 +23,7 @@ pub mod notifications;
 pub mod open_files;
 pub mod packet;
 pub mod port;
+mod processes;
 pub mod route;
 pub mod sysctl;
 pub mod tap;

@@ -55,7 +55,7 @@ impl NetNs {
     /// # Errors
     /// If no namespace is mounted at the key, neither on the host nor where dockerd runs.
     pub fn open_sandbox(run_dir: &Path, key: &Path) -> io::Result<Self> {
-        let path = find_sandbox(run_dir, key).ok_or_else(|| {
+        let path = find_mounted(sandbox_path(run_dir, key)).ok_or_else(|| {
             let reason = "it is mounted neither on the host nor in dockerd's mount namespace";
             io::Error::new(io::ErrorKind::NotFound, reason)
         })?;
@@ -65,14 +65,23 @@ impl NetNs {
     /// Whether [`open_sandbox`](Self::open_sandbox) would find a namespace. Docker mounts it only
     /// when the container starts.
     pub fn is_sandbox(run_dir: &Path, key: &Path) -> bool {
-        find_sandbox(run_dir, key).is_some()
+        find_mounted(sandbox_path(run_dir, key)).is_some()
     }
 
     /// Opens the namespace mounted at `<run_dir>/netns/<name>`, where `ip netns` lists it.
     ///
-    /// If there is none, creates an anonymous namespace. Call [`keep`](Self::keep) to persist it.
+    /// The mount may be where Docker runs, because the plugin makes it there. If there is none,
+    /// creates an anonymous namespace. Call [`keep`](Self::keep) to persist it.
     pub fn persistent(run_dir: &Path, name: &str) -> io::Result<Self> {
-        Self::open(persistent_path(run_dir, name)).or_else(|_| Self::anonymous())
+        match find_mounted(persistent_path(run_dir, name)) {
+            Some(path) => Self::open(path).or_else(|_| Self::anonymous()),
+            None => Self::anonymous(),
+        }
+    }
+
+    /// Whether [`persistent`](Self::persistent) would find an existing namespace.
+    pub fn is_persistent(run_dir: &Path, name: &str) -> bool {
+        find_mounted(persistent_path(run_dir, name)).is_some()
     }
 
     /// Bind-mounts the namespace at `<run_dir>/netns/<name>`, and returns whether the mount was
@@ -161,16 +170,16 @@ fn persistent_path(run_dir: &Path, name: &str) -> PathBuf {
     run_dir.join("netns").join(name)
 }
 
-/// Returns a path at which the namespace with this key is mounted.
-fn find_sandbox(run_dir: &Path, key: &Path) -> Option<PathBuf> {
-    // Outside dockerd's mount namespace the key is an empty file. All namespaces are on nsfs.
+/// Returns a path to the namespace that is mounted at `path`, here or where Docker runs.
+fn find_mounted(path: PathBuf) -> Option<PathBuf> {
+    // In other mount namespaces, a mount point is an empty file. All namespaces are on nsfs.
     let device = |path: &Path| fs::metadata(path).map(|file| file.dev()).ok();
     let nsfs = device(Path::new(OF_THIS_THREAD))?;
-    let on_host = sandbox_path(run_dir, key);
-    if device(&on_host) == Some(nsfs) {
-        return Some(on_host);
+    if device(&path) == Some(nsfs) {
+        return Some(path);
     }
-    dockerd_mounts::alternatives(&on_host)
+
+    dockerd_mounts::alternatives(&path)
         .into_iter()
         .find(|path| device(path) == Some(nsfs))
 }

@@ -4,6 +4,8 @@ use std::{fs, io};
 
 use super::netns::NetNs;
 
+use super::processes;
+
 /// The UDP socket tables of the calling thread's network namespace.
 const TABLES: [&str; 2] = ["/proc/thread-self/net/udp", "/proc/thread-self/net/udp6"];
 
@@ -34,9 +36,7 @@ pub fn udp_socket(namespace: &NetNs, port: u16) -> io::Result<Option<u64>> {
 /// Returns `None` if no process visible in `/proc` has the socket open.
 pub fn process_of(socket: u64) -> Option<String> {
     let link = format!("socket:[{socket}]");
-    let entries = fs::read_dir("/proc").ok()?.flatten();
-    let mut processes = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
-    let process: u32 = processes.find(|process| has_open(*process, &link))?;
+    let process = processes::all().find(|process| has_open(*process, &link))?;
     let name = fs::read_to_string(format!("/proc/{process}/comm")).ok()?;
     Some(format!("{} (process {process})", name.trim()))
 }

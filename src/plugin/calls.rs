@@ -60,6 +60,8 @@ pub struct Calls {
     drivers: watch::Receiver<Option<Drivers>>,
     /// Set for the managed plugin's socket, whose scope can change.
     selector: Option<ScopeSelector>,
+    /// Why there will never be any drivers, if that is known.
+    failure: Option<String>,
 }
 
 impl Calls {
@@ -72,6 +74,15 @@ impl Calls {
             scope,
             drivers,
             selector: None,
+            failure: None,
+        }
+    }
+
+    /// Creates a handler that completes Docker's handshake, and fails all other calls with `cause`.
+    pub fn failed(cause: &str) -> Self {
+        Self {
+            failure: Some(cause.to_owned()),
+            ..Self::new(watch::channel(Some(Scope::Local)).1, watch::channel(None).1)
         }
     }
 
@@ -81,6 +92,7 @@ impl Calls {
             scope: selector.subscribe(),
             drivers,
             selector: Some(selector),
+            failure: None,
         }
     }
 
@@ -166,7 +178,7 @@ impl Calls {
     }
 
     async fn create_network(&mut self, body: &[u8]) -> Result<Value, CallError> {
-        let drivers = wait_for_value(&mut self.drivers, READY_TIMEOUT).await?;
+        let drivers = self.wait_for_drivers().await?;
         let request = parse(body)?;
         // A network with a VNI was allocated by a swarm manager, so its scope is already fixed.
         if let Some(selector) = &self.selector
@@ -183,8 +195,15 @@ impl Calls {
         body: &[u8],
         method: impl AsyncFnOnce(&Drivers, Q) -> Result<Value, CallError>,
     ) -> Result<Value, CallError> {
-        let drivers = wait_for_value(&mut self.drivers, READY_TIMEOUT).await?;
+        let drivers = self.wait_for_drivers().await?;
         method(&drivers, parse(body)?).await
+    }
+
+    async fn wait_for_drivers(&mut self) -> Result<Drivers, CallError> {
+        if let Some(cause) = &self.failure {
+            return Err(CallError::FailedStart(cause.clone()));
+        }
+        wait_for_value(&mut self.drivers, READY_TIMEOUT).await
     }
 }
 

@@ -30,6 +30,9 @@ pub(super) enum CallError {
     /// The drivers were not ready in time.
     #[error("the daemon is still starting; try again")]
     Starting,
+    /// The plugin runs without a daemon. Holds the cause and the remedy.
+    #[error("the plugin failed to start: {0}")]
+    FailedStart(String),
     /// The daemon is shutting down.
     #[error("the daemon is shutting down")]
     Stopped,

@@ -124,7 +124,7 @@ pid_of() { # N
 }
 
 # The PID file may be stale, and the PID may have been reused.
-running() { [[ -s $RUN/host$1/pid ]] && grep -qs docker-init "/proc/$(<"$RUN/host$1/pid")/cmdline"; }
+running() { [[ -s $RUN/host$1/init.pid ]] && grep -qs docker-init "/proc/$(<"$RUN/host$1/init.pid")/cmdline"; }
 
 each() { # runs "$@ N" for all hosts at once, fails if one fails
   local number failed=0 pids=()
@@ -144,7 +144,7 @@ switch_up() {
 host_start() { # N: namespaces, cgroups, link
   local number=$1 run=$RUN/host$1 state=$STATE/host$1 mtu share=()
   mkdir -p "$run" "$state"
-  rm -f "$run/pid"
+  rm -f "$run"/{,init.}pid
   cgroup_lock cgroup_make "$number"
   [[ $(cgroup_version) == 1 ]] || share=(-C)
   (
@@ -165,13 +165,13 @@ host_start() { # N: namespaces, cgroups, link
 host_stop() { # N: as if its power were cut
   local pid
   if running "$1"; then
-    pid=$(pid_of "$1")
+    pid=$(<"$RUN/host$1/init.pid")
     # Killing pid 1 of the namespace takes everything with it.
     kill -9 "$pid" 2>/dev/null || true
     while [[ -d /proc/$pid ]]; do pause 0.01; done
   fi
   ip -n "$SWITCH" link del "host$1" 2>/dev/null || true
-  rm -f "$RUN/host$1/pid"
+  rm -f "$RUN/host$1"/{,init.}pid
   cpu_groups_remove "$1"
   cgroup_remove "$CGROUP/host$1"
 }

@@ -238,6 +238,8 @@ pub struct Plugin {
     pub enabled: bool,
     /// The settings that `docker plugin set` changes.
     pub settings: PluginSettings,
+    /// The plugin's manifest, in the format of `config.json`.
+    pub config: serde_json::Value,
 }
 
 /// The settings of a [`Plugin`].

@@ -57,7 +57,11 @@ mount -t proc proc /proc
 # mounts leak to the machine.
 mount --make-rshared /
 
+# `pid` is the process through which the lab enters the host. A case may replace it.
+echo "$outer_pid" >/mnt/init.pid
 echo "$outer_pid" >/mnt/pid.new
 mv /mnt/pid.new /mnt/pid
 umount /mnt
+# Docker's own packages keep docker-init outside PATH.
+PATH=$PATH:/usr/libexec/docker
 exec docker-init -s -- sleep infinity </dev/null >/dev/null 2>&1

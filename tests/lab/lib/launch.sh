@@ -24,6 +24,20 @@ restart_plugin() {
   d "$1" plugin enable "$PLUGIN" >/dev/null
 }
 
+# Restarts dockerd on host N in a mount namespace of its own. SCRIPT prepares that namespace, and
+# ends by executing its arguments.
+restart_dockerd_in_namespace() { # N SCRIPT [FLAGS...]
+  local path
+  path=$(<"$RUN/path")
+  mkdir -p "$WORK/wrapper"
+  printf '#!/bin/sh\nexec unshare -m --propagation slave sh -e %s %s "$@"\n' "$2" "$(on "$1" sh -c 'command -v dockerd')" \
+    >"$WORK/wrapper/dockerd"
+  chmod +x "$WORK/wrapper/dockerd"
+  echo "$WORK/wrapper:$path" >"$RUN/path"
+  lab dockerd "$1" restart "${@:3}"
+  echo "$path" >"$RUN/path"
+}
+
 # Removes the plugin and its settings. The state in /var/lib/weave stays.
 remove_plugin() { d "$1" plugin rm -f "$PLUGIN" >/dev/null; } # N
 

@@ -80,9 +80,9 @@ assert_refused 'weave status dns' weave 1 --local status dns
 # The commands require root.
 nobody() { on 1 setpriv --reuid 65534 --clear-groups "$WORK/weave" "$@"; }
 install -m 755 "$WEAVE" "$WORK/weave"
-assert_refused 'sudo weave' nobody status
-assert_refused 'sudo weave daemon' nobody daemon
-assert_refused 'sudo weave launch' nobody launch
+assert_refused 'requires root' nobody status
+assert_refused 'requires root' nobody daemon
+assert_refused 'requires root' nobody launch
 
 # Components can be toggled, and the choice persists across restarts.
 weave 1 stop-plugin

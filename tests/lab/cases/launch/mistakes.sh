@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# `weave launch` changes nothing if its input is invalid, and fails if a component is not serving.
+# `weave launch` changes nothing if its input is invalid, and undoes its changes if the plugin
+# cannot start or a component is not serving.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
 
@@ -16,10 +17,35 @@ assert_exit 1 'runs in rootless mode' with DOCKER_HOST=unix:///run/rootless.sock
 stop_helper
 
 # A network of another driver has the default network's name.
+docker_state() { d 1 plugin ls; d 1 network ls -q; on 1 sh -c 'ip -br link; nft list tables; ip netns list'; }
 d 1 network create weave >/dev/null
-assert_exit 1 'network `weave`: ' launch 1 --port 7000
+before=$(docker_state)
+assert_exit 1 'network `weave`: ' launch 1 --port 7000 --password=first
+assert_eq "$(docker_state)" "$before" 'Docker after a failed first launch'
+on 1 test ! -e /var/lib/weave/password
 d 1 network rm weave >/dev/null
-launch 1 >/dev/null
+
+# A file blocks the directory of the plugin's log. This host has no journal to refer to.
+on 1 touch /run/weave
+before=$(docker_state)
+if output=$(launch 1 2>&1); then fail 'the launch succeeded'; fi
+assert_contains "$output" 'the plugin failed to start: cannot create the log /run/weave/log: File exists'
+[[ $output != *journalctl* && $output != *'dial unix'* ]] || fail "misleading advice: $output"
+assert_eq "$(docker_state)" "$before" 'Docker after a failed start'
+
+# Without `weave launch`, every command that needs the daemon shows the cause.
+weave 1 setup >/dev/null
+lab plugin 1 enable
+assert_refused 'cannot create the log' network 1 web --subnet 10.40.0.0/16
+assert_exit 3 'cannot create the log' weave 1 status
+assert_exit 0 'cannot create the log' weave 1 logs
+on 1 rm /run/weave
+
+# A directory blocks the control socket.
+on 1 mkdir -p /run/weave/control.sock/blocked
+assert_exit 1 'failed to listen on the control socket' launch 1
+on 1 rm -rf /run/weave
+launch 1 --port 7000 --password=second >/dev/null
 
 before="$(plugin_settings 1) $(daemon_pid 1)"
 assert_exit 2 "invalid value '70000' for '--port" launch 1 --port 70000
@@ -39,7 +65,18 @@ wait_for 10 is_listening
 assert_exit 1 'another program uses TCP port 7100' launch 1 --port 7100
 assert_eq "$(plugin_settings 1) $(daemon_pid 1)" "$before" 'settings and pid of the daemon'
 
-assert_exit 1 'weaveDNS: ' launch 1 --dns-listen-address 127.0.0.1:7100
+# A failed reconfiguration and a failed upgrade both leave the previous plugin running.
+plugin_state() { plugin_settings 1; on 1 sh -c 'cat /var/lib/weave/password; cksum /var/lib/docker/plugins/*/rootfs/weave | cut -d" " -f1'; }
+{ cat "$WEAVE"; echo next; } >"$WORK/next"
+chmod +x "$WORK/next"
+run 1 bystander weave
+before=$(plugin_state)
+for program in "$WEAVE" "$WORK/next"; do
+  PROGRAM=$program assert_exit 1 'weaveDNS: ' launch 1 --password=third --dns-listen-address 127.0.0.1:7100
+  assert_eq "$(plugin_state)" "$before" 'the plugin after a failed launch'
+  d 1 restart bystander >/dev/null
+done
+rm "$WORK/next"
 stop_helper
 
 # Configuring the proxy enables it.

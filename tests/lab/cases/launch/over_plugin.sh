@@ -1,7 +1,6 @@
 #!/usr/bin/env bash
 # Installing with `docker plugin` and with `weave launch` is equivalent: launch keeps existing
-# settings, and all commands work with both. If the plugin cannot start, launch reports why and
-# cleans up.
+# settings, and all commands work with both.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$(dirname "$0")/../../lib/launch.sh"
 
@@ -27,12 +26,4 @@ mesh_ready 2
 reaches 2 c2 "$one"
 run 1 c3 weave
 wait_for 5 reaches 2 c2 "$(address 1 c3 weave)"
-launch_down
-
-# A file blocks the directory for the plugin's control socket and log.
-on 1 sh -c 'rm -rf /run/weave && touch /run/weave'
-assert_refused 'the plugin failed to start' launch 1
-assert_eq "$(d 1 plugin ls -q)" '' plugins
-on 1 rm /run/weave
-launch 1 >/dev/null
 launch_down

@@ -39,10 +39,13 @@ served() { [[ $(on 1 stat -c %g /run/weave/weave.sock) == 5 ]] && on 1 docker -H
 wait_for 10 served
 weave 1 stop-proxy >/dev/null
 
-# `weave launch` and `weave stop` refuse, and point to systemctl.
+# `weave launch` and `weave stop` refuse, and point to systemctl only where systemd is running.
+assert_refused 'stop the process `weave daemon`' launch 1
+on 1 mkdir -p /run/systemd/system
 assert_refused 'systemctl disable --now weave' launch 1
 assert_refused 'systemctl stop weave' weave 1 stop
 assert_refused 'journalctl -u weave' weave 1 logs
+on 1 rm -r /run/systemd
 
 # Restart the service as systemd would.
 wait_for_preferred_transports

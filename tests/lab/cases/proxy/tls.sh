@@ -172,6 +172,13 @@ launch 1 -H $socket -H tcp://127.0.0.1:12375 >/dev/null
 for port in 2376 12375; do wait_for 10 on 1 curl -sf "http://127.0.0.1:$port/_ping"; done
 weave 1 stop >/dev/null
 
+# `weave launch` undoes settings that do not work, whereas `docker plugin` keeps them.
+enable_with() { # FLAGS
+  lab plugin 1 set EXTRA_ARGS="$1"
+  lab plugin 1 enable
+  wait_for 10 weave 1 status
+}
+
 # Without verification, only loopback listeners are allowed unless --proxy-insecure is set.
 lab dockerd 1 stop
 on 1 sh -c 'cat >/etc/docker/daemon.json' <<'JSON'
@@ -179,6 +186,7 @@ on 1 sh -c 'cat >/etc/docker/daemon.json' <<'JSON'
 JSON
 lab dockerd 1 start --host unix:///run/docker.sock --host tcp://0.0.0.0:2376
 assert_refused "API proxy on tcp://$UNDERLAY.1:12376" launch 1 -H $socket -H tcp://127.0.0.1:12375 -H tcp://$UNDERLAY.1:12376
+enable_with "-H $socket -H tcp://127.0.0.1:12375 -H tcp://$UNDERLAY.1:12376"
 wait_for 10 on 1 curl -sf --cacert /etc/docker/tls/ca.pem https://127.0.0.1:12375/_ping
 assert_contains "$(weave 1 status proxy)" "not serving tcp://$UNDERLAY.1:12376: any client could become root"
 weave 1 stop >/dev/null
@@ -198,6 +206,7 @@ wait_for 10 local_client version
 weave 1 stop >/dev/null
 assert_refused nothing.pem \
   launch 1 -H $socket -H tcp://127.0.0.1:12375 --tls --tlscert=/etc/docker/tls/nothing.pem --tlskey=/etc/docker/tls/key.pem
+enable_with "-H $socket -H tcp://127.0.0.1:12375 --tls --tlscert=/etc/docker/tls/nothing.pem --tlskey=/etc/docker/tls/key.pem"
 wait_for 10 p 1 version
 assert_contains "$(weave 1 status proxy)" 'not serving tcp://127.0.0.1:12375: --tlscert=/etc/docker/tls/nothing.pem: cannot read the file'
 on 1 rm -rf /root/live

@@ -6,19 +6,13 @@
 . "$(dirname "$0")/../../lib/launch.sh"
 
 lab_up 2
-mkdir -p "$WORK/wrapper"
-cat >"$WORK/wrapper/dockerd" <<SCRIPT
-#!/bin/sh
+cat >"$WORK/private" <<'SCRIPT'
 mkdir /var/lib/private
 mv /var/lib/docker /var/lib/hidden
-exec unshare -m --propagation slave sh -c 'mount --bind /var/lib/hidden /var/lib/private && exec "\$@"' - \\
-  $(on 2 sh -c 'command -v dockerd') "\$@"
+mount --bind /var/lib/hidden /var/lib/private
+exec "$@"
 SCRIPT
-chmod +x "$WORK/wrapper/dockerd"
-path=$(<"$RUN/path")
-echo "$WORK/wrapper:$path" >"$RUN/path"
-lab dockerd 2 restart --exec-root /var/run/snap.docker --data-root /var/lib/private
-echo "$path" >"$RUN/path"
+restart_dockerd_in_namespace 2 "$WORK/private" --exec-root /var/run/snap.docker --data-root /var/lib/private
 
 echo "-- the swarm's certificate is found"
 swarm_make 2
