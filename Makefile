@@ -9,6 +9,8 @@ LAB_SH := tests/lab/lab.sh
 BOLLARD := tests/lab/clients/bollard
 # Runs a stage and reports its duration.
 PART := tests/part.sh
+# Runs each argument, a list of targets, in a make of its own, all at the same time.
+PARALLEL := tests/parallel.sh
 # Lint and test builds yield the CPU to the plugin build, which takes longest.
 BUILD := nice cargo
 # Without root, the tests that need it are reported as ignored.
@@ -19,28 +21,41 @@ OTHERS := test --locked $(ROOT_TESTS) --bins --test '*'
 TARGET = $(shell rustc -vV | sed -n 's/^host: //p')
 AS_SHIPPED := RUSTFLAGS="-C target-feature=+crt-static"
 
-.PHONY: help deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests clients engines lab-test test page-test upgrade-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-multicast bench-crowd bench-policy bench-recovery fuzz
+# make would expand `$` in a password, and show it in the process list for the whole build.
+ifneq ($(findstring command line,$(origin SETTINGS) $(origin WEAVE_PASSWORD)),)
+$(error make takes no settings. After `make install`, run: WEAVE_PASSWORD='...' weave launch PEER...)
+endif
+
+.PHONY: help root deps demo-deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests clients engines lab-test own-engine-test test test-all test-rest page-test upgrade-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-multicast bench-crowd bench-policy bench-recovery fuzz
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | column -t -s $$'\t'
 
+# Fails before a long build instead of after it.
+root:
+	@[[ $$EUID == 0 ]] || { echo "make $(MAKECMDGOALS) must run as root" >&2; exit 1; }
+
 deps: ## install build and runtime dependencies (Debian)
-	rootfs-build/deps.sh
+	@rootfs-build/deps.sh
+
+demo-deps:
+	@rootfs-build/deps.sh demo
 
 release-deps: ## also install the tools that make release needs
 	rootfs-build/deps.sh release
 
 test-deps: ## also install test dependencies
-	rootfs-build/deps.sh tests
+	@$(PART) dependencies rootfs-build/deps.sh tests
 
-plugin: ## build the static binary and the bundle in plugin/
+plugin: ## build the static binary and the bundle in plugin/ (PROFILE=quick skips optimisation)
 	@$(PART) 'build of the plugin' rootfs-build/build.sh
 
 # With BINARY=, installs a prebuilt binary without compiling.
-install: plugin ## install the weave command with its manual, and launch the plugin (SETTINGS="WEAVE_PEERS=...")
+install: root $(if $(BINARY),,deps) plugin ## build and install the weave command with its manual
 	install -D -m 755 plugin/rootfs/weave /usr/local/bin/weave
 	/usr/local/bin/weave manual /usr/local/share
-	env $(SETTINGS) /usr/local/bin/weave launch
+	@echo "To start Weave Net, run: WEAVE_PASSWORD='...' weave launch PEER..."
+	@echo "To upgrade a running plugin, run: weave launch"
 
 uninstall: ## undo install
 	rootfs-build/uninstall.sh $(PLUGIN)
@@ -84,11 +99,23 @@ clients:
 engines:
 	@$(PART) 'download of the engines' sh -c 'for engine in $(or $(ENGINE),"" 20.10); do tests/lab/host/engines.sh "$$engine" || exit; done'
 
-# Prebuild the client only for a full run. A single case has time to build it.
-lab-test: plugin $(if $(TEST),,clients engines) ## tests on real engines (ENGINE=28|26|20.10|native, TEST=part of a name)
-	@$(PART) 'cases on real engines' tests/lab/run.sh $(TEST)
+# Prebuild the client only for a large run. A single case has time to build it.
+lab-test: $(if $(BUNDLE),,plugin) $(if $(TEST)$(filter core,$(CASES)),,clients engines) ## tests on real engines (ENGINE=28|26|20.10|native, TEST=part of a name, CASES=core|rest)
+	@$(PART) '$(strip $(CASES) cases on real engines)' tests/lab/run.sh $(TEST)
 
-test: unit lab-test ## all tests
+own-engine-test: $(if $(BUNDLE),,plugin) ## follow the README on this machine's own Docker Engine, unless it has Weave Net
+	@$(PART) "README on the machine's own engine" tests/own_engine.sh
+
+test: root test-deps ## unit tests, simulations and the core cases on real engines
+	@echo 'Building and running the tests. The first run takes 12 to 25 minutes on two cores.'
+	@$(PARALLEL) unit 'lab-test CASES=core PROFILE=$(or $(PROFILE),quick)'
+
+test-all: export PROFILE ?= release
+test-all: test test-rest ## all tests and lints, with the release build
+
+# Lab hosts share the machine's /usr/local, so none may run while the README installs into it.
+test-rest: root test-deps
+	@$(MAKE) --no-print-directory own-engine-test; own=$$?; $(PARALLEL) 'lab-test CASES=rest' check && exit $$own
 
 page-test: ## render the status page in Chromium; screenshots go to target/page
 	cargo test --locked --lib status::tests -- --include-ignored --nocapture
@@ -96,11 +123,11 @@ page-test: ## render the status page in Chromium; screenshots go to target/page
 upgrade-test: $(if $(BUNDLE),,plugin) ## upgrade three hosts one at a time under traffic (as root; FROM=git ref, or FROM_BINARY=its static binary)
 	tests/lab/upgrade.sh
 
-# Not part of `make test`: it takes an hour under emulation.
+# Not part of `make test-all`: it takes an hour under emulation.
 vm-test: ## test the plugin on stock Debian machines in qemu, amd64 and arm64 together (as root)
 	tests/vm/run.sh
 
-# Not part of `make test`: it runs for as long as it is given, and the timing of its faults varies.
+# Not part of `make test-all`: it runs for as long as it is given, and the timing of its faults varies.
 chaos-test: $(if $(BUNDLE),,plugin) ## random operations and faults on four engines (as root; SEED=1 MINUTES=15 MODE=standalone|swarm ENGINE=20.10|26|28)
 	python3 -m tests.chaos $(if $(SEED),--seed $(SEED)) $(if $(MINUTES),--minutes $(MINUTES)) $(if $(MODE),--mode $(MODE))
 
@@ -126,7 +153,7 @@ bench-crowd: plugin ## measure the cost of many remote containers to one host (a
 bench-policy: plugin ## measure the cost of network policy (as root; OTHER=a binary without it to compare container starts with, CONTAINERS="10 100000")
 	tests/lab/measure/policy.sh plugin/rootfs/weave $(OTHER)
 
-bench-recovery: $(if $(BUNDLE),,plugin) ## measure failure detection and restart times, as stated in the README (as root, on an idle machine)
+bench-recovery: $(if $(BUNDLE),,plugin) ## measure failure detection and restart times, as stated in the documentation (as root, on an idle machine)
 	tests/lab/measure/recovery.sh
 
 bench-multicast: plugin ## count the packets sent for multicast and ARP, and measure the multicast rate with 2 and 20 hosts (as root; OTHER=another binary to compare with)
@@ -150,5 +177,6 @@ lab: plugin ## start a local lab of HOSTS engines with the plugin
 lab-down: ## stop the lab and delete its state
 	$(LAB_SH) down
 
-demo: plugin ## run a demo in which containers on two engines ping each other
-	tests/lab/demo.sh
+demo: export PROFILE ?= quick
+demo: root demo-deps plugin ## run the README's quick start on two Docker Engines on this machine
+	@tests/lab/demo.sh

@@ -1,17 +1,18 @@
 #!/usr/bin/env bash
-# Installs the build and runtime dependencies on Debian. The argument `release` adds those of
-# `make release`, and `tests` also those of the checks, tests and benchmarks. Downloads only what is
-# missing, and nothing listens on a port.
+# Installs the build and runtime dependencies on Debian and Ubuntu. The arguments `demo` and
+# `release` add those of `make demo` and `make release`, and `tests` those of all checks, tests and
+# benchmarks. Downloads only what is missing, and nothing listens on a port.
 # ARCH=amd64 or arm64 adds the toolchain for that architecture.
 set -euo pipefail
+export DEBIAN_FRONTEND=noninteractive
 
 packages=(
   gcc libc6-dev make ca-certificates # to build and install
   docker.io iproute2 iptables           # to run
 )
+for_lab=(jq iperf3 socat tcpdump busybox-static iputils-ping curl procps util-linux perl-base)
 for_tests=(
-  jq iperf3 socat tcpdump busybox-static iputils-ping curl procps util-linux
-  ethtool nftables openssl python3 perl-base docker-compose python3-venv shellcheck
+  ethtool nftables openssl python3 docker-compose python3-venv shellcheck
   redis-tools wireguard-tools dnsperf # for the benches
 )
 # Tools that Debian does not package are installed here.
@@ -21,10 +22,17 @@ from_conda_forge=(actionlint=1.7.12 cargo-deny=0.19.0)
 compose=docker-compose=5.5.1
 case ${1:-} in
   '') ;;
+  demo) packages+=("${for_lab[@]}") ;;
   release) packages+=(python3-venv) ;;
-  tests) packages+=("${for_tests[@]}") ;;
-  *) echo "deps: expected 'release', 'tests' or nothing, got '$1'" >&2; exit 1 ;;
+  tests) packages+=("${for_lab[@]}" "${for_tests[@]}") ;;
+  *) echo "deps: expected 'demo', 'release', 'tests' or nothing, got '$1'" >&2; exit 1 ;;
 esac
+
+if ! command -v apt-get >/dev/null; then
+  echo "deps: this system has no apt, so nothing is installed. You need Rust 1.95 and the equivalents of: ${packages[*]}" >&2
+  exit 0
+fi
+
 # A cross compiler, if needed.
 machine=$(dpkg --print-architecture)
 ARCH=${ARCH:-$machine}
@@ -47,26 +55,27 @@ if command -v dockerd >/dev/null; then
   missing=("${kept[@]}")
 fi
 if [[ ${#missing[@]} -gt 0 ]] || ! command -v docker >/dev/null; then
-  export DEBIAN_FRONTEND=noninteractive
+  echo "Installing Debian packages, which takes about a minute: ${missing[*]}"
   apt-get -qq update
   # Since Debian 13 the client is a separate package, which only updated package lists reveal. A
   # client from another source (docker-ce-cli) is sufficient.
   command -v docker >/dev/null || ! apt-cache show docker-cli >/dev/null 2>&1 || missing+=(docker-cli)
-  apt-get -qq install -y --no-install-recommends --no-upgrade "${missing[@]}" </dev/null
+  apt-get -qq install -y --no-install-recommends --no-upgrade "${missing[@]}" </dev/null >/dev/null
 fi
 
 # After an interrupted attempt, cargo may exist without a toolchain.
 if ! cargo --version >/dev/null 2>&1; then
   # Debian's cargo is older than the required 1.95. Debian 13 and later package rustup.
+  apt-get -qq update
   apt-cache show rustup >/dev/null 2>&1 ||
     { echo "deps: Rust 1.95 or newer is missing, and this Debian has no rustup: install it from rust-lang.org, then repeat" >&2; exit 1; }
-  echo "installing Rust with rustup"
+  echo "Installing Rust with rustup, which takes about a minute."
   apt-get -qq install -y --no-install-recommends rustup </dev/null
   rustup toolchain install stable --profile minimal
 fi
 
 requirements=$(dirname "$0")/requirements.txt
-if [[ -n ${1:-} ]] && ! cmp -s "$requirements" $tools/python/requirements.txt; then
+if [[ ${1:-} == release || ${1:-} == tests ]] && ! cmp -s "$requirements" $tools/python/requirements.txt; then
   /usr/bin/python3 -m venv --clear $tools/python
   $tools/python/bin/pip install --quiet --disable-pip-version-check --only-binary :all: --requirement "$requirements"
   cp "$requirements" $tools/python/

@@ -1,37 +1,23 @@
 #!/usr/bin/env bash
-# Demo: two Docker Engines on this machine share a network, and their containers ping each other.
-export LAB=${LAB:-demo}
+# Runs the README's quick start on two Docker Engines on this machine, and cleans up.
+export LAB=${LAB:-demo} ENGINE=${ENGINE:-native}
 . "$(dirname "$0")/lib/hosts.sh"
-trap 'code=$?; lab down; exit $code' EXIT
+. "$LIB/readme.sh"
+trap 'code=$?; lab down; rm -rf "$WORK"; exit $code' EXIT
 
-say() { printf '\n\033[1m%s\033[0m\n' "$*"; }
-show() { # N CMD...: as if typed on host N
-  printf 'host%s# %s\n' "$1" "${*:2}"
-  on "$@"
-}
+say() { printf '\n==== %s\n' "$*"; }
+typed() { on "$1" bash -c "PATH='$BUNDLE/rootfs':\$PATH; $2"; } # N COMMAND
 
+say 'Starting two hosts in namespaces, each with its own Docker Engine. This takes about 5 seconds.'
 lab down
-say "Two hosts, each with a Docker Engine of its own"
 lab up 2
 lab image
+for number in 1 2; do readme_prepare $number; done
 lab ps
+echo 'The images alpine and nginx:alpine are small local stand-ins, so nothing is pulled.'
 
-say "The plugin on both, with each other as peers"
-lab plugin all install "WEAVE_PEERS=$UNDERLAY.1 $UNDERLAY.2"
-mesh_ready 2
-show 1 docker plugin ls
-printf 'host1# weave status\n'
-weave 1 status
+say 'Running the quick start. This takes about 20 seconds.'
+follow_quick_start
 
-say "A network on both, and a container on each"
-for number in 1 2; do
-  show $number docker network create -d "$PLUGIN" --subnet 10.32.0.0/16 --ip-range "10.32.$number.0/24" web
-  show $number docker run -d --name "hello$number" --network web lab
-done
-
-say "They ping each other"
-wait_for 10 reaches 1 hello1 "$(address 2 hello2 web)"
-show 1 docker exec hello1 ping -c 3 "$(address 2 hello2 web)"
-show 2 docker exec hello2 ping -c 3 "$(address 1 hello1 web)"
-
-say "Done; cleaning up. To experiment yourself: make lab"
+say 'It works: client reached shop by name on another host, encrypted, and intruder was denied.'
+echo 'The hosts are removed now. To experiment with three hosts of your own, run: make lab'

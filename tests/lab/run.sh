@@ -2,6 +2,7 @@
 # Runs the cases whose path below cases/ contains one of the PATTERNs (default: all), each in a
 # fresh lab with the engine selected by ENGINE, and checks for leaks after each. Cases mostly wait,
 # so LANES of them run in parallel. Logs go to TEST_LOGS (default: /tmp/weave-lab-tests/$LAB).
+# CASES=core selects only the cases that core-cases.txt lists, and CASES=rest only the others.
 set -uo pipefail
 
 HERE=$(cd "$(dirname "$0")" && pwd)
@@ -17,11 +18,24 @@ flock -n 9 || { echo "tests are already running in lab '$LAB': choose another na
 
 lab() { "$HERE/lab.sh" "$@"; }
 
+[[ ${CASES:-} =~ ^(core|rest|)$ ]] || { echo "expected CASES=core or CASES=rest, got '$CASES'" >&2; exit 2; }
+core=$(grep -v '^#' "$HERE/core-cases.txt")
+for name in $core; do
+  [[ -e $HERE/cases/$name.sh ]] || { echo "core-cases.txt lists $name, which does not exist" >&2; exit 2; }
+done
+
+is_in_selected_set() { # NAME
+  local set=rest
+  ! grep -qxF "$1" <<<"$core" || set=core
+  [[ ${CASES:-$set} == "$set" ]]
+}
+
 # Lists the selected cases, long ones first so that the lanes finish at about the same time.
 cases() { # [PATTERN...]
   local file name pattern rank
   for file in "$HERE"/cases/*/*.sh; do
     name=${file#"$HERE/cases/"} name=${name%.sh}
+    is_in_selected_set "$name" || continue
     for pattern in "${@:-}"; do
       [[ $name == *"$pattern"* ]] || continue
       rank=1

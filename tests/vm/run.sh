@@ -81,7 +81,7 @@ transport() { # N M TRANSPORT: machine N uses this transport to machine M
   on "$1" "curl -s 127.0.0.1:6782/report | jq -r '.transports[] | select(.nickname == \"vm$2\").transport'" | grep -x "$3"
 }
 
-# ---- the commands in README.md -------------------------------------------------------------------
+# ---- the commands in docs/install.md -------------------------------------------------------------
 
 typed() { on "$@"; }
 
@@ -91,8 +91,9 @@ readme() {
     vm put $number "$BUNDLES/$(on $number dpkg --print-architecture)/rootfs/weave" /root/weave-amd64
     on $number "sed -i 's/vm\([12]\)$/& host\1/' /etc/hosts"
   done
-  [[ $(readme_follow 'Install from a binary') == hello ]] || fail 'expected hello from the last command'
-  done_with 'the commands of README.md work'
+  document=$REPO/docs/install.md readme_follow 'Install from a binary'
+  [[ $(document=$REPO/docs/install.md readme_follow 'Launch Weave Net') == hello ]] || fail 'expected hello from the last command'
+  done_with 'the commands of docs/install.md work'
   for number in 1 2; do on $number 'docker ps -aq | xargs -r docker rm -f; weave reset --force'; done
 }
 

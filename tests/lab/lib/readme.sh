@@ -11,21 +11,34 @@ readme_prepare() { # N
   for other in 1 2; do
     [[ $other == "$1" ]] || on "$1" sh -c "echo $UNDERLAY.$other host$other >>/etc/hosts"
   done
+  stand_in_images alpine:latest nginx:alpine d "$1"
+}
+
+# Derives stand-ins for alpine and nginx from the test image, so that no registry is needed. BASE
+# names the test image (default: lab).
+stand_in_images() { # ALPINE NGINX DOCKER-COMMAND...
+  local docker=("${@:3}") container=weave-stand-in
   # Debian's static busybox cannot resolve names, so wget is replaced with a script.
-  d "$1" run --name made lab sh -c '
+  "${docker[@]}" run --name $container --network none "${BASE:-lab}" sh -c '
     mkdir /www; echo hello >/www/index.html; rm /bin/wget
     printf "%s\n" "#!/bin/sh" "for url; do :; done" "server=\${url#http://}" "case \$server in *:*) ;; *) server=\$server:80 ;; esac" \
       "printf \"GET / HTTP/1.0\\r\\n\\r\\n\" | socat -t 5 - TCP:\$server,connect-timeout=5 | sed \"1,/^.\$/d\"" \
       >/bin/wget; chmod +x /bin/wget'
-  d "$1" commit made alpine:latest >/dev/null
-  d "$1" commit --change 'CMD ["busybox","httpd","-f","-h","/www"]' made nginx:alpine >/dev/null
-  d "$1" rm made >/dev/null
+  "${docker[@]}" commit --change 'CMD ["/bin/idle"]' $container "$1" >/dev/null
+  "${docker[@]}" commit --change 'CMD ["busybox","httpd","-f","-h","/www"]' $container "$2" >/dev/null
+  "${docker[@]}" rm $container >/dev/null
 }
 
 # Prints each command of a section as PROMPT<TAB>COMMAND. Commands without a prompt run on every
-# host.
+# host. In a `console` block, lines without a prompt are output.
 readme_commands() { # HEADING
-  sed -n "/^##* $1\$/,/^##/p" "$document" | sed -n 's/^    //p' | sed -e ':a' -e '/\\$/{N;s/\\\n *//;ba}' |
+  awk -v heading="$1" '
+    /^```/ { fence = fence ? "" : $0; next }
+    !fence && /^#/ { inside = substr($0, index($0, " ") + 1) == heading; next }
+    !inside { next }
+    fence == "```sh" || (fence == "```console" && /^[a-z0-9-]+# /) { print }
+    !fence && sub(/^    /, "") { print }' "$document" |
+    sed -e ':a' -e '/\\$/{N;s/\\\n *//;ba}' |
     sed -E -e 's/^([a-z0-9-]+)# +/\1\t/' -e '/\t/!s/^/every-node\t/'
 }
 
@@ -43,3 +56,25 @@ readme_follow() { # HEADING: runs the section and prints the last command's outp
   done < <(readme_commands "$1")
   echo "$output"
 }
+
+# Runs the README's quick start and prints its transcript. Fails unless the allowed client gets the
+# page and `weave trace` finds the other one denied.
+follow_quick_start() {
+  local prompt command number output code checked=0
+  while IFS=$'\t' read -r prompt command; do
+    number=$(readme_hosts "$prompt") code=0
+    printf '%s# %s\n' "$prompt" "$command"
+    output=$(typed "$number" "$command" </dev/null 2>&1) || code=$?
+    echo "$output"
+
+    case $command in
+      'weave trace'*) [[ $code != 0 && $output == *'denied: nothing in the label'* ]] && ((++checked)) ;;
+      *wget*) [[ $output == hello ]] && ((++checked)) ;;
+      # A script types faster than a user, and than a name spreads on a busy machine.
+      *'--name shop'*) [[ $code == 0 ]] && wait_for 5 shop_resolves ;;
+      *) [[ $code == 0 ]] ;;
+    esac || fail "$prompt# $command"
+  done < <(readme_commands 'Try it')
+  assert_eq $checked 2 'results checked'
+}
+shop_resolves() { [[ -n $(typed 2 'weave dns-lookup shop') ]]; }

@@ -14,7 +14,8 @@ typed() { on "$1" env PATH="$PATH:/usr/local/bin" bash -c "cd '$FOLDER'; $2"; } 
 
 lab_up 2
 for number in 1 2; do readme_prepare $number; done
-assert_eq "$(readme_follow 'Install from a binary')" hello
+document=$REPO/docs/install.md readme_follow 'Install from a binary'
+follow_quick_start
 clean_host 1
 clean_host 2
 assert_eq "$(readme_follow 'Create networks on standalone hosts')" hello

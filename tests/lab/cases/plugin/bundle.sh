@@ -19,12 +19,17 @@ cp -r "$REPO"/{Makefile,Cargo.toml,config.json,rootfs-build} "$sources/"
 cp "$REPO/tests/part.sh" "$sources/tests/"
 on 1 mount -t tmpfs tmpfs /usr/local
 made() { on 1 env BINARY="$BUNDLE/rootfs/weave" make -s -C "$sources" "$@"; }
-made install SETTINGS='LOG_LEVEL=debug'
-plugin_enabled 1
-made install SETTINGS='WEAVE_NICKNAME=again'
-settings=$(d 1 plugin inspect -f '{{join .Settings.Env "\n"}}' "$PLUGIN")
-assert_contains "$settings" LOG_LEVEL=debug
-assert_contains "$settings" WEAVE_NICKNAME=again
+
+# make refuses a password without printing it, and `weave launch` receives one unchanged.
+password='ab$cd&ef 9'
+for variable in "SETTINGS=WEAVE_PASSWORD=$password" "WEAVE_PASSWORD=$password"; do
+  if output=$(made install "$variable" 2>&1); then fail "make accepted ${variable%%=*}"; fi
+  assert_contains "$output" 'weave launch'
+  [[ $output != *'ef 9'* ]] || fail "make printed the password: $output"
+done
+made install
+on 1 env WEAVE_PASSWORD="$password" /usr/local/bin/weave launch
+assert_eq "$(on 1 head -n 1 /var/lib/weave/password)" "$password" password
 on 1 test -x /usr/local/bin/weave
 on 1 test -s /usr/local/share/man/man1/weave-status.1
 d 1 network rm weave >/dev/null

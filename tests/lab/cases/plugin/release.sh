@@ -1,9 +1,11 @@
 #!/usr/bin/env bash
-# `make release` produces complete artifacts, and its Debian package can be installed as README.md
-# says, upgraded, removed and purged.
+# `make release` produces complete artifacts, and its Debian package can be installed as documented,
+# upgraded, removed and purged.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/launch.sh"
 . "$LIB/readme.sh"
+
+document=$REPO/docs/install.md
 
 # Do not touch the real build directory.
 sources=$WORK/sources release=$WORK/sources/release arch=$(dpkg --print-architecture)

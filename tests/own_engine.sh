@@ -1,0 +1,91 @@
+#!/usr/bin/env bash
+# Follows the README on this machine's own Docker Engine, which differs from every lab host: install,
+# launch, the quick start, reset and uninstall. Then checks that nothing is left behind.
+#
+# The machine plays both hosts, and local stand-ins replace the images. The test is skipped unless
+# the engine is running and nothing that the README would create exists already.
+export LAB=own-engine
+. "$(dirname "$0")/lab/lib/hosts.sh"
+. "$LIB/readme.sh"
+
+# The README means the local engine, whatever this shell is set up for.
+unset "${!DOCKER_@}" "${!WEAVE_@}" "${!IPALLOC_@}" MAKEFLAGS MAKELEVEL
+export DOCKER_HOST=unix:///run/docker.sock PATH=/usr/local/bin:$PATH
+BASE=weave-readme-base
+images=("$BASE" weave-readme-alpine weave-readme-nginx)
+containers=(shop client intruder weave-stand-in)
+
+skip() {
+  printf '%-16s  %s\n' SKIPPED "README on the machine's own engine: $*" | tee -a "${PARTS:-/dev/null}"
+  exit 0
+}
+
+# Prints the files, objects and rules that an installation of Weave Net has.
+traces() {
+  compgen -G '/usr/local/share/man/man1/weave*' || true
+  ls -d /var/lib/weave /run/weave* /run/netns/weave /run/docker/plugins/weave* /usr/{,local/}bin/weave \
+    /etc/systemd/system/weave.service 2>/dev/null | grep -v '^/run/weave-lab' || true
+  { docker plugin ls; docker network ls; ip -br link; nft list tables; } | grep -E 'weave|net-plugin' || true
+  ss -Hlntu | grep -E ':678[234] ' || true
+}
+
+docker_state() {
+  docker plugin ls -q
+  docker network ls -q | sort
+  docker image ls -aq | sort
+  docker ps -aq | sort
+}
+
+typed() { # N COMMAND
+  local command=${2/host1 host2/127.0.0.1}
+  command=${command/ nginx:alpine/ weave-readme-nginx}
+  command=${command/ alpine / weave-readme-alpine }
+  (cd "$REPO" && BINARY=$WORK/weave timeout 900 bash -c "$command")
+}
+readme_hosts() { echo 1; }
+
+# Docker creates docker_gwbridge for the first container on a plugin's network, and keeps it.
+remove_fixtures() {
+  docker rm -f "${containers[@]}" >/dev/null 2>&1 || true
+  docker rmi "${images[@]}" >/dev/null 2>&1 || true
+  [[ -n $had_gateway_bridge ]] || docker network rm docker_gwbridge >/dev/null 2>&1 || true
+}
+
+clean_up_after_failure() {
+  "$WORK/weave" logs -n 50 || true
+  docker rm -f "${containers[@]}" >/dev/null 2>&1 || true
+  "$WORK/weave" reset --force || true
+  make -s -C "$REPO" uninstall || true
+  remove_fixtures
+}
+
+exec 9>/run/lock/weave-own-engine
+flock 9
+
+[[ $EUID == 0 ]] || skip 'it needs root'
+swarm=$(timeout 60 docker info -f '{{.Swarm.LocalNodeState}}' 2>/dev/null) || skip 'no engine is running'
+[[ -n $swarm ]] || skip 'no engine is running'
+[[ $swarm == inactive ]] || skip 'the engine is in a swarm'
+[[ -d /run/docker/plugins ]] || skip 'the engine runs outside this container'
+[[ -z $(traces) ]] || skip "this machine has Weave Net: $(traces | head -n 1)"
+for name in "${containers[@]}"; do
+  ! docker container inspect "$name" >/dev/null 2>&1 || skip "a container is named $name"
+done
+
+before=$(docker_state)
+had_gateway_bridge=$(docker network ls -q -f 'name=^docker_gwbridge$')
+cp "$BUNDLE/rootfs/weave" "$WORK/weave"
+trap 'code=$?; ((code == 0)) || clean_up_after_failure; rm -rf "$WORK"; exit $code' EXIT
+trap 'exit 130' INT TERM
+
+"$LIB/../host/image.sh" "$WORK/image.tar"
+tar -xOf "$WORK/image.tar" layer.tar | docker import - $BASE >/dev/null
+stand_in_images weave-readme-alpine weave-readme-nginx docker
+
+readme_follow Install
+follow_quick_start
+readme_follow Uninstall
+
+remove_fixtures
+assert_eq "$(traces)" '' 'traces of Weave Net'
+assert_eq "$(docker_state)" "$before" "Docker's plugins, networks, images and containers"

@@ -1,0 +1,20 @@
+#!/usr/bin/env bash
+# Runs `make` once for each argument, which lists targets and variables, all at the same time. Each
+# continues after a failure. Unlike `make --jobs`, this keeps the targets of one argument in order.
+set -uo pipefail
+
+pids=()
+trap 'kill "${pids[@]}" 2>/dev/null' INT TERM
+for targets in "$@"; do
+  make --no-print-directory --keep-going $targets </dev/null &
+  pids+=($!)
+done
+
+failed=()
+for pid in "${pids[@]}"; do
+  wait "$pid" || failed+=("$1")
+  shift
+done
+
+for targets in "${failed[@]}"; do echo "FAILED: make $targets" >&2; done
+[[ ${#failed[@]} == 0 ]]
