@@ -22,9 +22,11 @@ skip() {
 
 # Prints the files, objects and rules that an installation of Weave Net has.
 traces() {
-  compgen -G '/usr/local/share/man/man1/weave*' || true
-  ls -d /var/lib/weave /run/weave* /run/netns/weave /run/docker/plugins/weave* /usr/{,local/}bin/weave \
-    /etc/systemd/system/weave.service 2>/dev/null | grep -v '^/run/weave-lab' || true
+  local path
+  for path in /var/lib/weave /run/{weave,weave-proxy,netns/weave,docker/plugins/weave*} /usr/{,local/}bin/weave \
+    /usr/local/share/man/man1/weave*.1 /etc/systemd/system/weave.service; do
+    [[ ! -e $path ]] || echo "$path"
+  done
   { docker plugin ls; docker network ls; ip -br link; nft list tables; } | grep -E 'weave|net-plugin' || true
   ss -Hlntu | grep -E ':678[234] ' || true
 }
@@ -75,7 +77,7 @@ done
 before=$(docker_state)
 had_gateway_bridge=$(docker network ls -q -f 'name=^docker_gwbridge$')
 cp "$BUNDLE/rootfs/weave" "$WORK/weave"
-trap 'code=$?; ((code == 0)) || clean_up_after_failure; rm -rf "$WORK"; exit $code' EXIT
+trap '(($? == 0)) || clean_up_after_failure; rm -rf "$WORK"' EXIT
 trap 'exit 130' INT TERM
 
 "$LIB/../host/image.sh" "$WORK/image.tar"

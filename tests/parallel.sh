@@ -6,7 +6,8 @@ set -uo pipefail
 pids=()
 trap 'kill "${pids[@]}" 2>/dev/null' INT TERM
 for targets in "$@"; do
-  make --no-print-directory --keep-going $targets </dev/null &
+  read -ra words <<<"$targets"
+  make --no-print-directory --keep-going "${words[@]}" </dev/null &
   pids+=($!)
 done
 
