@@ -415,8 +415,8 @@ async fn large_ring_state_reaches_other_peers() {
     let address = mesh.status().listening.unwrap().to_string();
     let address = address.parse().unwrap();
     let (two, _mesh) = start_in_mesh(dirs[1].path(), "host2", Init::Observer, Some(address)).await;
-    for network in 0..500 {
-        let name = format!("{network:0>200}");
+    for network in 0..250 {
+        let name = format!("{network:0>400}");
         let request = pool(AddressSpace::Local, None, Some(&name));
         one.request_pool(request).await.unwrap();
     }

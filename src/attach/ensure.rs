@@ -153,6 +153,7 @@ impl Shared {
                 .map_err(refused)?;
             let plugged = Attachment {
                 attached: true,
+                segment: Some(networks.segment_for_attachments(attachment.address)),
                 routes: joined.connected_routes,
                 ..attachment.clone()
             };

@@ -62,6 +62,8 @@ pub(super) struct Attachments {
 struct Shared {
     deps: Dependencies,
     run_dir: PathBuf,
+    /// Holds a copy of the stored attachments that lasts as long as their interfaces do.
+    runtime_store: Store,
     /// Locked while interfaces or addresses are being changed.
     all: Mutex<Vec<Attachment>>,
     /// The last saved attachments, for readers that must not wait for the lock.
@@ -96,7 +98,7 @@ impl Attachments {
     pub(super) fn load(deps: Dependencies, paths: &Paths) -> Self {
         let stored = deps.store.load(DOCUMENT);
         let is_incomplete = stored.is_err();
-        let all: Vec<Attachment> = match stored {
+        let stored: Vec<Attachment> = match stored {
             Ok(all) => all.unwrap_or_default(),
             Err(error) => {
                 let remedy = "remove the file and repeat `weave attach` and `weave expose`";
@@ -105,7 +107,18 @@ impl Attachments {
                 Vec::new()
             }
         };
+
+        // The durable store is out of date if it was lost, or restored from an older backup.
+        let runtime_store = Store::at(paths.run().join("weave"));
+        let current = runtime_store.load(DOCUMENT).unwrap_or_else(|error| {
+            tracing::warn!(%error, "failed to read the runtime copy of the attachments");
+            None
+        });
+        let needs_commit = current.is_some();
+        let all = current.unwrap_or(stored);
+
         let shared = Shared {
+            runtime_store,
             commands: RwLock::new(()),
             intents: Intents::load(deps.store.clone()),
             is_incomplete,
@@ -114,7 +127,7 @@ impl Attachments {
             endpoints: watch::channel(attached_endpoints(&all)).0,
             saved: watch::channel(all.clone()).0,
             all: Mutex::new(all),
-            needs_commit: AtomicBool::new(false),
+            needs_commit: AtomicBool::new(needs_commit),
         };
         Self {
             shared: Arc::new(shared),
@@ -302,9 +315,10 @@ impl Shared {
             };
             let is_known = self.saved.borrow().iter().any(|known| known.is_same(&new));
             wanted.push(new);
+            let segment = self.deps.networks.segment_for_attachments(address);
             if !is_known
                 && let Some((status, networks)) = &docker
-                && let Some(reason) = pool_conflict::find(address, status, networks)
+                && let Some(reason) = pool_conflict::find(address, &segment, status, networks)
             {
                 return Err(refused(reason));
             }
@@ -375,7 +389,8 @@ impl Shared {
             let network = networks.iter().find(|network| network.id == id.as_str());
             network.map(|network| network.name.clone())
         };
-        match wrong_subnet::find(spec, self.deps.default_subnet, status, name) {
+        let segment = self.deps.networks.segment_for_attachments(*given);
+        match wrong_subnet::find(spec, &segment, self.deps.default_subnet, status, name) {
             None => Ok(()),
             Some(mistake) => Err(refused(mistake)),
         }
@@ -488,8 +503,13 @@ impl Shared {
     fn save(&self, all: &[Attachment]) -> Result<(), AttachError> {
         self.endpoints.send_replace(attached_endpoints(all));
         self.saved.send_replace(all.to_vec());
-        let saved = self.deps.store.save(DOCUMENT, all);
-        saved.map_err(|error| AttachError::Store(error.to_string()))
+
+        for store in [&self.runtime_store, &self.deps.store] {
+            store
+                .save(DOCUMENT, all)
+                .map_err(|error| AttachError::Store(error.to_string()))?;
+        }
+        Ok(())
     }
 
     /// Updates the masquerading rules to match the host's exposed addresses.

@@ -3,16 +3,19 @@
 use ipnet::IpNet;
 
 use crate::common::types::SegmentId;
+use crate::docker::address_pools::BUILTIN_IPAM_DRIVER;
 use crate::docker::engine::{IpamConfig, Network, parse_address};
 use crate::network::NetworkStatus;
 
-/// Name of Docker's built-in IPAM driver.
-const BUILTIN_IPAM_DRIVER: &str = "default";
-
 /// Returns an error message if `address` is in a pool from which Docker allocates on this host.
-pub(super) fn find(address: IpNet, status: &NetworkStatus, networks: &[Network]) -> Option<String> {
-    let wanted = SegmentId::of_subnets([address]);
-    let segment = status.segments.iter().find(|s| s.segment == wanted)?;
+/// `wanted` is the segment that it would join.
+pub(super) fn find(
+    address: IpNet,
+    wanted: &SegmentId,
+    status: &NetworkStatus,
+    networks: &[Network],
+) -> Option<String> {
+    let segment = status.segments.iter().find(|s| s.segment == *wanted)?;
     let on_segment = |network: &&Network| {
         network.ipam.driver == BUILTIN_IPAM_DRIVER
             && segment.networks.iter().any(|id| id.as_str() == network.id)
@@ -76,7 +79,13 @@ mod tests {
             ..Network::default()
         };
         let find = |address: &str, network: Network| {
-            super::find(address.parse().unwrap(), &status, &[network])
+            let address: IpNet = address.parse().unwrap();
+            super::find(
+                address,
+                &SegmentId::of_subnets([address]),
+                &status,
+                &[network],
+            )
         };
         let part = || network("default", "10.5.1.0/24");
         let text = find("10.5.1.1/16", part()).unwrap();

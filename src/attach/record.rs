@@ -33,6 +33,9 @@ pub(super) struct Attachment {
     /// The IPAM holder name of the address.
     pub(super) holder: String,
     pub(super) address: IpNet,
+    /// The segment that the interface has joined, or `None` for that of the address's subnet.
+    #[serde(default)]
+    pub(super) segment: Option<SegmentId>,
     pub(super) masquerade: bool,
     /// Whether to add the multicast route, unless another interface of the container has it.
     #[serde(default)]
@@ -131,10 +134,12 @@ impl Attachment {
     }
 
     fn naming(&self) -> Attached {
+        let of_subnet = || SegmentId::of_subnets([self.address]);
+
         Attached {
             container: (!self.is_host()).then(|| self.container.clone()),
             name: self.name.clone(),
-            segment: SegmentId::of_subnets([self.address]),
+            segment: self.segment.clone().unwrap_or_else(of_subnet),
             address: self.address.addr(),
             without_dns: self.naming.without_dns,
             names: self.naming.names.clone(),

@@ -7,10 +7,12 @@ use crate::common::types::{NetworkId, SegmentId};
 use crate::network::{AddressSpec, NetworkStatus, SegmentStatus};
 
 /// Returns an error message if `spec` lies inside a Docker network but would not be on its segment.
+/// `wanted` is the segment that it would join.
 ///
 /// As in Weave Net, subnets of the default subnet are valid as separate subnets.
 pub(super) fn find(
     spec: &AddressSpec,
+    wanted: &SegmentId,
     default_subnet: IpNet,
     status: &NetworkStatus,
     name: impl Fn(&NetworkId) -> Option<String>,
@@ -18,9 +20,8 @@ pub(super) fn find(
     let (AddressSpec::Exact(given) | AddressSpec::Subnet(given)) = *spec else {
         return None;
     };
-    let wanted = SegmentId::of_subnets([given]);
-    let is_there = status.segments.iter().any(|s| s.segment == wanted);
-    if is_there || status.elsewhere.contains(&wanted) {
+    let is_there = status.segments.iter().any(|s| s.segment == *wanted);
+    if is_there || status.elsewhere.contains(wanted) {
         return None;
     }
     // Only Docker's networks have names.
@@ -85,7 +86,8 @@ mod tests {
                 (!name.starts_with("attach")).then(|| name.to_owned())
             };
             let spec = given.parse().unwrap();
-            find(&spec, net("10.32.0.0/12"), &status, name)
+            let wanted = SegmentId::of_subnets([net(given)]);
+            find(&spec, &wanted, net("10.32.0.0/12"), &status, name)
         };
         let message = find("10.40.9.1/24").unwrap();
         assert!(

@@ -364,12 +364,17 @@ impl SegmentId {
         Self(format!("subnet:{}", subnets.join("+")).into())
     }
 
+    /// Returns the segment of a local-scope network that is confined to its host.
+    pub fn of_host_network(id: &NetworkId) -> Self {
+        Self(format!("host:{id}").into())
+    }
+
     /// Parses a segment name received from a peer. Fails if its prefix is unknown.
     pub fn parse(text: &str) -> Result<Self, ParseError> {
-        let known = ["swarm:", "name:", "subnet:"];
+        let known = ["swarm:", "name:", "subnet:", "host:"];
         if !known.iter().any(|kind| text.starts_with(kind)) {
             return Err(ParseError::new(
-                "a segment name that begins with swarm:, name: or subnet:",
+                "a segment name that begins with swarm:, name:, subnet: or host:",
                 text,
             ));
         }
@@ -379,6 +384,11 @@ impl SegmentId {
     /// Returns whether the segment belongs to a swarm-scope network.
     pub fn is_swarm(&self) -> bool {
         self.0.starts_with("swarm:")
+    }
+
+    /// Returns whether the segment is confined to one host.
+    pub fn is_host_only(&self) -> bool {
+        self.0.starts_with("host:")
     }
 
     /// Returns the name as a string.

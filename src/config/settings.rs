@@ -192,7 +192,7 @@ settings! {
     "--ipalloc-init" => One("MODE") ipalloc_init: AllocationInit = AllocationInit::Consensus(None);
         parsed,
 
-    /// Subnet for networks that do not specify one
+    /// Subnet of the default network `weave`
     "--ipalloc-default-subnet", "--ipsubnet" =>
         One("CIDR") ipalloc_default_subnet: Option<Ipv4Net> = None, "the entire range";
         some(values::range),

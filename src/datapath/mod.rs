@@ -62,7 +62,7 @@ pub enum DesiredState {
     /// The segment's forwarding entries match the given state exactly.
     Forwarding(SegmentId, Forwarding),
     /// The IP addresses have been announced for this MAC address to all containers on the segment,
-    /// local and remote.
+    /// local and remote. The owner does not receive the announcement of an IPv6 address.
     ///
     /// Uses gratuitous ARP (RFC 5227, section 3) or an unsolicited neighbour advertisement (RFC
     /// 4861, section 7.2.6).

@@ -80,7 +80,7 @@ pub mod wire;
 
 pub use allocator::MeshCommand;
 pub use gc::{InUse, Reconciled, SwarmUsage};
-pub use pools::Pool;
+pub use pools::{Pool, SubnetOrigin, SubnetPool};
 pub use status::{IpamState, IpamStatus, PeerShare, SpaceStatus};
 
 /// How the ring is bootstrapped.
@@ -126,6 +126,11 @@ impl Config {
             init: Init::Consensus { expected: 1 },
             takeover_after: Some(TAKEOVER_AFTER),
         }
+    }
+
+    /// Returns the subnets for networks that are created without `--subnet`.
+    pub fn subnet_pool(&self) -> SubnetPool {
+        SubnetPool::new(self.range, self.default_subnet)
     }
 }
 
@@ -347,9 +352,17 @@ impl Ipam {
     ///
     /// Docker's requests for auxiliary addresses look the same as those for container addresses.
     /// They differ only in arriving before the network is created.
-    pub fn network_created(&self, subnets: &[IpNet]) {
+    ///
+    /// Returns the origins of those subnets that Docker has requested from this run of the daemon.
+    pub fn network_created(&self, subnets: &[IpNet]) -> Vec<SubnetOrigin> {
         // Without an allocator there is nothing to record.
-        let _ = self.with(|allocator| allocator.network_created(subnets));
+        self.with(|allocator| allocator.network_created(subnets))
+            .unwrap_or_default()
+    }
+
+    /// Returns the subnets for networks that are created without `--subnet`.
+    pub fn subnet_pool(&self) -> Result<SubnetPool, IpamError> {
+        self.with(|allocator| allocator.config().subnet_pool())
     }
 
     /// Changes the bootstrap mode. Has no effect once the ring exists.

@@ -1,6 +1,7 @@
 //! Pool IDs, and automatic subnet selection for networks created without `--subnet`.
 
 use std::fmt;
+use std::net::Ipv4Addr;
 use std::str::FromStr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
@@ -16,8 +17,18 @@ pub const NAME_OPTION: &str = "works.weave.network";
 /// The name of the default network, whose subnet comes from the settings.
 pub const DEFAULT_NETWORK: &str = "weave";
 
-/// Number of bits added to the main range's prefix to form an automatic subnet. The default
-/// 10.32.0.0/12 yields 256 subnets of 4,096 addresses.
+/// The ranges for automatic subnets if the network `weave` occupies the entire main range. The
+/// first one follows the default main range, and the second one precedes Docker's address pools.
+const SPARE_RANGES: [IpNet; 2] = [
+    IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(10, 48, 0, 0), 12)),
+    IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(172, 16, 0, 0), 16)),
+];
+
+/// The largest private range (RFC 1918).
+const TEN: IpNet = IpNet::V4(Ipv4Net::new_assert(Ipv4Addr::new(10, 0, 0, 0), 8));
+
+/// Number of bits added to a range's prefix to form an automatic subnet. A /12 yields 256 subnets
+/// of 4,096 addresses.
 const SUBNET_BITS: u8 = 8;
 
 /// Maximum prefix length of an automatic subnet, so that it has room for containers.
@@ -101,20 +112,78 @@ impl FromStr for Pool {
     }
 }
 
-/// The main range, divided into equal subnets for networks created without `--subnet`.
+/// How a pool of a local network got its subnet.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SubnetOrigin {
+    /// The user specified the subnet.
+    Given,
+    /// The allocator chose any free subnet.
+    Chosen,
+    /// The user named the network with [`NAME_OPTION`], with or without a subnet.
+    Named(String),
+}
+
+/// A range, divided into equal subnets for networks created without `--subnet`.
 #[derive(Debug, Clone, Copy)]
 pub struct SubnetPool {
     range: IpNet,
     prefix: u8,
+    /// The subnet of the network `weave`, which no other subnet may overlap.
+    default_subnet: IpNet,
 }
 
 impl SubnetPool {
+    /// Returns the pool for a main range: the part that `default_subnet` leaves, or else a spare
+    /// range.
+    pub fn new(range: IpNet, default_subnet: IpNet) -> Self {
+        let within = Self::of(range, default_subnet);
+        if within.subnets_from(0).next().is_some() {
+            return within;
+        }
+
+        // A site that moves the main range out of 10.0.0.0/8 probably uses that itself.
+        let [first, second] = SPARE_RANGES;
+        let can_use_first = TEN.contains(&range) && !overlap(&first, &range);
+        if can_use_first || overlap(&second, &range) {
+            Self::of(first, default_subnet)
+        } else {
+            Self::of(second, default_subnet)
+        }
+    }
+
+    /// Returns the range that is divided.
+    pub fn range(&self) -> IpNet {
+        self.range
+    }
+
+    /// Iterates once over all subnets outside the default subnet, beginning at index `start`.
+    pub fn subnets_from(self, start: u32) -> impl Iterator<Item = IpNet> {
+        (0..self.count())
+            .map(move |step| self.get(start.wrapping_add(step)))
+            .filter(move |subnet| !overlap(subnet, &self.default_subnet))
+    }
+
+    /// Iterates over the subnets in the order in which a named network tries them. It depends only
+    /// on the name, so all hosts agree on it.
+    pub fn subnets_for(self, name: &str) -> impl Iterator<Item = IpNet> + use<> {
+        let digest = Sha256::digest(name.as_bytes());
+        self.subnets_from(u32::from_be_bytes([
+            digest[0], digest[1], digest[2], digest[3],
+        ]))
+    }
+
+    /// Returns whether `subnet` is one of the pool's subnets.
+    pub fn offers(&self, subnet: &IpNet) -> bool {
+        self.has(subnet) && subnet.prefix_len() == self.prefix
+    }
+
     /// Divides `range` into subnets of the default size.
-    pub fn of(range: IpNet) -> Self {
+    fn of(range: IpNet, default_subnet: IpNet) -> Self {
         let longest = MAX_SUBNET_PREFIX.max(range.prefix_len());
         Self {
             range: range.trunc(),
             prefix: (range.prefix_len() + SUBNET_BITS).min(longest),
+            default_subnet: default_subnet.trunc(),
         }
     }
 
@@ -131,7 +200,7 @@ impl SubnetPool {
     }
 
     /// Returns the subnet at `index`, which wraps around.
-    pub fn get(&self, index: u32) -> IpNet {
+    fn get(&self, index: u32) -> IpNet {
         let index = index % self.count();
         match self.range {
             IpNet::V4(net) => {
@@ -152,16 +221,13 @@ impl SubnetPool {
     /// Returns whether a network with this subnet takes up part of the range, which must then not
     /// be assigned to another network.
     pub fn has(&self, subnet: &IpNet) -> bool {
-        let is_pool = self.prefix == self.range.prefix_len();
-        self.range.contains(subnet) && (*subnet != self.range || is_pool)
+        self.range.contains(subnet) && !overlap(subnet, &self.default_subnet)
     }
+}
 
-    /// Returns the index at which the search for a named network's subnet starts. It is a hash of
-    /// the name, so all hosts agree on it.
-    pub fn start(&self, name: &str) -> u32 {
-        let digest = Sha256::digest(name.as_bytes());
-        u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]) % self.count()
-    }
+/// Returns whether two subnets have an address in common.
+pub fn overlap(one: &IpNet, other: &IpNet) -> bool {
+    one.contains(other) || other.contains(one)
 }
 
 /// Derives a network's IPv6 subnet from its name.
@@ -202,10 +268,21 @@ mod tests {
     }
 
     #[test]
-    fn default_range_yields_256_subnets() {
-        let subnet_pool = SubnetPool::of("10.32.0.0/12".parse().unwrap());
-        assert_eq!(subnet_pool.count(), 256);
-        assert_eq!(subnet_pool.get(255).to_string(), "10.47.240.0/20");
+    fn subnets_come_from_the_rest_of_the_range_or_from_a_spare_one() {
+        for (range, default_subnet, first, count) in [
+            ("10.32.0.0/12", "10.32.0.0/12", "10.48.0.0/20", 256),
+            ("10.32.0.0/12", "10.32.0.0/13", "10.40.0.0/20", 128),
+            ("10.32.0.0/12", "10.32.0.0/24", "10.32.16.0/20", 255),
+            ("10.0.0.0/8", "10.0.0.0/8", "172.16.0.0/24", 256),
+            ("192.168.0.0/16", "192.168.0.0/16", "172.16.0.0/24", 256),
+            ("172.16.0.0/12", "172.16.0.0/12", "10.48.0.0/20", 256),
+        ] {
+            let pool = SubnetPool::new(range.parse().unwrap(), default_subnet.parse().unwrap());
+            let subnets: Vec<_> = pool.subnets_from(0).collect();
+
+            assert_eq!(subnets[0].to_string(), first, "{range}");
+            assert_eq!(subnets.len(), count, "{range}");
+        }
     }
 
     proptest! {
@@ -215,12 +292,23 @@ mod tests {
         }
 
         #[test]
-        fn subnets_are_disjoint_and_in_range(prefix in 0u8..=32, a: u32, b: u32, address: u32) {
-            let range: IpNet = Ipv4Net::new(address.into(), prefix).unwrap().trunc().into();
-            let subnet_pool = SubnetPool::of(range);
-            let (one, two) = (subnet_pool.get(a), subnet_pool.get(b));
-            prop_assert!(subnet_pool.has(&one));
-            prop_assert_eq!(one == two, one.contains(&two.network()));
+        fn subnets_overlap_neither_each_other_nor_the_default_subnet(
+            prefix in 1u8..=30,
+            extra in 0u8..=2,
+            address: u32,
+        ) {
+            let net = |prefix| IpNet::V4(Ipv4Net::new(address.into(), prefix).unwrap().trunc());
+            let default_subnet = net(prefix + extra);
+            let pool = SubnetPool::new(net(prefix), default_subnet);
+            let subnets: Vec<_> = pool.subnets_for("app").collect();
+
+            prop_assert!(!subnets.is_empty());
+            for subnet in &subnets {
+                prop_assert!(pool.offers(subnet) && !overlap(subnet, &default_subnet));
+            }
+            for pair in subnets.windows(2) {
+                prop_assert!(!overlap(&pair[0], &pair[1]));
+            }
         }
     }
 }

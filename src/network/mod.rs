@@ -10,6 +10,7 @@ mod device_worker;
 pub mod fuzz;
 #[cfg(test)]
 mod golden;
+mod namesakes;
 mod networks;
 pub(crate) mod record;
 pub(crate) mod route;
@@ -26,6 +27,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 pub use self::address_spec::AddressSpec;
+pub use self::namesakes::{Namesakes, NetworkRecord};
 pub use self::networks::{Networks, Stores};
 pub use self::record::Listeners;
 pub use self::route::{Policy, Route, Transport};
@@ -65,6 +67,41 @@ pub struct NetworkSpec {
     pub options: NetworkOptions,
 }
 
+impl NetworkSpec {
+    /// Returns the segment that the network belongs to.
+    pub fn segment(&self) -> SegmentId {
+        if self.options.vni.is_some() {
+            return SegmentId::of_swarm_network(&self.id);
+        }
+        if let Some(name) = &self.options.segment {
+            return SegmentId::of_name(name);
+        }
+
+        match &self.options.sharing {
+            Sharing::ByName(name) => SegmentId::of_name(name),
+            Sharing::HostOnly(id) | Sharing::Undecided(id) => SegmentId::of_host_network(id),
+            Sharing::BySubnets if self.pools.is_empty() => SegmentId::of_name(self.id.as_str()),
+            Sharing::BySubnets => SegmentId::of_subnets(self.pools.iter().map(|pool| pool.subnet)),
+        }
+    }
+}
+
+/// Which networks on other hosts share the segment of a local-scope network that has no
+/// `works.weave.network` driver option.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Sharing {
+    /// Those with the same subnets, which the user has specified.
+    #[default]
+    BySubnets,
+    /// Those with this name, which the user has passed to our IPAM driver.
+    ByName(String),
+    /// None, because an allocator chose a subnet of the Docker network with this ID.
+    HostOnly(NetworkId),
+    /// None so far. Docker's definition of this network decides before it gets its first endpoint.
+    Undecided(NetworkId),
+}
+
 /// A subnet of a network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pool {
@@ -81,6 +118,9 @@ pub struct NetworkOptions {
     pub vni: Option<Vni>,
     /// `works.weave.network`: the segment of a local-scope network.
     pub segment: Option<String>,
+    /// What selects the segment if neither `vni` nor `segment` is set.
+    #[serde(default)]
+    pub sharing: Sharing,
     /// The value of `com.docker.network.driver.mtu`, in bytes.
     pub mtu: Option<u16>,
     /// The value of `works.weave.multicast`.
@@ -219,7 +259,9 @@ pub enum NetworkError {
         match holder.as_str() {
             EXPOSED => "release it there with `weave hide`, and expose an address that Docker \
                         does not assign to containers",
-            _ => "give each host its own part of the subnet with \
+            _ => "the networks on both hosts are one, because they have the same --subnet or \
+                  works.weave.network; if they are unrelated, change that on one host; otherwise, \
+                  give each host its own part of the subnet with \
                   `docker network create --ip-range`, or let the plugin allocate addresses with \
                   `--ipam-driver`",
         }

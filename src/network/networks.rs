@@ -28,8 +28,8 @@ use super::state::{
 };
 use super::{
     AccessOptions, Attachment, EndpointSpec, EndpointStatus, EndpointsByNetwork, JoinedEndpoints,
-    Listeners, MulticastStatus, NetworkError, NetworkSpec, NetworkStatus, Ports, PrunedPorts,
-    Route, SharedPeers,
+    Listeners, MulticastStatus, Namesakes, NetworkError, NetworkSpec, NetworkStatus, Ports,
+    PrunedPorts, Route, SharedPeers, Sharing,
 };
 use crate::common::store::{Store, StoreError};
 use crate::common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId};
@@ -112,6 +112,7 @@ pub struct Networks {
 struct Inner {
     state: Mutex<State>,
     devices: DeviceWorker,
+    namesakes: Namesakes,
     /// State that survives a reboot.
     definitions: Document<Definitions>,
     /// This host's endpoints.
@@ -172,6 +173,7 @@ impl Networks {
             shared: watch::Sender::new(SharedPeers::new()),
             state: Mutex::new(State { core, mesh_events }),
             devices: DeviceWorker::start(Arc::clone(&datapath)),
+            namesakes: Namesakes::default(),
             definitions,
             attachments,
             saved_paths,
@@ -218,6 +220,33 @@ impl Networks {
             self.with_core(|core| core.handle_delete_network(&id));
         }
         saved
+    }
+
+    /// Sets the sharing of a network that is still [`Sharing::Undecided`], and ignores any other.
+    pub async fn decide(&self, id: &NetworkId, sharing: Sharing) -> Result<(), NetworkError> {
+        self.with_core(|core| core.handle_decided(id, sharing))?;
+        self.save_definitions().await
+    }
+
+    /// Returns a network's definition, or `None` if the network is unknown.
+    pub fn spec(&self, id: &NetworkId) -> Option<NetworkSpec> {
+        self.with_core(|core| core.spec(id).cloned())
+    }
+
+    /// Returns the segment that `weave attach` and `weave expose` join for `address`, which has
+    /// the prefix length of its subnet.
+    pub fn segment_for_attachments(&self, address: IpNet) -> SegmentId {
+        self.with_core(|core| core.segment_for_attachments(address.trunc()))
+    }
+
+    /// Returns the local-scope networks of other hosts.
+    pub fn namesakes(&self) -> &Namesakes {
+        &self.inner.namesakes
+    }
+
+    /// Writes the networks to disk, including any that only the running containers' state had.
+    pub async fn flush(&self) {
+        warn_unsaved(self.save_definitions().await);
     }
 
     /// Deletes a network. Does nothing if it is unknown.
@@ -800,6 +829,28 @@ mod tests {
             .await
             .unwrap();
         assert_eq!(again.status().endpoints.len(), 1);
+    }
+
+    #[tokio::test]
+    async fn a_running_container_survives_the_loss_of_its_networks_definition() {
+        let host = Host::new();
+        let networks = host.start();
+        networks.create(network("n1")).await.unwrap();
+        networks
+            .create_endpoint(endpoint("n1", "e1"))
+            .await
+            .unwrap();
+        let sandbox = Some("/ns/a".into());
+        networks
+            .join(id("n1"), "e1".parse().unwrap(), sandbox)
+            .await
+            .unwrap();
+
+        std::fs::remove_dir_all(host.dir.path().join("lib")).unwrap();
+        let again = host.start();
+
+        assert_eq!(again.spec(&id("n1")), Some(network("n1")));
+        assert_eq!(again.joined().borrow().len(), 1);
     }
 
     #[tokio::test]

@@ -52,7 +52,8 @@ pub struct EndpointStatus {
     pub endpoint: EndpointId,
     /// The endpoint's segment.
     pub segment: SegmentId,
-    /// The Docker network ID, for local endpoints only. Status reports replace it with the name.
+    /// The Docker network ID, for local endpoints only. Status reports have the network's name
+    /// instead, and for a remote endpoint that of the local network on the same segment.
     pub network: Option<String>,
     /// The container's name, once Docker has reported it.
     pub container: Option<String>,

@@ -15,6 +15,7 @@ use serde_json::{Value, json};
 use super::calls::Drivers;
 use super::error::{CallError, in_field, invalid};
 use super::network_spec::{self, MULTICAST_OPTION, string_options};
+use super::sharing::SharingResolver;
 use super::wire;
 use crate::common::types::{EndpointId, Mac, NetworkId};
 use crate::network::{EndpointSpec, NetworkError};
@@ -66,8 +67,15 @@ impl Drivers {
     ) -> Result<Value, CallError> {
         let pools = request.ipv4_data.iter().chain(&request.ipv6_data);
         let subnets = pools.filter_map(|data| data.pool.parse().ok());
-        self.ipam.network_created(&subnets.collect::<Vec<_>>());
-        let spec = network_spec::from_request(&request)?;
+        let origins = self.ipam.network_created(&subnets.collect::<Vec<_>>());
+
+        let mut spec = network_spec::from_request(&request)?;
+        let sharing = self
+            .sharing()
+            .of_new_network(&spec, &request, &origins)
+            .await?;
+        spec.options.sharing = sharing;
+
         self.networks.create(spec).await?;
         Ok(json!({}))
     }
@@ -90,6 +98,8 @@ impl Drivers {
         request: wire::EndpointRequest,
     ) -> Result<Value, CallError> {
         let spec = endpoint_spec(&request)?;
+        self.sharing().decide_before_use(&spec.network).await?;
+
         let create = || self.networks.create_endpoint(spec.clone());
         let mac = self.with_definition(create).await?;
         if request.interface.mac_address.is_empty() {
@@ -176,10 +186,16 @@ impl Drivers {
             Ok(definition) => definition,
             Err(source) => return Err(CallError::Definition { network, source }),
         };
-        let spec = network_spec::from_definition(&definition)?;
-        tracing::warn!(%network, "restoring an unknown network from Docker's definition");
-        self.networks.create(spec).await?;
+        self.sharing().restore(&definition).await?;
         Ok(call().await?)
+    }
+
+    fn sharing(&self) -> SharingResolver<'_> {
+        SharingResolver {
+            engine: &self.engine,
+            ipam: &self.ipam,
+            networks: &self.networks,
+        }
     }
 }
 
@@ -318,6 +334,69 @@ mod tests {
         let join = parse(json!({"NetworkID": "n1", "EndpointID": "e1"}));
         let joined = driver.join(join).await.unwrap();
         assert_eq!(joined["InterfaceName"]["DstPrefix"], "eth");
+    }
+
+    #[tokio::test]
+    async fn only_what_the_user_specified_selects_a_shared_segment() {
+        let builtin = |config: Value| json!({"Driver": "default", "Config": [config]});
+        let ours = |subnet: &str, name: &str| {
+            let options = json!({"works.weave.network": name});
+            json!({"Driver": "x", "Options": options, "Config": [{"Subnet": subnet}]})
+        };
+        let with_range = json!({"Subnet": "172.18.0.0/16", "IPRange": "172.18.1.0/24"});
+
+        for (ipam, expected) in [
+            (builtin(json!({"Subnet": "172.18.0.0/16"})), "host:n1"),
+            (builtin(with_range), "subnet:172.18.0.0/16"),
+            (
+                builtin(json!({"Subnet": "10.5.0.0/16"})),
+                "subnet:10.5.0.0/16",
+            ),
+            (ours("10.48.16.0/20", ""), "host:n1"),
+            (ours("10.48.16.0/20", "app"), "name:app"),
+            (ours("10.60.0.0/16", ""), "subnet:10.60.0.0/16"),
+            (ours("10.32.0.0/12", "weave"), "subnet:10.32.0.0/12"),
+        ] {
+            let definition = json!({"Id": "n1", "IPAM": ipam}).to_string();
+            let responses = [("/networks/n1", definition.as_str()), ("/info", "{}")];
+            let fake = FakeEngine::start(Some("1.41"), responses);
+            let space = if ipam["Driver"] == "default" {
+                "LocalDefault"
+            } else {
+                "weavelocal"
+            };
+            let pool = json!({"AddressSpace": space, "Pool": ipam["Config"][0]["Subnet"]});
+
+            // A network that the daemon has lost must return to the same segment.
+            for is_lost in [false, true] {
+                let (driver, _twins) = drivers(fake.engine());
+                if !is_lost {
+                    let request = parse(json!({"NetworkID": "n1", "IPv4Data": [pool]}));
+                    driver.create_network(request).await.unwrap();
+                }
+                driver
+                    .create_endpoint(endpoint("", Value::Null))
+                    .await
+                    .unwrap();
+
+                let spec = driver.networks.spec(&"n1".parse().unwrap()).unwrap();
+                assert_eq!(spec.segment().as_str(), expected, "{ipam}, lost: {is_lost}");
+            }
+        }
+    }
+
+    #[tokio::test]
+    async fn no_segment_is_guessed_while_docker_is_unreachable() {
+        let (driver, _twins) = drivers(no_engine());
+        let pool = json!({"AddressSpace": "LocalDefault", "Pool": "10.5.0.0/16"});
+        let request = parse(json!({"NetworkID": "n1", "IPv4Data": [pool]}));
+        driver.create_network(request).await.unwrap();
+
+        let refused = driver.create_endpoint(endpoint("", Value::Null)).await;
+        assert!(
+            matches!(refused, Err(CallError::Undecided { .. })),
+            "{refused:?}"
+        );
     }
 
     #[tokio::test]

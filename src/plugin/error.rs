@@ -14,7 +14,7 @@ use crate::policy::AdmitError;
 
 /// An error from handling a plugin call.
 #[derive(Debug, Error)]
-pub(super) enum CallError {
+pub(crate) enum CallError {
     /// The method is not implemented.
     #[error("method not implemented")]
     UnknownMethod,
@@ -75,6 +75,30 @@ pub(super) enum CallError {
         network: NetworkId,
         /// The error from Docker's API.
         source: EngineError,
+    },
+    /// Docker's definition is needed to select a network's segment, and fetching it failed.
+    #[error(
+        "cannot tell whether network {network} spans hosts, because querying Docker failed: \
+         {source}; try again, or create the network with `-o works.weave.network=NAME`"
+    )]
+    Undecided {
+        /// The network's identifier.
+        network: NetworkId,
+        /// The error from Docker's API.
+        source: EngineError,
+    },
+    /// A network is confined to this host, although its name suggests that it spans hosts.
+    #[error(
+        "network {network} is separate from the network of the same name on host {host}, because \
+         its subnet is one that is assigned automatically; {remedy}"
+    )]
+    Namesake {
+        /// The network's name.
+        network: String,
+        /// The nickname of the other host.
+        host: String,
+        /// How to join or separate the networks.
+        remedy: String,
     },
     /// Containers would have two interfaces on the same subnet.
     #[error(

@@ -9,7 +9,9 @@ use super::calls::Drivers;
 use super::error::{CallError, invalid};
 use super::network_spec::string_options;
 use super::wire;
+use crate::docker::address_pools::UNSPECIFIED_SUBNET_SINCE;
 use crate::docker::engine::parse_version;
+use crate::ipam::pools::overlap;
 use crate::ipam::{AddressRequest, AddressSpace, Pool, PoolRequest};
 use crate::linux::interfaces::{self, InterfaceAddress};
 
@@ -24,8 +26,6 @@ const GATEWAY: &str = "com.docker.network.gateway";
 /// Swarm managers also leave it in the options of every pool after a network's first
 /// (`allocatePools` in moby's `daemon/libnetwork/cnmallocator/networkallocator.go`).
 const REQUEST_TYPE: &str = "RequestAddressType";
-/// First Docker version that supports unspecified subnets such as `0.0.0.0/24` (moby#50114).
-const UNSPECIFIED_SUBNET_SINCE: (u16, u16) = (29, 0);
 
 impl Drivers {
     /// Handles `IpamDriver.GetDefaultAddressSpaces`.
@@ -162,10 +162,9 @@ fn overlapping_bridge(
     subnet: IpNet,
     addresses: impl IntoIterator<Item = InterfaceAddress>,
 ) -> Option<InterfaceAddress> {
-    let overlaps = |net: &IpNet| net.contains(&subnet) || subnet.contains(net);
     addresses
         .into_iter()
-        .find(|address| address.is_of_docker() && overlaps(&address.net.trunc()))
+        .find(|address| address.is_of_docker() && overlap(&subnet, &address.net.trunc()))
 }
 
 /// Parses an address with an optional prefix length. Returns `None` for an empty string.
@@ -320,7 +319,7 @@ mod tests {
     async fn unspecified_subnet_allocates_a_free_subnet_of_that_size() {
         let newer = FakeEngine::start(Some("1.51"), [("/version", r#"{"Version":"29.1.3"}"#)]);
         let (driver, _twins) = drivers(newer.engine());
-        let range: IpNet = "10.32.0.0/12".parse().unwrap();
+        let range: IpNet = "10.48.0.0/12".parse().unwrap();
         let mut subnets: Vec<IpNet> = Vec::new();
         for size in [24, 24, 16, 28, 20] {
             let request = pool("weavelocal", &format!("0.0.0.0/{size}"), "");

@@ -11,6 +11,7 @@ mod ipam_driver;
 pub(crate) mod network_spec;
 pub mod plugin_socket;
 pub mod scope;
+pub(crate) mod sharing;
 pub mod sockets;
 #[cfg(test)]
 mod tests;

@@ -8,7 +8,9 @@ use serde_json::Value;
 use super::wire;
 use crate::common::types::{self, NetworkId, ParseError};
 use crate::docker::engine;
-use crate::network::{AccessOptions, NetworkError, NetworkOptions, NetworkSpec, Pool, VNI_OPTION};
+use crate::network::{
+    AccessOptions, NetworkError, NetworkOptions, NetworkSpec, Pool, Sharing, VNI_OPTION,
+};
 use crate::policy::{ALLOW, AUDIT, Rules};
 
 /// Where the Engine puts the user's `--opt` values (libnetwork `netlabel.GenericData`).
@@ -85,6 +87,7 @@ pub(crate) fn parse_options(
 ) -> Result<NetworkOptions, NetworkError> {
     Ok(NetworkOptions {
         for_attachments: false,
+        sharing: Sharing::default(),
         vni: option(options, VNI_OPTION, |text| {
             text.parse().map_err(in_option(VNI_OPTION))
         })?,
@@ -121,9 +124,8 @@ pub(crate) fn multicast(option: Option<&Value>) -> Result<Option<bool>, NetworkE
 }
 
 fn parse_prefix(text: &str) -> Result<String, NetworkError> {
-    let valid = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
     let dots = text.chars().all(|c| c == '.');
-    if dots || text.len() > MAX_PREFIX_LEN || !text.chars().all(valid) {
+    if dots || text.len() > MAX_PREFIX_LEN || !text.chars().all(is_name_character) {
         let expected = "up to 12 letters, digits, '_', '.' and '-'";
         return Err(invalid(PREFIX_OPTION, expected, text));
     }
@@ -183,9 +185,22 @@ fn gateway(text: &str, subnet: &IpNet) -> Result<Option<IpNet>, NetworkError> {
     Ok(Some(gateway).filter(|gateway| !gateway.addr().is_unspecified()))
 }
 
-fn parse_segment(text: &str) -> Result<String, NetworkError> {
-    let valid = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
-    if text.is_empty() || text.len() > MAX_SEGMENT_NAME_LEN || !text.chars().all(valid) {
+/// Turns a network's name in Docker, which can be any text, into a valid segment name.
+pub(super) fn to_segment_name(name: &str) -> String {
+    name.chars()
+        .map(|c| if is_name_character(c) { c } else { '-' })
+        .take(MAX_SEGMENT_NAME_LEN)
+        .collect()
+}
+
+fn is_name_character(c: char) -> bool {
+    c.is_ascii_alphanumeric() || "_.-".contains(c)
+}
+
+/// Validates a segment name.
+pub(super) fn parse_segment(text: &str) -> Result<String, NetworkError> {
+    if text.is_empty() || text.len() > MAX_SEGMENT_NAME_LEN || !text.chars().all(is_name_character)
+    {
         let expected = "a name of 1 to 128 letters, digits, '_', '.' and '-'";
         return Err(invalid(SEGMENT_OPTION, expected, text));
     }

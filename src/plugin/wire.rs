@@ -52,6 +52,8 @@ pub struct NetworkRequest {
 
 /// An address pool of a network.
 pub struct IpamData {
+    /// The IPAM driver's address space that the pool belongs to.
+    pub address_space: String,
     /// The pool's subnet.
     pub pool: String,
     /// The gateway in CIDR notation. Empty or all zeros if there is none.

@@ -19,6 +19,7 @@ use crate::ipam::Ipam;
 use crate::mesh::Mesh;
 use crate::network::Networks;
 use crate::plugin::scope::ScopeSelector;
+use crate::plugin::sharing::SharingResolver;
 use crate::policy::Enforcer;
 use crate::services::Services;
 
@@ -53,6 +54,15 @@ pub struct Context {
 }
 
 impl Context {
+    /// Returns the resolver that decides which hosts share a network.
+    pub(super) fn sharing(&self) -> SharingResolver<'_> {
+        SharingResolver {
+            engine: &self.engine,
+            ipam: &self.ipam,
+            networks: &self.networks,
+        }
+    }
+
     /// Returns the name of the managed plugin, which is also the name of its drivers, or `None` if
     /// the daemon does not run as one. Retries until Docker lists the plugin.
     pub(super) async fn plugin_name(&self) -> Option<String> {

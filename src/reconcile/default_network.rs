@@ -52,7 +52,8 @@ pub async fn reconcile(
     let warn = |reason: String| {
         let remedy = format!(
             "the daemon keeps retrying; meanwhile, create a network with a different name using \
-             `docker network create -d {LEGACY_DRIVER}`"
+             `docker network create -d {LEGACY_DRIVER} --ipam-driver {LEGACY_DRIVER} \
+             --subnet SUBNET`"
         );
         let what = format!("{WARNING_PREFIX}{reason}");
         warnings.set(TOPIC, Warning::new(what, remedy));

@@ -14,6 +14,8 @@ mod dns_gc;
 mod dns_names;
 pub(crate) mod dns_reachability;
 mod endpoint_gc;
+mod lost_networks;
+mod namesakes;
 mod node_eviction;
 mod peers_file;
 mod policy_labels;
@@ -21,7 +23,6 @@ pub mod quorum;
 mod route_overlap;
 mod sandboxes;
 mod service_tasks;
-mod subnet_mismatch;
 mod swarm_allocation;
 mod swarm_nodes;
 mod sync;
@@ -96,7 +97,8 @@ pub fn start(context: Context, tasks: &mut JoinSet<()>) {
             warnings(),
         ));
     }
-    tasks.spawn(subnet_mismatch::watch(shared()));
+    tasks.spawn(lost_networks::restore(shared()));
+    tasks.spawn(namesakes::watch(shared()));
     tasks.spawn(policy_labels::warn_about_misplaced(shared()));
     tasks.spawn(route_overlap::watch_routes(shared()));
     let listens_at = settings.host.filter(|_| settings.peers.is_empty());

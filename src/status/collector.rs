@@ -229,6 +229,16 @@ impl ReportSource for Collector {
             policy,
             flows: Vec::new(),
         };
+        let segment_names: BTreeMap<_, _> = report
+            .segments
+            .iter()
+            .map(|segment| (segment.id.clone(), segment.name()))
+            .collect();
+        for endpoint in &mut report.endpoints {
+            if !endpoint.local {
+                endpoint.network = segment_names.get(&endpoint.segment).cloned();
+            }
+        }
         if wanted(&[Flows]) {
             for mut flow in self.policy.flows().await {
                 flow.network = report.network_name(&flow.key.segment);

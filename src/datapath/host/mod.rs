@@ -464,11 +464,25 @@ impl Inner {
         addresses: &[IpAddr],
     ) -> Result<(), DatapathError> {
         let bridge = self.devices().segment(segment)?.bridge;
+
         for address in addresses {
             let frame = frames::announcement(mac, *address);
-            self.announcer
-                .send(bridge, &frame)
-                .map_err(step(|| format!("announce {address} at {mac}")))?;
+            if address.is_ipv4() {
+                self.announcer
+                    .send(bridge, &frame)
+                    .map_err(step(|| format!("announce {address} at {mac}")))?;
+                continue;
+            }
+
+            // The bridge would also flood the frame to its owner, whose kernel would log an address
+            // conflict (`ndisc_recv_na`).
+            let ports = self.devices().ports_except(bridge, mac)?;
+            for port in ports {
+                // Like the bridge, skip a port that is down or has just been removed.
+                if let Err(error) = self.announcer.send(port, &frame) {
+                    tracing::debug!(%error, port, %address, "skipped a port for an announcement");
+                }
+            }
         }
         Ok(())
     }

@@ -11,6 +11,13 @@ use crate::docker::json::read_from_docker;
 read_from_docker! {
 /// The response to `GET /info`.
 pub struct Info {
+    /// The Engine's ID.
+    #[serde(rename = "ID")]
+    pub id: String,
+    /// The Engine version, such as `28.5.2`.
+    pub server_version: String,
+    /// The value of `default-address-pools`. Empty if the Engine uses its built-in pools.
+    pub default_address_pools: Vec<AddressPool>,
     /// The host's name.
     pub name: String,
     /// Docker's data root directory.
@@ -21,6 +28,14 @@ pub struct Info {
     pub plugins: UsedPlugins,
     /// The Engine's swarm state.
     pub swarm: SwarmInfo,
+}
+
+/// A range from which Docker's built-in IPAM driver chooses subnets.
+pub struct AddressPool {
+    /// The range in CIDR notation.
+    pub base: String,
+    /// The prefix length of the subnets.
+    pub size: u8,
 }
 
 /// The response to `GET /version`.

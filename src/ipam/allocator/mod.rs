@@ -64,7 +64,7 @@ use super::state::{Entry, State};
 use super::wire::{self, Envelope, Message};
 use super::{
     AddressRequest, AddressSpace, Config, Granted, InUse, Init, IpamError, IpamStatus, Pool,
-    PoolRequest, Reconciled, Response,
+    PoolRequest, Reconciled, Response, SubnetOrigin,
 };
 use crate::common::types::PeerId;
 
@@ -386,9 +386,9 @@ impl Allocator {
     }
 
     /// Records that Docker has created a network with these subnets. Later address requests are for
-    /// containers.
-    pub fn network_created(&mut self, subnets: &[IpNet]) {
-        self.subnets.network_created(&mut self.cx, subnets);
+    /// containers. Returns the origins of the subnets that Docker has requested.
+    pub fn network_created(&mut self, subnets: &[IpNet]) -> Vec<SubnetOrigin> {
+        self.subnets.network_created(&mut self.cx, subnets)
     }
 
     /// Allocates an address.

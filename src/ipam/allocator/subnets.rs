@@ -8,7 +8,9 @@ use ipnet::IpNet;
 use rand::RngExt;
 
 use super::context::Context;
-use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION, SubnetPool, subnet_v6};
+use crate::ipam::pools::{
+    DEFAULT_NETWORK, NAME_OPTION, SubnetOrigin, SubnetPool, overlap, subnet_v6,
+};
 use crate::ipam::state::{AddressKey, Entry};
 use crate::ipam::{AddressRequest, AddressSpace, InUse, IpamError, Pool, PoolRequest};
 
@@ -27,11 +29,19 @@ const CREATION_WINDOW: Duration = Duration::from_secs(5);
 /// durable state.
 #[derive(Debug, Default)]
 pub(super) struct Subnets {
-    /// Pools of the local networks that Docker is creating, by subnet, with the time of the last
-    /// request for each.
-    creating: BTreeMap<IpNet, (Pool, Instant)>,
+    /// Pools of the local networks that Docker is creating, by subnet.
+    creating: BTreeMap<IpNet, NewPool>,
     /// The pools requested so far for the most recent swarm network.
     requested_pools: BTreeSet<Pool>,
+}
+
+/// A pool of a local network that Docker is creating.
+#[derive(Debug)]
+struct NewPool {
+    pool: Pool,
+    origin: SubnetOrigin,
+    /// When the pool or one of its reserved addresses was last requested.
+    requested_at: Instant,
 }
 
 impl Subnets {
@@ -54,7 +64,12 @@ impl Subnets {
         cx.ledger.suspects_mut().pool_requested(subnet);
         match request.space {
             AddressSpace::Local => {
-                self.creating.insert(subnet, (pool, cx.now()));
+                let new = NewPool {
+                    pool,
+                    origin: origin(request),
+                    requested_at: cx.now(),
+                };
+                self.creating.insert(subnet, new);
             }
             AddressSpace::Global => {
                 record_swarm_pool(cx, subnet);
@@ -95,14 +110,19 @@ impl Subnets {
     }
 
     /// Records that Docker has created a network with these subnets. Later address requests are for
-    /// containers.
-    pub(super) fn network_created(&mut self, cx: &mut Context, subnets: &[IpNet]) {
-        let pools = subnets
+    /// containers. Returns the origins of the subnets that Docker has requested.
+    pub(super) fn network_created(
+        &mut self,
+        cx: &mut Context,
+        subnets: &[IpNet],
+    ) -> Vec<SubnetOrigin> {
+        let created: Vec<NewPool> = subnets
             .iter()
             .filter_map(|subnet| self.creating.remove(&subnet.trunc()))
-            .map(|(pool, _)| pool)
             .collect();
-        record_network(cx, pools);
+
+        record_network(cx, created.iter().map(|new| new.pool).collect());
+        created.into_iter().map(|new| new.origin).collect()
     }
 
     /// Returns whether a request is for a gateway or an auxiliary address. Such a request extends
@@ -114,11 +134,13 @@ impl Subnets {
         let creating = self
             .creating
             .get_mut(&subnet)
-            .filter(|(_, at)| cx.now() < *at + CREATION_WINDOW && !is_swarm_address);
+            .filter(|new| cx.now() < new.requested_at + CREATION_WINDOW && !is_swarm_address);
         let auxiliary =
             pool.space == AddressSpace::Local && request.address.is_some() && creating.is_some();
-        if let Some((_, at)) = creating.filter(|_| request.gateway || auxiliary) {
-            *at = cx.now();
+        if let Some(new) = creating
+            && (request.gateway || auxiliary)
+        {
+            new.requested_at = cx.now();
         }
         request.gateway || auxiliary
     }
@@ -137,7 +159,7 @@ impl Subnets {
     fn chosen_subnet(&self, cx: &mut Context, request: &PoolRequest) -> Result<IpNet, IpamError> {
         let name = request.options.get(NAME_OPTION).filter(|n| !n.is_empty());
         let Some(name) = name else {
-            return fresh_subnet(cx, request.v6, request.size);
+            return self.fresh_subnet(cx, request.v6, request.size);
         };
         if let Some(size) = request.size {
             return Err(IpamError::Invalid(format!(
@@ -145,23 +167,78 @@ impl Subnets {
                  subnet on all hosts; omit --subnet"
             )));
         }
-        let subnet = named_subnet(cx, name, request.v6);
+
+        let subnet = named_subnet(cx, name, request.v6)?;
         let named = (name.clone(), subnet);
         let is_recorded = !request.v6 && name != DEFAULT_NETWORK;
         let is_new = is_recorded && !cx.state().subnets.contains(&named);
-        let previous = self.creating.get(&subnet).filter(|_| !is_new);
-        let is_repeated = previous.is_some_and(|(_, at)| cx.now() < *at + COLLISION_WINDOW);
-        let is_taken_by_unnamed = cx.state().subnets.contains(&(String::new(), subnet));
-        if request.space == AddressSpace::Local && (is_repeated || is_taken_by_unnamed) {
-            return Err(IpamError::Invalid(format!(
-                "subnet {subnet} of network {name} overlaps another network on this host: \
-                 specify a different one with --subnet"
-            )));
+
+        if request.space == AddressSpace::Local {
+            let mut own = cx.state().subnets.iter();
+            if own.any(|(other, taken)| other != name && *taken == subnet) {
+                return Err(IpamError::Invalid(format!(
+                    "subnet {subnet} of network {name} belongs to another network on this host: \
+                     specify a different one with --subnet on all hosts"
+                )));
+            }
+
+            let previous = self.creating.get(&subnet);
+            if !is_new && previous.is_some_and(|new| cx.now() < new.requested_at + COLLISION_WINDOW)
+            {
+                return Err(IpamError::Invalid(format!(
+                    "Docker rejected subnet {subnet} of network {name}, because it overlaps a \
+                     route or name server of this host: specify a different one with --subnet on \
+                     all hosts"
+                )));
+            }
         }
+
         if is_new {
             cx.ledger.persist(Entry::Subnet(named, true));
         }
         Ok(subnet)
+    }
+
+    /// Chooses a subnet that no host uses. `size` is its prefix length.
+    fn fresh_subnet(
+        &self,
+        cx: &mut Context,
+        v6: bool,
+        size: Option<u8>,
+    ) -> Result<IpNet, IpamError> {
+        if v6 {
+            return fresh_subnet_v6(cx, size);
+        }
+
+        let usual = cx.config().subnet_pool();
+        let subnet_pool = match size {
+            Some(size) => usual
+                .sized(size)
+                .ok_or_else(|| wrong_size(size, &format!("a size within {}", usual.range())))?,
+            None => usual,
+        };
+
+        // A random start makes it unlikely that two hosts choose the same subnet.
+        let start = cx.rng.random_range(0..subnet_pool.count());
+        let Some(subnet) = first_free(cx, subnet_pool.subnets_from(start)) else {
+            // Docker keeps the subnets that it rejects until it has found a usable one.
+            let rejected = self.creating.keys().filter(|subnet| usual.has(subnet));
+            return Err(exhausted(subnet_pool, rejected.count()));
+        };
+
+        cx.ledger
+            .persist(Entry::Subnet((String::new(), subnet), true));
+        Ok(subnet)
+    }
+}
+
+fn origin(request: &PoolRequest) -> SubnetOrigin {
+    match request.options.get(NAME_OPTION).map(String::as_str) {
+        // `weave attach` finds the default network by its subnet, which comes from the settings.
+        Some(DEFAULT_NETWORK) => SubnetOrigin::Given,
+        Some(name) if !name.is_empty() => SubnetOrigin::Named(name.to_owned()),
+        _ if request.subnet.is_some() => SubnetOrigin::Given,
+        _ => SubnetOrigin::Chosen,
     }
 }
 
@@ -191,8 +268,8 @@ pub(super) fn given_subnet(cx: &Context, subnet: IpNet) -> Result<IpNet, IpamErr
     let (subnet, range) = (subnet.trunc(), cx.state().range);
     if subnet != range && subnet.contains(&range) {
         return Err(IpamError::Invalid(format!(
-            "subnet {subnet} contains {range}, the range reserved for networks without \
-                 --subnet: choose a smaller subnet, or change IPALLOC_RANGE"
+            "subnet {subnet} contains {range}, the range reserved for the network \
+             {DEFAULT_NETWORK}: choose a smaller subnet, or change IPALLOC_RANGE"
         )));
     }
     Ok(subnet)
@@ -204,7 +281,7 @@ pub(super) fn given_subnet(cx: &Context, subnet: IpNet) -> Result<IpNet, IpamErr
 /// Unnamed networks on other hosts may still use the same subnets if users specified them
 /// explicitly.
 pub(super) fn adopt_subnets(cx: &mut Context, in_use: &InUse) {
-    let subnet_pool = SubnetPool::of(cx.state().range);
+    let subnet_pool = cx.config().subnet_pool();
     for (name, subnet) in in_use.names.iter().filter(|(name, _)| !name.is_empty()) {
         let known = cx.state().subnets.iter().map(|(known, _)| known.as_str());
         let is_known = known.chain([DEFAULT_NETWORK]).any(|known| known == name);
@@ -216,7 +293,6 @@ pub(super) fn adopt_subnets(cx: &mut Context, in_use: &InUse) {
     let named: BTreeSet<IpNet> = subnets(cx)
         .filter(|(name, _)| !name.is_empty())
         .map(|(_, subnet)| *subnet)
-        .chain([cx.config().default_subnet])
         .collect();
     for subnet in in_use.pools.difference(&named) {
         let nameless = (String::new(), *subnet);
@@ -226,26 +302,21 @@ pub(super) fn adopt_subnets(cx: &mut Context, in_use: &InUse) {
     }
 }
 
-fn named_subnet(cx: &Context, name: &String, v6: bool) -> IpNet {
+fn named_subnet(cx: &Context, name: &str, v6: bool) -> Result<IpNet, IpamError> {
     if v6 {
-        return subnet_v6(name);
+        return Ok(subnet_v6(name));
     }
     if name == DEFAULT_NETWORK {
-        return cx.config().default_subnet.trunc();
+        return Ok(cx.config().default_subnet.trunc());
     }
-    let range = cx.state().range;
-    let mut subnets = subnets(cx);
-    let known = subnets.find(|(other, subnet)| other == name && range.contains(subnet));
+
+    let subnet_pool = cx.config().subnet_pool();
+    let known = subnets(cx).find(|(other, subnet)| other == name && subnet_pool.has(subnet));
     if let Some((_, known)) = known {
-        return *known;
+        return Ok(*known);
     }
-    let taken = subnets_taken(cx);
-    let subnet_pool = SubnetPool::of(range);
-    let start = subnet_pool.start(name);
-    (0..subnet_pool.count())
-        .map(|step| subnet_pool.get(start.wrapping_add(step)))
-        .find(|subnet| !taken.contains(subnet))
-        .unwrap_or_else(|| subnet_pool.get(start))
+
+    first_free(cx, subnet_pool.subnets_for(name)).ok_or_else(|| exhausted(subnet_pool, 0))
 }
 
 /// Iterates over the subnets of networks on all hosts, starting with this host's.
@@ -254,58 +325,45 @@ fn subnets(cx: &Context) -> impl Iterator<Item = &(String, IpNet)> {
     cx.state().subnets.iter().chain(others)
 }
 
-/// Returns the subnets that are already assigned to a network.
-fn subnets_taken(cx: &Context) -> BTreeSet<IpNet> {
-    let taken = subnets(cx).map(|(_, subnet)| *subnet);
-    taken.chain([cx.config().default_subnet]).collect()
+/// Returns the first candidate that overlaps no network on any host.
+fn first_free(cx: &Context, mut candidates: impl Iterator<Item = IpNet>) -> Option<IpNet> {
+    let taken: BTreeSet<IpNet> = subnets(cx).map(|(_, subnet)| *subnet).collect();
+    candidates.find(|candidate| !taken.iter().any(|taken| overlap(taken, candidate)))
 }
 
-fn fresh_subnet(cx: &mut Context, v6: bool, size: Option<u8>) -> Result<IpNet, IpamError> {
-    let range = cx.state().range;
-    let wrong_size = |size, expected| {
-        let text = format!("expected a subnet of {expected}, got /{size} in --subnet");
-        IpamError::Invalid(text)
+/// Returns the error for a pool without a free subnet, of which Docker has `rejected` some.
+fn exhausted(subnet_pool: SubnetPool, rejected: usize) -> IpamError {
+    let cause = if rejected == 0 {
+        "all of its subnets overlap existing networks".to_owned()
+    } else {
+        format!("Docker rejected {rejected} subnets, because they overlap routes of this host")
     };
-    if v6 {
-        let name: u128 = cx.rng.random();
-        let subnet = subnet_v6(&format!("fresh {name:x}"));
-        let Some(size) = size else {
-            return Ok(subnet);
-        };
-        let sized = IpNet::new(subnet.network(), size).ok();
-        // A site prefix has 48 bits (RFC 4193, section 3.1).
-        let sized = sized.filter(|_| (48..=126).contains(&size));
-        let expected = || wrong_size(size, "/48 to /126".to_owned());
-        return sized.map(|subnet| subnet.trunc()).ok_or_else(expected);
+
+    IpamError::Exhausted {
+        pool: subnet_pool.range().to_string(),
+        reason: format!(
+            "{cause}; specify --subnet, or leave part of IPALLOC_RANGE to such networks with \
+             `weave launch --ipalloc-default-subnet`"
+        ),
     }
-    let taken = subnets_taken(cx);
-    let is_free = |subnet: &IpNet| {
-        let overlaps = taken
-            .iter()
-            .filter(|taken| **taken != range)
-            .any(|taken| taken.contains(subnet) || subnet.contains(taken));
-        !overlaps && !taken.contains(subnet)
+}
+
+fn fresh_subnet_v6(cx: &mut Context, size: Option<u8>) -> Result<IpNet, IpamError> {
+    let name: u128 = cx.rng.random();
+    let subnet = subnet_v6(&format!("fresh {name:x}"));
+    let Some(size) = size else {
+        return Ok(subnet);
     };
-    let usual = SubnetPool::of(range);
-    let subnet_pool = match size {
-        Some(size) => usual
-            .sized(size)
-            .ok_or_else(|| wrong_size(size, format!("a size within {range}")))?,
-        None => usual,
-    };
-    // A random start makes it unlikely that two hosts choose the same subnet.
-    let start = cx.rng.random_range(0..subnet_pool.count());
-    let mut subnets = (0..subnet_pool.count()).map(|step| subnet_pool.get(start + step));
-    let Some(subnet) = subnets.find(is_free) else {
-        return Err(IpamError::Exhausted {
-            pool: cx.state().range.to_string(),
-            reason: format!(
-                "all {} subnets are assigned to networks",
-                subnet_pool.count()
-            ),
-        });
-    };
-    cx.ledger
-        .persist(Entry::Subnet((String::new(), subnet), true));
-    Ok(subnet)
+
+    // A site prefix has 48 bits (RFC 4193, section 3.1).
+    match IpNet::new(subnet.network(), size) {
+        Ok(sized) if (48..=126).contains(&size) => Ok(sized.trunc()),
+        _ => Err(wrong_size(size, "/48 to /126")),
+    }
+}
+
+fn wrong_size(size: u8, expected: &str) -> IpamError {
+    IpamError::Invalid(format!(
+        "expected a subnet of {expected}, got /{size} in --subnet"
+    ))
 }

@@ -621,7 +621,7 @@ fn subnets_of_removed_networks_are_freed_after_a_restart() {
 fn existing_named_network_is_adopted() {
     let now = Instant::now();
     let mut peer = Peer::start(1, Init::Consensus { expected: 1 }, now);
-    let subnet = "10.33.7.0/24".parse().unwrap();
+    let subnet = "10.49.7.0/24".parse().unwrap();
     let in_use = InUse {
         pools: [subnet].into(),
         names: [("app".to_owned(), subnet)].into(),

@@ -15,6 +15,7 @@ mod neighbours;
 mod remote;
 mod routes;
 mod segment;
+mod sharing;
 mod view;
 mod vni;
 
@@ -68,6 +69,9 @@ pub(super) struct Definitions {
 #[serde(default)]
 pub(super) struct Attachments {
     endpoints: Vec<Endpoint>,
+    /// The endpoints' networks. The [`Definitions`] lack them if they were lost, or restored from
+    /// an older backup.
+    networks: Vec<NetworkSpec>,
 }
 
 /// The last known path to each peer, used after a restart until the peer reconnects.
@@ -211,9 +215,16 @@ impl NetworkState {
             };
             core.peers.insert(id, known);
         }
-        for spec in definitions.networks {
+
+        // A backup can only have made the definitions older, so the other copy wins.
+        let mut networks = BTreeMap::new();
+        for spec in definitions.networks.into_iter().chain(attachments.networks) {
+            networks.insert(spec.id.clone(), spec);
+        }
+        for spec in networks.into_values() {
             core.add_network(spec);
         }
+
         for endpoint in attachments.endpoints {
             if core.networks.contains_key(&endpoint.spec.network) {
                 core.add_endpoint(endpoint);
@@ -307,8 +318,13 @@ impl NetworkState {
     /// peers, or if another segment already uses its VNI.
     pub(super) fn handle_create_network(
         &mut self,
-        spec: NetworkSpec,
+        mut spec: NetworkSpec,
     ) -> Result<bool, NetworkError> {
+        if spec.options.for_attachments
+            && let [pool] = &spec.pools[..]
+        {
+            spec.options.sharing = self.sharing_for_attachments(pool.subnet);
+        }
         if self.networks.get(&spec.id) == Some(&spec) {
             return Ok(false);
         }
@@ -318,7 +334,7 @@ impl NetworkState {
         }
         self.check_vni(&spec)?;
         if let Some(old) = self.networks.get(&spec.id)
-            && segment_of(old) != segment_of(&spec)
+            && old.segment() != spec.segment()
         {
             self.handle_delete_network(&spec.id);
         }
@@ -340,7 +356,7 @@ impl NetworkState {
         for endpoint in left {
             self.remove_endpoint(&endpoint);
         }
-        let name = segment_of(&spec);
+        let name = spec.segment();
         if let Some(segment) = self.segments.get_mut(&name) {
             segment.networks.remove(id);
             if segment.networks.is_empty() {
@@ -370,7 +386,7 @@ impl NetworkState {
             .networks
             .get(&spec.network)
             .ok_or_else(|| NetworkError::UnknownNetwork(spec.network.clone()))?;
-        let name = segment_of(network);
+        let name = network.segment();
         let global = network.options.vni.is_some();
         for stale in self.superseded(&spec) {
             self.remove_endpoint(&stale);
@@ -415,7 +431,7 @@ impl NetworkState {
             .networks
             .get(network)
             .ok_or_else(|| NetworkError::UnknownNetwork(network.clone()))?;
-        let name = segment_of(spec);
+        let name = spec.segment();
         let mtu = self.mtu_of(spec, &name);
         let prefix = spec.options.interface_prefix.clone();
         let endpoint = self
@@ -483,7 +499,7 @@ impl NetworkState {
             && let Some(network) = self.networks.get(&endpoint.spec.network)
         {
             let (mac, addresses) = (endpoint.assigned_mac, endpoint.addresses());
-            self.request_devices(DesiredState::Announced(segment_of(network), mac, addresses));
+            self.request_devices(DesiredState::Announced(network.segment(), mac, addresses));
         }
     }
 
@@ -517,10 +533,7 @@ impl NetworkState {
         info.insert("works.weave.mac".to_owned(), mac);
         if let Some(spec) = self.networks.get(&endpoint.spec.network) {
             info.insert(VNI_OPTION.to_owned(), vni_of(spec).to_string());
-            info.insert(
-                "works.weave.segment".to_owned(),
-                segment_of(spec).to_string(),
-            );
+            info.insert("works.weave.segment".to_owned(), spec.segment().to_string());
         }
         info
     }
@@ -637,8 +650,15 @@ impl NetworkState {
 
     /// Returns the state to persist before acknowledging a change to an endpoint.
     pub(super) fn attachments(&self) -> Attachments {
+        let used: BTreeSet<_> = self.endpoints.values().map(|e| &e.spec.network).collect();
+        let networks = self
+            .networks
+            .values()
+            .filter(|spec| used.contains(&spec.id));
+
         Attachments {
             endpoints: self.endpoints.values().cloned().collect(),
+            networks: networks.cloned().collect(),
         }
     }
 
@@ -652,7 +672,7 @@ impl NetworkState {
             let network = endpoint.spec.network.clone();
             let spec = self.networks.get(&network)?;
             let joined = Joined {
-                segment: segment_of(spec),
+                segment: spec.segment(),
                 subnets: spec.pools.iter().map(|pool| pool.subnet).collect(),
                 network,
                 sandbox,
@@ -687,7 +707,7 @@ impl NetworkState {
     /// Returns a network's segment and its options for network policy.
     pub(super) fn access(&self, id: &NetworkId) -> Option<(SegmentId, AccessOptions)> {
         let spec = self.networks.get(id)?;
-        let segment = segment_of(spec);
+        let segment = spec.segment();
         // A container that `weave attach` adds to the segment of a Docker network gets its options.
         let siblings = self
             .segments
@@ -716,7 +736,7 @@ impl NetworkState {
     }
 
     fn add_network(&mut self, spec: NetworkSpec) {
-        let name = segment_of(&spec);
+        let name = spec.segment();
         let segment = self.segments.entry(name.clone()).or_default();
         segment.networks.insert(spec.id.clone());
         self.networks.insert(spec.id.clone(), spec);
@@ -758,7 +778,11 @@ impl NetworkState {
             self.request_devices(DesiredState::NoPort(port_name(id)));
         }
         self.publish(EndpointRecord::key(id), None);
-        if let Some(name) = self.networks.get(&endpoint.spec.network).map(segment_of) {
+        if let Some(name) = self
+            .networks
+            .get(&endpoint.spec.network)
+            .map(NetworkSpec::segment)
+        {
             // This may have been the last endpoint with an outdated MTU.
             let now = self.segment_spec(&name).map(|spec| spec.mtu);
             if endpoint.mtu.is_some() && endpoint.mtu != now {
@@ -773,7 +797,11 @@ impl NetworkState {
         let Some(endpoint) = self.endpoints.get(id) else {
             return;
         };
-        let Some(name) = self.networks.get(&endpoint.spec.network).map(segment_of) else {
+        let Some(name) = self
+            .networks
+            .get(&endpoint.spec.network)
+            .map(NetworkSpec::segment)
+        else {
             return;
         };
         let record = endpoint.record(name.clone());
@@ -796,6 +824,11 @@ impl NetworkState {
         let Some(name) = parse_segment_id(&key.id) else {
             return;
         };
+        // A clone of this host has the same network IDs, and must not share their segments.
+        if name.is_host_only() {
+            return;
+        }
+
         let peer = self.peers.entry(owner).or_default();
         match value.map(SegmentRecord::decode) {
             Some(Ok(record)) => {
@@ -813,6 +846,7 @@ impl NetworkState {
 
     fn handle_endpoint_record(&mut self, owner: PeerId, key: &Key, value: Option<&[u8]>) {
         let record = value.and_then(|value| EndpointRecord::decode(value).ok());
+        let record = record.filter(|record| !record.segment.is_host_only());
         self.set_remote_endpoint(owner, &key.id, record);
     }
 
@@ -917,7 +951,7 @@ impl NetworkState {
             let is_local = network.options.vni.is_none();
             is_local && network.pools.iter().any(|pool| pool.subnet == subnet)
         });
-        let mut names: BTreeSet<_> = with_subnet.map(segment_of).collect();
+        let mut names: BTreeSet<_> = with_subnet.map(NetworkSpec::segment).collect();
         // `weave attach` creates its network only after allocating the address.
         names.insert(SegmentId::of_subnets([subnet]));
         names.iter().any(|name| {
@@ -982,18 +1016,6 @@ impl Peer {
             Transport::Tunnel => Some(Via::Tunnel(id)),
             Transport::None => None,
         }
-    }
-}
-
-/// Returns the segment that a network belongs to.
-fn segment_of(spec: &NetworkSpec) -> SegmentId {
-    if spec.options.vni.is_some() {
-        return SegmentId::of_swarm_network(&spec.id);
-    }
-    match &spec.options.segment {
-        Some(name) => SegmentId::of_name(name),
-        None if spec.pools.is_empty() => SegmentId::of_name(spec.id.as_str()),
-        None => SegmentId::of_subnets(spec.pools.iter().map(|pool| pool.subnet)),
     }
 }
 

@@ -8,7 +8,7 @@ use std::net::IpAddr;
 
 use super::neighbours::MIN_HOSTS;
 use super::remote::Address;
-use super::{NetworkState, Peer, parse_segment_id, segment_of};
+use super::{NetworkState, Peer, parse_segment_id};
 use crate::common::forwarding::{Groups, Via};
 use crate::common::types::{Mac, PeerId, SegmentId};
 use crate::datapath::port_name;
@@ -76,7 +76,7 @@ impl NetworkState {
         for (id, endpoint) in &self.endpoints {
             if endpoint.sandbox.is_some()
                 && let Some(network) = self.networks.get(&endpoint.spec.network)
-                && let Some(ports) = ports.get_mut(&segment_of(network))
+                && let Some(ports) = ports.get_mut(&network.segment())
             {
                 ports.insert(port_name(id));
             }

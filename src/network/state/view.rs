@@ -5,10 +5,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 
 use super::remote::{Address, RemoteIndex};
-use super::{NetworkState, Peer, segment_of};
+use super::{NetworkState, Peer};
 use crate::common::types::{PeerId, SegmentId};
 use crate::network::status::{EndpointStatus, NetworkStatus, RouteStatus, SegmentStatus};
-use crate::network::{RELOAD_SWARM_ALLOCATOR, Route, Transport};
+use crate::network::{NetworkSpec, RELOAD_SWARM_ALLOCATOR, Route, Transport};
 
 /// Approximate number of remote endpoints listed per batch, which takes about a millisecond.
 const BATCH_SIZE: usize = 1000;
@@ -104,7 +104,7 @@ impl NetworkState {
             let network = &endpoint.spec.network;
             Some(EndpointStatus {
                 endpoint: id.clone(),
-                segment: segment_of(self.networks.get(network)?),
+                segment: self.networks.get(network)?.segment(),
                 network: Some(network.to_string()),
                 container: endpoint.container.clone(),
                 addresses: endpoint.addresses(),
@@ -150,7 +150,11 @@ impl NetworkState {
         let mut conflicts = Vec::new();
         let mut here = BTreeMap::new();
         for endpoint in self.endpoints.values() {
-            let Some(name) = self.networks.get(&endpoint.spec.network).map(segment_of) else {
+            let Some(name) = self
+                .networks
+                .get(&endpoint.spec.network)
+                .map(NetworkSpec::segment)
+            else {
                 continue;
             };
             let same_mac = |other: String, host: &str| {
@@ -197,7 +201,10 @@ fn duplicate_remedy(segment: &SegmentId) -> String {
              update --force`), and then {RELOAD_SWARM_ALLOCATOR}"
         )
     } else {
-        "restart one of them, and give each host its own part of the subnet (`--ip-range`)".into()
+        "if their networks are unrelated, recreate one with another --subnet or \
+         works.weave.network; otherwise, restart one of them, and give each host its own part of \
+         the subnet (`--ip-range`)"
+            .into()
     }
 }
 

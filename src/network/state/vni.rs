@@ -5,7 +5,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{NetworkState, segment_of};
+use super::NetworkState;
 use crate::common::types::{NetworkId, SegmentId, Vni};
 use crate::datapath::probe_io::PROBE_VNI;
 use crate::network::{NetworkError, NetworkSpec};
@@ -16,7 +16,7 @@ const FIRST_SWARM_VNI: u32 = 1 << 23;
 /// Returns the VNI of a network.
 pub(super) fn vni_of(spec: &NetworkSpec) -> Vni {
     let of_name = || {
-        let number = 1 + segment_of(spec).tag() % (FIRST_SWARM_VNI - 1);
+        let number = 1 + spec.segment().tag() % (FIRST_SWARM_VNI - 1);
         Vni::try_from(number).expect("a number from 1 to 2^23 - 1 is a VNI")
     };
     spec.options.vni.unwrap_or_else(of_name)
@@ -26,9 +26,9 @@ impl NetworkState {
     /// Rejects a network whose VNI another local segment uses, as the kernel would mix their
     /// frames.
     pub(super) fn check_vni(&self, spec: &NetworkSpec) -> Result<(), NetworkError> {
-        let (vni, segment) = (vni_of(spec), segment_of(spec));
+        let (vni, segment) = (vni_of(spec), spec.segment());
         let mut others = self.networks.values().filter(|other| other.id != spec.id);
-        match others.find(|other| vni_of(other) == vni && segment_of(other) != segment) {
+        match others.find(|other| vni_of(other) == vni && other.segment() != segment) {
             Some(other) => Err(NetworkError::VniInUse {
                 network: spec.id.clone(),
                 other: other.id.clone(),

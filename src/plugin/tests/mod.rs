@@ -152,7 +152,10 @@ impl Plugin {
             let definition = json!({"Id": id, "IPAM": {"Config": [{"Subnet": POOL}]}});
             (format!("/networks/{id}"), definition.to_string())
         });
-        let engine = FakeEngine::start(Some("1.41"), definitions);
+        // No transcript uses these pools, so the driver needs no other definitions.
+        let info = json!({"DefaultAddressPools": [{"Base": "198.51.100.0/24", "Size": 28}]});
+        let info = ("/info".to_owned(), info.to_string());
+        let engine = FakeEngine::start(Some("1.41"), definitions.chain([info]));
         let (drivers, twins) = twins::drivers(engine.engine());
         let drivers = watch::channel(Some(drivers)).1;
         let calls = Calls::new(watch::channel(Some(scope)).1, drivers);

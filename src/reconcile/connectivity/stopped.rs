@@ -121,7 +121,9 @@ async fn repair_all(
                 Err(error) => format!("reconnecting to {name} failed: {error}"),
             }
         } else if let Some(driver) = drivers.get(reference.network_id) {
-            format!("recreate it with `docker network create -d {driver} {name}`")
+            format!(
+                "recreate it with `docker network create -d {driver} {name}` and its former options"
+            )
         } else {
             continue;
         };

@@ -104,6 +104,23 @@ impl Devices {
         })
     }
 
+    /// Returns the interface indexes of a bridge's ports, without that of the container with `mac`.
+    pub(super) fn ports_except(
+        &mut self,
+        bridge: u32,
+        mac: Mac,
+    ) -> Result<Vec<u32>, DatapathError> {
+        let links = self
+            .in_weave
+            .links(Some(bridge))
+            .map_err(step(|| "list the ports of a bridge".to_owned()))?;
+
+        let others = links
+            .iter()
+            .filter(|link| link.master == Some(bridge) && mac_of(link) != Some(mac));
+        Ok(others.map(|link| link.index).collect())
+    }
+
     pub(super) fn segment(&mut self, id: &SegmentId) -> Result<&mut Segment, DatapathError> {
         self.segments
             .get_mut(&id.tag())

@@ -23,7 +23,8 @@ d 1 network rm web >/dev/null
 d 1 plugin disable "$PLUGIN" >/dev/null
 d 1 plugin set "$PLUGIN" IPALLOC_RANGE=10.64.0.0/16
 d 1 plugin enable "$PLUGIN" >/dev/null
-network 1 app --ipam-driver "$PLUGIN" --ipam-opt works.weave.network=app
+# This name selects the default subnet, which is the entire range.
+network 1 app --ipam-driver "$PLUGIN" --ipam-opt works.weave.network=weave
 within 10 run 1 a1 app
 [[ $(address 1 a1 app) == 10.64.* ]] || fail "address outside the new range: $(address 1 a1 app)"
 wait_for 15 conflicts_contain 1 "give all hosts the same IPALLOC_RANGE"

@@ -24,7 +24,7 @@ for number in 2 3; do
   assert_eq "$(subnet $number db)" "$(subnet 1 db)" "subnet of db on host$number"
 done
 [[ $(subnet 1 app) != "$(subnet 1 db)" ]] || fail "two networks share a subnet"
-[[ $(subnet 1 app) == 10.[34]* ]] || fail "subnet outside IPALLOC_RANGE: $(subnet 1 app)"
+[[ $(subnet 1 app) == 10.[456]?.*/20 ]] || fail "subnet outside the spare range: $(subnet 1 app)"
 for number in 1 2 3; do run_many $number a app 2; done >"$WORK/app"
 assert_unique "$WORK/app" 6
 reaches 2 a1 "$(address 3 a2 app)"
@@ -56,9 +56,19 @@ assert_refused "10.41.7.2" d 1 run --rm --network part --ip 10.41.7.2 lab true
 
 # IPv6.
 ipam_network 2 six --ipv6 --subnet 10.43.0.0/16 --subnet fd00:40::/64
-run 1 six six
+run 1 six web
+received=$WORK/advertisements
+: >"$received.log"
+on 1 nsenter -t "$(container_pid 1 six)" -n tcpdump --immediate-mode -lni any -Q in 'icmp6 and ip6[40] == 136' \
+  >"$received" 2>"$received.log" &
+wait_for 5 grep -q 'listening on' "$received.log"
+d 1 network connect six six
 run 2 six six
 six() { d "$1" inspect -f '{{.NetworkSettings.Networks.six.GlobalIPv6Address}}' six; }
+# A container receives the announcements of others, but not its own, which its kernel would log.
+wait_for 5 grep -qF "tgt is $(six 2)," "$received"
+! grep -F "tgt is $(six 1)," "$received" || fail "a container received its own announcement"
+on 1 pkill -x tcpdump
 # Addresses in the upper half of the subnet may be printed without zero compression.
 subnet6='^fd00:40:(:|0:0:)'
 [[ $(six 1) =~ $subnet6 && $(six 2) =~ $subnet6 && $(six 1) != "$(six 2)" ]] || fail "IPv6: $(six 1), $(six 2)"

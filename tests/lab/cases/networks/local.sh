@@ -9,6 +9,8 @@ assert_eq "$(d 1 network inspect -f '{{.Scope}}' web)" local scope
 for number in 1 2 3; do run $number c$number web; done
 one=$(address 1 c1 web) two=$(address 2 c2 web) three=$(address 3 c3 web)
 all_reach_all "1:c1:$one" "2:c2:$two" "3:c3:$three"
+lists_remote_container() { weave 1 status endpoints | matches -E '^c2 +web '; }
+wait_for 5 lists_remote_container
 
 # Two containers on the same host.
 run 1 c4 web
@@ -38,8 +40,9 @@ weave 1 hide
 d 1 run --rm --network late lab true
 bridge=$(d 1 network inspect -f '{{(index .IPAM.Config 0).Subnet}}' docker_gwbridge)
 assert_refused 'bridge docker_gwbridge' network 1 clash --ipam-driver "$PLUGIN" --subnet "$bridge"
+# A shared name option does not make the engines choose the same subnet.
 network 1 other
-for number in 1 2; do network $number plain; done
+for number in 1 2; do network $number plain -o works.weave.network=plain; done
 warns() { report "$1" | jq -r '.warnings[].message' | grep -F "network plain has subnet" | grep "host$2"; }
 wait_for 10 warns 1 2
 wait_for 10 warns 2 1

@@ -1,0 +1,243 @@
+//! Decides which networks on other hosts share the segment of a local-scope network.
+//!
+//! Networks are one only if the user gave them the same name option or the same subnets. Each host
+//! chooses subnets independently, so an equal choice means nothing, and such a network is confined
+//! to its host.
+//!
+//! Docker tells a network driver neither the network's name nor who chose its subnets, and its API
+//! lists a network only after the driver has created it. A network whose subnet could have been
+//! chosen therefore starts as [`Sharing::Undecided`], and its definition decides later.
+
+use std::time::Duration;
+
+use ipnet::IpNet;
+
+use super::error::CallError;
+use super::{network_spec, wire};
+use crate::common::types::NetworkId;
+use crate::docker::address_pools::{self, BUILTIN_IPAM_DRIVER};
+use crate::docker::engine::{Engine, Network};
+use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION, subnet_v6};
+use crate::ipam::{Ipam, SubnetOrigin};
+use crate::network::{NetworkError, NetworkSpec, Networks, Sharing};
+
+/// The address space of local networks in Docker's built-in IPAM driver.
+const BUILTIN_ADDRESS_SPACE: &str = "LocalDefault";
+
+/// Timeout for a query to Docker. Two of them fit into the 10 s that a plugin call may take.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
+
+/// Decides the sharing of networks from what Docker and the allocator know about them.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct SharingResolver<'a> {
+    pub(crate) engine: &'a Engine,
+    pub(crate) ipam: &'a Ipam,
+    pub(crate) networks: &'a Networks,
+}
+
+impl SharingResolver<'_> {
+    /// Returns the sharing of a network that Docker is creating. `origins` are those of the
+    /// subnets that came from our IPAM driver.
+    pub(super) async fn of_new_network(
+        self,
+        spec: &NetworkSpec,
+        request: &wire::NetworkRequest,
+        origins: &[SubnetOrigin],
+    ) -> Result<Sharing, NetworkError> {
+        if has_explicit_segment(spec) {
+            return Ok(Sharing::default());
+        }
+        if let Some(SubnetOrigin::Named(name)) = origins.first() {
+            return Ok(Sharing::ByName(network_spec::parse_segment(name)?));
+        }
+
+        let mut pools = request.ipv4_data.iter().chain(&request.ipv6_data);
+        let subnets = only_of_their_family(spec.pools.iter().map(|pool| pool.subnet).collect());
+        let could_be_chosen = if pools.any(|pool| pool.address_space == BUILTIN_ADDRESS_SPACE) {
+            match self.engine().info().await {
+                Ok(info) => subnets
+                    .iter()
+                    .any(|s| address_pools::could_choose(&info, s)),
+                Err(error) => {
+                    tracing::debug!(%error, "failed to query Docker's address pools");
+                    true
+                }
+            }
+        } else if origins.is_empty() {
+            // The daemon may have restarted since Docker requested the pools.
+            self.could_choose_any(&subnets)
+        } else {
+            origins.contains(&SubnetOrigin::Chosen)
+        };
+
+        if could_be_chosen {
+            Ok(Sharing::Undecided(spec.id.clone()))
+        } else {
+            Ok(Sharing::BySubnets)
+        }
+    }
+
+    /// Decides the sharing of a network that is about to get an endpoint, if that is still open.
+    ///
+    /// # Errors
+    /// Fails if Docker does not respond, or if the network would be confined to this host although
+    /// another host has one of the same name. A network that has had an endpoint is never refused.
+    pub(super) async fn decide_before_use(self, id: &NetworkId) -> Result<(), CallError> {
+        if !self.is_undecided(id) {
+            return Ok(());
+        }
+
+        let failed = |source| CallError::Undecided {
+            network: id.clone(),
+            source,
+        };
+        let engine = self.engine();
+        let network = engine.network(id.as_str()).await.map_err(failed)?;
+
+        let mut candidates = possibly_chosen(&network);
+        if network.ipam.driver == BUILTIN_IPAM_DRIVER {
+            let info = engine.info().await.map_err(failed)?;
+            candidates.retain(|subnet| address_pools::could_choose(&info, subnet));
+        }
+        let sharing = of_definition(&network, id, !candidates.is_empty());
+
+        if matches!(sharing, Sharing::HostOnly(_))
+            && let Some(other) = self.networks.namesakes().find(&network.name, |_| true)
+        {
+            return Err(CallError::Namesake {
+                remedy: self.remedy(&network),
+                network: network.name,
+                host: other.host,
+            });
+        }
+
+        tracing::debug!(?sharing, "decided which hosts share the network");
+        Ok(self.networks.decide(id, sharing).await?)
+    }
+
+    /// Decides the sharing of a network as soon as its definition shows that it spans hosts, so
+    /// that `weave attach` and `weave status` need not wait for its first container.
+    pub(crate) async fn decide_if_shared(self, network: &Network) -> Result<(), NetworkError> {
+        let id = network_spec::network_id(&network.id)?;
+        if !self.is_undecided(&id) {
+            return Ok(());
+        }
+
+        match of_definition(network, &id, !possibly_chosen(network).is_empty()) {
+            Sharing::HostOnly(_) => Ok(()),
+            shared => self.networks.decide(&id, shared).await,
+        }
+    }
+
+    /// Recreates a network that the daemon has lost from Docker's definition.
+    pub(crate) async fn restore(self, network: &Network) -> Result<(), CallError> {
+        let mut spec = network_spec::from_definition(network)?;
+
+        if !has_explicit_segment(&spec) {
+            let subnets = possibly_chosen(network);
+            let could_be_chosen = if network.ipam.driver == BUILTIN_IPAM_DRIVER {
+                let info = self.engine().info().await?;
+                subnets
+                    .iter()
+                    .any(|s| address_pools::could_choose(&info, s))
+            } else {
+                self.could_choose_any(&subnets)
+            };
+            spec.options.sharing = of_definition(network, &spec.id, could_be_chosen);
+        }
+
+        tracing::warn!(network = %spec.id, "restoring an unknown network from Docker's definition");
+        Ok(self.networks.create(spec).await?)
+    }
+
+    /// Explains how to make `network` one with its namesakes, and how to keep them apart.
+    ///
+    /// The lines specify the subnets, because Compose 2.0 to 5.1 drops `ipam.options`
+    /// (docker/compose#13785). They depend only on the name, so all hosts print the same ones.
+    pub(crate) fn remedy(self, network: &Network) -> String {
+        let driver = &network.driver;
+        let name = network_spec::to_segment_name(&network.name);
+
+        let pool = self.ipam.subnet_pool().ok();
+        let mut subnets = Vec::from_iter(pool.and_then(|pool| pool.subnets_for(&name).next()));
+        if network.subnets().any(|subnet| subnet.addr().is_ipv6()) {
+            subnets.push(subnet_v6(&name));
+        }
+        let flags: Vec<_> = subnets.iter().map(|s| format!("--subnet {s}")).collect();
+        let config: Vec<_> = subnets
+            .iter()
+            .map(|s| format!("{{subnet: '{s}'}}"))
+            .collect();
+
+        format!(
+            "if the networks are unrelated, give them different names; to make them one network, \
+             remove it on every host and create it again with the flags \
+             `-o {NAME_OPTION}={name} --ipam-driver {driver} {}`, or run `docker compose down` \
+             and add the lines `driver_opts: {{{NAME_OPTION}: '{name}'}}` and \
+             `ipam: {{driver: '{driver}', config: [{}]}}` below its `driver:`",
+            flags.join(" "),
+            config.join(", "),
+        )
+    }
+
+    fn is_undecided(self, id: &NetworkId) -> bool {
+        let spec = self.networks.spec(id);
+        spec.is_some_and(|spec| matches!(spec.options.sharing, Sharing::Undecided(_)))
+    }
+
+    /// Returns whether our IPAM driver could have chosen one of these subnets.
+    fn could_choose_any(self, subnets: &[IpNet]) -> bool {
+        let pool = self.ipam.subnet_pool();
+        pool.is_ok_and(|pool| subnets.iter().any(|subnet| pool.offers(subnet)))
+    }
+
+    fn engine(self) -> Engine {
+        self.engine.clone().with_timeout(QUERY_TIMEOUT)
+    }
+}
+
+fn has_explicit_segment(spec: &NetworkSpec) -> bool {
+    spec.options.vni.is_some() || spec.options.segment.is_some()
+}
+
+/// Returns the sharing that follows from Docker's definition of a network.
+fn of_definition(network: &Network, id: &NetworkId, could_be_chosen: bool) -> Sharing {
+    // Docker's own IPAM driver ignores the option.
+    if network.ipam.driver != BUILTIN_IPAM_DRIVER
+        && let Some(name) = network.ipam.options.get(NAME_OPTION)
+        && !name.is_empty()
+        && name != DEFAULT_NETWORK
+    {
+        return Sharing::ByName(name.clone());
+    }
+
+    if could_be_chosen {
+        Sharing::HostOnly(id.clone())
+    } else {
+        Sharing::BySubnets
+    }
+}
+
+/// Returns the subnets that nothing in a network's definition shows to be the user's.
+fn possibly_chosen(network: &Network) -> Vec<IpNet> {
+    let mut subnets = only_of_their_family(network.subnets().collect());
+
+    // Docker accepts these settings only together with `--subnet`.
+    for config in &network.ipam.config {
+        if !config.ip_range.is_empty() || !config.auxiliary_addresses.is_empty() {
+            let given = config.subnet.parse::<IpNet>().map(|subnet| subnet.trunc());
+            subnets.retain(|subnet| given.as_ref() != Ok(&subnet.trunc()));
+        }
+    }
+    subnets
+}
+
+/// Drops the subnets of an address family that has several, because Docker chooses at most one.
+fn only_of_their_family(subnets: Vec<IpNet>) -> Vec<IpNet> {
+    let (v4, v6): (Vec<_>, Vec<_>) = subnets.into_iter().partition(|s| s.addr().is_ipv4());
+    [v4, v6]
+        .into_iter()
+        .filter(|family| family.len() == 1)
+        .flatten()
+        .collect()
+}

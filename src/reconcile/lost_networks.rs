@@ -1,0 +1,53 @@
+//! Restores the local networks that the daemon's state lacks, as after a backup was restored.
+//!
+//! The driver also restores a network when a container needs it. That is too late after the next
+//! reboot, because Docker starts containers before its API is available.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+
+use super::connectivity::is_own;
+use super::context::Context;
+use crate::common::types::NetworkId;
+
+/// Delay before listing Docker's networks again.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// Restores the missing networks once, as soon as Docker responds.
+pub(super) async fn restore(context: Arc<Context>) {
+    context.networks.flush().await;
+    let plugin = context.plugin_name().await;
+
+    let (known, listed) = loop {
+        // Read first, so that a network that Docker is removing does not count as lost.
+        let known = context.networks.endpoints_by_network();
+        match context.engine.all_networks().await {
+            Ok(listed) => break (known, listed),
+            Err(error) => tracing::debug!(%error, "failed to list Docker's networks"),
+        }
+        sleep(RETRY_DELAY).await;
+    };
+
+    for network in listed {
+        // Swarm creates its networks on a node whenever a task needs them.
+        if network.scope == "swarm" || !is_own(&network, plugin.as_deref()) {
+            continue;
+        }
+        let Ok(id) = network.id.parse::<NetworkId>() else {
+            continue;
+        };
+        if known.contains_key(&id) || context.networks.spec(&id).is_some() {
+            continue;
+        }
+
+        if let Err(error) = context.sharing().restore(&network).await {
+            tracing::warn!(
+                %error,
+                network = network.name,
+                "failed to restore a network; retrying when a container needs it"
+            );
+        }
+    }
+}

@@ -1,0 +1,148 @@
+//! Publishes this host's local networks by name, and warns if the containers on one of them cannot
+//! reach those on another host's network of the same name.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::context::Context;
+use super::default_network::made_by_us;
+use crate::common::types::NetworkId;
+use crate::common::warnings::Warning;
+use crate::docker::engine::Network;
+use crate::mesh::{Key, Kind};
+use crate::network::NetworkRecord;
+
+/// The topic of the warning.
+const TOPIC: &str = "networks of the same name";
+
+/// This host's local networks with their records, by name.
+type LocalNetworks = BTreeMap<String, (Network, NetworkRecord)>;
+
+/// Keeps the records and the warning up to date, until shutdown.
+pub(super) async fn watch(context: Arc<Context>) {
+    let namesakes = context.networks.namesakes();
+    let mut docker = context.docker.networks.clone();
+    let mut joined = context.networks.joined();
+    let mut updates = context.mesh.subscribe_to(&[Kind::NETWORK]);
+    let mut local = LocalNetworks::new();
+
+    loop {
+        let is_local_change = tokio::select! {
+            Ok(()) = docker.changed() => true,
+            // A network's first endpoint can change its segment.
+            Ok(()) = joined.changed() => true,
+            event = updates.recv() => {
+                let Some(event) = event else {
+                    return;
+                };
+                namesakes.handle_mesh_event(event);
+                while let Ok(event) = updates.try_recv() {
+                    namesakes.handle_mesh_event(event);
+                }
+                false
+            }
+        };
+
+        if is_local_change {
+            let listed = docker.borrow_and_update().clone().unwrap_or_default();
+            let current = local_networks(&context, listed).await;
+            publish_changes(&context, &local, &current);
+            local = current;
+        }
+        context.warnings.note(TOPIC, warning(&context, &local));
+    }
+}
+
+/// Returns the local networks of our driver that the user has created.
+async fn local_networks(context: &Context, listed: Vec<Network>) -> LocalNetworks {
+    let mut local = LocalNetworks::new();
+
+    for network in listed {
+        if network.scope == "swarm" || made_by_us(&network) {
+            continue;
+        }
+        if let Err(error) = context.sharing().decide_if_shared(&network).await {
+            tracing::warn!(%error, network = network.name, "failed to select a network's segment");
+        }
+
+        let id = network.id.parse::<NetworkId>().ok();
+        let Some(spec) = id.and_then(|id| context.networks.spec(&id)) else {
+            continue;
+        };
+        let mut subnets: Vec<_> = spec.pools.iter().map(|pool| pool.subnet).collect();
+        subnets.sort();
+
+        let record = NetworkRecord {
+            host: context.settings.nickname.clone(),
+            segment: spec.segment(),
+            subnets,
+        };
+        local.insert(network.name.clone(), (network, record));
+    }
+    local
+}
+
+fn publish_changes(context: &Context, previous: &LocalNetworks, current: &LocalNetworks) {
+    let publish = |name: &String, value: Option<Bytes>| {
+        if let Err(error) = context
+            .mesh
+            .publish(Key::new(Kind::NETWORK, name.clone()), value)
+        {
+            tracing::debug!(%error, network = name, "failed to publish a network");
+        }
+    };
+
+    for name in previous.keys() {
+        if !current.contains_key(name) {
+            publish(name, None);
+        }
+    }
+    for (name, (_, record)) in current {
+        if previous.get(name).is_none_or(|(_, old)| old != record) {
+            publish(name, Some(record.encode()));
+        }
+    }
+}
+
+/// Returns a warning about the first network that is cut off from a namesake, if there is one.
+fn warning(context: &Context, local: &LocalNetworks) -> Option<Warning> {
+    let namesakes = context.networks.namesakes();
+    let mut cut_off = local.values().filter_map(|(network, own)| {
+        let other = namesakes.find(&network.name, |other| is_cut_off(own, other))?;
+        Some((network, own, other))
+    });
+
+    let (network, own, other) = cut_off.next()?;
+    let more = match cut_off.count() {
+        0 => String::new(),
+        more => format!(" (and {more} more such networks)"),
+    };
+
+    if own.segment.is_host_only() || other.segment.is_host_only() {
+        let message = format!(
+            "network {} is separate from the network of the same name on host {}, because the \
+             subnet of at least one is assigned automatically{more}",
+            network.name, other.host
+        );
+        return Some(Warning::new(message, context.sharing().remedy(network)));
+    }
+
+    let message = format!(
+        "network {} has subnets {:?} here and {:?} on host {}, so its containers cannot reach \
+         each other{more}",
+        network.name, own.subnets, other.subnets, other.host
+    );
+    let remedy = "remove the network on both hosts and recreate it with the same --subnet";
+    Some(Warning::new(message, remedy))
+}
+
+/// Returns whether two networks of the same name cannot communicate, although the user did not
+/// separate them with different subnets or segment names.
+fn is_cut_off(own: &NetworkRecord, other: &NetworkRecord) -> bool {
+    if own.segment.is_host_only() || other.segment.is_host_only() {
+        return true;
+    }
+    own.segment == other.segment && own.subnets != other.subnets
+}
