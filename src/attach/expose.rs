@@ -33,19 +33,11 @@ pub(super) fn masquerade(subnets: &BTreeSet<IpNet>) -> Result<(), NftError> {
         })
         .collect();
     let mut rules = Rules::new(TABLE);
-    if ipv4.is_empty() {
-        rules.batch.add_table();
-        rules.batch.delete_table();
-    } else {
+    if !ipv4.is_empty() {
         rules.begin(Family::Ipv4);
         fill(&mut rules.batch, &ipv4);
     }
-    // Always replace the table: the user may be repeating `weave expose` to restore deleted rules.
-    match tables::replace(rules) {
-        // Without subnets, nftables support is not needed.
-        Err(error) if ipv4.is_empty() && error.is_unsupported() => Ok(()),
-        result => result,
-    }
+    tables::set(rules)
 }
 
 fn fill(batch: &mut Batch, subnets: &[Ipv4Net]) {
@@ -84,11 +76,10 @@ fn network(net: Ipv4Net) -> Vec<u8> {
 
 #[cfg(test)]
 mod tests {
-    use std::process::Command;
-
     use super::*;
     use crate::firewall::tables::tests::{restored, serialize_tests};
     use crate::linux::netns::NetNs;
+    use crate::linux::nftables::tests::{nft, reload_ruleset};
 
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
@@ -96,8 +87,7 @@ mod tests {
         let _running = serialize_tests();
         let rules = |subnets: &[&str]| {
             masquerade(&subnets.iter().map(|s| s.parse().unwrap()).collect()).unwrap();
-            let output = Command::new("nft").args(["list", "ruleset"]).output();
-            String::from_utf8(output.unwrap().stdout).unwrap()
+            nft(&["list ruleset"])
         };
         let in_namespace = || {
             assert_eq!(rules(&[]), "");
@@ -110,21 +100,16 @@ mod tests {
                 assert!(shown.contains(rule), "{rule}: {shown}");
             }
             assert!(restored().is_empty());
-            let mut flush = Command::new("nft");
-            flush
-                .args(["flush", "table", "ip", TABLE])
-                .status()
-                .unwrap();
-            assert_eq!(rules(&["10.32.0.0/12", "10.2.1.0/24"]), shown);
-            Command::new("nft")
-                .args(["flush", "ruleset"])
-                .status()
-                .unwrap();
+            reload_ruleset();
             assert_eq!(restored(), [TABLE]);
             let shown = rules(&["10.2.1.0/24"]);
             assert!(!shown.contains("10.32.0.0"), "{shown}");
             assert_eq!(rules(&[]), "");
             assert!(restored().is_empty());
+
+            nft(&["add table ip weave-expose"]);
+            assert_eq!(restored(), [TABLE]);
+            assert_eq!(nft(&["list ruleset"]), "");
         };
         NetNs::anonymous().unwrap().run(in_namespace).unwrap();
     }

@@ -1,4 +1,4 @@
-//! Keeps the datapath's network namespace mounted.
+//! Keeps the datapath's network namespace mounted, and the datapath's nftables table in it intact.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,7 +12,7 @@ use crate::common::warnings::{Warning, Warnings};
 const NAMESPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Keeps the datapath's network namespace mounted, so that it outlives the daemon. Cleanup scripts
-/// often delete every namespace that `ip netns` lists.
+/// often delete every namespace that `ip netns` lists. Also restores the datapath's nftables table.
 pub async fn keep_namespace_pinned(datapath: Arc<HostDatapath>, warnings: Warnings) {
     if !datapath.is_available() {
         return;
@@ -33,6 +33,10 @@ pub async fn keep_namespace_pinned(datapath: Arc<HostDatapath>, warnings: Warnin
                 );
                 warnings.set(topic, Warning::new(message, remedy));
             }
+        }
+
+        if let Err(error) = datapath.restore_resolution().await {
+            tracing::debug!(%error, "failed to verify the datapath's nftables table");
         }
         tick::sleep(NAMESPACE_CHECK_INTERVAL).await;
     }

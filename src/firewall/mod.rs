@@ -3,7 +3,7 @@
 //! - [`tables`] installs the tables and remembers their contents.
 //! - [`port_filter`] blocks containers from the mesh's ports.
 //! - [`vxlan_filter`] limits VXLAN traffic to known peers.
-//! - [`reconciler`] reapplies the rules when interfaces change or another program removes them.
+//! - [`reconciler`] reapplies the rules when interfaces change or another program changes them.
 //! - `host_commands` builds the commands that open a port in the host's own firewall.
 
 pub(crate) mod host_commands;

@@ -207,6 +207,7 @@ mod tests {
     use crate::linux::netlink::Netlink;
     use crate::linux::netns::NetNs;
     use crate::linux::netns::tests::in_namespace;
+    use crate::linux::nftables::tests::reload_ruleset;
     use crate::linux::{interfaces, sysctl};
 
     const MESH: Ports = Ports {
@@ -379,8 +380,8 @@ mod tests {
                 }
                 close_now();
                 assert!(restored().is_empty());
-                // The listed ruleset must be loadable again.
-                nft(&run("nft", &["list", "ruleset"]));
+                reload_ruleset();
+                assert_eq!(restored(), [PORTS]);
                 nft("flush ruleset");
                 container.expect(&host, true);
                 assert_eq!(restored(), [PORTS]);

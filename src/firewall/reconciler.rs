@@ -1,5 +1,5 @@
 //! Maintains the daemon's nftables rules: blocks containers from the mesh's ports, and restores
-//! tables that another program has removed.
+//! tables that another program has changed.
 
 use std::time::Duration;
 
@@ -55,14 +55,7 @@ impl Firewall {
         ];
         loop {
             self.close_ports().await;
-            let (removed, restored) = blocking(tables::restore).await;
-            for table in removed {
-                tracing::warn!(
-                    table,
-                    "restored firewall rules that another program had removed"
-                );
-            }
-            match restored {
+            match blocking(tables::restore).await {
                 Ok(()) => {
                     tokio::select! {
                         () = notifications::wait(&changes) => {}

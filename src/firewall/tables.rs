@@ -1,16 +1,16 @@
 //! Installs and maintains the daemon's own nftables tables in the host namespace.
 //!
-//! Other programs can remove rules (`nft flush ruleset`, for example), and the kernel may reject
-//! them temporarily. This module therefore keeps the desired contents of each table, and
-//! [`restore`] reinstalls any that are missing. Sets are updated element by element, which
-//! preserves the table's counters.
+//! Other programs can change the tables, and the kernel may reject them temporarily. This module
+//! therefore keeps the desired contents of each table, and [`restore`] reinstalls any that differ.
+//! Sets are updated element by element, which preserves the table's counters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
-use crate::linux::nftables::{Batch, Element, Family, KeyType, NftError, has_table};
+use crate::linux::nftables::table::Table;
+use crate::linux::nftables::{Batch, Element, Family, KeyType, NftError};
 
 /// Table that blocks container access to the mesh ports.
 pub(super) const PORTS: &str = "weave-ports";
@@ -20,24 +20,24 @@ pub(super) const VXLAN: &str = "weave-vxlan";
 pub const EXPOSED: &str = "weave-expose";
 
 /// Desired tables by name. Global, because the host has only one firewall.
-static TABLES: Mutex<BTreeMap<&str, Table>> = Mutex::new(BTreeMap::new());
+static TABLES: Mutex<BTreeMap<&str, HostTable>> = Mutex::new(BTreeMap::new());
 
 /// Notified when the kernel rejects a table.
 static REJECTED: Notify = Notify::const_new();
 
-struct Table {
+struct HostTable {
+    owner: Table,
     rules: Rules,
-    installed: bool,
 }
 
 type Sets = BTreeMap<(Family, &'static str), BTreeSet<Element>>;
 
-/// Desired contents of a table, in one or more address families.
+/// Desired contents of a table, in one or more address families. Without any, the table is
+/// removed.
 #[derive(Debug)]
 pub struct Rules {
     table: &'static str,
-    families: Vec<Family>,
-    /// Batch that recreates the table with empty sets.
+    /// Batch that creates the table with empty sets.
     pub batch: Batch,
     sets: Sets,
 }
@@ -47,7 +47,6 @@ impl Rules {
     pub fn new(table: &'static str) -> Self {
         Self {
             table,
-            families: Vec::new(),
             batch: Batch::new(Family::Ipv4, table),
             sets: Sets::new(),
         }
@@ -55,9 +54,8 @@ impl Rules {
 
     /// Starts the table in another address family. Later additions apply to that family.
     pub fn begin(&mut self, family: Family) {
-        self.families.push(family);
         self.batch.family = family;
-        self.batch.replace_table();
+        self.batch.add_table();
     }
 
     /// Adds a set with the given elements in the current address family.
@@ -66,11 +64,11 @@ impl Rules {
         self.sets.insert((self.batch.family, set), elements);
     }
 
-    /// Recreates the table from scratch.
-    fn recreate(&self) -> Result<(), NftError> {
+    /// Returns a batch that creates the table with all of its elements.
+    fn contents(&self) -> Batch {
         let mut batch = self.batch.clone();
         self.diff_sets(&mut batch, &Sets::new());
-        batch.apply()
+        batch
     }
 
     /// Appends the element changes that turn the sets in `before` into the desired ones.
@@ -91,50 +89,38 @@ impl Rules {
 /// [`restore`] succeeds.
 pub fn set(rules: Rules) -> Result<(), NftError> {
     let mut tables = tables();
-    let before = tables.get(rules.table).filter(|before| before.installed);
-    let result = match before.filter(|before| before.rules.batch == rules.batch) {
-        Some(before) => {
-            let mut change = Batch::new(Family::Ipv4, rules.table);
-            rules.diff_sets(&mut change, &before.rules.sets);
-            // The incremental update fails if another program has modified the table.
-            change.apply().or_else(|_| rules.recreate())
+    let table = tables.entry(rules.table).or_insert_with(|| HostTable {
+        owner: owner(rules.table),
+        rules: Rules::new(rules.table),
+    });
+    let before = std::mem::replace(&mut table.rules, rules);
+
+    if before.batch == table.rules.batch {
+        let changes = |batch: &mut Batch| table.rules.diff_sets(batch, &before.sets);
+        if table.owner.update(changes) {
+            return Ok(());
         }
-        None => rules.recreate(),
-    };
-    let installed = result.is_ok();
-    if !installed {
+    }
+
+    let result = table.owner.replace(&table.rules.contents());
+    if result.is_err() {
         REJECTED.notify_one();
     }
-    tables.insert(rules.table, Table { rules, installed });
     result
 }
 
-/// Like [`set`], but always recreates the table, in case another program has flushed it.
+/// Reinstalls every table that another program has changed or that the kernel rejected earlier.
 ///
 /// # Errors
-/// See [`set`].
-pub fn replace(rules: Rules) -> Result<(), NftError> {
-    if let Some(before) = tables().get_mut(rules.table) {
-        before.installed = false;
-    }
-    set(rules)
-}
-
-/// Reinstalls every table that is missing or was rejected earlier.
-///
-/// Returns the names of the tables that were reinstalled after another program removed them, and an
-/// error if the kernel rejected any table.
-pub fn restore() -> (Vec<&'static str>, Result<(), NftError>) {
-    let mut removed = Vec::new();
+/// Fails if the kernel rejects any table. The others are still restored.
+pub fn restore() -> Result<(), NftError> {
     let mut result = Ok(());
-    for (name, table) in tables().iter_mut() {
-        match table.restore() {
-            Ok(true) => removed.push(*name),
-            Ok(false) => {}
-            Err(error) => result = Err(error),
+    for table in tables().values_mut() {
+        if !table.owner.verify() {
+            result = result.and(table.owner.replace(&table.rules.contents()));
         }
     }
-    (removed, result)
+    result
 }
 
 /// Waits until the kernel rejects a call to [`set`]. The caller should then retry with [`restore`].
@@ -148,40 +134,17 @@ pub async fn refused() {
 /// Fails if the kernel rejects the deletion.
 pub fn remove() -> Result<(), NftError> {
     for name in [PORTS, VXLAN, EXPOSED] {
-        for family in Family::ALL {
-            let mut batch = Batch::new(family, name);
-            // Deleting a missing table is an error, so create it first.
-            batch.add_table();
-            batch.delete_table();
-            match batch.apply() {
-                // A family that the kernel does not support has no table to remove.
-                Err(error) if !error.is_unsupported() => return Err(error),
-                _ => {}
-            }
-        }
+        owner(name).remove()?;
     }
     Ok(())
 }
 
-impl Table {
-    /// Reinstalls the table if necessary. Returns `true` if it had been removed externally.
-    fn restore(&mut self) -> Result<bool, NftError> {
-        let mut is_intact = self.installed;
-        for family in &self.rules.families {
-            is_intact = is_intact && has_table(*family, self.rules.table)?;
-        }
-        if is_intact {
-            return Ok(false);
-        }
-        // Clear the flag first, so that `set` does not assume the table exists if this fails.
-        let was_installed = std::mem::take(&mut self.installed);
-        self.rules.recreate()?;
-        self.installed = true;
-        Ok(was_installed)
-    }
+/// Returns a new owner of one of the host's tables.
+pub(super) fn owner(name: &'static str) -> Table {
+    Table::new(name, &Family::ALL)
 }
 
-fn tables() -> MutexGuard<'static, BTreeMap<&'static str, Table>> {
+fn tables() -> MutexGuard<'static, BTreeMap<&'static str, HostTable>> {
     TABLES.lock()
 }
 
@@ -189,6 +152,7 @@ fn tables() -> MutexGuard<'static, BTreeMap<&'static str, Table>> {
 pub(crate) mod tests {
     use super::*;
     use crate::linux::netns::NetNs;
+    use crate::linux::nftables::tests::nft;
 
     /// Serialises tests that install rules, and resets the desired state for each. The tests use
     /// separate namespaces but share the process-wide `TABLES`.
@@ -204,32 +168,35 @@ pub(crate) mod tests {
         tables().clear();
     }
 
-    /// Restores all tables, and returns the names of those that had been removed.
+    /// Restores all tables, and returns the names of those that needed it.
     pub(crate) fn restored() -> Vec<&'static str> {
-        let (removed, result) = restore();
-        result.unwrap();
-        removed
+        let mut changed = Vec::new();
+        for (name, table) in tables().iter_mut() {
+            if !table.owner.verify() {
+                changed.push(*name);
+            }
+        }
+        restore().unwrap();
+        changed
     }
 
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
-    fn rejected_table_is_marked_uninstalled_and_others_are_still_restored() {
+    fn rejected_table_is_retried_and_others_are_still_restored() {
         let _running = serialize_tests();
         let in_namespace = || {
             let mut refused = Rules::new(PORTS);
             refused.begin(Family::Ipv4);
             refused.batch.delete_set("missing");
+            assert!(set(refused).is_err());
+
             let mut other = Rules::new(VXLAN);
             other.begin(Family::Ipv4);
-            // Simulate both tables having been installed and then removed by another program.
-            for rules in [refused, other] {
-                let installed = true;
-                tables().insert(rules.table, Table { rules, installed });
-            }
-            let (removed, result) = restore();
-            assert_eq!(removed, [VXLAN]);
-            assert!(result.is_err());
-            assert!(!tables()[PORTS].installed);
+            set(other).unwrap();
+
+            nft(&["flush ruleset"]);
+            assert!(restore().is_err());
+            assert_eq!(nft(&["list tables"]), "table ip weave-vxlan\n");
         };
         NetNs::anonymous().unwrap().run(in_namespace).unwrap();
     }

@@ -33,8 +33,8 @@ const USED_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Restores the previous daemon instance's allowlist, keeping only addresses that pass
 /// `is_allowed`. Returns the resulting list.
 ///
-/// This keeps containers connected until the mesh has reported the current peers. If no filter
-/// exists, after a reboot or because another program removed it, `known` is used instead.
+/// This keeps containers connected until the mesh has reported the current peers. If the filter is
+/// missing, as after a reboot, or may be an old copy from a saved ruleset, `known` is used instead.
 ///
 /// # Errors
 /// Fails if the kernel rejects the rules.
@@ -43,7 +43,10 @@ pub fn resume(
     known: BTreeSet<IpAddr>,
     is_allowed: impl Fn(IpAddr) -> bool,
 ) -> Result<BTreeSet<IpAddr>, NftError> {
-    let mut addresses = members(PEERS_SET).unwrap_or(known);
+    let mut addresses = match tables::owner(VXLAN).has_foreign_rules() {
+        Ok(false) => members(PEERS_SET).unwrap_or(known),
+        _ => known,
+    };
     addresses.retain(|address| is_allowed(*address));
     allow(port, &addresses)?;
     Ok(addresses)
@@ -160,6 +163,7 @@ mod tests {
     use super::*;
     use crate::firewall::tables::tests::{restored, serialize_tests};
     use crate::linux::netns::tests::in_namespace;
+    use crate::linux::nftables::tests::reload_ruleset;
 
     fn bring_up_loopback() {
         let status = std::process::Command::new("ip")
@@ -217,7 +221,7 @@ mod tests {
 
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
-    fn resume_falls_back_to_known_peers_without_a_filter() {
+    fn resume_falls_back_to_known_peers_without_the_original_filter() {
         let _running = serialize_tests();
         in_namespace(|| {
             let known = BTreeSet::from([[192, 0, 2, 1].into(), [192, 0, 2, 2].into()]);
@@ -225,6 +229,11 @@ mod tests {
             let left = BTreeSet::from([[192, 0, 2, 1].into()]);
             assert_eq!(resume(6784, known, is_allowed).unwrap(), left);
             assert_eq!(members(PEERS_SET).unwrap(), left);
+
+            reload_ruleset();
+            tables::tests::forget();
+            let known = BTreeSet::from([[192, 0, 2, 3].into()]);
+            assert_eq!(resume(6784, known.clone(), is_allowed).unwrap(), known);
         });
     }
 

@@ -17,7 +17,7 @@ use nix::sched::{CloneFlags, setns, unshare};
 use super::dockerd_mounts;
 
 /// The namespace a thread is in. Unlike `/proc/self`, this is right in every thread.
-const OF_THIS_THREAD: &str = "/proc/thread-self/ns/net";
+pub(super) const OF_THIS_THREAD: &str = "/proc/thread-self/ns/net";
 
 /// A handle to a network namespace, which keeps the namespace alive.
 #[derive(Debug, Clone)]
@@ -60,6 +60,27 @@ impl NetNs {
             io::Error::new(io::ErrorKind::NotFound, reason)
         })?;
         Self::open(path)
+    }
+
+    /// Calls `visit` with each item inside the namespace of its container, given by Docker's
+    /// `SandboxKey`, and skips the containers that have none. All calls share one thread, which is
+    /// several times cheaper than [`run`](Self::run).
+    ///
+    /// # Errors
+    /// Fails if the thread cannot be spawned.
+    pub fn visit_sandboxes<T: Sync>(
+        run_dir: &Path,
+        sandboxes: &[(PathBuf, T)],
+        mut visit: impl FnMut(&Path, &T) + Send,
+    ) -> io::Result<()> {
+        on_own_thread(|| {
+            for (key, item) in sandboxes {
+                let file = find_sandbox(run_dir, key).and_then(|path| File::open(path).ok());
+                if file.is_some_and(|file| Self::from_file(file).enter().is_ok()) {
+                    visit(key, item);
+                }
+            }
+        })
     }
 
     /// Whether [`open_sandbox`](Self::open_sandbox) would find a namespace. Docker mounts it only

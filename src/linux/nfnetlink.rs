@@ -143,7 +143,7 @@ fn error_number(body: &[u8]) -> i32 {
 
 /// A builder for netlink attributes. Each has a 16-bit length, a 16-bit type and a payload padded
 /// to 4 bytes.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Attributes(pub(super) Vec<u8>);
 
 impl Attributes {
@@ -189,6 +189,17 @@ pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
 pub(super) fn find_attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
     let mut found = attributes(bytes).filter(|(k, _)| *k == kind);
     found.next().map(|(_, content)| content)
+}
+
+/// Returns the first attribute of type `kind` as a big-endian 32-bit number.
+pub(super) fn find_number(bytes: &[u8], kind: u16) -> Option<u32> {
+    let number = find_attribute(bytes, kind)?.try_into().ok()?;
+    Some(u32::from_be_bytes(number))
+}
+
+/// Returns the first attribute of type `kind` as a string.
+pub(super) fn find_text(bytes: &[u8], kind: u16) -> Option<&str> {
+    str::from_utf8(find_attribute(bytes, kind)?.strip_suffix(b"\0")?).ok()
 }
 
 /// Encodes an IP address as an attribute's payload.

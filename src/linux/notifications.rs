@@ -28,8 +28,9 @@ const GROUP_ROUTES: u32 = 1 << 6;
 /// Multicast group mask for `NFNLGRP_NFTABLES` (linux/netfilter/nfnetlink.h).
 const GROUP_NFTABLES: u32 = 1 << 6;
 
-/// `NFNL_SUBSYS_NFTABLES` and `NFT_MSG_DELTABLE` (linux/netfilter/nf_tables.h).
-const TABLE_REMOVED: u16 = (10 << 8) | 2;
+/// `NFNL_SUBSYS_NFTABLES` and `NFT_MSG_NEWGEN` (linux/netfilter/nf_tables.h), which ends every
+/// transaction.
+const NEW_GENERATION: u16 = (10 << 8) | 15;
 
 /// States and flags of FDB entries that a bridge did not learn itself: port addresses, static
 /// entries, VXLAN entries and entries that we installed (linux/neighbour.h).
@@ -78,10 +79,10 @@ impl KernelNotifications {
         Self::new(socket, |_| true)
     }
 
-    /// Subscribes to deletions of nftables tables in the calling thread's namespace.
+    /// Subscribes to changes to the nftables ruleset in the calling thread's namespace.
     pub fn of_firewall() -> io::Result<Self> {
         let socket = open(SockProtocol::NetlinkNetFilter, GROUP_NFTABLES)?;
-        Self::new(socket, |kind| kind == TABLE_REMOVED)
+        Self::new(socket, |kind| kind == NEW_GENERATION)
     }
 
     fn new(socket: OwnedFd, is_wanted: fn(u16) -> bool) -> io::Result<Self> {
@@ -242,7 +243,7 @@ mod tests {
 
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
-    fn link_changes_and_table_deletions_are_reported() {
+    fn link_and_ruleset_changes_are_reported() {
         in_namespace(|| {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
@@ -260,11 +261,7 @@ mod tests {
                 run("ip", "link add br0 type bridge");
                 links.as_ref().unwrap().changed().await.unwrap();
                 run("nft", "add table ip a");
-                let nothing = timeout(
-                    Duration::from_millis(50),
-                    firewall.as_ref().unwrap().changed(),
-                );
-                assert!(nothing.await.is_err());
+                firewall.as_ref().unwrap().changed().await.unwrap();
                 run("nft", "flush ruleset");
                 let begin = std::time::Instant::now();
                 wait(&[links, firewall]).await;

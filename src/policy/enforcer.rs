@@ -28,6 +28,7 @@ use super::table::{CounterReader, Table};
 use super::workload::{Labels, Workload};
 use crate::common::store::Store;
 use crate::common::task::{blocking, run_blocking};
+use crate::common::tick;
 use crate::common::types::{EndpointId, NetworkId, PeerId, SegmentId};
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::NftError;
@@ -57,6 +58,9 @@ const MONITOR_LEASE: Duration = Duration::from_secs(10);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(10);
 /// The same while the deletion of a port is awaited.
 const DELETION_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Interval for checking whether another program has changed the table.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// Maximum number of mesh events per transaction.
 const MESH_BATCH_SIZE: usize = 1000;
@@ -139,8 +143,8 @@ impl Enforcer {
             publish,
             send,
         } = dependencies;
-        let table = namespace.clone().map(Table::new);
-        let has_table = run_blocking(|| table.as_ref().is_some_and(Table::exists));
+        let mut table = namespace.clone().map(Table::new);
+        let has_table = run_blocking(|| table.as_mut().is_some_and(Table::exists));
         let stored = store.load::<StoredWorkloads>(DOCUMENT).unwrap_or_else(|error| {
             warn!(%error, "failed to read the stored labels; ports stay closed until Docker reports them");
             None
@@ -160,7 +164,13 @@ impl Enforcer {
             store,
             publish: Box::new(publish),
         }));
-        tokio::spawn(enforcer.clone().run(mesh_events));
+        let running = enforcer.clone();
+        tokio::spawn(async move {
+            tokio::select! {
+                () = running.clone().run(mesh_events) => {}
+                () = running.restore_table() => {}
+            }
+        });
         enforcer
     }
 
@@ -379,6 +389,15 @@ impl Enforcer {
         }
     }
 
+    /// Undoes the changes of other programs to the table, and removes unwanted copies of it.
+    async fn restore_table(&self) {
+        loop {
+            tick::sleep(VERIFY_INTERVAL).await;
+            let inner = Arc::clone(&self.0);
+            blocking(move || inner.restore_table()).await;
+        }
+    }
+
     fn handle_mesh_events(&self, events: Vec<MeshEvent>) {
         let mut messages = Vec::new();
         let mut is_current = false;
@@ -468,7 +487,7 @@ impl Inner {
         result
     }
 
-    /// Returns when maintenance is due next. A host without policy has no timer.
+    /// Returns when maintenance is due next. A host without policy needs none.
     fn next_deadline(&self, maintained: Instant) -> Option<Instant> {
         let state = self.state.lock();
         let interval = if state.blocked().is_empty() {
@@ -495,6 +514,18 @@ impl Inner {
         }
         self.change(|state, _| state.handle_deleted(&deleted));
         self.install();
+    }
+
+    fn restore_table(&self) {
+        // Maintenance retries after a failure.
+        if self.state.lock().failure().is_some() {
+            return;
+        }
+
+        let is_intact = self.table.lock().as_mut().is_none_or(Table::verify);
+        if !is_intact {
+            self.install();
+        }
     }
 
     fn install(&self) {
@@ -556,9 +587,7 @@ impl Inner {
             Ok(())
         };
         if let Err(error) = read() {
-            debug!(%error, "failed to read the flow counters; rebuilding the table");
-            self.table.lock().iter_mut().for_each(Table::invalidate);
-            self.wake.notify_one();
+            debug!(%error, "failed to read the flow counters");
         }
         flows
     }

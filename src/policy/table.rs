@@ -3,14 +3,14 @@
 //! Every change is one transaction, so no packet sees a partial state. The table outlives the
 //! daemon, and exists only while a port needs it.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::compiler::{PortRules, SetElement};
 use super::counters::CounterSet;
-use super::ruleset::{self, DISPATCH, FORWARD};
+use super::ruleset;
 use crate::linux::netns::NetNs;
-use crate::linux::nftables::{Batch, Connection, Counter, Element, Family, NftError, has_table};
+use crate::linux::nftables::{Batch, Connection, Counter, Element, Family, NftError, table};
 
 const TABLE: &str = "weave-policy";
 
@@ -23,112 +23,66 @@ pub(super) type Counters = Vec<(Vec<u8>, Counter)>;
 /// A handle to the table. All methods block.
 #[derive(Debug)]
 pub(super) struct Table {
-    namespace: NetNs,
-    /// The ports in the kernel, or `None` if the table is absent or its contents are unknown.
-    installed: Option<(Connection, PortTable)>,
+    owner: table::Table,
+    /// The ports as last written.
+    installed: PortTable,
 }
 
 impl Table {
     pub(super) fn new(namespace: NetNs) -> Self {
         Self {
-            namespace,
-            installed: None,
+            owner: table::Table::new(TABLE, &[Family::Bridge]).in_namespace(namespace),
+            installed: PortTable::default(),
         }
     }
 
     /// Returns whether the table exists. If that is unknown, it is assumed to.
-    pub(super) fn exists(&self) -> bool {
-        let found = in_namespace(&self.namespace, || has_table(Family::Bridge, TABLE));
+    pub(super) fn exists(&mut self) -> bool {
+        let found = self.owner.exists();
         found.unwrap_or_else(|error| !error.is_unsupported())
     }
 
+    /// Returns whether the table is as it was last written. If it is not, the next
+    /// [`apply`](Self::apply) rebuilds it.
+    pub(super) fn verify(&mut self) -> bool {
+        self.owner.verify()
+    }
+
     /// Applies changes to the table. If it is not as expected, rebuilds it from a `snapshot`.
+    /// Recorded requests and counters are kept, so that open connections survive a restart.
     pub(super) fn apply(
         &mut self,
         ports: &PortTable,
         elements: BTreeMap<SetElement, bool>,
         snapshot: impl FnOnce() -> (PortTable, Vec<SetElement>),
     ) -> Result<(), NftError> {
-        if self.update(ports, elements) {
+        let changes = |batch: &mut Batch| {
+            change_ports(batch, &self.installed, ports);
+            change_elements(batch, elements);
+        };
+        if !ports.is_empty() && self.owner.update(changes) {
+            self.installed = Arc::clone(ports);
             return Ok(());
         }
+
         let (ports, elements) = snapshot();
-        self.replace(&ports, &elements)
+        self.installed = ports;
+        if self.installed.is_empty() {
+            return self.owner.remove();
+        }
+
+        let mut batch = self.owner.batch();
+        batch.add_table();
+        ruleset::add_shared(&mut batch);
+        change_ports(&mut batch, &PortTable::default(), &self.installed);
+        change_elements(&mut batch, elements.iter().map(|element| (*element, true)));
+        self.owner.replace(&batch)
     }
 
-    /// Changes the installed table, and returns whether that was possible.
-    fn update(&mut self, ports: &PortTable, elements: BTreeMap<SetElement, bool>) -> bool {
-        let Some((connection, installed)) = self.installed.take().filter(|_| !ports.is_empty())
-        else {
-            return false;
-        };
-        let mut batch = Batch::new(Family::Bridge, TABLE);
-        if !Arc::ptr_eq(ports, &installed) {
-            for (port, old) in installed
-                .iter()
-                .filter(|(port, old)| ports.get(*port) != Some(old))
-            {
-                ruleset::remove_port(&mut batch, port, old.as_ref());
-                let kept = ruleset::request_sets(port, ports.get(port).and_then(Option::as_ref));
-                for set in ruleset::request_sets(port, old.as_ref()) {
-                    if !kept.contains(&set) {
-                        batch.delete_set(&set);
-                    }
-                }
-            }
-            for (port, new) in ports
-                .iter()
-                .filter(|(port, new)| installed.get(*port) != Some(new))
-            {
-                ruleset::add_port(&mut batch, port, new.as_ref());
-            }
-        }
-        change_elements(&mut batch, elements);
-        if let Err(error) = connection.apply(&batch) {
-            tracing::warn!(%error, "failed to update table {TABLE}; rebuilding it");
-            return false;
-        }
-        self.installed = Some((connection, Arc::clone(ports)));
-        true
-    }
-
-    /// Replaces the table's contents, or removes it if there are no ports. Recorded requests and
-    /// counters are kept, so that open connections survive a restart of the daemon.
-    fn replace(&mut self, ports: &PortTable, elements: &[SetElement]) -> Result<(), NftError> {
-        self.installed = None;
-        let mut fresh = Batch::new(Family::Bridge, TABLE);
-        if ports.is_empty() {
-            if !self.exists() {
-                return Ok(());
-            }
-            fresh.delete_table();
-            return self.connect()?.apply(&fresh);
-        }
-        fresh.replace_table();
-        let install = |connection: Connection, mut batch: Batch| {
-            ruleset::add_shared(&mut batch);
-            for (port, rules) in ports.iter() {
-                ruleset::add_port(&mut batch, port, rules.as_ref());
-            }
-            change_elements(&mut batch, elements.iter().map(|element| (*element, true)));
-            connection.apply(&batch).map(|()| connection)
-        };
-        let connection = self.connect()?;
-        let connection = clear(&connection, ports)
-            .and_then(|batch| install(connection, batch))
-            // The sets of another version may be incompatible.
-            .or_else(|_| install(self.connect()?, fresh))?;
-        self.installed = Some((connection, Arc::clone(ports)));
-        Ok(())
-    }
-
-    /// Makes the next [`apply`](Self::apply) rebuild the table, which another program has changed.
+    /// Makes the next [`apply`](Self::apply) rebuild the table, as a restart of the daemon does.
+    #[cfg(test)]
     pub(super) fn invalidate(&mut self) {
-        self.installed = None;
-    }
-
-    fn connect(&self) -> Result<Connection, NftError> {
-        in_namespace(&self.namespace, Connection::open)
+        self.owner.invalidate();
     }
 }
 
@@ -139,7 +93,7 @@ pub(super) struct CounterReader(Connection);
 
 impl CounterReader {
     pub(super) fn open(namespace: &NetNs) -> Result<Self, NftError> {
-        in_namespace(namespace, Connection::open).map(Self)
+        Connection::open_in(namespace).map(Self)
     }
 
     pub(super) fn read(&self, set: CounterSet) -> Result<Counters, NftError> {
@@ -157,36 +111,30 @@ impl CounterReader {
     }
 }
 
-/// Returns a batch that deletes everything but the base chain and the dynamic sets still in use.
-fn clear(connection: &Connection, ports: &PortTable) -> Result<Batch, NftError> {
-    let requests = ports
-        .iter()
-        .flat_map(|(port, rules)| ruleset::request_sets(port, rules.as_ref()));
-    let kept: BTreeSet<_> = requests
-        .chain(CounterSet::all().map(CounterSet::name))
-        .collect();
-    let chains = connection.chains(Family::Bridge, TABLE)?;
-    let mut sets = connection.sets(Family::Bridge, TABLE)?;
-    sets.retain(|set| !kept.contains(set));
-    let mut batch = Batch::new(Family::Bridge, TABLE);
-    batch.add_table();
-    for chain in &chains {
-        batch.flush_chain(chain);
+fn change_ports(batch: &mut Batch, before: &PortTable, after: &PortTable) {
+    if Arc::ptr_eq(before, after) {
+        return;
     }
-    // The dispatch maps refer to chains, and must go first.
-    for map in DISPATCH
-        .into_iter()
-        .filter(|map| sets.iter().any(|set| set == map))
-    {
-        batch.flush_set(map);
+
+    for (port, old) in before.iter() {
+        let new = after.get(port);
+        if new == Some(old) {
+            continue;
+        }
+        ruleset::remove_port(batch, port, old.as_ref());
+        let kept = ruleset::request_sets(port, new.and_then(Option::as_ref));
+        for set in ruleset::request_sets(port, old.as_ref()) {
+            if !kept.contains(&set) {
+                batch.delete_set(&set);
+            }
+        }
     }
-    for set in &sets {
-        batch.delete_set(set);
+
+    for (port, new) in after.iter() {
+        if before.get(port) != Some(new) {
+            ruleset::add_port(batch, port, new.as_ref());
+        }
     }
-    for chain in chains.iter().filter(|chain| *chain != FORWARD) {
-        batch.delete_chain(chain);
-    }
-    Ok(batch)
 }
 
 fn change_elements(batch: &mut Batch, changes: impl IntoIterator<Item = (SetElement, bool)>) {
@@ -202,11 +150,4 @@ fn change_elements(batch: &mut Batch, changes: impl IntoIterator<Item = (SetElem
             batch.delete_elements(&set, &elements);
         }
     }
-}
-
-fn in_namespace<T: Send>(
-    namespace: &NetNs,
-    call: impl FnOnce() -> Result<T, NftError> + Send,
-) -> Result<T, NftError> {
-    namespace.run(call).map_err(NftError::Socket).flatten()
 }

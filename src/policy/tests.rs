@@ -24,6 +24,7 @@ use super::{ALLOW, AUDIT, Protocol, Traffic, Verdict};
 use crate::common::types::{Mac, SegmentId};
 use crate::datapath::frames::{ethernet, multicast_mac};
 use crate::linux::netns::NetNs;
+use crate::linux::nftables::tests::nft;
 use crate::linux::packet::PacketSocket;
 
 /// The containers. The first [`LOCAL`] are on the host under test, and the others are behind a port
@@ -174,6 +175,14 @@ impl Bench {
 
     /// Rebuilds the table as a restarted daemon does.
     fn rebuild(&mut self) {
+        // After a change to an unrelated table, the kernel must list what the owner has written.
+        let unrelated = || {
+            nft(&["list ruleset"]);
+            nft(&["add table ip other; delete table ip other"]);
+        };
+        self.namespace.run(unrelated).unwrap();
+        assert!(self.table.verify());
+
         self.table.invalidate();
         self.install();
     }

@@ -1,7 +1,7 @@
 //! Reconciles the VIP rules in every local container's network namespace.
 //!
 //! Rule changes run on blocking threads, with at most one job per namespace at a time. Failed
-//! changes are retried.
+//! changes are retried, and those of other programs are undone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{Notify, Semaphore, watch};
-use tracing::{debug, warn};
+use tracing::{debug, warn, warn_span};
 
 use super::balancer::{LoadBalancer, VipTable};
 use super::counter::{Connections, Counter};
@@ -20,9 +20,12 @@ use super::record::{Backend, Service, ServiceId};
 use super::sandbox::Sandbox;
 use super::status::ServicesStatus;
 use super::support::{self, Support};
+use crate::common::task::blocking;
+use crate::common::tick;
 use crate::common::types::{EndpointId, NetworkId, PeerId};
 use crate::linux::conntrack::{self, Flow};
 use crate::linux::netns::NetNs;
+use crate::linux::nftables::{Checkpoint, Connection};
 use crate::mesh::{Key, MeshEvents};
 use crate::network::JoinedEndpoints;
 
@@ -34,6 +37,10 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Retry delay if the kernel lacks a feature that the rules need.
 const UNSUPPORTED_RETRY_DELAY: Duration = Duration::from_secs(60);
+
+/// Interval for checking whether another program has changed the rules of a container. A check
+/// takes about ten system calls per container.
+const VERIFY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Usual upper bound on the time between a container's join and its start.
 const STARTUP_WINDOW: Duration = Duration::from_secs(3);
@@ -144,6 +151,7 @@ impl Services {
             Err(error) => warn!(%error, "failed to probe kernel support for service VIPs"),
         });
         tokio::spawn(services.clone().run(joined, mesh_events));
+        tokio::spawn(services.clone().watch_rulesets());
         services
     }
 
@@ -216,6 +224,23 @@ impl Services {
                 }
                 () = self.inner.changed.notified() => {}
                 () = sleep => self.update(|_| ()),
+            }
+        }
+    }
+
+    /// Schedules an update of each container in which another program has changed the ruleset.
+    async fn watch_rulesets(self) {
+        loop {
+            tick::sleep(VERIFY_INTERVAL).await;
+            let verified = self.state().checkpoints();
+            if verified.is_empty() {
+                continue;
+            }
+
+            let run_dir = self.inner.run_dir.clone();
+            let changed = blocking(move || changed_rulesets(&run_dir, &verified)).await;
+            if !changed.is_empty() {
+                self.update(|state| state.handle_changed_rulesets(&changed));
             }
         }
     }
@@ -433,6 +458,34 @@ impl State {
         }
     }
 
+    /// Returns the idle containers, and when each was last known to have the right rules. Outside a
+    /// swarm there are none, because no container has rules.
+    fn checkpoints(&self) -> Vec<(PathBuf, Option<Checkpoint>)> {
+        let has_services = self.core.knows_services() && self.support.unsupported.is_none();
+        let mut checkpoints = Vec::new();
+        for (path, client) in &self.clients {
+            if let Some(sandbox) = &client.sandbox
+                && client.due.is_none()
+                && (has_services || sandbox.has_table())
+            {
+                checkpoints.push((path.clone(), sandbox.verified().cloned()));
+            }
+        }
+        checkpoints
+    }
+
+    fn handle_changed_rulesets(&mut self, paths: &[PathBuf]) {
+        for path in paths {
+            // If a job has started in the meantime, the next check finds whatever it has missed.
+            if let Some(client) = self.clients.get_mut(path)
+                && let Some(sandbox) = &mut client.sandbox
+            {
+                sandbox.suspect();
+                client.due.get_or_insert_with(Instant::now);
+            }
+        }
+    }
+
     /// Returns the containers that may have rules, with their networks.
     fn with_tables(&self) -> Vec<(PathBuf, BTreeSet<NetworkId>)> {
         self.clients
@@ -510,12 +563,30 @@ fn apply(run_dir: &Path, job: Job) -> (PathBuf, Sandbox, Result<(), String>) {
         mut sandbox,
         wanted,
     } = job;
+    let span = warn_span!("container", namespace = %path.display());
+
     // Close the namespace promptly, since an open handle keeps it alive after the container exits.
     let result = NetNs::open_sandbox(run_dir, &path)
-        .and_then(|namespace| namespace.run(|| sandbox.apply(&wanted)))
+        .and_then(|namespace| namespace.run(|| span.in_scope(|| sandbox.apply(&wanted))))
         .map_err(|error| format!("cannot enter the namespace: {error}"))
         .and_then(|applied| applied.map_err(|error| error.to_string()));
     (path, sandbox, result)
+}
+
+/// Returns the containers in which another program has changed any table since their checkpoint.
+fn changed_rulesets(run_dir: &Path, verified: &[(PathBuf, Option<Checkpoint>)]) -> Vec<PathBuf> {
+    let mut changed = Vec::new();
+    let visited = NetNs::visit_sandboxes(run_dir, verified, |path, verified| {
+        let now = Connection::open().and_then(|connection| connection.checkpoint());
+        if now.is_ok_and(|now| verified.as_ref() != Some(&now)) {
+            changed.push(path.to_owned());
+        }
+    });
+
+    if let Err(error) = visited {
+        debug!(%error, "failed to verify the service rules of containers");
+    }
+    changed
 }
 
 /// Counts the containers' open connections by network, VIP and task address.
@@ -554,40 +625,38 @@ mod tests {
     use crate::network::Joined;
     use crate::services::TaskState;
 
-    /// A network namespace, held by a thread that lists its `nft` rules on request.
+    /// A network namespace, held by a thread that runs `nft` commands on request.
     struct Container {
         path: PathBuf,
-        requests: std_mpsc::Sender<oneshot::Sender<String>>,
+        requests: std_mpsc::Sender<(&'static str, oneshot::Sender<String>)>,
     }
 
     impl Container {
         fn start() -> Self {
-            let (requests, receiver) = std_mpsc::channel::<oneshot::Sender<String>>();
+            let (requests, receiver) = std_mpsc::channel::<(&str, oneshot::Sender<String>)>();
             let (path_sender, path) = std_mpsc::channel();
             std::thread::spawn(move || {
                 unshare(CloneFlags::CLONE_NEWNET).unwrap();
                 let path = format!("/proc/self/task/{}/ns/net", nix::unistd::gettid());
                 path_sender.send(PathBuf::from(path)).unwrap();
-                for reply in receiver {
-                    let listed = Command::new("nft").args(["list", "ruleset"]).output();
-                    let _ = reply.send(String::from_utf8(listed.unwrap().stdout).unwrap());
+                for (command, reply) in receiver {
+                    let output = Command::new("nft").arg(command).output();
+                    let _ = reply.send(String::from_utf8(output.unwrap().stdout).unwrap());
                 }
             });
             let path = path.recv().unwrap();
             Self { path, requests }
         }
 
+        async fn nft(&self, command: &'static str) -> String {
+            let (reply, output) = oneshot::channel();
+            self.requests.send((command, reply)).unwrap();
+            output.await.unwrap()
+        }
+
         /// Waits until the rule listing satisfies `condition`.
         async fn until(&self, condition: impl Fn(&str) -> bool) {
-            let poll = async {
-                loop {
-                    let (reply, rules) = oneshot::channel();
-                    self.requests.send(reply).unwrap();
-                    if condition(&rules.await.unwrap()) {
-                        return;
-                    }
-                }
-            };
+            let poll = async { while !condition(&self.nft("list ruleset").await) {} };
             let time_limit = Duration::from_secs(60);
             tokio::time::timeout(time_limit, poll).await.unwrap();
         }
@@ -614,6 +683,12 @@ mod tests {
             .await;
         two.until(|rules| rules.contains("10.0.2.2") && !rules.contains("10.0.1.2"))
             .await;
+
+        // Another program changes the rules.
+        one.nft("flush map ip weave tasks-10.0.1.2").await;
+        two.nft("flush ruleset").await;
+        one.until(|rules| rules.contains("10.0.1.3")).await;
+        two.until(|rules| rules.contains("10.0.2.2")).await;
 
         // Join a second network, then remove a service.
         joined_sender.send_replace(JoinedEndpoints::from([

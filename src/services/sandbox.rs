@@ -15,8 +15,9 @@ use std::sync::Arc;
 
 use super::balancer::{BackendSet, VipTable};
 use crate::linux::conntrack::{self, Flow};
+use crate::linux::nftables::table::Table;
 use crate::linux::nftables::{
-    Batch, ChainKind, Data, Element, Expr, Family, Hook, KeyType, NftError,
+    Batch, ChainKind, Checkpoint, Data, Element, Expr, Family, Hook, KeyType, NftError,
     PRIORITY_DESTINATION_NAT, Verdict,
 };
 
@@ -42,13 +43,13 @@ const TCP_FLAGS: Expr = Expr::TransportHeader {
 const TCP_SYN: u8 = 2;
 
 /// The rules installed in one container's namespace.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Sandbox {
-    /// The installed rules, or `None` until this run of the daemon has created or replaced the
-    /// table.
+    table: Table,
+    /// The installed rules, or `None` if this run of the daemon has no table in the namespace.
     applied: Option<BTreeMap<Ipv4Addr, InstalledVip>>,
-    /// Whether the namespace may contain a table with unknown contents.
-    inherited: bool,
+    /// Whether the namespace may differ from `applied`.
+    is_suspect: bool,
 }
 
 /// The backends of a VIP, and the map slot of each ready task.
@@ -59,57 +60,93 @@ struct InstalledVip {
 }
 
 /// The changes needed to bring a container's rules up to date.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Plan {
-    batch: Batch,
     changed: BTreeMap<Ipv4Addr, InstalledVip>,
     gone: BTreeSet<Ipv4Addr>,
+}
+
+impl Default for Sandbox {
+    fn default() -> Self {
+        Self {
+            table: Table::new(TABLE, &[Family::Ipv4]),
+            applied: None,
+            is_suspect: false,
+        }
+    }
 }
 
 impl Sandbox {
     /// Creates the state for a namespace that may contain rules from a previous run.
     pub(super) fn inherited() -> Self {
         Self {
-            inherited: true,
+            is_suspect: true,
             ..Self::default()
         }
     }
 
     /// Returns whether the namespace may contain our table.
     pub(super) fn has_table(&self) -> bool {
-        self.applied.is_some() || self.inherited
+        self.applied.is_some() || self.is_suspect
+    }
+
+    /// Returns when the namespace was last known to have the right rules.
+    pub(super) fn verified(&self) -> Option<&Checkpoint> {
+        self.table.verified()
+    }
+
+    /// Makes the next [`apply`](Self::apply) look for changes by other programs.
+    pub(super) fn suspect(&mut self) {
+        self.is_suspect = true;
     }
 
     /// Returns whether the installed rules already match `wanted`.
     pub(super) fn is_up_to_date(&self, wanted: &VipTable) -> bool {
-        match &self.applied {
-            Some(applied) => {
-                let unchanged = |vip, of_vip| applied.get(vip).is_some_and(|was| was.is(of_vip));
-                applied.len() == wanted.len()
-                    && wanted.iter().all(|(vip, of_vip)| unchanged(vip, of_vip))
-            }
-            None => wanted.is_empty() && !self.inherited,
+        if self.is_suspect {
+            return false;
         }
+        let Some(applied) = &self.applied else {
+            return wanted.is_empty();
+        };
+
+        let unchanged = |vip, of_vip| applied.get(vip).is_some_and(|was| was.is(of_vip));
+        applied.len() == wanted.len() && wanted.iter().all(|(vip, of_vip)| unchanged(vip, of_vip))
     }
 
     /// Installs `wanted` in the calling thread's namespace.
     ///
-    /// If the incremental update fails, the table is recreated from scratch.
+    /// If the table is not as expected, it is recreated from scratch.
     ///
     /// # Errors
-    /// Fails if the kernel also rejects the new table. The next call then recreates it again.
+    /// Fails if the kernel rejects the new table. The next call then recreates it again.
     pub(super) fn apply(&mut self, wanted: &VipTable) -> Result<(), NftError> {
         if self.is_up_to_date(wanted) {
             return Ok(());
         }
-        let mut plan = self.plan(wanted);
-        if plan.batch.apply().is_err() {
-            self.applied = None;
-            self.inherited = true;
-            plan = self.plan(wanted);
-            plan.batch.apply()?;
+        // The flag stays set if this fails.
+        self.is_suspect = true;
+        let is_intact = self.table.verify();
+
+        // A table without VIPs is only needed for the connections that it has translated.
+        if self.applied.is_none() && wanted.is_empty() && !self.table.exists()? {
+            self.table.remove()?;
+            self.is_suspect = false;
+            return Ok(());
         }
-        self.inherited = false;
+
+        let mut plan = Plan::default();
+        let nothing = BTreeMap::new();
+        let applied = self.applied.as_ref().unwrap_or(&nothing);
+        let changes = |batch: &mut Batch| plan = Plan::new(batch, applied, wanted);
+        if !(is_intact && self.table.update(changes)) {
+            let mut batch = self.table.batch();
+            create_table(&mut batch);
+            plan = Plan::new(&mut batch, &nothing, wanted);
+            self.table.replace(&batch)?;
+            self.applied = None;
+        }
+        self.is_suspect = false;
+
         let applied = self.applied.get_or_insert_default();
         let lost = |(vip, installed): &(&Ipv4Addr, &InstalledVip)| {
             let before = applied.get(vip);
@@ -127,34 +164,6 @@ impl Sandbox {
         applied.retain(|vip, _| !plan.gone.contains(vip));
         self.delete_stale_flows(&lost);
         Ok(())
-    }
-
-    fn plan(&self, wanted: &VipTable) -> Plan {
-        let mut plan = Plan {
-            batch: Batch::new(Family::Ipv4, TABLE),
-            changed: BTreeMap::new(),
-            gone: BTreeSet::new(),
-        };
-        let nothing = BTreeMap::new();
-        let applied = self.applied.as_ref().unwrap_or_else(|| {
-            create_table(&mut plan.batch);
-            &nothing
-        });
-        for (vip, balance) in wanted {
-            let before = applied.get(vip);
-            if before.is_some_and(|before| before.is(balance)) {
-                continue;
-            }
-            let balance = Arc::clone(balance);
-            let slots = assign_slots(before.map(|b| &b.slots[..]).unwrap_or_default(), &balance);
-            change(&mut plan.batch, *vip, before, &slots);
-            plan.changed.insert(*vip, InstalledVip { balance, slots });
-        }
-        for vip in applied.keys().filter(|vip| !wanted.contains_key(vip)) {
-            forget(&mut plan.batch, *vip);
-            plan.gone.insert(*vip);
-        }
-        plan
     }
 
     /// Deletes the conntrack entries that lead from `vips` to tasks that are gone.
@@ -186,6 +195,33 @@ impl Sandbox {
         if let Err(error) = conntrack::forget(flows.iter().filter(is_dead)) {
             tracing::debug!(%error, "failed to delete conntrack entries of removed tasks");
         }
+    }
+}
+
+impl Plan {
+    /// Adds the commands that turn `applied` into `wanted` to `batch`.
+    fn new(
+        batch: &mut Batch,
+        applied: &BTreeMap<Ipv4Addr, InstalledVip>,
+        wanted: &VipTable,
+    ) -> Self {
+        let mut plan = Self::default();
+        for (vip, balance) in wanted {
+            let before = applied.get(vip);
+            if before.is_some_and(|before| before.is(balance)) {
+                continue;
+            }
+            let balance = Arc::clone(balance);
+            let slots = assign_slots(before.map(|b| &b.slots[..]).unwrap_or_default(), &balance);
+            change(batch, *vip, before, &slots);
+            plan.changed.insert(*vip, InstalledVip { balance, slots });
+        }
+
+        for vip in applied.keys().filter(|vip| !wanted.contains_key(vip)) {
+            forget(batch, *vip);
+            plan.gone.insert(*vip);
+        }
+        plan
     }
 }
 
@@ -225,7 +261,7 @@ fn assign_slots(before: &[Ipv4Addr], balance: &BackendSet) -> Vec<Ipv4Addr> {
 }
 
 fn create_table(batch: &mut Batch) {
-    batch.replace_table();
+    batch.add_table();
     batch.add_verdict_map(VIRTUAL, KeyType::Ipv4);
     batch.add_set(ADDRESSES, KeyType::Ipv4);
     // Removing the last NAT rule disables conntrack in the namespace, which would break all
@@ -335,6 +371,7 @@ mod tests {
     use super::*;
     use crate::linux::netns::NetNs;
     use crate::linux::netns::tests::in_namespace;
+    use crate::linux::nftables::tests::reload_ruleset;
 
     /// Timeout for events that are expected to happen.
     const TIMEOUT: Duration = Duration::from_secs(30);
@@ -354,6 +391,7 @@ mod tests {
             let shown = nft("list ruleset");
             assert!(shown.contains("10.0.0.5 : goto vip-10.0.0.5"), "{shown}");
             assert!(sandbox.is_up_to_date(&wanted));
+            reload_ruleset();
 
             sandbox.apply(&balances(&[(2, &[6])])).unwrap();
             assert_eq!(tasks(2), [6]);
@@ -361,6 +399,11 @@ mod tests {
 
             // Another program flushes the rules.
             nft("flush ruleset");
+            sandbox.apply(&balances(&[(2, &[7])])).unwrap();
+            assert_eq!(tasks(2), [7]);
+
+            sandbox.suspect();
+            nft("flush map ip weave tasks-10.0.0.2");
             sandbox.apply(&balances(&[(2, &[7])])).unwrap();
             assert_eq!(tasks(2), [7]);
 
@@ -385,7 +428,7 @@ mod tests {
             let mut sandbox = Sandbox::default();
             sandbox.note(&wanted);
             wanted.insert(ip(&1), balance(&many[1..]));
-            sizes.push(sandbox.plan(&wanted).batch.size());
+            sizes.push(sandbox.update_size(&wanted));
         }
         println!("one of 100 tasks gone, among 1 and 90 services: {sizes:?} bytes");
         assert_eq!(sizes[0], sizes[1]);
@@ -534,7 +577,7 @@ mod tests {
             let mut less = (*wanted[&ip(16)]).clone();
             less.ready.pop_first();
             wanted.insert(ip(16), Arc::new(less));
-            let size = sandbox.plan(&wanted).batch.size();
+            let size = sandbox.update_size(&wanted);
             let begin = Instant::now();
             sandbox.apply(&wanted).unwrap();
             let change = begin.elapsed();
@@ -565,8 +608,14 @@ mod tests {
 
     impl Sandbox {
         fn note(&mut self, balances: &VipTable) {
-            let plan = self.plan(balances);
+            let plan = Plan::new(&mut self.table.batch(), &BTreeMap::new(), balances);
             self.applied = Some(plan.changed);
+        }
+
+        fn update_size(&self, wanted: &VipTable) -> usize {
+            let mut batch = self.table.batch();
+            Plan::new(&mut batch, self.applied.as_ref().unwrap(), wanted);
+            batch.size()
         }
     }
 

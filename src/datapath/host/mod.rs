@@ -243,6 +243,18 @@ impl HostDatapath {
         .await
     }
 
+    /// Undoes the changes of other programs to the table that prunes ARP requests.
+    ///
+    /// # Errors
+    /// Fails if the datapath is unavailable or the kernel does not respond in time.
+    pub async fn restore_resolution(&self) -> Result<(), DatapathError> {
+        self.run("restore the pruning of ARP requests", |inner| {
+            inner.resolution.lock().restore();
+            Ok(())
+        })
+        .await
+    }
+
     /// Returns the network namespace that holds the devices.
     ///
     /// # Errors

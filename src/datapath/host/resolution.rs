@@ -13,9 +13,10 @@ use std::time::Duration;
 
 use crate::common::forwarding::Neighbours;
 use crate::linux::netns::NetNs;
+use crate::linux::nftables::table::Table;
 use crate::linux::nftables::{
-    Batch, ChainKind, Connection, Data, Element, Expr, Family, Hook, KeyType, NftError,
-    PRIORITY_RAW, Verdict, has_table,
+    Batch, ChainKind, Data, Element, Expr, Family, Hook, Key, KeyType, NftError, PRIORITY_RAW,
+    Verdict,
 };
 
 const TABLE: &str = "weave-resolution";
@@ -28,8 +29,8 @@ const OWN_ADDRESSES: &str = "own4";
 /// How long an unanswered request is remembered. Linux repeats a request after one second.
 const PENDING_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Maximum number of addresses per transaction, which bounds its memory use.
-const MAX_BATCH: usize = 4096;
+/// Number of addresses that are encoded at a time, which bounds the temporary memory.
+const CHUNK: usize = 4096;
 
 /// The parts of the rules that differ between ARP (RFC 826) and neighbour discovery (RFC 4861).
 struct Protocol {
@@ -38,7 +39,6 @@ struct Protocol {
     owners: &'static str,
     /// The unanswered requests, as the sender's MAC address and the target's IP address.
     pending: &'static str,
-    address: KeyType,
     /// The field with the message type, and its values.
     kind: Expr,
     request: &'static [u8],
@@ -54,7 +54,6 @@ const ARP: Protocol = Protocol {
     chain: "requests4",
     owners: "owners4",
     pending: "pending4",
-    address: KeyType::Ipv4,
     kind: field(6, 2),
     request: &[0, 1],
     response: &[0, 2],
@@ -67,7 +66,6 @@ const NDP: Protocol = Protocol {
     chain: "requests6",
     owners: "owners6",
     pending: "pending6",
-    address: KeyType::Ipv6,
     kind: field(40, 1),
     request: &[135],
     response: &[136],
@@ -85,31 +83,22 @@ const SOURCE_MAC: Expr = Expr::LinkHeader {
     length: 6,
 };
 
-/// The desired and the installed contents of the table.
+/// The table and its desired contents.
 #[derive(Debug)]
 pub(super) struct Resolution {
-    namespace: NetNs,
+    table: Table,
     /// The segments that use the table, by tag.
     wanted: BTreeMap<u32, Neighbours>,
-    state: State,
+    failure: Option<String>,
     is_stopping: bool,
-}
-
-#[derive(Debug)]
-enum State {
-    /// A previous instance of the daemon may have left a table.
-    Unknown,
-    Absent,
-    Installed(Connection, BTreeMap<u32, Neighbours>),
-    Failed(String),
 }
 
 impl Resolution {
     pub(super) fn new(namespace: NetNs) -> Self {
         Self {
-            namespace,
+            table: Table::new(TABLE, &[Family::Bridge]).in_namespace(namespace),
             wanted: BTreeMap::new(),
-            state: State::Unknown,
+            failure: None,
             is_stopping: false,
         }
     }
@@ -118,79 +107,70 @@ impl Resolution {
     ///
     /// If the kernel rejects the rules, all requests are flooded until a later call succeeds.
     pub(super) fn set(&mut self, tag: u32, neighbours: Option<Neighbours>) {
-        match neighbours.filter(|_| !self.is_stopping) {
-            Some(neighbours) => drop(self.wanted.insert(tag, neighbours)),
-            None => drop(self.wanted.remove(&tag)),
+        let before = self.wanted.remove(&tag).unwrap_or_default();
+        if let Some(neighbours) = neighbours
+            && !self.is_stopping
+        {
+            self.wanted.insert(tag, neighbours);
         }
-        self.reconcile();
+
+        let none = Neighbours::default();
+        let after = self.wanted.get(&tag).unwrap_or(&none);
+        let changes = |batch: &mut Batch| change_segment(batch, tag, &before, after);
+        if self.wanted.is_empty() || !self.table.update(changes) {
+            self.rebuild();
+        }
+    }
+
+    /// Undoes the changes of other programs to the table.
+    pub(super) fn restore(&mut self) {
+        // After a failure, the next call to `set` retries.
+        if self.failure.is_none() && !self.table.verify() {
+            self.rebuild();
+        }
     }
 
     /// Removes the table permanently.
     pub(super) fn stop(&mut self) {
         self.is_stopping = true;
         self.wanted.clear();
-        self.reconcile();
+        self.rebuild();
     }
 
     /// Returns why the rules could not be installed.
     pub(super) fn failure(&self) -> Option<&str> {
-        match &self.state {
-            State::Failed(reason) => Some(reason),
-            _ => None,
-        }
+        self.failure.as_deref()
     }
 
-    fn reconcile(&mut self) {
-        match &mut self.state {
-            State::Absent if self.wanted.is_empty() => return,
-            // The update fails if another program has changed the table, which is then rebuilt.
-            State::Installed(connection, installed)
-                if !self.wanted.is_empty()
-                    && update(connection, installed, &self.wanted).is_ok() =>
-            {
-                return installed.clone_from(&self.wanted);
-            }
-            _ => {}
+    fn rebuild(&mut self) {
+        let result = self.write();
+        if let Err(error) = &result
+            && self.failure.is_none()
+        {
+            tracing::warn!(%error, "failed to update table {TABLE}; ARP may be flooded");
         }
-        let rebuilt = self.namespace.run(|| rebuild(&self.wanted));
-        self.state = match rebuilt.map_err(NftError::Socket).flatten() {
-            Ok(state) => state,
-            Err(error) if self.wanted.is_empty() && error.is_unsupported() => State::Absent,
-            Err(error) => {
-                if self.failure().is_none() {
-                    tracing::warn!(%error, "failed to update table {TABLE}; ARP may be flooded");
-                }
-                State::Failed(error.to_string())
-            }
-        };
+        self.failure = result.err().map(|error| error.to_string());
     }
-}
 
-/// Recreates or removes the table in the calling thread's namespace.
-fn rebuild(wanted: &BTreeMap<u32, Neighbours>) -> Result<State, NftError> {
-    if wanted.is_empty() {
-        if has_table(Family::Bridge, TABLE)? {
-            let mut batch = Batch::new(Family::Bridge, TABLE);
-            batch.delete_table();
-            batch.apply()?;
+    fn write(&mut self) -> Result<(), NftError> {
+        if self.wanted.is_empty() {
+            return self.table.remove();
         }
-        return Ok(State::Absent);
+
+        let mut batch = rules();
+        for (tag, neighbours) in &self.wanted {
+            change_segment(&mut batch, *tag, &Neighbours::default(), neighbours);
+        }
+        self.table.replace(&batch)
     }
-    let connection = Connection::open()?;
-    connection.apply(&rules())?;
-    update(&connection, &BTreeMap::new(), wanted)?;
-    Ok(State::Installed(connection, wanted.clone()))
 }
 
 /// Returns a batch that creates the table with empty sets.
 fn rules() -> Batch {
     let mut batch = Batch::new(Family::Bridge, TABLE);
-    batch.replace_table();
+    batch.add_table();
     batch.add_map(PORTS, KeyType::Interface, KeyType::Mark);
-    batch.add_set(
-        OWN_ADDRESSES,
-        KeyType::concat([KeyType::Interface, KeyType::Ipv4]),
-    );
+    batch.add_set(OWN_ADDRESSES, Key::of(&[Expr::InputInterface, ARP.target]));
 
     // Announcements ask for the sender's own address. Probes (RFC 5227) and takeovers come from an
     // address that is not the container's own.
@@ -235,9 +215,9 @@ fn rules() -> Batch {
 impl Protocol {
     /// Adds the protocol's sets and chain. Requests that match one of `exemptions` are flooded.
     fn add(&self, batch: &mut Batch, exemptions: impl IntoIterator<Item = Vec<Expr>>) {
-        let owners_key = KeyType::concat([KeyType::Mark, self.address]);
+        let owners_key = Key::of(&[Expr::Mark, self.target.clone()]);
         batch.add_map(self.owners, owners_key, KeyType::Mac);
-        let pending_key = KeyType::concat([KeyType::Mac, self.address]);
+        let pending_key = Key::of(&[SOURCE_MAC, self.target.clone()]);
         batch.add_dynamic_set(self.pending, pending_key, PENDING_TIMEOUT, None);
         batch.add_chain(self.chain);
 
@@ -273,56 +253,47 @@ impl Protocol {
             batch.add_rule(self.chain, &rule);
         }
 
-        let owner = [
+        // The mark holds the segment's tag. The request is recorded before it is rewritten, so that
+        // it is flooded if the set is full.
+        let tag = [
             Expr::InputInterface,
             Expr::Lookup(PORTS.to_owned()),
-            Expr::append(4, self.target.clone()),
-            Expr::Lookup(self.owners.to_owned()),
+            Expr::SetMark,
         ];
-        // The first lookup stops the rule for unknown addresses. The request is recorded before it
-        // is rewritten, so that it is flooded if the set is full.
         let record = [Expr::Dynset(self.pending.to_owned())];
         let rewrite = [
-            &owner[..],
-            &request,
-            &record,
-            &owner,
-            &[Expr::SetDestinationMac],
+            Expr::Mark,
+            Expr::append(4, self.target.clone()),
+            Expr::Lookup(self.owners.to_owned()),
+            Expr::SetDestinationMac,
         ];
-        batch.add_rule(self.chain, &rewrite.concat());
+        batch.add_rule(
+            self.chain,
+            &[&tag[..], &request, &record, &rewrite].concat(),
+        );
+
+        // The mark would affect the routing of the VXLAN packet.
+        batch.add_rule(self.chain, &[Expr::Immediate(vec![0; 4]), Expr::SetMark]);
     }
 }
 
-/// Writes the elements that differ between two states.
-fn update(
-    connection: &Connection,
-    before: &BTreeMap<u32, Neighbours>,
-    after: &BTreeMap<u32, Neighbours>,
-) -> Result<(), NftError> {
-    let none = Neighbours::default();
-    for tag in before.keys().chain(after.keys()).collect::<BTreeSet<_>>() {
-        let states = [before, after].map(|state| state.get(tag).unwrap_or(&none));
-        let [before, after] = states;
-        if before.ports != after.ports {
-            let mut batch = Batch::new(Family::Bridge, TABLE);
-            batch.change_elements(PORTS, &port_tags(*tag, before), &port_tags(*tag, after));
-            batch.change_elements(OWN_ADDRESSES, &own_addresses(before), &own_addresses(after));
-            connection.apply(&batch)?;
-        }
-        let changed: Vec<_> = after.owners.differences(&before.owners).collect();
-        for addresses in changed.chunks(MAX_BATCH) {
-            let mut batch = Batch::new(Family::Bridge, TABLE);
-            for (map, is_ipv4) in [(ARP.owners, true), (NDP.owners, false)] {
-                let [old, new] = states.map(|state| {
-                    let of_family = addresses.iter().filter(|ip| ip.is_ipv4() == is_ipv4);
-                    of_family.filter_map(|ip| owner(*tag, *ip, state)).collect()
-                });
-                batch.change_elements(map, &old, &new);
-            }
-            connection.apply(&batch)?;
+/// Adds the changes of the elements that differ between two states of a segment.
+fn change_segment(batch: &mut Batch, tag: u32, before: &Neighbours, after: &Neighbours) {
+    if before.ports != after.ports {
+        batch.change_elements(PORTS, &port_tags(tag, before), &port_tags(tag, after));
+        batch.change_elements(OWN_ADDRESSES, &own_addresses(before), &own_addresses(after));
+    }
+
+    let changed: Vec<_> = after.owners.differences(&before.owners).collect();
+    for addresses in changed.chunks(CHUNK) {
+        for (map, is_ipv4) in [(ARP.owners, true), (NDP.owners, false)] {
+            let [old, new] = [before, after].map(|state| {
+                let of_family = addresses.iter().filter(|ip| ip.is_ipv4() == is_ipv4);
+                of_family.filter_map(|ip| owner(tag, *ip, state)).collect()
+            });
+            batch.change_elements(map, &old, &new);
         }
     }
-    Ok(())
 }
 
 fn port_tags(tag: u32, state: &Neighbours) -> BTreeSet<Element> {
@@ -351,4 +322,41 @@ fn owner(tag: u32, address: IpAddr, state: &Neighbours) -> Option<Element> {
 /// Returns an expression that loads a field of the ARP or IPv6 packet.
 const fn field(offset: u32, length: u32) -> Expr {
     Expr::NetworkHeader { offset, length }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::common::forwarding::NeighbourTable;
+    use crate::linux::netns::tests::in_namespace;
+    use crate::linux::nftables::tests::{nft, reload_ruleset};
+
+    #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    fn table_can_be_saved_and_is_restored_after_a_reload() {
+        in_namespace(|| {
+            let mac = "02:00:00:00:00:07".parse().unwrap();
+            let addresses = ["10.0.0.7", "fd00::7"].map(|ip| (ip.parse().unwrap(), mac));
+            let neighbours = Neighbours {
+                owners: NeighbourTable::from_iter(addresses),
+                ports: Arc::new([("port".to_owned(), Some([10, 0, 0, 7].into()))].into()),
+            };
+            let mut resolution = Resolution::new(NetNs::current().unwrap());
+            resolution.set(1, Some(neighbours));
+            let original = nft(&["list ruleset"]);
+            assert_eq!(original.matches("02:00:00:00:00:07").count(), 2);
+
+            reload_ruleset();
+            nft(&["flush map bridge weave-resolution owners4"]);
+            resolution.restore();
+            assert_eq!(nft(&["list ruleset"]), original);
+
+            resolution.set(1, None);
+            nft(&[&original]);
+            resolution.restore();
+            assert_eq!(nft(&["list ruleset"]), "");
+        });
+    }
 }

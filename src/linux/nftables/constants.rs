@@ -23,6 +23,7 @@ from_libc! {
     NFT_MSG_GETCHAIN,
     NFT_MSG_DELCHAIN,
     NFT_MSG_NEWRULE,
+    NFT_MSG_GETRULE,
     NFT_MSG_DELRULE,
     NFT_MSG_NEWSET,
     NFT_MSG_GETSET,
@@ -30,6 +31,7 @@ from_libc! {
     NFT_MSG_NEWSETELEM,
     NFT_MSG_GETSETELEM,
     NFT_MSG_DELSETELEM,
+    NFT_MSG_GETGEN,
 }
 
 from_libc! {
@@ -43,6 +45,7 @@ from_libc! {
     NFT_LOOKUP_F_INV,
     NFT_META_IIFNAME,
     NFT_META_L4PROTO,
+    NFT_META_MARK,
     NFT_META_OIFNAME,
     NFT_META_PROTOCOL,
     NFT_NAT_DNAT,
@@ -55,6 +58,7 @@ from_libc! {
     NFT_REG_1,
     NFT_REG_SIZE,
     NFT_REG_VERDICT,
+    NFT_SET_ANONYMOUS,
     NFT_SET_EVAL,
     NFT_SET_MAP,
     NFT_SET_TIMEOUT,
@@ -98,6 +102,8 @@ pub(super) const NFTA_EXTHDR_TYPE: u16 = 2;
 pub(super) const NFTA_EXTHDR_OFFSET: u16 = 3;
 pub(super) const NFTA_EXTHDR_LEN: u16 = 4;
 
+pub(super) const NFTA_GEN_ID: u16 = 1;
+
 pub(super) const NFTA_HOOK_HOOKNUM: u16 = 1;
 pub(super) const NFTA_HOOK_PRIORITY: u16 = 2;
 
@@ -113,6 +119,7 @@ pub(super) const NFTA_LOOKUP_FLAGS: u16 = 5;
 
 pub(super) const NFTA_META_DREG: u16 = 1;
 pub(super) const NFTA_META_KEY: u16 = 2;
+pub(super) const NFTA_META_SREG: u16 = 3;
 
 pub(super) const NFTA_NAT_TYPE: u16 = 1;
 pub(super) const NFTA_NAT_FAMILY: u16 = 2;
@@ -130,6 +137,7 @@ pub(super) const NFTA_PAYLOAD_SREG: u16 = 5;
 
 pub(super) const NFTA_RULE_CHAIN: u16 = 2;
 pub(super) const NFTA_RULE_EXPRESSIONS: u16 = 4;
+pub(super) const NFTA_RULE_USERDATA: u16 = 7;
 
 pub(super) const NFTA_SET_NAME: u16 = 2;
 pub(super) const NFTA_SET_FLAGS: u16 = 3;
@@ -153,6 +161,7 @@ pub(super) const NFTA_SET_ELEM_LIST_SET: u16 = 2;
 pub(super) const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
 
 pub(super) const NFTA_TABLE_NAME: u16 = 1;
+pub(super) const NFTA_TABLE_FLAGS: u16 = 2;
 
 pub(super) const NFTA_VERDICT_CODE: u16 = 1;
 pub(super) const NFTA_VERDICT_CHAIN: u16 = 2;

@@ -78,6 +78,8 @@ pub enum Expr {
     InputInterface,
     /// Loads the name of the output interface.
     OutputInterface,
+    /// Loads the packet's mark.
+    Mark,
     /// Evaluates a load at a byte offset into the register. See [`Expr::append`].
     Append(u32, Box<Self>),
     /// Applies a bitwise AND to the register.
@@ -109,7 +111,8 @@ pub enum Expr {
     DynsetDelete(String),
     /// Looks up the register's value in a verdict map and applies the verdict.
     VerdictMap(String),
-    /// Looks up the register's value in a map and loads the result.
+    /// Looks up the register's value in a map and loads the result. `nft` cannot list a rule that
+    /// uses the result in a concatenation, so pass it through the packet's mark instead.
     Lookup(String),
     /// Loads a random integer less than this modulus.
     Numgen(u32),
@@ -117,6 +120,8 @@ pub enum Expr {
     DestinationNat(Family),
     /// Rewrites the destination MAC address to the address in the register.
     SetDestinationMac,
+    /// Sets the packet's mark to the value in the register.
+    SetMark,
     /// Rewrites the source address to that of the output interface.
     Masquerade,
     /// Counts packets and bytes.
@@ -196,6 +201,13 @@ impl Expr {
             Self::Protocol => meta(NFT_META_L4PROTO, into),
             Self::InputInterface => meta(NFT_META_IIFNAME, into),
             Self::OutputInterface => meta(NFT_META_OIFNAME, into),
+            Self::Mark => meta(NFT_META_MARK, into),
+            Self::SetMark => {
+                let body = Attributes::new()
+                    .number(NFTA_META_SREG, NFT_REG_1)
+                    .number(NFTA_META_KEY, NFT_META_MARK);
+                expression("meta", &body)
+            }
             // The 32-bit registers overlay the 128-bit ones.
             Self::Append(offset, field) => field.encode(NFT_REG32_00 + offset / NFT_REG32_SIZE),
             Self::SetDestinationMac => {

@@ -1,10 +1,15 @@
 //! A minimal nftables client for packet filtering and NAT.
 //!
 //! It speaks the kernel's netlink protocol (`linux/netfilter/nf_tables.h`), so the `nft` program is
-//! not required. A [`Batch`] is applied atomically and modifies only its own table.
+//! not required. A [`Batch`] is applied atomically and modifies only its own table. The daemon's
+//! tables are written through their owner, [`table::Table`].
 
+mod commits;
 mod constants;
+mod contents;
 mod expr;
+mod key;
+pub mod table;
 
 use std::collections::BTreeSet;
 use std::io;
@@ -15,12 +20,17 @@ use std::time::Duration;
 use nix::sys::socket::{setsockopt, sockopt};
 use thiserror::Error;
 
+pub use self::commits::Checkpoint;
+use self::commits::OwnCommits;
 use self::constants::*;
+use self::contents::{SET_MARKER, rule_marker};
 pub use self::expr::{Expr, Family, Verdict};
 use self::expr::{milliseconds, value};
+pub use self::key::{Key, KeyType};
+use super::netns::NetNs;
 use super::nfnetlink::{
-    self, Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, message, open,
-    request_ack, set_sequence,
+    self, Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, find_text,
+    message, open, request_ack, set_sequence,
 };
 pub(crate) use super::nfnetlink::{address, octets};
 
@@ -88,34 +98,6 @@ pub const PRIORITY_FILTER: i32 = 0;
 /// Priority of source NAT (`NF_IP_PRI_NAT_SRC`).
 pub const PRIORITY_SOURCE_NAT: i32 = 100;
 
-/// The data type of a set's keys, or of a map's values.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KeyType {
-    /// An IPv4 address.
-    Ipv4,
-    /// An IPv6 address.
-    Ipv6,
-    /// A 32-bit integer, as produced by [`Expr::Numgen`].
-    Number,
-    /// An interface name.
-    Interface,
-    /// A MAC address.
-    Mac,
-    /// A 32-bit label in host byte order.
-    Mark,
-    /// A layer 4 protocol number.
-    Protocol,
-    /// A TCP or UDP port.
-    Port,
-    /// Several values. See [`KeyType::concat`].
-    Concat {
-        /// The data type ID that `nft` displays.
-        id: u32,
-        /// The total length in bytes.
-        length: u32,
-    },
-}
-
 /// The value of an element in a map.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Data {
@@ -151,41 +133,30 @@ pub struct Batch {
     /// The address family of subsequently added changes.
     pub family: Family,
     table: &'static str,
-    messages: Vec<(Vec<u8>, String)>,
+    messages: Vec<Message>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+struct Message {
+    family: Family,
+    /// One of `NFT_MSG_*`.
+    kind: u16,
+    flags: u16,
+    body: Attributes,
+    /// A description for errors.
+    what: String,
 }
 
 /// A connection for frequent transactions. Closing one after a deletion waits for an RCU grace
 /// period, which [`Batch::apply`] does every time.
 #[derive(Debug)]
-pub struct Connection(OwnedFd);
+pub struct Connection {
+    socket: OwnedFd,
+    own_commits: OwnCommits,
+}
 
 const FLAG_CREATE: u16 = libc::NLM_F_CREATE as u16;
 const FLAG_APPEND: u16 = libc::NLM_F_APPEND as u16;
-
-/// Set user data that makes `nft list` display keys in host byte order. It is a TLV with type 0
-/// (libnftnl's `NFTNL_UDATA_SET_KEYBYTEORDER`), length 4 and value 1.
-const HOST_BYTE_ORDER: [u8; 6] = if cfg!(target_endian = "little") {
-    [0, 4, 1, 0, 0, 0]
-} else {
-    [0, 4, 0, 0, 0, 1]
-};
-
-/// Returns whether a table exists in the calling thread's network namespace.
-///
-/// # Errors
-/// Fails if the kernel cannot be queried.
-pub fn has_table(family: Family, table: &str) -> Result<bool, NftError> {
-    let body = Attributes::new().text(NFTA_TABLE_NAME, table);
-    let socket = Connection::open()?.0;
-    match query(&socket, NFT_MSG_GETTABLE, FLAG_ACK, family, &body, |_| ()) {
-        Err(source) if source.raw_os_error() == Some(libc::ENOENT) => Ok(false),
-        Err(source) => {
-            let what = format!("the lookup of table {table}");
-            Err(NftError::Refused { what, source })
-        }
-        Ok(()) => Ok(true),
-    }
-}
 
 /// Returns the keys of a set in the calling thread's network namespace.
 ///
@@ -224,7 +195,7 @@ pub fn filter_chains(hook: Hook) -> Result<Vec<FilterChain>, NftError> {
             name: text(NFTA_CHAIN_NAME)?.to_owned(),
         })
     };
-    let (socket, everything) = (Connection::open()?.0, Attributes::new());
+    let (socket, everything) = (Connection::open()?.socket, Attributes::new());
     let mut chains = Vec::new();
     for family in [Family::Ipv4, Family::Inet] {
         let collect = |body: &[u8]| chains.extend(parse(family, body));
@@ -258,10 +229,6 @@ fn query(
     nfnetlink::query(socket, &request, |_, body| handle(body))
 }
 
-fn find_text(attributes: &[u8], kind: u16) -> Option<&str> {
-    str::from_utf8(find_attribute(attributes, kind)?.strip_suffix(b"\0")?).ok()
-}
-
 /// Returns the key of a dumped element, and its counter if it has one.
 fn parse_element(element: &[u8]) -> Option<(Vec<u8>, Counter)> {
     let key = find_attribute(find_attribute(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
@@ -291,7 +258,10 @@ impl Batch {
     /// Returns the size of the batch in bytes.
     #[cfg(test)]
     pub fn size(&self) -> usize {
-        self.messages.iter().map(|(message, _)| message.len()).sum()
+        self.messages
+            .iter()
+            .map(|message| message.encode().len())
+            .sum()
     }
 
     /// Creates the table unless it exists.
@@ -300,17 +270,17 @@ impl Batch {
         self.push(NFT_MSG_NEWTABLE, FLAG_CREATE, self.table_attribute(), what);
     }
 
-    /// Deletes the table and its contents. The table must exist; see [`Batch::replace_table`].
-    pub fn delete_table(&mut self) {
+    /// Deletes the table and its contents. The table must exist.
+    fn delete_table(&mut self) {
         let what = format!("the removal of table {}", self.table);
         self.push(NFT_MSG_DELTABLE, 0, self.table_attribute(), what);
     }
 
-    /// Creates an empty table, replacing any existing one.
-    pub fn replace_table(&mut self) {
-        self.add_table();
-        self.delete_table();
-        self.add_table();
+    /// Clears the table's flags, such as `dormant`.
+    fn clear_table_flags(&mut self) {
+        let body = self.table_attribute().number(NFTA_TABLE_FLAGS, 0);
+        let what = format!("the flags of table {}", self.table);
+        self.push(NFT_MSG_NEWTABLE, 0, body, what);
     }
 
     /// Creates a regular chain unless it exists.
@@ -378,14 +348,15 @@ impl Batch {
         let body = self
             .table_attribute()
             .text(NFTA_RULE_CHAIN, chain)
-            .nested(NFTA_RULE_EXPRESSIONS, &list);
+            .nested(NFTA_RULE_EXPRESSIONS, &list)
+            .bytes(NFTA_RULE_USERDATA, &rule_marker(&list.0));
         let what = format!("a rule of chain {chain}");
         self.push(NFT_MSG_NEWRULE, FLAG_CREATE | FLAG_APPEND, body, what);
     }
 
     /// Creates a set unless it exists.
-    pub fn add_set(&mut self, set: &str, key: KeyType) {
-        let body = self.set(set, key).number(NFTA_SET_FLAGS, 0);
+    pub fn add_set(&mut self, set: &str, key: impl Into<Key>) {
+        let body = self.set(set, key, None).number(NFTA_SET_FLAGS, 0);
         self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("set {set}"));
     }
 
@@ -398,12 +369,12 @@ impl Batch {
     pub fn add_dynamic_set(
         &mut self,
         set: &str,
-        key: KeyType,
+        key: impl Into<Key>,
         timeout: Duration,
         size: Option<u32>,
     ) {
         let mut body = self
-            .set(set, key)
+            .set(set, key, None)
             .number(NFTA_SET_FLAGS, NFT_SET_TIMEOUT | NFT_SET_EVAL)
             .bytes(NFTA_SET_TIMEOUT, &milliseconds(timeout));
         if let Some(size) = size {
@@ -415,15 +386,17 @@ impl Batch {
 
     /// Creates a set for [`Expr::Count`] unless it exists. It holds up to 65,535 elements, which do
     /// not expire.
-    pub fn add_counter_set(&mut self, set: &str, key: KeyType) {
-        let body = self.set(set, key).number(NFTA_SET_FLAGS, NFT_SET_EVAL);
+    pub fn add_counter_set(&mut self, set: &str, key: impl Into<Key>) {
+        let body = self
+            .set(set, key, None)
+            .number(NFTA_SET_FLAGS, NFT_SET_EVAL);
         self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("set {set}"));
     }
 
     /// Creates a verdict map unless it exists.
-    pub fn add_verdict_map(&mut self, map: &str, key: KeyType) {
+    pub fn add_verdict_map(&mut self, map: &str, key: impl Into<Key>) {
         let body = self
-            .set(map, key)
+            .set(map, key, None)
             .number(NFTA_SET_FLAGS, NFT_SET_MAP)
             .number(NFTA_SET_DATA_TYPE, NFT_DATA_VERDICT)
             .number(NFTA_SET_DATA_LEN, NFT_REG_SIZE);
@@ -432,14 +405,15 @@ impl Batch {
 
     /// Creates a map from integers to IPv4 addresses unless it exists.
     pub fn add_address_map(&mut self, map: &str) {
-        self.add_map(map, KeyType::Number, KeyType::Ipv4);
+        // The modulus is irrelevant to the type.
+        self.add_map(map, Key::of(&[Expr::Numgen(1)]), KeyType::Ipv4);
     }
 
     /// Creates a map unless it exists.
-    pub fn add_map(&mut self, map: &str, key: KeyType, value: KeyType) {
+    pub fn add_map(&mut self, map: &str, key: impl Into<Key>, value: KeyType) {
         let (kind, length) = value.encode();
         let body = self
-            .set(map, key)
+            .set(map, key, Some(value))
             .number(NFTA_SET_FLAGS, NFT_SET_MAP)
             .number(NFTA_SET_DATA_TYPE, kind)
             .number(NFTA_SET_DATA_LEN, length);
@@ -498,20 +472,18 @@ impl Batch {
         Attributes::new().text(NFTA_TABLE_NAME, self.table)
     }
 
-    fn set(&self, set: &str, key: KeyType) -> Attributes {
-        let (kind, length) = key.encode();
-        let body = self
-            .table_attribute()
+    fn set(&self, set: &str, key: impl Into<Key>, value: Option<KeyType>) -> Attributes {
+        let key = key.into();
+        let (kind, length) = key.data_type.encode();
+        let user_data = [&SET_MARKER[..], &key.user_data(value)].concat();
+
+        self.table_attribute()
             .text(NFTA_SET_NAME, set)
             .number(NFTA_SET_KEY_TYPE, kind)
             .number(NFTA_SET_KEY_LEN, length)
             // Lets rules in the same batch refer to the set.
-            .number(NFTA_SET_ID, self.messages.len() as u32 + 1);
-        match key {
-            // Without this, `nft list` does not display such keys correctly.
-            KeyType::Number | KeyType::Interface => body.bytes(NFTA_SET_USERDATA, &HOST_BYTE_ORDER),
-            _ => body,
-        }
+            .number(NFTA_SET_ID, self.messages.len() as u32 + 1)
+            .bytes(NFTA_SET_USERDATA, &user_data)
     }
 
     fn elements(&mut self, message: u16, flags: u16, set: &str, elements: &[Element]) {
@@ -529,9 +501,21 @@ impl Batch {
     }
 
     fn push(&mut self, kind: u16, flags: u16, body: Attributes, what: String) {
-        let (kind, flags) = ((NFNL_SUBSYS_NFTABLES << 8) | kind, FLAG_REQUEST | flags);
-        let message = message(kind, flags, self.family as u8, 0, &body.0);
-        self.messages.push((message, what));
+        self.messages.push(Message {
+            family: self.family,
+            kind,
+            flags,
+            body,
+            what,
+        });
+    }
+}
+
+impl Message {
+    fn encode(&self) -> Vec<u8> {
+        let kind = (NFNL_SUBSYS_NFTABLES << 8) | self.kind;
+        let flags = FLAG_REQUEST | self.flags;
+        message(kind, flags, self.family as u8, 0, &self.body.0)
     }
 }
 
@@ -541,9 +525,27 @@ impl Connection {
     /// # Errors
     /// Fails if the kernel has no netfilter sockets.
     pub fn open() -> Result<Self, NftError> {
-        open()
-            .map(Self)
-            .map_err(|error| NftError::Socket(error.into()))
+        Ok(Self {
+            socket: open().map_err(|error| NftError::Socket(error.into()))?,
+            own_commits: OwnCommits::current().map_err(NftError::Socket)?,
+        })
+    }
+
+    /// Opens a connection in `namespace`, and keeps that alive.
+    ///
+    /// # Errors
+    /// See [`Connection::open`].
+    pub fn open_in(namespace: &NetNs) -> Result<Self, NftError> {
+        namespace.run(Self::open).map_err(NftError::Socket)?
+    }
+
+    /// Returns the current point in the history of the namespace's ruleset.
+    ///
+    /// # Errors
+    /// Fails if the kernel cannot be queried.
+    pub fn checkpoint(&self) -> Result<Checkpoint, NftError> {
+        let checkpoint = self.own_commits.checkpoint(&self.socket);
+        checkpoint.map_err(NftError::Socket)
     }
 
     /// Returns the keys of a set with their counters.
@@ -556,59 +558,54 @@ impl Connection {
         table: &str,
         set: &str,
     ) -> Result<Vec<(Vec<u8>, Counter)>, NftError> {
-        let body = Attributes::new()
-            .text(NFTA_SET_ELEM_LIST_TABLE, table)
-            .text(NFTA_SET_ELEM_LIST_SET, set);
         let mut elements = Vec::new();
-        self.dump(
-            NFT_MSG_GETSETELEM,
-            family,
-            &body,
-            &format!("set {set}"),
-            |message| {
-                let list = find_attribute(message, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
-                elements.extend(attributes(list).filter_map(|(_, element)| parse_element(element)));
-            },
-        )?;
+        self.elements(family, table, set, |message| {
+            let list = find_attribute(message, NFTA_SET_ELEM_LIST_ELEMENTS).unwrap_or_default();
+            elements.extend(attributes(list).filter_map(|(_, element)| parse_element(element)));
+        })?;
         Ok(elements)
     }
 
-    /// Returns the names of a table's chains.
-    ///
-    /// # Errors
-    /// Fails if the kernel cannot be queried.
-    pub fn chains(&self, family: Family, table: &str) -> Result<Vec<String>, NftError> {
-        self.names(NFT_MSG_GETCHAIN, NFTA_CHAIN_NAME, family, table)
-    }
+    /// Returns the attributes of a table, or `None` if it does not exist.
+    fn table(&self, family: Family, table: &str) -> Result<Option<Vec<u8>>, NftError> {
+        let name = Attributes::new().text(NFTA_TABLE_NAME, table);
+        let mut found = None;
+        // Skip `struct nfgenmsg`.
+        let keep = |message: &[u8]| found = message.get(4..).map(<[u8]>::to_vec);
 
-    /// Returns the names of a table's sets and maps.
-    ///
-    /// # Errors
-    /// Fails if the kernel cannot be queried.
-    pub fn sets(&self, family: Family, table: &str) -> Result<Vec<String>, NftError> {
-        self.names(NFT_MSG_GETSET, NFTA_SET_NAME, family, table)
-    }
-
-    fn names(
-        &self,
-        kind: u16,
-        attribute: u16,
-        family: Family,
-        table: &str,
-    ) -> Result<Vec<String>, NftError> {
-        let mut names = Vec::new();
-        self.dump(
-            kind,
+        match query(
+            &self.socket,
+            NFT_MSG_GETTABLE,
+            FLAG_ACK,
             family,
-            &Attributes::new(),
-            &format!("table {table}"),
-            |message| {
-                if find_text(message, NFTA_TABLE_NAME) == Some(table) {
-                    names.extend(find_text(message, attribute).map(str::to_owned));
+            &name,
+            keep,
+        ) {
+            Ok(()) => Ok(found),
+            Err(source) => match source.raw_os_error() {
+                // A kernel without nf_tables responds with `EINVAL`.
+                Some(libc::ENOENT | libc::EAFNOSUPPORT | libc::EINVAL) => Ok(None),
+                _ => {
+                    let what = format!("the lookup of table {table}");
+                    Err(NftError::Refused { what, source })
                 }
             },
-        )?;
-        Ok(names)
+        }
+    }
+
+    /// Lists a set's elements, and calls `handle` with the attributes of each message.
+    fn elements(
+        &self,
+        family: Family,
+        table: &str,
+        set: &str,
+        handle: impl FnMut(&[u8]),
+    ) -> Result<(), NftError> {
+        let body = Attributes::new()
+            .text(NFTA_SET_ELEM_LIST_TABLE, table)
+            .text(NFTA_SET_ELEM_LIST_SET, set);
+        let what = format!("set {set}");
+        self.dump(NFT_MSG_GETSETELEM, family, &body, &what, handle)
     }
 
     /// Requests a dump, and calls `handle` with the attributes of each message.
@@ -622,7 +619,7 @@ impl Connection {
     ) -> Result<(), NftError> {
         // Skip `struct nfgenmsg`.
         let handle = |message: &[u8]| handle(message.get(4..).unwrap_or_default());
-        query(&self.0, kind, FLAG_DUMP, family, body, handle).map_err(|source| {
+        query(&self.socket, kind, FLAG_DUMP, family, body, handle).map_err(|source| {
             let what = format!("the listing of {what}");
             NftError::Refused { what, source }
         })
@@ -633,12 +630,24 @@ impl Connection {
     /// # Errors
     /// See [`Batch::apply`]. The connection may then hold further errors, and must be dropped.
     pub fn apply(&self, batch: &Batch) -> Result<(), NftError> {
-        let Some(last) = batch.messages.len().checked_sub(1) else {
+        self.apply_all(&[batch])
+    }
+
+    /// Commits several batches as one transaction.
+    fn apply_all(&self, batches: &[&Batch]) -> Result<(), NftError> {
+        let messages: Vec<_> = batches.iter().flat_map(|batch| &batch.messages).collect();
+        if messages.is_empty() {
             return Ok(());
-        };
+        }
+        self.own_commits
+            .count(&self.socket, || self.commit(&messages))
+    }
+
+    fn commit(&self, messages: &[&Message]) -> Result<(), NftError> {
+        let last = messages.len() - 1;
         let mut bytes = batch_delimiter(NFNL_MSG_BATCH_BEGIN, 0);
-        for (index, (message, _)) in batch.messages.iter().enumerate() {
-            let mut message = message.clone();
+        for (index, message) in messages.iter().enumerate() {
+            let mut message = message.encode();
             // The sequence number maps an error back to its message.
             set_sequence(&mut message, index as u32 + 1);
             if index == last {
@@ -648,16 +657,16 @@ impl Connection {
         }
         bytes.extend(batch_delimiter(
             NFNL_MSG_BATCH_END,
-            batch.messages.len() as u32 + 1,
+            messages.len() as u32 + 1,
         ));
         let length = bytes.len();
-        if setsockopt(&self.0, sockopt::SndBufForce, &(2 * length)).is_err() {
+        if setsockopt(&self.socket, sockopt::SndBufForce, &(2 * length)).is_err() {
             // Forcing requires privileges. The normal limit is enough for all but large batches.
-            let _ = setsockopt(&self.0, sockopt::SndBuf, &(2 * length));
+            let _ = setsockopt(&self.socket, sockopt::SndBuf, &(2 * length));
         }
         let mut refusal = None;
         // The first error aborts the whole transaction.
-        let sent = nfnetlink::send_all(&self.0, &bytes, last as u32 + 1, |number, code| {
+        let sent = nfnetlink::send_all(&self.socket, &bytes, last as u32 + 1, |number, code| {
             refusal = Some((number, code));
             false
         });
@@ -665,9 +674,9 @@ impl Connection {
         let Some((number, code)) = refusal else {
             return Ok(());
         };
-        let refused = batch.messages.get((number as usize).wrapping_sub(1));
+        let refused = messages.get((number as usize).wrapping_sub(1));
         Err(NftError::Refused {
-            what: refused.map_or_else(|| "the batch".to_owned(), |(_, what)| what.clone()),
+            what: refused.map_or_else(|| "the batch".to_owned(), |message| message.what.clone()),
             source: io::Error::from_raw_os_error(code),
         })
     }
@@ -717,38 +726,6 @@ impl Element {
     }
 }
 
-impl KeyType {
-    /// Returns the type of a key that consists of up to five values, each padded to a multiple of 4
-    /// bytes. See [`Expr::append`].
-    pub fn concat(parts: impl IntoIterator<Item = Self>) -> Self {
-        let (id, length) = parts.into_iter().fold((0, 0), |(id, length), part| {
-            ((id << 6) | part.encode().0, length + part.padded_length())
-        });
-        Self::Concat { id, length }
-    }
-
-    /// Returns the number of bytes that a value of this type occupies in a concatenation.
-    pub const fn padded_length(self) -> u32 {
-        self.encode().1.next_multiple_of(NFT_REG32_SIZE)
-    }
-
-    /// Returns the data type ID and the length in bytes. The IDs are defined by `nft` for display,
-    /// and are opaque to the kernel.
-    const fn encode(self) -> (u32, u32) {
-        match self {
-            Self::Ipv4 => (7, 4),
-            Self::Ipv6 => (8, 16),
-            Self::Number => (4, 4),
-            Self::Interface => (41, 16),
-            Self::Mac => (9, 6),
-            Self::Mark => (19, 4),
-            Self::Protocol => (12, 1),
-            Self::Port => (13, 2),
-            Self::Concat { id, length } => (id, length),
-        }
-    }
-}
-
 /// Builds the message that begins or ends a batch. Both carry the subsystem ID.
 fn batch_delimiter(kind: u16, sequence: u32) -> Vec<u8> {
     let mut bytes = message(kind, FLAG_REQUEST, 0, NFNL_SUBSYS_NFTABLES, &[]);
@@ -757,7 +734,7 @@ fn batch_delimiter(kind: u16, sequence: u32) -> Vec<u8> {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use std::process::Command;
 
     use super::*;
@@ -768,7 +745,7 @@ mod tests {
     fn load_balancer_rules_appear_in_nft_list() {
         in_namespace(|| {
             let mut batch = Batch::new(Family::Ipv4, "weave");
-            batch.replace_table();
+            batch.add_table();
             batch.add_verdict_map("services", KeyType::Ipv4);
             batch.add_chain("web");
             batch.add_address_map("tasks");
@@ -797,7 +774,7 @@ mod tests {
             batch.add_rule("out", &dispatch);
             batch.apply().unwrap();
 
-            let shown = nft_list();
+            let shown = nft(&["list ruleset"]);
             for text in [
                 "10.0.0.2 : goto web",
                 "0 : 10.0.0.3",
@@ -806,6 +783,7 @@ mod tests {
             ] {
                 assert!(shown.contains(text), "{shown}");
             }
+            reload_ruleset();
         });
     }
 
@@ -818,7 +796,7 @@ mod tests {
             batch.delete_chain("missing");
             let error = batch.apply().unwrap_err();
             assert!(error.to_string().contains("missing"), "{error}");
-            assert!(!nft_list().contains("weave"));
+            assert!(!nft(&["list ruleset"]).contains("weave"));
         });
     }
 
@@ -841,8 +819,22 @@ mod tests {
         });
     }
 
-    fn nft_list() -> String {
-        let output = Command::new("nft").args(["list", "ruleset"]).output();
-        String::from_utf8(output.unwrap().stdout).unwrap()
+    /// Runs `nft`, which must succeed without a complaint, and returns its output.
+    pub(crate) fn nft(arguments: &[&str]) -> String {
+        let output = Command::new("nft").args(arguments).output().unwrap();
+        let errors = String::from_utf8_lossy(&output.stderr);
+        assert!(
+            output.status.success() && errors.is_empty(),
+            "nft {arguments:?}: {errors}"
+        );
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    /// Saves the ruleset and loads it again in one transaction, as `systemctl reload nftables` does.
+    pub(crate) fn reload_ruleset() {
+        let saved = tempfile::NamedTempFile::new().unwrap();
+        let script = format!("flush ruleset\n{}", nft(&["list ruleset"]));
+        std::fs::write(saved.path(), script).unwrap();
+        nft(&["-f", saved.path().to_str().unwrap()]);
     }
 }
