@@ -34,7 +34,7 @@ const USED_TIMEOUT: Duration = Duration::from_millis(1500);
 /// `is_allowed`. Returns the resulting list.
 ///
 /// This keeps containers connected until the mesh has reported the current peers. If the filter is
-/// missing, as after a reboot, or may be an old copy from a saved ruleset, `known` is used instead.
+/// missing, as after a reboot, or another program has written to it, `known` is used instead.
 ///
 /// # Errors
 /// Fails if the kernel rejects the rules.
@@ -43,9 +43,12 @@ pub fn resume(
     known: BTreeSet<IpAddr>,
     is_allowed: impl Fn(IpAddr) -> bool,
 ) -> Result<BTreeSet<IpAddr>, NftError> {
-    let mut addresses = match tables::owner(VXLAN).has_foreign_rules() {
-        Ok(false) => members(PEERS_SET).unwrap_or(known),
-        _ => known,
+    let is_changed = matches!(tables::owner(VXLAN).has_foreign_objects(), Ok(true));
+    let mut addresses = if is_changed {
+        tracing::warn!("discarding the peers in table {VXLAN}, which another program had changed");
+        known
+    } else {
+        members(PEERS_SET).unwrap_or(known)
     };
     addresses.retain(|address| is_allowed(*address));
     allow(port, &addresses)?;
@@ -163,7 +166,7 @@ mod tests {
     use super::*;
     use crate::firewall::tables::tests::{restored, serialize_tests};
     use crate::linux::netns::tests::in_namespace;
-    use crate::linux::nftables::tests::reload_ruleset;
+    use crate::linux::nftables::tests::{nft, reload_ruleset};
 
     fn bring_up_loopback() {
         let status = std::process::Command::new("ip")
@@ -233,6 +236,10 @@ mod tests {
             reload_ruleset();
             tables::tests::forget();
             let known = BTreeSet::from([[192, 0, 2, 3].into()]);
+            assert_eq!(resume(6784, known.clone(), is_allowed).unwrap(), known);
+
+            nft(&["add element ip weave-vxlan peers { 192.0.2.4 }"]);
+            tables::tests::forget();
             assert_eq!(resume(6784, known.clone(), is_allowed).unwrap(), known);
         });
     }

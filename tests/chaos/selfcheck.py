@@ -213,9 +213,11 @@ def allowed_connections(target):
 
 @sabotage
 def denied_connections(target):
-    """Bypasses the filter. The daemon rebuilds its table once it is restarted."""
+    """Bypasses the filter again and again, because the daemon restores it every two seconds."""
     bypass = "ip netns exec weave nft flush map bridge weave-policy outputs"
-    return target.on_host(2, bypass, "weave stop && weave launch")
+    loop = f"while [ -e /run/sabotage ]; do {bypass}; sleep 0.05; done"
+    command = f"touch /run/sabotage && setsid -f sh -c '{loop}' </dev/null >/dev/null 2>&1"
+    return target.on_host(2, command, "rm /run/sabotage")
 
 
 @sabotage

@@ -154,6 +154,7 @@ pub(super) const NFTA_SET_DESC_SIZE: u16 = 1;
 
 pub(super) const NFTA_SET_ELEM_KEY: u16 = 1;
 pub(super) const NFTA_SET_ELEM_DATA: u16 = 2;
+pub(super) const NFTA_SET_ELEM_USERDATA: u16 = 6;
 pub(super) const NFTA_SET_ELEM_EXPR: u16 = 7;
 
 pub(super) const NFTA_SET_ELEM_LIST_TABLE: u16 = 1;

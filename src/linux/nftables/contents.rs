@@ -15,8 +15,8 @@ use crate::linux::nfnetlink::{attributes, find_attribute, find_number, find_text
 /// `nft` ignores those that it does not know.
 const MARKER: u8 = b'w';
 
-/// The user data that marks a set as ours: a TLV without a value.
-pub(super) const SET_MARKER: [u8; 2] = [MARKER, 0];
+/// The user data that marks a set or an element as ours: a TLV without a value.
+pub(super) const PLAIN_MARKER: [u8; 2] = [MARKER, 0];
 
 /// The tables with one name, by family.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -48,6 +48,7 @@ pub(super) struct Set {
     pub(super) flags: u32,
     /// The digests of keys and their values. Empty for a dynamic set.
     elements: BTreeMap<u64, u64>,
+    has_foreign_elements: bool,
 }
 
 /// Returns the user data that identifies a rule with these encoded expressions.
@@ -92,10 +93,12 @@ impl Contents {
         }
     }
 
-    /// Returns whether there are rules that no instance of the daemon has written.
-    pub(super) fn has_foreign_rules(&self) -> bool {
-        let mut chains = self.0.values().flat_map(|objects| objects.chains.values());
-        chains.any(|chain| chain.has_foreign_rules)
+    /// Returns whether there are rules or elements that no instance of the daemon has written.
+    pub(super) fn has_foreign_objects(&self) -> bool {
+        self.0.values().any(|objects| {
+            objects.chains.values().any(|chain| chain.has_foreign_rules)
+                || objects.sets.values().any(|set| set.has_foreign_elements)
+        })
     }
 
     /// Describes the first difference from `expected`, if there is one.
@@ -162,7 +165,7 @@ impl Set {
         Self {
             definition,
             flags,
-            elements: BTreeMap::new(),
+            ..Self::default()
         }
     }
 
@@ -181,6 +184,8 @@ impl Set {
             if kind == NFT_MSG_NEWSETELEM {
                 let value = data_digest(element, NFTA_SET_ELEM_DATA);
                 self.elements.insert(key, value);
+                self.has_foreign_elements |=
+                    find_attribute(element, NFTA_SET_ELEM_USERDATA) != Some(&PLAIN_MARKER[..]);
             } else {
                 self.elements.remove(&key);
             }

@@ -8,6 +8,7 @@ use super::expr::Expr;
 
 /// Types of the TLVs in a set's user data (libnftnl, `enum nftnl_udata_set_types`).
 const KEY_BYTE_ORDER: u8 = 0;
+const DATA_BYTE_ORDER: u8 = 1;
 const KEY_TYPEOF: u8 = 3;
 const DATA_TYPEOF: u8 = 4;
 
@@ -126,6 +127,9 @@ impl Key {
         let mut user_data = Vec::new();
         if matches!(self.data_type, KeyType::Integer(_) | KeyType::Interface) {
             user_data.extend(tlv(KEY_BYTE_ORDER, &HOST_ENDIAN.to_ne_bytes()));
+        }
+        if value == Some(KeyType::Mark) {
+            user_data.extend(tlv(DATA_BYTE_ORDER, &HOST_ENDIAN.to_ne_bytes()));
         }
 
         let Some(type_of) = &self.type_of else {

@@ -23,7 +23,7 @@ use thiserror::Error;
 pub use self::commits::Checkpoint;
 use self::commits::OwnCommits;
 use self::constants::*;
-use self::contents::{SET_MARKER, rule_marker};
+use self::contents::{PLAIN_MARKER, rule_marker};
 pub use self::expr::{Expr, Family, Verdict};
 use self::expr::{milliseconds, value};
 pub use self::key::{Key, KeyType};
@@ -475,7 +475,7 @@ impl Batch {
     fn set(&self, set: &str, key: impl Into<Key>, value: Option<KeyType>) -> Attributes {
         let key = key.into();
         let (kind, length) = key.data_type.encode();
-        let user_data = [&SET_MARKER[..], &key.user_data(value)].concat();
+        let user_data = [&PLAIN_MARKER[..], &key.user_data(value)].concat();
 
         self.table_attribute()
             .text(NFTA_SET_NAME, set)
@@ -716,7 +716,9 @@ impl Element {
     }
 
     fn encode(&self) -> Attributes {
-        let element = Attributes::new().nested(NFTA_SET_ELEM_KEY, &value(&self.key));
+        let element = Attributes::new()
+            .nested(NFTA_SET_ELEM_KEY, &value(&self.key))
+            .bytes(NFTA_SET_ELEM_USERDATA, &PLAIN_MARKER);
         match &self.data {
             None => element,
             Some(Data::Verdict(verdict)) => element.nested(NFTA_SET_ELEM_DATA, &verdict.encode()),
@@ -830,7 +832,7 @@ pub(crate) mod tests {
         String::from_utf8(output.stdout).unwrap()
     }
 
-    /// Saves the ruleset and loads it again in one transaction, as `systemctl reload nftables` does.
+    /// Saves the ruleset and loads it in one transaction, as `systemctl reload nftables` does.
     pub(crate) fn reload_ruleset() {
         let saved = tempfile::NamedTempFile::new().unwrap();
         let script = format!("flush ruleset\n{}", nft(&["list ruleset"]));

@@ -78,13 +78,13 @@ impl Table {
         self.connected(|table, connection| Ok(!table.list_tables(connection)?.0.is_empty()))
     }
 
-    /// Returns whether the table has rules that another program wrote, as every copy from a saved
-    /// ruleset does. This also works for the table of a previous instance of the daemon.
+    /// Returns whether the table has rules or elements that another program wrote, as every copy
+    /// from a saved ruleset does. This also works for the table of a previous daemon.
     ///
     /// # Errors
     /// Fails if the kernel cannot be queried.
-    pub fn has_foreign_rules(&mut self) -> Result<bool, NftError> {
-        self.connected(|table, connection| Ok(table.list_objects(connection)?.has_foreign_rules()))
+    pub fn has_foreign_objects(&mut self) -> Result<bool, NftError> {
+        self.connected(|table, connection| Ok(table.list_all(connection)?.has_foreign_objects()))
     }
 
     /// Applies the incremental changes that `changes` adds to a batch, in one transaction.
@@ -106,7 +106,7 @@ impl Table {
         if let Err(error) = self.connected(|_, connection| connection.apply(&batch)) {
             // If another program is the cause, `replace` reports that instead.
             if self.verify() {
-                warn!(table = self.name, %error, "failed to update an nftables table; rebuilding it");
+                warn!(%error, "failed to update table {}; rebuilding it", self.name);
                 self.invalidate();
             }
             return false;
@@ -130,11 +130,8 @@ impl Table {
         let mut wanted = Contents::default();
         record(&mut wanted, contents);
 
-        let change = match &self.state {
-            State::Changed(change) => Some(change.clone()),
-            _ => None,
-        };
-        if change.is_none() {
+        // A known change is reported once it has been undone, which may take several attempts.
+        if !matches!(self.state, State::Changed(_)) {
             self.invalidate();
         }
 
@@ -156,20 +153,16 @@ impl Table {
         if !found.0.is_empty() || !wanted.0.is_empty() {
             self.overwrite(&found, &wanted, contents)?;
         }
+
+        if found.has_foreign_objects() {
+            self.log_restoration("it had been edited, or loaded from a saved ruleset");
+        } else if let State::Changed(change) = &self.state {
+            self.log_restoration(change);
+        }
         self.state = State::Written {
             contents: wanted,
             verified,
         };
-
-        let change = match change.as_deref() {
-            _ if found.has_foreign_rules() => "it had been edited, or loaded from a saved ruleset",
-            Some(change) => change,
-            None => return Ok(()),
-        };
-        warn!(
-            table = self.name,
-            change, "restored an nftables table that another program had changed"
-        );
         Ok(())
     }
 
@@ -220,6 +213,13 @@ impl Table {
         Batch::new(self.families[0], self.name)
     }
 
+    fn log_restoration(&self, change: &str) {
+        warn!(
+            table = self.name,
+            change, "restored an nftables table that another program had changed"
+        );
+    }
+
     fn compare(&mut self, connection: &Connection) -> Result<(), NftError> {
         let State::Written { contents, verified } = &self.state else {
             return Ok(());
@@ -232,9 +232,7 @@ impl Table {
 
         let mut change = None;
         for _ in 0..LISTINGS {
-            let mut found = self.list_objects(connection)?;
-            self.list_elements(connection, &mut found)?;
-            change = found.difference(contents);
+            change = self.list_all(connection)?.difference(contents);
             if change.is_none() {
                 break;
             }
@@ -331,8 +329,10 @@ impl Table {
         Ok(found)
     }
 
-    /// Adds the elements of all but the dynamic sets to `found`.
-    fn list_elements(&self, connection: &Connection, found: &mut Contents) -> Result<(), NftError> {
+    /// Lists everything except the elements of dynamic sets.
+    fn list_all(&self, connection: &Connection) -> Result<Contents, NftError> {
+        let mut found = self.list_objects(connection)?;
+
         let mut sets = Vec::new();
         for (family, objects) in &found.0 {
             let fixed = objects.sets.iter().filter(|(_, set)| !set.is_dynamic());
@@ -344,7 +344,7 @@ impl Table {
                 found.record(family, NFT_MSG_NEWSETELEM, body);
             })?;
         }
-        Ok(())
+        Ok(found)
     }
 
     /// Calls `call` with a connection to the table's namespace.
@@ -556,11 +556,11 @@ mod tests {
             let mut table = owner();
             table.replace(&contents()).unwrap();
             assert_eq!(seen(), 1);
-            assert!(!table.has_foreign_rules().unwrap());
+            assert!(!table.has_foreign_objects().unwrap());
 
             reload_ruleset();
             assert!(!table.verify());
-            assert!(owner().has_foreign_rules().unwrap());
+            assert!(owner().has_foreign_objects().unwrap());
             table.replace(&contents()).unwrap();
             assert_eq!(seen(), 0);
         });
