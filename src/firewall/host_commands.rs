@@ -10,6 +10,9 @@ use std::path::Path;
 use crate::config::Paths;
 use crate::linux::nftables::{self, Family, FilterChain, Hook};
 
+/// The name of firewalld's table. While it reloads, it has a second one with this prefix.
+const FIREWALLD: &str = "firewalld";
+
 /// The host's firewall configuration for one hook, as far as it determines the commands.
 #[derive(Debug, Clone)]
 pub(crate) struct HostFirewall {
@@ -46,6 +49,12 @@ impl HostFirewall {
         }
     }
 
+    /// Returns whether firewalld filters at the hook.
+    pub(crate) fn has_firewalld(&self) -> bool {
+        let mut chains = self.chains.iter();
+        chains.any(|chain| chain.table.starts_with(FIREWALLD))
+    }
+
     /// Returns a shell command line that allows UDP and TCP to `address`.
     ///
     /// A packet must pass every chain on the hook, so there is a command for each one.
@@ -74,7 +83,7 @@ impl HostFirewall {
             // iptables-nft cannot list a table that contains rules added with `nft`.
             return (table == "filter").then(|| self.iptables("iptables", address));
         }
-        if table == "firewalld" {
+        if table.starts_with(FIREWALLD) {
             // Its rich rules apply to input only, and it accepts all output by default.
             return (self.hook == Hook::Input).then(|| firewalld(address));
         }
@@ -170,8 +179,10 @@ mod tests {
     fn every_nftables_chain_gets_a_command() {
         let commands = allow(&firewall(&[
             (Family::Inet, "firewalld", "filter_INPUT"),
+            (Family::Inet, "firewalld_policy_drop", "filter_input"),
             (Family::Inet, "site", "incoming"),
         ]));
+        assert!(!commands.contains("policy_drop"));
         assert!(commands.starts_with("firewall-cmd --permanent --add-rich-rule="));
         assert!(commands.contains("--reload && nft insert rule inet site incoming ip daddr"));
     }

@@ -1,11 +1,12 @@
-//! Warns when the host's firewall blocks containers' queries to weaveDNS.
+//! Warns when the host's firewall or routes keep containers from using weaveDNS.
 //!
 //! Queries reach the server through one of Docker's bridges, so they pass the host's input rules.
-//! ufw and most hand-written rule sets drop them.
+//! ufw and most hand-written rule sets drop them. The responses follow the host's routes, which a
+//! VPN may have taken over.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use serde_json::json;
@@ -19,10 +20,16 @@ use crate::docker::engine::Engine;
 use crate::firewall::host_commands::HostFirewall;
 use crate::linux::input_probe::{self, Outcome};
 use crate::linux::interfaces::{self, DEFAULT_BRIDGE, GATEWAY_BRIDGE, InterfaceAddress};
+use crate::linux::netlink::Netlink;
+use crate::linux::netns::NetNs;
 use crate::linux::nftables::Hook;
 
 /// Time between checks. The kernel does not report changes to iptables-legacy rules.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
+
+/// How long firewalld may block queries before that is reported. A reload removes Docker's bridges
+/// from their zone, and Docker took up to 14 seconds to add them again in tests.
+const FIREWALLD_GRACE: Duration = Duration::from_secs(30);
 
 /// How long the first check waits for Docker, which does not answer while it is starting plugins.
 const DOCKER_TIMEOUT: Duration = Duration::from_secs(5);
@@ -30,7 +37,8 @@ const DOCKER_TIMEOUT: Duration = Duration::from_secs(5);
 /// A source address that no rule is likely to allow (TEST-NET-1, RFC 5737).
 const UNKNOWN_SOURCE: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 1);
 
-const TOPIC: &str = "dns firewall";
+const FIREWALL_TOPIC: &str = "dns firewall";
+const ROUTE_TOPIC: &str = "dns route";
 
 /// Probes the path from Docker's bridges to weaveDNS and maintains the warning.
 #[derive(Debug)]
@@ -39,6 +47,13 @@ pub(crate) struct DnsReachability {
     pub(crate) engine: Engine,
     pub(crate) paths: Paths,
     pub(crate) warnings: Warnings,
+}
+
+/// A firewall that blocks queries.
+struct Blocked {
+    warning: Warning,
+    /// How long the firewall may block queries without needing a rule.
+    grace: Duration,
 }
 
 impl DnsReachability {
@@ -55,22 +70,47 @@ impl DnsReachability {
         {
             create_gateway_bridge(&self.engine).await;
         }
-        self.check().await;
+
+        // `weave launch` prints the result, so there is no time for a grace period.
+        let blocked = self.check_firewall().await;
+        let warning = blocked.map(|blocked| blocked.warning);
+        self.warnings.note(FIREWALL_TOPIC, warning);
     }
 
-    /// Repeats the check until shutdown.
+    /// Repeats the checks until shutdown.
     pub(crate) async fn run(self) {
+        let mut blocked_since = None;
         loop {
             let _ = timeout(CHECK_INTERVAL, self.dns.listening_changed()).await;
-            self.check().await;
+            self.warnings.note(ROUTE_TOPIC, self.check_routes().await);
+
+            let Some(blocked) = self.check_firewall().await else {
+                blocked_since = None;
+                self.warnings.clear(FIREWALL_TOPIC);
+                continue;
+            };
+            if blocked_since.get_or_insert_with(Instant::now).elapsed() >= blocked.grace {
+                self.warnings.set(FIREWALL_TOPIC, blocked.warning);
+            } else {
+                tracing::debug!("queries are blocked; waiting in case firewalld is reloading");
+            }
         }
     }
 
-    async fn check(&self) {
-        let (server, clients) = (self.server(), self.dns.client_addresses());
+    async fn check_firewall(&self) -> Option<Blocked> {
+        let server = self.server()?;
+        let clients = self.dns.client_addresses();
         let paths = self.paths.clone();
-        let warning = blocking(move || diagnose(server?, &clients, &paths)).await;
-        self.warnings.note(TOPIC, warning);
+        blocking(move || diagnose(server, &clients, &paths)).await
+    }
+
+    async fn check_routes(&self) -> Option<Warning> {
+        self.server()?;
+        let clients = self.dns.client_addresses();
+        if clients.is_empty() {
+            return None;
+        }
+        blocking(move || diagnose_routes(&clients)).await
     }
 
     /// The server's address, if it is an IPv4 address to which containers can send queries.
@@ -82,7 +122,7 @@ impl DnsReachability {
     }
 }
 
-fn diagnose(server: SocketAddrV4, clients: &BTreeSet<IpAddr>, paths: &Paths) -> Option<Warning> {
+fn diagnose(server: SocketAddrV4, clients: &BTreeSet<IpAddr>, paths: &Paths) -> Option<Blocked> {
     let addresses = interfaces::addresses();
     let (bridge, outcome) = bridges_in_use(&addresses, clients).find_map(|bridge| {
         let name = &bridge.interface;
@@ -91,25 +131,75 @@ fn diagnose(server: SocketAddrV4, clients: &BTreeSet<IpAddr>, paths: &Paths) -> 
             .ok()?;
         (outcome != Outcome::Accepted).then_some((name, outcome))
     })?;
-    let allow = |hook| HostFirewall::detect(paths, hook).allow(server);
+
+    let input = HostFirewall::detect(paths, Hook::Input);
     let (message, commands) = if outcome == Outcome::Dropped {
         (
             format!(
                 "containers cannot resolve names through weaveDNS: the host's firewall blocks \
                  queries from {bridge} to {server}"
             ),
-            allow(Hook::Input),
+            input.allow(server),
         )
     } else {
+        let output = HostFirewall::detect(paths, Hook::Output);
         (
             format!(
                 "cannot verify that containers reach weaveDNS at {server}: the host's firewall \
                  blocks the outgoing test query on {bridge}"
             ),
-            format!("{} && {}", allow(Hook::Input), allow(Hook::Output)),
+            format!("{} && {}", input.allow(server), output.allow(server)),
         )
     };
-    Some(Warning::new(message, format!("run: {commands}")))
+
+    let grace = if input.has_firewalld() {
+        FIREWALLD_GRACE
+    } else {
+        Duration::ZERO
+    };
+    Some(Blocked {
+        warning: Warning::new(message, format!("run: {commands}")),
+        grace,
+    })
+}
+
+/// Returns a warning if the host routes packets for one of the `clients` away from its bridge.
+fn diagnose_routes(clients: &BTreeSet<IpAddr>) -> Option<Warning> {
+    let mut netlink = Netlink::open(&NetNs::current().ok()?).ok()?;
+
+    for bridge in interfaces::addresses() {
+        if !bridge.is_of_docker() || !bridge.net.addr().is_ipv4() {
+            continue;
+        }
+        let Some(client) = clients.iter().find(|client| bridge.net.contains(*client)) else {
+            continue;
+        };
+        let detour = match netlink.interface_to(*client).ok()? {
+            Some(link) if link.name == bridge.interface => continue,
+            Some(link) => format!("to {}", link.name),
+            None => "nowhere".to_owned(),
+        };
+
+        let subnet = bridge.net.trunc();
+        let message = format!(
+            "containers cannot resolve names through weaveDNS: the host routes its responses for \
+             {subnet} {detour} instead of to {}",
+            bridge.interface
+        );
+
+        // A rule that selects the main table does not help if the wrong route is in that table.
+        let mut routes = netlink.ipv4_routes().ok()?;
+        routes.retain(|route| {
+            route.destination.contains(client) && subnet.contains(&route.destination)
+        });
+        let remedy = match &routes[..] {
+            [] => "restart Docker, which restores the route of its bridge".to_owned(),
+            [_] => format!("run: ip rule add to {subnet} lookup main"),
+            _ => format!("remove the other routes that `ip route show root {subnet}` lists"),
+        };
+        return Some(Warning::new(message, remedy));
+    }
+    None
 }
 
 /// Selects the bridges through which queries arrive: `docker_gwbridge`, or `docker0` as a stand-in

@@ -1,12 +1,13 @@
 #!/usr/bin/env bash
 # Behind a firewall that drops input, `weave status` prints a command that makes names resolve.
+# It does the same if a VPN captures the responses.
 # Containers keep resolving external names while the daemon is stopped.
 . "$(dirname "$0")/../../lib/names.sh"
 . "$(dirname "$0")/../../lib/proxy.sh"
 
-remedy() { weave 1 status | sed -n '/firewall blocks/ {n; s/^ *run: //p}'; }
+remedy() { weave 1 status | sed -n '/firewall blocks\|routes its responses/ {n; s/^ *run: //p}'; }
 warns() { [[ $(remedy) == *"$1"* ]]; }
-is_quiet() { [[ $(weave 1 status) != *'firewall blocks'* ]]; }
+is_quiet() { has_no_warning 1 weaveDNS; }
 apply_remedy() {
   on 1 sh -ec "$(remedy)"
   wait_for 5 is_quiet
@@ -39,6 +40,17 @@ on 1 nft 'add table inet site
 wait_for 5 warns 'nft insert rule inet site incoming'
 apply_remedy
 wait_for 5 names 1 plain proxied.weave.local "$(address 1 proxied weave)"
+
+echo "-- a VPN routes everything to its exit node"
+on 1 sh -ec 'ip link add vpn0 up type veth peer name vpn1
+  ip link set vpn1 up
+  ip route add default dev vpn0 table 52
+  ip rule add priority 5270 lookup 52'
+wait_for 5 warns 'ip rule add'
+has_warning 1 'to vpn0 instead of to docker_gwbridge' || fail 'the VPN is not named'
+apply_remedy
+wait_for 5 names 1 plain proxied.weave.local "$(address 1 proxied weave)"
+on 1 ip link delete vpn0
 
 echo "-- the daemon is stopped"
 weave 1 stop
