@@ -1,9 +1,15 @@
 #!/usr/bin/env bash
 # Unpacks packages of a Debian suite into DIR, which is replaced, and lists their versions in
-# DIR/versions. Does not modify the machine's packages or apt lists.
+# DIR/versions. With --dependencies, also unpacks what they depend on. Does not modify the machine's
+# packages or apt lists.
 set -euo pipefail
 
-(($# >= 3)) || { echo "usage: unpack.sh SUITE DIR PACKAGE..." >&2; exit 2; }
+download=(download)
+if [[ ${1:-} == --dependencies ]]; then
+  download=(install --yes --download-only --no-install-recommends)
+  shift
+fi
+(($# >= 3)) || { echo "usage: unpack.sh [--dependencies] SUITE DIR PACKAGE..." >&2; exit 2; }
 suite=$1 into=$2
 mirror=$("$(dirname "$0")/mirror.sh")
 [[ -n $mirror ]] || { echo "no Debian mirror among this machine's package sources: name one with WEAVE_LAB_MIRROR" >&2; exit 1; }
@@ -18,11 +24,11 @@ options=(
   -o Dir::Etc::preferencesparts=/dev/null -o Acquire::Languages=none -o Acquire::Retries=3 -o APT::Sandbox::User=root
 )
 apt-get "${options[@]}" -qq update >&2
-(cd "$apt" && apt-get "${options[@]}" -qq download "${@:3}" >&2)
+(cd "$apt/cache/archives" && apt-get "${options[@]}" -qq "${download[@]}" "${@:3}" >&2)
 
 rm -rf "$into.new"
 mkdir -p "$into.new"
-for deb in "$apt"/*.deb; do
+for deb in "$apt"/cache/archives/*.deb; do
   dpkg -x "$deb" "$into.new"
   dpkg-deb --show "$deb" >>"$into.new/versions"
 done
