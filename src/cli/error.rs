@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use thiserror::Error;
 
 use super::{FAILED, NOT_RUNNING, USAGE, advice};
+use crate::common::lookup::Ambiguous;
 use crate::common::store::StoreError;
 use crate::config::InvalidSetting;
 use crate::docker::engine::EngineError;
@@ -48,6 +49,9 @@ pub(super) enum CommandError {
     /// The arguments are invalid.
     #[error("{0}")]
     Usage(String),
+    /// An argument refers to more than one object.
+    #[error(transparent)]
+    Ambiguous(#[from] Ambiguous),
     /// A setting is invalid. Nothing was changed.
     #[error(transparent)]
     Setting(#[from] InvalidSetting),
@@ -77,7 +81,7 @@ impl CommandError {
     pub(super) const fn code(&self) -> u8 {
         match self {
             Self::NotRunning { .. } => NOT_RUNNING,
-            Self::Usage(_) | Self::Setting(_) => USAGE,
+            Self::Usage(_) | Self::Ambiguous(_) | Self::Setting(_) => USAGE,
             _ => FAILED,
         }
     }

@@ -57,12 +57,16 @@ pub struct EndpointStatus {
     pub network: Option<String>,
     /// The container's name, once Docker has reported it.
     pub container: Option<String>,
+    /// The container's ID, for local endpoints only. Status reports fill it in.
+    pub container_id: Option<String>,
     /// The endpoint's IP addresses.
     pub addresses: Vec<IpAddr>,
     /// The endpoint's MAC address.
     pub mac: Mac,
     /// The name of the host that has the endpoint.
     pub host: String,
+    /// The peer that has the endpoint, for remote endpoints only.
+    pub peer: Option<PeerId>,
     /// Whether the endpoint is on this host.
     pub local: bool,
 }

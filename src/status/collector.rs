@@ -14,7 +14,7 @@ use super::source::ReportSource;
 use super::{transports, vip_conflicts};
 use crate::attach::{AttachmentReport, Attachments};
 use crate::common::task::run_blocking;
-use crate::common::types::NetworkId;
+use crate::common::types::{EndpointId, NetworkId};
 use crate::common::warnings::{Warning, Warnings};
 use crate::config::{Rejected, Scope, Settings};
 use crate::datapath::{DatapathError, HostDatapath};
@@ -181,7 +181,9 @@ impl ReportSource for Collector {
             let id: NetworkId = id.parse().ok()?;
             Some(networks.get(&id).cloned().unwrap_or(id.short().to_owned()))
         };
+        let mut container_ids = self.container_ids();
         for endpoint in &mut endpoints {
+            endpoint.container_id = container_ids.remove(&endpoint.endpoint);
             endpoint.network = endpoint.network.as_deref().and_then(network_name);
         }
         let multicast = wanted(&[Multicast]).then(|| self.multicast_status(network_name));
@@ -270,6 +272,20 @@ impl Collector {
             vxlan,
             capabilities: capabilities(&self.datapath).await,
         }
+    }
+
+    /// Returns the ID of the container behind each local endpoint.
+    fn container_ids(&self) -> BTreeMap<EndpointId, String> {
+        let mut ids = BTreeMap::new();
+        for container in self.docker.containers.borrow().running() {
+            for (endpoint, _) in container.endpoints() {
+                ids.insert(endpoint, container.id.clone());
+            }
+        }
+        for (endpoint, attachment) in self.attachments.endpoints().borrow().iter() {
+            ids.insert(endpoint.clone(), attachment.owner().to_owned());
+        }
+        ids
     }
 
     fn multicast_status(&self, name: impl Fn(&str) -> Option<String>) -> Vec<MulticastStatus> {

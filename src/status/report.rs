@@ -406,9 +406,11 @@ pub(crate) mod examples {
                 segment,
                 network: Some("web".into()),
                 container: Some("shop".into()),
+                container_id: None,
                 addresses: vec!["10.1.0.2".parse().unwrap()],
                 mac: Mac::of_ip([10, 1, 0, 2].into()),
                 host: "node1".into(),
+                peer: None,
                 local: true,
             }],
             attachments: vec![AttachmentReport {

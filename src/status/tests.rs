@@ -297,6 +297,8 @@ fn report(peers: usize) -> Report {
             addresses: vec![address],
             mac: Mac::of_ip(address),
             host: name(n),
+            container_id: None,
+            peer: None,
             local: n == 1,
         }
     }));

@@ -53,9 +53,11 @@ mod tests {
             segment: SegmentId::of_swarm_network(&network.parse().unwrap()),
             network: None,
             container: Some(container.to_owned()),
+            container_id: None,
             addresses: vec![address],
             mac: Mac::of_ip(address),
             host: "host1".to_owned(),
+            peer: None,
             local: true,
         }
     }

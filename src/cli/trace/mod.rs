@@ -1,8 +1,9 @@
 //! `weave trace`: explains step by step whether one container can reach another.
 
 mod probe;
+mod source;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::str::FromStr;
 
@@ -14,13 +15,13 @@ use super::client::Client;
 use super::docker_host::DockerHost;
 use super::error::CommandError;
 use super::terminal;
+use crate::common::lookup::Ambiguous;
 use crate::common::types::ParseError;
 use crate::config::Paths;
 use crate::control::PolicyCommand;
-use crate::docker::engine::{ContainerDetail, Engine, found};
 use crate::linux::netns::NetNs;
 use crate::network::{EndpointStatus, Transport};
-use crate::policy::{Decision, Name, Traffic, Verdict, Workload};
+use crate::policy::{Decision, Traffic, Verdict};
 use crate::resolver::Resolver;
 use crate::status::Report;
 use crate::status::render::Section;
@@ -54,15 +55,11 @@ impl Trace {
     pub(super) async fn run(self, paths: &Paths, client: &Client) -> Result<(), CommandError> {
         let sections = [Section::Endpoints, Section::Networks, Section::Services];
         let report = client.sections(&sections).await?;
-        let container = find_source(
-            &DockerHost::connect(None, paths, client).await?.engine,
-            &self.from,
-        )
-        .await?;
+        let docker = DockerHost::connect(None, paths, client).await?;
+        let container = source::find(&docker.engine, &self.from, &report.endpoints).await?;
         let name = container.name.trim_start_matches('/');
-        let is_source = |endpoint: &&EndpointStatus| {
-            endpoint.local && endpoint.container.as_deref() == Some(name)
-        };
+        let is_source =
+            |endpoint: &&EndpointStatus| endpoint.container_id.as_ref() == Some(&container.id);
         let mut tracer = Tracer {
             client,
             report: &report,
@@ -148,6 +145,19 @@ impl<'a> Tracer<'a> {
         {
             named.retain(|endpoint| self.source_on(endpoint).is_some());
         }
+
+        // Container names are unique only within a host.
+        let hosts: BTreeMap<_, _> = named.iter().map(|to| (to.peer, to)).collect();
+        if hosts.len() > 1 {
+            let choices = hosts
+                .values()
+                .map(|to| format!("{} on {}", list(&to.addresses), to.host));
+            return Err(CommandError::from(Ambiguous {
+                reference: host.to_owned(),
+                choices: choices.collect(),
+            }));
+        }
+
         Ok(named
             .iter()
             .flat_map(|endpoint| endpoint.addresses.clone())
@@ -229,7 +239,7 @@ impl<'a> Tracer<'a> {
             .report
             .transports
             .iter()
-            .find(|path| path.nickname == *host)
+            .find(|path| Some(path.peer) == to.peer)
         else {
             return (
                 Outcome::Warning,
@@ -322,46 +332,6 @@ impl<'a> Tracer<'a> {
             "{outcome:4}  {step:9}  {text}\n"
         ))?)
     }
-}
-
-/// Finds a running container by name or ID, or else the first one of a service.
-async fn find_source(engine: &Engine, name: &str) -> Result<ContainerDetail, CommandError> {
-    let containers = engine.containers().await?;
-    let is_service = |labels| {
-        let identity = Workload::new("", labels, &Default::default()).identity;
-        identity.is_some_and(|identity| match identity.group() {
-            Name::Service(project, service) => {
-                *service == *name
-                    || ['/', '_']
-                        .iter()
-                        .any(|joint| format!("{project}{joint}{service}") == name)
-            }
-            other => other.to_string() == name,
-        })
-    };
-    // A name such as `db` is also a valid ID prefix.
-    let container = containers
-        .iter()
-        .find(|container| container.name() == name)
-        .or_else(|| {
-            containers
-                .iter()
-                .find(|container| is_service(&container.labels))
-        })
-        .or_else(|| {
-            containers
-                .iter()
-                .find(|container| container.id.starts_with(name))
-        });
-    let detail = match container {
-        Some(container) => found(engine.container(&container.id).await)?,
-        None => None,
-    };
-    detail.filter(|detail| detail.state.running).ok_or_else(|| {
-        CommandError::Usage(format!(
-            "no container or service named {name} is running on this host; run `weave trace` on the host of the source"
-        ))
-    })
 }
 
 fn list(items: impl IntoIterator<Item = impl ToString>) -> String {

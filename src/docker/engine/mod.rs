@@ -31,6 +31,7 @@ use tokio::time::{Instant, sleep};
 use zeroize::Zeroizing;
 
 use crate::common::http_client;
+use crate::common::lookup;
 use crate::common::tick;
 
 /// The newest API version that this client has been tested with (Engine 28.5).
@@ -284,6 +285,25 @@ impl Engine {
     pub async fn container(&self, name: &str) -> Result<ContainerDetail, EngineError> {
         self.get(&format!("/containers/{}/json", escape(name)))
             .await
+    }
+
+    /// Inspects the container that a user refers to, or returns `None` if there is none.
+    ///
+    /// Docker accepts an ID prefix of any length, so its choice is checked against our rules.
+    pub async fn resolve_container(
+        &self,
+        reference: &str,
+    ) -> Result<Option<ContainerDetail>, EngineError> {
+        let reference = reference.trim_start_matches('/');
+        let Some(container) = found(self.container(reference).await)? else {
+            return Ok(None);
+        };
+
+        let name = container.name.trim_start_matches('/');
+        if lookup::compare(reference, &container.id, name).is_none() {
+            return Ok(None);
+        }
+        Ok(Some(container))
     }
 
     /// Inspects a container and returns the raw JSON. `name` must already be percent-encoded.

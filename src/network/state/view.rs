@@ -107,9 +107,11 @@ impl NetworkState {
                 segment: self.networks.get(network)?.segment(),
                 network: Some(network.to_string()),
                 container: endpoint.container.clone(),
+                container_id: None,
                 addresses: endpoint.addresses(),
                 mac: endpoint.assigned_mac,
                 host: self.config.nickname.clone(),
+                peer: None,
                 local: true,
             })
         });
@@ -135,9 +137,11 @@ impl NetworkState {
                     segment: record.segment.clone(),
                     network: None,
                     container: record.container.clone(),
+                    container_id: None,
                     addresses: record.addresses(),
                     mac: record.mac,
                     host: host.map_or_else(|| peer_id.short(), |known| known.host.clone()),
+                    peer: Some(*peer_id),
                     local: false,
                 })
             }));

@@ -1,0 +1,123 @@
+//! Finds the container from which a trace starts.
+
+use std::collections::BTreeMap;
+
+use crate::cli::error::CommandError;
+use crate::common::lookup::Ambiguous;
+use crate::docker::engine::{Container, ContainerDetail, Engine, found};
+use crate::network::EndpointStatus;
+use crate::policy::{Name, Workload};
+
+/// Finds a running container by its name, its service, or its ID, in that order.
+///
+/// `endpoints` are those of all hosts. The name of a remote container is never an ID prefix.
+pub(super) async fn find(
+    engine: &Engine,
+    reference: &str,
+    endpoints: &[EndpointStatus],
+) -> Result<ContainerDetail, CommandError> {
+    let containers = engine.containers().await?;
+    let is_remote = endpoints
+        .iter()
+        .any(|endpoint| !endpoint.local && endpoint.container.as_deref() == Some(reference));
+
+    let detail = match by_name(&containers, reference)? {
+        Some(container) => found(engine.container(&container.id).await)?,
+        None if is_remote => None,
+        None => engine.resolve_container(reference).await?,
+    };
+
+    match detail {
+        Some(detail) if detail.state.running => Ok(detail),
+        _ => Err(CommandError::Usage(format!(
+            "no container or service named {reference} is running on this host; run `weave trace` \
+             on the host of the source"
+        ))),
+    }
+}
+
+/// Returns the container with this name, or else the first one of the service with this name.
+fn by_name<'a>(
+    containers: &'a [Container],
+    name: &str,
+) -> Result<Option<&'a Container>, Ambiguous> {
+    if let Some(container) = containers.iter().find(|container| container.name() == name) {
+        return Ok(Some(container));
+    }
+
+    let mut services = BTreeMap::new();
+    for container in containers {
+        let workload = Workload::new("", &container.labels, &BTreeMap::new());
+        let Some(identity) = workload.identity else {
+            continue;
+        };
+        let (full_name, is_match) = match identity.group() {
+            Name::Service(project, service) => (
+                format!("{project}/{service}"),
+                *service == *name || format!("{project}_{service}") == name,
+            ),
+            other => (other.to_string(), false),
+        };
+
+        if full_name == name && !name.is_empty() {
+            return Ok(Some(container));
+        }
+        if is_match {
+            services.entry(full_name).or_insert(container);
+        }
+    }
+
+    if services.len() > 1 {
+        return Err(Ambiguous {
+            reference: name.to_owned(),
+            choices: services.into_keys().collect(),
+        });
+    }
+    Ok(services.into_values().next())
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::docker::engine::tests::FakeEngine;
+
+    #[tokio::test]
+    async fn a_short_name_does_not_select_a_container_by_its_id() {
+        let list = r#"[{"Id":"db12ab","Names":["/other"]}]"#;
+        let other = r#"{"Id":"db12ab","Name":"/other","State":{"Running":true}}"#;
+        let responses = [
+            ("/containers/json", list),
+            ("/containers/db/json", other),
+            ("/containers/db12/json", other),
+            ("/containers/db12ab/json", other),
+        ];
+        let fake = FakeEngine::start(Some("1.41"), responses);
+
+        let error = find(&fake.engine(), "db", &[]).await.unwrap_err();
+        assert!(matches!(error, CommandError::Usage(_)), "{error}");
+        assert!(find(&fake.engine(), "db12", &[]).await.is_ok());
+    }
+
+    #[test]
+    fn a_service_in_two_projects_is_ambiguous() {
+        let container = |id: &str, project: &str| -> Container {
+            let labels = json!({
+                "com.docker.compose.project": project,
+                "com.docker.compose.service": "db",
+            });
+            serde_json::from_value(json!({"Id": id, "Labels": labels})).unwrap()
+        };
+        let containers = [
+            container("1", "shop"),
+            container("2", "shop"),
+            container("3", "blog"),
+        ];
+
+        assert_eq!(by_name(&containers[..2], "db").unwrap().unwrap().id, "1");
+        assert_eq!(by_name(&containers, "blog/db").unwrap().unwrap().id, "3");
+        let error = by_name(&containers, "db").unwrap_err();
+        assert_eq!(error.choices, ["blog/db", "shop/db"]);
+    }
+}
