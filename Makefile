@@ -58,7 +58,7 @@ install: root $(if $(BINARY),,deps) plugin ## build and install the weave comman
 	@echo "To upgrade a running plugin, run: weave launch"
 
 uninstall: ## undo install
-	rootfs-build/uninstall.sh $(PLUGIN)
+	rootfs-build/uninstall.sh
 	rm -f /usr/local/bin/weave /usr/local/share/{man/man1/weave{,-*}.1,bash-completion/completions/weave,zsh/site-functions/_weave,fish/vendor_completions.d/weave.fish}
 
 release: ## build the release artifacts in release/, for amd64 and arm64 (after make release-deps ARCH=... for the other one)

@@ -8,11 +8,14 @@ registry=${1:-}
 name=${2:?usage: push.sh REGISTRY NAME}
 [[ -n $registry ]] || { echo "push: name the registry: make push REGISTRY=host[:port]" >&2; exit 2; }
 name=$name${ARCH:+-$ARCH}
-if [[ $(docker plugin inspect -f '{{.Enabled}}' "$registry/$name" 2>/dev/null) == true ]]; then
-  echo "push: $registry/$name runs on this host and would be removed: push from another host" >&2
+
+# Even a disabled plugin of this name is an installation, with its settings.
+plugins=$(docker plugin ls --format '{{.Name}}')
+if grep -qxF "$registry/$name" <<<"$plugins"; then
+  echo "push: $registry/$name is installed on this Docker Engine and would be replaced: push from another host, or remove it" >&2
   exit 1
 fi
-docker plugin rm -f "$registry/$name" >/dev/null 2>&1 || true
+
 docker plugin create "$registry/$name" plugin >/dev/null
+trap 'docker plugin rm -f "$registry/$name" >/dev/null' EXIT
 docker plugin push "$registry/$name"
-docker plugin rm -f "$registry/$name" >/dev/null

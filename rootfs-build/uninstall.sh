@@ -1,20 +1,15 @@
 #!/usr/bin/env bash
-# Removes the plugin, for `make uninstall` and the Debian package. Keeps the state in /var/lib/weave,
-# and keeps the network devices while containers are attached.
+# Runs `weave uninstall` for `make uninstall`, which may already have deleted the installed binary.
 set -euo pipefail
 
-plugin=${1:?usage: uninstall.sh NAME}
-if docker plugin inspect "$plugin" >/dev/null 2>&1; then
-  docker plugin disable -f "$plugin" >/dev/null 2>&1 || true
-  docker plugin rm -f "$plugin" >/dev/null
-fi
-# Without containers the namespace is unused, and leftover filters would keep dropping traffic.
-if [[ ! -e /run/netns/weave || -z $(ip -n weave -br link show type veth) ]]; then
-  [[ ! -e /run/netns/weave ]] || ip netns delete weave
-  rm -rf /run/weave
-  # If nft or kernel support is missing, there are no tables to remove.
-  if tables=$(nft list tables 2>/dev/null); then
-    awk '$3 ~ /^weave-(vxlan|expose|ports)$/ {print "delete", $0}' <<<"$tables" | nft -f -
+for weave in /usr/local/bin/weave "$(dirname "$0")/../plugin/rootfs/weave"; do
+  if [[ -x $weave ]]; then
+    exec "$weave" uninstall
   fi
+done
+
+if [[ -e /run/weave/control.sock ]]; then
+  echo "uninstall: cannot remove the plugin without the weave command: run make plugin first" >&2
+  exit 1
 fi
-echo "$plugin removed"
+echo "uninstall: the weave command is not installed, so Docker was not checked for the plugin"

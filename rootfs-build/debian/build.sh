@@ -15,7 +15,6 @@ share=$root/usr/share
 doc=$share/doc/weave-net
 
 install -D -m 755 "$binary" "$root/usr/bin/weave"
-install -D -m 755 "$here/../uninstall.sh" "$share/weave-net/uninstall.sh"
 install -D -m 644 "$here/lintian-overrides" "$share/lintian/overrides/weave-net"
 install -D -m 644 -t "$doc" "$here/copyright" "$repo/README.md" "$repo/SECURITY.md"
 install -m 644 "$repo/CHANGELOG.md" "$doc/NEWS"

@@ -12,6 +12,7 @@ use tokio::time::timeout;
 use super::client::Client;
 use super::docker_env;
 use super::error::CommandError;
+use super::install;
 use super::saved_settings::SavedSettings;
 use crate::common::store::Store;
 use crate::config::{DEDICATED_PROXY_SOCKET, DockerSocket, Paths, ProxyAddress, Settings};
@@ -46,17 +47,28 @@ impl DockerHost {
         client: &Client,
     ) -> Result<Self, CommandError> {
         let socket = locate(requested.or_else(docker_env::docker_socket), paths, client).await;
-        let path = paths
-            .clone()
-            .with_docker_socket(Some(&socket))
-            .docker_socket();
-        let engine = Engine::new(path).with_timeout(ENGINE_TIMEOUT);
-        check_supported(&engine, &socket).await?;
-        Ok(Self {
-            engine,
-            socket,
-            default_is_proxy: probe(&DockerSocket::default(), paths).await == Listener::Proxy,
-        })
+        Self::at(socket, paths).await
+    }
+
+    /// Connects to the Engine on which this host's plugin was launched, whatever the environment
+    /// says.
+    ///
+    /// # Errors
+    /// Also fails if that Engine is down and the one at the default socket lacks the plugin, since
+    /// they may be two different Engines.
+    pub(super) async fn local(paths: &Paths, client: &Client) -> Result<Self, CommandError> {
+        let docker = Self::at(locate(None, paths, client).await, paths).await?;
+
+        let configured = daemon_socket(client).await;
+        if let Some(configured) = configured.or(saved_settings(paths).docker_socket)
+            && configured != docker.socket
+            && install::find(&docker.engine, paths).await?.is_none()
+        {
+            return Err(CommandError::Failed(format!(
+                "cannot connect to Docker at {configured}, where the plugin was launched"
+            )));
+        }
+        Ok(docker)
     }
 
     /// Like [`Self::connect`], for commands that take the socket from the environment only.
@@ -75,6 +87,20 @@ impl DockerHost {
                 self.socket
             );
         }
+    }
+
+    async fn at(socket: DockerSocket, paths: &Paths) -> Result<Self, CommandError> {
+        let path = paths
+            .clone()
+            .with_docker_socket(Some(&socket))
+            .docker_socket();
+        let engine = Engine::new(path).with_timeout(ENGINE_TIMEOUT);
+        check_supported(&engine, &socket).await?;
+        Ok(Self {
+            engine,
+            socket,
+            default_is_proxy: probe(&DockerSocket::default(), paths).await == Listener::Proxy,
+        })
     }
 }
 
@@ -99,9 +125,7 @@ enum Listener {
 }
 
 async fn locate(requested: Option<DockerSocket>, paths: &Paths, client: &Client) -> DockerSocket {
-    // An unreadable record must not block `weave reset`; launch reports it.
-    let saved = SavedSettings::load(&Store::at(paths.state())).unwrap_or_default();
-    let (saved, _) = saved.merge(None).load(paths);
+    let saved = saved_settings(paths);
     if let Some(socket) = requested {
         let is_proxy = match probe(&socket, paths).await {
             Listener::Proxy => true,
@@ -128,6 +152,14 @@ async fn locate(requested: Option<DockerSocket>, paths: &Paths, client: &Client)
     } else {
         configured
     }
+}
+
+/// Returns the settings of the last launch.
+fn saved_settings(paths: &Paths) -> Settings {
+    // An unreadable record must not block `weave reset`; launch reports it.
+    let saved = SavedSettings::load(&Store::at(paths.state())).unwrap_or_default();
+    let (settings, _) = saved.merge(None).load(paths);
+    settings
 }
 
 /// Returns the socket through which the running daemon reaches Docker.

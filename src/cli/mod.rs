@@ -34,6 +34,7 @@ mod template;
 mod terminal;
 mod toggle;
 mod trace;
+mod uninstall;
 
 use std::ffi::OsString;
 use std::process::ExitCode;
@@ -172,6 +173,12 @@ enum Command {
     Remote(control::Command),
     /// Leave the mesh permanently, and remove the plugin and all state
     Reset(reset::Reset),
+    /// Remove the plugin from this host's Docker Engine, but keep /var/lib/weave
+    #[command(hide = true)]
+    Uninstall,
+    /// Delete /var/lib/weave, unless an installation of Weave Net may be using it
+    #[command(hide = true)]
+    Purge,
     /// List the containers on this host and their IP addresses
     Ps(ps::Ps),
     /// Print the `docker run` flags that configure a container to use weaveDNS
@@ -306,6 +313,8 @@ fn run(cli: Cli, paths: Paths) -> u8 {
         Command::Stop => execute(launch::stop(&paths, &client)),
         Command::Setup => execute(launch::setup(&paths, &client)),
         Command::Reset(command) => execute(command.run(&paths, &client)),
+        Command::Uninstall => execute(uninstall::uninstall(&paths, &client)),
+        Command::Purge => execute(uninstall::purge(&paths, &client)),
         Command::Ps(command) => execute(command.run(&client)),
         Command::LaunchPlugin(command) => execute(command.run(Component::Plugin, &paths, &client)),
         Command::StopPlugin => execute(toggle::disable(Component::Plugin, &paths, &client)),

@@ -138,10 +138,15 @@ pub(super) fn remove_runtime_state(paths: &Paths) -> io::Result<()> {
     remove_directory(&paths.run().join("weave"))
 }
 
-fn remove_directory(path: &Path) -> io::Result<()> {
-    if !path.is_dir() {
-        return Ok(());
+/// Removes a directory with its contents. Succeeds if it does not exist.
+pub(super) fn remove_directory(directory: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(directory) {
+        Err(error) if error.kind() != io::ErrorKind::NotFound => {
+            let directory = directory.display();
+            Err(io::Error::other(format!(
+                "cannot remove {directory}: {error}"
+            )))
+        }
+        _ => Ok(()),
     }
-    fs::remove_dir_all(path)
-        .map_err(|error| io::Error::other(format!("cannot remove {}: {error}", path.display())))
 }

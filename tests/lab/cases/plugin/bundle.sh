@@ -36,8 +36,11 @@ d 1 network rm weave >/dev/null
 
 # Tables as left by trusted subnets and `weave expose`, plus a foreign one.
 for table in 'ip weave-vxlan' 'ip6 weave-vxlan' 'ip weave-expose' 'ip others'; do on 1 nft "add table $table"; done
-made uninstall
-made uninstall
+lab dockerd 1 stop
+assert_refused 'cannot remove the plugin' made uninstall
+lab dockerd 1 start
+on 1 env DOCKER_HOST=tcp://127.0.0.1:1 make -s -C "$sources" uninstall
+assert_contains "$(made uninstall)" 'is not installed'
 assert_eq "$(d 1 plugin ls -q)" "" "plugins left"
 assert_eq "$(on 1 find /usr/local -type f)" "" "files left"
 assert_eq "$(on 1 nft list tables | grep -E 'weave|others')" "table ip others" "firewall tables left"

@@ -68,7 +68,8 @@ typed 1 'weave launch'
 [[ $(plugin_id) != "$first_id" ]] || fail 'the plugin was not replaced'
 
 echo '-- removal stops the plugin, and keeps the identity and the password'
-on 1 dpkg --remove weave-net
+# The scripts ignore the environment, which may select another host's Engine.
+on 1 env DOCKER_HOST=tcp://127.0.0.1:1 DOCKER_CONTEXT=other dpkg --remove weave-net
 assert_eq "$(d 1 plugin ls -q)" '' plugins
 ! daemon_pid 1 || fail 'the daemon is still running'
 on 1 test ! -e /usr/bin/weave
@@ -78,9 +79,24 @@ assert_eq "$(value 1 '{{.mesh.id}}')" "$name" 'peer ID'
 assert_contains "$(plugin_settings 1)" WEAVE_PASSWORD_FILE=/var/lib/weave/password
 container_has_network
 
+echo '-- purging keeps the state if it is in use, or may be'
+keeps_state() { # REASON
+  assert_exit 0 "keeping /var/lib/weave: $1" on 1 dpkg --purge weave-net
+  on 1 test -e /var/lib/weave/identity.json
+  on 1 dpkg --install "$sources/next.deb"
+}
+lab dockerd 1 stop
+keeps_state 'cannot tell'
+lab dockerd 1 start
+on 1 dpkg --remove weave-net
+d 1 plugin create alias "$sources/bundle" >/dev/null
+keeps_state 'the plugin alias:latest is installed'
+d 1 plugin rm alias >/dev/null
+typed 1 'weave launch'
+
 echo '-- purging leaves no files'
-on 1 dpkg --purge weave-net
+on 1 env DOCKER_HOST=unix:///var/run/weave/weave.sock dpkg --purge weave-net
 assert_eq "$(d 1 plugin ls -q)" '' plugins
 assert_eq "$(on 1 find /run/upper -type f)" '' 'files left in /usr'
-for path in /var/lib/weave /run/weave /run/netns/weave; do on 1 test ! -e $path; done
+for path in /var/lib/weave{,-net} /run/weave /run/netns/weave; do on 1 test ! -e $path; done
 rm -rf "$sources"
