@@ -91,6 +91,17 @@ impl Store {
             .map_err(|source| StoreError::Malformed { path, source })
     }
 
+    /// Loads a document that can be rebuilt. If it is unreadable, logs that and returns the default.
+    pub fn load_or_default<T: DeserializeOwned + Default>(&self, name: &str) -> T {
+        match self.load(name) {
+            Ok(document) => document.unwrap_or_default(),
+            Err(error) => {
+                tracing::warn!(%error, "ignoring an unreadable state file");
+                T::default()
+            }
+        }
+    }
+
     /// Saves a document and waits until it is on disk. An unchanged document is not rewritten.
     pub fn save<T: Serialize + ?Sized>(&self, name: &str, document: &T) -> Result<(), StoreError> {
         let path = self.path(name);

@@ -21,7 +21,7 @@ pub struct DataRoot {
 impl DataRoot {
     /// Returns the stored data root, or `None` if the Engine has never reported one.
     pub fn load(store: &Store) -> Option<Self> {
-        store.load(DOCUMENT).ok().flatten()
+        store.load_or_default(DOCUMENT)
     }
 
     /// Stores the data root.

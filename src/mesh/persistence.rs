@@ -50,7 +50,18 @@ impl PersistentState {
             warnings.set("known peers", Warning::new(what, ""));
             None
         });
-        let membership = store.load(MEMBERSHIP).ok().flatten();
+
+        let membership = store.load(MEMBERSHIP).unwrap_or_else(|error| {
+            let what = format!(
+                "failed to load the nodes that were removed from the swarm: {error}; this host \
+                 admits them until a manager reports their removal again"
+            );
+            let remedy = "to invalidate their certificates, run `docker swarm ca --rotate` on a \
+                          manager; restarting the daemon clears this warning";
+            warnings.set("membership", Warning::new(what, remedy));
+            None
+        });
+
         Self {
             peers: peers.unwrap_or_default(),
             membership: membership.unwrap_or_default(),
@@ -175,6 +186,16 @@ mod tests {
         drop(persistent);
         assert!(!writer.await.unwrap());
         assert_eq!(std::fs::read_to_string(&path).unwrap(), text);
+    }
+
+    #[test]
+    fn an_unreadable_membership_raises_a_warning() {
+        let dir = tempfile::tempdir().unwrap();
+        let warnings = Warnings::default();
+        std::fs::write(dir.path().join("membership.json"), "{").unwrap();
+
+        PersistentState::load(Some(&Store::at(dir.path())), &warnings);
+        assert!(warnings.all()[0].message.contains("membership.json"));
     }
 
     #[tokio::test]

@@ -92,7 +92,7 @@ pub struct Stores {
 impl Stores {
     /// Returns the peers' addresses from the previous run of the daemon. Empty after a reboot.
     pub fn last_addresses(&self) -> BTreeSet<IpAddr> {
-        let paths: Option<SavedPaths> = self.runtime.load(PATHS_DOCUMENT).ok().flatten();
+        let paths: Option<SavedPaths> = self.runtime.load_or_default(PATHS_DOCUMENT);
         paths
             .unwrap_or_default()
             .into_values()

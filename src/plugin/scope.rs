@@ -185,11 +185,7 @@ impl ScopeSelector {
     }
 
     fn restarts(&self) -> Vec<u64> {
-        self.store
-            .load(RESTARTS_DOCUMENT)
-            .ok()
-            .flatten()
-            .unwrap_or_default()
+        self.store.load_or_default(RESTARTS_DOCUMENT)
     }
 }
 

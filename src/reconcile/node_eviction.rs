@@ -1,69 +1,200 @@
 //! Reclaims the IP ranges of nodes that were removed from the swarm.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 use super::context::Context;
 use super::swarm_nodes::SwarmNodes;
-use crate::docker::mirror::Swarm;
+use crate::common::types::PeerId;
+use crate::mesh::PeerStatus;
 
-/// Delay before retrying a failed takeover.
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Interval between checks while a removal is pending.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How long the mesh gets to reconnect after a restart. Until then every peer looks unreachable.
 const RECONNECT_GRACE: Duration = Duration::from_secs(10);
+
+/// How long the peer of a removed node must be unreachable if it is allowed to return. Leaving the
+/// swarm restarts its plugin, which takes a few seconds.
+const RESTART_GRACE: Duration = Duration::from_secs(15);
+
+/// A peer that is reachable this long after its node's removal has stayed in the mesh. By then the
+/// mesh has noticed a host that failed just before the removal.
+const SURVIVAL_TIME: Duration = Duration::from_secs(30);
 
 /// How long a removed node is remembered if no peer has its address, as when it never ran the
 /// plugin. Gossip delivers the list of peers within seconds of connecting.
 const UNKNOWN_NODE_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// Takes over the IP ranges of nodes that were removed from the swarm, once they are unreachable.
+/// Takes over the IP ranges of nodes that were removed from the swarm and are unreachable.
 ///
 /// Only managers can list nodes, so this has no effect on a worker.
 pub(super) async fn retire_nodes(context: Arc<Context>) {
-    let (store, mesh) = (&context.store, &context.mesh);
+    let mesh = &context.mesh;
     let mut swarm = context.docker.swarm.clone();
-    let mut nodes = SwarmNodes::load(store.clone());
+    let mut nodes = SwarmNodes::load(context.store.clone());
+    let mut removals = Removals::default();
+
     // A node that was removed while the daemon was down will be missing from the next list.
     mesh.set_swarm_nodes(nodes.ids());
-    if !nodes.removed().is_empty() {
-        sleep(RECONNECT_GRACE).await;
-    }
-    let mut last_removal = Instant::now();
+    let started = Instant::now();
+
     loop {
         tokio::select! {
             changed = swarm.changed() => if changed.is_err() { return },
-            () = sleep(RETRY_DELAY), if !nodes.removed().is_empty() => {}
+            () = sleep(CHECK_INTERVAL), if !nodes.removed().is_empty() => {}
         }
-        let current = swarm
-            .borrow_and_update()
-            .as_ref()
-            .and_then(Swarm::node_addresses);
-        if current.is_some_and(|current| nodes.update(current)) {
-            last_removal = Instant::now();
-        }
-        if nodes.removed().is_empty() {
+
+        let has_list = match swarm.borrow_and_update().as_ref() {
+            Some(swarm) => nodes.follow(swarm),
+            None => false,
+        };
+        // Without a current list, a removed host may have rejoined unnoticed.
+        if !has_list || nodes.removed().is_empty() || started.elapsed() < RECONNECT_GRACE {
+            removals = Removals::default();
             continue;
         }
-        let mut pending = BTreeSet::new();
-        for peer in mesh.status().peers {
-            let addresses: BTreeSet<IpAddr> = peer.addresses.iter().map(|a| a.ip()).collect();
-            if nodes.removed().is_disjoint(&addresses) {
-                continue;
-            }
-            if !peer.reachable && context.ipam.remove_peer(peer.id).await.is_ok() {
-                mesh.forget(peer.id);
-                nodes.retain_removed(|address| !addresses.contains(address));
-            } else {
-                pending.extend(addresses);
+
+        let status = mesh.status();
+        let may_return = !status.swarm;
+        for action in removals.poll(nodes.removed(), &status.peers, may_return, Instant::now()) {
+            match action {
+                Action::Evict(peer, address) => match context.ipam.remove_peer(peer).await {
+                    Ok(()) => {
+                        mesh.forget(peer);
+                        nodes.forget_removed(address);
+                    }
+                    Err(error) => tracing::debug!(%error, %peer, "failed to evict a removed node"),
+                },
+                Action::Forget(address) => {
+                    tracing::debug!(%address, "not evicting a removed node: it is running or unknown");
+                    nodes.forget_removed(address);
+                }
             }
         }
-        if last_removal.elapsed() > UNKNOWN_NODE_TIMEOUT {
-            nodes.retain_removed(|address| pending.contains(address));
+    }
+}
+
+/// What to do about the removed node with this address.
+#[derive(Debug, PartialEq, Eq)]
+enum Action {
+    /// Take over the ranges of its peer.
+    Evict(PeerId, IpAddr),
+    /// Stop tracking the removal.
+    Forget(IpAddr),
+}
+
+/// Decides which peers of removed nodes are gone for good.
+#[derive(Debug, Default)]
+struct Removals {
+    removed_since: BTreeMap<IpAddr, Instant>,
+    unreachable_since: BTreeMap<PeerId, Instant>,
+}
+
+impl Removals {
+    /// Returns the actions that are due for the `removed` addresses.
+    ///
+    /// `may_return` is true if the mesh admits hosts that are not in the swarm.
+    fn poll(
+        &mut self,
+        removed: &BTreeSet<IpAddr>,
+        peers: &[PeerStatus],
+        may_return: bool,
+        now: Instant,
+    ) -> Vec<Action> {
+        self.removed_since
+            .retain(|address, _| removed.contains(address));
+        let was_unreachable = std::mem::take(&mut self.unreachable_since);
+
+        let mut actions = Vec::new();
+        for &address in removed {
+            let age = now - *self.removed_since.entry(address).or_insert(now);
+            let has_address = |peer: &&PeerStatus| peer.addresses.iter().any(|a| a.ip() == address);
+
+            let mut is_running = false;
+            let mut is_lost = false;
+            for peer in peers.iter().filter(has_address) {
+                if peer.reachable {
+                    is_running = true;
+                    continue;
+                }
+
+                is_lost = true;
+                let since = was_unreachable.get(&peer.id).copied().unwrap_or(now);
+                self.unreachable_since.insert(peer.id, since);
+                if !may_return || now - since >= RESTART_GRACE {
+                    actions.push(Action::Evict(peer.id, address));
+                }
+            }
+
+            let has_survived = may_return && is_running && age >= SURVIVAL_TIME;
+            if has_survived || (!is_lost && age >= UNKNOWN_NODE_TIMEOUT) {
+                actions.push(Action::Forget(address));
+            }
         }
+        actions
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::net::{Ipv4Addr, SocketAddr};
+
+    use super::*;
+
+    const PEER: PeerId = PeerId::from_bytes([2; 16]);
+    const ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 2));
+
+    /// Polls once a second after a removal, and returns the first action with its second.
+    fn first_action(may_return: bool, is_reachable: fn(u64) -> bool) -> (u64, Action) {
+        let mut removals = Removals::default();
+        let start = Instant::now();
+
+        for second in 0..=UNKNOWN_NODE_TIMEOUT.as_secs() {
+            let peer = PeerStatus {
+                id: PEER,
+                nickname: String::new(),
+                version: String::new(),
+                reachable: is_reachable(second),
+                via: None,
+                addresses: vec![SocketAddr::new(ADDRESS, 6783)],
+                links: Default::default(),
+                records: 0,
+                changes: 0,
+            };
+            let now = start + Duration::from_secs(second);
+            let mut actions = removals.poll(&[ADDRESS].into(), &[peer], may_return, now);
+            if let Some(action) = actions.pop() {
+                return (second, action);
+            }
+        }
+        panic!("the removal is never resolved");
+    }
+
+    #[test]
+    fn a_host_that_stays_in_the_mesh_is_not_evicted() {
+        assert_eq!(first_action(true, |_| true), (30, Action::Forget(ADDRESS)));
+
+        let restarts_twice = |second| !matches!(second, 0..10 | 25..35);
+        assert_eq!(
+            first_action(true, restarts_twice),
+            (35, Action::Forget(ADDRESS))
+        );
+    }
+
+    #[test]
+    fn a_host_that_stays_away_is_evicted() {
+        let evict = Action::Evict(PEER, ADDRESS);
+        assert_eq!(first_action(true, |second| second < 20), (35, evict));
+    }
+
+    #[test]
+    fn a_host_that_cannot_return_is_evicted_once_it_is_excluded() {
+        let evict = Action::Evict(PEER, ADDRESS);
+        assert_eq!(first_action(false, |second| second < 50), (50, evict));
     }
 }

@@ -4,6 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::common::store::Store;
+use crate::docker::mirror::Swarm;
 
 /// The document with the current nodes.
 const NODES: &str = "swarm-nodes";
@@ -28,8 +29,8 @@ impl SwarmNodes {
     /// Loads the stored nodes. A document that is missing or unreadable counts as empty.
     pub(super) fn load(store: Store) -> Self {
         Self {
-            nodes: store.load(NODES).ok().flatten().unwrap_or_default(),
-            removed: store.load(REMOVED).ok().flatten().unwrap_or_default(),
+            nodes: store.load_or_default(NODES),
+            removed: store.load_or_default(REMOVED),
             is_dirty: false,
             store,
         }
@@ -45,29 +46,47 @@ impl SwarmNodes {
         &self.removed
     }
 
-    /// Applies a manager's list of nodes. Returns whether a node was removed.
-    pub(super) fn update(&mut self, current: Nodes) -> bool {
+    /// Applies the Engine's view of the swarm. Returns whether it includes the list of nodes.
+    pub(super) fn follow(&mut self, swarm: &Swarm) -> bool {
+        if let Some(current) = swarm.node_addresses() {
+            self.update(current, &swarm.info.node_id);
+            return true;
+        }
+
+        // A former manager misses all changes, so its list must not be used if it is promoted.
+        if swarm.is_known_non_manager() {
+            self.update(Nodes::new(), "");
+        }
+        false
+    }
+
+    /// Stops tracking the removed node with this address.
+    pub(super) fn forget_removed(&mut self, address: IpAddr) {
+        if self.removed.remove(&address) {
+            self.save();
+        }
+    }
+
+    /// Replaces the list of nodes. `own` is the ID of this host's node.
+    fn update(&mut self, current: Nodes, own: &str) {
         if current == self.nodes && !self.is_dirty {
-            return false;
+            return;
         }
         let mut previous = std::mem::replace(&mut self.nodes, current);
+
+        // A host gets a new node ID whenever it joins a swarm. The nodes of the swarm that it has
+        // left were not removed.
+        if !previous.contains_key(own) {
+            previous.clear();
+            self.removed.clear();
+        }
+
         previous.retain(|id, _| !self.nodes.contains_key(id));
         self.removed.extend(previous.values().flatten());
-        // A host that has rejoined has a new node ID.
         for address in self.nodes.values().flatten() {
             self.removed.remove(address);
         }
         self.save();
-        !previous.is_empty()
-    }
-
-    /// Keeps only the removed addresses for which `keep` returns true.
-    pub(super) fn retain_removed(&mut self, keep: impl FnMut(&IpAddr) -> bool) {
-        let before = self.removed.len();
-        self.removed.retain(keep);
-        if self.removed.len() != before {
-            self.save();
-        }
     }
 
     fn save(&mut self) {
@@ -102,11 +121,11 @@ mod tests {
     fn removal_survives_restarts_until_the_takeover() {
         let dir = tempfile::tempdir().unwrap();
         let restart = || SwarmNodes::load(Store::at(dir.path()));
-        assert!(!restart().update(nodes(&[("a", 1), ("b", 2)])));
-        assert!(restart().update(nodes(&[("a", 1)])));
+        restart().update(nodes(&[("a", 1), ("b", 2)]), "a");
+        restart().update(nodes(&[("a", 1)]), "a");
         assert_eq!(restart().ids(), ["a".to_owned()].into());
         assert_eq!(*restart().removed(), [address(2)].into());
-        restart().retain_removed(|_| false);
+        restart().forget_removed(address(2));
         assert!(restart().removed().is_empty());
     }
 
@@ -114,9 +133,18 @@ mod tests {
     fn a_host_that_rejoins_is_not_taken_over() {
         let dir = tempfile::tempdir().unwrap();
         let restart = || SwarmNodes::load(Store::at(dir.path()));
-        restart().update(nodes(&[("a", 1), ("b", 2)]));
-        restart().update(nodes(&[("a", 1)]));
-        restart().update(nodes(&[("a", 1), ("c", 2)]));
+        restart().update(nodes(&[("a", 1), ("b", 2)]), "a");
+        restart().update(nodes(&[("a", 1)]), "a");
+        restart().update(nodes(&[("a", 1), ("c", 2)]), "a");
+        assert!(restart().removed().is_empty());
+    }
+
+    #[test]
+    fn the_nodes_of_an_earlier_swarm_do_not_count_as_removed() {
+        let dir = tempfile::tempdir().unwrap();
+        let restart = || SwarmNodes::load(Store::at(dir.path()));
+        restart().update(nodes(&[("a", 1), ("b", 2)]), "a");
+        restart().update(nodes(&[("c", 1)]), "c");
         assert!(restart().removed().is_empty());
     }
 }

@@ -74,7 +74,7 @@ impl Swarm {
 
     /// Returns whether the Engine is known not to be a manager. An Engine that is starting or
     /// locked may still turn out to be one.
-    pub(super) fn is_known_non_manager(&self) -> bool {
+    pub fn is_known_non_manager(&self) -> bool {
         let state = self.info.local_node_state.as_str();
         matches!(state, "active" | "inactive") && !self.info.control_available
     }

@@ -49,7 +49,7 @@ pub async fn run(
     repaired: watch::Sender<Option<Vec<Network>>>,
 ) {
     let mut networks = context.docker.networks.clone();
-    let mut drivers: Drivers = store.load(DOCUMENT).ok().flatten().unwrap_or_default();
+    let mut drivers: Drivers = store.load_or_default(DOCUMENT);
     let mut settled = None;
     while networks.wait_for(Option::is_some).await.is_ok() {
         let list = networks.borrow_and_update().clone();

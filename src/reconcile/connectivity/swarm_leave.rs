@@ -58,7 +58,7 @@ enum Outcome {
 /// Tracks endpoints on attachable networks and restores them after a swarm leave, until shutdown.
 pub async fn run(context: Context, store: Store) {
     let mut docker = context.docker.clone();
-    let mut records: Records = store.load(DOCUMENT).ok().flatten().unwrap_or_default();
+    let mut records: Records = store.load_or_default(DOCUMENT);
     let _ = docker.containers.wait_for(|all| all.is_known()).await;
     loop {
         let before = records.clone();

@@ -1,0 +1,20 @@
+#!/usr/bin/env bash
+# With a password, a host that is removed from the swarm stays in the mesh. It keeps its IP ranges,
+# and the manager forgets the removal.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/addresses.sh"
+
+swarm_up 2 WEAVE_PASSWORD=a-long-test-password
+for number in 1 2; do wait_for 10 weave $number ipam allocate "weave:$number"; done
+is_listed() { on 1 grep -qF "$UNDERLAY.2" "/var/lib/weave/$1.json"; } # DOCUMENT
+wait_for 30 is_listed swarm-nodes
+
+# The plugin restarts to change its scope. That must be over, however long it takes.
+d 2 swarm leave >/dev/null
+wait_for 30 eval '[[ $(value 2 "{{.scope.effective}}") == local ]]'
+mesh_ready 2
+
+d 1 node rm -f host2 >/dev/null
+wait_for 10 eval '! is_listed swarm-nodes'
+wait_for 40 eval '! is_listed removed-swarm-nodes'
+owns_something 1 2 || fail 'host2 was evicted'
