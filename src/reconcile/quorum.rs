@@ -1,13 +1,24 @@
 //! Derives the quorum for IPAM ring bootstrap from the settings or the swarm.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
 
 use super::context::Context;
 use crate::config::{AllocationInit, Host, PeerAddress, Scope, Settings};
 use crate::ipam::Init;
 use crate::linux::interfaces;
+use crate::resolver::Resolver;
+
+/// Delay before resolving the names of peers again. DNS may not work yet when the host boots.
+const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(5);
+
+/// The addresses of the configured peers whose names have been resolved.
+type Resolved = BTreeMap<String, BTreeSet<IpAddr>>;
 
 /// Configures the quorum for ring bootstrap, unless the operator has done so.
 ///
@@ -15,6 +26,12 @@ use crate::linux::interfaces;
 /// allocate addresses for the other nodes. A standalone host forms a quorum by itself.
 pub(super) async fn sync_quorum(context: Arc<Context>) {
     if init(&context.settings).is_some() {
+        if matches!(
+            context.settings.ipalloc_init,
+            AllocationInit::Consensus(None)
+        ) {
+            recount_peers(&context).await;
+        }
         return;
     }
     let (mut scope, mut swarm) = (context.scope.subscribe(), context.docker.swarm.clone());
@@ -46,21 +63,80 @@ pub fn init(settings: &Settings) -> Option<Init> {
         },
         AllocationInit::Consensus(None) if settings.peers.is_empty() => return None,
         AllocationInit::Consensus(None) => Init::Consensus {
-            expected: expected(&settings.peers, &settings.nickname, &own_addresses()),
+            expected: expected(
+                &settings.peers,
+                &settings.nickname,
+                &own_addresses(),
+                &Resolved::new(),
+            ),
         },
         AllocationInit::Seed(founders) => Init::Seed(founders.clone()),
         AllocationInit::Observer => Init::Observer,
     })
 }
 
-/// Returns the expected cluster size: this host plus the configured peers other than itself.
-fn expected(peers: &[PeerAddress], name: &str, own: &BTreeSet<IpAddr>) -> u16 {
-    let is_other = |peer: &&PeerAddress| match peer.host() {
-        Host::Ip(address) => !own.contains(address),
-        Host::Name(host) => host != name && host != "localhost",
-    };
-    let others = peers.iter().filter(is_other).count();
-    u16::try_from(others).unwrap_or(u16::MAX).saturating_add(1)
+/// Lowers the expected cluster size as the names of peers turn out to refer to the same hosts.
+async fn recount_peers(context: &Context) {
+    let settings = &context.settings;
+    let resolver = Resolver::new(context.paths.clone());
+    let mut resolved = Resolved::new();
+    let mut pending = BTreeSet::new();
+    for peer in &settings.peers {
+        if let Host::Name(name) = peer.host() {
+            pending.insert(name.as_str());
+        }
+    }
+
+    while !pending.is_empty() && context.ipam.status().is_ok_and(|ipam| ipam.ring.is_none()) {
+        let results = join_all(pending.iter().map(|name| resolver.look_up(name))).await;
+        for (name, result) in pending.iter().zip(results) {
+            if let Ok(addresses) = result {
+                resolved.insert((*name).to_owned(), addresses);
+            }
+        }
+        pending.retain(|name| !resolved.contains_key(*name));
+
+        let expected = expected(
+            &settings.peers,
+            &settings.nickname,
+            &own_addresses(),
+            &resolved,
+        );
+        tracing::debug!(expected, "counted the configured peers");
+        if context.ipam.init(Init::Consensus { expected }).is_err() {
+            return;
+        }
+        sleep(RESOLVE_RETRY_DELAY).await;
+    }
+}
+
+/// Returns the expected cluster size: this host plus the distinct other hosts among `peers`.
+///
+/// In doubt, a peer counts as another host. Too small a quorum could bootstrap two rings.
+fn expected(peers: &[PeerAddress], name: &str, own: &BTreeSet<IpAddr>, resolved: &Resolved) -> u16 {
+    let mut unresolved = 0;
+    let mut others = BTreeSet::new();
+    for peer in peers {
+        let addresses = match peer.host() {
+            Host::Ip(address) if own.contains(address) => continue,
+            Host::Ip(address) => BTreeSet::from([*address]),
+            Host::Name(host) if host == name || host == "localhost" => continue,
+            Host::Name(host) => {
+                let Some(addresses) = resolved.get(host.as_str()) else {
+                    unresolved += 1;
+                    continue;
+                };
+                // Debian maps a host's own names to 127.0.1.1, which no interface has.
+                if addresses.iter().all(|a| own.contains(a) || a.is_loopback()) {
+                    continue;
+                }
+                addresses.clone()
+            }
+        };
+        others.insert((addresses, peer.port()));
+    }
+
+    u16::try_from(1 + unresolved + others.len()).unwrap_or(u16::MAX)
 }
 
 fn own_addresses() -> BTreeSet<IpAddr> {
@@ -75,12 +151,24 @@ mod tests {
     #[test]
     fn this_host_is_counted_once() {
         let own = BTreeSet::from(["192.0.2.1".parse().unwrap()]);
+        let resolved = Resolved::from(
+            [
+                ("node1.example.com", "192.0.2.1"),
+                ("alias", "127.0.1.1"),
+                ("node1.example.org", "192.0.2.2"),
+            ]
+            .map(|(name, address)| (name.to_owned(), [address.parse().unwrap()].into())),
+        );
         let count = |text: &str| {
             let peers: Vec<_> = text.split(' ').map(|p| p.parse().unwrap()).collect();
-            expected(&peers, "node1", &own)
+            expected(&peers, "node1", &own, &resolved)
         };
+
         assert_eq!(count("192.0.2.1 192.0.2.2 node3"), 3);
         assert_eq!(count("node1 node2"), 2);
-        assert_eq!(expected(&[], "node1", &own), 1);
+        assert_eq!(count("node1.example.com alias node2"), 2);
+        assert_eq!(count("node1.example.org 192.0.2.2"), 2);
+        assert_eq!(count("node1.example.org 192.0.2.2:7000"), 3);
+        assert_eq!(expected(&[], "node1", &own, &resolved), 1);
     }
 }
