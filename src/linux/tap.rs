@@ -179,7 +179,8 @@ impl Tap {
     /// that exceeds the buffer's capacity is truncated.
     ///
     /// # Errors
-    /// Returns `WouldBlock` if no frame is queued. Any other error means that the device is gone.
+    /// Returns `WouldBlock` if no frame is queued. After any other error, either one frame was
+    /// dropped or the device is no longer [attached](Self::is_attached).
     pub fn read(&self, buffer: &mut Vec<u8>) -> io::Result<()> {
         buffer.clear();
         let (start, capacity) = (buffer.as_mut_ptr(), buffer.capacity());
