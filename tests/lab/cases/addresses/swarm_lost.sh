@@ -45,8 +45,10 @@ for number in 1 2 3; do no_conflicts $number || fail "$(ipam $number '.ipam.conf
 
 # Addresses of removed tasks are freed.
 d 1 service rm site >/dev/null
+# A node deletes its copy of the network after stopping the last task, and before removing that task's
+# container. If a new task starts meanwhile, dockerd starts it twice and may lose its interface.
 for number in 1 2 3; do
-  gone() { [[ -z $(d $number ps -q -f network=web) ]]; }
+  gone() { [[ -z $(d $number ps -aq -f label=com.docker.swarm.service.name=site) ]]; }
   wait_for 30 gone
 done
 service other web 12
