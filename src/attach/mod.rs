@@ -33,6 +33,7 @@ use self::gc::Intents;
 pub(super) use self::record::is_attachment_network;
 use self::record::{Attachment, HOST, Naming, attached_endpoints, holder};
 pub use self::status::AttachmentReport;
+use crate::common::lookup;
 use crate::common::store::Store;
 use crate::common::task::blocking;
 use crate::common::types::NetworkId;
@@ -217,6 +218,10 @@ impl Attachments {
     }
 }
 
+fn no_such_container(name: &str) -> AttachError {
+    refused(format!("Docker has no container named {name}"))
+}
+
 impl Shared {
     /// Attaches a container, with the options in `request`.
     async fn attach(
@@ -251,18 +256,22 @@ impl Shared {
     }
 
     async fn detach(&self, name: &str, specs: &[AddressSpec]) -> Result<Vec<IpNet>, AttachError> {
-        let id = match self.deps.engine.container(name).await {
-            Ok(container) => container.id,
+        let id = match self
+            .deps
+            .engine
+            .resolve_container(name)
+            .await
+            .map_err(refused)?
+        {
+            Some(container) => container.id,
             // A removed container may still hold addresses.
-            Err(error) if error.is_not_found() => {
+            None => {
                 let all = self.all.lock().await;
-                let known = |a: &&Attachment| a.name == name || a.container.starts_with(name);
-                match all.iter().find(known) {
-                    Some(attachment) => attachment.container.clone(),
-                    None => return Err(refused(format!("Docker has no container named {name}"))),
-                }
+                let containers = all.iter().filter(|a| !a.is_host());
+                let known = containers.map(|a| (a.container.as_str(), a.name.as_str()));
+                let id = lookup::resolve(name, known).map_err(refused)?;
+                id.ok_or_else(|| no_such_container(name))?.to_owned()
             }
-            Err(error) => return Err(refused(error)),
         };
         self.remove_addresses(&id, specs).await
     }
@@ -474,14 +483,10 @@ impl Shared {
     }
 
     async fn container(&self, name: &str) -> Result<ContainerDetail, AttachError> {
-        let found = self.deps.engine.container(name).await;
-        found.map_err(|error| {
-            if error.is_not_found() {
-                refused(format!("Docker has no container named {name}"))
-            } else {
-                refused(error)
-            }
-        })
+        let found = self.deps.engine.resolve_container(name).await;
+        found
+            .map_err(refused)?
+            .ok_or_else(|| no_such_container(name))
     }
 
     /// Saves the attachments and updates the NAT rules. A failure raises a warning, and the

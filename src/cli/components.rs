@@ -162,7 +162,7 @@ fn datapath_failure(report: &Report) -> Option<Failure> {
 fn dns_failure(report: &Report) -> Option<Failure> {
     let cause = report.dns.as_ref()?.listening.as_ref().err()?;
     // With `dockerd --bridge=none`, there is no bridge to listen on until a container starts.
-    if dns::bridge_address().is_err_and(|no_bridge| no_bridge == *cause) {
+    if *cause == dns::no_bridge_reason() {
         return None;
     }
     let remedy = "free the address, change --dns-listen-address, or launch with --no-dns";

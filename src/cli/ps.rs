@@ -1,6 +1,6 @@
 //! `weave ps`: lists the containers on this host and their addresses.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use clap::Args;
@@ -10,7 +10,8 @@ use serde::Serialize;
 use super::client::Client;
 use super::error::CommandError;
 use super::terminal;
-use crate::network::EndpointStatus;
+use crate::common::lookup::{self, Ambiguous};
+use crate::network::{EndpointStatus, HOST};
 use crate::status::Report;
 use crate::status::render::Section;
 
@@ -26,6 +27,9 @@ pub(super) struct Ps {
 /// The addresses of one container, or of this host.
 #[derive(Debug, PartialEq, Eq, Serialize)]
 struct Row {
+    /// The container's ID, or `name` if Docker has not reported it yet.
+    #[serde(skip)]
+    id: String,
     container: String,
     name: String,
     mac: String,
@@ -36,7 +40,7 @@ impl Ps {
     pub(super) async fn run(self, client: &Client) -> Result<(), CommandError> {
         let mut rows = rows(&client.report(Section::Networks).await?);
         if !self.containers.is_empty() {
-            rows.retain(|row| self.containers.iter().any(|name| row.matches(name)));
+            rows = select(rows, &self.containers)?;
         }
         if self.json {
             let text = serde_json::to_string_pretty(&rows).map_err(io::Error::from)?;
@@ -49,10 +53,6 @@ impl Ps {
 }
 
 impl Row {
-    fn matches(&self, name: &str) -> bool {
-        self.name == name || self.container.starts_with(name)
-    }
-
     /// Formats the row as Weave Net 2.x did, using the container's name if its ID is unknown.
     fn line(&self) -> String {
         let container = match self.container.as_str() {
@@ -65,6 +65,25 @@ impl Row {
     }
 }
 
+/// Keeps the rows of the containers that `references` select.
+fn select(mut rows: Vec<Row>, references: &[String]) -> Result<Vec<Row>, Ambiguous> {
+    let mut ids = BTreeSet::new();
+    for reference in references {
+        // Only a real ID can be abbreviated.
+        let has_id = |row: &Row| row.id != row.name && row.id != HOST;
+        let candidates = rows
+            .iter()
+            .filter(|row| has_id(row) || row.id == *reference);
+        let candidates = candidates.map(|row| (row.id.as_str(), row.name.as_str()));
+        if let Some(id) = lookup::resolve(reference, candidates)? {
+            ids.insert(id.to_owned());
+        }
+    }
+
+    rows.retain(|row| ids.contains(&row.id));
+    Ok(rows)
+}
+
 fn rows(report: &Report) -> Vec<Row> {
     let mut rows: Vec<Row> = Vec::new();
     let attached: BTreeMap<_, _> = report
@@ -72,11 +91,12 @@ fn rows(report: &Report) -> Vec<Row> {
         .iter()
         .map(|a| (a.endpoint.short(), a))
         .collect();
-    let mut add = |container: &str, name: &str, mac: String, addresses: Vec<IpNet>| {
-        let same = |row: &&mut Row| row.container == container && row.name == name;
+    let mut add = |id: &str, container: &str, name: &str, mac: String, addresses: Vec<IpNet>| {
+        let same = |row: &&mut Row| row.id == id && row.container == container;
         match rows.iter_mut().find(same) {
             Some(row) => row.addresses.extend(addresses),
             None => rows.push(Row {
+                id: id.to_owned(),
                 container: container.to_owned(),
                 name: name.to_owned(),
                 mac,
@@ -87,7 +107,7 @@ fn rows(report: &Report) -> Vec<Row> {
     for attachment in attached.values() {
         let mac = attachment.mac.to_string();
         let (id, name) = (&attachment.container, &attachment.name);
-        add(id, name, mac, vec![attachment.address]);
+        add(id, id, name, mac, vec![attachment.address]);
     }
     for endpoint in report.endpoints.iter().filter(|e| e.local) {
         if attached.contains_key(endpoint.endpoint.short()) {
@@ -96,7 +116,8 @@ fn rows(report: &Report) -> Vec<Row> {
         let name = endpoint.container.as_deref();
         let name = name.unwrap_or_else(|| endpoint.endpoint.short());
         let addresses = with_prefix(report, endpoint);
-        add("", name, endpoint.mac.to_string(), addresses);
+        let id = endpoint.container_id.as_deref().unwrap_or(name);
+        add(id, "", name, endpoint.mac.to_string(), addresses);
     }
     rows
 }
@@ -127,6 +148,23 @@ mod tests {
         report.attachments.clear();
         let rows = rows(&report);
         assert_eq!(rows[0].line(), "shop 02:77:0a:01:00:02 10.1.0.2/16\n");
-        assert!(rows[0].matches("shop") && !rows[0].matches("shopping"));
+    }
+
+    #[test]
+    fn containers_are_selected_by_name_or_id() {
+        let selected = |reference: &str| {
+            let mut report = examples::report();
+            report.endpoints[0].endpoint = "e1".parse().unwrap();
+            report.endpoints[0].container_id = Some("db12ab".to_owned());
+            let rows = select(rows(&report), &[reference.to_owned()]).unwrap();
+            rows.into_iter().map(|row| row.id).collect::<String>()
+        };
+
+        assert_eq!(selected("shop"), "db12ab");
+        assert_eq!(selected("db12"), "db12ab");
+        assert_eq!(selected("weave:expose"), "weave:expose");
+        for reference in ["db", "shopping", "weave"] {
+            assert_eq!(selected(reference), "", "{reference}");
+        }
     }
 }

@@ -12,8 +12,8 @@ use thiserror::Error;
 /// would match one in 256 IDs.
 const MIN_PREFIX_LEN: usize = 4;
 
-/// Length of an ID in error messages, the same as in `docker ps`.
-const SHOWN_ID_LEN: usize = 12;
+/// Length of a container's short ID, as in `docker ps`.
+const SHORT_ID_LEN: usize = 12;
 
 /// How a reference matches an object. A greater value takes precedence.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -74,13 +74,17 @@ pub(crate) fn resolve<'a>(
 
     let mut choices = Vec::new();
     for (id, name) in best {
-        let id = id.get(..SHOWN_ID_LEN).unwrap_or(id);
-        choices.push(format!("{id} ({name})"));
+        choices.push(format!("{} ({name})", short_id(id)));
     }
     Err(Ambiguous {
         reference: reference.to_owned(),
         choices,
     })
+}
+
+/// Abbreviates an ID as Docker does.
+pub(crate) fn short_id(id: &str) -> &str {
+    id.get(..SHORT_ID_LEN).unwrap_or(id)
 }
 
 #[cfg(test)]

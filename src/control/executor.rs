@@ -1,6 +1,6 @@
 //! Executes the commands that arrive on the control socket.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -13,6 +13,7 @@ use super::command::{
 use super::targets::Targets;
 use super::toggles::Toggles;
 use crate::attach::{AttachCommand, AttachError, Attachments};
+use crate::common::lookup;
 use crate::common::store::{Store, StoreError};
 use crate::common::task::run_blocking;
 use crate::common::types::PeerId;
@@ -22,7 +23,6 @@ use crate::dns::{Dns, DnsError, NameRequest};
 use crate::ipam::{Ipam, IpamError};
 use crate::mesh::Mesh;
 use crate::policy::Enforcer;
-use crate::status::nicknames::Nicknames;
 use crate::status::render::Section;
 use crate::status::{Collector, Report, ReportSource};
 
@@ -179,8 +179,8 @@ impl Executor {
                     })
             }
             PolicyCommand::Survey => {
-                let names = Nicknames::of(Some(&self.mesh.status()));
-                Ok(json!(self.policy.survey(|peer| names.get(peer)).await))
+                let names = self.mesh.status().nicknames();
+                Ok(json!(self.policy.survey(|peer| names.unique(peer)).await))
             }
             PolicyCommand::Decide {
                 segment,
@@ -216,7 +216,7 @@ impl Executor {
     }
 
     async fn remove_peer(&self, name: &str) -> Result<(), ControlError> {
-        let peer = self.find_dead_peer(name).await?;
+        let peer = self.find_dead_peer(name)?;
         self.ipam.remove_peer(peer).await.map_err(ipam_error)?;
         self.mesh.forget(peer);
         Ok(())
@@ -224,41 +224,55 @@ impl Executor {
 
     /// Resolves a nickname or ID to exactly one unreachable peer, searching both the mesh's peers
     /// and the owners of IP ranges.
-    async fn find_dead_peer(&self, name: &str) -> Result<PeerId, ControlError> {
+    fn find_dead_peer(&self, name: &str) -> Result<PeerId, ControlError> {
         let refuse = |reason| Err(ControlError::Refused(reason));
-        let (mesh, ipam) = (self.mesh.status(), self.ipam.status());
-        let mesh_peers = mesh.peers.into_iter();
-        let mesh_peers = mesh_peers.map(|peer| (peer.id, peer.nickname, peer.reachable));
-        let spaces = ipam.into_iter().flat_map(|ipam| ipam.spaces);
-        let ipam_peers = spaces
-            .flat_map(|space| space.peers)
-            .map(|peer| (peer.peer, peer.nickname, peer.reachable));
-        let mut candidates = BTreeMap::<PeerId, bool>::new();
-        for (id, nickname, reachable) in mesh_peers.chain(ipam_peers) {
-            if nickname == name || id.short() == name || id.to_string() == name {
-                *candidates.entry(id).or_default() |= reachable;
+
+        let mut known = Vec::new();
+        for peer in self.mesh.status().peers {
+            known.push((peer.id, peer.nickname, peer.reachable));
+        }
+        for space in self.ipam.status().into_iter().flat_map(|ipam| ipam.spaces) {
+            for owner in space.peers {
+                known.push((owner.peer, owner.nickname, owner.reachable));
             }
         }
-        // A reinstalled host has the same nickname as the dead peer that it replaces.
-        if candidates.values().any(|reachable| !reachable) {
-            candidates.retain(|_, reachable| !*reachable);
+
+        let mut reachable = BTreeSet::new();
+        for (id, _, is_reachable) in &known {
+            if *is_reachable {
+                reachable.insert(*id);
+            }
         }
-        let ids: Vec<_> = candidates.keys().map(PeerId::short).collect();
-        match candidates.pop_first() {
+
+        // A reinstalled host has the same nickname as the dead peer that it replaces.
+        let is_dead_namesake =
+            |id: &PeerId, nickname: &str| nickname == name && !reachable.contains(id);
+        if known
+            .iter()
+            .any(|(id, nickname, _)| is_dead_namesake(id, nickname))
+        {
+            known.retain(|(id, nickname, _)| nickname != name || !reachable.contains(id));
+        }
+
+        let ids: Vec<_> = known.iter().map(|(id, ..)| id.to_string()).collect();
+        let objects = ids
+            .iter()
+            .zip(&known)
+            .map(|(id, (_, nickname, _))| (id.as_str(), nickname.as_str()));
+        let found = lookup::resolve(name, objects)
+            .map_err(|error| ControlError::Refused(error.to_string()))?;
+
+        match found.and_then(|id| id.parse::<PeerId>().ok()) {
             None => refuse(format!(
                 "no such peer: {name}; run `weave status ipam` to list the peers that own addresses"
             )),
-            Some(_) if ids.len() > 1 => {
-                let ids = ids.join(", ");
-                refuse(format!("{name} is ambiguous: specify one of {ids}"))
-            }
-            Some((peer, _)) if peer == self.mesh.id() => refuse(format!(
+            Some(peer) if peer == self.mesh.id() => refuse(format!(
                 "cannot remove {name}: it is this host; run `weave reset` to transfer its addresses"
             )),
-            Some((_, true)) => refuse(format!(
+            Some(peer) if reachable.contains(&peer) => refuse(format!(
                 "cannot remove {name}: it is still reachable; stop it first, or run `weave reset` on it"
             )),
-            Some((peer, false)) => Ok(peer),
+            Some(peer) => Ok(peer),
         }
     }
 

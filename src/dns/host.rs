@@ -30,19 +30,22 @@ pub(super) fn interfaces() -> Interfaces {
 ///
 /// # Errors
 /// Fails if no Docker bridge has an IPv4 address.
-pub fn bridge_address() -> Result<IpAddr, String> {
+pub(super) fn bridge_address() -> Result<IpAddr, String> {
     let addresses = addresses();
     let of = |bridge: &&str| {
         let mut its = addresses.iter().filter(|a| a.interface == *bridge);
         its.find(|a| a.net.addr().is_ipv4()).map(|a| a.net.addr())
     };
     let found = DOCKER_BRIDGES.iter().find_map(of);
-    found.ok_or_else(|| {
-        format!(
-            "neither {} has an IPv4 address",
-            DOCKER_BRIDGES.join(" nor ")
-        )
-    })
+    found.ok_or_else(no_bridge_reason)
+}
+
+/// Returns the reason that weaveDNS reports while no Docker bridge has an address.
+pub fn no_bridge_reason() -> String {
+    format!(
+        "neither {} has an IPv4 address",
+        DOCKER_BRIDGES.join(" nor ")
+    )
 }
 
 #[cfg(test)]

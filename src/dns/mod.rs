@@ -34,7 +34,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use self::acl::Client;
 use self::answer::Zone;
 use self::counters::Counters;
-pub use self::host::bridge_address;
+pub use self::host::no_bridge_reason;
 use self::local::{AddedName, Local};
 pub use self::local::{LocalChanges, LocalContainer};
 pub use self::record::Binding;
@@ -42,6 +42,7 @@ use self::server::Server;
 pub use self::status::{AnswerTimes, DnsCounters, DnsEntry, DnsStatus};
 use self::table::{Table, tree_key};
 use self::upstream::Upstreams;
+use crate::common::lookup::Ambiguous;
 use crate::common::store::{Store, StoreError};
 use crate::common::task::run_blocking;
 use crate::common::types::{DnsName, PeerId};
@@ -132,6 +133,9 @@ pub enum DnsError {
     /// No running local container matches.
     #[error("no container {0} is running on this host")]
     UnknownContainer(String),
+    /// Several running containers match.
+    #[error(transparent)]
+    Ambiguous(#[from] Ambiguous),
     /// The container has no address on our networks.
     #[error("container {0} is not attached to a Weave network: specify its addresses")]
     NoAddress(String),

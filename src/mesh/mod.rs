@@ -45,6 +45,7 @@ pub use self::events::MeshEvents;
 pub use self::handle::Mesh;
 pub use self::router::SendError;
 pub use self::state::PublishError;
+use crate::common::nicknames::Nicknames;
 use crate::common::types::PeerId;
 pub use crate::mesh::session::credentials::TunnelKeys;
 pub use crate::mesh::session::membership::{Member, Membership, Proof, Removed, Swarm, SwarmNode};
@@ -289,6 +290,13 @@ pub struct MeshStatus {
     /// Problems that need an operator's attention, such as duplicate identities, rejected passwords
     /// and targets that do not resolve.
     pub warnings: Vec<String>,
+}
+
+impl MeshStatus {
+    /// Returns the nicknames of all peers.
+    pub(crate) fn nicknames(&self) -> Nicknames {
+        Nicknames::new(self.peers.iter().map(|p| (p.id, p.nickname.as_str())))
+    }
 }
 
 /// Outcome of dialling a target address, ordered from the most to the least conclusive.

@@ -5,15 +5,13 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 
+use crate::common::lookup::short_id;
 use crate::docker::engine::{
     Engine, EngineError, IpamConfig, Network, NetworkContainer, found, parse_address,
 };
 use crate::docker::mirror::{Container, Containers, Swarm};
 use crate::ipam::pools::NAME_OPTION;
 use crate::ipam::{AddressSpace, InUse, Pool, SwarmUsage};
-
-/// Length of a short container ID, as shown by `docker ps`.
-const SHORT_ID_LEN: usize = 12;
 
 /// The names of Docker's own IPAM drivers.
 const BUILT_IN_IPAM: [&str; 3] = ["", "default", "null"];
@@ -172,14 +170,10 @@ fn with_subnet(network: &Network, address: IpAddr) -> Option<(IpNet, IpAddr)> {
 /// Returns the names under which an operator may have allocated an address for the container.
 fn container_names(container: &Container) -> impl Iterator<Item = String> {
     let Container { id, name, .. } = container;
-    [
-        id.as_str(),
-        id.get(..SHORT_ID_LEN).unwrap_or(id),
-        name.as_str(),
-    ]
-    .into_iter()
-    .filter(|name| !name.is_empty())
-    .map(str::to_owned)
+    [id.as_str(), short_id(id), name.as_str()]
+        .into_iter()
+        .filter(|name| !name.is_empty())
+        .map(str::to_owned)
 }
 
 /// Returns the pool that corresponds to one subnet of a network.

@@ -7,12 +7,12 @@ use std::time::Instant;
 use tokio::sync::Mutex;
 
 use super::cache::StatusCache;
-use super::nicknames::Nicknames;
 use super::render::Section;
 use super::report::{Capability, NetworkReport, Report, ScopeReport, SegmentReport, no_password};
 use super::source::ReportSource;
 use super::{transports, vip_conflicts};
 use crate::attach::{AttachmentReport, Attachments};
+use crate::common::nicknames::Nicknames;
 use crate::common::task::run_blocking;
 use crate::common::types::{EndpointId, NetworkId};
 use crate::common::warnings::{Warning, Warnings};
@@ -22,7 +22,7 @@ use crate::dns::Dns;
 use crate::docker::mirror::Mirror;
 use crate::ipam::Ipam;
 use crate::linux::link::LinkTraffic;
-use crate::mesh::{Kind, Mesh};
+use crate::mesh::{Kind, Mesh, MeshStatus};
 use crate::network::{MulticastStatus, NetworkStatus, Networks, RouteStatus};
 use crate::plugin::scope::ScopeSelector;
 use crate::plugin::sockets::Sockets;
@@ -103,7 +103,8 @@ impl ReportSource for Collector {
         let datapath_sections = [Connections, Peers, Networks, Tunnel, Plugin];
         let needs_datapath = wanted(&datapath_sections);
         let needs_networks = needs_datapath || wanted(&[Endpoints, Policy, Flows]);
-        let needs_mesh = needs_datapath || wanted(&[Targets, Services, Dns, Policy]);
+        let needs_mesh =
+            needs_datapath || wanted(&[Targets, Services, Dns, Policy, Endpoints, Ipam]);
         let mesh = needs_mesh.then(|| self.mesh.status());
         let network = needs_networks.then(|| self.networks.status());
         let ipam = wanted(&[Ipam]).then(|| self.ipam.status().ok());
@@ -117,7 +118,7 @@ impl ReportSource for Collector {
         );
         let mut network = network.unwrap_or_default();
         let services = services.unwrap_or_default();
-        let names = Nicknames::of(mesh.as_ref());
+        let names = mesh.as_ref().map(MeshStatus::nicknames).unwrap_or_default();
         let mut transports = std::mem::take(&mut network.routes);
         for transport in &mut transports {
             transport.nickname = names.get(transport.peer);
@@ -153,7 +154,11 @@ impl ReportSource for Collector {
                 vni: Some(segment.vni),
                 mtu: Some(segment.mtu),
                 networks: networks.collect(),
-                peers: segment.peers.iter().map(|peer| names.get(*peer)).collect(),
+                peers: segment
+                    .peers
+                    .iter()
+                    .map(|peer| names.unique(*peer))
+                    .collect(),
                 remote_endpoints: remote.copied().unwrap_or(0),
                 vxlan: datapath.vxlan.get(&segment.segment.tag()).copied(),
             }
@@ -169,7 +174,7 @@ impl ReportSource for Collector {
                 hosts: status
                     .peers
                     .iter()
-                    .map(|peer| (*peer, names.get(*peer)))
+                    .map(|peer| (*peer, names.unique(*peer)))
                     .collect(),
             });
         let policy = self.policy.status(views.collect());
@@ -190,11 +195,16 @@ impl ReportSource for Collector {
         if wanted(&[Endpoints]) {
             endpoints.extend(run_blocking(|| self.networks.remote_endpoints()));
         }
+        for endpoint in &mut endpoints {
+            if names.is_shared(&endpoint.host) {
+                endpoint.host = names.unique(endpoint.peer.unwrap_or(self.mesh.id()));
+            }
+        }
         let mut services = services.services;
         for service in &mut services {
             service.network_name = networks.get(&service.network).cloned();
             for task in &mut service.backends {
-                task.host = names.get(task.peer);
+                task.host = names.unique(task.peer);
             }
         }
         let dns = self.dns.as_ref().map(|dns| {

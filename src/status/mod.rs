@@ -5,7 +5,6 @@ mod cache;
 mod collector;
 pub mod http;
 mod metrics;
-pub(crate) mod nicknames;
 pub mod render;
 pub mod report;
 pub(crate) mod serve;

@@ -7,10 +7,11 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use crate::attach::AttachmentReport;
+use crate::common::nicknames::Nicknames;
 use crate::common::types::{NetworkId, SegmentId, Vni};
 use crate::common::warnings::Warning;
 use crate::config::{EffectiveSetting, Rejected, Scope};
-use crate::dns::DnsStatus;
+use crate::dns::{DnsStatus, no_bridge_reason};
 use crate::ipam::{IpamState, IpamStatus};
 use crate::linux::link::LinkTraffic;
 use crate::mesh::{ConnectionState, ConnectionStatus, MeshStatus};
@@ -165,6 +166,18 @@ impl Report {
         segment.map_or_else(|| id.to_string(), SegmentReport::name)
     }
 
+    /// Returns the nicknames of the mesh's peers and of the owners of IP ranges.
+    pub(crate) fn nicknames(&self) -> Nicknames {
+        let peers = self.mesh.iter().flat_map(|mesh| &mesh.peers);
+        let peers = peers.map(|peer| (peer.id, peer.nickname.as_str()));
+
+        let spaces = self.ipam.iter().flat_map(|ipam| &ipam.spaces);
+        let owners = spaces.flat_map(|space| &space.peers);
+        let owners = owners.map(|owner| (owner.peer, owner.nickname.as_str()));
+
+        Nicknames::new(owners.chain(peers))
+    }
+
     /// Returns the number of endpoints on other hosts, summed over all segments.
     pub fn remote_endpoints(&self) -> usize {
         self.segments.iter().map(|s| s.remote_endpoints).sum()
@@ -187,9 +200,16 @@ impl Report {
         if let Some(dns) = &self.dns
             && let Err(reason) = &dns.listening
         {
+            // `nmcli networking off` removes the addresses, and only dockerd's start restores them.
+            let remedy = if *reason == no_bridge_reason() {
+                "restart dockerd to restore the addresses of its bridges; if it runs with \
+                 --bridge=none, set WEAVE_DNS_LISTEN_ADDRESS instead"
+            } else {
+                "free the address or set WEAVE_DNS_LISTEN_ADDRESS; the daemon keeps retrying"
+            };
             all.push(Warning::new(
                 format!("weaveDNS is not listening: {reason}"),
-                "free the address or set WEAVE_DNS_LISTEN_ADDRESS; the daemon keeps retrying",
+                remedy,
             ));
         }
         for listener in self.proxy.iter().flat_map(|proxy| &proxy.listeners) {
@@ -276,6 +296,19 @@ fn ipam_problems(ipam: &IpamStatus) -> Vec<Warning> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_bridge_without_an_address_needs_a_restart_of_dockerd() {
+        let mut report = examples::report();
+        report.dns.as_mut().unwrap().listening = Err(no_bridge_reason());
+
+        let problems = report.problems();
+        assert!(
+            problems
+                .iter()
+                .any(|p| p.remedy.contains("restart dockerd"))
+        );
+    }
 
     #[test]
     fn isolated_host_gets_a_warning() {

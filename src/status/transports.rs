@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::nicknames::Nicknames;
+use crate::common::nicknames::Nicknames;
 use crate::common::task::blocking;
 use crate::datapath::{HostDatapath, mtu};
 use crate::network::{RouteStatus, Transport};
@@ -20,7 +20,7 @@ pub(super) async fn tunnel(datapath: &HostDatapath, names: &Nicknames) -> Option
     for peer in &mut status.peers {
         peer.nickname = names.get(peer.peer);
         let via = peer.via.take().and_then(|id| id.parse().ok());
-        peer.via = via.map(|id| names.get(id));
+        peer.via = via.map(|id| names.unique(id));
     }
     Some(status)
 }

@@ -8,10 +8,8 @@ use serde::{Deserialize, Serialize};
 
 use super::record::{Binding, Registration};
 use super::{DnsError, NameRequest, within};
+use crate::common::lookup::{self, short_id};
 use crate::common::types::{DnsName, SegmentId};
-
-/// Length of a short container ID, as shown by `docker ps`.
-const SHORT_ID_LEN: usize = 12;
 
 /// Maximum length of an added name in bytes. The name has to fit in a record key.
 pub(super) const MAX_ADDED_NAME_LEN: usize = 230;
@@ -191,7 +189,7 @@ impl Local {
             container: Some(container.name.clone()),
             bindings: container.bindings.clone(),
         };
-        let own = (!own.bindings.is_empty()).then(|| (short(id).to_owned(), own));
+        let own = (!own.bindings.is_empty()).then(|| (short_id(id).to_owned(), own));
         let added = self
             .added
             .iter()
@@ -212,7 +210,7 @@ impl Local {
             container: container.map(|container| container.name.clone()),
             bindings: entry.bindings(container),
         };
-        let origin = format!("{}+{}", short(id.unwrap_or_default()), entry.name);
+        let origin = format!("{}+{}", short_id(id.unwrap_or_default()), entry.name);
         Some((origin, registration))
     }
 
@@ -221,15 +219,13 @@ impl Local {
         let Some(wanted) = container else {
             return Ok(None);
         };
-        let mut fitting = self.containers.iter().filter(|(id, container)| {
-            container.name == wanted || (wanted.len() >= 4 && id.starts_with(wanted))
-        });
-        let found = fitting
-            .next()
-            .map(|(id, container)| (id.as_str(), container.as_ref()));
-        found
-            .map(Some)
-            .ok_or_else(|| DnsError::UnknownContainer(wanted.to_owned()))
+
+        let running = self.containers.iter();
+        let running = running.map(|(id, container)| (id.as_str(), container.name.as_str()));
+        match lookup::resolve(wanted, running)? {
+            Some(id) => Ok(Some((id, self.containers[id].as_ref()))),
+            None => Err(DnsError::UnknownContainer(wanted.to_owned())),
+        }
     }
 }
 
@@ -272,10 +268,6 @@ fn of_container(domain: &DnsName, container: &LocalContainer) -> Result<DnsName,
         got: container.name.clone(),
     };
     within(domain, &container.name.parse().map_err(outside)?)
-}
-
-fn short(id: &str) -> &str {
-    id.get(..SHORT_ID_LEN).unwrap_or(id)
 }
 
 #[cfg(test)]

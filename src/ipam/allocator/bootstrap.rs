@@ -326,10 +326,16 @@ fn log_bootstrap(cx: &Context) {
 }
 
 fn slot_of_seed(cx: &Context, names: &[String]) -> Option<u16> {
-    let (nickname, id) = (&cx.config().nickname, cx.config().me.to_string());
-    let slot = names
+    // The ID takes precedence, because another founder may have the same nickname.
+    let config = cx.config();
+    let own_names = [
+        config.me.to_string(),
+        config.me.short(),
+        config.nickname.clone(),
+    ];
+    let slot = own_names
         .iter()
-        .position(|name| name == nickname || *name == id);
+        .find_map(|own| names.iter().position(|name| name == own));
     slot.map(|slot| slot as u16)
 }
 

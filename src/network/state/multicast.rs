@@ -10,6 +10,7 @@ use super::neighbours::MIN_HOSTS;
 use super::remote::Address;
 use super::{NetworkState, Peer, parse_segment_id};
 use crate::common::forwarding::{Groups, Via};
+use crate::common::nicknames::Nicknames;
 use crate::common::types::{Mac, PeerId, SegmentId};
 use crate::datapath::port_name;
 use crate::mesh::Key;
@@ -152,11 +153,20 @@ impl NetworkState {
         let remote = self.remote.get(name).into_iter().flat_map(|r| r.peers());
         let remote = remote.filter_map(|id| {
             let peer = self.peers.get(&id)?;
-            Some((&peer.segments.get(name)?.host, peer.groups(name)))
+            Some((
+                id,
+                peer.segments.get(name)?.host.as_str(),
+                peer.groups(name),
+            ))
         });
+        let mut hosts: Vec<_> = remote.collect();
+        hosts.push((self.config.id, self.config.nickname.as_str(), own));
+        let names = Nicknames::new(hosts.iter().map(|(id, nickname, _)| (*id, *nickname)));
+
         let mut listeners = BTreeMap::<IpAddr, BTreeSet<String>>::new();
         let mut flooded_hosts = Vec::new();
-        for (host, groups) in remote.chain([(&self.config.nickname, own)]) {
+        for (id, _, groups) in hosts {
+            let host = names.unique(id);
             match groups {
                 Ok(groups) => {
                     for group in groups {
@@ -164,7 +174,7 @@ impl NetworkState {
                     }
                 }
                 Err(reason) => flooded_hosts.push(FloodedHost {
-                    host: host.clone(),
+                    host,
                     reason: reason.to_owned(),
                 }),
             }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 use crate::attach::{Attached, AttachedEndpoints};
+use crate::common::lookup::short_id;
 use crate::common::types::{DnsName, SegmentId};
 use crate::dns::{Binding, Dns, LocalChanges, LocalContainer};
 use crate::docker::mirror::{
@@ -211,7 +212,7 @@ impl Names {
                 .into_iter()
                 .flatten()
                 // Docker adds the short container ID as an alias.
-                .filter(|alias| !id.starts_with(*alias));
+                .filter(|alias| alias.as_str() != short_id(id));
             names.extend(aliases.filter_map(|alias| qualify(alias, &self.domain)));
             let binding = binding(segment, attachment.addresses(), names);
             local.bindings.extend(binding);

@@ -53,7 +53,7 @@ fn answer_queries(names: &mut Names) {
             container.detail = Some(Detail {
                 hostname: "foo.weave.local".to_owned(),
                 aliases: [
-                    aliases("e1", &["c1c1", "Store", "x.weave.local"]),
+                    aliases("e1", &["c1c1c1", "c1", "Store", "x.weave.local"]),
                     aliases("e9", &["other"]),
                 ]
                 .into(),
@@ -97,7 +97,7 @@ fn name_hostname_and_aliases_are_bound_on_our_networks() {
     let [binding] = &known["c1c1c1"].bindings[..] else {
         panic!("{known:?}");
     };
-    let expected = ["foo", "shop", "store", "x"].map(|n| format!("{n}.weave.local"));
+    let expected = ["c1", "foo", "shop", "store", "x"].map(|n| format!("{n}.weave.local"));
     assert_eq!(shown(binding), expected);
     assert_eq!(binding.addresses.len(), 2);
     assert!(known["d2d2d2"].bindings.is_empty());

@@ -10,6 +10,7 @@ use crate::status::Report;
 pub(super) fn connections(report: &Report, text: &mut Text) {
     let Some(mesh) = &report.mesh else { return };
     text.headers("DIR  ADDRESS  STATE  PEER  TRANSPORT  MTU  RTT  INFO");
+    let names = mesh.nicknames();
     for connection in &mesh.connections {
         let transport = connection.peer.and_then(|peer| transport(report, peer));
         let direction = if connection.outbound { "->" } else { "<-" };
@@ -17,7 +18,12 @@ pub(super) fn connections(report: &Report, text: &mut Text) {
             cell(direction),
             cell(connection.address),
             state_cell(connection.state.to_string(), state(connection.state)),
-            cell(connection.nickname.as_deref().unwrap_or("-")),
+            match (connection.peer, &connection.nickname) {
+                (Some(peer), Some(nickname)) if names.is_shared(nickname) => {
+                    cell(names.unique(peer))
+                }
+                (_, nickname) => cell(nickname.as_deref().unwrap_or("-")),
+            },
             optional(transport.map(|t| t.route.transport)),
             optional(transport.and_then(|t| t.mtu)),
             optional(connection.rtt.map(duration)),
@@ -26,13 +32,13 @@ pub(super) fn connections(report: &Report, text: &mut Text) {
     }
     for peer in without_session(mesh) {
         let transport = transport(report, peer.id);
-        let mut info = vec![format!("reachable {}", reached(mesh, peer).0)];
+        let mut info = vec![format!("reachable {}", reached(mesh, &names, peer).0)];
         info.extend(transport.map(|t| t.route.reason.clone()));
         text.add_row([
             cell(""),
             optional(peer.addresses.first()),
             state_cell("reached", State::Good),
-            cell(&peer.nickname),
+            cell(names.unique(peer.id)),
             optional(transport.map(|t| t.route.transport)),
             optional(transport.and_then(|t| t.mtu)),
             cell("-"),

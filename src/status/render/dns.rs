@@ -1,7 +1,5 @@
 //! `weave status dns`: the weaveDNS listener, query statistics and entries.
 
-use std::collections::BTreeMap;
-
 use super::text::{Text, cell, counts, list, yes_or_no};
 use crate::status::Report;
 
@@ -34,9 +32,7 @@ pub(super) fn dns(report: &Report, text: &mut Text) {
     }
     text.add_line(format!("tombstones: {}", dns.tombstones));
     text.headers("NAME  ADDRESS  CONTAINER  SEGMENT  HOST  REACHABLE");
-    let peers = report.mesh.iter().flat_map(|mesh| &mesh.peers);
-    let named = peers.filter(|peer| !peer.nickname.is_empty());
-    let nicknames: BTreeMap<_, _> = named.map(|peer| (peer.id, &peer.nickname)).collect();
+    let names = report.nicknames();
     for entry in &dns.entries {
         text.add_row([
             cell(&entry.name),
@@ -48,10 +44,7 @@ pub(super) fn dns(report: &Report, text: &mut Text) {
                     .as_ref()
                     .map_or("all", |segment| segment.as_str()),
             ),
-            match nicknames.get(&entry.peer) {
-                Some(nickname) => cell(nickname),
-                None => cell(entry.peer.short()),
-            },
+            cell(names.unique(entry.peer)),
             yes_or_no(entry.reachable),
         ]);
     }

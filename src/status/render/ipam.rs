@@ -16,12 +16,13 @@ pub(super) fn ipam(report: &Report, text: &mut Text) {
         return;
     }
     text.headers("SUBNET  PEER  ADDRESSES  SHARE  IN USE  REACHABLE");
+    let names = report.nicknames();
     let percent = |thousandths: u32| format!("{}.{} %", thousandths / 10, thousandths % 10);
     for space in &ipam.spaces {
         for share in &space.peers {
             text.add_row([
                 cell(space.subnet),
-                cell(&share.nickname),
+                cell(names.unique(share.peer)),
                 cell(share.addresses),
                 cell(percent(share.share)),
                 cell(share.active),

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt::Display;
 
 use super::text::{State, Text, cell, counts, list, optional, state_cell};
+use crate::common::nicknames::Nicknames;
 use crate::common::types::PeerId;
 use crate::mesh::{MeshStatus, PeerStatus};
 use crate::network::RouteStatus;
@@ -58,9 +59,10 @@ pub(super) fn overview(
 pub(super) fn peers(report: &Report, text: &mut Text) {
     let Some(mesh) = &report.mesh else { return };
     text.headers("PEER  ID  REACHABLE  TRANSPORT  MTU  LINKS  VERSION  ADDRESSES");
+    let names = mesh.nicknames();
     for peer in &mesh.peers {
         let transport = transport(report, peer.id);
-        let (reached, state) = reached(mesh, peer);
+        let (reached, state) = reached(mesh, &names, peer);
         text.add_row([
             cell(&peer.nickname),
             cell(peer.id.short()),
@@ -74,15 +76,11 @@ pub(super) fn peers(report: &Report, text: &mut Text) {
     }
 }
 
-pub(super) fn reached(mesh: &MeshStatus, peer: &PeerStatus) -> (String, State) {
-    let via = |via: PeerId| {
-        let hop = mesh.peers.iter().find(|p| p.id == via);
-        hop.map_or_else(|| via.short(), |p| p.nickname.clone())
-    };
+pub(super) fn reached(mesh: &MeshStatus, names: &Nicknames, peer: &PeerStatus) -> (String, State) {
     match peer.via {
         _ if peer.id == mesh.id => ("this host".to_owned(), State::Good),
         Some(hop) if peer.reachable && hop == peer.id => ("directly".to_owned(), State::Good),
-        Some(hop) if peer.reachable => (format!("via {}", via(hop)), State::Good),
+        Some(hop) if peer.reachable => (format!("via {}", names.unique(hop)), State::Good),
         _ => ("no".to_owned(), State::Bad),
     }
 }

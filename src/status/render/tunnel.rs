@@ -30,14 +30,20 @@ pub(super) fn tunnel(report: &Report, text: &mut Text) {
         text.add_line(format!("dropped (congestion control): {count}"));
     }
     text.headers("PEER  PATH  TO  RTT  MTU  CIPHER  KEY AGE  SENT  RECEIVED  RELAYED  DROPPED");
+    let names = report.nicknames();
     for peer in &tunnel.peers {
         let state = match peer.path.as_str() {
             "down" => State::Bad,
             _ => State::Good,
         };
         let age = peer.key_age_seconds.map(Duration::from_secs);
+        let name = if names.is_shared(&peer.nickname) {
+            names.unique(peer.peer)
+        } else {
+            peer.nickname.clone()
+        };
         text.add_row([
-            cell(&peer.nickname),
+            cell(name),
             state_cell(&peer.path, state),
             cell(to(peer)),
             optional(rtt(report, peer).map(duration)),
