@@ -91,7 +91,7 @@ impl Store {
             .map_err(|source| StoreError::Malformed { path, source })
     }
 
-    /// Loads a document that can be rebuilt. If it is unreadable, logs that and returns the default.
+    /// Loads a document that can be rebuilt. An unreadable one is logged and counts as empty.
     pub fn load_or_default<T: DeserializeOwned + Default>(&self, name: &str) -> T {
         match self.load(name) {
             Ok(document) => document.unwrap_or_default(),

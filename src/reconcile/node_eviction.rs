@@ -71,7 +71,7 @@ pub(super) async fn retire_nodes(context: Arc<Context>) {
                     Err(error) => tracing::debug!(%error, %peer, "failed to evict a removed node"),
                 },
                 Action::Forget(address) => {
-                    tracing::debug!(%address, "not evicting a removed node: it is running or unknown");
+                    tracing::debug!(%address, "removed node is running or unknown; not evicting");
                     nodes.forget_removed(address);
                 }
             }
