@@ -1,6 +1,7 @@
 //! `weave reset`: transfers this host's IP ranges to another peer, and removes the plugin and all
 //! of its state.
 
+use std::io::ErrorKind;
 use std::path::Path;
 use std::time::Duration;
 use std::{fs, io};
@@ -12,7 +13,7 @@ use super::docker_host::DockerHost;
 use super::error::CommandError;
 use super::{advice, containers, install, terminal};
 use crate::attach::AttachCommand;
-use crate::config::Paths;
+use crate::config::{DEDICATED_PROXY_SOCKET, Paths};
 use crate::control::Command;
 use crate::datapath::NAMESPACE;
 use crate::docker::engine::Engine;
@@ -135,18 +136,24 @@ async fn remove_network(engine: &Engine, name: &str) {
 pub(super) fn remove_runtime_state(paths: &Paths) -> io::Result<()> {
     NetNs::forget(&paths.run(), NAMESPACE)?;
     tables::remove().map_err(io::Error::other)?;
+
+    if let Some(directory) = Path::new(DEDICATED_PROXY_SOCKET).parent() {
+        remove_directory(&paths.resolve(directory))?;
+    }
     remove_directory(&paths.run().join("weave"))
 }
 
-/// Removes a directory with its contents. Succeeds if it does not exist.
+/// Removes a directory with its contents. Succeeds if there is no such directory.
 pub(super) fn remove_directory(directory: &Path) -> io::Result<()> {
-    match fs::remove_dir_all(directory) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => {
-            let directory = directory.display();
-            Err(io::Error::other(format!(
-                "cannot remove {directory}: {error}"
-            )))
-        }
-        _ => Ok(()),
+    let Err(error) = fs::remove_dir_all(directory) else {
+        return Ok(());
+    };
+    if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) {
+        return Ok(());
     }
+
+    let directory = directory.display();
+    Err(io::Error::other(format!(
+        "cannot remove {directory}: {error}"
+    )))
 }

@@ -59,7 +59,7 @@ impl<'a> Snapshot<'a> {
             program,
             files: contents,
             has_default_network: found(engine.network(DEFAULT_NETWORK).await)?.is_some(),
-            has_namespace: NetNs::is_persistent(&paths.run(), NAMESPACE),
+            has_namespace: NetNs::open_persistent(&paths.run(), NAMESPACE)?.is_some(),
         })
     }
 

@@ -18,7 +18,7 @@ use crate::docker::engine::{Engine, Plugin, found};
 use crate::linux::netlink::Netlink;
 use crate::linux::netns::NetNs;
 
-/// Where the systemd service is installed, according to docs/proxy.md.
+/// Where the systemd service is installed, according to docs/install.md.
 const SERVICE_UNIT: &str = "/etc/systemd/system/weave.service";
 
 /// The reason to keep the state and the network devices.
@@ -149,21 +149,15 @@ fn is_weave_net(plugin: &Plugin) -> bool {
 
 /// Returns whether a container, or this host, is still attached to a bridge.
 fn has_endpoints(paths: &Paths) -> Result<bool, CommandError> {
-    let path = paths.run().join("netns").join(NAMESPACE);
     let failed = |error: &dyn std::error::Error| {
         CommandError::Failed(format!(
-            "cannot list the devices in {}: {error}",
-            path.display()
+            "cannot list the devices in the network namespace {NAMESPACE}: {error}"
         ))
     };
 
-    let namespace = match NetNs::open(&path) {
-        Ok(namespace) => namespace,
-        // The kernel reports `EINVAL` for a mount point that has lost its namespace.
-        Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::InvalidInput) => {
-            return Ok(false);
-        }
-        Err(error) => return Err(failed(&error)),
+    let namespace = NetNs::open_persistent(&paths.run(), NAMESPACE);
+    let Some(namespace) = namespace.map_err(|error| failed(&error))? else {
+        return Ok(false);
     };
 
     let mut netlink = Netlink::open(&namespace).map_err(|error| failed(&error))?;

@@ -245,11 +245,11 @@ impl Executor {
         }
 
         // A reinstalled host has the same nickname as the dead peer that it replaces.
-        let is_dead_namesake =
+        let is_dead_duplicate =
             |id: &PeerId, nickname: &str| nickname == name && !reachable.contains(id);
         if known
             .iter()
-            .any(|(id, nickname, _)| is_dead_namesake(id, nickname))
+            .any(|(id, nickname, _)| is_dead_duplicate(id, nickname))
         {
             known.retain(|(id, nickname, _)| nickname != name || !reachable.contains(id));
         }

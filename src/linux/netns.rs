@@ -75,7 +75,8 @@ impl NetNs {
     ) -> io::Result<()> {
         on_own_thread(|| {
             for (key, item) in sandboxes {
-                let file = find_sandbox(run_dir, key).and_then(|path| File::open(path).ok());
+                let path = find_mounted(sandbox_path(run_dir, key));
+                let file = path.and_then(|path| File::open(path).ok());
                 if file.is_some_and(|file| Self::from_file(file).enter().is_ok()) {
                     visit(key, item);
                 }
@@ -91,18 +92,22 @@ impl NetNs {
 
     /// Opens the namespace mounted at `<run_dir>/netns/<name>`, where `ip netns` lists it.
     ///
-    /// The mount may be where Docker runs, because the plugin makes it there. If there is none,
-    /// creates an anonymous namespace. Call [`keep`](Self::keep) to persist it.
+    /// If there is none, creates an anonymous namespace. Call [`keep`](Self::keep) to persist it.
     pub fn persistent(run_dir: &Path, name: &str) -> io::Result<Self> {
-        match find_mounted(persistent_path(run_dir, name)) {
-            Some(path) => Self::open(path).or_else(|_| Self::anonymous()),
-            None => Self::anonymous(),
+        match Self::open_persistent(run_dir, name) {
+            Ok(Some(namespace)) => Ok(namespace),
+            Ok(None) | Err(_) => Self::anonymous(),
         }
     }
 
-    /// Whether [`persistent`](Self::persistent) would find an existing namespace.
-    pub fn is_persistent(run_dir: &Path, name: &str) -> bool {
-        find_mounted(persistent_path(run_dir, name)).is_some()
+    /// Opens the namespace that [`keep`](Self::keep) has mounted, if there is one. The mount may be
+    /// in Docker's mount namespace, because the plugin makes it there.
+    ///
+    /// # Errors
+    /// Fails if the namespace exists but cannot be entered.
+    pub fn open_persistent(run_dir: &Path, name: &str) -> io::Result<Option<Self>> {
+        let path = find_mounted(persistent_path(run_dir, name));
+        path.map(Self::open).transpose()
     }
 
     /// Bind-mounts the namespace at `<run_dir>/netns/<name>`, and returns whether the mount was

@@ -6,11 +6,11 @@
 
 mod address_spec;
 mod device_worker;
+mod directory;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
 #[cfg(test)]
 mod golden;
-mod namesakes;
 mod networks;
 pub(crate) mod record;
 pub(crate) mod route;
@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 use thiserror::Error;
 
 pub use self::address_spec::AddressSpec;
-pub use self::namesakes::{Namesakes, NetworkRecord};
+pub use self::directory::{NetworkDirectory, NetworkRecord};
 pub use self::networks::{Networks, Stores};
 pub use self::record::Listeners;
 pub use self::route::{Policy, Route, Transport};

@@ -28,7 +28,7 @@ use super::state::{
 };
 use super::{
     AccessOptions, Attachment, EndpointSpec, EndpointStatus, EndpointsByNetwork, JoinedEndpoints,
-    Listeners, MulticastStatus, Namesakes, NetworkError, NetworkSpec, NetworkStatus, Ports,
+    Listeners, MulticastStatus, NetworkDirectory, NetworkError, NetworkSpec, NetworkStatus, Ports,
     PrunedPorts, Route, SharedPeers, Sharing,
 };
 use crate::common::store::{Store, StoreError};
@@ -112,7 +112,7 @@ pub struct Networks {
 struct Inner {
     state: Mutex<State>,
     devices: DeviceWorker,
-    namesakes: Namesakes,
+    directory: NetworkDirectory,
     /// State that survives a reboot.
     definitions: Document<Definitions>,
     /// This host's endpoints.
@@ -173,7 +173,7 @@ impl Networks {
             shared: watch::Sender::new(SharedPeers::new()),
             state: Mutex::new(State { core, mesh_events }),
             devices: DeviceWorker::start(Arc::clone(&datapath)),
-            namesakes: Namesakes::default(),
+            directory: NetworkDirectory::default(),
             definitions,
             attachments,
             saved_paths,
@@ -240,8 +240,8 @@ impl Networks {
     }
 
     /// Returns the local-scope networks of other hosts.
-    pub fn namesakes(&self) -> &Namesakes {
-        &self.inner.namesakes
+    pub fn directory(&self) -> &NetworkDirectory {
+        &self.inner.directory
     }
 
     /// Writes the networks to disk, including any that only the running containers' state had.

@@ -92,7 +92,7 @@ pub(crate) enum CallError {
         "network {network} is separate from the network of the same name on host {host}, because \
          its subnet is one that is assigned automatically; {remedy}"
     )]
-    Namesake {
+    SplitNetwork {
         /// The network's name.
         network: String,
         /// The nickname of the other host.

@@ -102,9 +102,9 @@ impl SharingResolver<'_> {
         let sharing = of_definition(&network, id, !candidates.is_empty());
 
         if matches!(sharing, Sharing::HostOnly(_))
-            && let Some(other) = self.networks.namesakes().find(&network.name, |_| true)
+            && let Some(other) = self.networks.directory().find(&network.name, |_| true)
         {
-            return Err(CallError::Namesake {
+            return Err(CallError::SplitNetwork {
                 remedy: self.remedy(&network),
                 network: network.name,
                 host: other.host,
@@ -150,7 +150,7 @@ impl SharingResolver<'_> {
         Ok(self.networks.create(spec).await?)
     }
 
-    /// Explains how to make `network` one with its namesakes, and how to keep them apart.
+    /// Explains how to make `network` one with the networks of its name, or keep them apart.
     ///
     /// The lines specify the subnets, because Compose 2.0 to 5.1 drops `ipam.options`
     /// (docker/compose#13785). They depend only on the name, so all hosts print the same ones.

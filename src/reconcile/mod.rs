@@ -15,7 +15,6 @@ mod dns_names;
 pub(crate) mod dns_reachability;
 mod endpoint_gc;
 mod lost_networks;
-mod namesakes;
 mod node_eviction;
 mod peers_file;
 mod policy_labels;
@@ -23,6 +22,7 @@ pub mod quorum;
 mod route_overlap;
 mod sandboxes;
 mod service_tasks;
+mod split_networks;
 mod swarm_allocation;
 mod swarm_nodes;
 mod sync;
@@ -98,7 +98,7 @@ pub fn start(context: Context, tasks: &mut JoinSet<()>) {
         ));
     }
     tasks.spawn(lost_networks::restore(shared()));
-    tasks.spawn(namesakes::watch(shared()));
+    tasks.spawn(split_networks::watch(shared()));
     tasks.spawn(policy_labels::warn_about_misplaced(shared()));
     tasks.spawn(route_overlap::watch_routes(shared()));
     let listens_at = settings.host.filter(|_| settings.peers.is_empty());

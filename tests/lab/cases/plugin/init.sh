@@ -55,5 +55,10 @@ echo '-- the devices are recreated when dockerd gets a new mount namespace'
 restart_dockerd_in_namespace 2 "$WORK/snap"
 wait_for 30 reaches_c2
 
+echo '-- the command sees that the devices are in use'
+assert_exit 0 'they have endpoints' weave 2 uninstall
+launch 2 >/dev/null
+wait_for 30 reaches_c2
+
 launch_down
 for number in 1 2 3; do on $number test ! -e /run/netns/weave; done

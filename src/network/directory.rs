@@ -41,11 +41,11 @@ impl NetworkRecord {
 
 /// The [`NetworkRecord`]s of other hosts. Clones share the same table.
 #[derive(Debug, Clone, Default)]
-pub struct Namesakes {
+pub struct NetworkDirectory {
     by_name: Arc<Mutex<BTreeMap<Bytes, BTreeMap<PeerId, NetworkRecord>>>>,
 }
 
-impl Namesakes {
+impl NetworkDirectory {
     /// Applies an event of a subscription to [`Kind::NETWORK`](crate::mesh::Kind::NETWORK).
     pub fn handle_mesh_event(&self, event: MeshEvent) {
         let MeshEvent::Record { owner, key, value } = event else {
@@ -102,19 +102,19 @@ mod tests {
 
     #[test]
     fn a_network_is_found_until_it_is_withdrawn() {
-        let namesakes = Namesakes::default();
+        let directory = NetworkDirectory::default();
         let event = |value| MeshEvent::Record {
             owner: PeerId::from_bytes([2; 16]),
             key: Key::new(Kind::NETWORK, "web".to_owned()),
             value,
         };
 
-        namesakes.handle_mesh_event(event(Some(record().encode())));
-        assert_eq!(namesakes.find("web", |_| true), Some(record()));
-        assert_eq!(namesakes.find("other", |_| true), None);
+        directory.handle_mesh_event(event(Some(record().encode())));
+        assert_eq!(directory.find("web", |_| true), Some(record()));
+        assert_eq!(directory.find("other", |_| true), None);
 
-        namesakes.handle_mesh_event(event(None));
-        assert!(namesakes.by_name.lock().is_empty());
+        directory.handle_mesh_event(event(None));
+        assert!(directory.by_name.lock().is_empty());
     }
 
     proptest! {

@@ -22,7 +22,7 @@ type LocalNetworks = BTreeMap<String, (Network, NetworkRecord)>;
 
 /// Keeps the records and the warning up to date, until shutdown.
 pub(super) async fn watch(context: Arc<Context>) {
-    let namesakes = context.networks.namesakes();
+    let directory = context.networks.directory();
     let mut docker = context.docker.networks.clone();
     let mut joined = context.networks.joined();
     let mut updates = context.mesh.subscribe_to(&[Kind::NETWORK]);
@@ -37,9 +37,9 @@ pub(super) async fn watch(context: Arc<Context>) {
                 let Some(event) = event else {
                     return;
                 };
-                namesakes.handle_mesh_event(event);
+                directory.handle_mesh_event(event);
                 while let Ok(event) = updates.try_recv() {
-                    namesakes.handle_mesh_event(event);
+                    directory.handle_mesh_event(event);
                 }
                 false
             }
@@ -106,11 +106,11 @@ fn publish_changes(context: &Context, previous: &LocalNetworks, current: &LocalN
     }
 }
 
-/// Returns a warning about the first network that is cut off from a namesake, if there is one.
+/// Returns a warning about the first network that is cut off from another of the same name.
 fn warning(context: &Context, local: &LocalNetworks) -> Option<Warning> {
-    let namesakes = context.networks.namesakes();
+    let directory = context.networks.directory();
     let mut cut_off = local.values().filter_map(|(network, own)| {
-        let other = namesakes.find(&network.name, |other| is_cut_off(own, other))?;
+        let other = directory.find(&network.name, |other| is_cut_off(own, other))?;
         Some((network, own, other))
     });
 
