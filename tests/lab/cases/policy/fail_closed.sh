@@ -26,10 +26,17 @@ run 2 friend web --ip 10.40.0.4
 assert_allowed 2 friend tcp 10.40.0.10 80
 assert_denied 2 heir tcp 10.40.0.10 80
 
-for restart in 'dockerd 1 restart' 'reboot 1'; do
-  lab $restart
-  assert_allowed 2 friend tcp 10.40.0.10 80
-done
+lab dockerd 1 restart
+assert_allowed 2 friend tcp 10.40.0.10 80
+
+# A real power cut has no such moment, but when a lab host is killed, the kernel removes the rules
+# of its namespaces a few milliseconds before their devices.
+on 2 pkill -STOP -x ping
+lab poweroff 1
+on 2 pkill -CONT -x ping
+lab poweron 1
+assert_allowed 2 friend tcp 10.40.0.10 80
+
 d 1 restart -t 0 db >/dev/null
 assert_allowed 2 friend tcp 10.40.0.10 80
 d 1 network disconnect web db
@@ -39,9 +46,12 @@ on 2 pkill -INT -x ping
 wait_for 5 grep -q 'packets transmitted' "$WORK/pings"
 assert_contains "$(tail -n 3 "$WORK/pings")" ' 0 received'
 
-# Another program deletes the table.
-on 1 ip netns exec weave nft delete table bridge weave-policy
-wait_for 15 has_policy_table 1
+# Another program deletes or flushes the table.
+has_rules() { on 1 ip netns exec weave nft list chain bridge weave-policy forward | matches vmap; }
+for verb in delete flush; do
+  on 1 ip netns exec weave nft $verb table bridge weave-policy
+  wait_for 5 has_rules
+done
 assert_denied 2 intruder tcp 10.40.0.10 80
 
 d 2 create --name made lab >/dev/null
