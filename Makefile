@@ -95,9 +95,10 @@ other-tests:
 clients:
 	@$(PART) 'build of the client with bollard' cargo build --quiet --locked --manifest-path $(BOLLARD)/Cargo.toml --target-dir $(BOLLARD)/target
 
-# The default engine, and the oldest one, which a few cases prefer.
+# The default engine, the oldest one, which a few cases prefer, and the real firewalld and ufw.
 engines:
 	@$(PART) 'download of the engines' sh -c 'for engine in $(or $(ENGINE),"" 20.10); do tests/lab/host/engines.sh "$$engine" || exit; done'
+	@$(PART) 'download of the firewalls' tests/lab/host/firewalls.sh
 
 # Prebuild the client only for a large run. A single case has time to build it.
 lab-test: $(if $(BUNDLE),,plugin) $(if $(TEST)$(filter core,$(CASES)),,clients engines) ## tests on real engines (ENGINE=28|26|20.10|native, TEST=part of a name, CASES=core|rest)
