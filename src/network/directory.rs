@@ -96,7 +96,7 @@ mod tests {
             "record/network",
             &record(),
             NetworkRecord::encode,
-            |bytes| NetworkRecord::decode(bytes),
+            NetworkRecord::decode,
         );
     }
 

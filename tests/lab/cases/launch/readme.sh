@@ -22,6 +22,8 @@ assert_eq "$(readme_follow 'Create networks on standalone hosts')" hello
 for number in 1 2; do clean_host $number; done
 launch_down
 
+# dockerd keeps calling a removed plugin, which would delay the swarm's names by most of a minute.
+for number in 1 2; do lab dockerd $number restart; done
 swarm_make 2
 assert_eq "$(readme_follow 'Use Weave Net in a swarm')" hello
 d 1 service rm shop >/dev/null
