@@ -22,7 +22,8 @@ TARGET = $(shell rustc -vV | sed -n 's/^host: //p')
 AS_SHIPPED := RUSTFLAGS="-C target-feature=+crt-static"
 
 # make would expand `$` in a password, and show it in the process list for the whole build.
-ifneq ($(findstring command line,$(origin SETTINGS) $(origin WEAVE_PASSWORD)),)
+DAEMON_SETTINGS := $(filter-out WEAVE_LAB_%,$(filter SETTINGS EXTRA_ARGS WEAVE_% IPALLOC_%,$(.VARIABLES)))
+ifneq ($(findstring command line,$(foreach name,$(DAEMON_SETTINGS),$(origin $(name)))),)
 $(error make takes no settings. After `make install`, run: WEAVE_PASSWORD='...' weave launch PEER...)
 endif
 
@@ -54,6 +55,7 @@ plugin: ## build the static binary and the bundle in plugin/ (PROFILE=quick skip
 install: root $(if $(BINARY),,deps) plugin ## build and install the weave command with its manual
 	install -D -m 755 plugin/rootfs/weave /usr/local/bin/weave
 	/usr/local/bin/weave manual /usr/local/share
+	@[[ -z $${WEAVE_PASSWORD:-} ]] || echo "make has ignored WEAVE_PASSWORD, and has started nothing."
 	@echo "To start Weave Net, run: WEAVE_PASSWORD='...' weave launch PEER..."
 	@echo "To upgrade a running plugin, run: weave launch"
 

@@ -73,6 +73,9 @@ swarm=$(timeout 60 docker info -f '{{.Swarm.LocalNodeState}}' 2>/dev/null) || sk
 for name in "${containers[@]}"; do
   ! docker container inspect "$name" >/dev/null 2>&1 || skip "a container is named $name"
 done
+for name in "${images[@]}"; do
+  ! docker image inspect "$name" >/dev/null 2>&1 || skip "an image is named $name"
+done
 
 before=$(docker_state)
 had_gateway_bridge=$(docker network ls -q -f 'name=^docker_gwbridge$')

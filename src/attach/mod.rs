@@ -399,7 +399,10 @@ impl Shared {
             network.map(|network| network.name.clone())
         };
         let segment = self.deps.networks.segment_for_attachments(*given);
-        match wrong_subnet::find(spec, &segment, self.deps.default_subnet, status, name) {
+        let remote = self.deps.networks.directory().overlapping(given);
+        let mistake = wrong_subnet::find(spec, &segment, self.deps.default_subnet, status, name)
+            .or_else(|| wrong_subnet::find_remote(given.trunc(), &segment, status, &remote));
+        match mistake {
             None => Ok(()),
             Some(mistake) => Err(refused(mistake)),
         }

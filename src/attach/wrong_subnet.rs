@@ -4,7 +4,7 @@
 use ipnet::IpNet;
 
 use crate::common::types::{NetworkId, SegmentId};
-use crate::network::{AddressSpec, NetworkStatus, SegmentStatus};
+use crate::network::{AddressSpec, NetworkRecord, NetworkStatus, SegmentStatus};
 
 /// Returns an error message if `spec` lies inside a Docker network but would not be on its segment.
 /// `wanted` is the segment that it would join.
@@ -20,8 +20,7 @@ pub(super) fn find(
     let (AddressSpec::Exact(given) | AddressSpec::Subnet(given)) = *spec else {
         return None;
     };
-    let is_there = status.segments.iter().any(|s| s.segment == *wanted);
-    if is_there || status.elsewhere.contains(wanted) {
+    if exists(wanted, status) {
         return None;
     }
     // Only Docker's networks have names.
@@ -46,6 +45,33 @@ pub(super) fn find(
         "no network has the subnet {subnet}, but it overlaps network {network}: did you mean \
          {proposal}?"
     ))
+}
+
+/// Returns an error message if `subnet` is that of a network that spans other hosts, but would not
+/// be on its segment. `remote` holds the networks of other hosts, with their names.
+pub(super) fn find_remote(
+    subnet: IpNet,
+    wanted: &SegmentId,
+    status: &NetworkStatus,
+    remote: &[(String, NetworkRecord)],
+) -> Option<String> {
+    if exists(wanted, status) {
+        return None;
+    }
+
+    let (name, record) = remote.iter().find(|(_, record)| {
+        let is_other_segment = record.segment != *wanted && !record.segment.is_host_only();
+        is_other_segment && record.subnets.contains(&subnet)
+    })?;
+    Some(format!(
+        "subnet {subnet} belongs to network {name} on host {}: create that network on this host \
+         first",
+        record.host
+    ))
+}
+
+fn exists(segment: &SegmentId, status: &NetworkStatus) -> bool {
+    status.segments.iter().any(|s| s.segment == *segment) || status.elsewhere.contains(segment)
 }
 
 #[cfg(test)]

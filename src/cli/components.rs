@@ -7,7 +7,7 @@ use tokio::time::{Instant, sleep};
 
 use super::client::Client;
 use super::error::CommandError;
-use crate::daemon::DATAPATH_WARNING_PREFIX;
+use crate::datapath;
 use crate::dns::{self, DnsStatus};
 use crate::docker::engine::Engine;
 use crate::ipam::pools::DEFAULT_NETWORK;
@@ -153,7 +153,7 @@ impl Components<'_> {
 
 fn datapath_failure(report: &Report) -> Option<Failure> {
     report.warnings.iter().find_map(|warning| {
-        let cause = warning.message.strip_prefix(DATAPATH_WARNING_PREFIX)?;
+        let cause = warning.message.strip_prefix(datapath::WARNING_PREFIX)?;
         let remedy = &warning.remedy;
         Some(Failure::new("datapath", cause, remedy, Duration::ZERO))
     })

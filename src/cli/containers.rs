@@ -1,15 +1,37 @@
-//! Names the containers that depend on the daemon, for commands that stop it or run without it.
+//! Looks up containers in Docker, for commands that need more than the daemon knows.
 
 use std::collections::BTreeSet;
 
 use super::client::Client;
+use super::docker_host::DockerHost;
 use super::install;
+use crate::common::lookup;
 use crate::config::Paths;
 use crate::datapath::NAMESPACE;
 use crate::docker::engine::{Engine, EngineError};
 use crate::network::HOST;
 use crate::reconcile::connectivity::is_own;
 use crate::status::render::Section;
+
+/// Replaces each container name that looks like an ID prefix with that container's ID.
+///
+/// The daemon knows only the containers that are running on our networks, and would take the name of
+/// any other for a prefix. If Docker does not respond, the daemon's choice is the best there is.
+pub(super) async fn replace_names_with_ids(
+    references: &mut [String],
+    paths: &Paths,
+    client: &Client,
+) {
+    for reference in references {
+        if lookup::could_be_prefix(reference)
+            && let Ok(docker) = DockerHost::local(paths, client).await
+            && let Ok(container) = docker.engine.container(reference).await
+            && container.name.trim_start_matches('/') == reference.as_str()
+        {
+            *reference = container.id;
+        }
+    }
+}
 
 /// Prints which running containers are on our networks while the daemon is down, and the remedy.
 ///

@@ -14,7 +14,7 @@ use super::docker_env;
 use super::error::CommandError;
 use super::install;
 use super::saved_settings::SavedSettings;
-use crate::common::store::Store;
+use crate::common::store::{Store, StoreError};
 use crate::config::{DEDICATED_PROXY_SOCKET, DockerSocket, Paths, ProxyAddress, Settings};
 use crate::docker::engine::{Engine, found};
 use crate::status::render::Section;
@@ -55,14 +55,17 @@ impl DockerHost {
     ///
     /// # Errors
     /// Also fails if that Engine is down and the one at the default socket lacks the plugin, since
-    /// they may be two different Engines.
+    /// they may be two different Engines, or if the record of the launch cannot be read.
     pub(super) async fn local(paths: &Paths, client: &Client) -> Result<Self, CommandError> {
         let docker = Self::at(locate(None, paths, client).await, paths).await?;
 
-        let configured = daemon_socket(client).await;
-        if let Some(configured) = configured.or(saved_settings(paths).docker_socket)
+        if install::find(&docker.engine, paths).await?.is_some() {
+            return Ok(docker);
+        }
+
+        let saved = saved_settings(paths)?;
+        if let Some(configured) = daemon_socket(client).await.or(saved.docker_socket)
             && configured != docker.socket
-            && install::find(&docker.engine, paths).await?.is_none()
         {
             return Err(CommandError::Failed(format!(
                 "cannot connect to Docker at {configured}, where the plugin was launched"
@@ -125,7 +128,8 @@ enum Listener {
 }
 
 async fn locate(requested: Option<DockerSocket>, paths: &Paths, client: &Client) -> DockerSocket {
-    let saved = saved_settings(paths);
+    // An unreadable record must not block `weave reset`; launch reports it.
+    let saved = saved_settings(paths).unwrap_or_default();
     if let Some(socket) = requested {
         let is_proxy = match probe(&socket, paths).await {
             Listener::Proxy => true,
@@ -155,11 +159,10 @@ async fn locate(requested: Option<DockerSocket>, paths: &Paths, client: &Client)
 }
 
 /// Returns the settings of the last launch.
-fn saved_settings(paths: &Paths) -> Settings {
-    // An unreadable record must not block `weave reset`; launch reports it.
-    let saved = SavedSettings::load(&Store::at(paths.state())).unwrap_or_default();
+fn saved_settings(paths: &Paths) -> Result<Settings, StoreError> {
+    let saved = SavedSettings::load(&Store::at(paths.state()))?;
     let (settings, _) = saved.merge(None).load(paths);
-    settings
+    Ok(settings)
 }
 
 /// Returns the socket through which the running daemon reaches Docker.

@@ -14,6 +14,7 @@ use super::{advice, terminal};
 use crate::common::store::{Store, StoreError};
 use crate::config::{Paths, RawSettings};
 use crate::control::socket;
+use crate::daemon::failed_start;
 use crate::daemon::log_file::{LogReader, tail};
 use crate::daemon::supervisor::CRASH_MESSAGE;
 use crate::docker::engine::{Engine, EngineError, Plugin};
@@ -196,7 +197,7 @@ async fn enable(engine: &Engine, name: &str, paths: &Paths) -> Result<LogReader,
     match engine.enable_plugin(name).await {
         Ok(()) => Ok(log),
         Err(error) if error.is_conflict() => Err(error.into()),
-        Err(error) => Err(failed_start(&error, &log.read().unwrap_or_default())),
+        Err(error) => Err(start_error(&error, &log.read().unwrap_or_default())),
     }
 }
 
@@ -209,7 +210,7 @@ pub(super) fn log_from_now(paths: &Paths) -> LogReader {
 }
 
 /// Builds the error for a failed start from its cause and the end of its `log`.
-fn failed_start(cause: &dyn Display, log: &str) -> CommandError {
+fn start_error(cause: &dyn Display, log: &str) -> CommandError {
     let details = match tail(log, LOG_LINES).trim_end() {
         "" => format!("for details, {}", advice::docker_log()),
         lines => format!("last lines of its log:\n{lines}"),
@@ -247,6 +248,21 @@ pub(super) async fn check_no_other_daemon(client: &Client) -> Result<(), Command
     Ok(())
 }
 
+/// Checks that this command sees the runtime directory of a plugin that has just been enabled.
+pub(super) fn check_log_is_shared(paths: &Paths) -> Result<(), CommandError> {
+    // The plugin creates one or the other before it opens its socket.
+    let log = paths.plugin_log();
+    if log.exists() || failed_start::cause(paths).is_some() {
+        return Ok(());
+    }
+
+    Err(CommandError::Failed(format!(
+        "cannot reach the plugin: it has created {}, but this command does not see that file\n\
+         run `weave launch` where dockerd runs, or let dockerd share the host's /run",
+        log.display()
+    )))
+}
+
 /// Waits until the daemon responds, or until it is clear from the plugin or its `log` that it
 /// will not.
 pub(super) async fn wait_for_daemon(
@@ -256,7 +272,7 @@ pub(super) async fn wait_for_daemon(
     let deadline = Instant::now() + READY_TIMEOUT;
     let mut logged = String::new();
     loop {
-        let error = match client.get("/healthz").await {
+        match client.get("/healthz").await {
             Ok(_) => return Ok(()),
             Err(CommandError::NotRunning {
                 failed_start: Some(cause),
@@ -265,15 +281,15 @@ pub(super) async fn wait_for_daemon(
                 let text = format!("the plugin failed to start: {cause}");
                 return Err(CommandError::Failed(text));
             }
-            Err(error) => error,
-        };
+            Err(_) => {}
+        }
 
         logged += &log.read().unwrap_or_default();
         if let Some(cause) = failure_in_log(&logged) {
-            return Err(failed_start(&cause, &logged));
+            return Err(start_error(&cause, &logged));
         }
         if Instant::now() > deadline {
-            return Err(failed_start(&format!("timed out: {error}"), &logged));
+            return Err(start_error(&"the daemon did not respond in time", &logged));
         }
 
         sleep(POLL_INTERVAL).await;

@@ -108,7 +108,7 @@ impl Launch {
                 launcher.save_applied(&plan, plugin)?;
             }
             install::wait_for_daemon(client, install::log_from_now(paths)).await?;
-            return launcher.verify(&plan, switches).await;
+            return launcher.verify_or_switch_back(&plan, switches).await;
         }
 
         let snapshot = launcher.snapshot().await?;
@@ -331,12 +331,36 @@ impl<'a> Launcher<'a> {
             &configured,
         )
         .await?;
+        install::check_log_is_shared(self.paths)?;
         install::wait_for_daemon(self.client, log).await
     }
 
     fn save_applied(&self, plan: &Plan, plugin: &Plugin) -> Result<(), StoreError> {
         let modified = plan.password.as_ref().and_then(PasswordFile::modified);
         SavedSettings::applied(&plan.wanted, plugin, modified).save(&self.store)
+    }
+
+    /// Like [`Self::verify`], for a launch that changes nothing but the switches.
+    async fn verify_or_switch_back(
+        &self,
+        plan: &Plan,
+        switches: Switches,
+    ) -> Result<(), CommandError> {
+        let drivers = switch(self.client, Component::Plugin, None).await?;
+        let proxy = switch(self.client, Component::Proxy, None).await?;
+        let Err(error) = self.verify(plan, switches).await else {
+            return Ok(());
+        };
+
+        let switched_back = async {
+            switch(self.client, Component::Plugin, Some(drivers)).await?;
+            switch(self.client, Component::Proxy, Some(proxy)).await
+        };
+        let outcome = match switched_back.await {
+            Ok(_) => "the plugin is as it was before".to_owned(),
+            Err(error) => format!("undoing the launch failed as well: {error}"),
+        };
+        Err(CommandError::Failed(format!("{error}\n{outcome}")))
     }
 
     /// Applies the switches, checks that the daemon serves with the planned settings, and prints

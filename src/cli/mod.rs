@@ -301,7 +301,7 @@ fn command() -> clap::Command {
 fn run(cli: Cli, paths: Paths) -> u8 {
     let client = Client::new(&paths);
     match cli.command {
-        Command::Remote(command) => execute(remote::run(&command, cli.json, &client)),
+        Command::Remote(command) => execute(remote::run(command, cli.json, &paths, &client)),
         Command::Status(command) => execute(command.run(&paths, &client)),
         Command::Report(command) => execute(command.run(&client)),
         Command::Logs(command) => execute(command.run(&paths)),
@@ -315,7 +315,7 @@ fn run(cli: Cli, paths: Paths) -> u8 {
         Command::Reset(command) => execute(command.run(&paths, &client)),
         Command::Uninstall => execute(uninstall::uninstall(&paths, &client)),
         Command::Purge => execute(uninstall::purge(&paths, &client)),
-        Command::Ps(command) => execute(command.run(&client)),
+        Command::Ps(command) => execute(command.run(&paths, &client)),
         Command::LaunchPlugin(command) => execute(command.run(Component::Plugin, &paths, &client)),
         Command::StopPlugin => execute(toggle::disable(Component::Plugin, &paths, &client)),
         Command::LaunchProxy(command) => execute(command.run(Component::Proxy, &paths, &client)),

@@ -76,7 +76,7 @@ pub(super) fn check_shared_files(paths: &Paths) -> Result<(), CommandError> {
     )))
 }
 
-/// Checks that no other program uses a TCP port that the daemon is about to bind.
+/// Checks that no other program uses a port that the daemon is about to bind.
 ///
 /// `running` holds the settings of the running daemon, whose ports are released when it restarts.
 pub(super) fn check_ports(
@@ -109,6 +109,17 @@ pub(super) fn check_ports(
                 address.port()
             )));
         }
+    }
+
+    // VXLAN can fall back to the tunnel, but the tunnel has no fallback for its own port.
+    let port = settings.port.control();
+    if !is_held(port)
+        && UdpSocket::bind((host, port)).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+    {
+        return Err(CommandError::Failed(format!(
+            "nothing was changed, because another program uses UDP port {port}\n\
+             stop it, or choose another port with --port"
+        )));
     }
     Ok(())
 }

@@ -9,8 +9,9 @@ use serde::Serialize;
 
 use super::client::Client;
 use super::error::CommandError;
-use super::terminal;
+use super::{containers, terminal};
 use crate::common::lookup::{self, Ambiguous};
+use crate::config::Paths;
 use crate::network::{EndpointStatus, HOST};
 use crate::status::Report;
 use crate::status::render::Section;
@@ -37,7 +38,9 @@ struct Row {
 }
 
 impl Ps {
-    pub(super) async fn run(self, client: &Client) -> Result<(), CommandError> {
+    pub(super) async fn run(mut self, paths: &Paths, client: &Client) -> Result<(), CommandError> {
+        containers::replace_names_with_ids(&mut self.containers, paths, client).await;
+
         let mut rows = rows(&client.report(Section::Networks).await?);
         if !self.containers.is_empty() {
             rows = select(rows, &self.containers)?;

@@ -4,25 +4,31 @@ use std::io;
 
 use super::client::Client;
 use super::error::CommandError;
-use super::terminal;
+use super::{containers, terminal};
+use crate::config::Paths;
 use crate::control::Command;
 
 /// Executes `command` on the daemon and prints the response, as JSON if `json` is set.
 pub(super) async fn run(
-    command: &Command,
+    mut command: Command,
     json: bool,
+    paths: &Paths,
     client: &Client,
 ) -> Result<(), CommandError> {
-    match command {
+    match &mut command {
+        Command::DnsAdd(entry) | Command::DnsRemove(entry) => {
+            containers::replace_names_with_ids(&mut entry.what, paths, client).await;
+        }
         Command::Rmpeer { .. } => terminal::progress("reclaiming the peer's IP ranges"),
         Command::Prime => terminal::progress("waiting for IPAM to become ready"),
         _ => {}
     }
-    let response = client.command(command).await?;
+
+    let response = client.command(&command).await?;
     let text = if json {
         serde_json::to_string(&response).map_err(io::Error::from)? + "\n"
     } else {
-        format_response(command, &response)
+        format_response(&command, &response)
     };
     Ok(terminal::print(&text)?)
 }
@@ -55,7 +61,6 @@ mod tests {
     use super::*;
     use crate::attach::AttachCommand;
     use crate::common::warnings::Warnings;
-    use crate::config::Paths;
     use crate::config::PeerAddress;
     use crate::control::socket;
     use crate::control::socket::tests::Fake;
@@ -80,9 +85,9 @@ mod tests {
             replace: true,
             peers: peers.clone(),
         };
-        run(&connect, false, &client).await.unwrap();
+        run(connect, false, &paths, &client).await.unwrap();
         let forget = Command::Forget { peers };
-        run(&forget, true, &client).await.unwrap();
+        run(forget, true, &paths, &client).await.unwrap();
         let expected = [
             r#"{"connect":{"replace":true,"peers":["h1","[fd00::1]:7"]}}"#,
             r#"{"forget":{"peers":["h1","[fd00::1]:7"]}}"#,

@@ -8,8 +8,9 @@ use std::{fs, io};
 
 use super::client::Client;
 use super::error::CommandError;
+use super::saved_settings::SavedSettings;
 use super::{bundle, install, reset, terminal};
-use crate::common::store;
+use crate::common::store::{self, Store};
 use crate::config::Paths;
 use crate::datapath::NAMESPACE;
 use crate::docker::engine::{Engine, Plugin, found};
@@ -149,6 +150,10 @@ impl<'a> Snapshot<'a> {
         self.engine
             .set_plugin(&previous.name, &previous.settings.env)
             .await?;
+        if let Some(restored) = install::find(self.engine, self.paths).await? {
+            SavedSettings::follow_copy(&Store::at(self.paths.state()), previous, &restored)?;
+        }
+
         if previous.enabled {
             self.engine.enable_plugin(&previous.name).await?;
         }

@@ -75,6 +75,23 @@ impl SavedSettings {
         store.remove(LEGACY_DOCUMENT)
     }
 
+    /// Makes the stored record refer to `copy` instead of the plugin that it replaces exactly.
+    ///
+    /// Otherwise, settings that were cleared with `docker plugin set` would return.
+    pub(super) fn follow_copy(
+        store: &Store,
+        original: &Plugin,
+        copy: &Plugin,
+    ) -> Result<(), StoreError> {
+        let mut saved = Self::load(store)?;
+        if !saved.describes(original) {
+            return Ok(());
+        }
+
+        saved.plugin = Some(copy.id.clone());
+        saved.save(store)
+    }
+
     /// Returns whether the record holds no launch.
     pub(super) fn is_empty(&self) -> bool {
         self.variables.is_empty()

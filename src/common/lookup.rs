@@ -48,6 +48,11 @@ pub(crate) fn compare(reference: &str, id: &str, name: &str) -> Option<Match> {
     }
 }
 
+/// Returns whether `reference` could select an object by a prefix of its ID.
+pub(crate) fn could_be_prefix(reference: &str) -> bool {
+    reference.len() >= MIN_PREFIX_LEN && reference.bytes().all(|byte| byte.is_ascii_hexdigit())
+}
+
 /// Returns the ID of the object that `reference` selects, or `None` if nothing matches.
 ///
 /// `objects` yields pairs of an ID and a name. An ID may occur more than once.

@@ -175,7 +175,9 @@ pub enum Component {
 #[non_exhaustive]
 pub enum ControlError {
     /// The change could not be persisted and was not applied.
-    #[error("failed to save the change: {0}")]
+    #[error(
+        "failed to save the change: {0}; make sure that the daemon can write to that directory"
+    )]
     Store(String),
     /// The command was rejected for the given reason.
     #[error("{0}")]

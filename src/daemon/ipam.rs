@@ -3,7 +3,9 @@
 use ipnet::IpNet;
 
 use super::context::DaemonContext;
+use crate::common::store::Store;
 use crate::common::warnings::Warning;
+use crate::ipam::watermark::Watermark;
 use crate::ipam::{Config, Init, Ipam, MeshCommand};
 use crate::mesh::{Key, Kind, Mesh};
 use crate::reconcile::quorum;
@@ -23,9 +25,19 @@ pub(super) fn start(context: &DaemonContext, mesh: &Mesh) -> Ipam {
         init: quorum::init(settings).unwrap_or(Init::Observer),
         takeover_after: settings.ipalloc_takeover_after,
     };
+
     let directory = context.paths.state().join(DIRECTORY);
+    let watermark = Watermark::new(Store::at(context.paths.run().join("weave")));
+    if let Err(error) = watermark.discard_outdated_journal(&directory) {
+        // The allocator reports the same problem to the operator.
+        tracing::debug!(%error, "failed to check whether the IPAM journal is outdated");
+    }
+
     let handle = mesh.clone();
-    let execute = move |command| execute_mesh_command(&handle, command);
+    let execute = move |command| {
+        watermark.observe(&command);
+        execute_mesh_command(&handle, command);
+    };
     let events = mesh.subscribe_to(&[Kind::RING]);
     Ipam::start(config, &directory, execute, events).unwrap_or_else(|error| {
         let remedy = "repair or remove the directory, then restart the daemon; until then \

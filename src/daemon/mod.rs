@@ -29,7 +29,7 @@ use crate::common::task::blocking;
 use crate::common::warnings::Warning;
 use crate::config::{Paths, Rejected, Settings};
 use crate::control::{Executor, Targets, socket};
-use crate::datapath::{DatapathConfig, HostDatapath, namespace_pin};
+use crate::datapath::{self, DatapathConfig, HostDatapath, namespace_pin};
 use crate::dns::Dns;
 use crate::docker::workloads::Workloads;
 use crate::firewall::reconciler::Firewall;
@@ -49,9 +49,6 @@ use crate::services::Services;
 use crate::status::{Collector, http};
 use crate::transport::path_mtu::{self, PathMtus};
 use crate::transport::{self, vxlan_senders};
-
-/// The start of the warning that no container can be attached. `weave launch` fails if it is set.
-pub(crate) const DATAPATH_WARNING_PREFIX: &str = "failed to open the datapath: ";
 
 /// Underlay MTU to assume if the kernel does not report one: that of Ethernet (RFC 894).
 const DEFAULT_MTU: u16 = 1500;
@@ -375,7 +372,7 @@ async fn open_datapath(context: &DaemonContext) -> HostDatapath {
     };
     let opened = blocking(move || HostDatapath::open(&config)).await;
     opened.unwrap_or_else(|error| {
-        let message = format!("{DATAPATH_WARNING_PREFIX}{error}");
+        let message = format!("{}{error}", datapath::WARNING_PREFIX);
         let remedy = "use a kernel with network namespaces and packet sockets, and if Docker runs \
                       in a container, make that container privileged";
         context

@@ -25,6 +25,9 @@ use thiserror::Error;
 use crate::common::forwarding::Forwarding;
 use crate::common::types::{EndpointId, Mac, SegmentId, Vni};
 
+/// The start of a warning that containers cannot be connected, which makes `weave launch` fail.
+pub(crate) const WARNING_PREFIX: &str = "the datapath is unavailable: ";
+
 /// Desired configuration of a segment's devices on this host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SegmentSpec {

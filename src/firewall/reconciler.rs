@@ -21,6 +21,11 @@ const DEBOUNCE_DELAY: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 const TOPIC: &str = "closed ports";
+const TABLES_TOPIC: &str = "firewall tables";
+
+/// The remedy if the kernel supports our rules but rejects them.
+const REJECTED_REMEDY: &str = "check with `nft list tables` that no other program owns a table \
+                               named `weave-...`; the daemon keeps retrying";
 
 /// Reconciles the firewall rules with the host's current interfaces.
 #[derive(Debug)]
@@ -57,6 +62,7 @@ impl Firewall {
             self.close_ports().await;
             match blocking(tables::restore).await {
                 Ok(()) => {
+                    self.warnings.clear(TABLES_TOPIC);
                     tokio::select! {
                         () = notifications::wait(&changes) => {}
                         () = tables::refused() => {}
@@ -64,7 +70,14 @@ impl Firewall {
                     sleep(DEBOUNCE_DELAY).await;
                 }
                 Err(error) => {
-                    tracing::debug!(%error, "failed to restore firewall rules");
+                    let message = format!("failed to restore firewall rules: {error}");
+                    // Each feature has its own warning about a kernel that lacks support for it.
+                    if error.is_unsupported() {
+                        tracing::debug!("{message}");
+                    } else {
+                        let warning = Warning::new(message, REJECTED_REMEDY);
+                        self.warnings.set(TABLES_TOPIC, warning);
+                    }
                     sleep(RETRY_DELAY).await;
                 }
             }
@@ -88,7 +101,11 @@ impl Firewall {
             ),
             Err(error) => (
                 format!("failed to block containers from the mesh's ports: {error}"),
-                "enable NF_TABLES in the kernel, or set a password; the daemon keeps retrying",
+                if error.is_unsupported() {
+                    "enable NF_TABLES in the kernel, or set a password; the daemon keeps retrying"
+                } else {
+                    REJECTED_REMEDY
+                },
             ),
         };
         self.warnings.set(TOPIC, Warning::new(message, remedy));

@@ -25,6 +25,8 @@ const COMPACTION_THRESHOLD: u64 = 4 << 20;
 /// Maximum entry size in bytes. Large enough for a snapshot of several hundred thousand addresses.
 const MAX_ENTRY_SIZE: usize = 256 << 20;
 
+const FILE_NAME: &str = "ipam.journal";
+
 /// An open journal file.
 #[derive(Debug)]
 pub struct Journal {
@@ -48,7 +50,7 @@ impl Journal {
             .recursive(true)
             .mode(0o700)
             .create(dir)?;
-        let bytes = match fs::read(dir.join("ipam.journal")) {
+        let bytes = match fs::read(dir.join(FILE_NAME)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 let state = begin();
                 let journal = Self::begin(dir, &state)?;
@@ -57,28 +59,12 @@ impl Journal {
             }
             read => read?,
         };
-        let (first, mut rest) =
-            read_entry(&bytes)?.ok_or_else(|| malformed("is corrupt: invalid snapshot"))?;
-        let Entry::Snapshot(mut state) = first else {
-            return Err(malformed("is corrupt: the first entry is not a snapshot"));
-        };
-        let first = (bytes.len() - rest.len()) as u64;
-        while let Some((entry, after)) = read_entry(rest)? {
-            state.apply(&entry);
-            rest = after;
-        }
+
+        let Replayed { state, first, rest } = replay(&bytes)?;
         let valid = bytes.len() - rest.len();
-        if (1..rest.len()).any(|skip| split_entry(&rest[skip..]).is_some()) {
-            return Err(malformed(&format!(
-                "is corrupt at byte {valid} of {}",
-                bytes.len()
-            )));
-        }
         let journal = Self {
             dir: dir.to_owned(),
-            file: OpenOptions::new()
-                .write(true)
-                .open(dir.join("ipam.journal"))?,
+            file: OpenOptions::new().write(true).open(dir.join(FILE_NAME))?,
             length: valid as u64,
             first,
         };
@@ -94,7 +80,25 @@ impl Journal {
             );
             journal.file.set_len(journal.length)?;
         }
-        Ok((journal, *state))
+        Ok((journal, state))
+    }
+
+    /// Returns the state in the journal in `dir`, or `None` if there is no journal.
+    ///
+    /// # Errors
+    ///
+    /// The same as for [`Journal::open`].
+    pub fn read(dir: &Path) -> io::Result<Option<State>> {
+        match fs::read(dir.join(FILE_NAME)) {
+            Ok(bytes) => Ok(Some(replay(&bytes)?.state)),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Deletes the journal in `dir`, which must not be open.
+    pub fn delete(dir: &Path) -> io::Result<()> {
+        fs::remove_file(dir.join(FILE_NAME))
     }
 
     /// Appends entries produced by [`encode`] and syncs them to disk.
@@ -135,7 +139,7 @@ impl Journal {
         for pools in state.networks.iter() {
             encode(&Entry::Network(pools.clone(), true), &mut bytes);
         }
-        let file = store::replace(&dir.join("ipam.journal"), &bytes)?;
+        let file = store::replace(&dir.join(FILE_NAME), &bytes)?;
         let length = bytes.len() as u64;
         Ok(Self {
             dir: dir.to_owned(),
@@ -144,6 +148,43 @@ impl Journal {
             first: length,
         })
     }
+}
+
+/// The result of replaying a journal.
+struct Replayed<'a> {
+    state: State,
+    /// The length in bytes of the first entry, the snapshot.
+    first: u64,
+    /// The incomplete entry at the end, if any.
+    rest: &'a [u8],
+}
+
+fn replay(bytes: &[u8]) -> io::Result<Replayed<'_>> {
+    let (first, mut rest) =
+        read_entry(bytes)?.ok_or_else(|| malformed("is corrupt: invalid snapshot"))?;
+    let Entry::Snapshot(mut state) = first else {
+        return Err(malformed("is corrupt: the first entry is not a snapshot"));
+    };
+    let first = (bytes.len() - rest.len()) as u64;
+
+    while let Some((entry, after)) = read_entry(rest)? {
+        state.apply(&entry);
+        rest = after;
+    }
+
+    let valid = bytes.len() - rest.len();
+    if (1..rest.len()).any(|skip| split_entry(&rest[skip..]).is_some()) {
+        return Err(malformed(&format!(
+            "is corrupt at byte {valid} of {}",
+            bytes.len()
+        )));
+    }
+
+    Ok(Replayed {
+        state: *state,
+        first,
+        rest,
+    })
 }
 
 /// Appends a framed entry to `to`: length, checksum and body.

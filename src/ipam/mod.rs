@@ -76,6 +76,7 @@ pub mod table;
 #[cfg(test)]
 mod tests;
 mod unused;
+pub mod watermark;
 pub mod wire;
 
 pub use allocator::MeshCommand;

@@ -135,11 +135,7 @@ impl Tap {
     }
 
     fn open_here(name: &str) -> io::Result<Self> {
-        let file = open_device(Path::new(DEVICE)).map_err(|error| {
-            io::Error::other(format!(
-                "cannot open {DEVICE}: {error}; load the tun module"
-            ))
-        })?;
+        let file = open_clone_device()?;
         attach(&file, name)?;
         let offloads = probe_offloads(&file)?;
         // SAFETY: TUNSETPERSIST takes an integer, no pointer.
@@ -205,6 +201,22 @@ impl AsFd for Tap {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.file.as_fd()
     }
+}
+
+/// Checks that TAP devices can be created.
+///
+/// # Errors
+/// Fails if the kernel lacks TAP support or permission is denied.
+pub fn check_support() -> io::Result<()> {
+    open_clone_device().map(drop)
+}
+
+fn open_clone_device() -> io::Result<File> {
+    open_device(Path::new(DEVICE)).map_err(|error| {
+        io::Error::other(format!(
+            "cannot open {DEVICE}: {error}; load the tun module"
+        ))
+    })
 }
 
 /// Opens the clone device, creating the device node if it is missing.

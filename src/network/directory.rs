@@ -73,6 +73,21 @@ impl NetworkDirectory {
         let mut records = by_name.get(name.as_bytes())?.values();
         records.find(|record| predicate(record)).cloned()
     }
+
+    /// Returns the networks on other hosts whose subnets overlap `subnet`, with their names.
+    pub fn overlapping(&self, subnet: &IpNet) -> Vec<(String, NetworkRecord)> {
+        let overlaps = |other: &IpNet| other.contains(subnet) || subnet.contains(other);
+
+        let mut found = Vec::new();
+        for (name, records) in self.by_name.lock().iter() {
+            for record in records.values() {
+                if record.subnets.iter().any(overlaps) {
+                    found.push((String::from_utf8_lossy(name).into_owned(), record.clone()));
+                }
+            }
+        }
+        found
+    }
 }
 
 #[cfg(test)]

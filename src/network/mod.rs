@@ -79,7 +79,9 @@ impl NetworkSpec {
 
         match &self.options.sharing {
             Sharing::ByName(name) => SegmentId::of_name(name),
-            Sharing::HostOnly(id) | Sharing::Undecided(id) => SegmentId::of_host_network(id),
+            Sharing::HostOnly(network) | Sharing::Undecided { network, .. } => {
+                SegmentId::of_host_network(network)
+            }
             Sharing::BySubnets if self.pools.is_empty() => SegmentId::of_name(self.id.as_str()),
             Sharing::BySubnets => SegmentId::of_subnets(self.pools.iter().map(|pool| pool.subnet)),
         }
@@ -99,7 +101,13 @@ pub enum Sharing {
     /// None, because an allocator chose a subnet of the Docker network with this ID.
     HostOnly(NetworkId),
     /// None so far. Docker's definition of this network decides before it gets its first endpoint.
-    Undecided(NetworkId),
+    Undecided {
+        /// The Docker network.
+        network: NetworkId,
+        /// The subnets that an allocator could have chosen when the network was created, or `None`
+        /// if Docker did not respond then. Its address pools can change later.
+        choosable: Option<Vec<IpNet>>,
+    },
 }
 
 /// A subnet of a network.

@@ -14,10 +14,10 @@ use ipnet::IpNet;
 
 use super::error::CallError;
 use super::{network_spec, wire};
-use crate::common::types::NetworkId;
+use crate::common::types::{NetworkId, SegmentId};
 use crate::docker::address_pools::{self, BUILTIN_IPAM_DRIVER};
 use crate::docker::engine::{Engine, Network};
-use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION, subnet_v6};
+use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION, overlap, subnet_v6};
 use crate::ipam::{Ipam, SubnetOrigin};
 use crate::network::{NetworkError, NetworkSpec, Networks, Sharing};
 
@@ -52,28 +52,31 @@ impl SharingResolver<'_> {
         }
 
         let mut pools = request.ipv4_data.iter().chain(&request.ipv6_data);
-        let subnets = only_of_their_family(spec.pools.iter().map(|pool| pool.subnet).collect());
-        let could_be_chosen = if pools.any(|pool| pool.address_space == BUILTIN_ADDRESS_SPACE) {
-            match self.engine().info().await {
-                Ok(info) => subnets
-                    .iter()
-                    .any(|s| address_pools::could_choose(&info, s)),
-                Err(error) => {
-                    tracing::debug!(%error, "failed to query Docker's address pools");
-                    true
-                }
-            }
-        } else if origins.is_empty() {
-            // The daemon may have restarted since Docker requested the pools.
-            self.could_choose_any(&subnets)
-        } else {
-            origins.contains(&SubnetOrigin::Chosen)
+        let mut subnets = only_of_their_family(spec.pools.iter().map(|pool| pool.subnet).collect());
+        let undecided = |choosable| Sharing::Undecided {
+            network: spec.id.clone(),
+            choosable,
         };
 
-        if could_be_chosen {
-            Ok(Sharing::Undecided(spec.id.clone()))
-        } else {
+        if pools.any(|pool| pool.address_space == BUILTIN_ADDRESS_SPACE) {
+            match self.engine().info().await {
+                Ok(info) => subnets.retain(|subnet| address_pools::could_choose(&info, subnet)),
+                Err(error) => {
+                    tracing::debug!(%error, "failed to query Docker's address pools");
+                    return Ok(undecided(None));
+                }
+            }
+        } else if !origins.contains(&SubnetOrigin::Chosen) {
+            // There are no origins if the daemon has restarted since Docker requested the pools.
+            if !origins.is_empty() || !self.could_choose_any(&subnets) {
+                subnets.clear();
+            }
+        }
+
+        if subnets.is_empty() {
             Ok(Sharing::BySubnets)
+        } else {
+            Ok(undecided(Some(subnets)))
         }
     }
 
@@ -83,9 +86,10 @@ impl SharingResolver<'_> {
     /// Fails if Docker does not respond, or if the network would be confined to this host although
     /// another host has one of the same name. A network that has had an endpoint is never refused.
     pub(super) async fn decide_before_use(self, id: &NetworkId) -> Result<(), CallError> {
-        if !self.is_undecided(id) {
+        let sharing = self.networks.spec(id).map(|spec| spec.options.sharing);
+        let Some(Sharing::Undecided { choosable, .. }) = sharing else {
             return Ok(());
-        }
+        };
 
         let failed = |source| CallError::Undecided {
             network: id.clone(),
@@ -95,7 +99,9 @@ impl SharingResolver<'_> {
         let network = engine.network(id.as_str()).await.map_err(failed)?;
 
         let mut candidates = possibly_chosen(&network);
-        if network.ipam.driver == BUILTIN_IPAM_DRIVER {
+        if let Some(choosable) = choosable {
+            candidates.retain(|subnet| choosable.contains(&subnet.trunc()));
+        } else {
             let info = engine.info().await.map_err(failed)?;
             candidates.retain(|subnet| address_pools::could_choose(&info, subnet));
         }
@@ -141,7 +147,7 @@ impl SharingResolver<'_> {
                     .iter()
                     .any(|s| address_pools::could_choose(&info, s))
             } else {
-                self.could_choose_any(&subnets)
+                self.could_choose_any(&subnets) && !self.is_shared_elsewhere(network)
             };
             spec.options.sharing = of_definition(network, &spec.id, could_be_chosen);
         }
@@ -153,13 +159,17 @@ impl SharingResolver<'_> {
     /// Explains how to make `network` one with the networks of its name, or keep them apart.
     ///
     /// The lines specify the subnets, because Compose 2.0 to 5.1 drops `ipam.options`
-    /// (docker/compose#13785). They depend only on the name, so all hosts print the same ones.
+    /// (docker/compose#13785). They depend only on the name and on the other networks of the
+    /// mesh, so all hosts print the same ones.
     pub(crate) fn remedy(self, network: &Network) -> String {
         let driver = &network.driver;
         let name = network_spec::to_segment_name(&network.name);
 
-        let pool = self.ipam.subnet_pool().ok();
-        let mut subnets = Vec::from_iter(pool.and_then(|pool| pool.subnets_for(&name).next()));
+        let mut subnets = Vec::new();
+        if let Ok(pool) = self.ipam.subnet_pool() {
+            let mut candidates = pool.subnets_for(&name);
+            subnets.extend(candidates.find(|subnet| !self.is_used_by_another(subnet, network)));
+        }
         if network.subnets().any(|subnet| subnet.addr().is_ipv6()) {
             subnets.push(subnet_v6(&name));
         }
@@ -182,7 +192,33 @@ impl SharingResolver<'_> {
 
     fn is_undecided(self, id: &NetworkId) -> bool {
         let spec = self.networks.spec(id);
-        spec.is_some_and(|spec| matches!(spec.options.sharing, Sharing::Undecided(_)))
+        spec.is_some_and(|spec| matches!(spec.options.sharing, Sharing::Undecided { .. }))
+    }
+
+    /// Returns whether another host shares a network of this name by the same subnets, which shows
+    /// that the user specified them.
+    fn is_shared_elsewhere(self, network: &Network) -> bool {
+        let segment = SegmentId::of_subnets(network.subnets());
+        let directory = self.networks.directory();
+        directory
+            .find(&network.name, |other| other.segment == segment)
+            .is_some()
+    }
+
+    /// Returns whether a network with another name overlaps `subnet`, on any host.
+    fn is_used_by_another(self, subnet: &IpNet, network: &Network) -> bool {
+        let remote = self.networks.directory().overlapping(subnet);
+        if remote.iter().any(|(name, _)| *name != network.name) {
+            return true;
+        }
+
+        for segment in self.networks.status().segments {
+            let is_own = segment.networks.iter().any(|id| id.as_str() == network.id);
+            if !is_own && segment.subnets.iter().any(|other| overlap(other, subnet)) {
+                return true;
+            }
+        }
+        false
     }
 
     /// Returns whether our IPAM driver could have chosen one of these subnets.

@@ -22,6 +22,7 @@ use crate::dns::Dns;
 use crate::docker::mirror::Mirror;
 use crate::ipam::Ipam;
 use crate::linux::link::LinkTraffic;
+use crate::linux::tap;
 use crate::mesh::{Kind, Mesh, MeshStatus};
 use crate::network::{MulticastStatus, NetworkStatus, Networks, RouteStatus};
 use crate::plugin::scope::ScopeSelector;
@@ -218,6 +219,7 @@ impl ReportSource for Collector {
             status.tombstones = tombstones.copied().unwrap_or(0);
             status
         });
+        warnings.extend(self.tap_warning());
         let mut report = Report {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_seconds: self.started.elapsed().as_secs(),
@@ -282,6 +284,18 @@ impl Collector {
             vxlan,
             capabilities: capabilities(&self.datapath).await,
         }
+    }
+
+    /// Warns if all traffic must be encrypted but none can be. The datapath would notice only when
+    /// the first container needs the tunnel.
+    fn tap_warning(&self) -> Option<Warning> {
+        self.settings.password.as_ref()?;
+        let error = tap::check_support().err()?;
+
+        let message = format!("{}{error}", crate::datapath::WARNING_PREFIX);
+        let remedy = "encrypted traffic needs this device; if Docker runs in a container or a \
+                      restricted service, give it access";
+        Some(Warning::new(message, remedy))
     }
 
     /// Returns the ID of the container behind each local endpoint.

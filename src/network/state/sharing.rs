@@ -21,7 +21,7 @@ impl NetworkState {
         let Some(spec) = self.networks.get(id) else {
             return Ok(());
         };
-        if !matches!(spec.options.sharing, Sharing::Undecided(_)) {
+        if !matches!(spec.options.sharing, Sharing::Undecided { .. }) {
             return Ok(());
         }
 

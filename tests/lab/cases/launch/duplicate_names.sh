@@ -22,6 +22,11 @@ assert_eq "$(weave 1 ps "$short")" '' 'containers selected by a short name'
 wait_for 5 weave 1 trace "$prefix" "$(address 1 first weave)"
 assert_contains "$(weave 1 ps "$prefix")" first
 
+d 1 create --name "$prefix" lab >/dev/null
+assert_eq "$(weave 1 ps "$prefix")" '' 'containers selected by the name of a stopped one'
+assert_refused 'is running on this host' weave 1 dns-add "$prefix" -h chosen
+d 1 rm "$prefix" >/dev/null
+
 run 1 "$prefix" weave
 second=$(address 1 "$prefix" weave)
 wait_for 5 eval "weave 1 dns-lookup $prefix | matches -F $second"

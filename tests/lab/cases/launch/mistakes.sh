@@ -45,7 +45,17 @@ on 1 rm /run/weave
 on 1 mkdir -p /run/weave/control.sock/blocked
 assert_exit 1 'failed to listen on the control socket' launch 1
 on 1 rm -rf /run/weave
-launch 1 --port 7000 --password=second >/dev/null
+
+# The tunnel could not carry any traffic.
+start_helper socat -u UDP6-RECV:6783 /dev/null
+wait_for 10 eval 'on 1 ss -Hlun | matches :6783'
+assert_exit 1 'another program uses UDP port 6783' launch 1 --password=second
+stop_helper
+on 1 mount -t tmpfs -o ro tmpfs /dev/net
+assert_exit 1 'cannot open /dev/net/tun' launch 1 --password=second
+on 1 umount /dev/net
+
+launch 1 --port 7000 --password=second --mtu=1300 >/dev/null
 
 before="$(plugin_settings 1) $(daemon_pid 1)"
 assert_exit 2 "invalid value '70000' for '--port" launch 1 --port 70000
@@ -70,6 +80,10 @@ plugin_state() { plugin_settings 1; on 1 sh -c 'cat /var/lib/weave/password; cks
 { cat "$WEAVE"; echo next; } >"$WORK/next"
 chmod +x "$WORK/next"
 run 1 bystander weave
+lab plugin 1 disable -f
+lab plugin 1 set WEAVE_MTU=
+lab plugin 1 enable
+wait_for 10 weave 1 status
 before=$(plugin_state)
 for program in "$WEAVE" "$WORK/next"; do
   PROGRAM=$program assert_exit 1 'weaveDNS: ' launch 1 --password=third --dns-listen-address 127.0.0.1:7100
@@ -77,6 +91,12 @@ for program in "$WEAVE" "$WORK/next"; do
   d 1 restart bystander >/dev/null
 done
 rm "$WORK/next"
+
+# A launch that only enables a component is undone too.
+launch 1 -H tcp://127.0.0.1:7100 --proxy=false >/dev/null
+[[ $(plugin_settings 1) != *WEAVE_MTU=1300* ]] || fail 'a cleared setting has returned'
+assert_exit 1 'API proxy on tcp://127.0.0.1:7100' launch 1 --proxy
+[[ $(weave 1 status) != *Proxy:*7100* ]] || fail 'the proxy stayed enabled'
 stop_helper
 
 # Configuring the proxy enables it.

@@ -56,11 +56,27 @@ run 2 web shop_default
 wait_for 5 reaches 2 web "$(address 1 web shop_default)"
 for number in 1 2; do wait_for 10 has_no_warning $number shop_default; done
 
+echo "-- the lines avoid the subnets of other networks"
+suggested() { warning_lines 1 | grep -oP -- '--subnet \K[0-9./]+'; }
+for number in 1 2; do network $number proxy_default; done
+wait_for 10 has_warning 1 'network proxy_default is separate'
+first=$(suggested)
+network 2 nextcloud_default --ipam-driver "$PLUGIN" --ipam-opt works.weave.network=nextcloud --subnet "$first"
+suggests_another() { [[ $(suggested) == 10.* && $(suggested) != "$first" ]]; }
+wait_for 10 suggests_another
+
+echo "-- exposing a network that only another host has is refused"
+assert_refused 'create that network on this host first' weave 1 expose "net:$first"
+for number in 1 2; do d $number network rm proxy_default >/dev/null; done
+
 echo "-- configured address pools"
 d 2 rm -f wordpress given web >/dev/null
+network 2 earlier
 on 2 sh -c 'echo "{\"default-address-pools\": [{\"base\": \"10.200.0.0/16\", \"size\": 24}]}" >/etc/docker/daemon.json'
 lab dockerd 2 restart
 mesh_ready 2
+run 2 earlier earlier
+assert_contains "$(weave 2 status networks | grep -F "$(subnet 2 earlier)")" host:
 network 2 pooled
 network 1 typed --subnet "$(subnet 2 pooled)"
 run 1 typed typed --ip "$(subnet 2 pooled | sed 's|0/24$|77|')"

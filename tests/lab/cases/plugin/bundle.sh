@@ -22,7 +22,7 @@ made() { on 1 env BINARY="$BUNDLE/rootfs/weave" make -s -C "$sources" "$@"; }
 
 # make refuses a password without printing it, and `weave launch` receives one unchanged.
 password='ab$cd&ef 9'
-for variable in "SETTINGS=WEAVE_PASSWORD=$password" "WEAVE_PASSWORD=$password"; do
+for variable in "SETTINGS=WEAVE_PASSWORD=$password" "WEAVE_PASSWORD=$password" "WEAVE_PASSWORD_OLD=$password"; do
   if output=$(made install "$variable" 2>&1); then fail "make accepted ${variable%%=*}"; fi
   assert_contains "$output" 'weave launch'
   [[ $output != *'ef 9'* ]] || fail "make printed the password: $output"
@@ -41,6 +41,8 @@ assert_refused 'cannot remove the plugin' made uninstall
 lab dockerd 1 start
 on 1 env DOCKER_HOST=tcp://127.0.0.1:1 make -s -C "$sources" uninstall
 assert_contains "$(made uninstall)" 'is not installed'
+on 1 truncate -s 10 /var/lib/weave/launch.json
+assert_refused 'cannot tell whether it is in use' weave 1 purge
 assert_eq "$(d 1 plugin ls -q)" "" "plugins left"
 assert_eq "$(on 1 find /usr/local -type f)" "" "files left"
 assert_eq "$(on 1 nft list tables | grep -E 'weave|others')" "table ip others" "firewall tables left"
