@@ -512,12 +512,13 @@ impl Shared {
         self.endpoints.send_replace(attached_endpoints(all));
         self.saved.send_replace(all.to_vec());
 
-        for store in [&self.runtime_store, &self.deps.store] {
-            store
-                .save(DOCUMENT, all)
-                .map_err(|error| AttachError::Store(error.to_string()))?;
-        }
-        Ok(())
+        // The runtime copy wins after a restart, so a command counts as done once that is written.
+        // It must follow the interfaces even if the disk is full.
+        let durable = self.deps.store.save(DOCUMENT, all);
+        let runtime = self.runtime_store.save(DOCUMENT, all);
+        durable
+            .and(runtime)
+            .map_err(|error| AttachError::Store(error.to_string()))
     }
 
     /// Updates the masquerading rules to match the host's exposed addresses.
