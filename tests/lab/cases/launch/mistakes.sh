@@ -44,6 +44,7 @@ on 1 rm /run/weave
 # A directory blocks the control socket.
 on 1 mkdir -p /run/weave/control.sock/blocked
 assert_exit 1 'failed to listen on the control socket' launch 1
+remove_plugin 1
 on 1 rm -rf /run/weave
 
 # The tunnel could not carry any traffic.
