@@ -5,16 +5,15 @@
 . "$(dirname "$0")/../../lib/proxy.sh"
 
 lab_up 1
-# The listener without TLS verification fails the launch; the others work.
-assert_refused 'API proxy on tcp://0.0.0.0:12376' \
-  launch 1 -H unix:///run/weave/other.sock -H tcp://127.0.0.1:12375 -H tcp://0.0.0.0:12376 --no-default-ipalloc \
+# A public listener without TLS verification fails the launch.
+assert_refused 'root on this host' launch 1 -H tcp://127.0.0.1:12375 -H tcp://0.0.0.0:12376
+launch 1 -H unix:///run/weave/other.sock -H tcp://127.0.0.1:12375 --no-default-ipalloc \
   --hostname-from-label host --hostname-match '^aws-[0-9]+-(.*)$' --hostname-replacement 'my-app-$1'
 wait_for 15 has_weave_network 1
 tcp() { on 1 docker -H tcp://127.0.0.1:12375 "$@"; }
 wait_for 5 tcp version
 assert_eq "$(weave 1 config)" '-H=unix:///run/weave/other.sock'
 on 1 docker -H unix:///run/weave/other.sock version >/dev/null
-assert_contains "$(weave 1 status)" 'root on this host'
 assert_refused 'Failed to connect' on 1 curl -sS http://127.0.0.1:12376/_ping
 [[ ! $(on 1 ls /run/weave) == *weave.sock* ]] || fail 'the default socket also exists'
 
