@@ -3,8 +3,10 @@
 # continues after a failure. Unlike `make --jobs`, this keeps the targets of one argument in order.
 set -uo pipefail
 
+# Each make gets its own process group, so that an interrupt can stop all that it has started.
+set -m
 pids=()
-trap 'kill "${pids[@]}" 2>/dev/null' INT TERM
+trap 'kill -- "${pids[@]/#/-}" 2>/dev/null; wait; exit 130' INT TERM HUP
 for targets in "$@"; do
   read -ra words <<<"$targets"
   make --no-print-directory --keep-going "${words[@]}" </dev/null &

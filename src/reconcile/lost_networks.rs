@@ -6,6 +6,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::sync::oneshot;
 use tokio::time::sleep;
 
 use super::connectivity::is_own;
@@ -16,8 +17,11 @@ use crate::common::types::NetworkId;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Restores the missing networks once, as soon as Docker responds.
-pub(super) async fn restore(context: Arc<Context>) {
+///
+/// Waits for `directory_loaded`, because the networks of other hosts can show that one is shared.
+pub(super) async fn restore(context: Arc<Context>, directory_loaded: oneshot::Receiver<()>) {
     context.networks.flush().await;
+    let _ = directory_loaded.await;
     let plugin = context.plugin_name().await;
 
     let (known, listed) = loop {

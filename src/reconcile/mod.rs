@@ -29,7 +29,7 @@ mod sync;
 
 use std::sync::Arc;
 
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
 use self::connectivity::{attachable, interfaces, stopped, swarm_leave};
@@ -97,8 +97,9 @@ pub fn start(context: Context, tasks: &mut JoinSet<()>) {
             warnings(),
         ));
     }
-    tasks.spawn(lost_networks::restore(shared()));
-    tasks.spawn(split_networks::watch(shared()));
+    let (loaded, directory_loaded) = oneshot::channel();
+    tasks.spawn(lost_networks::restore(shared(), directory_loaded));
+    tasks.spawn(split_networks::watch(shared(), loaded));
     tasks.spawn(policy_labels::warn_about_misplaced(shared()));
     tasks.spawn(route_overlap::watch_routes(shared()));
     let listens_at = settings.host.filter(|_| settings.peers.is_empty());

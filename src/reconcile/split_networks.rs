@@ -5,13 +5,14 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tokio::sync::oneshot;
 
 use super::context::Context;
 use super::default_network::made_by_us;
 use crate::common::types::NetworkId;
 use crate::common::warnings::Warning;
 use crate::docker::engine::Network;
-use crate::mesh::{Key, Kind};
+use crate::mesh::{Key, Kind, MeshEvent};
 use crate::network::NetworkRecord;
 
 /// The topic of the warning.
@@ -21,12 +22,22 @@ const TOPIC: &str = "networks of the same name";
 type LocalNetworks = BTreeMap<String, (Network, NetworkRecord)>;
 
 /// Keeps the records and the warning up to date, until shutdown.
-pub(super) async fn watch(context: Arc<Context>) {
+///
+/// Signals `loaded` once the directory has the records that the previous daemon knew.
+pub(super) async fn watch(context: Arc<Context>, loaded: oneshot::Sender<()>) {
     let directory = context.networks.directory();
     let mut docker = context.docker.networks.clone();
     let mut joined = context.networks.joined();
     let mut updates = context.mesh.subscribe_to(&[Kind::NETWORK]);
     let mut local = LocalNetworks::new();
+
+    while let Some(event) = updates.recv().await
+        && event != MeshEvent::Current
+    {
+        directory.handle_mesh_event(event);
+    }
+    // The receiver is gone only during shutdown.
+    let _ = loaded.send(());
 
     loop {
         let is_local_change = tokio::select! {

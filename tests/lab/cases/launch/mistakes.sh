@@ -7,7 +7,10 @@
 lab_up 1
 with() { on 1 env "$1" timeout 300 "$WEAVE" launch "${@:2}"; } # K=V ARGS...
 start_helper() { on 1 sh -c 'echo $$ >/run/helper.pid; exec "$@"' - "$@" & } # CMD...
-stop_helper() { on 1 kill "$(on 1 cat /run/helper.pid)"; }
+stop_helper() {
+  on 1 kill "$(on 1 cat /run/helper.pid)"
+  wait_for 5 on 1 test ! -e "/proc/$(on 1 cat /run/helper.pid)"
+}
 
 # Unsupported engines. Podman responds to /plugins with 404.
 start_helper python3 "$CLIENTS/fake_engine.py" /run/podman.sock /run/rootless.sock
@@ -97,7 +100,7 @@ rm "$WORK/next"
 launch 1 -H tcp://127.0.0.1:7100 --proxy=false >/dev/null
 [[ $(plugin_settings 1) != *WEAVE_MTU=1300* ]] || fail 'a cleared setting has returned'
 assert_exit 1 'API proxy on tcp://127.0.0.1:7100' launch 1 --proxy
-[[ $(weave 1 status) != *Proxy:*7100* ]] || fail 'the proxy stayed enabled'
+wait_for 5 eval '[[ $(weave 1 env 2>&1) == *"the proxy is off"* ]]'
 stop_helper
 
 # Configuring the proxy enables it.
