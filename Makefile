@@ -27,7 +27,7 @@ ifneq ($(findstring command line,$(foreach name,$(DAEMON_SETTINGS),$(origin $(na
 $(error make takes no settings. After `make install`, run: WEAVE_PASSWORD='...' weave launch PEER...)
 endif
 
-.PHONY: help root deps demo-deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests clients engines lab-test own-engine-test test test-all test-rest page-test upgrade-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-multicast bench-crowd bench-policy bench-recovery fuzz
+.PHONY: help root deps demo-deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests-build other-tests clients engines lab-test own-engine-test test test-all test-rest page-test upgrade-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-multicast bench-crowd bench-policy bench-recovery fuzz
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | column -t -s $$'\t'
@@ -89,8 +89,10 @@ unit: unit-tests other-tests ## unit tests, simulations and tests in network nam
 unit-tests:
 	@$(PART) 'unit tests' cargo $(UNIT)
 
-other-tests:
+other-tests-build:
 	@$(PART) 'build of the other tests' $(BUILD) $(OTHERS) --no-run
+
+other-tests: other-tests-build
 	@$(PART) 'simulations, namespaces, processes' cargo $(OTHERS) --no-fail-fast
 	@$(PART) 'examples in the documentation' cargo test --locked $(ROOT_TESTS) --doc
 
@@ -109,9 +111,11 @@ lab-test: $(if $(BUNDLE),,plugin) $(if $(TEST)$(filter core,$(CASES)),,clients e
 own-engine-test: $(if $(BUNDLE),,plugin) ## follow the README on this machine's own Docker Engine, unless it has Weave Net
 	@$(PART) "README on the machine's own engine" tests/own_engine.sh
 
+# The two long builds come first. The tests mostly wait, so they then all run at the same time.
 test: root test-deps ## unit tests, simulations and the core cases on real engines
 	@echo 'Building and running the tests. The first run takes 12 to 25 minutes on two cores.'
-	@$(PARALLEL) unit 'lab-test CASES=core PROFILE=$(or $(PROFILE),quick)'
+	@PROFILE=$(or $(PROFILE),quick) $(PARALLEL) other-tests-build plugin
+	@PROFILE=$(or $(PROFILE),quick) $(PARALLEL) other-tests unit-tests 'lab-test CASES=core'
 
 test-all: export PROFILE ?= release
 test-all: test test-rest ## all tests and lints, with the release build
