@@ -113,9 +113,10 @@ own-engine-test: $(if $(BUNDLE),,plugin) ## follow the README on this machine's 
 
 # The two long builds come first. The tests mostly wait, so they then all run at the same time.
 test: root test-deps ## unit tests, simulations and the core cases on real engines
-	@echo 'Building and running the tests. The first run takes 12 to 25 minutes on two cores.'
+	@echo 'Building and running the tests. The first run takes 10 to 25 minutes on two cores.'
 	@PROFILE=$(or $(PROFILE),quick) $(PARALLEL) other-tests-build plugin
 	@PROFILE=$(or $(PROFILE),quick) $(PARALLEL) other-tests unit-tests 'lab-test CASES=core'
+	@echo 'make test: all tests passed.'
 
 test-all: export PROFILE ?= release
 test-all: test test-rest ## all tests and lints, with the release build

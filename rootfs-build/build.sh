@@ -12,7 +12,7 @@ fail() { echo "plugin: $*" >&2; exit 1; }
 build() {
   local cargo_version target host profile=${PROFILE:-release}
   case $profile in
-    release) echo 'Building the optimised binary. The first build takes 15 to 30 minutes on two cores.' >&2 ;;
+    release) echo 'Building the optimised binary. The first build takes 10 to 30 minutes on two cores.' >&2 ;;
     quick) echo 'Building an unoptimised binary. The first build takes 3 to 6 minutes on two cores.' >&2 ;;
     *) fail "expected PROFILE=release or PROFILE=quick, got '$profile'" ;;
   esac
