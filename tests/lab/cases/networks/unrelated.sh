@@ -24,6 +24,7 @@ for number in 1 2; do run $number given given; done
 wait_for 5 reaches 1 given "$(address 2 given given)"
 
 echo "-- only the driver was changed"
+rm -rf "$WORK/examples"
 mkdir "$WORK/examples"
 cat >"$WORK/examples/docker-compose.yml" <<YAML
 services:
@@ -84,3 +85,4 @@ run 2 pooled pooled
 assert_isolated 2 pooled 1 typed "$(address 1 typed typed)"
 for number in 1 2; do clean_host $number; done
 launch_down
+rm -rf "$WORK/examples"
