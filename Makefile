@@ -17,6 +17,8 @@ BUILD := nice cargo
 ROOT_TESTS := $(if $(filter 0,$(shell id -u)),--features root-tests)
 UNIT := test --locked $(ROOT_TESTS) --lib --config profile.test.package.weave-net.opt-level=0
 OTHERS := test --locked $(ROOT_TESTS) --bins --test '*'
+# Builds the tests that these arguments of cargo select, and prints the paths of their binaries.
+TEST_BINARIES = cargo $(1) --no-run --message-format json-render-diagnostics | jq -r 'select(.profile.test).executable'
 # Benchmarks use the same target and flags as rootfs-build/build.sh.
 TARGET = $(shell rustc -vV | sed -n 's/^host: //p')
 AS_SHIPPED := RUSTFLAGS="-C target-feature=+crt-static"
@@ -27,7 +29,7 @@ ifneq ($(findstring command line,$(foreach name,$(DAEMON_SETTINGS),$(origin $(na
 $(error make takes no settings. After `make install`, run: WEAVE_PASSWORD='...' weave launch PEER...)
 endif
 
-.PHONY: help root deps demo-deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests-build other-tests clients engines lab-test own-engine-test test test-all test-rest page-test upgrade-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-multicast bench-crowd bench-policy bench-recovery fuzz
+.PHONY: help root deps demo-deps kernel-deps release-deps test-deps plugin install uninstall release push check findings-index unit unit-tests other-tests-build other-tests clients engines lab-test own-engine-test test test-all test-rest page-test upgrade-test kernel-test vm-test chaos-test chaos-self-check lab lab-down demo figures bench bench-ipam bench-dns bench-mesh bench-multicast bench-crowd bench-policy bench-recovery fuzz
 
 help: ## list the targets
 	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | column -t -s $$'\t'
@@ -41,6 +43,9 @@ deps: ## install build and runtime dependencies (Debian)
 
 demo-deps:
 	@rootfs-build/deps.sh demo
+
+kernel-deps:
+	@rootfs-build/deps.sh kernels
 
 release-deps: ## also install the tools that make release needs
 	rootfs-build/deps.sh release
@@ -130,6 +135,12 @@ page-test: ## render the status page in Chromium; screenshots go to target/page
 
 upgrade-test: $(if $(BUNDLE),,plugin) ## upgrade three hosts one at a time under traffic (as root; FROM=git ref, or FROM_BINARY=its static binary)
 	tests/lab/upgrade.sh
+
+# Not part of `make test-all`: it downloads three kernels, and is slow under emulation.
+kernel-test: root kernel-deps ## run the kernel-facing tests on Debian's Linux 5.10, 6.1 and 6.12 in qemu (KERNEL=6.12, TEST=part of a name, BINARIES=prebuilt tests)
+	@set -eo pipefail; \
+	  binaries=$(if $(BINARIES),'$(BINARIES)',$$($(call TEST_BINARIES,$(UNIT)) && $(call TEST_BINARIES,test --locked $(ROOT_TESTS) --test netns))); \
+	  tests/vm/kernels.sh $$binaries
 
 # Not part of `make test-all`: it takes an hour under emulation.
 vm-test: ## test the plugin on stock Debian machines in qemu, amd64 and arm64 together (as root)

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Installs the build and runtime dependencies on Debian and Ubuntu. The arguments `demo` and
-# `release` add those of `make demo` and `make release`, and `tests` those of all checks, tests and
-# benchmarks. Downloads only what is missing, and nothing listens on a port.
+# Installs the build and runtime dependencies on Debian and Ubuntu. The arguments `demo`, `kernels`
+# and `release` add those of `make demo`, `make kernel-test` and `make release`, and `tests` those of
+# all other checks, tests and benchmarks. Downloads only what is missing, and nothing listens on a port.
 # ARCH=amd64 or arm64 adds the toolchain for that architecture.
 set -euo pipefail
 export DEBIAN_FRONTEND=noninteractive
@@ -23,9 +23,10 @@ compose=docker-compose=5.5.1
 case ${1:-} in
   '') ;;
   demo) packages+=("${for_lab[@]}") ;;
+  kernels) packages+=(qemu-system-x86 busybox-static jq nftables ethtool) ;;
   release) packages+=(python3-venv) ;;
   tests) packages+=("${for_lab[@]}" "${for_tests[@]}") ;;
-  *) echo "deps: expected 'demo', 'release', 'tests' or nothing, got '$1'" >&2; exit 1 ;;
+  *) echo "deps: expected 'demo', 'kernels', 'release', 'tests' or nothing, got '$1'" >&2; exit 1 ;;
 esac
 
 if ! command -v apt-get >/dev/null; then
