@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::rule::{Entry, Name, Rules, Source, Traffic};
 use super::workload::{Identity, Labels, Workload};
 use crate::common::types::{Mac, SegmentId};
-use crate::network::Port;
+use crate::network::{AccessOptions, Port};
 
 /// An endpoint with its identity and rules.
 ///
@@ -72,71 +72,26 @@ pub struct Decision {
 
 impl Member {
     pub(super) fn new(port: &Port, workload: &Workload) -> Self {
-        let access = &port.access;
-        // The driver has validated the option. If the stored value is invalid, deny all sources.
-        let option = access
-            .allow
-            .as_ref()
-            .map(|text| text.parse().unwrap_or_default());
-        let (mode, label) = match &workload.labels {
-            Labels::Unknown | Labels::Invalid(_) => (Mode::Closed, None),
-            Labels::Valid {
-                allow,
-                is_inherited,
-                audit,
-            } => {
-                let is_audited = audit.unwrap_or(access.audit);
-                // The user may have repeated the image's value, so it still restricts an open
-                // container. It never adds to what the network allows.
-                let label = allow.clone().filter(|_| !is_inherited || option.is_none());
-                (
-                    if is_audited {
-                        Mode::Audit
-                    } else {
-                        Mode::Enforce
-                    },
-                    label,
-                )
-            }
-        };
-        let is_guarded = mode != Mode::Enforce || label.is_some() || option.is_some();
         Self {
             segment: port.segment.clone(),
             mac: port.mac,
             addresses: port.addresses.clone(),
             identity: workload.identity.clone(),
-            guard: is_guarded.then_some(Guard {
-                mode,
-                label,
-                option,
-            }),
+            guard: Guard::new(&port.access, &workload.labels),
         }
     }
 
     /// Returns the assigned addresses and, if IPv6 is enabled, the link-local one that Linux
     /// derives from the MAC address (RFC 4291, appendix A).
     pub(super) fn all_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let [a, b, c, d, e, f] = self.mac.octets();
-        let link_local = [
-            0xfe,
-            0x80,
-            0,
-            0,
-            0,
-            0,
-            0,
-            0,
-            a ^ 2,
-            b,
-            c,
-            0xff,
-            0xfe,
-            d,
-            e,
-            f,
-        ];
-        let has_ipv6 = self.addresses.iter().any(IpAddr::is_ipv6);
-        let link_local = has_ipv6.then(|| Ipv6Addr::from(link_local).into());
+        let mut link_local = None;
+        if self.addresses.iter().any(IpAddr::is_ipv6) {
+            let [a, b, c, d, e, f] = self.mac.octets();
+            let interface_id = u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
+            let address = Ipv6Addr::from_bits((0xfe80 << 112) | u128::from(interface_id));
+            link_local = Some(IpAddr::V6(address));
+        }
+
         self.addresses.iter().copied().chain(link_local)
     }
 
@@ -156,16 +111,23 @@ impl Member {
 
     /// Returns the names that `source` stands for in this endpoint's rules.
     pub(super) fn resolve(&self, source: &Source) -> impl Iterator<Item = Name> + use<> {
-        let project = self.identity.as_ref().and_then(|own| own.project.as_ref());
-        let names = match (source, project) {
-            (Source::Named(plain @ Name::Plain(service)), Some(project)) => [
-                Some(Name::Service(project.clone(), service.clone())),
-                Some(plain.clone()),
-            ],
-            (Source::Named(name), _) => [Some(name.clone()), None],
-            (Source::Subnet(_) | Source::Any, _) => [None, None],
+        let Source::Named(name) = source else {
+            return Vec::new().into_iter();
         };
-        names.into_iter().flatten()
+
+        let project = self.identity.as_ref().and_then(|own| own.project.clone());
+        let names = match (name, project) {
+            (Name::Plain(service), Some(project)) => {
+                vec![Name::Service(project, service.clone()), name.clone()]
+            }
+            (Name::OwnService(service), Some(project)) => {
+                vec![Name::Service(project, service.clone())]
+            }
+            (Name::OwnProject, Some(project)) => vec![Name::Project(project)],
+            (Name::OwnService(_) | Name::OwnProject, None) => Vec::new(),
+            (Name::Plain(_) | Name::Service(..) | Name::Project(_), _) => vec![name.clone()],
+        };
+        names.into_iter()
     }
 
     /// Returns whether `source` refers to `client` by name.
@@ -185,6 +147,7 @@ impl Member {
         let Some(guard) = &self.guard else {
             return decision(Verdict::Allowed, "the destination has no policy".to_owned());
         };
+
         let matches = |entry: &&Entry| {
             entry.covers(traffic)
                 && match &entry.source {
@@ -204,6 +167,7 @@ impl Member {
             }
             lists.push(format!("the {origin} `{rules}`"));
         }
+
         let client = client.and_then(|client| client.identity.clone());
         let client = client.unwrap_or_else(|| Identity::of_address(address));
         let reason = match guard.mode {
@@ -214,10 +178,48 @@ impl Member {
                 lists.join(" or ")
             ),
         };
+
         match guard.mode {
             Mode::Audit => decision(Verdict::Audited, reason),
             Mode::Enforce | Mode::Closed => decision(Verdict::Denied, reason),
         }
+    }
+}
+
+impl Guard {
+    /// Combines a network's options with a container's labels. Returns `None` if neither asks for
+    /// a policy.
+    fn new(access: &AccessOptions, labels: &Labels) -> Option<Self> {
+        // The driver has validated the option. If the stored value is invalid, deny all sources.
+        let option = access.allow.as_ref();
+        let mut guard = Self {
+            mode: Mode::Closed,
+            label: None,
+            option: option.map(|text| text.parse().unwrap_or_default()),
+        };
+        let Labels::Valid {
+            allow,
+            is_inherited,
+            audit,
+        } = labels
+        else {
+            return Some(guard);
+        };
+
+        // The user may have repeated the image's value, so it still restricts an open container. It
+        // never adds to what the network allows.
+        if !is_inherited || guard.option.is_none() {
+            guard.label = allow.clone();
+        }
+
+        if audit.unwrap_or(access.audit) {
+            guard.mode = Mode::Audit;
+        } else if guard.label.is_some() || guard.option.is_some() {
+            guard.mode = Mode::Enforce;
+        } else {
+            return None;
+        }
+        Some(guard)
     }
 }
 
@@ -236,7 +238,6 @@ impl fmt::Display for Verdict {
 #[cfg(test)]
 pub(super) mod tests {
     use super::*;
-    use crate::network::AccessOptions;
     use crate::policy::workload::tests::workload;
     use crate::policy::{ALLOW, AUDIT};
 
@@ -282,6 +283,22 @@ pub(super) mod tests {
             decide(&db, "blog/api", "5432").reason,
             "nothing in the label `api:5432` or the network option `edge/*` matches 5432/tcp from blog/api"
         );
+    }
+
+    #[test]
+    fn a_dot_stands_for_the_project_of_the_destination() {
+        for (server, option, client, expected) in [
+            ("shop/db", "./*", "shop/api", Verdict::Allowed),
+            ("shop/db", "./*", "blog/api", Verdict::Denied),
+            ("shop/db", "./2048", "shop/2048", Verdict::Allowed),
+            ("shop/db", "./api", "shop/web", Verdict::Denied),
+            ("shop/db", "./api", "api", Verdict::Denied),
+            ("db", "./*, ./api", "api", Verdict::Denied),
+        ] {
+            let server = Member::new(&port(1, Some(option)), &workload(server, &[]));
+            let verdict = decide(&server, client, "80").verdict;
+            assert_eq!(verdict, expected, "{option} from {client}");
+        }
     }
 
     #[test]

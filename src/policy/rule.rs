@@ -12,6 +12,9 @@ use crate::common::types::{ParseError, as_text};
 /// The keyword for an empty list.
 const NONE: &str = "none";
 
+/// The project that stands for the protected container's own.
+const OWN_PROJECT: &str = ".";
+
 /// Maximum number of entries in a list. The kernel evaluates them one by one.
 const MAX_ENTRIES: usize = 256;
 
@@ -42,7 +45,10 @@ pub enum Source {
     Any,
 }
 
-/// A name that containers can have. A project is a Compose project or a swarm stack.
+/// A name by which a rule refers to containers. A project is a Compose project or a swarm stack.
+///
+/// A name that would be mistaken for a port, a subnet or a keyword is written with a leading slash,
+/// as in `/2048`. An IP address always denotes that address.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Name {
     /// The name of a container, or of a service outside any project. In a rule, it also denotes the
@@ -52,6 +58,10 @@ pub enum Name {
     Service(Arc<str>, Arc<str>),
     /// `project/*`.
     Project(Arc<str>),
+    /// `./service`: only the service in the protected container's project.
+    OwnService(Arc<str>),
+    /// `./*`: all services in the protected container's project.
+    OwnProject,
 }
 
 /// An inclusive range of ports.
@@ -98,6 +108,64 @@ impl Entry {
     }
 }
 
+impl Name {
+    /// Returns whether Docker or Compose allow `text` as the name of a container, a service or a
+    /// project (moby, `daemon/names`; compose-spec, `schema/compose-spec.json`).
+    pub(super) fn is_valid_part(text: &str) -> bool {
+        let is_allowed = |c: char| c.is_ascii_alphanumeric() || "_.-".contains(c);
+        (1..=MAX_NAME_LEN).contains(&text.len()) && text.chars().all(is_allowed)
+    }
+
+    /// Parses `NAME`, `PROJECT/SERVICE` or `PROJECT/*`, without giving any name a special meaning.
+    fn parse_literal(text: &str) -> Option<Self> {
+        let Some((project, service)) = text.split_once('/') else {
+            if !Self::is_valid_part(text) || text.parse::<IpAddr>().is_ok() {
+                return None;
+            }
+            return Some(Self::Plain(text.into()));
+        };
+
+        if !Self::is_valid_part(project) {
+            return None;
+        }
+        match service {
+            "*" => Some(Self::Project(project.into())),
+            _ if Self::is_valid_part(service) => {
+                Some(Self::Service(project.into(), service.into()))
+            }
+            _ => None,
+        }
+    }
+
+    /// Returns what is expected instead, if the name without a leading slash is probably a mistake.
+    fn likely_mistake(&self) -> Option<&'static str> {
+        const NUMBER: &str = "SOURCE:PORT or a valid subnet; a name that looks like a number needs \
+                              a prefix, as in `./2048` or `/2048`";
+        const PROTOCOL: &str = "a port before the protocol, as in `dns:53/udp`; a service with \
+                                that name needs a prefix, as in `./udp` or `/shop/udp`";
+
+        let is_numeric = |text: &str| text.chars().all(|c| c.is_ascii_digit() || ".-".contains(c));
+        let is_protocol = |text: &str| ["tcp", "udp"].iter().any(|p| text.eq_ignore_ascii_case(p));
+
+        match self {
+            Self::Plain(name) if &**name == NONE => {
+                Some("`none` as the only entry, without a port")
+            }
+            Self::Plain(name) if is_numeric(name) => Some(NUMBER),
+            Self::Service(_, service) if is_protocol(service) => Some(PROTOCOL),
+            Self::Service(project, service) if is_numeric(project) && is_numeric(service) => {
+                Some(NUMBER)
+            }
+            Self::Service(project, _) | Self::Project(project)
+                if is_numeric(project) && project.contains('.') =>
+            {
+                Some(NUMBER)
+            }
+            _ => None,
+        }
+    }
+}
+
 impl PortRange {
     /// Returns whether the [ports of an entry](Entry::ports) include any for UDP.
     pub(super) fn has_udp(ports: Option<Self>) -> bool {
@@ -112,9 +180,14 @@ impl FromStr for Rules {
         if text.trim() == NONE {
             return Ok(Self::default());
         }
-        let entries = text.split([',', '\n']).map(str::trim);
-        let entries = entries.filter(|entry| !entry.is_empty()).map(str::parse);
-        let entries: Vec<Entry> = entries.collect::<Result<_, _>>()?;
+
+        let mut entries = Vec::new();
+        for entry in text.split([',', '\n']).map(str::trim) {
+            if !entry.is_empty() {
+                entries.push(entry.parse()?);
+            }
+        }
+
         match entries.len() {
             0 => Err(ParseError::new("a list of sources, or `none`", text)),
             1..=MAX_ENTRIES => Ok(Self(entries)),
@@ -128,11 +201,11 @@ impl FromStr for Entry {
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
         // The colons of an IPv6 address do not introduce a port.
-        let is_address = parse_subnet(text).is_some();
-        let (source, ports) = match text.rsplit_once(':').filter(|_| !is_address) {
-            Some((source, ports)) => (source, Some(ports)),
-            None => (text, None),
+        let (source, ports) = match text.rsplit_once(':') {
+            Some((source, ports)) if parse_subnet(text).is_none() => (source, Some(ports)),
+            _ => (text, None),
         };
+
         let in_entry = |error: ParseError| ParseError::new(error.expected, text);
         Ok(Self {
             source: source.parse().map_err(in_entry)?,
@@ -145,38 +218,44 @@ impl FromStr for Source {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let invalid = |expected| Err(ParseError::new(expected, text));
-        if let Some(subnet) = parse_subnet(text) {
-            if subnet != subnet.trunc() {
-                return invalid(
-                    "a subnet without host bits, or an address without a prefix length",
-                );
-            }
-            return Ok(Self::Subnet(subnet));
+        if text == "*" {
+            return Ok(Self::Any);
         }
-        let (first, second) = match text.split_once('/') {
-            Some((project, service)) => (project, Some(service)),
-            None => (text, None),
+
+        let Some(subnet) = parse_subnet(text) else {
+            return text.parse().map(Self::Named);
         };
-        let name = match second {
-            None if first == "*" => return Ok(Self::Any),
-            None if first == NONE => return invalid("`none` as the only entry, without a port"),
-            Some("tcp" | "udp") => {
-                return invalid("a port before the protocol, as in `dns:53/udp`");
-            }
-            None if is_name(first) => Name::Plain(first.into()),
-            Some("*") if is_name(first) => Name::Project(first.into()),
-            Some(service) if is_name(first) && is_name(service) => {
-                Name::Service(first.into(), service.into())
-            }
-            _ => {
-                return invalid(
-                    "comma-separated entries SOURCE[:PORT], where SOURCE is a service, a container, \
-                     PROJECT/SERVICE, PROJECT/*, * or a subnet",
-                );
-            }
+        if subnet != subnet.trunc() {
+            let expected = "a subnet without host bits, or an address without a prefix length";
+            return Err(ParseError::new(expected, text));
+        }
+        Ok(Self::Subnet(subnet))
+    }
+}
+
+impl FromStr for Name {
+    type Err = ParseError;
+
+    fn from_str(text: &str) -> Result<Self, ParseError> {
+        let malformed = || {
+            let expected = "comma-separated entries SOURCE[:PORT], where SOURCE is a service, a \
+                            container, PROJECT/SERVICE, PROJECT/*, ./SERVICE, ./*, * or a subnet";
+            ParseError::new(expected, text)
         };
-        Ok(Self::Named(name))
+        if let Some(literal) = text.strip_prefix('/') {
+            return Self::parse_literal(literal).ok_or_else(malformed);
+        }
+
+        match Self::parse_literal(text).ok_or_else(malformed)? {
+            Self::Project(project) if &*project == OWN_PROJECT => Ok(Self::OwnProject),
+            Self::Service(project, service) if &*project == OWN_PROJECT => {
+                Ok(Self::OwnService(service))
+            }
+            name => match name.likely_mistake() {
+                Some(expected) => Err(ParseError::new(expected, text)),
+                None => Ok(name),
+            },
+        }
     }
 }
 
@@ -190,6 +269,7 @@ impl FromStr for PortRange {
             "udp" => Protocol::Udp,
             _ => return Err(ParseError::new("the protocol `tcp` or `udp`", text)),
         };
+
         let (first, last) = ports.split_once('-').unwrap_or((ports, ports));
         match (first.parse(), last.parse()) {
             (Ok(first), Ok(last)) if (1..=last).contains(&first) => Ok(Self {
@@ -209,24 +289,18 @@ impl FromStr for Traffic {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let traffic = match text.split_once('/') {
-            None if text == "ping" => Some(Self::Ping),
-            Some(("ip", number)) => number.parse().ok().map(Self::Other),
-            Some((port, "udp")) => port
-                .parse()
-                .ok()
-                .map(|port| Self::Port(Protocol::Udp, port)),
-            Some((port, "tcp")) => port
-                .parse()
-                .ok()
-                .map(|port| Self::Port(Protocol::Tcp, port)),
-            None => text
-                .parse()
-                .ok()
-                .map(|port| Self::Port(Protocol::Tcp, port)),
-            Some(_) => None,
+        if text == "ping" {
+            return Ok(Self::Ping);
+        }
+
+        let invalid = || ParseError::new("a port such as 80 or 53/udp", text);
+        let traffic = match text.split_once('/').unwrap_or((text, "tcp")) {
+            ("ip", number) => number.parse().map(Self::Other),
+            (port, "tcp") => port.parse().map(|port| Self::Port(Protocol::Tcp, port)),
+            (port, "udp") => port.parse().map(|port| Self::Port(Protocol::Udp, port)),
+            _ => return Err(invalid()),
         };
-        traffic.ok_or_else(|| ParseError::new("a port such as 80 or 53/udp", text))
+        traffic.map_err(|_| invalid())
     }
 }
 
@@ -236,20 +310,11 @@ fn parse_subnet(text: &str) -> Option<IpNet> {
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'));
     let text = bracketed.unwrap_or(text);
-    text.parse()
-        .ok()
-        .or_else(|| text.parse::<IpAddr>().ok().map(IpNet::from))
-}
 
-/// Returns whether Docker allows `text` as a name (moby, `daemon/names`). Text that looks like a
-/// port or a mistyped address is rejected.
-fn is_name(text: &str) -> bool {
-    text.len() <= MAX_NAME_LEN
-        && text.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && text
-            .chars()
-            .all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
-        && !text.chars().all(|c| c.is_ascii_digit() || c == '.')
+    if let Ok(address) = text.parse::<IpAddr>() {
+        return Some(address.into());
+    }
+    text.parse().ok()
 }
 
 impl fmt::Display for Rules {
@@ -257,8 +322,12 @@ impl fmt::Display for Rules {
         let Some((first, rest)) = self.0.split_first() else {
             return f.write_str(NONE);
         };
+
         write!(f, "{first}")?;
-        rest.iter().try_for_each(|entry| write!(f, ", {entry}"))
+        for entry in rest {
+            write!(f, ", {entry}")?;
+        }
+        Ok(())
     }
 }
 
@@ -272,6 +341,7 @@ impl fmt::Display for Entry {
             Source::Subnet(subnet) => write!(f, "{subnet}")?,
             Source::Any => f.write_str("*")?,
         }
+
         let Some(range) = self.ports else {
             return Ok(());
         };
@@ -288,10 +358,18 @@ impl fmt::Display for Entry {
 
 impl fmt::Display for Name {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        // A party that is known only by its address has that as its name.
+        let is_address = matches!(self, Self::Plain(name) if name.parse::<IpAddr>().is_ok());
+        if self.likely_mistake().is_some() && !is_address {
+            f.write_str("/")?;
+        }
+
         match self {
             Self::Plain(name) => f.write_str(name),
             Self::Service(project, service) => write!(f, "{project}/{service}"),
             Self::Project(project) => write!(f, "{project}/*"),
+            Self::OwnService(service) => write!(f, "{OWN_PROJECT}/{service}"),
+            Self::OwnProject => write!(f, "{OWN_PROJECT}/*"),
         }
     }
 }
@@ -321,6 +399,10 @@ mod tests {
             (" none ", "none"),
             ("api:5432,backup:5432/TCP,", "api:5432, backup:5432"),
             ("edge/traefik:8080\nops/*\n", "edge/traefik:8080, ops/*"),
+            ("./*, ./2048:80, ./udp", "./*, ./2048:80, ./udp"),
+            ("_tool, shop/2048, 2048/*", "_tool, shop/2048, 2048/*"),
+            ("/2048:80, /none, /a/udp", "/2048:80, /none, /a/udp"),
+            ("/api, /shop/*", "api, shop/*"),
             ("*:53/udp, *", "*:53/udp, *"),
             ("web.1.x_y-z:8000-8100/udp", "web.1.x_y-z:8000-8100/udp"),
             ("10.0.0.0/8:80, 10.1.2.3/32", "10.0.0.0/8:80, 10.1.2.3"),
@@ -343,9 +425,17 @@ mod tests {
             ("api:80/sctp", "`tcp` or `udp`"),
             ("api/udp", "a port before"),
             ("api 80", "comma-separated"),
-            ("80", "comma-separated"),
-            ("10.0.0/8", "comma-separated"),
-            ("10.0.0.0/33", "comma-separated"),
+            ("53/UDP", "a port before"),
+            ("80", "`./2048`"),
+            ("80-90", "SOURCE:PORT"),
+            ("10/8", "a valid subnet"),
+            ("10.0.0/8", "a valid subnet"),
+            ("10.0.0/*", "a valid subnet"),
+            ("10.0.0.0/33", "a valid subnet"),
+            ("10.0.0.1-10.0.0.9", "a valid subnet"),
+            ("../api", "a valid subnet"),
+            ("./", "comma-separated"),
+            ("/10.0.0.1", "comma-separated"),
             ("10.0.0.5/24", "host bits"),
             ("*/api", "comma-separated"),
             ("a/b/c", "comma-separated"),
@@ -359,7 +449,28 @@ mod tests {
         assert!("a,".repeat(MAX_ENTRIES + 1).parse::<Rules>().is_err());
     }
 
+    fn name() -> impl Strategy<Value = Name> {
+        let part = || "[a0-9._-]{1,4}|none|tcp|UDP|10\\.0\\.0\\.0".prop_map(Arc::<str>::from);
+        let is_no_address = |name: &Arc<str>| name.parse::<IpAddr>().is_err();
+        prop_oneof![
+            part()
+                .prop_filter("an address", is_no_address)
+                .prop_map(Name::Plain),
+            (part(), part()).prop_map(|(project, service)| Name::Service(project, service)),
+            part().prop_map(Name::Project),
+            part().prop_map(Name::OwnService),
+            Just(Name::OwnProject),
+        ]
+    }
+
     proptest! {
+        #[test]
+        fn every_name_can_be_written_in_a_rule(name in name(), ports in "|80|53-54/udp") {
+            let source = Source::Named(name);
+            let rules = Rules(vec![Entry { source, ports: ports.parse().ok() }]);
+            prop_assert_eq!(rules.to_string().parse(), Ok(rules));
+        }
+
         #[test]
         fn whatever_parses_survives_a_round_trip(text in r"([a-f*0-9.:/,\[\]-]|/udp|none){0,12}") {
             if let Ok(rules) = text.parse::<Rules>() {
