@@ -4,6 +4,8 @@
 pub mod address_pools;
 pub mod data_root;
 pub mod engine;
+mod images;
 pub(crate) mod json;
+pub mod keys;
 pub mod mirror;
 pub mod workloads;

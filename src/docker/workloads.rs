@@ -3,7 +3,7 @@
 //! Docker passes neither to a network driver, and inspecting a container blocks while it is
 //! starting. Inspecting the network and listing containers do not.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -14,12 +14,13 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::data_root::DataRoot;
-use super::engine::{Engine, EngineError, found};
+use super::engine::{Engine, EngineError};
+use super::images::Images;
 use crate::common::store::Store;
 use crate::common::task::blocking;
 use crate::common::types::{EndpointId, NetworkId};
 use crate::config::Paths;
-use crate::policy::{ALLOW, AUDIT, Workload};
+use crate::policy::{ALLOW, AUDIT, LabelMap, Workload};
 
 /// Timeout for identifying a starting container. It leaves half of a plugin call's time.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -28,11 +29,6 @@ const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
 /// its containers, which waits for this lookup.
 const RESTART_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
 
-/// Number of images at which the cache of their labels is cleared.
-const MAX_IMAGES: usize = 256;
-
-type LabelMap = BTreeMap<String, String>;
-
 /// A cloneable handle for looking up workloads.
 #[derive(Debug, Clone)]
 pub struct Workloads {
@@ -40,15 +36,14 @@ pub struct Workloads {
     is_connected: watch::Receiver<bool>,
     paths: Paths,
     store: Store,
-    /// The labels of images by ID. They never change.
-    images: Arc<Mutex<BTreeMap<String, Arc<LabelMap>>>>,
+    images: Arc<Images>,
     /// The directories of the containers that are known to have no policy label.
     unlabelled: Arc<Mutex<BTreeSet<PathBuf>>>,
 }
 
 impl Workloads {
     /// Creates a handle. `is_connected` reports whether the Engine's API is up, and `store`
-    /// contains the [`DataRoot`].
+    /// contains the [`DataRoot`] and the labels of images.
     pub fn new(
         engine: Engine,
         is_connected: watch::Receiver<bool>,
@@ -56,11 +51,11 @@ impl Workloads {
         store: Store,
     ) -> Self {
         Self {
+            images: Arc::new(Images::load(engine.clone(), store.clone())),
             engine,
             is_connected,
             paths,
             store,
-            images: Arc::default(),
             unlabelled: Arc::default(),
         }
     }
@@ -86,10 +81,12 @@ impl Workloads {
             Ok(Err(error)) => error.to_string(),
             Err(_) => format!("Docker did not respond within {limit:?}"),
         };
+
         let this = self.clone();
         if let Ok(false) = blocking(move || this.has_labels_on_disk()).await {
             return Workload::default();
         }
+
         tracing::info!(
             reason,
             "failed to identify the container; it stays closed until Docker reports it"
@@ -107,27 +104,31 @@ impl Workloads {
         labels: &LabelMap,
         image: &str,
     ) -> Result<Workload, EngineError> {
+        Ok(match self.image_labels(labels, image).await? {
+            Some(inherited) => Workload::new(name, labels, &inherited),
+            None => Workload::without_image(name, labels),
+        })
+    }
+
+    /// Returns the labels of a container's image, as far as they matter to a container with these
+    /// `labels`. Returns `None` if the image was removed before it was first looked up.
+    ///
+    /// # Errors
+    /// Fails if the image has to be inspected and Docker does not respond.
+    pub async fn image_labels(
+        &self,
+        labels: &LabelMap,
+        image: &str,
+    ) -> Result<Option<LabelMap>, EngineError> {
         if !Workload::depends_on_image(labels) {
-            return Ok(Workload::new(name, labels, &LabelMap::new()));
+            return Ok(Some(LabelMap::new()));
         }
-        if let Some(inherited) = self.images.lock().get(image) {
-            return Ok(Workload::new(name, labels, inherited));
-        }
-        let Some(inspected) = found(self.engine.image(image).await)? else {
-            tracing::warn!(
-                container = name,
-                "the container's image was removed, so network policy treats all of its labels as \
-                 inherited; recreate the container"
-            );
-            return Ok(Workload::new(name, labels, labels));
-        };
-        let workload = Workload::new(name, labels, &inspected.config.labels);
-        let mut images = self.images.lock();
-        if images.len() >= MAX_IMAGES {
-            images.clear();
-        }
-        images.insert(image.to_owned(), Arc::new(inspected.config.labels));
-        Ok(workload)
+        self.images.labels(image).await
+    }
+
+    /// Stores the labels of images for as long as containers use them. Never returns.
+    pub async fn store_images(self) {
+        self.images.maintain().await;
     }
 
     async fn look_up(
@@ -144,27 +145,23 @@ impl Workloads {
                 return Ok(Some(Workload::default()));
             }
         }
-        let mut endpoints = self
-            .engine
-            .network(network.as_str())
-            .await?
-            .containers
-            .into_values();
+
+        let network = self.engine.network(network.as_str()).await?;
+        let mut endpoints = network.containers.values();
         let Some(joining) = endpoints.find(|other| other.endpoint_id == endpoint.as_str()) else {
             return Ok(None);
         };
-        let name = joining.name;
-        let candidates = self
-            .engine
-            .find_containers("name", &format!("^/?{name}$"))
-            .await?;
-        match candidates.iter().find(|container| container.name() == name) {
-            Some(container) => self
-                .of_container(&name, &container.labels, &container.image_id)
-                .await
-                .map(Some),
-            None => Ok(None),
-        }
+
+        // The filter is a regular expression, in which the dots of a name match any character.
+        let name = joining.name.as_str();
+        let pattern = format!("^/?{name}$");
+        let candidates = self.engine.find_containers("name", &pattern).await?;
+        let Some(container) = candidates.iter().find(|other| other.name() == name) else {
+            return Ok(None);
+        };
+
+        let workload = self.of_container(name, &container.labels, &container.image_id);
+        Ok(Some(workload.await?))
     }
 
     /// Returns whether any container mentions a policy label in the configuration that Docker wrote
@@ -179,11 +176,13 @@ impl Workloads {
             }
             directories => directories?,
         };
-        let mut unlabelled = self.unlabelled.lock();
         let directories: BTreeSet<_> = directories
             .map(|entry| Ok(entry?.path()))
             .collect::<io::Result<_>>()?;
+
+        let mut unlabelled = self.unlabelled.lock();
         unlabelled.retain(|directory| directories.contains(directory));
+
         for directory in &directories - &unlabelled {
             let config = match fs::read_to_string(directory.join("config.v2.json")) {
                 // The container is being created or removed.

@@ -14,10 +14,11 @@ use serde_json::{Value, json};
 
 use super::calls::Drivers;
 use super::error::{CallError, in_field, invalid};
-use super::network_spec::{self, MULTICAST_OPTION, string_options};
+use super::network_spec::{self, string_options};
 use super::sharing::SharingResolver;
 use super::wire;
 use crate::common::types::{EndpointId, Mac, NetworkId};
+use crate::docker::keys::MULTICAST_OPTION;
 use crate::network::{EndpointSpec, NetworkError};
 
 /// Default prefix of interface names in containers.
@@ -36,14 +37,15 @@ const DEFINITION_TIMEOUT: Duration = Duration::from_secs(2);
 impl Drivers {
     /// Handles `NetworkDriver.AllocateNetwork` on a swarm manager.
     ///
-    /// Chooses the VNI, and validates the options now, while an error still reaches the user.
+    /// Chooses the VNI. The options are not validated here: `docker network create` has already
+    /// succeeded, and the API shows neither the error nor the options of an unallocated network.
+    /// Instead, the status warns about them, and `CreateNetwork` refuses them on every node.
     pub(super) async fn allocate_network(
         &self,
         request: wire::NetworkRequest,
     ) -> Result<Value, CallError> {
         let id = network_spec::network_id(&request.network_id)?;
         let mut options = string_options(&request.options);
-        network_spec::parse_options(&options)?;
         // Nodes receive only the options in this response, so it must include the user's.
         options.extend(self.networks.allocate(id, options.clone()).await?);
         Ok(json!({ "Options": options }))
@@ -69,6 +71,7 @@ impl Drivers {
         let subnets = pools.filter_map(|data| data.pool.parse().ok());
         let origins = self.ipam.network_created(&subnets.collect::<Vec<_>>());
 
+        network_spec::check_keys(&request)?;
         let mut spec = network_spec::from_request(&request)?;
         let sharing = self
             .sharing()
@@ -458,7 +461,22 @@ mod tests {
         let again = request(first["Options"].clone());
         let again = driver.allocate_network(again).await.unwrap();
         assert_eq!(again, first);
-        let invalid = request(json!({"works.weave.multicast": "perhaps"}));
-        assert!(driver.allocate_network(invalid).await.is_err());
+    }
+
+    #[tokio::test]
+    async fn a_bad_option_is_refused_where_the_user_sees_the_error() {
+        let (driver, _twins) = drivers(no_engine());
+        for (key, expected) in [
+            ("works.weave.multicast", "expected true or false"),
+            ("works.weave.alow", "did you mean works.weave.allow?"),
+        ] {
+            let request = parse(json!({"NetworkID": "s1", "Options": {key: "perhaps"}}));
+            let allocated = driver.allocate_network(request).await.unwrap();
+
+            let options = json!({"com.docker.network.generic": allocated["Options"]});
+            let request = parse(json!({"NetworkID": "s1", "Options": options}));
+            let error = driver.create_network(request).await.unwrap_err();
+            assert!(error.to_string().contains(expected), "{error}");
+        }
     }
 }

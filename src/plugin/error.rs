@@ -7,6 +7,7 @@ use thiserror::Error;
 
 use crate::common::types::{NetworkId, ParseError};
 use crate::docker::engine::EngineError;
+use crate::docker::keys::UnknownKey;
 use crate::ipam::IpamError;
 use crate::linux::interfaces::InterfaceAddress;
 use crate::network::NetworkError;
@@ -53,6 +54,9 @@ pub(crate) enum CallError {
         /// The expected and actual values.
         source: ParseError,
     },
+    /// An option is mistyped or misplaced.
+    #[error(transparent)]
+    UnknownKey(#[from] UnknownKey),
     /// The network subsystem returned an error.
     #[error(transparent)]
     Network(#[from] NetworkError),

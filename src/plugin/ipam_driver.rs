@@ -11,6 +11,7 @@ use super::network_spec::string_options;
 use super::wire;
 use crate::docker::address_pools::UNSPECIFIED_SUBNET_SINCE;
 use crate::docker::engine::parse_version;
+use crate::docker::keys::{self, Place};
 use crate::ipam::pools::overlap;
 use crate::ipam::{AddressRequest, AddressSpace, Pool, PoolRequest};
 use crate::linux::interfaces::{self, InterfaceAddress};
@@ -56,6 +57,10 @@ impl Drivers {
         if let (None, Some(range)) = (subnet, range) {
             let expected = "a subnet that contains the range (--ip-range requires --subnet)";
             return Err(invalid("Pool", expected, range.to_string()));
+        }
+        // A swarm would not show the error to the user, who gets a warning in the status instead.
+        if space == AddressSpace::Local {
+            keys::check(Place::IpamOption, request.options.keys())?;
         }
         // Only local pools are checked. For a global pool, the bridges of other hosts matter, and
         // those are unknown.

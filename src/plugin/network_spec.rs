@@ -8,6 +8,8 @@ use serde_json::Value;
 use super::wire;
 use crate::common::types::{self, NetworkId, ParseError};
 use crate::docker::engine;
+use crate::docker::keys::{self, MULTICAST_OPTION, PRUNE_OPTION, Place, UnknownKey};
+use crate::ipam::pools::NAME_OPTION;
 use crate::network::{
     AccessOptions, NetworkError, NetworkOptions, NetworkSpec, Pool, Sharing, VNI_OPTION,
 };
@@ -25,12 +27,6 @@ const PREFIX_OPTION: &str = "com.docker.network.container_iface_prefix";
 /// The option that encrypts traffic between hosts. As with Docker's overlay driver (libnetwork,
 /// `drivers/overlay`, `secureOption`), its value is ignored.
 const ENCRYPTED_OPTION: &str = "encrypted";
-/// The option that names the segment of a local-scope network.
-const SEGMENT_OPTION: &str = "works.weave.network";
-/// The option that enables or disables multicast for a network or a single endpoint.
-pub(crate) const MULTICAST_OPTION: &str = "works.weave.multicast";
-/// The option that, if false, sends multicast and ARP requests to all hosts.
-const PRUNE_OPTION: &str = "works.weave.prune";
 
 /// Minimum MTU, in bytes, that IPv4 requires (RFC 791, section 3.2).
 const MIN_MTU: u16 = 68;
@@ -63,6 +59,14 @@ pub(crate) fn from_request(request: &wire::NetworkRequest) -> Result<NetworkSpec
     })
 }
 
+/// Checks a `CreateNetwork` request for options that are meant for this driver, but unknown to it.
+pub(super) fn check_keys(request: &wire::NetworkRequest) -> Result<(), UnknownKey> {
+    match request.options.get(GENERIC) {
+        Some(Value::Object(generic)) => keys::check(Place::NetworkOption, generic.keys()),
+        _ => Ok(()),
+    }
+}
+
 /// Builds a network's spec from its definition in Docker's API.
 pub(crate) fn from_definition(network: &engine::Network) -> Result<NetworkSpec, NetworkError> {
     let mut options = parse_options(&network.options)?;
@@ -91,7 +95,7 @@ pub(crate) fn parse_options(
         vni: option(options, VNI_OPTION, |text| {
             text.parse().map_err(in_option(VNI_OPTION))
         })?,
-        segment: option(options, SEGMENT_OPTION, parse_segment)?,
+        segment: option(options, NAME_OPTION, parse_segment)?,
         mtu: option(options, MTU_OPTION, parse_mtu)?,
         multicast: option(options, MULTICAST_OPTION, parse_multicast)?,
         flood: option(options, PRUNE_OPTION, |text| parse_bool(PRUNE_OPTION, text))? == Some(false),
@@ -202,7 +206,7 @@ pub(super) fn parse_segment(text: &str) -> Result<String, NetworkError> {
     if text.is_empty() || text.len() > MAX_SEGMENT_NAME_LEN || !text.chars().all(is_name_character)
     {
         let expected = "a name of 1 to 128 letters, digits, '_', '.' and '-'";
-        return Err(invalid(SEGMENT_OPTION, expected, text));
+        return Err(invalid(NAME_OPTION, expected, text));
     }
     Ok(text.to_owned())
 }
@@ -260,8 +264,8 @@ mod tests {
             (MULTICAST_OPTION, "maybe"),
             (PRUNE_OPTION, "maybe"),
             (VNI_OPTION, "0"),
-            (SEGMENT_OPTION, ""),
-            (SEGMENT_OPTION, "a/b"),
+            (NAME_OPTION, ""),
+            (NAME_OPTION, "a/b"),
             (PREFIX_OPTION, ""),
             (PREFIX_OPTION, "much-too-long"),
             (PREFIX_OPTION, "a b"),

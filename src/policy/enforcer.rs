@@ -22,7 +22,7 @@ use super::record::{Body, Message, decode, encode};
 use super::requests::Requests;
 use super::rule::Traffic;
 use super::state::{NetworkView, PolicyState, StoredWorkloads};
-use super::status::{Flow, PolicyStatus};
+use super::status::{Flow, Gap, PolicyStatus};
 use super::suggest::{Observation, Survey};
 use super::table::{CounterReader, Table};
 use super::workload::{Labels, Workload};
@@ -114,6 +114,8 @@ struct Inner {
     /// Held during a transaction, so that updates reach the kernel in order.
     table: Mutex<Option<Table>>,
     flows: Mutex<FlowLog>,
+    /// `None` until Docker has reported its containers and networks.
+    gaps: Mutex<Option<Vec<Gap>>>,
     /// Whether the table may be changed. The table of a previous daemon is left alone until the
     /// mesh has replayed the records that it was compiled from.
     is_ready: watch::Sender<bool>,
@@ -155,6 +157,7 @@ impl Enforcer {
             state: Mutex::new(state),
             table: Mutex::new(table),
             flows: Mutex::default(),
+            gaps: Mutex::default(),
             is_ready: watch::Sender::new(!has_table),
             wake: Notify::new(),
             requests: Requests::new(Box::new(send)),
@@ -260,6 +263,11 @@ impl Enforcer {
         self.0.wake.notify_one();
     }
 
+    /// Records where the configuration of the local containers lets traffic bypass their policy.
+    pub fn set_gaps(&self, gaps: Vec<Gap>) {
+        *self.0.gaps.lock() = Some(gaps);
+    }
+
     /// Makes all local ports count their flows for the next ten seconds. Returns whether some did
     /// not do so already.
     ///
@@ -292,10 +300,13 @@ impl Enforcer {
         blocking(move || {
             let mut flows = inner.read_counters();
             let state = inner.state.lock();
-            PolicyStatus {
-                violations: flows.violations(state.violation_owners()),
-                ..state.status(&networks)
+            let mut status = state.status(&networks);
+            status.violations = flows.violations(state.violation_owners());
+            match inner.gaps.lock().clone() {
+                Some(gaps) => status.add_gaps(gaps),
+                None => status.add_common_gap("Docker has not reported its other interfaces yet"),
             }
+            status
         })
         .await
     }

@@ -29,6 +29,8 @@ pub use self::enforcer::{AdmitError, Dependencies, Enforcer};
 pub use self::member::{Decision, Guard, Mode, Verdict};
 pub use self::rule::{Entry, Name, PortRange, Protocol, Rules, Source, Traffic};
 pub use self::state::NetworkView;
-pub use self::status::{Flow, FlowKey, PolicyStatus, Protected, Violations};
+pub use self::status::{Flow, FlowKey, Gap, PolicyStatus, Protected, Violations};
 pub use self::suggest::{Observation, Survey};
-pub use self::workload::{ALLOW, AUDIT, Identity, Labels, Workload};
+pub use self::workload::{
+    ADDRESSES, ALLOW, AUDIT, Identity, LabelMap, Labels, POLICY_LABELS, Workload,
+};

@@ -1,6 +1,6 @@
 //! Status types for network policy.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
@@ -16,6 +16,8 @@ use crate::common::warnings::Warning;
 pub struct PolicyStatus {
     /// The local containers that have a policy.
     pub protected: Vec<Protected>,
+    /// The ways in which local containers can be reached in spite of their policy.
+    pub gaps: Vec<Gap>,
     /// The packets that violated a policy.
     pub violations: Vec<Violations>,
     /// Problems that need an operator's attention. Status reports move them to their warnings.
@@ -35,6 +37,17 @@ pub struct Protected {
     pub guard: Guard,
     /// The sources in the rules that match no container on the network.
     pub missing_sources: Vec<String>,
+    /// Whether the container has [gaps](PolicyStatus::gaps).
+    pub has_gaps: bool,
+}
+
+/// A way to reach a container that its policy does not cover.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Gap {
+    /// The container's name.
+    pub container: String,
+    /// Why the policy cannot be enforced.
+    pub reason: String,
 }
 
 /// The unicast packets that violated a policy at the local containers of a service.
@@ -78,4 +91,25 @@ pub struct Flow {
     pub bytes: u64,
     /// The time since the last packet was noticed, in seconds.
     pub idle_seconds: u64,
+}
+
+impl PolicyStatus {
+    /// Adds gaps, and marks the protected containers that have them.
+    pub(super) fn add_gaps(&mut self, gaps: Vec<Gap>) {
+        let containers: BTreeSet<_> = gaps.iter().map(|gap| &gap.container).collect();
+        for protected in &mut self.protected {
+            protected.has_gaps |= containers.contains(&protected.container);
+        }
+        self.gaps.extend(gaps);
+    }
+
+    /// Adds a gap to every protected container.
+    pub(super) fn add_common_gap(&mut self, reason: &str) {
+        let containers: BTreeSet<_> = self.protected.iter().map(|p| p.container.clone()).collect();
+        let gaps = containers.into_iter().map(|container| Gap {
+            container,
+            reason: reason.to_owned(),
+        });
+        self.add_gaps(gaps.collect());
+    }
 }

@@ -14,6 +14,10 @@ use crate::common::types::{ParseError, parse_bool};
 pub const ALLOW: &str = "works.weave.allow";
 /// The container label and network option that records denials instead of enforcing them.
 pub const AUDIT: &str = "works.weave.audit";
+/// The container label that lists further addresses from which the container may send.
+pub const ADDRESSES: &str = "works.weave.addresses";
+/// The labels that make up a container's policy.
+pub const POLICY_LABELS: [&str; 3] = [ALLOW, AUDIT, ADDRESSES];
 
 const COMPOSE_PROJECT: &str = "com.docker.compose.project";
 const COMPOSE_SERVICE: &str = "com.docker.compose.service";
@@ -22,6 +26,9 @@ const COMPOSE_CONFIG_HASH: &str = "com.docker.compose.config-hash";
 const STACK: &str = "com.docker.stack.namespace";
 const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
 const SWARM_TASK: &str = "com.docker.swarm.task.id";
+
+/// The labels of a container or an image.
+pub type LabelMap = BTreeMap<String, String>;
 
 /// The container behind an endpoint. The default has no name and no policy labels.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -54,13 +61,19 @@ pub enum Labels {
         allow: Option<Rules>,
         /// Whether the image has the same value of [`ALLOW`].
         is_inherited: bool,
-        /// The value of [`AUDIT`], unless the image has the same.
+        /// The value of [`AUDIT`], unless it is true and the image has the same.
         audit: Option<bool>,
     },
     /// A label is malformed, for this reason.
     Invalid(String),
     /// Docker has not reported the labels yet.
     Unknown,
+}
+
+/// A container's labels, into which Docker has merged those of its image.
+struct Merged<'a> {
+    all: &'a LabelMap,
+    image: &'a LabelMap,
 }
 
 impl Workload {
@@ -71,9 +84,17 @@ impl Workload {
     };
 
     /// Returns whether [`Workload::new`] needs the labels of the container's image.
-    pub fn depends_on_image(labels: &BTreeMap<String, String>) -> bool {
-        let keys = [ALLOW, AUDIT, COMPOSE_SERVICE, SWARM_SERVICE];
-        keys.iter().any(|key| labels.contains_key(*key))
+    pub fn depends_on_image(labels: &LabelMap) -> bool {
+        let mut keys = POLICY_LABELS
+            .iter()
+            .chain(&[COMPOSE_SERVICE, SWARM_SERVICE]);
+        keys.any(|key| labels.contains_key(*key))
+    }
+
+    /// Returns whether a label can make a difference to [`Workload::new`], in this version or a
+    /// later one.
+    pub fn may_read(key: &str) -> bool {
+        key.starts_with("works.weave.") || key.starts_with("com.docker.")
     }
 
     /// Interprets a container's labels.
@@ -81,54 +102,132 @@ impl Workload {
     /// Docker merges the image's labels into them, so a label is considered inherited if the image
     /// has the same value. The author of an image must not be able to choose an identity or open a
     /// container.
-    pub fn new(
-        name: &str,
-        labels: &BTreeMap<String, String>,
-        image: &BTreeMap<String, String>,
-    ) -> Self {
-        let any = |key: &str| labels.get(key).map(String::as_str);
-        let own = |key: &str| any(key).filter(|_| image.get(key) != labels.get(key));
-        // An orchestrator overrides all of its labels, even if the image has the same values.
-        let is_compose = own(COMPOSE_CONFIG_HASH).is_some()
-            || own(COMPOSE_PROJECT).and(own(COMPOSE_SERVICE)).is_some();
-        let (project, service) = match (own(SWARM_TASK), any(SWARM_SERVICE)) {
-            (Some(_), Some(service)) => own(STACK)
-                .and_then(|stack| Some((stack, service.strip_prefix(stack)?.strip_prefix('_')?)))
-                .map_or((None, Some(service)), |(stack, service)| {
-                    (Some(stack), Some(service))
-                }),
-            _ if is_compose => any(COMPOSE_PROJECT).zip(any(COMPOSE_SERVICE)).unzip(),
-            _ => (None, None),
-        };
-        let invalid = |key: &str, error: ParseError| {
-            let origin = if own(key).is_some() {
-                ""
-            } else {
-                " (from the image)"
-            };
-            Labels::Invalid(format!(
-                "invalid label {key}{origin} on container {name}: {error}"
-            ))
-        };
-        let allow = any(ALLOW).map(str::parse).transpose();
-        let labels = match (allow, own(AUDIT).map(parse_bool).transpose()) {
-            (Err(error), _) => invalid(ALLOW, error),
-            (_, Err(error)) => invalid(AUDIT, error),
-            (Ok(allow), Ok(audit)) => Labels::Valid {
-                is_inherited: allow.is_some() && own(ALLOW).is_none(),
-                allow,
-                audit,
-            },
-        };
-        let identity = Identity {
-            name: name.into(),
-            project: project.map(Arc::from),
-            service: service.map(Arc::from),
-        };
+    pub fn new(name: &str, labels: &LabelMap, image: &LabelMap) -> Self {
+        let merged = Merged { all: labels, image };
         Self {
-            identity: Some(identity),
-            labels,
+            identity: Some(merged.identity(name)),
+            labels: merged.policy(name),
         }
+    }
+
+    /// Interprets the labels of a container whose image is unknown, so that any may be inherited.
+    pub fn without_image(name: &str, labels: &LabelMap) -> Self {
+        Self::new(name, labels, labels)
+    }
+
+    /// Returns the policy labels that would grant something if they were not inherited.
+    /// `has_option` is whether one of the container's networks has the option [`ALLOW`].
+    pub fn ignored_labels(
+        labels: &LabelMap,
+        image: &LabelMap,
+        has_option: bool,
+    ) -> Vec<&'static str> {
+        let merged = Merged { all: labels, image };
+
+        let mut ignored = Vec::new();
+        for key in POLICY_LABELS {
+            let (Some(value), None) = (merged.any(key), merged.own(key)) else {
+                continue;
+            };
+            let would_grant = match key {
+                ALLOW => has_option && value.parse() != Ok(Rules::default()),
+                AUDIT => parse_bool(value) != Ok(false),
+                _ => true,
+            };
+            if would_grant {
+                ignored.push(key);
+            }
+        }
+        ignored
+    }
+}
+
+impl<'a> Merged<'a> {
+    /// Returns the value of a label, wherever it comes from.
+    fn any(&self, key: &str) -> Option<&'a str> {
+        self.all.get(key).map(String::as_str)
+    }
+
+    /// Returns the value of a label, unless it may be inherited.
+    fn own(&self, key: &str) -> Option<&'a str> {
+        if self.image.get(key) == self.all.get(key) {
+            return None;
+        }
+        self.any(key)
+    }
+
+    fn identity(&self, name: &str) -> Identity {
+        let mut identity = Identity {
+            name: name.into(),
+            project: None,
+            service: None,
+        };
+
+        // Hand-written labels can hold any text, such as `*`, which would read as another rule.
+        if let Some((project, service)) = self.service()
+            && project.is_none_or(Name::is_valid_part)
+            && Name::is_valid_part(service)
+        {
+            identity.project = project.map(Arc::from);
+            identity.service = Some(service.into());
+        }
+        identity
+    }
+
+    /// Returns the container's project and service.
+    ///
+    /// An orchestrator overrides all of its labels, even if the image has the same values. One that
+    /// is not inherited therefore vouches for the others.
+    fn service(&self) -> Option<(Option<&'a str>, &'a str)> {
+        if self.own(SWARM_TASK).is_some()
+            && let Some(full_name) = self.any(SWARM_SERVICE)
+        {
+            // Swarm itself does not set the stack's label.
+            if let Some(stack) = self.own(STACK)
+                && let Some(service) = full_name.strip_prefix(&format!("{stack}_"))
+            {
+                return Some((Some(stack), service));
+            }
+            return Some((None, full_name));
+        }
+
+        let is_compose = self.own(COMPOSE_CONFIG_HASH).is_some()
+            || (self.own(COMPOSE_PROJECT).is_some() && self.own(COMPOSE_SERVICE).is_some());
+        if !is_compose {
+            return None;
+        }
+        Some((Some(self.any(COMPOSE_PROJECT)?), self.any(COMPOSE_SERVICE)?))
+    }
+
+    fn policy(&self, name: &str) -> Labels {
+        let allow = match self.any(ALLOW).map(str::parse::<Rules>).transpose() {
+            Ok(allow) => allow,
+            Err(error) => return self.invalid(name, ALLOW, &error),
+        };
+
+        let audit = match self.any(AUDIT).map(parse_bool) {
+            // An inherited `false` can only restrict access, and the user may have repeated it.
+            Some(Ok(false)) => Some(false),
+            _ if self.own(AUDIT).is_none() => None,
+            Some(Err(error)) => return self.invalid(name, AUDIT, &error),
+            _ => Some(true),
+        };
+
+        Labels::Valid {
+            is_inherited: allow.is_some() && self.own(ALLOW).is_none(),
+            allow,
+            audit,
+        }
+    }
+
+    fn invalid(&self, name: &str, key: &str, error: &ParseError) -> Labels {
+        let origin = match self.own(key) {
+            Some(_) => "",
+            None => " (from the image)",
+        };
+        Labels::Invalid(format!(
+            "invalid label {key}{origin} on container {name}: {error}"
+        ))
     }
 }
 
@@ -154,11 +253,16 @@ impl Identity {
 
     /// Returns every name that the container has.
     pub(super) fn names(&self) -> impl Iterator<Item = Name> + use<> {
-        let project = self.project.clone().map(Name::Project);
-        let service = Some(self.group()).filter(|group| *group != Name::Plain(self.name.clone()));
-        [Some(Name::Plain(self.name.clone())), service, project]
-            .into_iter()
-            .flatten()
+        let mut names = vec![Name::Plain(self.name.clone())];
+
+        let group = self.group();
+        if !names.contains(&group) {
+            names.push(group);
+        }
+        if let Some(project) = &self.project {
+            names.push(Name::Project(project.clone()));
+        }
+        names.into_iter()
     }
 
     /// Returns the name of the container's service, or its own name if it has none.
@@ -173,7 +277,11 @@ impl Identity {
 
 impl fmt::Display for Identity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.group().fmt(f)
+        match (&self.project, &self.service) {
+            (Some(project), Some(service)) => write!(f, "{project}/{service}"),
+            (None, Some(service)) => f.write_str(service),
+            (_, None) => f.write_str(&self.name),
+        }
     }
 }
 
@@ -212,9 +320,10 @@ pub(super) mod tests {
             (SWARM_SERVICE, "shop_api"),
             (STACK, "shop"),
         ];
-        let cases: [(Pairs<'_>, Pairs<'_>, &str); 10] = [
+        let cases: [(Pairs<'_>, Pairs<'_>, &str); 11] = [
             (&[], &[], "c"),
             (&compose, &[], "shop/api"),
+            (&[compose[0], (COMPOSE_SERVICE, "*")], &[], "c"),
             (&[], &compose, "c"),
             (&compose[1..], &compose[..1], "c"),
             (&committed, &compose, "shop/api"),
@@ -234,6 +343,24 @@ pub(super) mod tests {
     fn an_image_cannot_switch_to_audit_mode() {
         let labels = merged(&[(ALLOW, "none")], &[(ALLOW, "*"), (AUDIT, "true")]).labels;
         assert_eq!(labels, merged(&[(ALLOW, "none")], &[]).labels);
+    }
+
+    #[test]
+    fn an_image_cannot_cancel_the_request_to_enforce() {
+        let enforce = [(AUDIT, "false")];
+        assert_eq!(merged(&enforce, &enforce), merged(&enforce, &[]));
+    }
+
+    #[test]
+    fn inherited_labels_are_reported_if_they_would_grant_something() {
+        let ignored = |image: Pairs<'_>, has_option| {
+            let labels = map(image.iter());
+            Workload::ignored_labels(&labels, &labels, has_option)
+        };
+        let granting = [(ALLOW, "*"), (AUDIT, "true"), (ADDRESSES, "10.0.0.1")];
+        assert_eq!(ignored(&granting, true), POLICY_LABELS);
+        assert_eq!(ignored(&granting[..2], false), [AUDIT]);
+        assert!(ignored(&[(ALLOW, "none"), (AUDIT, "false")], true).is_empty());
     }
 
     #[test]

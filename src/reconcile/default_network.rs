@@ -10,8 +10,8 @@ use tokio::time::{Instant, sleep, timeout};
 use crate::common::backoff::Backoff;
 use crate::common::warnings::{Warning, Warnings};
 use crate::docker::engine::{Engine, EngineError, Network, found};
+use crate::docker::keys::MULTICAST_OPTION;
 use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
-use crate::plugin::network_spec::MULTICAST_OPTION;
 
 /// The driver of the `weave` network. It is a legacy plugin, because only those can provide local
 /// networks while the managed plugin provides swarm networks.

@@ -17,6 +17,7 @@ mod endpoint_gc;
 mod lost_networks;
 mod node_eviction;
 mod peers_file;
+mod policy_gaps;
 mod policy_labels;
 pub mod quorum;
 mod route_overlap;
@@ -26,6 +27,7 @@ mod split_networks;
 mod swarm_allocation;
 mod swarm_nodes;
 mod sync;
+mod unknown_keys;
 
 use std::sync::Arc;
 
@@ -55,6 +57,7 @@ pub fn start(context: Context, tasks: &mut JoinSet<()>) {
     // Addresses, DNS entries and interfaces follow the containers' lifecycle.
     tasks.spawn(sync::sync_containers(shared()));
     tasks.spawn(policy_labels::sync(shared()));
+    tasks.spawn(context.workloads.clone().store_images());
     tasks.spawn(endpoint_gc::run(
         engine(),
         context.networks.clone(),
@@ -100,7 +103,8 @@ pub fn start(context: Context, tasks: &mut JoinSet<()>) {
     let (loaded, directory_loaded) = oneshot::channel();
     tasks.spawn(lost_networks::restore(shared(), directory_loaded));
     tasks.spawn(split_networks::watch(shared(), loaded));
-    tasks.spawn(policy_labels::warn_about_misplaced(shared()));
+    tasks.spawn(unknown_keys::watch_containers(shared()));
+    tasks.spawn(unknown_keys::watch_networks_and_services(shared()));
     tasks.spawn(route_overlap::watch_routes(shared()));
     let listens_at = settings.host.filter(|_| settings.peers.is_empty());
     tasks.spawn(compatibility::watch(

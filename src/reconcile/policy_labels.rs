@@ -1,72 +1,62 @@
-//! Passes the names and labels of running containers to network policy, and warns about policy
-//! labels that have no effect.
+//! Passes the names and labels of running containers to network policy, and reports where their
+//! labels do not have the intended effect.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
+use tracing::debug;
 
 use super::context::Context;
+use super::policy_gaps::Host;
 use crate::common::types::EndpointId;
 use crate::common::warnings::Warning;
-use crate::docker::mirror::Container;
-use crate::policy::ALLOW;
+use crate::docker::engine::EngineError;
+use crate::docker::mirror::{Container, Containers};
+use crate::policy::Workload;
 
 /// Delay before an image is inspected again.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// The bridge ports of a container.
+#[derive(Debug, Default)]
+struct Connection {
+    endpoints: Vec<EndpointId>,
+    /// Whether any of their networks has the option that lists the allowed sources.
+    has_option: bool,
+}
+
+/// The containers that have bridge ports, by ID.
+type Connections<'a> = BTreeMap<&'a str, Connection>;
+
 /// Identifies the containers that could not be identified when they joined, or were renamed since.
 pub(super) async fn sync(context: Arc<Context>) {
     let mut running = context.docker.containers.clone();
+    let mut networks = context.docker.networks.clone();
     let mut attached = context.attachments.endpoints();
+    let mut seen = BTreeSet::new();
+    if running.wait_for(Containers::is_known).await.is_err() {
+        return;
+    }
+
     loop {
         let containers: Vec<_> = running.borrow_and_update().running().cloned().collect();
-        let mut attachments = BTreeMap::<String, Vec<EndpointId>>::new();
-        for (endpoint, attachment) in attached.borrow_and_update().iter() {
-            let endpoints = attachments
-                .entry(attachment.owner().to_owned())
-                .or_default();
-            endpoints.push(endpoint.clone());
+        networks.mark_unchanged();
+        attached.mark_unchanged();
+
+        let connections = connections(&context, &containers);
+        report_gaps(&context, &containers, &connections);
+        let is_identified = identify(&context, &containers, &connections).await;
+        let remembered = remember_images(&context, &containers, &mut seen).await;
+        if let Err(error) = &remembered {
+            debug!(%error, "failed to inspect an image; retrying");
         }
-        let (mut workloads, mut unprotected) = (BTreeMap::new(), Vec::new());
-        let mut must_retry = false;
-        for container in &containers {
-            let Container {
-                id,
-                name,
-                labels,
-                image,
-                ..
-            } = &**container;
-            let mut endpoints = attachments.remove(id).unwrap_or_default();
-            endpoints.extend(container.endpoints().map(|(endpoint, _)| endpoint));
-            let ports = context.networks.ports();
-            endpoints.retain(|endpoint| ports.borrow().contains_key(endpoint));
-            if endpoints.is_empty() {
-                let is_exposed = labels.contains_key(ALLOW) && is_on_a_network(container, &context);
-                unprotected.extend(is_exposed.then_some(name.as_str()));
-                continue;
-            }
-            match context.workloads.of_container(name, labels, image).await {
-                Ok(workload) => {
-                    workloads.extend(endpoints.into_iter().map(|id| (id, workload.clone())))
-                }
-                Err(error) => {
-                    tracing::debug!(%error, container = name, "failed to inspect the image; retrying");
-                    must_retry = true;
-                }
-            }
-        }
-        context.policy.identify(&workloads);
-        let remedy =
-            "network policy applies only to Weave Net networks; connect the container to one";
-        context.warnings.note(
-            "unprotected containers",
-            ineffective("container", &unprotected, remedy),
-        );
+
+        let must_retry = !is_identified || remembered.is_err();
         let changed = tokio::select! {
             changed = running.changed() => changed,
+            changed = networks.changed() => changed,
             changed = attached.changed() => changed,
             () = sleep(RETRY_DELAY), if must_retry => Ok(()),
         };
@@ -76,56 +66,152 @@ pub(super) async fn sync(context: Arc<Context>) {
     }
 }
 
-/// Warns about the label on networks and swarm services, where it is easily put by mistake.
-pub(super) async fn warn_about_misplaced(context: Arc<Context>) {
-    let mut networks = context.docker.networks.clone();
-    let mut services = context.docker.misplaced_policies.clone();
-    loop {
-        let on_networks = {
-            let networks = networks.borrow_and_update();
-            let labelled = networks
-                .iter()
-                .flatten()
-                .filter(|network| network.labels.contains_key(ALLOW));
-            let names: Vec<_> = labelled.map(|network| network.name.as_str()).collect();
-            ineffective(
-                "network",
-                &names,
-                "recreate the network with `--opt` instead of `--label`",
-            )
-        };
-        context.warnings.note("labelled networks", on_networks);
-        let remedy = "move it from `deploy.labels` to `labels`, or use `--container-label`";
-        let on_services = ineffective("service", &services.borrow_and_update(), remedy);
-        context.warnings.note("labelled services", on_services);
-        let changed = tokio::select! {
-            changed = networks.changed() => changed,
-            changed = services.changed() => changed,
-        };
-        if changed.is_err() {
-            return;
+fn connections<'a>(context: &Context, containers: &'a [Arc<Container>]) -> Connections<'a> {
+    let mut attached = BTreeMap::<_, Vec<_>>::new();
+    for (endpoint, attachment) in context.attachments.endpoints().borrow().iter() {
+        let endpoints = attached.entry(attachment.owner().to_owned()).or_default();
+        endpoints.push(endpoint.clone());
+    }
+
+    let ports = context.networks.ports();
+    let ports = ports.borrow();
+    let mut connections = Connections::new();
+    for container in containers {
+        let mut endpoints = attached.remove(&container.id).unwrap_or_default();
+        endpoints.extend(container.endpoints().map(|(endpoint, _)| endpoint));
+
+        for endpoint in endpoints {
+            if let Some(port) = ports.get(&endpoint) {
+                let connection = connections.entry(container.id.as_str()).or_default();
+                connection.has_option |= port.access.allow.is_some();
+                connection.endpoints.push(endpoint);
+            }
         }
     }
+    connections
 }
 
-/// Returns whether a container is on any network but `none`.
-fn is_on_a_network(container: &Container, context: &Context) -> bool {
-    let networks = context.docker.networks.borrow();
-    let none = networks
-        .iter()
-        .flatten()
-        .find(|network| network.driver == "null");
-    container
-        .attachments
-        .iter()
-        .any(|attachment| none.is_none_or(|none| none.id != attachment.network_id))
+fn report_gaps(context: &Context, containers: &[Arc<Container>], connections: &Connections<'_>) {
+    let Some(networks) = context.docker.networks.borrow().clone() else {
+        return;
+    };
+
+    let attachments = containers.iter().flat_map(|c| &c.attachments);
+    let mut own_networks: BTreeSet<_> = attachments.map(|a| a.network_id.as_str()).collect();
+    own_networks.retain(|id| {
+        id.parse()
+            .is_ok_and(|id| context.networks.access(&id).is_some())
+    });
+
+    let connected = connections.iter().map(|(id, c)| (*id, c.has_option));
+    let host = Host {
+        containers,
+        networks: &networks,
+        own_networks,
+        connected: connected.collect(),
+    };
+
+    let gaps = host.find_gaps();
+    context.warnings.note("policy gaps", gaps.warning());
+    context.policy.set_gaps(gaps.all);
 }
 
-fn ineffective(kind: &str, names: &[impl AsRef<str>], remedy: &str) -> Option<Warning> {
-    let names: Vec<_> = names.iter().map(AsRef::as_ref).collect();
+/// Passes the workloads of the connected containers to policy, and warns about the labels that it
+/// must disregard. Returns whether Docker has answered all questions.
+async fn identify(
+    context: &Context,
+    containers: &[Arc<Container>],
+    connections: &Connections<'_>,
+) -> bool {
+    let mut is_complete = true;
+    let mut workloads = BTreeMap::new();
+    let mut without_image = Vec::new();
+    let mut ignored = Vec::new();
+
+    for container in containers {
+        let Some(connection) = connections.get(container.id.as_str()) else {
+            continue;
+        };
+        let Container { name, labels, .. } = &**container;
+
+        let lookup = context.workloads.image_labels(labels, &container.image);
+        let image = match lookup.await {
+            Ok(image) => image,
+            Err(error) => {
+                debug!(%error, container = name, "failed to inspect the image; retrying");
+                is_complete = false;
+                continue;
+            }
+        };
+
+        let workload = match image {
+            Some(image) => {
+                for key in Workload::ignored_labels(labels, &image, connection.has_option) {
+                    ignored.push(format!("{key} on container {name}"));
+                }
+                Workload::new(name, labels, &image)
+            }
+            None => {
+                without_image.push(name.as_str());
+                Workload::without_image(name, labels)
+            }
+        };
+        for endpoint in &connection.endpoints {
+            workloads.insert(endpoint.clone(), workload.clone());
+        }
+    }
+
+    context.policy.identify(&workloads);
+    let warnings = &context.warnings;
+    warnings.note("removed images", removed_images(&without_image));
+    warnings.note("inherited labels", inherited_labels(&ignored));
+    is_complete
+}
+
+/// Looks up the image of every container that is not in `seen`. A container may be connected to one
+/// of our networks after its image has gone.
+async fn remember_images(
+    context: &Context,
+    containers: &[Arc<Container>],
+    seen: &mut BTreeSet<String>,
+) -> Result<(), EngineError> {
+    let running: BTreeSet<_> = containers.iter().map(|container| &container.id).collect();
+    seen.retain(|id| running.contains(id));
+
+    for container in containers {
+        if !seen.contains(&container.id) {
+            let Container { labels, image, .. } = &**container;
+            context.workloads.image_labels(labels, image).await?;
+            seen.insert(container.id.clone());
+        }
+    }
+    Ok(())
+}
+
+fn removed_images(containers: &[&str]) -> Option<Warning> {
+    if containers.is_empty() {
+        return None;
+    }
+
     let message = format!(
-        "the label {ALLOW} has no effect on {kind} {}",
-        names.join(", ")
+        "the image of container {} was removed before Weave Net saw it, so network policy treats \
+         all labels as inherited: they name no service, grant nothing and cannot enable audit mode",
+        containers.join(", ")
     );
-    (!names.is_empty()).then(|| Warning::new(message, remedy))
+    Some(Warning::new(message, "recreate the container"))
+}
+
+fn inherited_labels(labels: &[String]) -> Option<Warning> {
+    if labels.is_empty() {
+        return None;
+    }
+
+    let message = format!(
+        "network policy ignores the label {}, because the image has the same value and must not \
+         grant access",
+        labels.join(", ")
+    );
+    let remedy = "remove the label from the image, or give the container another value; to \
+                  confirm the image's, write `yes` for `true`, or end a list with a comma";
+    Some(Warning::new(message, remedy))
 }

@@ -351,7 +351,9 @@ pub(crate) mod examples {
     use crate::linux::link::Traffic;
     use crate::mesh::{MeshCounters, PeerStatus, TargetStatus};
     use crate::network::{FloodedHost, GroupStatus, Route, Transport};
-    use crate::policy::{FlowKey, Guard, Identity, Mode, Protected, Reason, Verdict, Violations};
+    use crate::policy::{
+        FlowKey, Gap, Guard, Identity, Mode, Protected, Reason, Verdict, Violations,
+    };
     use crate::proxy::ListenerStatus;
     use crate::services::{BackendStatus, Certainty, TaskState};
     use crate::tunnel::TunnelPeerStatus;
@@ -686,6 +688,11 @@ pub(crate) mod examples {
                 option: None,
             },
             missing_sources: vec!["backup".into()],
+            has_gaps: true,
+        };
+        let gap = Gap {
+            container: "shop".into(),
+            reason: "its published ports are open".into(),
         };
         let violations = Violations {
             segment: segment.clone(),
@@ -694,6 +701,7 @@ pub(crate) mod examples {
         };
         PolicyStatus {
             protected: vec![protected],
+            gaps: vec![gap],
             violations: vec![violations],
             warnings: Vec::new(),
         }

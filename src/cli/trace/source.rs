@@ -56,7 +56,7 @@ fn by_name<'a>(
                 format!("{project}/{service}"),
                 *service == *name || format!("{project}_{service}") == name,
             ),
-            other => (other.to_string(), false),
+            _ => (identity.to_string(), false),
         };
 
         if full_name == name && !name.is_empty() {

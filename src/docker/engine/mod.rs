@@ -257,6 +257,12 @@ impl Engine {
         engine.get("/containers/json").await
     }
 
+    /// Lists the containers in any state.
+    pub async fn all_containers(&self) -> Result<Vec<Container>, EngineError> {
+        let engine = self.clone().with_timeout(LIST_TIMEOUT);
+        engine.get("/containers/json?all=true").await
+    }
+
     /// Lists the containers that are not running, including those that wait for a restart.
     pub async fn stopped_containers(&self) -> Result<Vec<Container>, EngineError> {
         let filter = filters("status", &["created", "restarting", "exited"]);

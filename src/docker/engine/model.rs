@@ -194,6 +194,8 @@ pub struct Network {
     pub internal: bool,
     /// Whether the network was created with `--attachable`.
     pub attachable: bool,
+    /// Whether the network carries the published ports of swarm services.
+    pub ingress: bool,
     /// The network's IPAM configuration.
     #[serde(rename = "IPAM")]
     pub ipam: NetworkIpam,
@@ -282,6 +284,22 @@ pub struct Container {
     pub network_settings: NetworkSettings,
     /// The container's volumes and bind mounts.
     pub mounts: Vec<Mount>,
+    /// The host-dependent configuration, of which lists have only the network mode.
+    pub host_config: HostConfig,
+    /// The container's exposed and published ports.
+    pub ports: Vec<ContainerPort>,
+}
+
+/// An exposed or published port of a [`Container`].
+pub struct ContainerPort {
+    /// The port on the host; 0 unless the port is published.
+    pub public_port: u16,
+}
+
+/// The host's side of a published port.
+pub struct PortBinding {
+    /// The port on the host.
+    pub host_port: String,
 }
 
 /// A volume or bind mount of a container.
@@ -380,6 +398,8 @@ pub struct NetworkSettings {
     pub sandbox_key: String,
     /// The container's endpoints, by network name.
     pub networks: BTreeMap<String, EndpointSettings>,
+    /// The bindings of each exposed port. Only reported when a single container is inspected.
+    pub ports: BTreeMap<String, Option<Vec<PortBinding>>>,
 }
 
 /// An endpoint of a container.
@@ -398,6 +418,8 @@ pub struct EndpointSettings {
     pub global_ipv6_address: String,
     /// The container's aliases on this network.
     pub aliases: Vec<String>,
+    /// The endpoint's options. Only reported when a single container is inspected.
+    pub driver_opts: BTreeMap<String, String>,
 }
 
 /// An event in the response to `GET /events`.

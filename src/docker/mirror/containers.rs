@@ -33,6 +33,10 @@ pub struct Container {
     pub state: TaskState,
     /// The container's endpoints.
     pub attachments: Vec<EndpointSettings>,
+    /// The value of `--network`.
+    pub network_mode: String,
+    /// Whether any of the container's ports is published on the host.
+    pub publishes_ports: bool,
     /// Fields that lists omit; `None` until the container has been inspected.
     pub detail: Option<Detail>,
 }
@@ -44,6 +48,8 @@ pub struct Detail {
     pub hostname: String,
     /// The container's network aliases, by endpoint ID.
     pub aliases: BTreeMap<String, Vec<String>>,
+    /// The keys of the options of all endpoints.
+    pub endpoint_options: BTreeSet<String>,
     /// The number of the container's custom stop signal, if any.
     pub stop_signal: Option<i32>,
 }
@@ -56,6 +62,11 @@ impl Container {
             .filter_map(|a| Some((a.endpoint_id.parse().ok()?, a)))
     }
 
+    /// Returns the ID or name of the container whose network namespace this one has joined.
+    pub fn namespace_owner(&self) -> Option<&str> {
+        self.network_mode.strip_prefix("container:")
+    }
+
     fn listed(container: engine::Container) -> Self {
         // Lists report health only in the human-readable status (moby,
         // `daemon/container/state.go`).
@@ -66,6 +77,8 @@ impl Container {
             name: container.name().to_owned(),
             state: state(&container.state, health.unwrap_or_default()),
             attachments: attachments(container.network_settings),
+            network_mode: container.host_config.network_mode,
+            publishes_ports: container.ports.iter().any(|port| port.public_port != 0),
             labels: container.labels,
             image: container.image_id,
             id: container.id,
@@ -82,8 +95,11 @@ impl Container {
             .values_mut()
             .map(|a| (a.endpoint_id.clone(), std::mem::take(&mut a.aliases)))
             .collect();
+        let endpoints = networks.networks.values();
+        let endpoint_options = endpoints.flat_map(|a| a.driver_opts.keys().cloned());
         let detail = Detail {
             aliases,
+            endpoint_options: endpoint_options.collect(),
             hostname: match config.domainname.as_str() {
                 "" => config.hostname,
                 domain => format!("{}.{domain}", config.hostname),
@@ -96,6 +112,8 @@ impl Container {
             labels: config.labels,
             image: container.image,
             state,
+            network_mode: container.host_config.network_mode,
+            publishes_ports: networks.ports.values().flatten().any(|b| !b.is_empty()),
             attachments: attachments(networks),
             detail: Some(detail),
         }
@@ -113,6 +131,7 @@ impl Container {
 fn attachments(settings: engine::NetworkSettings) -> Vec<EndpointSettings> {
     let plain = |attachment| EndpointSettings {
         aliases: Vec::new(),
+        driver_opts: BTreeMap::new(),
         ..attachment
     };
     settings.networks.into_values().map(plain).collect()

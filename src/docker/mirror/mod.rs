@@ -19,7 +19,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
 pub use self::containers::{Container, ContainerChanges, Containers, Detail};
-pub use self::services::KnownServices;
+pub use self::services::{KnownServices, ServiceKeys};
 pub use self::swarm::Swarm;
 use self::work_queue::{Outcome, WorkQueue};
 use crate::common::types::NetworkId;
@@ -64,9 +64,8 @@ pub struct Mirror {
     pub swarm: watch::Receiver<Option<Swarm>>,
     /// The swarm's services.
     pub services: watch::Receiver<KnownServices>,
-    /// The names of the services that have the policy label on themselves instead of on their
-    /// containers. Only managers know them.
-    pub misplaced_policies: watch::Receiver<Vec<String>>,
+    /// Our labels on services instead of on their containers. Only managers know them.
+    pub service_keys: watch::Receiver<ServiceKeys>,
     /// Whether the Engine is sending events. It does not while it restarts its containers.
     pub is_connected: watch::Receiver<bool>,
     /// The containers' addresses on the gateway bridge. Only refreshed on [request](Self::request).
@@ -87,7 +86,7 @@ impl Mirror {
             networks: watch::Sender::default(),
             swarm: watch::Sender::default(),
             services: watch::Sender::default(),
-            misplaced_policies: watch::Sender::default(),
+            service_keys: watch::Sender::default(),
             is_connected: watch::Sender::default(),
             gateway: watch::Sender::default(),
         };
@@ -96,7 +95,7 @@ impl Mirror {
             networks: synchronizer.networks.subscribe(),
             swarm: synchronizer.swarm.subscribe(),
             services: synchronizer.services.subscribe(),
-            misplaced_policies: synchronizer.misplaced_policies.subscribe(),
+            service_keys: synchronizer.service_keys.subscribe(),
             is_connected: synchronizer.is_connected.subscribe(),
             gateway: synchronizer.gateway.subscribe(),
             changes: synchronizer.containers.clone(),
@@ -141,7 +140,7 @@ enum QueryResult {
     Containers(Vec<engine::Container>),
     Networks(Vec<Network>),
     Swarm(Swarm),
-    Services((BTreeMap<ServiceId, Service>, Vec<String>)),
+    Services((BTreeMap<ServiceId, Service>, ServiceKeys)),
     /// `None` if the container does not exist.
     Container(Option<ContainerDetail>),
     Gateway(Network),
@@ -171,7 +170,7 @@ struct Synchronizer {
     networks: watch::Sender<Option<Vec<Network>>>,
     swarm: watch::Sender<Option<Swarm>>,
     services: watch::Sender<KnownServices>,
-    misplaced_policies: watch::Sender<Vec<String>>,
+    service_keys: watch::Sender<ServiceKeys>,
     is_connected: watch::Sender<bool>,
     gateway: watch::Sender<Gateway>,
 }
@@ -307,7 +306,7 @@ impl Synchronizer {
             }
             QueryResult::Swarm(swarm) => return self.apply_swarm(swarm, now),
             QueryResult::Services((services, misplaced)) => {
-                replace(&self.misplaced_policies, misplaced);
+                replace(&self.service_keys, misplaced);
                 replace(&self.services, Some(services))
             }
         };
@@ -322,7 +321,7 @@ impl Synchronizer {
         if swarm.is_known_non_manager() {
             self.queries.cancel(&Query::Services);
             replace(&self.services, None);
-            replace(&self.misplaced_policies, Vec::new());
+            replace(&self.service_keys, ServiceKeys::new());
         } else if swarm.info.control_available && !self.queries.contains(&Query::Services) {
             self.queries.request(Query::Services, now);
         }

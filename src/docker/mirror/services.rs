@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use crate::docker::engine::{Engine, EngineError, parse_address};
-use crate::policy::ALLOW;
+use crate::docker::keys::{self, Place, UnknownKey};
 use crate::services::{Service, ServiceId};
 
 /// The driver for which Docker implements virtual IPs itself.
@@ -13,16 +13,24 @@ const OVERLAY: &str = "overlay";
 /// The services by ID; `None` unless the Engine is a manager.
 pub type KnownServices = Option<BTreeMap<ServiceId, Service>>;
 
+/// The labels of services that are meant for Weave Net, by service name. None has an effect.
+pub type ServiceKeys = BTreeMap<String, Vec<UnknownKey>>;
+
 /// Fetches the services that have an IPv4 virtual IP on a network other than an overlay, and the
-/// names of those that have the policy label themselves.
+/// misplaced labels of all services.
 pub(super) async fn find(
     engine: &Engine,
-) -> Result<(BTreeMap<ServiceId, Service>, Vec<String>), EngineError> {
+) -> Result<(BTreeMap<ServiceId, Service>, ServiceKeys), EngineError> {
     let services = engine.services().await?;
-    let labelled = services
-        .iter()
-        .filter(|service| service.spec.labels.contains_key(ALLOW));
-    let labelled = labelled.map(|service| service.spec.name.clone()).collect();
+
+    let mut labelled = ServiceKeys::new();
+    for service in &services {
+        let unknown = keys::unknown(Place::ServiceLabel, service.spec.labels.keys());
+        if !unknown.is_empty() {
+            labelled.insert(service.spec.name.clone(), unknown);
+        }
+    }
+
     let overlays = engine.networks(OVERLAY).await?.into_iter();
     let overlays: BTreeSet<String> = overlays.map(|network| network.id).collect();
     let known = services.into_iter().map(|service| {

@@ -254,6 +254,10 @@ impl PolicyState {
             status.warnings.extend(self.host_warnings(network));
             status.warnings.extend(self.option_warning(network));
         }
+
+        if self.failure().is_some() {
+            status.add_common_gap("this host cannot install the rules");
+        }
         status
     }
 
@@ -326,6 +330,7 @@ impl PolicyState {
                 segment: segment.clone(),
                 guard: local.member.guard.clone()?,
                 missing_sources: sources.collect::<BTreeSet<_>>().into_iter().collect(),
+                has_gaps: false,
             })
         });
         protected.collect()

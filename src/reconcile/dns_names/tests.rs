@@ -51,6 +51,7 @@ fn answer_queries(names: &mut Names) {
                 (endpoint.to_owned(), aliases.collect())
             };
             container.detail = Some(Detail {
+                endpoint_options: Default::default(),
                 hostname: "foo.weave.local".to_owned(),
                 aliases: [
                     aliases("e1", &["c1c1c1", "c1", "Store", "x.weave.local"]),

@@ -10,65 +10,87 @@ use crate::status::Report;
 
 /// Returns the line for the overview, unless no container has a policy.
 pub(super) fn summary(status: &PolicyStatus) -> Option<String> {
-    let protected = &status.protected;
-    let audited = protected
-        .iter()
-        .filter(|one| one.guard.mode == Mode::Audit)
-        .count();
-    let mut line = format!(
-        "enforced on {}",
-        counted(protected.len() - audited, "endpoint")
-    );
+    if status.protected.is_empty() && status.gaps.is_empty() {
+        return None;
+    }
+
+    let mut enforced = 0;
+    let mut partly = 0;
+    let mut audited = 0;
+    let mut missing = BTreeSet::new();
+    for protected in &status.protected {
+        if protected.guard.mode == Mode::Audit {
+            audited += 1;
+        } else if protected.has_gaps {
+            partly += 1;
+        } else {
+            enforced += 1;
+        }
+        missing.extend(protected.missing_sources.iter().map(String::as_str));
+    }
+
+    let mut line = format!("enforced on {}", counted(enforced, "endpoint"));
+    if partly > 0 {
+        line += &format!(", partly on {partly}");
+    }
     if audited > 0 {
         line += &format!(", {audited} in audit mode");
     }
-    let missing: BTreeSet<_> = protected
-        .iter()
-        .flat_map(|one| &one.missing_sources)
-        .cloned()
-        .collect();
-    if !missing.is_empty() {
-        line += &format!(
-            "; no container matches {}",
-            Vec::from_iter(missing).join(", ")
-        );
+
+    let exposed: BTreeSet<_> = status.gaps.iter().map(|gap| &*gap.container).collect();
+    if !exposed.is_empty() {
+        let names = Vec::from_iter(exposed).join(", ");
+        line += &format!("; gaps at {names} (see `weave status policy`)");
     }
-    (!protected.is_empty()).then_some(line)
+    if !missing.is_empty() {
+        let names = Vec::from_iter(missing).join(", ");
+        line += &format!("; no container matches {names}");
+    }
+    Some(line)
 }
 
 pub(super) fn policy(report: &Report, text: &mut Text) {
-    let rules = |rules: &Option<Rules>| {
-        cell(
-            rules
-                .as_ref()
-                .map_or_else(|| "-".to_owned(), Rules::to_string),
-        )
+    let rules = |rules: &Option<Rules>| match rules {
+        Some(rules) => cell(rules),
+        None => cell("-"),
     };
+
     text.headers("CONTAINER  NETWORK  MODE  LABEL  NETWORK OPTION  MISSING SOURCES");
     for protected in &report.policy.protected {
+        let mut mode = protected.guard.mode.to_string();
+        if protected.has_gaps {
+            mode += " (with gaps)";
+        }
         text.add_row([
             cell(&protected.container),
             cell(report.network_name(&protected.segment)),
-            cell(protected.guard.mode),
+            cell(mode),
             rules(&protected.guard.label),
             rules(&protected.guard.option),
             cell(protected.missing_sources.join(", ")),
         ]);
     }
+
+    text.headers("CONTAINER  NOT ENFORCED BECAUSE");
+    for gap in &report.policy.gaps {
+        text.add_row([cell(&gap.container), state_cell(&gap.reason, State::Bad)]);
+    }
+
     text.headers("SERVICE  NETWORK  VIOLATION  PACKETS");
     for violations in &report.policy.violations {
-        let service = Some(violations.service.as_str()).filter(|service| !service.is_empty());
-        for (reason, packets) in violations
-            .packets
-            .iter()
-            .filter(|(_, packets)| **packets > 0)
-        {
-            text.add_row([
-                cell(service.unwrap_or("-")),
-                cell(report.network_name(&violations.segment)),
-                cell(reason),
-                cell(packets),
-            ]);
+        let service = match violations.service.as_str() {
+            "" => "-",
+            service => service,
+        };
+        for (reason, packets) in &violations.packets {
+            if *packets > 0 {
+                text.add_row([
+                    cell(service),
+                    cell(report.network_name(&violations.segment)),
+                    cell(reason),
+                    cell(packets),
+                ]);
+            }
         }
     }
 }

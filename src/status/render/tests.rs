@@ -26,8 +26,11 @@ fn policy_lists_rules_and_violations() {
     assert_eq!(
         shown(Section::Policy),
         "\
-CONTAINER  NETWORK  MODE     LABEL        NETWORK OPTION  MISSING SOURCES
-shop       web      enforce  backup:5432  -               backup
+CONTAINER  NETWORK  MODE                 LABEL        NETWORK OPTION  MISSING SOURCES
+shop       web      enforce (with gaps)  backup:5432  -               backup
+
+CONTAINER  NOT ENFORCED BECAUSE
+shop       its published ports are open
 
 SERVICE  NETWORK  VIOLATION  PACKETS
 db       web      denied     6
@@ -68,7 +71,7 @@ Warnings
         Scope:  local (this engine is not part of a swarm)
      Networks:  1 local, 1 segment known
     Endpoints:  1 local, 0 remote
-       Policy:  enforced on 1 endpoint; no container matches backup
+       Policy:  enforced on 0 endpoints, partly on 1; gaps at shop (see `weave status policy`); no container matches backup
          IPAM:  ready (this host owns 524288 addresses of 10.32.0.0/12)
           DNS:  listening on 172.17.0.1:53, 2 in weave.local
         Proxy:  unix:///var/run/weave/weave.sock

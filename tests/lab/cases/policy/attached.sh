@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Labels also protect containers that the API proxy or `weave attach` connects, and status warns
-# about labels that have no effect.
+# about labels that have no effect, or only a partial one.
 . "$(dirname "$0")/../../lib/hosts.sh"
 . "$LIB/policy.sh"
 . "$LIB/proxy.sh"
@@ -14,6 +14,7 @@ run 1 attached bridge --label "$ALLOW=friend"
 wait_for 5 has_warning 1 'has no effect on container attached'
 weave 1 attach 10.32.9.2/12 attached
 wait_for 5 has_no_warning 1 'has no effect'
+wait_for 5 has_warning 1 'only partly protects container attached: it is open on the bridge network bridge'
 for address in 10.32.9.1 10.32.9.2; do
   wait_for 5 reaches 1 friend $address
   reaches_not 1 intruder $address
@@ -28,4 +29,26 @@ run 1 bad none --label "$ALLOW="
 assert_exit 1 "invalid label $ALLOW" weave 1 attach bad
 d 1 network create --label "$ALLOW=friend" mislabelled >/dev/null
 wait_for 5 has_warning 1 'has no effect on network mislabelled'
+
+assert_refused "did you mean $ALLOW?" network 1 mistyped -o works.weave.alow=none
+run 1 mistyped name=weave,driver-opt=works.weave.multicats=true --label works.weave.alow=none
+wait_for 5 has_warning 1 'the label works.weave.alow has no effect on container mistyped'
+wait_for 5 has_warning 1 'did you mean works.weave.multicast?'
+
+# Gaps come and go with the containers' configuration.
+has_gaps() { [[ $(value 1 '{{range .policy.gaps}}{{.container}} {{end}}' | xargs) == "$1" ]]; } # NAMES
+d 1 rm -f proxied attached >/dev/null
+run 1 db weave --label "$ALLOW=friend"
+wait_for 5 has_gaps ''
+d 1 network connect mislabelled db
+wait_for 5 has_gaps db
+assert_contains "$(weave 1 status)" 'partly on 1; gaps at db'
+d 1 network disconnect mislabelled db
+wait_for 5 has_gaps ''
+run 1 published weave --label "$ALLOW=friend" -p 8080:80
+wait_for 5 has_gaps published
+run 1 sidecar container:db --label "$ALLOW=none"
+wait_for 5 has_warning 1 'has no effect on container sidecar: it uses the network namespace of db'
+run 1 direct host --label "$ALLOW=none"
+wait_for 5 has_warning 1 "has no effect on container direct: it uses the host's"
 launch_down

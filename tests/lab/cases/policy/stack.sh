@@ -32,3 +32,10 @@ wait_for 60 has_ready_tasks 2 backend 2
 wait_for 10 weave 2 trace proxy backend:80
 assert_exit 1 'nothing in the network option `proxy:80` matches' weave 2 trace intruder backend:80
 assert_denied 2 "$(task_container 2 intruder)" tcp "$(vip backend)" 80
+
+# A swarm creates a network whatever its options are, so the mistake must show elsewhere.
+network 1 mistyped -o works.weave.alow=none
+wait_for 10 has_warning 1 'no container can join network mistyped'
+d 1 service create -d --no-resolve-image --name refused --network mistyped --restart-condition none lab >/dev/null
+is_refused() { d 1 service ps --no-trunc refused | matches -F "did you mean $ALLOW?"; }
+wait_for 60 is_refused

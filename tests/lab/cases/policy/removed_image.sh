@@ -1,0 +1,26 @@
+#!/usr/bin/env bash
+# A container keeps its project when its image is removed, also across a reboot. If the daemon never
+# saw the image, the container has no project, and status says so.
+. "$(dirname "$0")/../../lib/hosts.sh"
+. "$LIB/policy.sh"
+
+mesh_up 1
+network 1 web --subnet 10.40.0.0/16 -o "$ALLOW=./*"
+server 1 db web --ip 10.40.0.10 --restart always $(member_of shop/db)
+
+d 1 create --name made lab >/dev/null
+for name in seen unseen; do
+  d 1 commit --change "LABEL built=$name" made $name >/dev/null
+  d 1 create --name $name --network web --stop-signal KILL $(member_of shop/2048) $name >/dev/null
+done
+d 1 start seen >/dev/null
+assert_allowed 1 seen tcp 10.40.0.10 80
+wait_for 10 on 1 grep -q "$(d 1 inspect -f '{{.Image}}' seen)" /var/lib/weave/images.json
+d 1 stop seen >/dev/null
+d 1 rmi -f seen unseen >/dev/null
+
+lab reboot 1
+wait_for 30 d 1 start seen unseen
+assert_allowed 1 seen tcp 10.40.0.10 80
+wait_for 10 has_warning 1 'the image of container unseen was removed'
+assert_denied 1 unseen tcp 10.40.0.10 80
