@@ -35,7 +35,10 @@ const INSPECT_SCRIPT: &str = r#"new Promise(done => {
   const look = () => {
     if (count('#peers tr') !== PEERS + 1) { setTimeout(look, 50); return; }
     const graph = document.getElementById('graph'), box = graph.getBBox(), view = graph.viewBox.baseVal;
+    const boxes = [...document.querySelectorAll('#flows .edge text, #flows rect')].map(e => e.getBoundingClientRect());
+    const overlap = (a, b) => a.left < b.right && b.left < a.right && a.top < b.bottom && b.top < a.bottom;
     done({
+      overlaps: boxes.filter((a, i) => boxes.slice(0, i).some(b => overlap(a, b))).length,
       circles: count('#graph circle'), names: count('#graph text:not(.rtt)'), times: count('#graph text.rtt'),
       vxlan: count('#graph line[style*="--vxlan"]'), tunnel: count('#graph line[style*="--tunnel"]'),
       bad: count('#graph line[style*="--bad"]'), images: count('img'),
@@ -342,6 +345,22 @@ fn flows(segment: &SegmentId) -> Vec<Flow> {
     flows.into()
 }
 
+/// Returns flows from every client in `flows` to every port of every server, with mixed verdicts.
+fn dense_flows(flows: &[Flow]) -> Vec<Flow> {
+    let mut dense = Vec::new();
+    for from in flows {
+        for to in flows {
+            let mut flow = to.clone();
+            flow.key.client = from.key.client.clone();
+            flow.key.verdict = from.key.verdict;
+            dense.push(flow.clone());
+            flow.key.port = "40000/udp".parse().unwrap();
+            dense.push(flow);
+        }
+    }
+    dense
+}
+
 #[test]
 #[ignore = "needs Chromium"]
 fn page_renders_small_and_large_meshes_in_both_themes() {
@@ -379,6 +398,7 @@ fn page_renders_small_and_large_meshes_in_both_themes() {
                 ("allowed", 4),
                 ("audited", 1),
                 ("denied", 2),
+                ("overlaps", 0),
             ] {
                 assert_eq!(seen[key], expected, "{key}, {peers} peers, {scheme}");
             }
@@ -407,5 +427,11 @@ fn page_renders_small_and_large_meshes_in_both_themes() {
     let seen = browser.inspect(9);
     assert_eq!(seen["images"], 0);
     assert!(seen["text"].as_str().unwrap().matches(HOSTILE).count() >= 4);
+
+    // Labels stay apart even if all services talk to each other on several ports.
+    let mut expected_report = report(10);
+    expected_report.flows = dense_flows(&expected_report.flows);
+    *fake.report.lock().unwrap() = Some(expected_report);
+    assert_eq!(browser.inspect(10)["overlaps"], 0);
     assert_eq!(browser.errors, Vec::<String>::new());
 }
