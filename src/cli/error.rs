@@ -5,7 +5,7 @@ use std::path::PathBuf;
 
 use thiserror::Error;
 
-use super::{FAILED, NOT_RUNNING, USAGE, advice};
+use super::{DENIED, FAILED, NOT_RUNNING, UNREACHABLE, USAGE, advice};
 use crate::common::lookup::Ambiguous;
 use crate::common::store::StoreError;
 use crate::config::InvalidSetting;
@@ -46,6 +46,12 @@ pub(super) enum CommandError {
     /// The operation failed, in the daemon or in the CLI. Holds the message for the user.
     #[error("{0}")]
     Failed(String),
+    /// A trace has found that network policy denies the connection.
+    #[error("{0}")]
+    Denied(String),
+    /// A trace has found that the connection fails for another reason.
+    #[error("{0}")]
+    Unreachable(String),
     /// The arguments are invalid.
     #[error("{0}")]
     Usage(String),
@@ -82,6 +88,8 @@ impl CommandError {
         match self {
             Self::NotRunning { .. } => NOT_RUNNING,
             Self::Usage(_) | Self::Ambiguous(_) | Self::Setting(_) => USAGE,
+            Self::Denied(_) => DENIED,
+            Self::Unreachable(_) => UNREACHABLE,
             _ => FAILED,
         }
     }

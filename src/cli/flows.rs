@@ -10,7 +10,7 @@ use super::client::Client;
 use super::error::CommandError;
 use super::terminal;
 use crate::control::PolicyCommand;
-use crate::policy::{Survey, Verdict};
+use crate::policy::{Suggestion, Survey, Verdict};
 use crate::status::render::{self, Section};
 
 /// How long a single listing watches the containers whose flows are not counted all the time.
@@ -18,6 +18,15 @@ const SAMPLE_TIME: Duration = Duration::from_secs(3);
 
 /// Refresh interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
+
+const SUGGEST_HELP: &str = "\
+Ports that seem to change between connections become a range, with a comment.
+
+Exit codes:
+  0  no flows are known to be missing
+  1  the labels are incomplete, or could not be derived; the reasons are on standard error
+  2  invalid arguments
+  3  the daemon is not running";
 
 #[derive(Debug, Args)]
 pub(super) struct Flows {
@@ -34,7 +43,8 @@ pub(super) struct Flows {
 
 #[derive(Debug, Subcommand)]
 pub(super) enum Policy {
-    /// Print the labels that allow exactly the flows observed on all hosts
+    /// Print the labels that allow the flows observed on all hosts
+    #[command(after_help = SUGGEST_HELP)]
     Suggest {
         /// Compose project or stack; the output is then a valid override file
         project: Option<String>,
@@ -44,21 +54,28 @@ pub(super) enum Policy {
 impl Flows {
     pub(super) async fn run(self, client: &Client) -> Result<(), CommandError> {
         let is_new: bool = client.policy(PolicyCommand::Monitor).await?;
-        if !self.watch {
-            if is_new {
-                terminal::progress("watching the containers without a policy");
-                sleep(SAMPLE_TIME).await;
-            }
-            return Ok(terminal::print(&self.list(client).await?)?);
+        if self.watch {
+            return self.keep_listing(client).await;
         }
+
+        if is_new {
+            terminal::progress("watching the containers without a policy");
+            sleep(SAMPLE_TIME).await;
+        }
+        terminal::print(&self.list(client).await?)?;
+        Ok(())
+    }
+
+    async fn keep_listing(&self, client: &Client) -> Result<(), CommandError> {
         while terminal::has_reader() {
-            // Keep watching after an error, since the daemon may be restarting.
             let renewed = client.policy::<bool>(PolicyCommand::Monitor).await;
             match renewed.and(self.list(client).await) {
                 Ok(text) if self.json => terminal::print(&text)?,
                 Ok(text) => terminal::redraw(&text)?,
+                // Keep watching, since the daemon may be restarting.
                 Err(error) => eprintln!("weave: {error}"),
             }
+
             sleep(WATCH_INTERVAL).await;
         }
         Ok(())
@@ -66,13 +83,20 @@ impl Flows {
 
     async fn list(&self, client: &Client) -> Result<String, CommandError> {
         let mut report = client.report(Section::Flows).await?;
-        report
-            .flows
-            .retain(|flow| !self.denied || flow.key.verdict != Verdict::Allowed);
-        let json = match (self.json, self.watch) {
-            (false, _) => return Ok(render::section(&report, Section::Flows, terminal::style())),
-            (true, true) => serde_json::to_string(&report.flows),
-            (true, false) => serde_json::to_string_pretty(&report.flows),
+        if self.denied {
+            report
+                .flows
+                .retain(|flow| flow.key.verdict != Verdict::Allowed);
+        }
+
+        if !self.json {
+            return Ok(render::section(&report, Section::Flows, terminal::style()));
+        }
+
+        let json = if self.watch {
+            serde_json::to_string(&report.flows)
+        } else {
+            serde_json::to_string_pretty(&report.flows)
         };
         Ok(json.map_err(io::Error::from)? + "\n")
     }
@@ -82,22 +106,26 @@ impl Policy {
     pub(super) async fn run(self, client: &Client) -> Result<(), CommandError> {
         let Self::Suggest { project } = self;
         let survey: Survey = client.policy(PolicyCommand::Survey).await?;
-        let labels = survey.suggest(project.as_deref());
-        terminal::print(&labels)?;
-        if !survey.incomplete.is_empty() {
-            return Err(CommandError::Failed(format!(
-                "the labels may be incomplete, because not all flows could be fetched from {}; run \
-                 the command there too",
-                survey.incomplete.join(", ")
-            )));
+        let suggestion = Suggestion::new(&survey, project.as_deref());
+        terminal::print(&suggestion.text)?;
+
+        if !suggestion.problems.is_empty() {
+            let mut message = "the labels are incomplete:".to_owned();
+            for problem in &suggestion.problems {
+                // Names come from other hosts, and must not inject escape sequences.
+                message += &format!("\n  {}", problem.replace(char::is_control, " "));
+            }
+            return Err(CommandError::Failed(message));
         }
-        if labels.is_empty() {
-            let scope = project
-                .map(|project| format!(" to project {project}"))
-                .unwrap_or_default();
+
+        if suggestion.text.is_empty() {
+            let scope = match project {
+                Some(project) => format!(" to project {project}"),
+                None => String::new(),
+            };
             return Err(CommandError::Failed(format!(
                 "no flows{scope} have been observed; set the label works.weave.audit=true on the \
-                 containers, or run `weave flows --watch` while they are in use"
+                 containers, and use the application"
             )));
         }
         Ok(())

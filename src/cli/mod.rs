@@ -54,6 +54,10 @@ const FAILED: u8 = 1;
 const USAGE: u8 = 2;
 /// Exit code for a command that needs the daemon while it is not running.
 const NOT_RUNNING: u8 = 3;
+/// Exit code of `weave trace` for a connection that network policy denies.
+const DENIED: u8 = 4;
+/// Exit code of `weave trace` for a connection that fails for another reason.
+const UNREACHABLE: u8 = 5;
 
 const EXIT_CODES: &str = "\
 Exit codes:
@@ -80,14 +84,18 @@ weaveDNS and the API proxy stop as well.";
 
 const FLOWS_HELP: &str = "\
 The flows of containers that have a policy are always counted. Those of other containers are \
-counted only while this command runs, which takes three seconds without --watch.";
+counted only while this command runs, which takes three seconds without --watch.
+
+The verdict is that of the current policy, even if the flow has been idle since it changed.";
 
 const TRACE_HELP: &str = "\
 Exit codes:
   0  the destination is reachable
-  1  it is not, or the trace could not be completed
-  2  invalid arguments, or the source is not running on this host
-  3  the daemon is not running";
+  1  the trace could not be completed, or the probe contradicts the policy
+  2  invalid arguments: an unknown or ambiguous name, or a source that is not on this host
+  3  the daemon is not running
+  4  network policy denies the connection
+  5  the destination is unreachable for another reason, such as a closed port";
 
 /// The commands that take [`SettingArgs`], and whether their help lists them.
 const WITH_SETTINGS: [(&str, bool); 5] = [

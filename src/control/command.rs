@@ -103,6 +103,8 @@ pub enum PolicyCommand {
     Monitor,
     /// Returns the [observations of all hosts](crate::policy::Survey).
     Survey,
+    /// Returns the [containers of a service](crate::policy::Enforcer::locate) on all hosts.
+    Locate(String),
     /// Returns the [decision](crate::policy::Decision) on a connection.
     Decide {
         /// The segment of both addresses.

@@ -167,17 +167,11 @@ impl Executor {
 
     async fn policy(&self, command: PolicyCommand) -> Result<Value, ControlError> {
         match command {
-            PolicyCommand::Monitor => {
-                self.policy
-                    .monitor()
-                    .await
-                    .map(Value::from)
-                    .map_err(|error| {
-                        ControlError::Refused(format!(
-                            "cannot count flows: {error}; the kernel needs CONFIG_NF_TABLES_BRIDGE"
-                        ))
-                    })
-            }
+            PolicyCommand::Monitor => match self.policy.monitor().await {
+                Ok(is_new) => Ok(is_new.into()),
+                Err(error) => Err(ControlError::Refused(error.to_string())),
+            },
+            PolicyCommand::Locate(service) => Ok(json!(self.policy.locate(&service).await)),
             PolicyCommand::Survey => {
                 let names = self.mesh.status().nicknames();
                 Ok(json!(self.policy.survey(|peer| names.unique(peer)).await))

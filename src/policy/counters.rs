@@ -12,6 +12,9 @@ use crate::linux::nftables;
 /// create more elements by varying its addresses or ports.
 pub(super) const TOTALS: &str = "totals";
 
+/// The number of elements at which a [`FlowSet`] is full. This is the kernel's default.
+pub(super) const FLOW_SET_SIZE: usize = 65_535;
+
 /// A set that counts flows by local port, peer MAC address, peer IP address, protocol and server
 /// port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]

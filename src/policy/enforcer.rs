@@ -18,21 +18,20 @@ use tracing::{debug, warn};
 use super::counters::CounterSet;
 use super::flows::FlowLog;
 use super::member::Decision;
-use super::record::{Body, Message, decode, encode};
+use super::record::{Body, MAX_FINDINGS_LEN, Message, decode};
 use super::requests::Requests;
 use super::rule::Traffic;
 use super::state::{NetworkView, PolicyState, StoredWorkloads};
 use super::status::{Flow, Gap, PolicyStatus};
-use super::suggest::{Observation, Survey};
+use super::survey::{BlindSpot, Cause, Findings, Observation, Survey};
 use super::table::{CounterReader, Table};
-use super::workload::{Labels, Workload};
+use super::workload::{Identity, Labels, Workload};
 use crate::common::store::Store;
 use crate::common::task::{blocking, run_blocking};
 use crate::common::tick;
 use crate::common::types::{EndpointId, NetworkId, PeerId, SegmentId};
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::NftError;
-use crate::mesh::gossip::message::MAX_PAYLOAD;
 use crate::mesh::{Key, MeshEvent, MeshEvents};
 use crate::network::{AccessOptions, Networks, Ports};
 
@@ -45,7 +44,7 @@ const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a host checks whether a record that it must confirm has arrived.
 const CONFIRM_POLL_INTERVAL: Duration = Duration::from_millis(2);
 
-/// How long other hosts may take to report their observations.
+/// How long other hosts may take to report their findings or containers.
 const SURVEY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a starting container waits for the records that the previous daemon cached.
@@ -86,6 +85,11 @@ pub enum AdmitError {
     Left(EndpointId),
 }
 
+/// The reason why flows cannot be counted.
+#[derive(Debug, Error)]
+#[error("cannot count flows: {0}; the kernel needs CONFIG_NF_TABLES_BRIDGE")]
+pub struct MonitorError(String);
+
 /// The subsystems that policy depends on.
 pub struct Dependencies<P, S> {
     /// This peer's ID.
@@ -110,6 +114,7 @@ pub struct Enforcer(Arc<Inner>);
 
 /// The locking order is `flows`, `table`, `state`.
 struct Inner {
+    me: PeerId,
     state: Mutex<PolicyState>,
     /// Held during a transaction, so that updates reach the kernel in order.
     table: Mutex<Option<Table>>,
@@ -145,6 +150,7 @@ impl Enforcer {
             publish,
             send,
         } = dependencies;
+
         let mut table = namespace.clone().map(Table::new);
         let has_table = run_blocking(|| table.as_mut().is_some_and(Table::exists));
         let stored = store.load::<StoredWorkloads>(DOCUMENT).unwrap_or_else(|error| {
@@ -153,10 +159,16 @@ impl Enforcer {
         });
         let ports = networks.ports();
         let state = PolicyState::new(me, &ports.borrow(), stored.unwrap_or_default(), has_table);
+
+        // The flows that the previous daemon had seen are gone, except for the recent ones.
+        let mut flows = FlowLog::default();
+        flows.handle_loss(&state.servers(), Cause::Restarted, Instant::now());
+
         let enforcer = Self(Arc::new(Inner {
+            me,
             state: Mutex::new(state),
             table: Mutex::new(table),
-            flows: Mutex::default(),
+            flows: Mutex::new(flows),
             gaps: Mutex::default(),
             is_ready: watch::Sender::new(!has_table),
             wake: Notify::new(),
@@ -167,6 +179,7 @@ impl Enforcer {
             store,
             publish: Box::new(publish),
         }));
+
         let running = enforcer.clone();
         tokio::spawn(async move {
             tokio::select! {
@@ -180,12 +193,10 @@ impl Enforcer {
     /// Returns whether a new container on `network` must be identified before it starts, even if it
     /// has no policy labels.
     pub fn needs_identity(&self, network: &NetworkId) -> bool {
-        self.0
-            .networks
-            .access(network)
-            .is_none_or(|(segment, options)| {
-                options != AccessOptions::default() || self.0.state.lock().needs_identity(&segment)
-            })
+        let Some((segment, options)) = self.0.networks.access(network) else {
+            return true;
+        };
+        options != AccessOptions::default() || self.0.state.lock().needs_identity(&segment)
     }
 
     /// Installs the rules of an endpoint that has joined its network. The container must not get
@@ -199,13 +210,13 @@ impl Enforcer {
         if let Labels::Invalid(error) = workload.labels {
             return Err(AdmitError::Label(error));
         }
+
         let mut is_ready = self.0.is_ready.subscribe();
-        if timeout(REPLAY_TIMEOUT, is_ready.wait_for(|is_ready| *is_ready))
-            .await
-            .is_err()
-        {
+        let replay = is_ready.wait_for(|is_ready| *is_ready);
+        if timeout(REPLAY_TIMEOUT, replay).await.is_err() {
             return Err(AdmitError::Restoring);
         }
+
         let (segment, had_policy) = self.0.change(|state, now| {
             let ports = self.0.ports.borrow();
             state.handle_ports(&ports, now);
@@ -216,23 +227,11 @@ impl Enforcer {
             Ok((port.segment.clone(), state.has_policy(&port.segment)))
         })?;
         self.0.wake.notify_one();
-        let hosts = {
-            let state = self.0.state.lock();
-            if !state.has_ports() {
-                return Ok(());
-            }
-            let mut hosts = state.responsive_hosts();
-            if had_policy {
-                hosts = &hosts & &state.hosts_allowing(endpoint);
-            } else {
-                // The first protected endpoint makes all hosts start to validate sources.
-                let shared = self.0.networks.shared();
-                hosts.retain(|host| {
-                    state.has_policy(&segment) && shared.borrow().contains_key(host)
-                });
-            }
-            hosts
-        };
+        if !self.0.state.lock().has_ports() {
+            return Ok(());
+        }
+
+        let hosts = self.0.dependent_hosts(endpoint, &segment, had_policy);
         let confirm = Body::Confirm(endpoint.short().to_owned());
         let (confirmed, ()) = tokio::join!(
             self.0.requests.send(&hosts, confirm, CONFIRM_TIMEOUT),
@@ -244,6 +243,7 @@ impl Enforcer {
                 "not all hosts confirmed the endpoint in time"
             );
         }
+
         let state = self.0.state.lock();
         match state.failure() {
             Some(failure) if state.is_protected(endpoint) => {
@@ -273,32 +273,31 @@ impl Enforcer {
     ///
     /// # Errors
     /// Fails if the kernel rejects the rules.
-    pub async fn monitor(&self) -> Result<bool, String> {
+    pub async fn monitor(&self) -> Result<bool, MonitorError> {
         let is_new = self.0.change(|state, now| {
             state.handle_monitor(now + MONITOR_LEASE);
             state.has_uncounted_ports()
         });
         self.0.wake.notify_one();
         self.install().await;
-        self.0
-            .state
-            .lock()
-            .failure()
-            .cloned()
-            .map_or(Ok(is_new), Err)
+
+        match self.0.state.lock().failure() {
+            Some(failure) => Err(MonitorError(failure.clone())),
+            None => Ok(is_new),
+        }
     }
 
-    /// Returns the flows that this host has seen in the last 24 hours.
+    /// Returns the flows that this host has seen in the last 24 hours, with their current verdicts.
     pub async fn flows(&self) -> Vec<Flow> {
         let inner = Arc::clone(&self.0);
-        blocking(move || inner.read_counters().flows(Instant::now())).await
+        blocking(move || inner.current_flows().flows(Instant::now())).await
     }
 
     /// Returns the protected containers, the violations and the warnings.
     pub async fn status(&self, networks: Vec<NetworkView>) -> PolicyStatus {
         let inner = Arc::clone(&self.0);
         blocking(move || {
-            let mut flows = inner.read_counters();
+            let mut flows = inner.current_flows();
             let state = inner.state.lock();
             let mut status = state.status(&networks);
             status.violations = flows.violations(state.violation_owners());
@@ -322,56 +321,54 @@ impl Enforcer {
         self.0.state.lock().decide(segment, from, to, traffic)
     }
 
-    /// Collects the observations of all hosts. `nickname` names those that do not respond.
+    /// Collects the findings of all hosts. `nickname` names a host.
     pub async fn survey(&self, nickname: impl Fn(PeerId) -> String) -> Survey {
-        let (hosts, mut incomplete) = {
-            let state = self.0.state.lock();
-            (state.responsive_hosts(), state.enforcing_hosts())
-        };
-        let responses = self
-            .0
-            .requests
-            .send(&hosts, Body::Observe, SURVEY_TIMEOUT)
+        let responsive = self.0.state.lock().responsive_hosts();
+        let requests = &self.0.requests;
+        let mut responses = requests
+            .send(&responsive, Body::Observe, SURVEY_TIMEOUT)
             .await;
-        let mut all = self.observations().await;
-        for (host, response) in responses {
-            if let Body::Observed {
-                observations,
-                is_truncated,
-            } = response
-            {
-                all.extend(observations);
-                incomplete.remove(&host);
-                incomplete.extend(is_truncated.then_some(host));
+
+        let mut survey = Survey::default();
+        survey.add(&nickname(self.0.me), self.findings().await);
+
+        // An unreachable host is missed only if it has protected containers.
+        let enforcing = self.0.state.lock().enforcing_hosts();
+        for host in responsive.union(&enforcing) {
+            match responses.remove(host) {
+                Some(Body::Observed(findings)) => survey.add(&nickname(*host), findings),
+                _ => survey.silent_hosts.push(nickname(*host)),
             }
         }
-        Survey {
-            observations: all,
-            incomplete: incomplete.into_iter().map(nickname).collect(),
-        }
+        survey
     }
 
-    async fn observations(&self) -> BTreeSet<Observation> {
-        let flows = self.flows().await.into_iter().map(|flow| flow.key);
-        let flows = flows.filter(|flow| flow.server.name.parse::<IpAddr>().is_err());
-        let mut observations: BTreeSet<_> = flows
-            .map(|flow| {
-                Observation::new(&flow.server, Some((&flow.client, flow.port, flow.verdict)))
-            })
-            .collect();
-        observations.extend(
-            self.0
-                .state
-                .lock()
-                .servers()
-                .map(|server| Observation::new(server, None)),
-        );
-        observations
+    /// Returns the containers of a service on all hosts that respond, by the short ID of their
+    /// endpoints. Hosts gossip these names only on networks with a policy, so they are asked.
+    pub async fn locate(&self, service: &str) -> BTreeMap<String, Identity> {
+        let hosts = self.0.state.lock().responsive_hosts();
+        let request = Body::Locate(service.to_owned());
+        let responses = self.0.requests.send(&hosts, request, SURVEY_TIMEOUT).await;
+
+        let mut containers = self.0.state.lock().locate(service);
+        for response in responses.into_values() {
+            if let Body::Located(remote) = response {
+                containers.extend(remote);
+            }
+        }
+        containers
+    }
+
+    async fn findings(&self) -> Findings {
+        let inner = Arc::clone(&self.0);
+        blocking(move || inner.findings()).await
     }
 
     async fn run(self, mut mesh_events: MeshEvents) {
         let mut ports = self.0.ports.clone();
-        let (mut events, mut maintained) = (Vec::new(), Instant::now());
+        let mut events = Vec::new();
+        let mut maintained = Instant::now();
+
         loop {
             let has_failed = self.0.change(|state, now| {
                 state.handle_ports(&ports.borrow_and_update(), now);
@@ -381,6 +378,7 @@ impl Enforcer {
             if !has_failed {
                 self.install().await;
             }
+
             let deadline = self.0.next_deadline(maintained);
             tokio::select! {
                 count = mesh_events.recv_many(&mut events, MESH_BATCH_SIZE) => {
@@ -416,25 +414,42 @@ impl Enforcer {
             for event in events {
                 match event {
                     MeshEvent::Message { from, payload, .. } => {
-                        messages.extend(decode::<Message>(&payload).map(|message| (from, message)));
+                        if let Some(message) = decode::<Message>(&payload) {
+                            messages.push((from, message));
+                        }
                     }
                     MeshEvent::Current => is_current = true,
                     event => state.handle_mesh_event(event, now),
                 }
             }
         });
+
         if is_current {
             self.0.is_ready.send_replace(true);
         }
+
+        // Messages come last, so that a request sees the records that were sent before it.
         for (from, message) in messages {
-            match message.body {
-                Body::Confirm(endpoint) => drop(tokio::spawn(
-                    self.clone().confirm(from, message.id, endpoint),
-                )),
-                Body::Observe => drop(tokio::spawn(self.clone().report(from, message.id))),
-                Body::Confirmed | Body::Observed { .. } => {
-                    self.0.requests.handle_response(from, message)
-                }
+            self.handle_message(from, message);
+        }
+    }
+
+    fn handle_message(&self, from: PeerId, message: Message) {
+        match message.body {
+            Body::Confirm(endpoint) => {
+                tokio::spawn(self.clone().confirm(from, message.id, endpoint));
+            }
+            Body::Observe => {
+                tokio::spawn(self.clone().report(from, message.id));
+            }
+            Body::Locate(service) => {
+                let containers = self.0.state.lock().locate(&service);
+                self.0
+                    .requests
+                    .respond(from, message.id, Body::Located(containers));
+            }
+            Body::Confirmed | Body::Observed(_) | Body::Located(_) => {
+                self.0.requests.handle_response(from, message);
             }
         }
     }
@@ -448,6 +463,7 @@ impl Enforcer {
                 sleep(CONFIRM_POLL_INTERVAL).await;
             }
         };
+
         if timeout(CONFIRM_TIMEOUT, arrival).await.is_ok() {
             self.install().await;
             self.0.requests.respond(host, id, Body::Confirmed);
@@ -455,22 +471,9 @@ impl Enforcer {
     }
 
     async fn report(self, host: PeerId, id: u64) {
-        let mut observations = self.observations().await;
-        // The encoding of each element has a version byte, which leaves room for the header.
-        let (total, mut size) = (observations.len(), size_of::<Message>());
-        observations.retain(|observation| {
-            size += encode(observation).len();
-            size <= MAX_PAYLOAD
-        });
-        let is_truncated = observations.len() < total;
-        self.0.requests.respond(
-            host,
-            id,
-            Body::Observed {
-                observations,
-                is_truncated,
-            },
-        );
+        let mut findings = self.findings().await;
+        findings.truncate(MAX_FINDINGS_LEN);
+        self.0.requests.respond(host, id, Body::Observed(findings));
     }
 
     /// Waits until the kernel's table reflects all earlier changes, or the attempt has failed.
@@ -486,10 +489,12 @@ impl Enforcer {
 impl Inner {
     /// Changes the state and publishes the resulting records.
     fn change<T>(&self, change: impl FnOnce(&mut PolicyState, Instant) -> T) -> T {
+        // Waiting for the lock must not stall the other tasks of this thread.
         let mut state = self
             .state
             .try_lock()
             .unwrap_or_else(|| run_blocking(|| self.state.lock()));
+
         let now = Instant::now();
         let result = change(&mut state, now);
         for (key, value) in state.refresh(now) {
@@ -498,33 +503,65 @@ impl Inner {
         result
     }
 
+    /// Returns the reachable hosts whose rules change because of a new endpoint.
+    fn dependent_hosts(
+        &self,
+        endpoint: &EndpointId,
+        segment: &SegmentId,
+        had_policy: bool,
+    ) -> BTreeSet<PeerId> {
+        let state = self.state.lock();
+        let mut hosts = state.responsive_hosts();
+        if had_policy {
+            return &hosts & &state.hosts_allowing(endpoint);
+        }
+        if !state.has_policy(segment) {
+            return BTreeSet::new();
+        }
+
+        // The first protected endpoint makes all hosts start to validate sources.
+        let shared = self.networks.shared();
+        hosts.retain(|host| shared.borrow().contains_key(host));
+        hosts
+    }
+
     /// Returns when maintenance is due next. A host without policy needs none.
     fn next_deadline(&self, maintained: Instant) -> Option<Instant> {
         let state = self.state.lock();
-        let interval = if state.blocked().is_empty() {
-            MAINTENANCE_INTERVAL
+        let timer = state.poll_timeout();
+        if !state.has_ports() && state.failure().is_none() {
+            return timer;
+        }
+
+        let due = if state.blocked().is_empty() {
+            maintained + MAINTENANCE_INTERVAL
         } else {
-            DELETION_INTERVAL
+            maintained + DELETION_INTERVAL
         };
-        let is_active = state.has_ports() || state.failure().is_some();
-        is_active
-            .then(|| maintained + interval)
-            .into_iter()
-            .chain(state.poll_timeout())
-            .min()
+        Some(timer.map_or(due, |timer| timer.min(due)))
     }
 
     fn maintain(&self) {
-        drop(self.read_counters());
-        let mut deleted = self.state.lock().blocked();
-        if let Some(namespace) = self.namespace.as_ref().filter(|_| !deleted.is_empty()) {
-            let is_deleted = |port: &String| if_nametoindex(port.as_str()) == Err(Errno::ENODEV);
-            if namespace.run(|| deleted.retain(is_deleted)).is_err() {
-                deleted.clear();
-            }
-        }
+        drop(self.current_flows());
+
+        let deleted = self.deleted_ports();
         self.change(|state, _| state.handle_deleted(&deleted));
         self.install();
+    }
+
+    /// Returns the blocked ports that the kernel no longer has.
+    fn deleted_ports(&self) -> Vec<String> {
+        let mut ports = self.state.lock().blocked();
+        if let Some(namespace) = &self.namespace
+            && !ports.is_empty()
+        {
+            let is_deleted = |port: &String| if_nametoindex(port.as_str()) == Err(Errno::ENODEV);
+            if let Err(error) = namespace.run(|| ports.retain(is_deleted)) {
+                debug!(%error, "failed to look for deleted ports");
+                return Vec::new();
+            }
+        }
+        ports
     }
 
     fn restore_table(&self) {
@@ -533,9 +570,22 @@ impl Inner {
             return;
         }
 
-        let is_intact = self.table.lock().as_mut().is_none_or(Table::verify);
-        if !is_intact {
-            self.install();
+        let was_counting = {
+            let mut table = self.table.lock();
+            let Some(table) = table.as_mut() else {
+                return;
+            };
+            if table.verify() {
+                return;
+            }
+            table.has_ports()
+        };
+        self.install();
+
+        if was_counting {
+            let servers = self.state.lock().servers();
+            let mut flows = self.flows.lock();
+            flows.handle_loss(&servers, Cause::Interrupted, Instant::now());
         }
     }
 
@@ -543,20 +593,24 @@ impl Inner {
         if !*self.is_ready.borrow() {
             return;
         }
+
         let mut table = self.table.lock();
         let (ports, elements) = self.state.lock().take_update();
         let failure = match &mut *table {
             Some(table) => {
                 let snapshot = || self.state.lock().take_snapshot();
-                table
-                    .apply(&ports, elements, snapshot)
-                    .err()
-                    .map(|error| error.to_string())
+                let result = table.apply(&ports, elements, snapshot);
+                result.err().map(|error| error.to_string())
             }
-            None => (!ports.is_empty()).then(|| "the datapath is unavailable".to_owned()),
+            None if ports.is_empty() => None,
+            None => Some("the datapath is unavailable".to_owned()),
         };
+
         let workloads = self.change(|state, _| {
-            if let Some(error) = failure.as_ref().filter(|_| state.failure().is_none()) {
+            // Only the first of a series of failures is logged.
+            if let Some(error) = &failure
+                && state.failure().is_none()
+            {
                 warn!(
                     error,
                     "failed to install the rules of network policy; retrying"
@@ -565,42 +619,90 @@ impl Inner {
             state.handle_installed(failure);
             state.take_workloads()
         });
-        if let Some(Err(error)) = workloads.map(|workloads| self.store.save(DOCUMENT, &workloads)) {
+
+        if let Some(workloads) = workloads
+            && let Err(error) = self.store.save(DOCUMENT, &workloads)
+        {
             warn!(%error, "failed to store the labels; a restart closes ports until Docker reports them");
         }
     }
 
-    /// Adds the kernel's counters to the flow log, and returns the log.
-    fn read_counters(&self) -> MutexGuard<'_, FlowLog> {
+    /// Returns what this host has observed, and what it knows that it has missed.
+    fn findings(&self) -> Findings {
         let mut flows = self.flows.lock();
+        let is_current = self.update_flows(&mut flows);
+        let mut findings = flows.findings();
+
+        let state = self.state.lock();
+        for server in state.servers().values().flatten() {
+            // A server without flows gets a label too.
+            findings.observations.insert(Observation::new(server, None));
+            if !is_current {
+                findings
+                    .blind_spots
+                    .insert(BlindSpot::new(server, Cause::Interrupted));
+            }
+        }
+        for service in state.open_services() {
+            findings
+                .blind_spots
+                .insert(BlindSpot::new(&service, Cause::Uncounted));
+        }
+        findings
+    }
+
+    /// Returns the flow log, as up to date as possible.
+    fn current_flows(&self) -> MutexGuard<'_, FlowLog> {
+        let mut flows = self.flows.lock();
+        self.update_flows(&mut flows);
+        flows
+    }
+
+    /// Adds the kernel's counters to the flow log, and applies the current policy to it. Returns
+    /// whether the counters could be read.
+    fn update_flows(&self, flows: &mut FlowLog) -> bool {
+        let now = Instant::now();
+        let result = self.read_counters(flows, now);
+        if let Err(error) = &result {
+            debug!(%error, "failed to read the flow counters");
+        }
+
+        let state = self.state.lock();
+        if flows.has_flows() {
+            let parties = state.parties();
+            for sighting in flows.sightings_mut() {
+                parties.review(sighting);
+            }
+        }
+
+        let servers = state.servers();
+        if state.failure().is_some() {
+            flows.handle_loss(&servers, Cause::Interrupted, now);
+        }
+        flows.handle_servers(&servers, now);
+        result.is_ok()
+    }
+
+    fn read_counters(&self, flows: &mut FlowLog, now: Instant) -> Result<(), NftError> {
         let is_installed = {
             let state = self.state.lock();
             state.has_ports() && state.failure().is_none()
         };
-        let Some(namespace) = self.namespace.as_ref().filter(|_| is_installed) else {
+        let (Some(namespace), true) = (&self.namespace, is_installed) else {
             flows.handle_reset();
-            return flows;
+            return Ok(());
         };
-        let mut read = || -> Result<(), NftError> {
-            let reader = CounterReader::open(namespace)?;
-            for set in CounterSet::all() {
-                let counters = reader.read(set)?;
+
+        let reader = CounterReader::open(namespace)?;
+        for set in CounterSet::all() {
+            let counters = reader.read(set)?;
+            let expired = {
                 let state = self.state.lock();
-                let expired = flows.handle_counters(
-                    set,
-                    counters,
-                    |subject| state.attribute(subject),
-                    Instant::now(),
-                );
-                drop(state);
-                reader.delete(set, expired)?;
-            }
-            Ok(())
-        };
-        if let Err(error) = read() {
-            debug!(%error, "failed to read the flow counters");
+                flows.handle_counters(set, counters, |subject| state.attribute(subject), now)
+            };
+            reader.delete(set, expired)?;
         }
-        flows
+        Ok(())
     }
 }
 

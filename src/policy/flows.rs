@@ -4,11 +4,19 @@
 //! when it is first read.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::counters::{CounterSet, Reason, Subject};
-use super::member::Verdict;
+use tracing::debug;
+
+use super::counters::{CounterSet, FLOW_SET_SIZE, Reason, Subject};
+use super::losses::{Losses, Servers};
+use super::member::{Member, Verdict};
+use super::rule::Traffic;
 use super::status::{Flow, FlowKey, Violations};
+use super::survey::{BlindSpot, Cause, Findings, Observation};
+use super::workload::Identity;
 use crate::common::types::SegmentId;
 use crate::linux::nftables::Counter;
 
@@ -16,7 +24,8 @@ use crate::linux::nftables::Counter;
 /// others.
 const MAX_FLOWS: usize = 4096;
 
-/// How long an idle flow is listed.
+/// How long an idle flow is listed. Suggestions include it for as long as its server is running, so
+/// that they cover weekly jobs.
 const FLOW_LIFETIME: Duration = Duration::from_secs(24 * 3600);
 
 /// How long an idle counter stays in the kernel. It knows which side of the flow is the client.
@@ -29,19 +38,44 @@ const CROWDED: usize = 8192;
 /// What a counter contributes to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Attribution {
-    Flow(Box<FlowKey>),
+    Flow(Box<Sighting>),
     /// The violations of a segment and service.
     Violation((SegmentId, String), Reason),
     /// Nothing: the port is unknown, or the flow is also counted at its destination.
     None,
 }
 
+/// A flow with all that is needed to decide on it again, even after its parties are gone.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct Sighting {
+    pub key: FlowKey,
+    /// `None` if the client is known only by its address.
+    pub client: Option<Arc<Member>>,
+    pub client_address: IpAddr,
+    pub server_address: IpAddr,
+    /// The server's bridge port, if the flow was counted there.
+    pub server_port: Option<String>,
+    /// What the server's policy last decided, or `None` if it has none.
+    pub decision: Option<Verdict>,
+}
+
 /// The flows and violations that this host has seen.
 #[derive(Debug, Default)]
 pub(super) struct FlowLog {
     counters: BTreeMap<CounterSet, BTreeMap<Vec<u8>, Reading>>,
-    flows: BTreeMap<FlowKey, (Counter, Instant)>,
+    flows: BTreeMap<FlowId, Record>,
     violations: BTreeMap<(SegmentId, String), BTreeMap<Reason, u64>>,
+    losses: Losses,
+}
+
+/// The segment, client, server and port of a flow. Its verdict may change.
+type FlowId = (SegmentId, Identity, Identity, Traffic);
+
+#[derive(Debug)]
+struct Record {
+    sighting: Sighting,
+    total: Counter,
+    seen: Instant,
 }
 
 /// The last value of a counter.
@@ -52,11 +86,42 @@ struct Reading {
     attribution: Attribution,
 }
 
+impl Sighting {
+    /// Adopts the decision of `server` if it differs from the last one. Otherwise the verdict stays
+    /// as the kernel has reported it, which may be for a reason that the rules do not show.
+    pub(super) fn update_verdict(&mut self, server: &Member) {
+        let mut decision = None;
+        if server.guard.is_some() {
+            let client = self.client.as_deref();
+            decision = Some(
+                server
+                    .decide(client, self.client_address, self.key.port)
+                    .verdict,
+            );
+        }
+
+        if decision != self.decision {
+            self.decision = decision;
+            self.key.verdict = decision.unwrap_or(Verdict::Allowed);
+        }
+    }
+
+    /// Records that the flow, or others like it, will be missing from suggestions.
+    fn record_loss(&self, losses: &mut Losses, cause: Cause, now: Instant) {
+        // The host of the server is responsible for its flows, and denied ones are not suggested.
+        if let Some(port) = &self.server_port
+            && self.key.verdict != Verdict::Denied
+        {
+            losses.record(port, Some(&self.key.server), cause, now);
+        }
+    }
+}
+
 impl FlowLog {
     /// Adds the current contents of a set, and returns the keys to delete from it.
     ///
     /// `attribute` returns `None` if the counter's port no longer exists, and otherwise what it
-    /// currently stands for.
+    /// currently stands for. The sets of one pass should have the same `now`.
     pub(super) fn handle_counters(
         &mut self,
         set: CounterSet,
@@ -64,45 +129,41 @@ impl FlowLog {
         mut attribute: impl FnMut(&Subject) -> Option<Attribution>,
         now: Instant,
     ) -> Vec<Vec<u8>> {
-        let mut previous = self.counters.remove(&set).unwrap_or_default();
+        // A dump repeats elements if the set grows meanwhile.
+        let counters: BTreeMap<_, _> = counters.into_iter().collect();
+        let is_full = counters.len() >= FLOW_SET_SIZE;
         let lifetime = if counters.len() > CROWDED {
             Duration::ZERO
         } else {
             COUNTER_LIFETIME
         };
-        // A dump repeats elements if the set grows meanwhile.
-        let counters: BTreeMap<_, _> = counters.into_iter().collect();
-        let (mut readings, mut expired) = (BTreeMap::new(), Vec::new());
+
+        let mut previous = self.counters.remove(&set).unwrap_or_default();
+        let mut readings = BTreeMap::new();
+        let mut expired = Vec::new();
         for (key, counter) in counters {
             // A lower value means that the element was recreated.
             let last = previous
                 .remove(&key)
                 .filter(|last| last.counter.packets <= counter.packets);
             let reading = match last {
-                Some(last) if last.counter == counter => {
-                    if now.duration_since(last.changed) > lifetime {
-                        expired.push(key);
-                        continue;
-                    }
-                    last
-                }
+                Some(last) if last.counter == counter => last,
                 last => {
-                    let before = last.as_ref().map(|last| last.counter).unwrap_or_default();
                     let current = set.decode(&key).and_then(|subject| attribute(&subject));
-                    let attribution = current.or(last.map(|last| last.attribution));
-                    let attribution = attribution.unwrap_or(Attribution::None);
-                    let packets = counter.packets - before.packets;
-                    let bytes = counter.bytes.saturating_sub(before.bytes);
-                    self.add(&attribution, Counter { packets, bytes }, now);
-                    Reading {
-                        counter,
-                        changed: now,
-                        attribution,
-                    }
+                    self.handle_increase(last, counter, current, now)
                 }
             };
-            readings.insert(key, reading);
+
+            if is_full && let Attribution::Flow(sighting) = &reading.attribution {
+                sighting.record_loss(&mut self.losses, Cause::CountersFull, now);
+            }
+            if now.duration_since(reading.changed) > lifetime {
+                expired.push(key);
+            } else {
+                readings.insert(key, reading);
+            }
         }
+
         self.counters.insert(set, readings);
         self.evict(now);
         expired
@@ -113,77 +174,175 @@ impl FlowLog {
         self.counters.clear();
     }
 
+    /// Records that flows to any of `servers` may have gone unnoticed.
+    pub(super) fn handle_loss(&mut self, servers: &Servers, cause: Cause, now: Instant) {
+        for (port, server) in servers {
+            self.losses.record(port, server.as_ref(), cause, now);
+        }
+    }
+
+    /// Forgets the idle flows and the losses that no longer concern any of the local `servers`.
+    pub(super) fn handle_servers(&mut self, servers: &Servers, now: Instant) {
+        let running: BTreeSet<_> = servers.values().flatten().map(Identity::group).collect();
+        let is_expired = |_: &FlowId, record: &mut Record| {
+            let key = &record.sighting.key;
+            let is_needed = key.verdict != Verdict::Denied && running.contains(&key.server.group());
+            !is_needed && now.duration_since(record.seen) >= FLOW_LIFETIME
+        };
+        for (_, Record { sighting, .. }) in self.flows.extract_if(.., is_expired) {
+            sighting.record_loss(&mut self.losses, Cause::Expired, now);
+        }
+
+        self.losses.handle_servers(servers, FLOW_LIFETIME, now);
+    }
+
+    pub(super) fn has_flows(&self) -> bool {
+        !self.flows.is_empty()
+    }
+
+    /// Returns all flows, so that their verdicts can be brought up to date.
+    pub(super) fn sightings_mut(&mut self) -> impl Iterator<Item = &mut Sighting> {
+        self.flows.values_mut().map(|record| &mut record.sighting)
+    }
+
+    /// Returns the flows that have been active recently.
     pub(super) fn flows(&self, now: Instant) -> Vec<Flow> {
-        let flows = self
-            .flows
-            .iter()
-            .filter(|(_, (_, seen))| now.duration_since(*seen) < FLOW_LIFETIME);
-        let flows = flows.map(|(key, (counter, seen))| Flow {
-            key: key.clone(),
-            network: String::new(),
-            packets: counter.packets,
-            bytes: counter.bytes,
-            idle_seconds: now.duration_since(*seen).as_secs(),
-        });
-        flows.collect()
+        let mut flows = Vec::new();
+        for record in self.flows.values() {
+            let idle = now.duration_since(record.seen);
+            if idle < FLOW_LIFETIME {
+                flows.push(Flow {
+                    key: record.sighting.key.clone(),
+                    network: String::new(),
+                    packets: record.total.packets,
+                    bytes: record.total.bytes,
+                    idle_seconds: idle.as_secs(),
+                });
+            }
+        }
+        flows
+    }
+
+    /// Returns the flows to named servers, and the servers whose flows are known to be incomplete.
+    pub(super) fn findings(&self) -> Findings {
+        let mut findings = Findings {
+            blind_spots: self.losses.blind_spots(),
+            ..Findings::default()
+        };
+
+        for Record { sighting, .. } in self.flows.values() {
+            let key = &sighting.key;
+            // There is nothing to put a label on.
+            if key.server.name.parse::<IpAddr>().is_ok() {
+                continue;
+            }
+
+            let flow = (&key.client, key.port, key.verdict);
+            let observation = Observation::new(&key.server, Some(flow));
+            findings.observations.insert(observation);
+            if sighting.decision.is_none() {
+                findings
+                    .blind_spots
+                    .insert(BlindSpot::new(&key.server, Cause::Uncounted));
+            }
+        }
+        findings
     }
 
     /// Returns the violations of the `current` segments and services, and forgets all others.
     pub(super) fn violations(&mut self, current: BTreeSet<(SegmentId, String)>) -> Vec<Violations> {
         self.violations.retain(|owner, _| current.contains(owner));
-        let violations = current.into_iter().map(|owner| {
+
+        let mut violations = Vec::new();
+        for owner in current {
             // A series must exist before its first increase, or Prometheus misses that.
             let mut packets = BTreeMap::from(Reason::ALL.map(|reason| (reason, 0)));
-            packets.extend(self.violations.get(&owner).into_iter().flatten());
+            if let Some(counted) = self.violations.get(&owner) {
+                packets.extend(counted);
+            }
+
             let (segment, service) = owner;
-            Violations {
+            violations.push(Violations {
                 segment,
                 service,
                 packets,
-            }
-        });
-        violations.collect()
+            });
+        }
+        violations
     }
 
-    fn add(&mut self, attribution: &Attribution, new: Counter, now: Instant) {
-        match attribution {
-            Attribution::Flow(key) => {
-                let flow = self.flows.entry(FlowKey::clone(key));
-                let (total, seen) = flow.or_insert((Counter::default(), now));
-                total.packets += new.packets;
-                total.bytes += new.bytes;
-                *seen = now;
-            }
+    /// Adds what a counter has gained since its `last` reading, and returns the new reading.
+    fn handle_increase(
+        &mut self,
+        last: Option<Reading>,
+        counter: Counter,
+        current: Option<Attribution>,
+        now: Instant,
+    ) -> Reading {
+        let (before, former) = match last {
+            Some(last) => (last.counter, last.attribution),
+            None => (Counter::default(), Attribution::None),
+        };
+        let increase = Counter {
+            packets: counter.packets - before.packets,
+            bytes: counter.bytes.saturating_sub(before.bytes),
+        };
+
+        let attribution = current.unwrap_or(former);
+        match &attribution {
+            Attribution::Flow(sighting) => self.add_flow(sighting, increase, now),
             Attribution::Violation(owner, reason) => {
                 let packets = self.violations.entry(owner.clone()).or_default();
-                *packets.entry(*reason).or_default() += new.packets;
+                *packets.entry(*reason).or_default() += increase.packets;
             }
             Attribution::None => {}
         }
+
+        Reading {
+            counter,
+            changed: now,
+            attribution,
+        }
+    }
+
+    fn add_flow(&mut self, sighting: &Sighting, increase: Counter, now: Instant) {
+        let key = sighting.key.clone();
+        let id = (key.segment, key.client, key.server, key.port);
+        let record = self.flows.entry(id).or_insert_with(|| Record {
+            sighting: sighting.clone(),
+            total: Counter::default(),
+            seen: now,
+        });
+
+        // If the verdict has changed between two passes, the flow has grown in two sets. The later
+        // verdict is the one that agrees with the policy.
+        if record.seen < now || sighting.decision == Some(key.verdict) {
+            record.sighting = sighting.clone();
+        }
+        record.total.packets += increase.packets;
+        record.total.bytes += increase.bytes;
+        record.seen = now;
     }
 
     fn evict(&mut self, now: Instant) {
-        self.flows
-            .retain(|_, (_, seen)| now.duration_since(*seen) < FLOW_LIFETIME);
         let excess = self.flows.len().saturating_sub(MAX_FLOWS);
         if excess == 0 {
             return;
         }
-        let mut keys: Vec<_> = self
-            .flows
-            .iter()
-            .map(|(key, (counter, seen))| {
-                (
-                    key.verdict != Verdict::Denied,
-                    *seen,
-                    counter.packets,
-                    key.clone(),
-                )
-            })
-            .collect();
-        keys.sort_unstable();
-        for (.., key) in &keys[..excess] {
-            self.flows.remove(key);
+        debug!(excess, "evicting flows from the full log");
+
+        let mut candidates = Vec::new();
+        for (id, record) in &self.flows {
+            let got_through = record.sighting.key.verdict != Verdict::Denied;
+            let importance = (got_through, record.seen, record.total.packets);
+            candidates.push((importance, id.clone()));
+        }
+        candidates.sort_unstable();
+
+        for (_, id) in &candidates[..excess] {
+            if let Some(Record { sighting, .. }) = self.flows.remove(id) {
+                sighting.record_loss(&mut self.losses, Cause::Evicted, now);
+            }
         }
     }
 }
@@ -191,8 +350,8 @@ impl FlowLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::policy::Identity;
     use crate::policy::counters::FlowSet;
+    use crate::policy::workload::tests::workload;
 
     const SET: CounterSet = CounterSet::Flows(FlowSet::Inbound, 4);
 
@@ -213,6 +372,19 @@ mod tests {
         )
     }
 
+    fn db() -> Identity {
+        workload("shop/db", &[]).identity.unwrap()
+    }
+
+    fn causes(log: &FlowLog) -> Vec<Cause> {
+        log.findings()
+            .blind_spots
+            .iter()
+            .map(|spot| spot.cause)
+            .collect()
+    }
+
+    /// Attributes all counters to `shop/db`, whose policy allows them.
     fn attribute(verdict: Verdict) -> impl Fn(&Subject) -> Option<Attribution> {
         move |subject| {
             let Subject::Flow {
@@ -221,12 +393,20 @@ mod tests {
             else {
                 return None;
             };
-            Some(Attribution::Flow(Box::new(FlowKey {
+            let key = FlowKey {
                 client: Identity::of_address(*address),
-                server: Identity::of_address(*address),
+                server: db(),
                 port: *traffic,
                 verdict,
                 segment: SegmentId::of_name("web"),
+            };
+            Some(Attribution::Flow(Box::new(Sighting {
+                key,
+                client: None,
+                client_address: *address,
+                server_address: *address,
+                server_port: Some("vpe1".to_owned()),
+                decision: Some(Verdict::Allowed),
             })))
         }
     }
@@ -262,7 +442,7 @@ mod tests {
         );
         let denied = CounterSet::Flows(FlowSet::Denied, 4);
         let mut scan = |seconds| {
-            let counters = (0..10_000).map(|port| counter(port, 1)).collect();
+            let counters = (100..10_100).map(|port| counter(port, 1)).collect();
             let now = start + Duration::from_secs(seconds);
             log.handle_counters(denied, counters, attribute(Verdict::Denied), now)
                 .len()
@@ -275,5 +455,59 @@ mod tests {
                 .iter()
                 .any(|flow| flow.key.verdict == Verdict::Allowed)
         );
+        assert_eq!(causes(&log), []);
+    }
+
+    #[test]
+    fn a_flow_is_listed_once_with_its_latest_verdict() {
+        let denied = CounterSet::Flows(FlowSet::Denied, 4);
+        let start = Instant::now();
+        let later = start + Duration::from_secs(1);
+        let mut log = FlowLog::default();
+        let mut read = |set, packets, verdict, now| {
+            log.handle_counters(set, vec![counter(80, packets)], attribute(verdict), now);
+            let flows = log.flows(now);
+            assert_eq!(flows.len(), 1);
+            flows[0].key.verdict
+        };
+
+        read(SET, 1, Verdict::Allowed, start);
+        assert_eq!(read(denied, 1, Verdict::Denied, start), Verdict::Allowed);
+        assert_eq!(read(denied, 2, Verdict::Denied, later), Verdict::Denied);
+    }
+
+    #[test]
+    fn a_full_log_and_a_full_set_are_reported() {
+        let read = |count: usize| {
+            let mut log = FlowLog::default();
+            let counters = (0..count).map(|port| counter(port as u16, 1)).collect();
+            log.handle_counters(SET, counters, attribute(Verdict::Allowed), Instant::now());
+            causes(&log)
+        };
+
+        assert_eq!(read(10), []);
+        assert!(read(MAX_FLOWS + 1).contains(&Cause::Evicted));
+        assert!(read(FLOW_SET_SIZE).contains(&Cause::CountersFull));
+    }
+
+    #[test]
+    fn flows_expire_only_after_their_server_has_stopped_and_are_then_reported() {
+        let mut log = FlowLog::default();
+        let start = Instant::now();
+        let later = start + 7 * FLOW_LIFETIME;
+        log.handle_counters(
+            SET,
+            vec![counter(80, 1)],
+            attribute(Verdict::Allowed),
+            start,
+        );
+
+        log.handle_servers(&[("vpe2".to_owned(), Some(db()))].into(), later);
+        assert_eq!(log.findings().observations.len(), 1);
+        assert_eq!(causes(&log), []);
+
+        log.handle_servers(&Servers::new(), later);
+        assert!(!log.has_flows());
+        assert_eq!(causes(&log), [Cause::Expired]);
     }
 }

@@ -8,8 +8,9 @@ use serde::de::DeserializeOwned;
 use super::member::Member;
 use super::member::tests::port;
 use super::record::{Body, Interest, Message, Support, decode, encode};
+use super::survey::{BlindSpot, Cause, Findings, Observation};
 use super::workload::tests::workload;
-use super::{ALLOW, AUDIT, Observation, Traffic, Verdict};
+use super::{ALLOW, AUDIT, Traffic, Verdict};
 use crate::common::golden::{assert_bytes, assert_format};
 use crate::mesh::Kind;
 
@@ -30,19 +31,23 @@ fn records_and_messages() {
     let db = workload("shop/db", &[(ALLOW, "api:5432"), (AUDIT, "true")]);
     assert_record("policy/member", &Member::new(&port(1, Some("edge/*")), &db));
     let db = db.identity.unwrap();
-    let observed = Body::Observed {
+    let observed = Body::Observed(Findings {
         observations: [Observation::new(
             &db,
             Some((&db, Traffic::Ping, Verdict::Audited)),
         )]
         .into(),
+        blind_spots: [BlindSpot::new(&db, Cause::Restarted)].into(),
         is_truncated: true,
-    };
+    });
+    let located = Body::Located([("e1".to_owned(), db)].into());
     for (name, body) in [
         ("policy/confirm", Body::Confirm("e1".to_owned())),
         ("policy/confirmed", Body::Confirmed),
         ("policy/observe", Body::Observe),
         ("policy/observed", observed),
+        ("policy/locate", Body::Locate("db".to_owned())),
+        ("policy/located", located),
     ] {
         assert_record(name, &Message { id: 300, body });
     }

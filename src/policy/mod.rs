@@ -11,7 +11,9 @@ mod enforcer;
 mod flows;
 #[cfg(test)]
 mod golden;
+mod losses;
 mod member;
+mod port_ranges;
 mod record;
 mod requests;
 mod rule;
@@ -19,18 +21,20 @@ mod ruleset;
 mod state;
 mod status;
 mod suggest;
+mod survey;
 mod table;
 #[cfg(test)]
 mod tests;
 mod workload;
 
 pub use self::counters::Reason;
-pub use self::enforcer::{AdmitError, Dependencies, Enforcer};
+pub use self::enforcer::{AdmitError, Dependencies, Enforcer, MonitorError};
 pub use self::member::{Decision, Guard, Mode, Verdict};
 pub use self::rule::{Entry, Name, PortRange, Protocol, Rules, Source, Traffic};
 pub use self::state::NetworkView;
 pub use self::status::{Flow, FlowKey, Gap, PolicyStatus, Protected, Violations};
-pub use self::suggest::{Observation, Survey};
+pub use self::suggest::Suggestion;
+pub use self::survey::Survey;
 pub use self::workload::{
     ADDRESSES, ALLOW, AUDIT, Identity, LabelMap, Labels, POLICY_LABELS, Workload,
 };

@@ -1,16 +1,21 @@
 //! The gossip records and unicast messages of network policy.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use super::suggest::Observation;
+use super::survey::Findings;
+use super::workload::Identity;
 use crate::common::types::SegmentId;
+use crate::mesh::gossip::message::MAX_PAYLOAD;
 use crate::mesh::{Key, Kind, codec};
 
 const FORMAT_VERSION: u8 = 1;
+
+/// The room for the elements of [`Findings`] in a message, beside its ID, lengths and flag.
+pub(super) const MAX_FINDINGS_LEN: usize = MAX_PAYLOAD - 32;
 
 /// Advertises that a host implements network policy. Older versions do not publish it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,11 +49,11 @@ pub(super) enum Body {
     /// Requests what the receiver has observed.
     Observe,
     /// The response to `Observe`.
-    Observed {
-        observations: BTreeSet<Observation>,
-        /// Whether some did not fit into the message.
-        is_truncated: bool,
-    },
+    Observed(Findings),
+    /// Requests the receiver's containers of the service with this name.
+    Locate(String),
+    /// The response to `Locate`, by the short ID of each endpoint.
+    Located(BTreeMap<String, Identity>),
 }
 
 impl Support {

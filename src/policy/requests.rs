@@ -38,22 +38,28 @@ impl Requests {
         let id = rand::random();
         let (sender, mut receiver) = mpsc::unbounded_channel();
         {
+            // A request that has ended, or was cancelled, has dropped its receiver.
             let mut pending = self.pending.lock();
             pending.retain(|_, sender| !sender.is_closed());
             pending.insert(id, sender);
         }
+
         let request = encode(&Message { id, body });
         for host in hosts {
             (self.send)(*host, request.clone());
         }
+
         let mut responses = BTreeMap::new();
         let collect = async {
             while responses.len() < hosts.len()
                 && let Some((host, body)) = receiver.recv().await
             {
-                responses.extend(hosts.contains(&host).then_some((host, body)));
+                if hosts.contains(&host) {
+                    responses.insert(host, body);
+                }
             }
         };
+
         // The caller sees which hosts have not responded.
         let _ = timeout(limit, collect).await;
         responses

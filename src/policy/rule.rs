@@ -16,7 +16,7 @@ const NONE: &str = "none";
 const OWN_PROJECT: &str = ".";
 
 /// Maximum number of entries in a list. The kernel evaluates them one by one.
-const MAX_ENTRIES: usize = 256;
+pub(super) const MAX_ENTRIES: usize = 256;
 
 /// Maximum length of a name, in bytes.
 const MAX_NAME_LEN: usize = 255;

@@ -1,173 +1,353 @@
-//! Derives the labels that allow exactly the observed flows.
+//! Derives the labels that allow the observed flows.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write;
-
-use serde::{Deserialize, Serialize};
+use std::net::IpAddr;
 
 use super::member::Verdict;
-use super::rule::{Entry, Name, PortRange, Rules, Source, Traffic};
+use super::port_ranges::{EPHEMERAL, Guess};
+use super::rule::{Entry, MAX_ENTRIES, Name, PortRange, Protocol, Rules, Source, Traffic};
+use super::survey::{Observation, Survey};
 use super::workload::{ALLOW, Identity};
 
-/// A server, and one of its clients if it has any. Replicas of a service are not distinguished.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Observation {
-    server: Identity,
-    flow: Option<(Identity, Traffic, Verdict)>,
+/// The labels for the servers of a [`Survey`].
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Suggestion {
+    /// YAML with one Compose document per project. Empty if nothing was observed.
+    pub text: String,
+    /// The known reasons why the labels may deny connections that are needed, with remedies.
+    pub problems: Vec<String>,
 }
 
-/// What the hosts of the mesh have observed.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Survey {
-    /// The observations of all hosts that responded.
-    pub observations: BTreeSet<Observation>,
-    /// The nicknames of the hosts whose observations are missing or truncated.
-    pub incomplete: Vec<String>,
+/// A client, what it has connected to, and the current verdict.
+type ObservedFlow = (Identity, Traffic, Verdict);
+
+/// The pairs of client and server that talk on a port that is not ephemeral.
+type ControlFlows<'a> = BTreeSet<(&'a Identity, &'a Identity)>;
+
+/// The label for one server.
+#[derive(Debug, Default)]
+struct Label {
+    rules: Rules,
+    /// Comments for the user who reviews the label.
+    notes: Vec<String>,
+    /// Why the label does not allow all flows that got through.
+    problems: Vec<String>,
 }
 
-impl Observation {
-    pub(super) fn new(server: &Identity, flow: Option<(&Identity, Traffic, Verdict)>) -> Self {
-        let anonymous = |identity: &Identity| Identity {
-            name: identity.service.as_ref().unwrap_or(&identity.name).clone(),
-            ..identity.clone()
-        };
-        Self {
-            server: anonymous(server),
-            flow: flow.map(|(client, traffic, verdict)| (anonymous(client), traffic, verdict)),
-        }
-    }
-}
-
-impl Survey {
-    /// Returns the suggested labels as YAML, with one Compose document per project.
-    ///
-    /// With `project`, the result is a single document for that project. Returns an empty string if
-    /// nothing was observed.
-    pub fn suggest(&self, project: Option<&str>) -> String {
+impl Suggestion {
+    /// Suggests labels for the services of `project`, or for all servers.
+    pub fn new(survey: &Survey, project: Option<&str>) -> Self {
         let mut projects = BTreeMap::<_, BTreeMap<_, Vec<_>>>::new();
-        for Observation { server, flow } in &self.observations {
+        for Observation { server, flow } in &survey.observations {
             if project.is_none() || server.project.as_deref() == project {
                 let servers = projects.entry(server.project.as_deref()).or_default();
                 servers.entry(server).or_default().extend(flow);
             }
         }
-        let documents = projects.iter().map(|(project, servers)| {
-            let mut text = match project {
+
+        // The document for a project is also incomplete if it lacks one of the services.
+        let mut problems = survey.explain_blind_spots(|server| match server.project.as_deref() {
+            Some(own) => project == Some(own) || projects.contains_key(&Some(own)),
+            None => projects
+                .get(&None)
+                .is_some_and(|servers| servers.contains_key(server)),
+        });
+
+        let control_flows = control_flows(survey);
+        let mut documents = Vec::new();
+        for (project, servers) in &projects {
+            let mut document = match project {
                 Some(project) => format!("# Project {}\nservices:\n", project.escape_debug()),
                 None => "# Containers and services outside any project\n".to_owned(),
             };
             for (server, flows) in servers {
-                let (rules, omitted) = rules(server, flows);
-                let name = server.name.escape_debug();
-                // Writing to a string cannot fail.
-                let _ = match project {
-                    Some(_) => writeln!(text, "  {name}:\n    labels:\n      {ALLOW}: \"{rules}\""),
-                    None => writeln!(text, "# {name}: --{} '{ALLOW}={rules}'", label_flag(server)),
-                };
-                let indent = if project.is_some() { "      #" } else { "#  " };
-                text.extend(
-                    omitted
-                        .iter()
-                        .map(|note| format!("{indent} Not included: {note}\n")),
-                );
+                let label = Label::new(server, flows, &control_flows);
+                document += &label.to_yaml(server);
+                problems.extend(label.problems);
             }
-            text
-        });
-        documents.collect::<Vec<_>>().join("---\n")
-    }
-}
+            documents.push(document);
+        }
 
-/// Returns the flag of `docker service create` or `docker run` that sets a container label.
-fn label_flag(server: &Identity) -> &'static str {
-    if server.service.is_some() {
-        "container-label"
-    } else {
-        "label"
-    }
-}
-
-/// Returns the rules for one server, and notes on the flows that they do not allow.
-fn rules(server: &Identity, flows: &[&(Identity, Traffic, Verdict)]) -> (Rules, Vec<String>) {
-    let mut entries = BTreeSet::new();
-    let mut others = Vec::new();
-    for (client, traffic, verdict) in flows {
-        let name = match client.group() {
-            Name::Service(project, service) if server.project.as_ref() == Some(&project) => {
-                Name::Plain(service)
-            }
-            name => name,
-        };
-        // This also recognises the clients that are known only by address.
-        let source = name.to_string().parse::<Source>().ok();
-        let ports = match *traffic {
-            Traffic::Port(protocol, port) => Some(PortRange {
-                protocol,
-                first: port,
-                last: port,
-            }),
-            Traffic::Ping | Traffic::Other(_) => None,
-        };
-        let reason = match (&source, traffic, verdict) {
-            (_, _, Verdict::Denied) => "it is denied now",
-            (_, Traffic::Ping, _) => "any listed source may ping",
-            (None, _, _) | (_, Traffic::Port(_, 0), _) => "no rule can express it",
-            (Some(source), _, _) => {
-                entries.insert(Entry {
-                    source: source.clone(),
-                    ports,
-                });
-                continue;
-            }
-        };
-        others.push((
-            source,
-            *traffic,
-            format!(
-                "{traffic} from {}: {reason}",
-                name.to_string().escape_debug()
-            ),
-        ));
-    }
-    let rules = merge(entries);
-    let is_allowed = |source: &Option<Source>, traffic| {
-        rules
-            .0
-            .iter()
-            .any(|entry| Some(&entry.source) == source.as_ref() && entry.covers(traffic))
-    };
-    let omitted = others
-        .into_iter()
-        .filter(|(source, traffic, _)| !is_allowed(source, *traffic));
-    let omitted = omitted.map(|(_, _, note)| note).collect();
-    (rules, omitted)
-}
-
-/// Joins adjacent ports into ranges, and drops the entries that a portless one includes.
-fn merge(entries: BTreeSet<Entry>) -> Rules {
-    let mut merged: Vec<Entry> = Vec::new();
-    for entry in entries {
-        let previous = merged.last_mut().filter(|last| last.source == entry.source);
-        match (previous.map(|previous| &mut previous.ports), entry.ports) {
-            (Some(None), _) => {}
-            (Some(Some(range)), Some(next))
-                if range.protocol == next.protocol && range.last == next.first - 1 =>
-            {
-                range.last = next.last;
-            }
-            _ => merged.push(entry),
+        Self {
+            text: documents.join("---\n"),
+            problems,
         }
     }
-    Rules(merged)
+}
+
+impl Label {
+    fn new(server: &Identity, flows: &[&ObservedFlow], control_flows: &ControlFlows<'_>) -> Self {
+        let mut passed = BTreeMap::<_, Vec<_>>::new();
+        for (client, traffic, verdict) in flows {
+            if *verdict != Verdict::Denied {
+                passed.entry(client).or_default().push(*traffic);
+            }
+        }
+
+        let mut label = Self::default();
+        for (client, traffic) in passed {
+            let Some(source) = source(client, server) else {
+                let problem = format!("no rule can name {client}, a client of {server}; rename it");
+                label.problems.push(problem);
+                continue;
+            };
+            // With TFTP, the server answers from a new port, which looks like a flow of its own.
+            let has_control_flow = control_flows.contains(&(client, server))
+                || control_flows.contains(&(server, client));
+            label.allow(client, &source, &traffic, has_control_flow);
+        }
+
+        label.rules.0.sort();
+        label.rules.0.dedup();
+        label.shorten(server);
+        label.note_omissions(server, flows);
+
+        // Whatever the syntax becomes, a label that keeps a container from starting is not printed.
+        if let Err(error) = label.rules.to_string().parse::<Rules>() {
+            let problem = format!("cannot write a label for {server}: {error}");
+            label.problems.push(problem);
+            label.rules = Rules::default();
+        }
+        label
+    }
+
+    /// Adds the entries for one client.
+    fn allow(
+        &mut self,
+        client: &Identity,
+        source: &Source,
+        traffic: &[Traffic],
+        has_control_flow: bool,
+    ) {
+        let mut by_protocol = BTreeMap::<Protocol, BTreeSet<u16>>::new();
+        for traffic in traffic {
+            match *traffic {
+                Traffic::Ping | Traffic::Port(_, 0) => {}
+                Traffic::Port(protocol, port) => {
+                    by_protocol.entry(protocol).or_default().insert(port);
+                }
+                // Only an entry without ports allows other protocols, and it includes all ports.
+                Traffic::Other(_) => {
+                    self.add_entry(source, None);
+                    return;
+                }
+            }
+        }
+
+        for (protocol, ports) in by_protocol {
+            let guess = Guess::new(&ports, has_control_flow);
+            for range in guess.ranges {
+                let (first, last) = range.into_inner();
+                let ports = PortRange {
+                    protocol,
+                    first,
+                    last,
+                };
+                self.add_entry(source, Some(ports));
+            }
+
+            let protocol = match protocol {
+                Protocol::Tcp => "TCP",
+                Protocol::Udp => "UDP",
+            };
+            for note in guess.notes {
+                self.notes.push(format!("Over {protocol}, {client} {note}"));
+            }
+        }
+    }
+
+    fn add_entry(&mut self, source: &Source, ports: Option<PortRange>) {
+        let source = source.clone();
+        self.rules.0.push(Entry { source, ports });
+    }
+
+    /// Makes the sorted entries fit into a label, by joining the ranges that are closest together.
+    fn shorten(&mut self, server: &Identity) {
+        let entries = &mut self.rules.0;
+        let excess = entries.len().saturating_sub(MAX_ENTRIES);
+        if excess == 0 {
+            return;
+        }
+
+        let mut joints = Vec::new();
+        for (index, pair) in entries.windows(2).enumerate() {
+            if let Some(distance) = distance(&pair[0], &pair[1]) {
+                joints.push((distance, index));
+            }
+        }
+        joints.sort_unstable();
+        let joints: BTreeSet<_> = joints.iter().take(excess).map(|joint| joint.1).collect();
+
+        // From the end, so that a removal does not move the remaining joints.
+        for &index in joints.iter().rev() {
+            let next = entries.remove(index + 1);
+            if let (Some(range), Some(next)) = (&mut entries[index].ports, next.ports) {
+                range.last = range.last.max(next.last);
+            }
+        }
+        if !joints.is_empty() {
+            self.notes.push(format!(
+                "Some ranges include unused ports, because a label has at most {MAX_ENTRIES} entries"
+            ));
+        }
+
+        if entries.len() > MAX_ENTRIES {
+            entries.truncate(MAX_ENTRIES);
+            self.problems.push(format!(
+                "the clients of {server} need more than the {MAX_ENTRIES} entries of a label; \
+                 allow them with PROJECT/* or a subnet"
+            ));
+        }
+    }
+
+    /// Adds a note for each flow that the rules do not allow.
+    fn note_omissions(&mut self, server: &Identity, flows: &[&ObservedFlow]) {
+        for (client, traffic, verdict) in flows {
+            let source = source(client, server);
+            let allows =
+                |entry: &Entry| Some(&entry.source) == source.as_ref() && entry.covers(*traffic);
+            if self.rules.0.iter().any(allows) {
+                continue;
+            }
+
+            let reason = match (verdict, traffic) {
+                (Verdict::Denied, _) => "it is denied now",
+                (_, Traffic::Ping) => "any listed source may ping",
+                (_, Traffic::Port(_, 0)) => "no rule can express it",
+                _ if source.is_none() => "no rule can express it",
+                _ => "the label is full",
+            };
+            let note = format!("Not included: {traffic} from {client}: {reason}");
+            self.notes.push(note);
+        }
+    }
+
+    /// Returns a Compose service, or for a server outside any project, a comment with the flag.
+    fn to_yaml(&self, server: &Identity) -> String {
+        let rules = &self.rules;
+        let (mut text, comment) = if server.project.is_some() {
+            let key = yaml_key(&server.name);
+            let service = format!("  {key}:\n    labels:\n      {ALLOW}: \"{rules}\"\n");
+            (service, "      #")
+        } else {
+            let name = server.name.escape_debug();
+            let flag = match server.service {
+                Some(_) => "--container-label",
+                None => "--label",
+            };
+            (format!("# {name}: {flag} '{ALLOW}={rules}'\n"), "#  ")
+        };
+
+        for note in &self.notes {
+            // Names come from labels, and must not end the comment.
+            text += &format!("{comment} {}\n", note.escape_debug());
+        }
+        text
+    }
+}
+
+fn control_flows(survey: &Survey) -> ControlFlows<'_> {
+    let mut pairs = ControlFlows::new();
+    for Observation { server, flow } in &survey.observations {
+        if let Some((client, Traffic::Port(_, port), verdict)) = flow
+            && port < EPHEMERAL.start()
+            && *verdict != Verdict::Denied
+        {
+            pairs.insert((client, server));
+        }
+    }
+    pairs
+}
+
+/// Returns the shortest way to refer to `client` in the label of `server`, if the syntax has one.
+fn source(client: &Identity, server: &Identity) -> Option<Source> {
+    if client.service.is_none()
+        && let Ok(address) = client.name.parse::<IpAddr>()
+    {
+        return Some(Source::Subnet(address.into()));
+    }
+
+    let mut names = Vec::new();
+    if let Some(service) = &client.service
+        && client.project == server.project
+    {
+        names.push(Name::Plain(service.clone()));
+    }
+    names.push(client.group());
+
+    // A name may be invalid in a rule, or mean something else there, such as `*`.
+    names.into_iter().map(Source::Named).find(|source| {
+        let entry = Entry {
+            source: source.clone(),
+            ports: None,
+        };
+        entry.to_string().parse() == Ok(Rules(vec![entry]))
+    })
+}
+
+/// Returns how far apart the ports of two sorted entries are, if one entry could replace both.
+fn distance(lower: &Entry, higher: &Entry) -> Option<u16> {
+    let (lower_ports, higher_ports) = lower.ports.zip(higher.ports)?;
+    if lower.source != higher.source || lower_ports.protocol != higher_ports.protocol {
+        return None;
+    }
+    Some(higher_ports.first.saturating_sub(lower_ports.last))
+}
+
+/// Quotes a name unless YAML reads it as that string. Compose rejects keys such as `2048` or `no`.
+fn yaml_key(name: &str) -> String {
+    const KEYWORDS: [&str; 9] = ["true", "false", "null", "yes", "no", "on", "off", "y", "n"];
+
+    let is_plain = name.starts_with(|c: char| c.is_ascii_alphabetic())
+        && name
+            .chars()
+            .all(|c| c.is_ascii_alphanumeric() || "_.-".contains(c))
+        && !KEYWORDS.contains(&name.to_ascii_lowercase().as_str());
+    if is_plain {
+        name.to_owned()
+    } else {
+        serde_json::Value::from(name).to_string()
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use proptest::collection::vec;
+    use proptest::prelude::*;
+
     use super::*;
+    use crate::policy::survey::{BlindSpot, Cause};
     use crate::policy::workload::tests::workload;
 
-    fn survey() -> Survey {
-        let identity = |name| workload(name, &[]).identity.unwrap();
-        let flows = [
+    fn identity(name: &str) -> Identity {
+        workload(name, &[]).identity.unwrap()
+    }
+
+    fn survey(flows: &[(&str, &str, &str, Verdict)]) -> Survey {
+        let mut survey = Survey::default();
+        for (client, server, traffic, verdict) in flows {
+            let flow = (&identity(client), traffic.parse().unwrap(), *verdict);
+            let observation = Observation::new(&identity(server), Some(flow));
+            survey.observations.insert(observation);
+        }
+        survey
+    }
+
+    /// Returns the label of `shop/db`, given its clients and their TCP ports.
+    fn label(flows: impl Iterator<Item = (String, u16)>) -> Label {
+        let flows: Vec<_> = flows
+            .map(|(client, port)| {
+                let traffic = Traffic::Port(Protocol::Tcp, port);
+                (identity(&client), traffic, Verdict::Audited)
+            })
+            .collect();
+        let flows: Vec<_> = flows.iter().collect();
+        Label::new(&identity("shop/db"), &flows, &ControlFlows::new())
+    }
+
+    #[test]
+    fn labels_allow_exactly_the_flows_that_got_through() {
+        let mut survey = survey(&[
             ("shop/api", "shop/db", "5432", Verdict::Audited),
             ("shop/api", "shop/db", "5433", Verdict::Allowed),
             ("shop/api", "shop/db", "ping", Verdict::Audited),
@@ -177,25 +357,18 @@ mod tests {
             ("scanner", "shop/api", "ping", Verdict::Audited),
             ("lb2", "lb1", "ip/112", Verdict::Allowed),
             ("lb2", "lb1", "80", Verdict::Allowed),
-        ];
-        let flows = flows.map(|(client, server, traffic, verdict)| {
-            let flow = (&identity(client), traffic.parse().unwrap(), verdict);
-            Observation::new(&identity(server), Some(flow))
-        });
-        let idle = Observation::new(&identity("shop/worker"), None);
-        Survey {
-            observations: flows.into_iter().chain([idle]).collect(),
-            incomplete: Vec::new(),
-        }
-    }
+        ]);
+        let idle = Observation::new(&identity("shop/2048"), None);
+        survey.observations.insert(idle);
 
-    #[test]
-    fn labels_allow_exactly_the_flows_that_got_through() {
         let expected = r#"# Containers and services outside any project
 # lb1: --label 'works.weave.allow=lb2'
 ---
 # Project shop
 services:
+  "2048":
+    labels:
+      works.weave.allow: "none"
   api:
     labels:
       works.weave.allow: "none"
@@ -204,15 +377,77 @@ services:
     labels:
       works.weave.allow: "api:5432-5433, ops/backup:53/udp, fd00::9/128:5432"
       # Not included: 22/tcp from scanner: it is denied now
-  worker:
-    labels:
-      works.weave.allow: "none"
 "#;
-        assert_eq!(survey().suggest(None), expected);
+        let suggest = |project| Suggestion::new(&survey, project);
+        assert_eq!(suggest(None).text, expected);
+        assert!(suggest(None).problems.is_empty());
         assert_eq!(
-            survey().suggest(Some("shop")),
+            suggest(Some("shop")).text,
             expected.split_once("---\n").unwrap().1
         );
-        assert_eq!(survey().suggest(Some("blog")), "");
+        assert_eq!(suggest(Some("blog")).text, "");
+    }
+
+    #[test]
+    fn the_reply_port_of_tftp_becomes_a_range() {
+        let survey = survey(&[
+            ("lab/pxe", "lab/tftp", "69/udp", Verdict::Audited),
+            ("lab/tftp", "lab/pxe", "43210/udp", Verdict::Audited),
+        ]);
+
+        let text = Suggestion::new(&survey, None).text;
+        let expected = "\"tftp:32768-60999/udp\"\n      # Over UDP, lab/tftp used port 43210";
+        assert!(text.contains(expected), "{text}");
+    }
+
+    #[test]
+    fn only_the_blind_spots_of_the_suggested_projects_are_problems() {
+        let mut survey = survey(&[("shop/api", "shop/db", "5432", Verdict::Audited)]);
+        for server in ["shop/cache", "blog/db", "other"] {
+            let spot = BlindSpot::new(&identity(server), Cause::Uncounted);
+            survey.blind_spots.push((spot, "host1".to_owned()));
+        }
+
+        let problems = |survey: &Survey, project| Suggestion::new(survey, project).problems;
+        for (project, server) in [(None, "shop/cache"), (Some("blog"), "blog/db")] {
+            let problems = problems(&survey, project);
+            assert_eq!(problems.len(), 1, "{problems:?}");
+            assert!(problems[0].starts_with(&format!("{server} has no policy")));
+        }
+
+        survey.silent_hosts.push("host2".to_owned());
+        assert!(problems(&survey, Some("wiki"))[0].starts_with("host2 did not respond"));
+    }
+
+    #[test]
+    fn clients_that_a_label_cannot_include_are_problems() {
+        let crowded = label((0..300).map(|number| (format!("c{number}"), 80)));
+        assert_eq!(crowded.rules.0.len(), MAX_ENTRIES);
+        assert_eq!(crowded.problems.len(), 1);
+
+        for name in ["shop/*", "shop/a, *", "*"] {
+            let label = label([(name.to_owned(), 80)].into_iter());
+            assert_eq!(label.rules, Rules::default(), "{name}");
+            assert_eq!(label.problems.len(), 1, "{name}");
+        }
+    }
+
+    proptest! {
+        #![proptest_config(ProptestConfig::with_cases(32))]
+
+        #[test]
+        fn a_label_parses_and_allows_all_flows(
+            flows in vec((0_u8..40, prop_oneof![1_u16..1024, 1_u16..]), 0..900),
+        ) {
+            let label = label(flows.iter().map(|(client, port)| (format!("c{client}"), *port)));
+
+            let rules: Rules = label.rules.to_string().parse().unwrap();
+            prop_assert!(label.problems.is_empty());
+            for (client, port) in flows {
+                let source = Source::Named(Name::Plain(format!("c{client}").into()));
+                let traffic = Traffic::Port(Protocol::Tcp, port);
+                prop_assert!(rules.0.iter().any(|entry| entry.source == source && entry.covers(traffic)));
+            }
+        }
     }
 }

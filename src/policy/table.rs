@@ -42,6 +42,11 @@ impl Table {
         found.unwrap_or_else(|error| !error.is_unsupported())
     }
 
+    /// Returns whether this daemon has written rules for any port.
+    pub(super) fn has_ports(&self) -> bool {
+        !self.installed.is_empty()
+    }
+
     /// Returns whether the table is as it was last written. If it is not, the next
     /// [`apply`](Self::apply) rebuilds it.
     pub(super) fn verify(&mut self) -> bool {

@@ -265,6 +265,27 @@ impl Identity {
         names.into_iter()
     }
 
+    /// Returns the identity that all replicas of the container's service have in common.
+    pub(super) fn without_replica(&self) -> Self {
+        Self {
+            name: self.service.as_ref().unwrap_or(&self.name).clone(),
+            ..self.clone()
+        }
+    }
+
+    /// Returns whether `name` is the container's `SERVICE`, `PROJECT/SERVICE` or, as in a swarm,
+    /// `PROJECT_SERVICE`.
+    pub fn is_of_service(&self, name: &str) -> bool {
+        let Some(service) = self.service.as_deref() else {
+            return false;
+        };
+        let qualified = self.project.as_deref().and_then(|project| {
+            let rest = name.strip_prefix(project)?;
+            rest.strip_prefix(['/', '_'])
+        });
+        name == service || qualified == Some(service)
+    }
+
     /// Returns the name of the container's service, or its own name if it has none.
     pub fn group(&self) -> Name {
         match (self.project.clone(), self.service.clone()) {

@@ -1,27 +1,31 @@
 //! `weave trace`: explains step by step whether one container can reach another.
 
+mod conclusion;
+mod destination;
 mod probe;
 mod source;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::IpAddr;
-use std::str::FromStr;
 
 use clap::Args;
 use futures_util::future::join_all;
 
-use self::probe::Outcome;
+use self::conclusion::{Conclusion, Forecast};
+use self::destination::Destination;
+use self::probe::Response;
 use super::client::Client;
 use super::docker_host::DockerHost;
 use super::error::CommandError;
 use super::terminal;
-use crate::common::lookup::Ambiguous;
-use crate::common::types::ParseError;
+use crate::common::lookup::{self, Ambiguous};
 use crate::config::Paths;
 use crate::control::PolicyCommand;
+use crate::docker::engine::Engine;
 use crate::linux::netns::NetNs;
 use crate::network::{EndpointStatus, Transport};
-use crate::policy::{Decision, Traffic, Verdict};
+use crate::policy::{Decision, Identity, Traffic, Verdict};
 use crate::resolver::Resolver;
 use crate::status::Report;
 use crate::status::render::Section;
@@ -30,222 +34,267 @@ use crate::status::render::Section;
 pub(super) struct Trace {
     /// Container or service on this host: NAME, ID, SERVICE or PROJECT/SERVICE
     from: String,
-    /// Name or IP address, with an optional :PORT or :PORT/udp (default: ping)
+    /// The same on any host, a DNS name or an IP address, with :PORT or :PORT/udp (default: ping)
     #[arg(value_name = "TO[:PORT]")]
     to: Destination,
-}
-
-/// A host and what to send to it.
-#[derive(Debug, Clone, PartialEq, Eq)]
-struct Destination {
-    host: String,
-    traffic: Traffic,
 }
 
 /// A trace in progress.
 struct Tracer<'a> {
     client: &'a Client,
+    engine: &'a Engine,
     report: &'a Report,
     /// The endpoints of the source container.
     sources: Vec<&'a EndpointStatus>,
-    has_failed: bool,
+    /// The network namespace of the source container.
+    namespace: NetNs,
+    /// Resolves names with the files of the source container.
+    resolver: Resolver,
+    traffic: Traffic,
+}
+
+/// The endpoints that a name may refer to, under descriptions that tell the meanings apart.
+type Candidates<'a> = BTreeMap<String, Vec<&'a EndpointStatus>>;
+
+/// The result of one step of a trace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Passed,
+    Warning,
+    Failed,
 }
 
 impl Trace {
     pub(super) async fn run(self, paths: &Paths, client: &Client) -> Result<(), CommandError> {
+        let Destination { host, traffic } = self.to;
         let sections = [Section::Endpoints, Section::Networks, Section::Services];
         let report = client.sections(&sections).await?;
         let docker = DockerHost::connect(None, paths, client).await?;
+
         let container = source::find(&docker.engine, &self.from, &report.endpoints).await?;
         let name = container.name.trim_start_matches('/');
-        let is_source =
-            |endpoint: &&EndpointStatus| endpoint.container_id.as_ref() == Some(&container.id);
-        let mut tracer = Tracer {
+        let process = format!("/proc/{}", container.state.pid);
+        let tracer = Tracer {
             client,
+            engine: &docker.engine,
             report: &report,
-            sources: report.endpoints.iter().filter(is_source).collect(),
-            has_failed: false,
+            sources: endpoints_of(&report, &container.id),
+            namespace: NetNs::open(format!("{process}/ns/net"))?,
+            resolver: Resolver::new(Paths::below(format!("{process}/root"))),
+            traffic,
         };
-        let namespace = NetNs::open(format!("/proc/{}/ns/net", container.state.pid))?;
-        let resolver = Resolver::new(Paths::below(format!("/proc/{}/root", container.state.pid)));
-        tracer.source(name)?;
-        let mut addresses = Vec::new();
-        for address in tracer.resolve(&self.to.host, &namespace, &resolver)? {
-            if tracer.route(address, self.to.traffic).await? {
-                addresses.push(address);
-            }
+
+        tracer.describe_source(name)?;
+        let mut forecasts = Vec::new();
+        for address in tracer.resolve(&host).await? {
+            forecasts.push((address, tracer.follow_address(address).await?));
         }
-        let probes = addresses
-            .iter()
-            .map(|address| probe::probe(*address, self.to.traffic));
-        for (outcome, text) in probe::in_namespace(&namespace, join_all(probes))? {
-            tracer.step(outcome, "probe", text)?;
-        }
-        if tracer.has_failed {
-            let Destination { host, traffic } = self.to;
-            return Err(CommandError::Failed(format!(
+
+        match tracer.probe(forecasts)? {
+            Conclusion::Reachable => Ok(()),
+            Conclusion::Denied => Err(CommandError::Denied(format!(
+                "network policy denies {name} access to {host} ({traffic})"
+            ))),
+            Conclusion::Unreachable => Err(CommandError::Unreachable(format!(
                 "{name} cannot reach {host} ({traffic})"
-            )));
+            ))),
+            Conclusion::Unenforced => Err(CommandError::Failed(format!(
+                "network policy should deny {name} access to {host} ({traffic}), but the probe \
+                 arrived; run `weave status` on the host of the destination"
+            ))),
         }
-        Ok(())
     }
 }
 
 impl<'a> Tracer<'a> {
-    fn source(&mut self, name: &str) -> Result<(), CommandError> {
+    fn describe_source(&self, name: &str) -> io::Result<()> {
         if self.sources.is_empty() {
-            return self.step(
-                Outcome::Warning,
-                "source",
-                format!("{name} is on no Weave Net network"),
-            );
+            let text = format!("{name} is on no Weave Net network");
+            return print_step(Outcome::Warning, "source", &text);
         }
+
         let text = format!("{name} is on {}", self.networks(&self.sources));
-        self.step(Outcome::Passed, "source", text)
+        print_step(Outcome::Passed, "source", &text)
     }
 
-    /// Resolves a name as the source container would, or else as the name of a known container.
-    fn resolve(
-        &mut self,
-        host: &str,
-        namespace: &NetNs,
-        resolver: &Resolver,
-    ) -> Result<BTreeSet<IpAddr>, CommandError> {
+    /// Resolves a name as the source container would, or else as that of a container or service.
+    async fn resolve(&self, host: &str) -> Result<BTreeSet<IpAddr>, CommandError> {
         if let Ok(address) = host.parse() {
             return Ok([address].into());
         }
-        let error = match probe::in_namespace(namespace, resolver.look_up(host))? {
-            Ok(addresses) => {
-                self.step(
-                    Outcome::Passed,
-                    "name",
-                    format!("{host} resolves to {}", list(&addresses)),
-                )?;
-                return Ok(addresses);
-            }
-            Err(error) => error,
-        };
-        let endpoints = self.report.endpoints.iter();
-        let mut named: Vec<_> = endpoints
-            .filter(|endpoint| endpoint.container.as_deref() == Some(host))
-            .collect();
-        if named.is_empty() {
-            self.step(
-                Outcome::Failed,
-                "name",
-                format!("{error}; no container on this host's networks has that name"),
-            )?;
-        } else {
-            let text = format!("{error}; using the address of the container with that name");
-            self.step(Outcome::Warning, "name", text)?;
-        }
-        if named
-            .iter()
-            .any(|endpoint| self.source_on(endpoint).is_some())
-        {
-            named.retain(|endpoint| self.source_on(endpoint).is_some());
+
+        // PROJECT/SERVICE is not a name that the source could look up.
+        if host.contains('/') {
+            let addresses = self.look_up_container(host).await?;
+            let text = format!("{host} has {}", list(&addresses));
+            print_step(Outcome::Passed, "name", &text)?;
+            return Ok(addresses);
         }
 
-        // Container names are unique only within a host.
-        let hosts: BTreeMap<_, _> = named.iter().map(|to| (to.peer, to)).collect();
-        if hosts.len() > 1 {
-            let choices = hosts
-                .values()
-                .map(|to| format!("{} on {}", list(&to.addresses), to.host));
+        match probe::in_namespace(&self.namespace, self.resolver.look_up(host))? {
+            Ok(addresses) => {
+                let text = format!("{host} resolves to {}", list(&addresses));
+                print_step(Outcome::Passed, "name", &text)?;
+                Ok(addresses)
+            }
+            Err(error) => {
+                let text = format!("{error}; looking for a container or service with that name");
+                print_step(Outcome::Warning, "name", &text)?;
+                self.look_up_container(host).await
+            }
+        }
+    }
+
+    /// Returns the addresses of the container or service that `name` refers to.
+    async fn look_up_container(&self, name: &str) -> Result<BTreeSet<IpAddr>, CommandError> {
+        let mut candidates = self.candidates(name).await?;
+
+        // What shares a network with the source is more likely to be meant.
+        let is_near = |endpoint: &&EndpointStatus| self.source_on(endpoint).is_some();
+        if candidates.values().flatten().any(is_near) {
+            candidates.retain(|_, endpoints| {
+                endpoints.retain(is_near);
+                !endpoints.is_empty()
+            });
+        }
+        if candidates.len() > 1 {
             return Err(CommandError::from(Ambiguous {
-                reference: host.to_owned(),
-                choices: choices.collect(),
+                reference: name.to_owned(),
+                choices: candidates.into_keys().collect(),
             }));
         }
 
-        Ok(named
-            .iter()
-            .flat_map(|endpoint| endpoint.addresses.clone())
-            .collect())
+        let endpoints = candidates.values().flatten();
+        let addresses: BTreeSet<_> = endpoints.flat_map(|to| to.addresses.clone()).collect();
+        if addresses.is_empty() {
+            return Err(CommandError::Usage(format!(
+                "no container or service named {name} is running on this host's networks; \
+                 `weave status endpoints` lists the containers"
+            )));
+        }
+        Ok(addresses)
     }
 
-    /// Follows an address to its endpoints. Returns whether a probe could reach the right one.
-    async fn route(&mut self, address: IpAddr, traffic: Traffic) -> Result<bool, CommandError> {
-        let report = self.report;
-        let mut targets = vec![address];
-        if let Some(service) = report
-            .services
-            .iter()
-            .find(|service| service.vip == address)
-        {
-            let ready = service.backends.iter().filter(|task| task.is_ready());
-            targets = ready.map(|task| task.address.into()).collect();
-            let (outcome, tasks) = match targets.as_slice() {
-                [] => (Outcome::Failed, "has no ready tasks".to_owned()),
-                tasks => (Outcome::Passed, format!("balances over {}", list(tasks))),
-            };
-            self.step(
-                outcome,
-                "service",
-                format!(
-                    "{address} is the virtual IP of {}, which {tasks}",
-                    service.service
-                ),
-            )?;
-        }
-        for target in targets {
-            let holders = report
-                .endpoints
-                .iter()
-                .filter(|endpoint| endpoint.addresses.contains(&target));
-            let Some(to) = holders.max_by_key(|endpoint| self.source_on(endpoint).is_some()) else {
-                let text =
-                    format!("{target} is not the address of a container on this host's networks");
-                self.step(Outcome::Warning, "network", text)?;
-                continue;
-            };
-            let name = to.container.as_deref().unwrap_or(to.endpoint.short());
-            let text = format!("{name} is on {}", self.networks(&[to]));
-            let Some(from) = self.source_on(to) else {
-                self.step(
-                    Outcome::Failed,
-                    "network",
-                    format!("{text}, but the source is not"),
-                )?;
-                return Ok(false);
-            };
-            self.step(
-                Outcome::Passed,
-                "network",
-                format!("{text}, like the source"),
-            )?;
-            let (outcome, text) = self.transport(to);
-            self.step(outcome, "transport", text)?;
-            // A container's packets to itself never reach its bridge port.
-            if !self.sources.contains(&to) {
-                self.policy(from, target, traffic).await?;
+    /// Interprets a name as that of a container, as a service, or as an ID, in that order.
+    async fn candidates(&self, name: &str) -> Result<Candidates<'a>, CommandError> {
+        let mut candidates = Candidates::new();
+
+        // Container names are unique only within a host.
+        let mut by_host = BTreeMap::<_, Vec<_>>::new();
+        for endpoint in &self.report.endpoints {
+            if endpoint.container.as_deref() == Some(name) {
+                by_host.entry(endpoint.peer).or_default().push(endpoint);
             }
         }
-        Ok(true)
+        for endpoints in by_host.into_values() {
+            let addresses = list(endpoints.iter().flat_map(|endpoint| &endpoint.addresses));
+            candidates.insert(format!("{addresses} on {}", endpoints[0].host), endpoints);
+        }
+        if !candidates.is_empty() {
+            return Ok(candidates);
+        }
+
+        let locate = PolicyCommand::Locate(name.to_owned());
+        let located: BTreeMap<String, Identity> = self.client.policy(locate).await?;
+        for endpoint in &self.report.endpoints {
+            if let Some(identity) = located.get(endpoint.endpoint.short()) {
+                let service = identity.to_string();
+                candidates.entry(service).or_default().push(endpoint);
+            }
+        }
+        // A service outside any project has no longer name by which it could be selected.
+        if candidates.contains_key(name) {
+            candidates.retain(|service, _| service == name);
+        }
+
+        if candidates.is_empty()
+            && lookup::could_be_prefix(name)
+            && let Some(container) = self.engine.resolve_container(name).await?
+        {
+            candidates.insert(name.to_owned(), endpoints_of(self.report, &container.id));
+        }
+        Ok(candidates)
     }
 
-    fn transport(&self, to: &EndpointStatus) -> (Outcome, String) {
-        let segment = self
-            .report
-            .segments
-            .iter()
-            .find(|segment| segment.id == to.segment);
+    /// Follows an address to the containers behind it, which are several for a virtual IP.
+    async fn follow_address(&self, address: IpAddr) -> Result<Forecast, CommandError> {
+        let services = &self.report.services;
+        let Some(service) = services.iter().find(|service| service.vip == address) else {
+            return self.follow_container(address).await;
+        };
+
+        let ready = service.backends.iter().filter(|task| task.is_ready());
+        let tasks: Vec<IpAddr> = ready.map(|task| task.address.into()).collect();
+        let subject = format!("{address} is the virtual IP of {}", service.service);
+        if tasks.is_empty() {
+            let text = format!("{subject}, which has no ready tasks");
+            print_step(Outcome::Failed, "service", &text)?;
+            return Ok(Forecast::Broken);
+        }
+        let text = format!("{subject}, which balances over {}", list(&tasks));
+        print_step(Outcome::Passed, "service", &text)?;
+
+        let mut forecasts = Vec::new();
+        for task in tasks {
+            forecasts.push(self.follow_container(task).await?);
+        }
+        if forecasts.iter().all(|forecast| *forecast == forecasts[0]) {
+            Ok(forecasts[0])
+        } else {
+            Ok(Forecast::Broken)
+        }
+    }
+
+    /// Checks the network, the transport and the policy on the way to one container.
+    async fn follow_container(&self, address: IpAddr) -> Result<Forecast, CommandError> {
+        // Separate networks may use the same addresses.
+        let endpoints = self.report.endpoints.iter();
+        let holders = endpoints.filter(|endpoint| endpoint.addresses.contains(&address));
+        let Some(to) = holders.max_by_key(|endpoint| self.source_on(endpoint).is_some()) else {
+            let text =
+                format!("{address} is not the address of a container on this host's networks");
+            print_step(Outcome::Warning, "network", &text)?;
+            return Ok(Forecast::Open);
+        };
+
+        let name = to.container.as_deref().unwrap_or(to.endpoint.short());
+        let location = format!("{name} is on {}", self.networks(&[to]));
+        let Some(from) = self.source_on(to) else {
+            let text = format!("{location}, but the source is not");
+            print_step(Outcome::Failed, "network", &text)?;
+            return Ok(Forecast::Elsewhere);
+        };
+        let text = format!("{location}, like the source");
+        print_step(Outcome::Passed, "network", &text)?;
+
+        let (transport, text) = self.check_transport(to);
+        print_step(transport, "transport", &text)?;
+
+        // A container's packets to itself never reach its bridge port.
+        if self.sources.contains(&to) {
+            return Ok(Forecast::Open);
+        }
+        match self.check_policy(from, address).await? {
+            Forecast::Open if transport == Outcome::Failed => Ok(Forecast::Broken),
+            forecast => Ok(forecast),
+        }
+    }
+
+    fn check_transport(&self, to: &EndpointStatus) -> (Outcome, String) {
+        let segments = &self.report.segments;
+        let segment = segments.iter().find(|segment| segment.id == to.segment);
         let mtu = segment.and_then(|segment| segment.mtu).unwrap_or_default();
         if to.local {
             return (Outcome::Passed, format!("both are on this host; MTU {mtu}"));
         }
+
         let host = &to.host;
-        let Some(path) = self
-            .report
-            .transports
-            .iter()
-            .find(|path| Some(path.peer) == to.peer)
-        else {
-            return (
-                Outcome::Warning,
-                format!("no transport to {host} has been selected yet"),
-            );
+        let paths = &self.report.transports;
+        let Some(path) = paths.iter().find(|path| Some(path.peer) == to.peer) else {
+            let text = format!("no transport to {host} has been selected yet");
+            return (Outcome::Warning, text);
         };
+
         let is_encrypted =
             segment.is_some_and(|segment| segment.networks.iter().any(|network| network.encrypted));
         let text = match (path.route.transport, &path.route.reason) {
@@ -257,48 +306,78 @@ impl<'a> Tracer<'a> {
             }
             (transport, reason) => format!("{transport} to {host} ({reason})"),
         };
+
         match path.mtu {
-            Some(path) if path < mtu => (
+            Some(path_mtu) if path_mtu < mtu => (
                 Outcome::Warning,
-                format!("{text}; MTU {mtu}, but the path carries only {path}"),
+                format!("{text}; MTU {mtu}, but the path carries only {path_mtu}"),
             ),
             _ => (Outcome::Passed, format!("{text}; MTU {mtu}")),
         }
     }
 
-    async fn policy(
-        &mut self,
+    async fn check_policy(
+        &self,
         source: &EndpointStatus,
         to: IpAddr,
-        traffic: Traffic,
-    ) -> Result<(), CommandError> {
-        let Some(&from) = source
-            .addresses
-            .iter()
-            .find(|from| from.is_ipv4() == to.is_ipv4())
-        else {
-            return self.step(
-                Outcome::Failed,
-                "network",
-                format!("the source has no address in the family of {to}"),
-            );
+    ) -> Result<Forecast, CommandError> {
+        let is_same_family = |from: &&IpAddr| from.is_ipv4() == to.is_ipv4();
+        let Some(&from) = source.addresses.iter().find(is_same_family) else {
+            let text = format!("the source has no address in the family of {to}");
+            print_step(Outcome::Failed, "network", &text)?;
+            return Ok(Forecast::Elsewhere);
         };
-        let segment = source.segment.clone();
-        let Decision { verdict, reason } = self
-            .client
-            .policy(PolicyCommand::Decide {
-                segment,
-                from,
-                to,
-                traffic,
-            })
-            .await?;
-        let (outcome, verdict) = match verdict {
-            Verdict::Allowed => (Outcome::Passed, "allowed"),
-            Verdict::Audited => (Outcome::Warning, "allowed only because of audit mode"),
-            Verdict::Denied => (Outcome::Failed, "denied"),
+
+        let decide = PolicyCommand::Decide {
+            segment: source.segment.clone(),
+            from,
+            to,
+            traffic: self.traffic,
         };
-        self.step(outcome, "policy", format!("{verdict}: {reason}"))
+        let Decision { verdict, reason } = self.client.policy(decide).await?;
+
+        let (outcome, summary, forecast) = match verdict {
+            Verdict::Allowed => (Outcome::Passed, "allowed", Forecast::Open),
+            Verdict::Audited => (
+                Outcome::Warning,
+                "allowed only because of audit mode",
+                Forecast::Open,
+            ),
+            Verdict::Denied => (Outcome::Failed, "denied", Forecast::Denied),
+        };
+        print_step(outcome, "policy", &format!("{summary}: {reason}"))?;
+        Ok(forecast)
+    }
+
+    /// Probes all addresses at once, and concludes the trace.
+    fn probe(&self, mut forecasts: Vec<(IpAddr, Forecast)>) -> io::Result<Conclusion> {
+        let traffic = self.traffic;
+        let mut results = Vec::new();
+        for (address, _) in forecasts.extract_if(.., |(_, way)| *way == Forecast::Elsewhere) {
+            results.push((address, Conclusion::Unreachable));
+        }
+
+        let probes = forecasts.iter().map(|(to, _)| probe::probe(*to, traffic));
+        let responses = probe::in_namespace(&self.namespace, join_all(probes))?;
+        for ((address, forecast), response) in forecasts.iter().zip(&responses) {
+            results.push((*address, Conclusion::of_probe(*forecast, response)));
+        }
+        let conclusion = Conclusion::of_trace(&results);
+
+        for ((address, _), response) in forecasts.iter().zip(&responses) {
+            let mut text = format!("{traffic} to {address}: {response}");
+            let outcome = match response {
+                Response::Reply(_) => Outcome::Passed,
+                Response::PingOnly => Outcome::Warning,
+                _ if conclusion == Conclusion::Reachable => {
+                    text += "; clients fall back to the other address family";
+                    Outcome::Warning
+                }
+                _ => Outcome::Failed,
+            };
+            print_step(outcome, "probe", &text)?;
+        }
+        Ok(conclusion)
     }
 
     /// Returns the source's endpoint on the segment of `other`.
@@ -311,76 +390,31 @@ impl<'a> Tracer<'a> {
 
     fn networks(&self, endpoints: &[&EndpointStatus]) -> String {
         list(endpoints.iter().map(|endpoint| {
-            format!(
-                "{} ({})",
-                self.report.network_name(&endpoint.segment),
-                list(&endpoint.addresses)
-            )
+            let network = self.report.network_name(&endpoint.segment);
+            format!("{network} ({})", list(&endpoint.addresses))
         }))
     }
+}
 
-    fn step(&mut self, outcome: Outcome, step: &str, text: String) -> Result<(), CommandError> {
-        self.has_failed |= outcome == Outcome::Failed;
-        let outcome = match outcome {
-            Outcome::Passed => "ok",
-            Outcome::Warning => "note",
-            Outcome::Failed => "FAIL",
-        };
-        // Names come from other hosts, and must not inject escape sequences.
-        let text = text.replace(char::is_control, " ");
-        Ok(terminal::print(&format!(
-            "{outcome:4}  {step:9}  {text}\n"
-        ))?)
-    }
+/// Returns the endpoints of the local container with this ID.
+fn endpoints_of<'a>(report: &'a Report, container: &str) -> Vec<&'a EndpointStatus> {
+    let is_own = |endpoint: &&EndpointStatus| endpoint.container_id.as_deref() == Some(container);
+    report.endpoints.iter().filter(is_own).collect()
+}
+
+fn print_step(outcome: Outcome, step: &str, text: &str) -> io::Result<()> {
+    let outcome = match outcome {
+        Outcome::Passed => "ok",
+        Outcome::Warning => "note",
+        Outcome::Failed => "FAIL",
+    };
+
+    // Names come from other hosts, and must not inject escape sequences.
+    let text = text.replace(char::is_control, " ");
+    terminal::print(&format!("{outcome:4}  {step:9}  {text}\n"))
 }
 
 fn list(items: impl IntoIterator<Item = impl ToString>) -> String {
-    items
-        .into_iter()
-        .map(|item| item.to_string())
-        .collect::<Vec<_>>()
-        .join(", ")
-}
-
-impl FromStr for Destination {
-    type Err = ParseError;
-
-    fn from_str(text: &str) -> Result<Self, ParseError> {
-        let has_port = text.parse::<IpAddr>().is_err() && !text.ends_with(']');
-        let (host, traffic) = match text.rsplit_once(':').filter(|_| has_port) {
-            Some((host, port)) => (host, port.parse()?),
-            None => (text, Traffic::Ping),
-        };
-        if host.is_empty() || matches!(traffic, Traffic::Other(_) | Traffic::Port(_, 0)) {
-            return Err(ParseError::new(
-                "a name or address, with an optional port such as :80 or :53/udp",
-                text,
-            ));
-        }
-        let host = host.trim_matches(['[', ']']).to_owned();
-        Ok(Self { host, traffic })
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn destinations_have_an_optional_port() {
-        for (text, expected) in [
-            ("db", "db ping"),
-            ("db:5432", "db 5432/tcp"),
-            ("10.0.0.1:53/udp", "10.0.0.1 53/udp"),
-            ("fd00::1", "fd00::1 ping"),
-            ("[fd00::1]", "fd00::1 ping"),
-            ("[fd00::1]:80", "fd00::1 80/tcp"),
-        ] {
-            let Destination { host, traffic } = text.parse().unwrap();
-            assert_eq!(format!("{host} {traffic}"), expected);
-        }
-        for invalid in [":80", "db:", "db:0", "db:http", "db:ip/1"] {
-            assert!(invalid.parse::<Destination>().is_err(), "{invalid}");
-        }
-    }
+    let items: Vec<_> = items.into_iter().map(|item| item.to_string()).collect();
+    items.join(", ")
 }

@@ -1,8 +1,8 @@
 //! Sends real packets from a container's network namespace.
 
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use socket2::{Domain, Socket, Type};
 use tokio::net::{TcpStream, UdpSocket};
@@ -19,12 +19,43 @@ const TIMEOUT: Duration = Duration::from_secs(4);
 /// How long to wait for a response to a datagram, and the interval between pings.
 const DATAGRAM_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The result of a probe, or of another step of a trace.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Outcome {
-    Passed,
-    Warning,
-    Failed,
+/// What came back from a probe.
+#[derive(Debug)]
+pub(super) enum Response {
+    /// The server replied after this time.
+    Reply(Duration),
+    /// The server did not reply to a datagram, but to a ping.
+    PingOnly,
+    /// The destination's kernel reported a closed port.
+    Refusal,
+    Timeout,
+    Error(io::Error),
+}
+
+impl Response {
+    /// Returns whether the connection works, as far as a probe can tell.
+    pub(super) fn is_success(&self) -> bool {
+        matches!(self, Self::Reply(_) | Self::PingOnly)
+    }
+
+    /// Returns whether the probe has certainly passed the destination's policy.
+    pub(super) fn has_arrived(&self) -> bool {
+        matches!(self, Self::Reply(_) | Self::Refusal)
+    }
+}
+
+impl fmt::Display for Response {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Reply(time) => write!(f, "replied after {}", duration(*time)),
+            Self::PingOnly => f.write_str("no reply, which is normal for UDP; a ping was answered"),
+            Self::Refusal => f.write_str(
+                "refused: the packet arrived, but nothing listens on that port and address",
+            ),
+            Self::Timeout => write!(f, "no response within {}", duration(TIMEOUT)),
+            Self::Error(error) => write!(f, "{error}"),
+        }
+    }
 }
 
 /// Runs `future` in a network namespace, on a runtime of its own.
@@ -40,48 +71,43 @@ pub(super) fn in_namespace<T: Send>(
     })?
 }
 
-/// Probes a destination, and describes the result.
-pub(super) async fn probe(to: IpAddr, traffic: Traffic) -> (Outcome, String) {
-    let start = Instant::now();
-    let exchange = async {
-        match traffic {
-            Traffic::Port(Protocol::Tcp, port) => {
-                TcpStream::connect((to, port)).await.map(|_| true)
-            }
-            Traffic::Port(Protocol::Udp, port) => udp((to, port).into()).await,
-            Traffic::Ping | Traffic::Other(_) => ping(to).await.map(|()| true),
-        }
-    };
-    let (outcome, text) = match timeout(TIMEOUT, exchange).await {
-        Ok(Ok(true)) => (
-            Outcome::Passed,
-            format!("replied after {}", duration(start.elapsed())),
-        ),
-        Ok(Ok(false)) => (
-            Outcome::Warning,
-            "no reply, which is normal for UDP; a ping was answered".to_owned(),
-        ),
-        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => (
-            Outcome::Failed,
-            "refused: the packet arrived, but nothing listens on that port and address".to_owned(),
-        ),
-        Ok(Err(error)) => (Outcome::Failed, error.to_string()),
-        Err(_) => (
-            Outcome::Failed,
-            format!("no response within {}", duration(TIMEOUT)),
-        ),
-    };
-    (outcome, format!("{traffic} to {to}: {text}"))
+/// Opens a connection, or sends a datagram or a ping.
+pub(super) async fn probe(to: IpAddr, traffic: Traffic) -> Response {
+    match timeout(TIMEOUT, exchange(to, traffic)).await {
+        Ok(Ok(response)) => response,
+        Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => Response::Refusal,
+        Ok(Err(error)) => Response::Error(error),
+        Err(_) => Response::Timeout,
+    }
 }
 
-/// Returns whether a datagram got a reply. Most servers ignore an unknown request, so without one,
-/// a ping checks the path instead.
-async fn udp(to: SocketAddr) -> io::Result<bool> {
+async fn exchange(to: IpAddr, traffic: Traffic) -> io::Result<Response> {
+    let start = Instant::now();
+
+    match traffic {
+        Traffic::Port(Protocol::Tcp, port) => {
+            TcpStream::connect((to, port)).await?;
+        }
+        Traffic::Port(Protocol::Udp, port) => {
+            // Most servers ignore an unknown request, so a ping checks the path instead.
+            if !is_datagram_answered((to, port).into()).await? {
+                ping(to).await?;
+                return Ok(Response::PingOnly);
+            }
+        }
+        Traffic::Ping | Traffic::Other(_) => ping(to).await?,
+    }
+
+    Ok(Response::Reply(start.elapsed()))
+}
+
+async fn is_datagram_answered(to: SocketAddr) -> io::Result<bool> {
     let socket = connect(to, Type::DGRAM, socket2::Protocol::UDP)?;
     socket.send(b"\n").await?;
+
     match timeout(DATAGRAM_TIMEOUT, socket.recv(&mut [0; 1])).await {
         Ok(received) => received.map(|_| true),
-        Err(_) => ping(to.ip()).await.map(|()| false),
+        Err(_) => Ok(false),
     }
 }
 
@@ -92,19 +118,22 @@ async fn ping(to: IpAddr) -> io::Result<()> {
         IpAddr::V6(_) => (socket2::Protocol::ICMPV6, 128, 129),
     };
     let socket = connect((to, 0).into(), Type::RAW, protocol)?;
+
+    // A random identifier and sequence number tell our reply from those to other programs.
     let [a, b, c, d] = rand::random();
     let mut request = [request_type, 0, 0, 0, a, b, c, d];
     // The kernel overwrites this for ICMPv6.
     let sum = checksum(&request);
     request[2..4].copy_from_slice(&sum.to_be_bytes());
+
     let mut buffer = [0; 128];
     loop {
         socket.send(&request).await?;
         while let Ok(length) = timeout(DATAGRAM_TIMEOUT, socket.recv(&mut buffer)).await {
             // An IPv4 socket also returns the IP header.
-            let message = buffer[..length?].last_chunk::<8>();
-            if message
-                .is_some_and(|message| message[0] == reply_type && message[4..] == request[4..])
+            if let Some(message) = buffer[..length?].last_chunk::<8>()
+                && message[0] == reply_type
+                && message[4..] == request[4..]
             {
                 return Ok(());
             }

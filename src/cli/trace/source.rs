@@ -6,7 +6,7 @@ use crate::cli::error::CommandError;
 use crate::common::lookup::Ambiguous;
 use crate::docker::engine::{Container, ContainerDetail, Engine, found};
 use crate::network::EndpointStatus;
-use crate::policy::{Name, Workload};
+use crate::policy::Workload;
 
 /// Finds a running container by its name, its service, or its ID, in that order.
 ///
@@ -48,25 +48,17 @@ fn by_name<'a>(
     let mut services = BTreeMap::new();
     for container in containers {
         let workload = Workload::new("", &container.labels, &BTreeMap::new());
-        let Some(identity) = workload.identity else {
-            continue;
-        };
-        let (full_name, is_match) = match identity.group() {
-            Name::Service(project, service) => (
-                format!("{project}/{service}"),
-                *service == *name || format!("{project}_{service}") == name,
-            ),
-            _ => (identity.to_string(), false),
-        };
-
-        if full_name == name && !name.is_empty() {
-            return Ok(Some(container));
-        }
-        if is_match {
-            services.entry(full_name).or_insert(container);
+        if let Some(identity) = workload.identity
+            && identity.is_of_service(name)
+        {
+            services.entry(identity.to_string()).or_insert(container);
         }
     }
 
+    // A service outside any project has no longer name by which it could be selected.
+    if let Some(container) = services.get(name) {
+        return Ok(Some(container));
+    }
     if services.len() > 1 {
         return Err(Ambiguous {
             reference: name.to_owned(),

@@ -4,6 +4,7 @@
 //! publish and the contents of the kernel's table. After the `handle_*` methods, call
 //! [`PolicyState::refresh`].
 
+mod parties;
 mod view;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use super::{Local, PolicyState, Segment};
 use crate::common::types::{EndpointId, Mac, PeerId, SegmentId};
@@ -9,7 +10,7 @@ use crate::common::warnings::Warning;
 use crate::datapath::port_name;
 use crate::policy::compiler::MemberId;
 use crate::policy::counters::{FlowSet, Subject};
-use crate::policy::flows::Attribution;
+use crate::policy::flows::{Attribution, Sighting};
 use crate::policy::member::{Decision, Member, Mode, Verdict};
 use crate::policy::record::Support;
 use crate::policy::rule::{Source, Traffic};
@@ -114,15 +115,6 @@ impl PolicyState {
         hosts
     }
 
-    /// Returns the local containers that have a policy.
-    pub(in crate::policy) fn servers(&self) -> impl Iterator<Item = &Identity> {
-        let guarded = self
-            .local
-            .values()
-            .filter(|local| local.member.guard.is_some());
-        guarded.filter_map(|local| local.member.identity.as_ref())
-    }
-
     /// Returns the segments and services for which violations are counted.
     pub(in crate::policy) fn violation_owners(&self) -> BTreeSet<(SegmentId, String)> {
         let members = self.local.values().map(|local| &*local.member);
@@ -194,31 +186,44 @@ impl PolicyState {
             .iter()
             .find(|own| own.is_ipv4() == address.is_ipv4());
         let own_address = *own_address.or(own.addresses.first())?;
-        let verdict = match (set, peer) {
+        let own_side = (Some(own), own_address);
+        let peer_side = (peer.map(|(member, _)| member), address);
+        let ((client, client_address), (server, server_address), server_port) = match (set, peer) {
             (FlowSet::Outbound, Some((_, true))) => return Some(Attribution::None),
-            (FlowSet::Outbound, Some((server, false))) => {
-                server.decide(Some(own), own_address, traffic).verdict
-            }
-            (FlowSet::Outbound | FlowSet::Inbound, _) => Verdict::Allowed,
-            (FlowSet::Denied, _) => Verdict::Denied,
-            (FlowSet::Audited, _) => Verdict::Audited,
+            (FlowSet::Outbound, _) => (own_side, peer_side, None),
+            _ => (peer_side, own_side, Some(port.clone())),
         };
-        let name = |member: Option<&Member>, address| {
+
+        let name = |member: Option<&Arc<Member>>, address| {
             let identity = member.and_then(|member| member.identity.clone());
             identity.unwrap_or_else(|| Identity::of_address(address))
         };
-        let mut client = name(peer.map(|(member, _)| member), address);
-        let mut server = name(Some(own), own_address);
-        if set == FlowSet::Outbound {
-            std::mem::swap(&mut client, &mut server);
+        let mut sighting = Sighting {
+            key: FlowKey {
+                client: name(client, client_address),
+                server: name(server, server_address),
+                port: traffic,
+                verdict: Verdict::Allowed,
+                segment: own.segment.clone(),
+            },
+            client: client.cloned(),
+            client_address,
+            server_address,
+            server_port,
+            decision: None,
+        };
+        if let Some(server) = server {
+            sighting.update_verdict(server);
         }
-        Some(Attribution::Flow(Box::new(FlowKey {
-            client,
-            server,
-            port: traffic,
-            verdict,
-            segment: own.segment.clone(),
-        })))
+
+        // At the server's port, the set tells what the kernel has really done.
+        match set {
+            FlowSet::Outbound => {}
+            FlowSet::Inbound => sighting.key.verdict = Verdict::Allowed,
+            FlowSet::Denied => sighting.key.verdict = Verdict::Denied,
+            FlowSet::Audited => sighting.key.verdict = Verdict::Audited,
+        }
+        Some(Attribution::Flow(Box::new(sighting)))
     }
 
     /// Returns the protected containers and the warnings.
@@ -272,7 +277,12 @@ impl PolicyState {
 
     /// Returns the endpoint that has or recently had both addresses, and whether this host counts
     /// its flows.
-    fn find_peer(&self, segment: &SegmentId, mac: Mac, address: IpAddr) -> Option<(&Member, bool)> {
+    fn find_peer(
+        &self,
+        segment: &SegmentId,
+        mac: Mac,
+        address: IpAddr,
+    ) -> Option<(&Arc<Member>, bool)> {
         let current = self
             .segments
             .get(segment)
@@ -281,14 +291,14 @@ impl PolicyState {
         let current = current.map(|((host, id), member)| {
             let local = id.parse().ok().filter(|_| *host == self.me);
             (
-                &**member,
+                member,
                 local.is_some_and(|id| self.counts_flows(&port_name(&id))),
             )
         });
         let departed = self
             .departed
             .iter()
-            .map(|departed| (&*departed.member, matches!(departed.port, Some((_, true)))));
+            .map(|departed| (&departed.member, matches!(departed.port, Some((_, true)))));
         current.chain(departed).find(|(member, _)| {
             member.mac == mac
                 && member.segment == *segment

@@ -63,8 +63,10 @@ has_suggestion() { # N
 assert_shop_is_protected() { # N
   wait_for 30 weave "$1" trace shop/web api:8080
   wait_for 30 shop_works "$1"
-  assert_exit 1 'denied: nothing in the label `api:5432` matches 5432/tcp from shop/web' weave "$1" trace web db:5432
-  assert_exit 1 'no response' weave "$1" trace web api:8081
+  assert_exit 4 'denied: nothing in the label `api:5432` matches 5432/tcp from shop/web' weave "$1" trace web shop/db:5432
+  assert_exit 4 'no response' weave "$1" trace web api:8081
   assert_contains "$(weave "$1" flows --denied | tr -s ' ')" 'shop/web shop/db 5432/tcp denied'
+  wait_for 30 has_no_audited_flows "$1"
 }
+has_no_audited_flows() { ! weave "$1" status flows | matches audited; } # N
 shop_works() { d "$1" exec "$(d "$1" ps -q -f name=shop.web)" cat /tmp/index.html | matches 'Hello from db'; } # N

@@ -68,7 +68,7 @@ follow_quick_start() {
     echo "$output"
 
     case $command in
-      'weave trace'*) [[ $code != 0 && $output == *'denied: nothing in the label'* ]] && ((++checked)) ;;
+      'weave trace'*) [[ $code == 4 && $output == *'denied: nothing in the label'* ]] && ((++checked)) ;;
       *wget*) [[ $output == hello ]] && ((++checked)) ;;
       # A script types faster than a user, and than a name spreads on a busy machine.
       *'--name shop'*) [[ $code == 0 ]] && wait_for 5 shop_resolves ;;

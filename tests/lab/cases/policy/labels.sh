@@ -12,12 +12,19 @@ run 2 api web $(at 3) $(member_of shop/api)
 run 2 other web $(at 4) $(member_of blog/api)
 for number in 1 2; do has_no_policy_table $number; done
 
+# A trace finds a service on another host without a policy, and one address family is enough.
+d 1 run -d --init --name ipv4only --network web $(at 6) $(member_of shop/old) lab /usr/bin/socat TCP4-LISTEN:80,fork PIPE >/dev/null
+wait_for 15 weave 2 trace shop/api shop/old:80
+assert_exit 0 'clients fall back' weave 2 trace shop/api shop/old:80
+d 1 rm -f ipv4only >/dev/null
+
 # Flows are visible without a policy, for as long as the command runs.
 server 1 open web $(at 5)
 weave 1 flows --watch --json >"$WORK/watch" &
 wait_for 5 test -s "$WORK/watch"
 sees_open_flow() { echoes 2 other tcp 10.40.0.5 80 && has_flow 1 'blog/api open 80/tcp allowed'; }
 wait_for 10 sees_open_flow
+assert_exit 1 'open has no policy' weave 1 policy suggest
 on 1 pkill -f 'weave flows --watch'
 wait_for 15 has_no_policy_table 1
 
@@ -64,8 +71,9 @@ inside 2 other ip address del 10.40.0.3/32 dev eth0
 
 assert_exit 0 '`shop/api:80` in the label matches' weave 2 trace api db:80
 assert_exit 0 'ping to fd00:40::10: replied' weave 2 trace shop/api fd00:40::10
-assert_exit 1 'nothing listens' weave 2 trace api 10.40.0.5:82
-assert_exit 1 'FAIL  name' weave 2 trace api nowhere:80
+assert_exit 4 'policy denies' weave 2 trace blog/api shop/db:80
+assert_exit 5 'nothing listens' weave 2 trace api 10.40.0.5:82
+assert_exit 2 'no container or service named nowhere' weave 2 trace api nowhere:80
 assert_exit 2 'running on this host' weave 2 trace db api
 
 for number in 1 2; do
@@ -75,6 +83,7 @@ for number in 1 2; do
 done
 wait_for 20 uses_transport 1 2 tunnel
 check
+assert_exit 1 'flows to shop/db were lost on host1, because the daemon has restarted' weave 2 policy suggest shop
 
 d 1 rm -f db >/dev/null
 for number in 1 2; do wait_for 20 has_no_policy_table $number; done
@@ -87,3 +96,9 @@ server 1 enforced trial --ip 10.41.0.11 --label works.weave.audit=false
 assert_allowed 1 visitor tcp 10.41.0.10 80
 wait_for 5 has_flow 1 'visitor observed 80/tcp audited'
 assert_denied 1 visitor tcp 10.41.0.11 80
+
+# An idle flow gets the verdict of the recreated server.
+d 1 rm -f observed >/dev/null
+server 1 observed trial --ip 10.41.0.12 --label "$ALLOW=visitor:80"
+wait_for 5 has_flow 1 'visitor observed 80/tcp allowed'
+assert_eq "$(weave 1 status flows | grep -c observed)" 1 'rows of the flow'

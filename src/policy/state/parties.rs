@@ -1,0 +1,157 @@
+//! Finds containers by their names, for the tools that outlive a container's addresses.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::PolicyState;
+use crate::common::types::SegmentId;
+use crate::policy::flows::Sighting;
+use crate::policy::losses::Servers;
+use crate::policy::member::Member;
+use crate::policy::rule::Name;
+use crate::policy::workload::Identity;
+
+/// The running containers of all hosts by segment and service, and whether their host is reachable.
+#[derive(Debug)]
+pub(in crate::policy) struct Parties<'a>(BTreeMap<(SegmentId, Name), Vec<(&'a Arc<Member>, bool)>>);
+
+impl PolicyState {
+    pub(in crate::policy) fn parties(&self) -> Parties<'_> {
+        let mut parties = BTreeMap::<_, Vec<_>>::new();
+        for ((host, _), member) in &self.members {
+            if let Some(identity) = &member.identity {
+                let is_reachable = self.hosts.get(host).is_none_or(|host| host.is_reachable);
+                let key = (member.segment.clone(), identity.group());
+                parties.entry(key).or_default().push((member, is_reachable));
+            }
+        }
+        Parties(parties)
+    }
+
+    pub(in crate::policy) fn servers(&self) -> Servers {
+        let mut servers = Servers::new();
+        for (port, local) in &self.local {
+            let identity = match local.member.guard {
+                Some(_) => local.member.identity.clone(),
+                None => None,
+            };
+            servers.insert(port.clone(), identity);
+        }
+        servers
+    }
+
+    /// Returns the local services of projects that have no policy.
+    pub(in crate::policy) fn open_services(&self) -> Vec<Identity> {
+        let mut services = Vec::new();
+        for local in self.local.values() {
+            if let Some(identity) = &local.member.identity
+                && identity.project.is_some()
+                && local.member.guard.is_none()
+            {
+                services.push(identity.clone());
+            }
+        }
+        services
+    }
+
+    /// Returns the local containers of a service, by the short ID of their endpoints.
+    pub(in crate::policy) fn locate(&self, service: &str) -> BTreeMap<String, Identity> {
+        let mut containers = BTreeMap::new();
+        for local in self.local.values() {
+            if let Some(identity) = &local.member.identity
+                && identity.is_of_service(service)
+            {
+                containers.insert(local.endpoint.short().to_owned(), identity.clone());
+            }
+        }
+        containers
+    }
+}
+
+impl Parties<'_> {
+    /// Updates the verdict of a flow if the policy now decides differently. It keeps its last
+    /// verdict while the server is not running.
+    pub(in crate::policy) fn review(&self, sighting: &mut Sighting) {
+        let key = &mut sighting.key;
+        let Some(server) = self.find(&key.segment, &key.server, sighting.server_address) else {
+            return;
+        };
+
+        // A recreated client may have another address, which matters to the rules for subnets.
+        if let Some(client) = self.find(&key.segment, &key.client, sighting.client_address) {
+            let old = sighting.client_address;
+            let is_same_family = |new: &&IpAddr| new.is_ipv4() == old.is_ipv4();
+            if !client.all_addresses().any(|address| address == old)
+                && let Some(new) = client.addresses.iter().find(is_same_family)
+            {
+                sighting.client_address = *new;
+            }
+            sighting.client = Some(Arc::clone(client));
+        }
+
+        sighting.update_verdict(server);
+    }
+
+    /// Returns the container that had this identity and address, or else its closest successor.
+    fn find(
+        &self,
+        segment: &SegmentId,
+        identity: &Identity,
+        address: IpAddr,
+    ) -> Option<&Arc<Member>> {
+        let replicas = self.0.get(&(segment.clone(), identity.group()))?;
+        let (member, _) = replicas.iter().max_by_key(|(member, is_reachable)| {
+            let has_name = member.identity.as_ref() == Some(identity);
+            (*is_reachable, has_name, member.addresses.contains(&address))
+        })?;
+        Some(member)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::policy::counters::{FlowSet, Subject};
+    use crate::policy::flows::Attribution;
+    use crate::policy::member::Verdict;
+    use crate::policy::member::tests::port;
+    use crate::policy::state::tests::TestHost;
+    use crate::policy::workload::tests::workload;
+    use crate::policy::{ALLOW, AUDIT};
+
+    #[test]
+    fn a_flow_has_the_verdict_of_the_recreated_server() {
+        let mut host = TestHost::new(1);
+        host.admit(1, None, workload("shop/db", &[(AUDIT, "true")]));
+        host.admit(2, None, workload("shop/api", &[]));
+        let subject = Subject::Flow {
+            set: FlowSet::Audited,
+            port: "vpe1".to_owned(),
+            mac: port(2, None).mac,
+            address: port(2, None).addresses[0],
+            traffic: "5432".parse().unwrap(),
+        };
+        let Some(Attribution::Flow(mut sighting)) = host.state.attribute(&subject) else {
+            panic!("not a flow");
+        };
+        host.remove(1);
+        host.remove(2);
+
+        for (number, allow, expected) in [
+            (3, "api:5432", Verdict::Allowed),
+            (4, "api:80", Verdict::Denied),
+            (5, "10.40.0.2", Verdict::Allowed),
+        ] {
+            // A new task of a swarm service has another name.
+            let mut db = workload("shop/db", &[(ALLOW, allow)]);
+            db.identity.as_mut().unwrap().name = format!("task{number}").into();
+            host.admit(number, None, db);
+            host.state.parties().review(&mut sighting);
+            assert_eq!(sighting.key.verdict, expected, "{allow}");
+
+            host.remove(number);
+            host.state.parties().review(&mut sighting);
+            assert_eq!(sighting.key.verdict, expected, "{allow}, stopped");
+        }
+    }
+}
