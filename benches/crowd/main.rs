@@ -103,7 +103,9 @@ impl Container {
     fn member(self) -> (Key, Bytes) {
         let identity = Some((self.name(), Some("crowd"), Some("client")));
         let addresses = vec![IpAddr::from(self.address())];
-        let record = (segment(), self.mac(), addresses, identity, None::<()>);
+        let guard = None::<()>;
+        let is_pinned = true;
+        let record = (segment(), self.mac(), addresses, identity, guard, is_pinned);
         let key = Key::new(Kind::MEMBER, format!("{:012x}", self.0));
         (key, codec::encode(RECORD_VERSION, &record))
     }

@@ -63,7 +63,7 @@ groups:
           summary: "Upstream DNS server {{ $labels.server }} is not responding to {{ $labels.instance }}"
           remedy: "Check /etc/resolv.conf on the host. weaveDNS forwards external queries to the servers listed there."
       - alert: WeavePolicyViolations
-        expr: increase(weave_policy_violations_total{reason=~"denied|spoofed"}[10m]) > 0
+        expr: increase(weave_policy_violations_total{reason!="audited"}[10m]) > 0
         annotations:
           summary: "Network policy on {{ $labels.instance }} dropped {{ $labels.reason }} packets of {{ or $labels.service \"a container\" }} on network {{ $labels.network }}"
           remedy: "Run weave flows --denied to see the clients. If one is legitimate, add it to the label works.weave.allow."

@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use super::client::Client;
 use super::error::CommandError;
 use super::terminal;
+use crate::common::warnings::Warning;
 use crate::control::PolicyCommand;
 use crate::policy::{Suggestion, Survey, Verdict};
 use crate::status::render::{self, Section};
@@ -63,6 +64,12 @@ impl Flows {
             sleep(SAMPLE_TIME).await;
         }
         terminal::print(&self.list(client).await?)?;
+
+        // Spoofed packets belong to no flow, but whoever looks for a missing one needs to know.
+        let warnings: Vec<Warning> = client.policy(PolicyCommand::Violations).await?;
+        for warning in warnings {
+            eprintln!("weave: {warning}");
+        }
         Ok(())
     }
 

@@ -103,6 +103,8 @@ pub enum PolicyCommand {
     Monitor,
     /// Returns the [observations of all hosts](crate::policy::Survey).
     Survey,
+    /// Returns the [warnings about dropped packets](crate::policy::Enforcer::violation_warnings).
+    Violations,
     /// Returns the [containers of a service](crate::policy::Enforcer::locate) on all hosts.
     Locate(String),
     /// Returns the [decision](crate::policy::Decision) on a connection.

@@ -172,6 +172,7 @@ impl Executor {
                 Err(error) => Err(ControlError::Refused(error.to_string())),
             },
             PolicyCommand::Locate(service) => Ok(json!(self.policy.locate(&service).await)),
+            PolicyCommand::Violations => Ok(json!(self.policy.violation_warnings().await)),
             PolicyCommand::Survey => {
                 let names = self.mesh.status().nicknames();
                 Ok(json!(self.policy.survey(|peer| names.unique(peer)).await))

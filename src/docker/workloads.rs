@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use std::{fs, io};
 
+use futures_util::future::try_join_all;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -20,7 +21,7 @@ use crate::common::store::Store;
 use crate::common::task::blocking;
 use crate::common::types::{EndpointId, NetworkId};
 use crate::config::Paths;
-use crate::policy::{ALLOW, AUDIT, LabelMap, Workload};
+use crate::policy::{LabelMap, POLICY_LABELS, Workload};
 
 /// Timeout for identifying a starting container. It leaves half of a plugin call's time.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(5);
@@ -139,9 +140,9 @@ impl Workloads {
     ) -> Result<Option<Workload>, EngineError> {
         // Inspecting a network takes longer the more endpoints it has, so avoid it if possible.
         if !needs_identity {
-            let labelled = |label| self.engine.find_containers("label", label);
-            let (allowing, audited) = tokio::try_join!(labelled(ALLOW), labelled(AUDIT))?;
-            if allowing.is_empty() && audited.is_empty() {
+            let lookups = POLICY_LABELS.map(|label| self.engine.find_containers("label", label));
+            let labelled = try_join_all(lookups).await?;
+            if labelled.iter().all(Vec::is_empty) {
                 return Ok(Some(Workload::default()));
             }
         }
@@ -189,7 +190,7 @@ impl Workloads {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 config => config?,
             };
-            if config.contains(ALLOW) || config.contains(AUDIT) {
+            if POLICY_LABELS.iter().any(|label| config.contains(label)) {
                 return Ok(true);
             }
             unlabelled.insert(directory);
@@ -213,6 +214,7 @@ impl Workloads {
 mod tests {
     use super::*;
     use crate::docker::engine::tests::FakeEngine;
+    use crate::policy::ALLOW;
     use crate::policy::Labels;
 
     async fn look_up(workloads: &Workloads) -> Workload {

@@ -6,9 +6,9 @@ use std::os::fd::AsRawFd;
 
 use netlink_packet_core::{NLM_F_CREATE, NLM_F_EXCL};
 use netlink_packet_route::link::{
-    AfSpecInet6, AfSpecUnspec, BridgeStpState, In6AddrGenMode, InfoBridge, InfoBridgePort,
-    InfoData, InfoKind, InfoPortData, InfoPortKind, InfoVeth, InfoVxlan, LinkAttribute,
-    LinkExtentMask, LinkFlags, LinkInfo, LinkMessage, VxlanDf,
+    AfSpecInet6, AfSpecUnspec, BridgeBooleanOptionFlags, BridgeBooleanOptions, BridgeStpState,
+    In6AddrGenMode, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind,
+    InfoVeth, InfoVxlan, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkMessage, VxlanDf,
 };
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
@@ -199,6 +199,12 @@ impl Netlink {
             InfoBridge::ForwardDelay(0),
             InfoBridge::MulticastSnooping(false),
             InfoBridge::VlanDefaultPvid(0),
+            // Frames to link-local group addresses bypass nftables. Learning from them would let a
+            // container claim a MAC address that network policy does not allow it.
+            InfoBridge::MultiBoolOpt(BridgeBooleanOptions {
+                value: BridgeBooleanOptionFlags::NoLinkLocalLearn,
+                mask: BridgeBooleanOptionFlags::NoLinkLocalLearn,
+            }),
             // Ignored before Linux 6.7.
             InfoBridge::FdbMaxLearned(MAX_LEARNED),
         ]);

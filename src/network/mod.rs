@@ -218,10 +218,19 @@ pub struct Port {
     pub mac: Mac,
     /// The endpoint's IP addresses.
     pub addresses: Vec<IpAddr>,
+    /// The subnets of those addresses.
+    pub subnets: Vec<IpNet>,
     /// The path of the container's network namespace. It is empty for the host.
     pub sandbox: PathBuf,
     /// The options of the endpoint's network. They do not apply to the host.
     pub access: AccessOptions,
+}
+
+impl Port {
+    /// Returns whether the endpoint is the host's own, from `weave expose`.
+    pub fn is_host(&self) -> bool {
+        self.sandbox.as_os_str().is_empty()
+    }
 }
 
 /// The local endpoints that have a bridge port, including those of the host.

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 
 use super::member::{Member, Mode};
-use super::rule::{Name, PortRange, Source};
+use super::rule::{PortRange, Source};
 use crate::common::types::{Mac, PeerId};
 
 /// A host and the short ID of one of its endpoints.
@@ -23,20 +23,24 @@ pub(super) type SelectorId = u32;
 /// An element of one of the kernel's sets. `tag` identifies the segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum SetElement {
-    /// An endpoint has this MAC address.
-    Mac { tag: u32, mac: Mac },
+    /// An endpoint has this MAC address. See [`Member::is_pinned`].
+    Mac { tag: u32, mac: Mac, is_pinned: bool },
     /// An endpoint has this IP address.
-    Address { tag: u32, address: IpAddr },
-    /// Packets with this source come from a container that a [`Selector::Client`] names. A reused
+    Address {
+        tag: u32,
+        address: IpAddr,
+        is_pinned: bool,
+    },
+    /// Packets with this source come from an endpoint that a [`Selector::Client`] matches. A reused
     /// IP address has a new MAC address, so even a stale element does not match it.
     Client {
         selector: SelectorId,
         mac: Mac,
         address: IpAddr,
     },
-    /// This endpoint accepts UDP only from the containers that it names.
+    /// This endpoint drops the datagrams that none of its grants allows.
     Closed { tag: u32, mac: Mac },
-    /// This endpoint accepts some UDP from the name of a [`Selector::Caller`].
+    /// This endpoint has the grant of a [`Selector::Callee`].
     Callee { selector: SelectorId, mac: Mac },
 }
 
@@ -44,13 +48,13 @@ pub(super) enum SetElement {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct ElementChanges(pub BTreeMap<SetElement, bool>);
 
-/// A group of endpoints that the rules of a local port depend on.
+/// A group of endpoints that the rules of a local port depend on. Names are resolved.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Selector {
-    /// The endpoints that have this name.
-    Client(Name),
-    /// The endpoints that accept UDP from this name.
-    Caller(Name),
+    /// The endpoints that accept datagrams from this source on these ports.
+    Callee(Source, Option<PortRange>),
+    /// The endpoints that have this name, or an address in this subnet.
+    Client(Source),
 }
 
 /// The rules of a local bridge port.
@@ -58,8 +62,16 @@ pub(super) enum Selector {
 pub(super) struct PortRules {
     pub tag: u32,
     pub mac: Mac,
+    /// The addresses of all of the container's endpoints on the segment, because Linux sends from
+    /// any of them on any interface.
     pub addresses: Vec<IpAddr>,
-    /// Whether the container is kept from using the addresses of other endpoints.
+    /// The subnets of the endpoint's addresses.
+    pub subnets: Vec<IpNet>,
+    /// The further addresses that the container may use, unless they belong to an endpoint.
+    pub ranges: Vec<IpNet>,
+    /// Whether the endpoint is the host's own.
+    pub is_host: bool,
+    /// Whether the container is kept from using other addresses.
     pub checks_source: bool,
     /// Whether the port's flows are counted.
     pub counts_flows: bool,
@@ -70,20 +82,36 @@ pub(super) struct PortRules {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Filter {
     pub grants: Vec<Grant>,
-    /// The [`Selector::Caller`] of each of the container's names.
-    pub callers: Vec<SelectorId>,
+    /// The protected endpoints that accept the container's own datagrams.
+    pub callees: Vec<Callees>,
     pub is_audited: bool,
 }
 
 /// Some clients, and the ports to which they may connect.
-pub(super) type Grant = (Clients, Option<PortRange>);
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Grant {
+    pub clients: Clients,
+    /// `None` for all ports and protocols.
+    pub ports: Option<PortRange>,
+}
 
 /// The source addresses that a rule matches.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Clients {
+    /// The endpoints of a [`Selector::Client`].
     Selected(SelectorId),
-    Subnet(IpNet),
+    /// The senders in a subnet that are not [pinned](Member::is_pinned) endpoints.
+    Unpinned(IpNet),
     Any,
+}
+
+/// The endpoints of a [`Selector::Callee`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct Callees {
+    pub selector: SelectorId,
+    /// The subnet that the datagram must come from, if the grant has one.
+    pub from: Option<IpNet>,
+    pub ports: Option<PortRange>,
 }
 
 /// The local and remote endpoints of one segment.
@@ -91,11 +119,22 @@ pub(super) enum Clients {
 pub(super) struct Compiler {
     tag: u32,
     members: BTreeMap<Mac, Vec<(MemberId, Arc<Member>)>>,
-    /// The number of endpoints that have each address.
-    holders: BTreeMap<IpAddr, u32>,
+    /// The number of pinned and of other endpoints that have each address.
+    holders: BTreeMap<(IpAddr, bool), u32>,
+    /// The number of endpoints that have each [grant for datagrams](datagram_grants).
+    datagram_grants: BTreeMap<(Source, Option<PortRange>), u32>,
     /// The selectors in use, or `None` while the kernel needs no elements for this segment.
-    selectors: Option<BTreeMap<Selector, SelectorId>>,
+    selectors: Option<Selectors>,
+    /// Whether [`selectors_of`](Self::selectors_of) may have another result than at the last
+    /// [`select`](Self::select).
+    is_selection_stale: bool,
 }
+
+type Selectors = BTreeMap<Selector, SelectorId>;
+
+/// The endpoints that share a MAC address. There are several only if the address was chosen by the
+/// user, or if the record of a failed host has not been removed yet.
+type Group = [(MemberId, Arc<Member>)];
 
 impl Compiler {
     pub(super) fn new(tag: u32) -> Self {
@@ -103,7 +142,9 @@ impl Compiler {
             tag,
             members: BTreeMap::new(),
             holders: BTreeMap::new(),
+            datagram_grants: BTreeMap::new(),
             selectors: None,
+            is_selection_stale: false,
         }
     }
 
@@ -111,11 +152,16 @@ impl Compiler {
         self.members.is_empty() && self.selectors.is_none()
     }
 
+    /// Returns whether an endpoint has changed the selectors that local ports may need.
+    pub(super) fn is_selection_stale(&self) -> bool {
+        self.is_selection_stale
+    }
+
     pub(super) fn members(&self) -> impl Iterator<Item = &(MemberId, Arc<Member>)> {
         self.members.values().flatten()
     }
 
-    pub(super) fn with_mac(&self, mac: Mac) -> &[(MemberId, Arc<Member>)] {
+    pub(super) fn with_mac(&self, mac: Mac) -> &Group {
         self.members.get(&mac).map_or(&[], Vec::as_slice)
     }
 
@@ -126,10 +172,9 @@ impl Compiler {
         member: Arc<Member>,
         changes: &mut ElementChanges,
     ) {
-        for address in member.all_addresses() {
-            self.count_holder(address, 1, changes);
-        }
+        self.count(&member, true, changes);
         self.change_group(member.mac, changes, |group| {
+            // Nearly every group has one endpoint, and the default growth would reserve four.
             group.reserve_exact(1);
             group.push((id, member));
         });
@@ -137,11 +182,9 @@ impl Compiler {
 
     /// Removes an endpoint that was inserted before.
     pub(super) fn remove(&mut self, id: &MemberId, member: &Member, changes: &mut ElementChanges) {
-        for address in member.all_addresses() {
-            self.count_holder(address, -1, changes);
-        }
+        self.count(member, false, changes);
         self.change_group(member.mac, changes, |group| {
-            group.retain(|(other, _)| other != id)
+            group.retain(|(other, _)| other != id);
         });
     }
 
@@ -153,26 +196,32 @@ impl Compiler {
         last_id: &mut SelectorId,
         changes: &mut ElementChanges,
     ) {
+        self.is_selection_stale = false;
         if wanted.is_some() != self.selectors.is_some() {
             changes.extend(self.address_elements(), wanted.is_some());
         }
+
+        // A selector keeps its ID, so that neither its elements nor the rules that use it change.
         let mut removed = self.selectors.take().unwrap_or_default();
-        let mut added = BTreeMap::new();
-        self.selectors = wanted.map(|wanted| {
-            let assign = |selector: Selector| {
+        let mut added = Selectors::new();
+        if let Some(wanted) = wanted {
+            let mut selectors = Selectors::new();
+            for selector in wanted {
                 let id = removed.remove(&selector).unwrap_or_else(|| {
                     *last_id = last_id.wrapping_add(1);
                     added.insert(selector.clone(), *last_id);
                     *last_id
                 });
-                (selector, id)
-            };
-            wanted.into_iter().map(assign).collect()
-        });
-        for (selectors, is_added) in [(removed, false), (added, true)] {
-            if !selectors.is_empty() {
-                changes.extend(self.selected_elements(&selectors), is_added);
+                selectors.insert(selector, id);
             }
+            self.selectors = Some(selectors);
+        }
+
+        if !removed.is_empty() {
+            changes.extend(self.selected_elements(&removed), false);
+        }
+        if !added.is_empty() {
+            changes.extend(self.selected_elements(&added), true);
         }
     }
 
@@ -185,75 +234,111 @@ impl Compiler {
     }
 
     /// Returns the selectors that the rules of a local endpoint need.
-    pub(super) fn selectors_of(member: &Member) -> impl Iterator<Item = Selector> {
-        let clients = member
-            .entries()
-            .flat_map(|entry| member.resolve(&entry.source));
-        let callers = member.names().filter(|_| member.guard.is_some());
-        clients
-            .map(Selector::Client)
-            .chain(callers.map(Selector::Caller))
+    pub(super) fn selectors_of(&self, member: &Member) -> BTreeSet<Selector> {
+        let mut selectors = BTreeSet::new();
+        if member.guard.is_none() {
+            return selectors;
+        }
+
+        for entry in member.entries() {
+            for source in resolve(member, &entry.source) {
+                if source != Source::Any {
+                    selectors.insert(Selector::Client(source));
+                }
+            }
+        }
+
+        // The grants of others that can apply to the endpoint: those for its names, for any subnet
+        // and for everyone.
+        for name in member.names() {
+            let source = Source::Named(name);
+            let from_source = self.datagram_grants.range((source.clone(), None)..);
+            for ((_, ports), _) in from_source.take_while(|((other, _), _)| *other == source) {
+                selectors.insert(Selector::Callee(source.clone(), *ports));
+            }
+        }
+        for ((source, ports), _) in self.datagram_grants.range((first_unnamed(), None)..) {
+            selectors.insert(Selector::Callee(source.clone(), *ports));
+        }
+        selectors
     }
 
-    /// Returns the rules for a local endpoint, whose selectors must have been passed to
-    /// [`select`](Self::select), or `None` if it needs none.
-    ///
-    /// `addresses` are those of all of its container's endpoints on the segment, because Linux
-    /// sends from any of them on any interface.
-    pub(super) fn port_rules(
-        &self,
-        member: &Member,
-        addresses: &[IpAddr],
-        is_monitored: bool,
-    ) -> Option<PortRules> {
-        let id = |selector| self.selectors.as_ref()?.get(&selector).copied();
-        let grants = member.entries().flat_map(|entry| {
-            let unnamed = match entry.source {
-                Source::Named(_) => None,
-                Source::Subnet(subnet) => Some(Clients::Subnet(subnet)),
-                Source::Any => Some(Clients::Any),
+    /// Returns whether the local ports must validate their source addresses.
+    pub(super) fn is_loaded(&self) -> bool {
+        self.selectors.is_some()
+    }
+
+    /// Returns the filter of a local endpoint, whose selectors must have been passed to
+    /// [`select`](Self::select), or `None` if it accepts all connections.
+    pub(super) fn filter(&self, member: &Member) -> Option<Filter> {
+        let guard = member.guard.as_ref()?;
+        let id = |selector: &Selector| {
+            let id = self.selectors.as_ref()?.get(selector).copied();
+            debug_assert!(id.is_some(), "{selector:?} was not selected");
+            id
+        };
+
+        let mut grants = Vec::new();
+        for entry in member.entries() {
+            let mut grant = |clients| {
+                let ports = entry.ports;
+                grants.push(Grant { clients, ports });
             };
-            let named = member
-                .resolve(&entry.source)
-                .filter_map(|name| id(Selector::Client(name)));
-            named
-                .map(Clients::Selected)
-                .chain(unnamed)
-                .map(|clients| (clients, entry.ports))
-        });
-        let filter = member.guard.as_ref().map(|guard| Filter {
-            grants: grants.collect(),
-            callers: member
-                .names()
-                .filter_map(|name| id(Selector::Caller(name)))
-                .collect(),
+            for source in resolve(member, &entry.source) {
+                if source == Source::Any {
+                    grant(Clients::Any);
+                    continue;
+                }
+                if let Some(id) = id(&Selector::Client(source.clone())) {
+                    grant(Clients::Selected(id));
+                }
+                if let Source::Subnet(subnet) = source {
+                    grant(Clients::Unpinned(subnet));
+                }
+            }
+        }
+
+        let mut callees = Vec::new();
+        for selector in self.selectors_of(member) {
+            if let Selector::Callee(source, ports) = &selector
+                && let Some(id) = id(&selector)
+            {
+                let from = match source {
+                    Source::Subnet(subnet) => Some(*subnet),
+                    Source::Named(_) | Source::Any => None,
+                };
+                callees.push(Callees {
+                    selector: id,
+                    from,
+                    ports: *ports,
+                });
+            }
+        }
+
+        Some(Filter {
+            grants,
+            callees,
             is_audited: guard.mode == Mode::Audit,
-        });
-        let checks_source = self.selectors.is_some();
-        (checks_source || is_monitored).then(|| PortRules {
-            tag: self.tag,
-            mac: member.mac,
-            addresses: addresses.to_vec(),
-            checks_source,
-            counts_flows: is_monitored || filter.is_some(),
-            filter,
         })
     }
 
-    fn count_holder(&mut self, address: IpAddr, delta: i32, changes: &mut ElementChanges) {
-        let before = self.holders.remove(&address).unwrap_or(0);
-        let after = before.saturating_add_signed(delta);
-        if after > 0 {
-            self.holders.insert(address, after);
-        }
-        if self.selectors.is_some() && (before > 0) != (after > 0) {
-            changes.extend(
-                [SetElement::Address {
+    /// Counts the addresses and grants of an endpoint that is added or removed.
+    fn count(&mut self, member: &Member, is_added: bool, changes: &mut ElementChanges) {
+        let is_pinned = member.is_pinned;
+        for address in member.all_addresses() {
+            let is_changed = count_reference(&mut self.holders, (address, is_pinned), is_added);
+            if is_changed && self.is_loaded() {
+                let element = SetElement::Address {
                     tag: self.tag,
                     address,
-                }],
-                after > 0,
-            );
+                    is_pinned,
+                };
+                changes.extend([element], is_added);
+            }
+        }
+
+        for grant in datagram_grants(member) {
+            self.is_selection_stale |= count_reference(&mut self.datagram_grants, grant, is_added);
         }
     }
 
@@ -264,19 +349,25 @@ impl Compiler {
         change: impl FnOnce(&mut Vec<(MemberId, Arc<Member>)>),
     ) {
         let mut group = self.members.remove(&mac).unwrap_or_default();
-        let elements = |group: &Group| {
-            let selectors = self.selectors.as_ref().filter(|_| !group.is_empty());
-            let elements = selectors.into_iter().flat_map(|selectors| {
-                mac_elements(self.tag, mac, group).chain(selected(mac, group, selectors))
-            });
-            elements.collect::<Vec<_>>()
-        };
-        changes.extend(elements(&group), false);
+
+        // The elements that the change does not affect cancel out.
+        changes.extend(self.group_elements(mac, &group), false);
         change(&mut group);
-        changes.extend(elements(&group), true);
+        changes.extend(self.group_elements(mac, &group), true);
+
         if !group.is_empty() {
             self.members.insert(mac, group);
         }
+    }
+
+    /// Returns the elements with one MAC address that the kernel needs.
+    fn group_elements(&self, mac: Mac, group: &Group) -> BTreeSet<SetElement> {
+        let Some(selectors) = &self.selectors else {
+            return BTreeSet::new();
+        };
+        let mut elements = selected(mac, group, selectors);
+        elements.extend(mac_elements(self.tag, mac, group));
+        elements
     }
 
     /// Returns the elements that do not depend on selectors.
@@ -286,17 +377,18 @@ impl Compiler {
             .members
             .iter()
             .flat_map(move |(mac, group)| mac_elements(tag, *mac, group));
-        macs.chain(
-            self.holders
-                .keys()
-                .map(move |&address| SetElement::Address { tag, address }),
-        )
+        let addresses = self
+            .holders
+            .keys()
+            .map(move |&(address, is_pinned)| SetElement::Address {
+                tag,
+                address,
+                is_pinned,
+            });
+        macs.chain(addresses)
     }
 
-    fn selected_elements(
-        &self,
-        selectors: &BTreeMap<Selector, SelectorId>,
-    ) -> impl Iterator<Item = SetElement> {
+    fn selected_elements(&self, selectors: &Selectors) -> impl Iterator<Item = SetElement> {
         self.members
             .iter()
             .flat_map(|(mac, group)| selected(*mac, group, selectors))
@@ -314,61 +406,118 @@ impl ElementChanges {
     }
 }
 
-/// The endpoints that share a MAC address. There are several only if the address was chosen by the
-/// user, or if the record of a failed host has not been removed yet.
-type Group = [(MemberId, Arc<Member>)];
+/// Changes a reference count, and returns whether `key` has appeared or disappeared.
+fn count_reference<K: Ord>(counts: &mut BTreeMap<K, u32>, key: K, is_added: bool) -> bool {
+    let before = counts.remove(&key).unwrap_or(0);
+    debug_assert!(is_added || before > 0, "removed an endpoint twice");
 
-fn mac_elements(tag: u32, mac: Mac, group: &Group) -> impl Iterator<Item = SetElement> + use<> {
-    let is_closed = |member: &Member| {
-        member
-            .guard
-            .as_ref()
-            .is_some_and(|guard| guard.mode == Mode::Enforce)
-            && udp_sources(member).all(|source| matches!(source, Source::Named(_)))
+    let after = if is_added {
+        before + 1
+    } else {
+        before.saturating_sub(1)
     };
-    let is_closed = group.iter().all(|(_, member)| is_closed(member));
-    let closed = is_closed.then_some(SetElement::Closed { tag, mac });
-    [SetElement::Mac { tag, mac }].into_iter().chain(closed)
+    if after > 0 {
+        counts.insert(key, after);
+    }
+    before == 0 || after == 0
 }
 
-fn selected(
-    mac: Mac,
-    group: &Group,
-    selectors: &BTreeMap<Selector, SelectorId>,
-) -> BTreeSet<SetElement> {
+fn mac_elements(tag: u32, mac: Mac, group: &Group) -> BTreeSet<SetElement> {
     let mut elements = BTreeSet::new();
     for (_, member) in group {
-        for name in member.names() {
-            let Some(&selector) = selectors.get(&Selector::Client(name.clone())) else {
-                continue;
-            };
-            // The kernel cannot distinguish endpoints with the same addresses, so they get only the
-            // names that all of them have.
-            let is_unambiguous = |address: &IpAddr| {
-                group.iter().all(|(_, other)| {
-                    other.all_addresses().all(|its| its != *address)
-                        || other.names().any(|its| its == name)
-                })
-            };
-            let addresses = member.all_addresses().filter(is_unambiguous);
-            elements.extend(addresses.map(|address| SetElement::Client {
-                selector,
-                mac,
-                address,
-            }));
-        }
-        let callers = udp_sources(member).flat_map(|source| member.resolve(source));
-        let callers = callers.filter_map(|name| selectors.get(&Selector::Caller(name)));
-        elements.extend(callers.map(|&selector| SetElement::Callee { selector, mac }));
+        let is_pinned = member.is_pinned;
+        elements.insert(SetElement::Mac {
+            tag,
+            mac,
+            is_pinned,
+        });
+    }
+
+    if !group.is_empty() && group.iter().all(|(_, member)| is_closed(member)) {
+        elements.insert(SetElement::Closed { tag, mac });
     }
     elements
 }
 
-fn udp_sources(member: &Member) -> impl Iterator<Item = &Source> {
-    member
-        .entries()
-        .filter(|entry| PortRange::has_udp(entry.ports))
-        .map(|entry| &entry.source)
+/// Returns the elements that put the endpoints with one MAC address into `selectors`.
+fn selected(mac: Mac, group: &Group, selectors: &Selectors) -> BTreeSet<SetElement> {
+    let mut elements = BTreeSet::new();
+    let client = |selector, address| SetElement::Client {
+        selector,
+        mac,
+        address,
+    };
+
+    for (_, member) in group {
+        for name in member.names() {
+            let Some(&id) = selectors.get(&Selector::Client(Source::Named(name.clone()))) else {
+                continue;
+            };
+            for address in member.all_addresses() {
+                // The kernel cannot distinguish endpoints with the same addresses, so they get only
+                // the names that all of them have.
+                let is_unambiguous = group.iter().all(|(_, other)| {
+                    other.all_addresses().all(|its| its != address)
+                        || other.names().any(|its| its == name)
+                });
+                if is_unambiguous {
+                    elements.insert(client(id, address));
+                }
+            }
+        }
+
+        for (selector, &id) in selectors.range(Selector::Client(first_unnamed())..) {
+            let Selector::Client(Source::Subnet(subnet)) = selector else {
+                continue;
+            };
+            for address in member.all_addresses().filter(|own| subnet.contains(own)) {
+                elements.insert(client(id, address));
+            }
+        }
+
+        for (source, ports) in datagram_grants(member) {
+            if let Some(&selector) = selectors.get(&Selector::Callee(source, ports)) {
+                elements.insert(SetElement::Callee { selector, mac });
+            }
+        }
+    }
+    elements
+}
+
+/// Returns whether an endpoint drops what its rules do not allow.
+fn is_closed(member: &Member) -> bool {
+    let guard = member.guard.as_ref();
+    guard.is_some_and(|guard| guard.mode != Mode::Audit)
+}
+
+/// Returns the grants that let a closed endpoint receive anything other than TCP and pings.
+fn datagram_grants(member: &Member) -> BTreeSet<(Source, Option<PortRange>)> {
+    let mut grants = BTreeSet::new();
+    if !is_closed(member) {
+        return grants;
+    }
+
+    for entry in member.entries() {
+        if PortRange::has_udp(entry.ports) {
+            for source in resolve(member, &entry.source) {
+                grants.insert((source, entry.ports));
+            }
+        }
+    }
+    grants
+}
+
+/// Returns what `source` stands for in the rules of `member`.
+fn resolve(member: &Member, source: &Source) -> Vec<Source> {
+    match source {
+        Source::Named(_) => member.resolve(source).map(Source::Named).collect(),
+        Source::Subnet(_) | Source::Any => vec![source.clone()],
+    }
+}
+
+/// Returns the source that sorts after all names and before all others.
+fn first_unnamed() -> Source {
+    Source::Subnet(IpNet::default())
 }
 
 #[cfg(test)]
@@ -386,7 +535,7 @@ mod tests {
 
     fn serving(server: &Member) -> Compiler {
         let mut compiler = Compiler::new(7);
-        let selectors = Compiler::selectors_of(server).collect();
+        let selectors = compiler.selectors_of(server);
         compiler.select(Some(selectors), &mut 0, &mut ElementChanges::default());
         compiler
     }
@@ -432,8 +581,11 @@ mod tests {
             Some("a"),
             Some("p/*:1/udp, b:1"),
             Some("*, q/a"),
+            Some("10.40.0.0/31:53/udp"),
         ]);
-        (0_u8..3, 0_u8..3, name, allow).prop_map(|(number, other, name, allow)| Member {
+        let parts = (0_u8..3, 0_u8..3, name, allow, any::<bool>());
+        parts.prop_map(|(number, other, name, allow, is_pinned)| Member {
+            is_pinned,
             mac: member(other, name, None).mac,
             ..member(number, name, allow)
         })
@@ -449,7 +601,7 @@ mod tests {
             let (mut kernel, mut changes) = (BTreeSet::new(), ElementChanges::default());
             for (number, member, is_applied) in steps {
                 if number == 0 {
-                    let wanted = member.map(|member| Compiler::selectors_of(&member).collect());
+                    let wanted = member.map(|member| compiler.selectors_of(&member));
                     compiler.select(wanted, &mut last_id, &mut changes);
                 } else {
                     if let Some(old) = present.remove(&number) {

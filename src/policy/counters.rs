@@ -27,7 +27,7 @@ pub(super) enum FlowSet {
     Audited,
 }
 
-/// Why a packet violated the policy.
+/// Why a packet violated the policy, or reached one of its limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Reason {
@@ -35,8 +35,14 @@ pub enum Reason {
     Denied,
     /// No rule allowed it, but it was let through in audit mode.
     Audited,
-    /// Its sender used the address of another endpoint, and it was dropped.
+    /// Its sender used an address that is not its own, and it was dropped.
     Spoofed,
+    /// It was a fragment without a whole transport header, and was dropped.
+    Malformed,
+    /// It was a request that could not be recorded, so its replies need a grant.
+    Unrecorded,
+    /// It was denied, and looks like the reply to a request whose record has expired.
+    Late,
 }
 
 /// What one of the kernel's counters counts.
@@ -53,6 +59,11 @@ pub(super) enum Subject {
         port: String,
         reason: Reason,
     },
+    /// The spoofed frames from a port that had this source address.
+    Spoofed {
+        port: String,
+        address: IpAddr,
+    },
 }
 
 /// One of the sets with counters.
@@ -60,6 +71,8 @@ pub(super) enum Subject {
 pub(super) enum CounterSet {
     /// A flow set for this IP version.
     Flows(FlowSet, u8),
+    /// The source addresses of spoofed frames, for this IP version.
+    Spoofed(u8),
     Totals,
 }
 
@@ -83,7 +96,14 @@ impl FlowSet {
 
 impl Reason {
     /// All reasons.
-    pub const ALL: [Self; 3] = [Self::Denied, Self::Audited, Self::Spoofed];
+    pub const ALL: [Self; 6] = [
+        Self::Denied,
+        Self::Audited,
+        Self::Spoofed,
+        Self::Malformed,
+        Self::Unrecorded,
+        Self::Late,
+    ];
 }
 
 impl std::fmt::Display for Reason {
@@ -97,12 +117,13 @@ impl CounterSet {
         let flows = FlowSet::ALL
             .into_iter()
             .flat_map(|set| [Self::Flows(set, 4), Self::Flows(set, 6)]);
-        flows.chain([Self::Totals])
+        flows.chain([Self::Spoofed(4), Self::Spoofed(6), Self::Totals])
     }
 
     pub(super) fn name(self) -> String {
         match self {
             Self::Flows(set, version) => set.name(version),
+            Self::Spoofed(version) => format!("spoofed{version}"),
             Self::Totals => TOTALS.to_owned(),
         }
     }
@@ -111,13 +132,26 @@ impl CounterSet {
     pub(super) fn decode(self, key: &[u8]) -> Option<Subject> {
         let (port, rest) = key.split_first_chunk::<{ libc::IFNAMSIZ }>()?;
         let port = str::from_utf8(port).ok()?.trim_end_matches('\0').to_owned();
-        let Self::Flows(set, _) = self else {
-            let reason = *Reason::ALL.get(u32::from_ne_bytes(rest.try_into().ok()?) as usize)?;
-            return Some(Subject::Total { port, reason });
-        };
+
+        match self {
+            Self::Flows(set, _) => Self::decode_flow(set, port, rest),
+            Self::Spoofed(_) => {
+                let address = nftables::address(rest)?;
+                Some(Subject::Spoofed { port, address })
+            }
+            Self::Totals => {
+                let number = u32::from_ne_bytes(rest.try_into().ok()?);
+                let reason = *Reason::ALL.get(number as usize)?;
+                Some(Subject::Total { port, reason })
+            }
+        }
+    }
+
+    fn decode_flow(set: FlowSet, port: String, rest: &[u8]) -> Option<Subject> {
         let (mac, rest) = rest.split_first_chunk::<8>()?;
         let (address, &[protocol, _, _, _, high, low, _, _]) = rest.split_last_chunk()?;
         let number = u16::from_be_bytes([high, low]);
+
         Some(Subject::Flow {
             set,
             port,

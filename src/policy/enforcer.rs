@@ -30,6 +30,7 @@ use crate::common::store::Store;
 use crate::common::task::{blocking, run_blocking};
 use crate::common::tick;
 use crate::common::types::{EndpointId, NetworkId, PeerId, SegmentId};
+use crate::common::warnings::Warning;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::NftError;
 use crate::mesh::{Key, MeshEvent, MeshEvents};
@@ -301,11 +302,25 @@ impl Enforcer {
             let state = inner.state.lock();
             let mut status = state.status(&networks);
             status.violations = flows.violations(state.violation_owners());
+
+            let recent = flows.recent_violations(Instant::now());
+            status.warnings.extend(state.violation_warnings(&recent));
+
             match inner.gaps.lock().clone() {
                 Some(gaps) => status.add_gaps(gaps),
                 None => status.add_common_gap("Docker has not reported its other interfaces yet"),
             }
             status
+        })
+        .await
+    }
+
+    /// Returns the warnings about packets that were dropped recently, and that no flow explains.
+    pub async fn violation_warnings(&self) -> Vec<Warning> {
+        let inner = Arc::clone(&self.0);
+        blocking(move || {
+            let recent = inner.current_flows().recent_violations(Instant::now());
+            inner.state.lock().violation_warnings(&recent)
         })
         .await
     }

@@ -35,6 +35,9 @@ const COUNTER_LIFETIME: Duration = Duration::from_secs(3600);
 /// and a large one is slow to read.
 const CROWDED: usize = 8192;
 
+/// How long a warning about a violation lasts after its last packet.
+const WARNING_LIFETIME: Duration = Duration::from_secs(600);
+
 /// What a counter contributes to.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Attribution {
@@ -269,6 +272,22 @@ impl FlowLog {
             });
         }
         violations
+    }
+
+    /// Returns the totals and the spoofed addresses whose counters have grown recently.
+    pub(super) fn recent_violations(&self, now: Instant) -> Vec<Subject> {
+        let mut subjects = Vec::new();
+        for (set, readings) in &self.counters {
+            if matches!(set, CounterSet::Flows(..)) {
+                continue;
+            }
+            for (key, reading) in readings {
+                if now.duration_since(reading.changed) < WARNING_LIFETIME {
+                    subjects.extend(set.decode(key));
+                }
+            }
+        }
+        subjects
     }
 
     /// Adds what a counter has gained since its `last` reading, and returns the new reading.

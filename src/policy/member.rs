@@ -3,8 +3,10 @@
 use std::fmt;
 use std::net::{IpAddr, Ipv6Addr};
 
+use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
+use super::address_ranges::AddressRanges;
 use super::rule::{Entry, Name, Rules, Source, Traffic};
 use super::workload::{Identity, Labels, Workload};
 use crate::common::types::{Mac, SegmentId};
@@ -24,6 +26,9 @@ pub(super) struct Member {
     pub identity: Option<Identity>,
     /// `None` if the endpoint accepts all connections.
     pub guard: Option<Guard>,
+    /// Whether the endpoint's MAC and IP addresses only ever appear together. That is not so if it
+    /// may use further addresses, or if its container has another endpoint on the segment.
+    pub is_pinned: bool,
 }
 
 /// The rules that protect an endpoint.
@@ -78,20 +83,14 @@ impl Member {
             addresses: port.addresses.clone(),
             identity: workload.identity.clone(),
             guard: Guard::new(&port.access, &workload.labels),
+            is_pinned: address_ranges(port, workload).is_empty(),
         }
     }
 
-    /// Returns the assigned addresses and, if IPv6 is enabled, the link-local one that Linux
-    /// derives from the MAC address (RFC 4291, appendix A).
+    /// Returns the assigned addresses and, if IPv6 is enabled, the [`link_local`] one.
     pub(super) fn all_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        let mut link_local = None;
-        if self.addresses.iter().any(IpAddr::is_ipv6) {
-            let [a, b, c, d, e, f] = self.mac.octets();
-            let interface_id = u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
-            let address = Ipv6Addr::from_bits((0xfe80 << 112) | u128::from(interface_id));
-            link_local = Some(IpAddr::V6(address));
-        }
-
+        let has_ipv6 = self.addresses.iter().any(IpAddr::is_ipv6);
+        let link_local = has_ipv6.then_some(IpAddr::V6(link_local(self.mac)));
         self.addresses.iter().copied().chain(link_local)
     }
 
@@ -201,6 +200,7 @@ impl Guard {
             allow,
             is_inherited,
             audit,
+            ..
         } = labels
         else {
             return Some(guard);
@@ -221,6 +221,29 @@ impl Guard {
         }
         Some(guard)
     }
+}
+
+/// Returns the addresses from which an endpoint may send in addition to its own.
+pub(super) fn address_ranges(port: &Port, workload: &Workload) -> Vec<IpNet> {
+    // The host routes between the segment and other networks.
+    if port.is_host() {
+        return AddressRanges::all().subnets().to_vec();
+    }
+
+    match &workload.labels {
+        Labels::Valid {
+            addresses: Some(ranges),
+            ..
+        } => ranges.subnets().to_vec(),
+        _ => Vec::new(),
+    }
+}
+
+/// Returns the IPv6 link-local address that Linux derives from a MAC address (RFC 4291, appendix A).
+pub(super) fn link_local(mac: Mac) -> Ipv6Addr {
+    let [a, b, c, d, e, f] = mac.octets();
+    let interface_id = u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
+    Ipv6Addr::from_bits((0xfe80 << 112) | u128::from(interface_id))
 }
 
 impl fmt::Display for Mode {
@@ -248,6 +271,10 @@ pub(super) mod tests {
             segment: SegmentId::of_name("web"),
             mac: Mac::new([2, 0, 0, 0, 0, number]),
             addresses: vec![[10, 40, 0, number].into(), ipv6.into()],
+            subnets: vec![
+                "10.40.0.0/16".parse().unwrap(),
+                "fd00::/64".parse().unwrap(),
+            ],
             sandbox: format!("/ns/{number}").into(),
             access: AccessOptions {
                 allow: option.map(Into::into),

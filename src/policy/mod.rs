@@ -5,6 +5,7 @@
 //! on it. Each host compiles them into nftables sets, which the rules of its bridge ports refer to.
 //! A segment without policy has no records and no rules. [`Enforcer`] is the entry point.
 
+mod address_ranges;
 mod compiler;
 mod counters;
 mod enforcer;
@@ -27,6 +28,7 @@ mod table;
 mod tests;
 mod workload;
 
+pub use self::address_ranges::AddressRanges;
 pub use self::counters::Reason;
 pub use self::enforcer::{AdmitError, Dependencies, Enforcer, MonitorError};
 pub use self::member::{Decision, Guard, Mode, Verdict};

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
+use super::address_ranges::AddressRanges;
 use super::rule::{Name, Rules};
 use crate::common::types::{ParseError, parse_bool};
 
@@ -63,6 +64,8 @@ pub enum Labels {
         is_inherited: bool,
         /// The value of [`AUDIT`], unless it is true and the image has the same.
         audit: Option<bool>,
+        /// The value of [`ADDRESSES`], unless the image has the same.
+        addresses: Option<AddressRanges>,
     },
     /// A label is malformed, for this reason.
     Invalid(String),
@@ -213,10 +216,16 @@ impl<'a> Merged<'a> {
             _ => Some(true),
         };
 
+        let addresses = match self.own(ADDRESSES).map(str::parse).transpose() {
+            Ok(addresses) => addresses,
+            Err(error) => return self.invalid(name, ADDRESSES, &error),
+        };
+
         Labels::Valid {
             is_inherited: allow.is_some() && self.own(ALLOW).is_none(),
             allow,
             audit,
+            addresses,
         }
     }
 
@@ -237,6 +246,7 @@ impl Default for Labels {
             allow: None,
             is_inherited: false,
             audit: None,
+            addresses: None,
         }
     }
 }

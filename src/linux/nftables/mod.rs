@@ -9,6 +9,7 @@ mod constants;
 mod contents;
 mod expr;
 mod key;
+mod rule;
 pub mod table;
 
 use std::collections::BTreeSet;
@@ -27,6 +28,7 @@ use self::contents::{PLAIN_MARKER, rule_marker};
 pub use self::expr::{Expr, Family, Verdict};
 use self::expr::{milliseconds, value};
 pub use self::key::{Key, KeyType};
+pub use self::rule::{Field, Rule};
 use super::netns::NetNs;
 use super::nfnetlink::{
     self, Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, find_text,
@@ -354,6 +356,13 @@ impl Batch {
         self.push(NFT_MSG_NEWRULE, FLAG_CREATE | FLAG_APPEND, body, what);
     }
 
+    /// Appends rules to a chain.
+    pub fn add_rules(&mut self, chain: &str, rules: impl IntoIterator<Item = Rule>) {
+        for rule in rules {
+            self.add_rule(chain, rule.expressions());
+        }
+    }
+
     /// Creates a set unless it exists.
     pub fn add_set(&mut self, set: &str, key: impl Into<Key>) {
         let body = self.set(set, key, None).number(NFTA_SET_FLAGS, 0);
@@ -361,7 +370,7 @@ impl Batch {
     }
 
     /// Creates a dynamic set unless it exists. Rules add its elements, which expire after
-    /// `timeout`.
+    /// `timeout` unless the rule sets another. Zero means never.
     ///
     /// The set holds up to `size` elements, or 65,535 by default. The kernel preallocates buckets
     /// for the low 16 bits of `size` (`nft_rhash_init`), so a multiple of 65,536 starts with a

@@ -692,6 +692,7 @@ impl NetworkState {
                 segment,
                 mac: endpoint.assigned_mac,
                 addresses: endpoint.addresses(),
+                subnets: endpoint.subnets(),
                 sandbox,
                 access: if is_host {
                     AccessOptions::default()
@@ -969,6 +970,11 @@ impl Endpoint {
     fn addresses(&self) -> Vec<IpAddr> {
         let both = [self.spec.ipv4, self.spec.ipv6];
         both.into_iter().flatten().map(|net| net.addr()).collect()
+    }
+
+    fn subnets(&self) -> Vec<IpNet> {
+        let both = [self.spec.ipv4, self.spec.ipv6];
+        both.into_iter().flatten().map(|net| net.trunc()).collect()
     }
 
     fn holder(&self) -> String {

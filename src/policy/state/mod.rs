@@ -6,16 +6,20 @@
 
 mod parties;
 mod view;
+mod violations;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::net::IpAddr;
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use tracing::debug;
 
 pub use self::view::NetworkView;
-use super::compiler::{Compiler, ElementChanges, MemberId, SelectorId, SetElement};
-use super::member::Member;
+use super::compiler::{Compiler, ElementChanges, MemberId, PortRules, SelectorId, SetElement};
+use super::member::{Member, address_ranges};
 use super::record::{Interest, Support, decode, encode};
 use super::table::PortTable;
 use super::workload::Workload;
@@ -123,18 +127,20 @@ impl PolicyState {
             elements: ElementChanges::default(),
             last_selector: 0,
         };
+
         for (endpoint, port) in ports {
-            let is_unknown = has_table && !port.sandbox.as_os_str().is_empty();
-            let fallback = if is_unknown {
-                Workload::UNKNOWN
-            } else {
-                Workload::default()
+            let workload = match stored.remove(endpoint) {
+                Some(workload) => workload,
+                None if has_table && !port.is_host() => Workload::UNKNOWN,
+                None => Workload::default(),
             };
-            state.handle_admit(endpoint, port, stored.remove(endpoint).unwrap_or(fallback));
+            state.handle_admit(endpoint, port, workload);
         }
-        state
-            .blocked
-            .extend(stored.keys().filter(|_| has_table).map(port_name));
+
+        // The remaining endpoints were removed while the daemon was down, but their ports may exist.
+        if has_table {
+            state.blocked.extend(stored.keys().map(port_name));
+        }
         state
     }
 
@@ -145,6 +151,7 @@ impl PolicyState {
             (self.me, endpoint.short().into()),
             Some(Arc::clone(&member)),
         );
+
         let local = Local {
             endpoint: endpoint.clone(),
             port: port.clone(),
@@ -170,18 +177,18 @@ impl PolicyState {
         let is_changed =
             |_: &String, local: &mut Local| ports.get(&local.endpoint) != Some(&local.port);
         let changed: Vec<_> = self.local.extract_if(.., is_changed).collect();
+
         for (name, local) in changed {
             if let Some(port) = ports.get(&local.endpoint) {
                 self.handle_admit(&local.endpoint, port, local.workload);
                 continue;
             }
+
             self.set_member((self.me, local.endpoint.short().into()), None);
             if self.ports.contains_key(&name) {
-                self.depart(
-                    local.member,
-                    Some((name.clone(), self.counts_flows(&name))),
-                    now,
-                );
+                debug!(port = name, "blocking the port of a removed endpoint");
+                let port = (name.clone(), self.counts_flows(&name));
+                self.depart(local.member, Some(port), now);
                 self.blocked.insert(name);
             }
             self.is_dirty = true;
@@ -220,7 +227,7 @@ impl PolicyState {
                 self.hosts.entry(peer).or_default().is_reachable = false
             }
             MeshEvent::Forgotten { peer } | MeshEvent::Excluded { peer } => {
-                drop(self.hosts.remove(&peer))
+                self.hosts.remove(&peer);
             }
             MeshEvent::Current | MeshEvent::Message { .. } => {}
         }
@@ -229,83 +236,19 @@ impl PolicyState {
     /// Recomputes the rules of the local ports, and returns the records to publish or withdraw.
     pub(super) fn refresh(&mut self, now: Instant) -> Vec<(Key, Option<Bytes>)> {
         let is_due = self.poll_timeout().is_some_and(|deadline| deadline <= now);
-        if !std::mem::take(&mut self.is_dirty) && !is_due {
+        if !self.is_dirty && !is_due {
             return Vec::new();
         }
+
         self.monitored_until.take_if(|until| *until <= now);
-        self.are_workloads_changed = true;
-        let is_monitored = self.monitored_until.is_some();
-        let mut by_segment = BTreeMap::<_, Vec<_>>::new();
-        for (name, local) in &self.local {
-            by_segment
-                .entry(&local.port.segment)
-                .or_default()
-                .push((name, local));
-        }
-        let mut records = BTreeMap::from([(Support::key(), encode(&self.support))]);
-        let mut ports: BTreeMap<_, _> = self
-            .blocked
-            .iter()
-            .map(|port| (port.clone(), None))
-            .collect();
-        for (id, segment) in &mut self.segments {
-            let locals = by_segment.remove(id).unwrap_or_default();
-            let is_enforcing = locals.iter().any(|(_, local)| local.member.guard.is_some());
-            segment.update_interest(is_enforcing, is_monitored && !locals.is_empty(), now);
-            records.extend(
-                segment
-                    .own_interest
-                    .map(|interest| (Interest::key(id), encode(&interest))),
-            );
-            let selectors = (segment.has_policy() && !locals.is_empty()).then(|| {
-                locals
-                    .iter()
-                    .flat_map(|(_, local)| Compiler::selectors_of(&local.member))
-                    .collect()
-            });
-            segment
-                .compiler
-                .select(selectors, &mut self.last_selector, &mut self.elements);
-            let mut addresses = BTreeMap::<_, Vec<_>>::new();
-            for (_, Local { port, member, .. }) in &locals {
-                addresses
-                    .entry(&port.sandbox)
-                    .or_default()
-                    .extend(member.all_addresses());
-            }
-            for (name, local) in locals {
-                let addresses = &addresses[&local.port.sandbox];
-                if let Some(rules) =
-                    segment
-                        .compiler
-                        .port_rules(&local.member, addresses, is_monitored)
-                {
-                    ports.insert(name.clone(), Some(rules));
-                }
-                if segment.has_interest() {
-                    let key = Key::new(Kind::MEMBER, local.endpoint.short().to_owned());
-                    records.insert(key, encode(&local.member));
-                }
-            }
-        }
+        self.update_pinning();
+        self.update_ports(now);
         self.segments
             .retain(|_, segment| segment.has_interest() || !segment.compiler.is_empty());
-        if *self.ports != ports {
-            self.ports = Arc::new(ports);
-            self.are_ports_changed = true;
-        }
-        let before = std::mem::replace(&mut self.published, records);
-        let withdrawn = before
-            .keys()
-            .filter(|key| !self.published.contains_key(key));
-        let changed = self
-            .published
-            .iter()
-            .filter(|(key, value)| before.get(key) != Some(value));
-        withdrawn
-            .map(|key| (key.clone(), None))
-            .chain(changed.map(|(key, value)| (key.clone(), Some(value.clone()))))
-            .collect()
+
+        self.is_dirty = false;
+        self.are_workloads_changed = true;
+        self.update_records()
     }
 
     /// Returns when [`refresh`](Self::refresh) must be called next.
@@ -343,9 +286,120 @@ impl PolicyState {
 
     /// Returns the workloads to store, if they have changed since the last call.
     pub(super) fn take_workloads(&mut self) -> Option<StoredWorkloads> {
-        let locals = self.local.values().filter(|_| !self.ports.is_empty());
-        let workloads = locals.map(|local| (local.endpoint.clone(), local.workload.clone()));
-        std::mem::take(&mut self.are_workloads_changed).then(|| workloads.collect())
+        if !std::mem::take(&mut self.are_workloads_changed) {
+            return None;
+        }
+
+        // Without a table, a restarted daemon has no ports to keep closed.
+        let mut workloads = StoredWorkloads::new();
+        if !self.ports.is_empty() {
+            for local in self.local.values() {
+                workloads.insert(local.endpoint.clone(), local.workload.clone());
+            }
+        }
+        Some(workloads)
+    }
+
+    /// Unpins the endpoints that share a container and a segment, and pins them again once they are
+    /// alone. Linux sends from the addresses of either one on both interfaces.
+    fn update_pinning(&mut self) {
+        let mut interfaces = BTreeMap::<_, usize>::new();
+        for Local { port, .. } in self.local.values() {
+            *interfaces
+                .entry((&port.segment, &port.sandbox))
+                .or_default() += 1;
+        }
+
+        let mut changed = Vec::new();
+        for (name, local) in &self.local {
+            let is_alone = interfaces[&(&local.port.segment, &local.port.sandbox)] == 1;
+            let is_pinned = is_alone && address_ranges(&local.port, &local.workload).is_empty();
+            if is_pinned != local.member.is_pinned {
+                let member = Member {
+                    is_pinned,
+                    ..Member::clone(&local.member)
+                };
+                changed.push((name.clone(), Arc::new(member)));
+            }
+        }
+
+        for (name, member) in changed {
+            if let Some(local) = self.local.get_mut(&name) {
+                local.member = Arc::clone(&member);
+                let id = (self.me, local.endpoint.short().into());
+                self.set_member(id, Some(member));
+            }
+        }
+    }
+
+    /// Updates this host's interest in each segment, and compiles the rules of the local ports.
+    fn update_ports(&mut self, now: Instant) {
+        let is_monitored = self.monitored_until.is_some();
+        let mut by_segment = BTreeMap::<_, Vec<_>>::new();
+        for local in self.local.values() {
+            by_segment
+                .entry(&local.port.segment)
+                .or_default()
+                .push(local);
+        }
+
+        let mut ports = BTreeMap::new();
+        for port in &self.blocked {
+            ports.insert(port.clone(), None);
+        }
+        for (id, segment) in &mut self.segments {
+            let locals = by_segment.remove(id).unwrap_or_default();
+            let is_enforcing = locals.iter().any(|local| local.member.guard.is_some());
+            segment.update_interest(is_enforcing, is_monitored && !locals.is_empty(), now);
+            segment.select(&locals, &mut self.last_selector, &mut self.elements);
+
+            if segment.compiler.is_loaded() || is_monitored {
+                for (port, rules) in segment.port_rules(&locals, is_monitored) {
+                    ports.insert(port, Some(rules));
+                }
+            }
+        }
+
+        if *self.ports != ports {
+            debug!(
+                ports = ports.len(),
+                "the rules of the local ports have changed"
+            );
+            self.ports = Arc::new(ports);
+            self.are_ports_changed = true;
+        }
+    }
+
+    /// Derives this host's records, and returns those that have changed or are withdrawn.
+    fn update_records(&mut self) -> Vec<(Key, Option<Bytes>)> {
+        let mut records = BTreeMap::from([(Support::key(), encode(&self.support))]);
+        for (id, segment) in &self.segments {
+            if let Some(interest) = segment.own_interest {
+                records.insert(Interest::key(id), encode(&interest));
+            }
+        }
+        for local in self.local.values() {
+            let segment = self.segments.get(&local.port.segment);
+            if segment.is_some_and(Segment::has_interest) {
+                let key = Key::new(Kind::MEMBER, local.endpoint.short().to_owned());
+                records.insert(key, encode(&local.member));
+            }
+        }
+
+        let mut changes = Vec::new();
+        for key in self.published.keys() {
+            if !records.contains_key(key) {
+                changes.push((key.clone(), None));
+            }
+        }
+        for (key, value) in &records {
+            if self.published.get(key) != Some(value) {
+                changes.push((key.clone(), Some(value.clone())));
+            }
+        }
+
+        self.published = records;
+        changes
     }
 
     fn handle_record(
@@ -360,10 +414,8 @@ impl PolicyState {
             Kind::MEMBER => {
                 let member = value.and_then(decode).map(Arc::new);
                 let is_removed = member.is_none();
-                if let Some(old) = self
-                    .set_member((owner, id.into()), member)
-                    .filter(|_| is_removed)
-                {
+                let old = self.set_member((owner, id.into()), member);
+                if is_removed && let Some(old) = old {
                     self.depart(old, None, now);
                 }
             }
@@ -391,13 +443,15 @@ impl PolicyState {
         if let Some(old) = &old {
             let segment = Self::segment(&mut self.segments, &old.segment);
             segment.compiler.remove(&id, old, &mut self.elements);
-            self.is_dirty |= segment.compiler.is_empty();
+            self.is_dirty |= segment.compiler.is_empty() || segment.compiler.is_selection_stale();
         }
+
         if let Some(member) = member {
             let segment = Self::segment(&mut self.segments, &member.segment);
             segment
                 .compiler
                 .insert(id.clone(), Arc::clone(&member), &mut self.elements);
+            self.is_dirty |= segment.compiler.is_selection_stale();
             self.members.insert(id, member);
         }
         old
@@ -447,15 +501,66 @@ impl Segment {
         self.own_interest.is_some() || !self.interests.is_empty()
     }
 
+    /// Raises this host's interest at once, and lowers it after [`INTEREST_LINGER`].
     fn update_interest(&mut self, is_enforcing: bool, is_monitored: bool, now: Instant) {
-        // `None` is less than `Some`, and `false` is less than `true`.
         let needed = (is_enforcing || is_monitored).then_some(Interest { is_enforcing });
-        self.lingers_until = (needed < self.own_interest)
-            .then(|| self.lingers_until.unwrap_or(now + INTEREST_LINGER))
-            .filter(|until| *until > now);
-        if self.lingers_until.is_none() {
-            self.own_interest = needed;
+
+        // `None` is less than `Some`, and `false` is less than `true`.
+        if needed < self.own_interest {
+            let until = *self.lingers_until.get_or_insert(now + INTEREST_LINGER);
+            if until > now {
+                return;
+            }
         }
+
+        self.lingers_until = None;
+        self.own_interest = needed;
+    }
+
+    /// Loads the set elements that the rules of the local endpoints need, if they need any.
+    fn select(
+        &mut self,
+        locals: &[&Local],
+        last_id: &mut SelectorId,
+        changes: &mut ElementChanges,
+    ) {
+        let mut wanted = None;
+        if self.has_policy() && !locals.is_empty() {
+            let mut selectors = BTreeSet::new();
+            for local in locals {
+                selectors.extend(self.compiler.selectors_of(&local.member));
+            }
+            wanted = Some(selectors);
+        }
+        self.compiler.select(wanted, last_id, changes);
+    }
+
+    /// Returns the rules of the local endpoints, with the names of their ports.
+    fn port_rules(&self, locals: &[&Local], is_monitored: bool) -> Vec<(String, PortRules)> {
+        let mut addresses = BTreeMap::<&Path, Vec<IpAddr>>::new();
+        for local in locals {
+            let of_container = addresses.entry(&local.port.sandbox).or_default();
+            of_container.extend(local.member.all_addresses());
+        }
+
+        let mut ports = Vec::new();
+        for local in locals {
+            let port = &local.port;
+            let filter = self.compiler.filter(&local.member);
+            let rules = PortRules {
+                tag: port.segment.tag(),
+                mac: port.mac,
+                addresses: addresses[port.sandbox.as_path()].clone(),
+                subnets: port.subnets.clone(),
+                ranges: address_ranges(port, &local.workload),
+                is_host: port.is_host(),
+                checks_source: self.compiler.is_loaded(),
+                counts_flows: is_monitored || filter.is_some(),
+                filter,
+            };
+            ports.push((port_name(&local.endpoint), rules));
+        }
+        ports
     }
 }
 

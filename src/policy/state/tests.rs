@@ -27,9 +27,12 @@ impl TestHost {
         option: Option<&str>,
         workload: Workload,
     ) {
-        self.ports.insert(endpoint(number), port(number, option));
-        self.state
-            .handle_admit(&endpoint(number), &port(number, option), workload);
+        self.admit_port(number, port(number, option), workload);
+    }
+
+    pub(in crate::policy) fn admit_port(&mut self, number: u8, port: Port, workload: Workload) {
+        self.state.handle_admit(&endpoint(number), &port, workload);
+        self.ports.insert(endpoint(number), port);
     }
 
     pub(in crate::policy) fn remove(&mut self, number: u8) {
@@ -143,6 +146,21 @@ fn a_container_may_send_from_the_addresses_of_all_its_endpoints() {
         .flatten()
         .map(|rules| rules.addresses.len());
     assert_eq!(Vec::from_iter(counts), [6, 6, 3]);
+
+    // The other hosts must not expect a particular MAC address with them.
+    let is_pinned = |server: &TestHost, number| {
+        let id = (PeerId::from_bytes([2; 16]), format!("e{number}").into());
+        server.state.members[&id].is_pinned
+    };
+    assert_eq!(
+        [2, 3, 4].map(|number| is_pinned(&server, number)),
+        [false, false, true]
+    );
+
+    // `client.ports` lacks the second endpoint.
+    client.remove(4);
+    exchange(&mut server, &mut client);
+    assert!(is_pinned(&server, 2));
 }
 
 #[test]

@@ -158,7 +158,9 @@ impl PolicyState {
 
     /// Names the parties of a counter. Returns `None` if its port is unknown.
     pub(in crate::policy) fn attribute(&self, subject: &Subject) -> Option<Attribution> {
-        let (Subject::Flow { port, .. } | Subject::Total { port, .. }) = subject;
+        let (Subject::Flow { port, .. }
+        | Subject::Total { port, .. }
+        | Subject::Spoofed { port, .. }) = subject;
         let departed = self
             .departed
             .iter()
@@ -179,6 +181,7 @@ impl PolicyState {
             Subject::Total { reason, .. } => {
                 return Some(Attribution::Violation(violation_owner(own), reason));
             }
+            Subject::Spoofed { .. } => return Some(Attribution::None),
         };
         let peer = self.find_peer(&own.segment, mac, address);
         let own_address = own
@@ -410,7 +413,7 @@ impl PolicyState {
 }
 
 impl Local {
-    fn name(&self) -> String {
+    pub(super) fn name(&self) -> String {
         let identity = self.member.identity.as_ref();
         identity
             .map_or(self.endpoint.short(), |identity| &identity.name)

@@ -179,7 +179,7 @@ fn policy(metrics: &mut Snapshot, report: &Report) {
     });
     metrics.counters(
         "weave_policy_violations_total",
-        "Packets that network policy denied, would have denied in audit mode, or dropped as spoofed",
+        "Packets that violated network policy or reached one of its limits",
         samples,
     );
 }

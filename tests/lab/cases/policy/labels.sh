@@ -61,12 +61,21 @@ first_datagram_arrives() {
 }
 wait_for 5 first_datagram_arrives
 
-# An address of no endpoint matches only subnets, and that of another endpoint cannot be used.
-for address in 10.40.9.1 10.40.0.3; do inside 2 other ip address add $address/32 dev eth0; done
-assert_allowed 2 other tcp 10.40.0.10 81 1 10.40.9.1
-assert_denied 2 other tcp 10.40.0.10 80 1 10.40.9.1
-assert_denied 2 other tcp 10.40.0.10 80 1 10.40.0.3
+# A free address needs a label and then matches only subnets. That of an endpoint cannot be used.
+ADDRESSES=works.weave.addresses
+assert_refused "invalid label $ADDRESSES" run 2 bad web --label $ADDRESSES=yes
+run 2 router web $(at 6) --label $ADDRESSES=10.40.0.0/20
+for name in other router; do
+  for address in 10.40.9.1 10.40.0.3; do inside 2 $name ip address add $address/32 dev eth0; done
+done
+assert_denied 2 other tcp 10.40.0.10 81 1 10.40.9.1
+wait_for 5 has_warning 2 'that other sent from addresses that are not its own (10.40.9.1'
+assert_contains "$(weave 2 flows --denied 2>&1)" "in its label $ADDRESSES"
+assert_allowed 2 router tcp 10.40.0.10 81 1 10.40.9.1
+assert_denied 2 router tcp 10.40.0.10 80 1 10.40.9.1
+assert_denied 2 router tcp 10.40.0.10 80 1 10.40.0.3
 wait_for 5 has_violations 2 spoofed
+d 2 rm -f router >/dev/null
 inside 2 other ip address del 10.40.0.3/32 dev eth0
 
 assert_exit 0 '`shop/api:80` in the label matches' weave 2 trace api db:80

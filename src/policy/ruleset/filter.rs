@@ -1,0 +1,262 @@
+//! Decides on the frames for a container.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+
+use ipnet::IpNet;
+
+use super::chains::Chains;
+use super::packet::{
+    Direction, IPV6, Ip, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, TCP, VERSIONS, View,
+    to_group,
+};
+use super::peers::Peers;
+use super::replies::Replies;
+use super::{count, fragments};
+use crate::linux::nftables::{Field, Rule, Verdict, octets};
+use crate::policy::compiler::{Filter, PortRules};
+use crate::policy::counters::{FlowSet, Reason};
+
+/// The multicast addresses (RFC 5771 and RFC 4291).
+const MULTICAST: [IpNet; 2] = [
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 4),
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0)), 8),
+];
+
+/// The filter of one protected port, for one IP version.
+struct IpFilter<'a> {
+    name: &'a str,
+    port: &'a PortRules,
+    filter: &'a Filter,
+    ip: &'static Ip,
+    peers: Peers,
+    replies: Replies<'a>,
+    /// The chains that count the packet and apply the verdict.
+    allowed: &'a str,
+    denied: &'a str,
+}
+
+/// Adds the chains that decide on the frames for a port, and returns the rules that enter them.
+pub(super) fn add_chains(chains: &mut Chains, name: &str, port: &PortRules) -> Vec<Rule> {
+    let Some(filter) = &port.filter else {
+        return allow(port);
+    };
+    let allowed = chains.add(format!("allowed-{name}"), allow(port));
+    let denied = chains.add(format!("denied-{name}"), deny(port, filter));
+
+    let mut rules = Vec::new();
+    for ip in VERSIONS.into_iter().filter(|ip| ip.is_used_by(port)) {
+        let ip_filter = IpFilter {
+            name,
+            port,
+            filter,
+            ip,
+            peers: Peers { tag: port.tag, ip },
+            replies: Replies::new(name, port, ip),
+            allowed: &allowed,
+            denied: &denied,
+        };
+        let decide = ip_filter.add_chains(chains);
+
+        rules.push(fragments::check(ip, Direction::Received));
+        for destination in ip_filter.destinations() {
+            rules.push(destination.goto(&decide));
+        }
+    }
+
+    // The sender's host has validated the addresses in it.
+    rules.push(Rule::new().ether_type(libc::ETH_P_ARP).accept());
+    rules.push(Rule::new().goto(&denied));
+    rules
+}
+
+impl IpFilter<'_> {
+    /// Matches the packets that are addressed to the container.
+    ///
+    /// Containers inherit `ip_forward` from the host, and Linux accepts the addresses of all its
+    /// interfaces on each. A grant must not reach those.
+    fn destinations(&self) -> Vec<Rule> {
+        let ip = self.ip;
+        let destination = ip.destination();
+        let mut rules = Vec::new();
+
+        for address in self.port.addresses.iter().filter(|own| ip.has(**own)) {
+            rules.push(ip.rule().equals(&destination, octets(*address)));
+        }
+        for range in self.port.ranges.iter().filter(|own| ip.has(own.addr())) {
+            rules.push(ip.rule().in_subnet(&destination, *range));
+        }
+
+        // Linux never forwards a frame that was sent to a group.
+        let mut groups = Vec::from(MULTICAST);
+        groups.push(IpAddr::from(Ipv4Addr::BROADCAST).into());
+        for subnet in self.port.subnets.iter().filter(|own| own.addr().is_ipv4()) {
+            groups.push(subnet.broadcast().into());
+        }
+        for group in groups.into_iter().filter(|group| ip.has(group.addr())) {
+            rules.push(ip.rule().and(&to_group()).in_subnet(&destination, group));
+        }
+        rules
+    }
+
+    /// Adds the chains for packets that are addressed to the container, and returns the first.
+    fn add_chains(&self, chains: &mut Chains) -> String {
+        let ip = self.ip;
+        let received = ip.view(Direction::Received);
+        let chain = |purpose| ip.port_name(purpose, self.name);
+
+        let mut rules = self.replies.record_client();
+        rules.push(Rule::new().goto(self.allowed));
+        let granted = chains.add(chain("granted"), rules);
+
+        let rules = vec![
+            self.replies.record_first_fragment(),
+            Rule::new().goto(self.allowed),
+        ];
+        let reply = chains.add(chain("reply"), rules);
+
+        let rules = self.replies.datagram_replies();
+        let rules = rules.into_iter().map(|rule| rule.goto(&reply));
+        let datagram_replies = chains.add(chain("datagram-replies"), rules.collect());
+        let later_fragments = chains.add(chain("later-fragments"), self.later_fragments());
+        let remainder = chains.add(chain("remainder"), self.remainder(&chain("errors")));
+        chains.add(chain("errors"), self.errors());
+
+        // From here on, the packet has a transport header.
+        let mut rules = vec![ip.later_fragment().goto(&later_fragments)];
+        rules.extend(self.replies.record_close());
+
+        // A datagram can be both a reply and granted. As a reply, it must not make its sender a
+        // client, because the container's next request would then not be recorded.
+        let not_tcp = Rule::new().differs(&Field::PROTOCOL, [TCP]);
+        rules.push(not_tcp.jump(&datagram_replies));
+        for rule in self.grants(&received) {
+            rules.push(rule.goto(&granted));
+        }
+        for rule in self.replies.tcp_replies() {
+            rules.push(rule.goto(&reply));
+        }
+
+        rules.push(Rule::new().goto(&remainder));
+        chains.add(chain("decide"), rules)
+    }
+
+    /// Returns the rules for packets that are neither granted nor replies.
+    fn remainder(&self, errors: &str) -> Vec<Rule> {
+        let ip = self.ip;
+        let mut rules = Vec::new();
+
+        for client in self.listed_sources(&ip.view(Direction::Received)) {
+            let ping = ip.icmp_type(ip.echo_request);
+            rules.push(ping.and(&client).goto(self.allowed));
+        }
+        for types in ip.errors {
+            rules.push(ip.icmp(types).jump(errors));
+        }
+
+        // Without a fragment header, so that it cannot occupy the reassembly queue.
+        if ip.version == IPV6.version {
+            let discovery = ip.icmp(&(NEIGHBOUR_SOLICITATION..=NEIGHBOUR_ADVERTISEMENT));
+            rules.push(discovery.equals(&ip.next_header(), [ip.icmp]).accept());
+        }
+
+        if self.filter.is_audited {
+            // The container will reply, which must not turn the flow into an allowed one.
+            rules.extend(self.replies.record_client());
+        } else {
+            rules.extend(self.replies.count_late());
+        }
+        rules.push(Rule::new().goto(self.denied));
+        rules
+    }
+
+    /// Returns the rules for later fragments. They have no ports, so they pass if their sender may
+    /// send any first fragment. Others could fill the container's reassembly queue.
+    fn later_fragments(&self) -> Vec<Rule> {
+        let senders = self.possible_senders(&self.ip.view(Direction::Received));
+        let mut rules: Vec<_> = senders.into_iter().map(Rule::accept).collect();
+        rules.push(Rule::new().goto(self.denied));
+        rules
+    }
+
+    /// Returns the rules that accept an ICMP error if the packet that it quotes belongs to a grant
+    /// or a request, and the error comes from where that packet was sent.
+    fn errors(&self) -> Vec<Rule> {
+        let ip = self.ip;
+        let quoted = ip.quoted();
+        let mut rules = self.grants(&quoted);
+        rules.extend(self.replies.errors());
+
+        // The reply to a ping has no port, and a quoted fragment header hides it.
+        let mut portless = vec![ip.icmp];
+        if ip.version == IPV6.version {
+            portless.push(libc::IPPROTO_FRAGMENT as u8);
+        }
+        for protocol in portless {
+            for sender in self.possible_senders(&quoted) {
+                rules.push(
+                    Rule::new()
+                        .equals(&quoted.protocol, [protocol])
+                        .and(&sender),
+                );
+            }
+        }
+        rules.into_iter().map(Rule::accept).collect()
+    }
+
+    fn grants(&self, view: &View) -> Vec<Rule> {
+        let grants = self.filter.grants.iter();
+        grants
+            .filter_map(|grant| self.peers.is_granted(view, *grant))
+            .collect()
+    }
+
+    /// Matches the clients of all grants, whatever the port.
+    fn listed_sources(&self, view: &View) -> Vec<Rule> {
+        let grants = self.filter.grants.iter();
+        let sources: BTreeSet<_> = grants.map(|grant| grant.clients).collect();
+        sources
+            .into_iter()
+            .filter_map(|clients| self.peers.is_one_of(view, clients))
+            .collect()
+    }
+
+    /// Matches the peers that have a grant, or from which fragmented replies are expected.
+    fn possible_senders(&self, view: &View) -> Vec<Rule> {
+        let mut rules = self.listed_sources(view);
+        rules.extend(self.replies.is_reassembling(view));
+        rules
+    }
+}
+
+fn allow(port: &PortRules) -> Vec<Rule> {
+    let mut rules = Vec::new();
+    if port.counts_flows {
+        // Frames for a removed container are flooded to all ports, and are not flows of theirs.
+        let count = count::allowed_chain(Direction::Received);
+        rules.push(to_container(port).jump(&count));
+        rules.push(to_group().jump(&count));
+    }
+    rules.push(Rule::new().accept());
+    rules
+}
+
+fn deny(port: &PortRules, filter: &Filter) -> Vec<Rule> {
+    let (set, reason, verdict) = if filter.is_audited {
+        (FlowSet::Audited, Reason::Audited, Verdict::Accept)
+    } else {
+        (FlowSet::Denied, Reason::Denied, Verdict::Drop)
+    };
+
+    vec![
+        // Discovery protocols multicast all the time, which would keep an alert firing.
+        to_container(port).and(&count::total(Direction::Received, reason)),
+        to_container(port).jump(set.chain()),
+        to_group().jump(set.chain()),
+        Rule::new().then(verdict),
+    ]
+}
+
+fn to_container(port: &PortRules) -> Rule {
+    Rule::new().equals(&Field::DESTINATION_MAC, port.mac.octets())
+}

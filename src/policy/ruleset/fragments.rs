@@ -1,0 +1,138 @@
+//! Drops fragments in which the rules and the receiver could see different transport headers.
+//!
+//! The receiver reassembles a packet before it reads the header, whereas the rules see only the
+//! first fragment. The whole header must therefore be in that one (RFC 1858 and RFC 7112). The
+//! length in the IP header decides this, because the rules can also read the frame's padding.
+
+use super::chains::Chains;
+use super::count;
+use super::packet::{Direction, IPV4, IPV6, Ip, TCP, UDP, VERSIONS};
+use crate::linux::nftables::{Field, KeyType, Rule, Verdict};
+use crate::policy::counters::Reason;
+
+/// The bytes of the transport layer that a first fragment must contain. Fragments are multiples of
+/// 8 bytes long, so the 20 bytes of a TCP header take 24.
+const UDP_LEN: u16 = 8;
+const TCP_LEN: u16 = 24;
+/// For all other protocols. It covers an ICMPv6 error with the quoted addresses and ports.
+const OTHER_LEN: u16 = 56;
+
+/// Lengths of the IPv4 header without options and with the most (RFC 791).
+const IPV4_MIN_HEADER_LEN: u16 = 20;
+const IPV4_MAX_HEADER_LEN: u16 = 60;
+/// The first byte of an IPv4 header without options.
+const IPV4_WITHOUT_OPTIONS: u8 = 0x45;
+
+/// Length of the IPv6 fragment header (RFC 8200, section 4.5).
+const IPV6_FRAGMENT_HEADER_LEN: u16 = 8;
+/// The extension headers that both the rules and the receiver skip.
+const IPV6_EXTENSIONS: [i32; 4] = [
+    libc::IPPROTO_HOPOPTS,
+    libc::IPPROTO_ROUTING,
+    libc::IPPROTO_FRAGMENT,
+    libc::IPPROTO_DSTOPTS,
+];
+
+/// Returns the rule that drops a malformed fragment, and lets all other packets continue.
+pub(super) fn check(ip: &Ip, direction: Direction) -> Rule {
+    ip.fragment().jump(&chain(ip, direction))
+}
+
+pub(super) fn add_chains(chains: &mut Chains) {
+    for direction in Direction::BOTH {
+        let malformed = chains.add(
+            format!("malformed-{}", direction.name()),
+            vec![
+                count::total(direction, Reason::Malformed),
+                Rule::new().then(Verdict::Drop),
+            ],
+        );
+
+        for ip in VERSIONS {
+            let mut rules = Vec::new();
+            for rule in forbidden(ip) {
+                rules.push(rule.goto(&malformed));
+            }
+            for rule in well_formed(ip) {
+                rules.push(rule.then(Verdict::Return));
+            }
+            rules.push(Rule::new().goto(&malformed));
+            chains.add(chain(ip, direction), rules);
+        }
+    }
+}
+
+fn chain(ip: &Ip, direction: Direction) -> String {
+    ip.port_name("fragment", direction.name())
+}
+
+/// Matches the fragments that are malformed whatever their length.
+fn forbidden(ip: &Ip) -> Vec<Rule> {
+    let mut rules = Vec::new();
+
+    // An offset of 8 bytes would overlap the flags of a TCP header (RFC 1858, section 3.2). The
+    // field's unit is the lowest bit of the mask.
+    let mask = ip.fragment_offset_mask();
+    let one_unit = 1_u16 << u16::from_be_bytes(mask).trailing_zeros();
+    let tcp = ip.rule().protocol(TCP);
+    rules.push(tcp.bits_equal(&ip.fragment_field(), &mask, &one_unit.to_be_bytes()));
+
+    // Other extension headers would put the transport header at an unknown offset.
+    if ip.version == IPV6.version {
+        let fragment_header = [libc::IPPROTO_FRAGMENT as u8];
+        rules.push(ip.rule().differs(&ip.next_header(), fragment_header));
+
+        let after_fragment_header = Field::network(40, KeyType::Protocol);
+        for extension in IPV6_EXTENSIONS {
+            rules.push(ip.rule().equals(&after_fragment_header, [extension as u8]));
+        }
+    }
+    rules
+}
+
+/// Matches the later fragments, and the first ones that are long enough.
+fn well_formed(ip: &Ip) -> Vec<Rule> {
+    let mut rules = vec![ip.later_fragment()];
+    let minimums = [
+        (Rule::new().protocol(UDP), UDP_LEN),
+        (Rule::new().protocol(TCP), TCP_LEN),
+        (Rule::new(), OTHER_LEN),
+    ];
+
+    if ip.version == IPV4.version {
+        let total_length = Field::network(2, KeyType::Integer(2));
+        let first_byte = Field::network(0, KeyType::Integer(1));
+        for (protocol, minimum) in minimums {
+            let plain = ip.rule().equals(&first_byte, [IPV4_WITHOUT_OPTIONS]);
+            let minimum = IPV4_MIN_HEADER_LEN + minimum;
+            rules.push(
+                plain
+                    .and(&protocol)
+                    .at_least(&total_length, minimum.to_be_bytes()),
+            );
+        }
+        let with_options = IPV4_MAX_HEADER_LEN + OTHER_LEN;
+        rules.push(
+            ip.rule()
+                .at_least(&total_length, with_options.to_be_bytes()),
+        );
+        return rules;
+    }
+
+    // An atomic fragment (RFC 6946) has neither an offset nor the M flag, and is a whole packet.
+    rules.push(
+        ip.rule()
+            .bits_equal(&ip.fragment_field(), &[0xff, 0xf9], &[0, 0]),
+    );
+
+    let payload_length = Field::network(4, KeyType::Integer(2));
+    for (protocol, minimum) in minimums {
+        let minimum = IPV6_FRAGMENT_HEADER_LEN + minimum;
+        rules.push(
+            ip.rule()
+                .and(&protocol)
+                .at_least(&payload_length, minimum.to_be_bytes()),
+        );
+    }
+    rules
+}

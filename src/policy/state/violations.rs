@@ -1,0 +1,108 @@
+//! Warnings about packets that were dropped for a reason that no rule of the user shows.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+use humantime::format_duration;
+
+use super::{Local, PolicyState};
+use crate::common::warnings::Warning;
+use crate::policy::counters::{Reason, Subject};
+use crate::policy::member::link_local;
+use crate::policy::ruleset::{DATAGRAM_TIMEOUT, MAX_REQUESTS, TCP_TIMEOUT};
+use crate::policy::workload::ADDRESSES;
+
+/// Maximum number of addresses that a warning lists.
+const MAX_LISTED: usize = 4;
+
+impl PolicyState {
+    /// Returns the warnings for the counters that have grown recently.
+    pub(in crate::policy) fn violation_warnings(&self, recent: &[Subject]) -> Vec<Warning> {
+        let mut warnings = Vec::new();
+        for subject in recent {
+            let Subject::Total { port, reason } = subject else {
+                continue;
+            };
+            let Some(local) = self.local.get(port) else {
+                continue;
+            };
+
+            match reason {
+                Reason::Spoofed => warnings.push(spoofed(local, port, recent)),
+                Reason::Unrecorded => warnings.push(unrecorded(local)),
+                Reason::Late => warnings.push(late(local)),
+                Reason::Denied | Reason::Audited | Reason::Malformed => {}
+            }
+        }
+        warnings
+    }
+}
+
+fn spoofed(local: &Local, port: &str, recent: &[Subject]) -> Warning {
+    // The source address is the container's own if another part of the frame was spoofed.
+    let is_own = |address: &IpAddr| {
+        address.is_unspecified()
+            || local.port.addresses.contains(address)
+            || *address == link_local(local.port.mac)
+    };
+    let mut addresses = BTreeSet::new();
+    for subject in recent {
+        if let Subject::Spoofed { port: its, address } = subject
+            && its == port
+            && !is_own(address)
+        {
+            addresses.insert(address);
+        }
+    }
+
+    let listed = addresses.iter().take(MAX_LISTED);
+    let listed: Vec<_> = listed.map(|address| address.to_string()).collect();
+    let examples = match addresses.len() {
+        0 => String::new(),
+        1..=MAX_LISTED => format!(" ({})", listed.join(", ")),
+        _ => format!(" ({} and others)", listed.join(", ")),
+    };
+
+    if local.port.is_host() {
+        return Warning::new(
+            format!(
+                "network policy has dropped packets that this host forwarded from addresses of the network itself{examples}"
+            ),
+            "find their sender, or add the address with `weave expose`",
+        );
+    }
+    Warning::new(
+        format!(
+            "network policy has dropped packets that {} sent from addresses that are not its own{examples}",
+            local.name()
+        ),
+        format!(
+            "if it is a router or has a virtual IP, list the addresses in its label {ADDRESSES}"
+        ),
+    )
+}
+
+fn unrecorded(local: &Local) -> Warning {
+    Warning::new(
+        format!(
+            "{} has more than {MAX_REQUESTS} recent requests, so network policy drops the replies to further ones",
+            local.name()
+        ),
+        "make it reuse its sockets, or allow the servers that it uses in its label",
+    )
+}
+
+fn late(local: &Local) -> Warning {
+    Warning::new(
+        format!(
+            "network policy has dropped what look like late replies to {}",
+            local.name()
+        ),
+        format!(
+            "replies pass for {} after the last datagram and {} after the last TCP segment; enable \
+             keepalives, or allow the sender, which `weave flows --denied` shows",
+            format_duration(DATAGRAM_TIMEOUT),
+            format_duration(TCP_TIMEOUT),
+        ),
+    )
+}
