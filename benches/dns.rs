@@ -58,7 +58,7 @@ fn main() -> ExitCode {
     // Register in batches, so that temporary allocations do not distort the measurement.
     for first in (0..CONTAINERS).step_by(BATCH_SIZE) {
         let batch = first..CONTAINERS.min(first + BATCH_SIZE as u32);
-        one.dns.containers(batch.map(container).collect());
+        one.dns.update_containers(batch.map(container).collect());
     }
     wait_for("publication", || known(&one, "alias-49999"));
     let kilobytes = resident_kilobytes() - before;
@@ -115,7 +115,7 @@ fn one_change(peer: &Peer) -> Duration {
         let (id, container) = container(number);
         for container in [None, container] {
             let begin = Instant::now();
-            peer.dns.containers([(id.clone(), container)].into());
+            peer.dns.update_containers([(id.clone(), container)].into());
             times.push(begin.elapsed());
         }
     }

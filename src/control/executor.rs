@@ -191,7 +191,7 @@ impl Executor {
             name: Some(name), ..
         } = &mut command
         {
-            *name = self.dns()?.within(name).map_err(dns_error)?;
+            *name = self.dns()?.qualify(name).map_err(dns_error)?;
         }
         let addresses = self.attachments.command(command).await;
         addresses.map(to_strings).map_err(attach_error)

@@ -3,7 +3,6 @@
 //! The host can resolve all names, and a container can resolve the names on its own segments. Other
 //! clients get no response.
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -47,26 +46,39 @@ impl Acl {
     /// Adds a running container.
     pub(super) fn insert(&mut self, container: &Arc<LocalContainer>) {
         for address in &container.source_addresses {
-            let there = self.containers.entry(*address).or_default();
-            there.push(Arc::clone(container));
+            let containers = self.containers.entry(*address).or_default();
+            containers.push(Arc::clone(container));
         }
     }
 
     /// Removes a container. `container` must be the same `Arc` that was inserted.
     pub(super) fn remove(&mut self, container: &Arc<LocalContainer>) {
         for address in &container.source_addresses {
-            if let Entry::Occupied(mut there) = self.containers.entry(*address) {
-                there.get_mut().retain(|c| !Arc::ptr_eq(c, container));
-                if there.get().is_empty() {
-                    there.remove();
-                }
+            let Some(containers) = self.containers.get_mut(address) else {
+                continue;
+            };
+            containers.retain(|other| !Arc::ptr_eq(other, container));
+            if containers.is_empty() {
+                self.containers.remove(address);
             }
         }
     }
 
+    /// Returns the source addresses of the containers that are on one of our networks.
+    pub(super) fn attached_addresses(&self) -> BTreeSet<IpAddr> {
+        let is_attached = |container: &Arc<LocalContainer>| !container.segments.is_empty();
+        self.containers
+            .iter()
+            .filter(|(_, containers)| containers.iter().any(is_attached))
+            .map(|(address, _)| *address)
+            .collect()
+    }
+
     /// Classifies the source address of a query.
     pub(super) fn origin(&self, source: IpAddr) -> Origin<'_> {
+        // An IPv6 socket reports IPv4 clients with mapped addresses.
         let source = source.to_canonical();
+
         if source.is_loopback() || self.own.contains(&source) {
             return Origin::Known(Client::Host);
         }

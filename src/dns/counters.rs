@@ -1,5 +1,6 @@
 //! Query counters and the response time histogram.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 use parking_lot::Mutex;
@@ -37,15 +38,16 @@ pub(super) struct Counters(Mutex<DnsCounters>);
 impl Default for Counters {
     fn default() -> Self {
         // Report every series from the start, even while it is zero.
-        let none = OUTCOMES.map(|outcome| (outcome.to_owned(), 0));
+        let zeros = BTreeMap::from(OUTCOMES.map(|outcome| (outcome.to_owned(), 0)));
+        let by_type = QUERY_KINDS.map(|kind| (kind.to_owned(), zeros.clone()));
+        let answer_times = AnswerTimes {
+            buckets: BUCKET_BOUNDS.map(|bound| (bound, 0)).into(),
+            ..AnswerTimes::default()
+        };
+
         Self(Mutex::new(DnsCounters {
-            by_type: QUERY_KINDS
-                .map(|kind| (kind.to_owned(), none.clone().into()))
-                .into(),
-            answer_times: AnswerTimes {
-                buckets: BUCKET_BOUNDS.map(|bound| (bound, 0)).into(),
-                ..AnswerTimes::default()
-            },
+            by_type: by_type.into(),
+            answer_times,
             ..DnsCounters::default()
         }))
     }
@@ -55,23 +57,20 @@ impl Counters {
     /// Records a batch of queries.
     pub(super) fn add(&self, queries: &[Sample]) {
         let mut counters = self.0.lock();
-        for (kind, outcome, took) in queries {
-            let of_type = counters.by_type.get_mut(QUERY_KINDS[*kind as usize]);
-            let count = of_type.and_then(|all| all.get_mut(OUTCOMES[*outcome as usize]));
-            count.into_iter().for_each(|count| *count += 1);
-            let Some(took) = *took else { continue };
-            let times = &mut counters.answer_times;
-            let within = times.buckets.iter_mut();
-            within
-                .filter(|(bound, _)| took <= *bound)
-                .for_each(|(_, count)| *count += 1);
-            times.count += 1;
-            times.sum += took;
+        for &(kind, outcome, elapsed) in queries {
+            if let Some(by_outcome) = counters.by_type.get_mut(QUERY_KINDS[kind as usize])
+                && let Some(count) = by_outcome.get_mut(OUTCOMES[outcome as usize])
+            {
+                *count += 1;
+            }
+            if let Some(elapsed) = elapsed {
+                counters.answer_times.record(elapsed);
+            }
         }
     }
 
     /// Records a query that could not be forwarded, and the reason.
-    pub(super) fn failed(&self, kind: QueryKind, reason: String) {
+    pub(super) fn add_failure(&self, kind: QueryKind, reason: String) {
         self.add(&[(kind, Outcome::Failed, None)]);
         self.0.lock().last_failure = Some(reason);
     }
@@ -96,7 +95,7 @@ mod tests {
             (QueryKind::Ptr, Outcome::Unknown, took(5)),
             (QueryKind::Other, Outcome::Forwarded, None),
         ]);
-        counters.failed(QueryKind::Aaaa, "why".to_owned());
+        counters.add_failure(QueryKind::Aaaa, "why".to_owned());
         let read = counters.read();
         assert_eq!(read.by_type["A"]["found"], 2);
         assert_eq!(read.by_type["PTR"]["unknown"], 1);

@@ -16,18 +16,22 @@ pub(super) const STUB_UPSTREAMS: [&str; 2] = [
 
 /// Returns the usable servers of the first `resolv.conf` in `files` that has any, excluding `own`.
 pub(super) fn servers(files: impl IntoIterator<Item = String>, own: Option<IpAddr>) -> Vec<IpAddr> {
-    let usable = |file: String| {
+    for file in files {
         let mut servers: Vec<_> = resolver::name_servers(&file)
             .map(|server| server.ip())
             .filter(|server| is_reachable_from_containers(*server) && Some(*server) != own)
             .collect();
+        if servers.is_empty() {
+            continue;
+        }
+
         // Most containers have no IPv6 route.
         servers.sort_by_key(IpAddr::is_ipv6);
         // weaveDNS takes the first slot.
         servers.truncate(MAX_SERVERS - 1);
-        (!servers.is_empty()).then_some(servers)
-    };
-    files.into_iter().find_map(usable).unwrap_or_default()
+        return servers;
+    }
+    Vec::new()
 }
 
 fn is_reachable_from_containers(server: IpAddr) -> bool {

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use hickory_proto::op::Message;
 
-use super::answer::{Scratch, Verdict, Zone, error_reply};
+use super::answer::{Decision, Scratch, Zone, error_reply};
 use super::local::LocalContainer;
 use super::record::{Binding, Registration};
 use super::table::Table;
@@ -22,17 +22,17 @@ pub fn message(bytes: &[u8]) {
     for source in [HOST, CONTAINER, [192, 0, 2, 1]] {
         for transport in [Transport::Udp, Transport::Tcp] {
             let mut scratch = Scratch::new([1; 32]);
-            let verdict = zone.answer(bytes, source.into(), transport, &mut scratch);
-            match verdict {
-                Verdict::Reply(..) => {
+            let decision = zone.answer(bytes, source.into(), transport, &mut scratch);
+            match decision {
+                Decision::Reply(..) => {
                     assert_eq!(scratch.out[..2], bytes[..2]);
                     assert!(Message::from_vec(&scratch.out).is_ok());
                 }
-                Verdict::Forward(_) => {
+                Decision::Forward(_) => {
                     let failure = error_reply(bytes, hickory_proto::op::ResponseCode::ServFail);
                     assert!(Message::from_vec(&failure).is_ok());
                 }
-                Verdict::Wait | Verdict::Ignore => assert!(scratch.out.is_empty()),
+                Decision::Wait | Decision::Ignore => assert!(scratch.out.is_empty()),
             }
         }
     }

@@ -27,21 +27,20 @@ pub(super) fn interfaces() -> Interfaces {
 }
 
 /// Returns the IPv4 address of Docker's bridge, at which containers reach the host.
-///
-/// # Errors
-/// Fails if no Docker bridge has an IPv4 address.
-pub(super) fn bridge_address() -> Result<IpAddr, String> {
+pub(super) fn bridge_address() -> Option<IpAddr> {
     let addresses = addresses();
-    let of = |bridge: &&str| {
-        let mut its = addresses.iter().filter(|a| a.interface == *bridge);
-        its.find(|a| a.net.addr().is_ipv4()).map(|a| a.net.addr())
-    };
-    let found = DOCKER_BRIDGES.iter().find_map(of);
-    found.ok_or_else(no_bridge_reason)
+    for bridge in DOCKER_BRIDGES {
+        for address in &addresses {
+            if address.interface == bridge && address.net.addr().is_ipv4() {
+                return Some(address.net.addr());
+            }
+        }
+    }
+    None
 }
 
 /// Returns the reason that weaveDNS reports while no Docker bridge has an address.
-pub fn no_bridge_reason() -> String {
+pub(crate) fn no_bridge_reason() -> String {
     format!(
         "neither {} has an IPv4 address",
         DOCKER_BRIDGES.join(" nor ")

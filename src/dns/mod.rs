@@ -30,11 +30,12 @@ use parking_lot::Mutex;
 use rand::seq::SliceRandom;
 use thiserror::Error;
 use tokio::sync::{Notify, Semaphore, watch};
+use tracing::{debug, info, warn};
 
 use self::acl::Client;
 use self::answer::Zone;
 use self::counters::Counters;
-pub use self::host::no_bridge_reason;
+pub(crate) use self::host::no_bridge_reason;
 use self::local::{AddedName, Local};
 pub use self::local::{LocalChanges, LocalContainer};
 pub use self::record::Binding;
@@ -71,19 +72,29 @@ const BATCH_SIZE: usize = 512;
 ///
 /// With Docker's default of `ndots:0`, a short name is first queried as is, and Docker's embedded
 /// DNS answers with only the containers on the same host.
-pub const SEARCH_FIRST: &str = "ndots:1";
+pub(crate) const SEARCH_FIRST: &str = "ndots:1";
 
 /// Returns the search domains for a container.
 ///
 /// If `hostname` is in a subdomain of `domain`, that subdomain comes first, so that short names
 /// resolve to the container's siblings.
-pub fn search_domains(hostname: Option<&str>, domain: &DnsName) -> Vec<String> {
-    let parent = hostname
-        .and_then(|name| name.parse::<DnsName>().ok())
-        .and_then(|name| name.as_str().split_once('.')?.1.parse::<DnsName>().ok())
-        .filter(|parent| parent.is_within(domain) && parent != domain)
-        .map(|parent| parent.to_string());
-    parent.into_iter().chain([domain.to_string()]).collect()
+pub(crate) fn search_domains(hostname: Option<&str>, domain: &DnsName) -> Vec<String> {
+    let mut domains = Vec::new();
+    if let Some(parent) = hostname.and_then(parent_domain)
+        && parent.is_within(domain)
+        && parent != *domain
+    {
+        domains.push(parent.to_string());
+    }
+    domains.push(domain.to_string());
+    domains
+}
+
+/// Returns `hostname` without its first label, or `None` if no valid name remains.
+fn parent_domain(hostname: &str) -> Option<DnsName> {
+    let name: DnsName = hostname.parse().ok()?;
+    let (_, parent) = name.as_str().split_once('.')?;
+    parent.parse().ok()
 }
 
 /// Settings for weaveDNS.
@@ -101,9 +112,18 @@ pub struct DnsConfig {
     pub resolver: Resolver,
 }
 
-#[cfg(test)]
 impl DnsConfig {
+    /// Returns the address to listen on, which changes with that of Docker's bridge.
+    fn listen_address(&self) -> Result<SocketAddr, ListenError> {
+        if let Some(address) = self.listen {
+            return Ok(address);
+        }
+        let bridge = host::bridge_address().ok_or(ListenError::NoBridge)?;
+        Ok(SocketAddr::new(bridge, DNS_PORT))
+    }
+
     /// Creates a test configuration with all host paths under `dir`.
+    #[cfg(test)]
     pub(crate) fn for_test(dir: &std::path::Path) -> Self {
         Self {
             id: PeerId::from_bytes([1; 16]),
@@ -150,6 +170,29 @@ pub enum DnsError {
     Store(#[from] StoreError),
 }
 
+/// The reason why the server is not listening.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[non_exhaustive]
+pub enum ListenError {
+    /// The server has not tried to bind its address yet.
+    #[error("{}", DnsStatus::STARTING)]
+    Starting,
+    /// No address is configured, and Docker's bridge has none.
+    #[error("{}", no_bridge_reason())]
+    NoBridge,
+    /// The sockets could not be set up.
+    #[error("{address}: {cause}")]
+    Bind {
+        /// The address that the server tried to bind.
+        address: SocketAddr,
+        /// The message of the I/O error, which itself can be neither cloned nor compared.
+        cause: String,
+    },
+    /// A socket has failed or the address has changed. The server is about to bind again.
+    #[error("stopped listening on {0}")]
+    Stopped(SocketAddr),
+}
+
 /// A request to add or remove a name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NameRequest {
@@ -178,12 +221,15 @@ struct Shared {
     /// Serialises changes to the added names, including the disk write.
     store: Mutex<Store>,
     upstreams: Upstreams,
+    /// Limits the UDP queries that are held until their client is identified.
     waiting: Arc<Semaphore>,
+    /// Limits the UDP queries that wait for an upstream server.
     forwarded: Arc<Semaphore>,
     counters: Counters,
-    listening: Mutex<Result<SocketAddr, String>>,
+    listening: Mutex<Result<SocketAddr, ListenError>>,
     listening_changed: Notify,
     fallbacks: Mutex<Vec<IpAddr>>,
+    /// Wakes the held queries whenever names or containers change.
     changes: watch::Sender<()>,
 }
 
@@ -201,9 +247,10 @@ impl Dns {
         publish: impl Fn(Key, Option<Bytes>) + Send + 'static,
     ) -> Self {
         let added = store.load(DOCUMENT).unwrap_or_else(|error| {
-            tracing::warn!(%error, "failed to read added DNS names; starting without them");
+            warn!(%error, "failed to read added DNS names; starting without them");
             None
         });
+
         let table = Table::new(config.id, &config.domain);
         let shared = Shared {
             zone: RwLock::new(Zone::new(config.domain.clone(), config.ttl, table)),
@@ -213,7 +260,7 @@ impl Dns {
             waiting: Arc::new(Semaphore::new(MAX_WAITING)),
             forwarded: Arc::new(Semaphore::new(MAX_FORWARDED)),
             counters: Counters::default(),
-            listening: Mutex::new(Err(DnsStatus::STARTING.to_owned())),
+            listening: Mutex::new(Err(ListenError::Starting)),
             listening_changed: Notify::new(),
             fallbacks: Mutex::default(),
             changes: watch::channel(()).0,
@@ -221,6 +268,7 @@ impl Dns {
         let dns = Self {
             shared: Arc::new(shared),
         };
+
         dns.change(|zone| zone.handle_added(added.unwrap_or_default()));
         dns
     }
@@ -240,41 +288,51 @@ impl Dns {
 
     /// Runs the server, and rebinds it if it fails or its address changes. Never returns.
     pub async fn serve(self, config: DnsConfig) {
-        let find = || match config.listen {
-            Some(address) => Ok(address),
-            None => host::bridge_address().map(|address| SocketAddr::new(address, DNS_PORT)),
-        };
         loop {
-            let address = find();
-            let own = address.clone().ok();
-            self.poll_host(&config.resolver, own);
-            let server = address.and_then(|address| {
-                let server = Server::start(address, &self.shared);
-                server.map_err(|error| format!("{address}: {error}"))
-            });
-            match server {
-                Ok(server) => {
-                    let address = server.address();
-                    self.set_listening(Ok(address));
-                    while server.is_healthy() && find().ok() == own {
-                        tokio::time::sleep(POLL_INTERVAL).await;
-                        self.poll_host(&config.resolver, own);
-                    }
-                    self.set_listening(Err(format!("stopped listening on {address}")));
-                }
-                Err(error) => self.set_listening(Err(error)),
-            }
+            let address = config.listen_address();
+            self.poll_host(&config.resolver, address.as_ref().ok().copied());
+
+            let error = match address {
+                Ok(address) => self.serve_on(address, &config).await,
+                Err(error) => error,
+            };
+            self.set_listening(Err(error));
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
 
+    /// Serves on `address` for as long as that works and it is the right address. Returns the
+    /// reason for stopping.
+    async fn serve_on(&self, address: SocketAddr, config: &DnsConfig) -> ListenError {
+        let server = match Server::start(address, &self.shared) {
+            Ok(server) => server,
+            Err(error) => {
+                let cause = error.to_string();
+                return ListenError::Bind { address, cause };
+            }
+        };
+        // This differs from `address` if the kernel has chosen the port.
+        let bound = server.address();
+        self.set_listening(Ok(bound));
+
+        while server.is_healthy() && config.listen_address() == Ok(address) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            self.poll_host(&config.resolver, Some(address));
+        }
+
+        debug!(%bound, is_healthy = server.is_healthy(), "rebinding the DNS server");
+        ListenError::Stopped(bound)
+    }
+
     /// Applies changes to the local containers. The first call must list all running containers.
-    pub fn containers(&self, changes: LocalChanges) {
+    pub fn update_containers(&self, changes: LocalChanges) {
         let mut containers = changes.values().flatten();
         if containers.any(|container| !container.source_addresses.is_empty()) {
             // Their queries may come from a new bridge.
             self.refresh_interfaces();
         }
+
+        // Release the lock between batches, so that queries are answered during a large update.
         let mut changes = changes.into_iter();
         while changes.len() > 0 {
             self.change(|zone| {
@@ -283,6 +341,7 @@ impl Dns {
                 }
             });
         }
+
         self.change(|zone| zone.table.handle_complete());
     }
 
@@ -290,27 +349,27 @@ impl Dns {
     ///
     /// # Errors
     /// Fails if `name` is the domain itself, or if the result would be too long.
-    pub fn within(&self, name: &DnsName) -> Result<DnsName, DnsError> {
-        self.shared.read(|zone| within(&zone.domain, name))
+    pub(crate) fn qualify(&self, name: &DnsName) -> Result<DnsName, DnsError> {
+        self.shared.read(|zone| qualify(&zone.domain, name))
     }
 
     /// Adds a name and persists it.
     pub fn add(&self, request: NameRequest) -> Result<(), DnsError> {
-        self.change_added(|local, domain| local.with(domain, request))
+        self.change_added(|local, domain| local.with_name(domain, request))
     }
 
     /// Removes names added with [`add`](Self::add). An omitted name or address list matches all.
-    pub fn remove(&self, request: NameRequest) -> Result<(), DnsError> {
-        self.change_added(|local, domain| local.without(domain, request))
+    pub(crate) fn remove(&self, request: NameRequest) -> Result<(), DnsError> {
+        self.change_added(|local, domain| local.without_name(domain, request))
     }
 
     /// Returns the IDs of containers that have added names but are not running.
-    pub fn absent(&self) -> BTreeSet<String> {
-        self.shared.read(|zone| zone.local.absent())
+    pub(crate) fn absent_containers(&self) -> BTreeSet<String> {
+        self.shared.read(|zone| zone.local.absent_containers())
     }
 
     /// Removes the added names of a deleted container.
-    pub fn forget_container(&self, id: &str) -> Result<(), DnsError> {
+    pub(crate) fn forget_container(&self, id: &str) -> Result<(), DnsError> {
         self.change_added(|local, _| Ok(local.without_container(id)))
     }
 
@@ -318,67 +377,65 @@ impl Dns {
     pub fn lookup(&self, name: &DnsName) -> Vec<IpAddr> {
         let mut addresses = Vec::new();
         self.shared.read(|zone| {
-            if let Ok(name) = within(&zone.domain, name) {
+            if let Ok(name) = qualify(&zone.domain, name) {
                 zone.table
                     .find(&tree_key(&name), Client::Host, &mut addresses);
             }
         });
+
         addresses.shuffle(&mut rand::rng());
-        addresses.sort_by_key(|(_, local)| !local);
+        addresses.sort_by_key(|(_, is_local)| !is_local);
         addresses.into_iter().map(|(address, _)| address).collect()
     }
 
     /// Returns the listen address, or the reason why the server is not listening.
-    pub fn listening(&self) -> Result<SocketAddr, String> {
+    pub fn listening(&self) -> Result<SocketAddr, ListenError> {
         self.shared.listening.lock().clone()
     }
 
     /// Waits until [`listening`](Self::listening) has changed since the previous call. Supports a
     /// single waiter.
-    pub async fn listening_changed(&self) {
+    pub(crate) async fn listening_changed(&self) {
         self.shared.listening_changed.notified().await;
     }
 
     /// The name servers, at most two, that containers should use when weaveDNS does not respond.
-    pub fn fallbacks(&self) -> Vec<IpAddr> {
+    pub(crate) fn fallbacks(&self) -> Vec<IpAddr> {
         self.shared.fallbacks.lock().clone()
     }
 
     /// The source addresses of the local containers that are on one of our networks.
-    pub fn client_addresses(&self) -> BTreeSet<IpAddr> {
-        self.shared.read(|zone| {
-            zone.acl
-                .containers
-                .iter()
-                .filter(|(_, containers)| containers.iter().any(|c| !c.segments.is_empty()))
-                .map(|(address, _)| *address)
-                .collect()
-        })
+    pub(crate) fn client_addresses(&self) -> BTreeSet<IpAddr> {
+        self.shared.read(|zone| zone.acl.attached_addresses())
     }
 
     /// Returns all entries, sorted by their labels from right to left.
-    pub fn entries(&self) -> Vec<DnsEntry> {
+    pub(crate) fn entries(&self) -> Vec<DnsEntry> {
         let mut entries = self.shared.read(|zone| zone.table.entries());
         entries
             .sort_by_cached_key(|(entry, _)| (tree_key(&entry.name), entry.address, entry.owner));
-        let shown = entries.into_iter().map(|(entry, reachable)| DnsEntry {
-            name: entry.name.clone(),
-            address: entry.address,
-            container: entry.container.as_deref().map(str::to_owned),
-            segment: entry.segment.clone(),
-            peer: entry.owner,
-            reachable,
-        });
-        shown.collect()
+
+        entries
+            .into_iter()
+            .map(|(entry, reachable)| DnsEntry {
+                name: entry.name.clone(),
+                address: entry.address,
+                container: entry.container.as_deref().map(str::to_owned),
+                segment: entry.segment.clone(),
+                peer: entry.owner,
+                reachable,
+            })
+            .collect()
     }
 
     /// Returns the status of weaveDNS. `entries` is left empty, and `tombstones` is left at zero
     /// because only the mesh knows it.
     pub fn status(&self) -> DnsStatus {
         let shared = &self.shared;
-        let listening = self.listening();
+        let listening = self.listening().map_err(|error| error.to_string());
         let (domain, ttl, (known, unreachable)) =
             shared.read(|zone| (zone.domain.clone(), zone.ttl, zone.table.count()));
+
         DnsStatus {
             domain,
             ttl,
@@ -418,6 +475,7 @@ impl Dns {
             change(zone);
             std::iter::from_fn(|| zone.table.poll_publish()).collect()
         });
+
         for (key, value) in published {
             publish(key, value);
         }
@@ -427,14 +485,19 @@ impl Dns {
     /// Rereads the host's interfaces and DNS servers. `own` is this server's listen address.
     fn poll_host(&self, resolver: &Resolver, own: Option<SocketAddr>) {
         self.refresh_interfaces();
+
         let resolv_conf = resolver.resolv_conf();
-        let servers = upstream::servers(&resolv_conf, own);
-        self.shared.upstreams.set(servers);
-        let stub_upstreams = fallback::STUB_UPSTREAMS
+        let upstreams = upstream::servers(&resolv_conf, own);
+        self.shared.upstreams.set(upstreams);
+
+        // Containers cannot reach a stub resolver on loopback, so they fall back to the servers
+        // behind it. Those files are read only if `resolv.conf` has no usable server.
+        let stub_files = fallback::STUB_UPSTREAMS
             .iter()
-            .map(|file| resolver.read(file));
-        let files = std::iter::once(resolv_conf).chain(stub_upstreams);
-        *self.shared.fallbacks.lock() = fallback::servers(files, own.map(|own| own.ip()));
+            .map(|path| resolver.read(path));
+        let files = std::iter::once(resolv_conf).chain(stub_files);
+        let fallbacks = fallback::servers(files, own.map(|own| own.ip()));
+        *self.shared.fallbacks.lock() = fallbacks;
     }
 
     fn refresh_interfaces(&self) {
@@ -445,16 +508,18 @@ impl Dns {
         });
     }
 
-    fn set_listening(&self, state: Result<SocketAddr, String>) {
-        let mut known = self.shared.listening.lock();
-        if *known != state {
-            match &state {
-                Ok(address) => tracing::info!(%address, "DNS server listening"),
-                Err(error) => tracing::warn!(error, "DNS server not listening"),
-            }
-            *known = state;
-            self.shared.listening_changed.notify_one();
+    fn set_listening(&self, state: Result<SocketAddr, ListenError>) {
+        let mut current = self.shared.listening.lock();
+        if *current == state {
+            return;
         }
+
+        match &state {
+            Ok(address) => info!(%address, "DNS server listening"),
+            Err(error) => warn!(error = error.to_string(), "DNS server not listening"),
+        }
+        *current = state;
+        self.shared.listening_changed.notify_one();
     }
 }
 
@@ -469,7 +534,7 @@ impl Shared {
 }
 
 /// Returns `name` with `domain` appended, unless it is already in the domain.
-fn within(domain: &DnsName, name: &DnsName) -> Result<DnsName, DnsError> {
+fn qualify(domain: &DnsName, name: &DnsName) -> Result<DnsName, DnsError> {
     let outside = || DnsError::OutsideDomain {
         domain: domain.clone(),
         got: name.to_string(),

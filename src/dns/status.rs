@@ -21,21 +21,16 @@ pub struct DnsStatus {
     /// The servers to which external names are forwarded.
     pub upstreams: Vec<SocketAddr>,
     /// The name servers that containers use when weaveDNS does not respond.
-    #[serde(default)]
     pub fallbacks: Vec<IpAddr>,
     /// Query counters since startup.
     pub counters: DnsCounters,
     /// Number of deleted name records that are retained for replication.
-    #[serde(default)]
     pub tombstones: usize,
     /// Total number of entries, counting each name once per address.
-    #[serde(default)]
     pub known: usize,
     /// Number of entries registered on this host.
-    #[serde(default)]
     pub local: usize,
     /// Number of entries that do not resolve because their host is unreachable.
-    #[serde(default)]
     pub unreachable: usize,
     /// All entries, if they were requested.
     pub entries: Vec<DnsEntry>,
@@ -43,7 +38,7 @@ pub struct DnsStatus {
 
 impl DnsStatus {
     /// Error in `listening` until the server has first tried to bind its address.
-    pub const STARTING: &str = "not started";
+    pub(crate) const STARTING: &str = "not started";
 }
 
 /// Labels for query outcomes, in the order of [`Outcome`].
@@ -81,12 +76,27 @@ pub struct AnswerTimes {
     pub sum: Duration,
 }
 
+impl AnswerTimes {
+    pub(super) fn record(&mut self, elapsed: Duration) {
+        for (bound, count) in &mut self.buckets {
+            if elapsed <= *bound {
+                *count += 1;
+            }
+        }
+        self.count += 1;
+        self.sum += elapsed;
+    }
+}
+
 impl DnsCounters {
     /// Returns the number of queries per outcome, summed over all types.
-    pub fn total(&self) -> [(&'static str, u64); OUTCOMES.len()] {
+    pub(crate) fn total(&self) -> [(&'static str, u64); OUTCOMES.len()] {
         OUTCOMES.map(|outcome| {
-            let of_types = self.by_type.values();
-            (outcome, of_types.filter_map(|all| all.get(outcome)).sum())
+            let counts = self
+                .by_type
+                .values()
+                .filter_map(|by_outcome| by_outcome.get(outcome));
+            (outcome, counts.sum())
         })
     }
 }

@@ -66,7 +66,7 @@ fn counted(counters: &DnsCounters, outcomes: [&str; 2]) -> [u64; 2] {
 #[tokio::test]
 async fn names_resolve_over_udp_and_tcp() {
     let running = start().await;
-    running.dns.containers(LocalChanges::new());
+    running.dns.update_containers(LocalChanges::new());
     running.dns.add(added("foo", &[[192, 0, 2, 1]])).unwrap();
     let message = query("foo.weave.local.");
     let datagram = over_udp(running.address, &message).await;
@@ -93,7 +93,7 @@ async fn names_resolve_over_udp_and_tcp() {
 async fn a_burst_of_queries_is_fully_answered() {
     const QUERIES: u8 = 200;
     let running = start().await;
-    running.dns.containers(LocalChanges::new());
+    running.dns.update_containers(LocalChanges::new());
     running.dns.add(added("foo", &[[192, 0, 2, 1]])).unwrap();
     let socket = UdpSocket::bind("127.0.0.1:0").await.unwrap();
     socket.connect(running.address).await.unwrap();

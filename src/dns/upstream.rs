@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 use thiserror::Error;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::timeout;
+use tracing::debug;
 
 use crate::resolver::client::{self, Transport, question_of};
 use crate::resolver::{self, MAX_SERVERS};
@@ -68,6 +69,7 @@ impl Upstreams {
     pub(super) fn set(&self, servers: Vec<SocketAddr>) {
         let mut known = self.known.lock();
         if known.servers != servers {
+            debug!(?servers, "upstream DNS servers changed");
             known.servers = servers;
             known.preferred = None;
         }
@@ -90,23 +92,30 @@ impl Upstreams {
         transport: Transport,
         from_host: bool,
     ) -> Result<Vec<u8>, UpstreamError> {
-        let permits = from_host.then(|| self.permits(query));
-        let _permit = match &permits {
-            Some(permits) => Some(acquire_permit(permits).await?),
-            None => None,
+        // Only queries from the host can be part of a loop, so only they are limited.
+        let permits;
+        let _permit = if from_host {
+            permits = self.permits(query);
+            Some(acquire_permit(&permits).await?)
+        } else {
+            None
         };
+
         let servers = self.ordered_servers();
         if servers.is_empty() {
             return Err(UpstreamError::NoServers);
         }
-        let failed = |server| *self.known.lock().failures.entry(server).or_default() += 1;
-        let result =
-            client::send_query(&servers, query, transport, &ATTEMPT_TIMEOUTS, failed).await;
-        let (server, answer) = result.map_err(UpstreamError::NoResponse)?;
-        if client::is_conclusive(&answer) {
+
+        let count_failure = |server| *self.known.lock().failures.entry(server).or_default() += 1;
+        let (server, response) =
+            client::send_query(&servers, query, transport, &ATTEMPT_TIMEOUTS, count_failure)
+                .await
+                .map_err(UpstreamError::NoResponse)?;
+
+        if client::is_conclusive(&response) {
             self.known.lock().preferred = Some(server);
         }
-        Ok(answer)
+        Ok(response)
     }
 
     /// Returns the servers in the order to try them.
@@ -120,15 +129,18 @@ impl Upstreams {
 
     /// Returns the semaphore shared by all queries with the same question.
     fn permits(&self, query: &[u8]) -> Arc<Semaphore> {
+        // A resolver in the loop may change the case of the name.
         let question = question_of(query).unwrap_or_default().to_ascii_lowercase();
-        let mut all = self.from_host.lock();
-        all.retain(|_, permits| permits.strong_count() > 0);
-        let there = all.get(&question).and_then(Weak::upgrade);
-        there.unwrap_or_else(|| {
-            let permits = Arc::new(Semaphore::new(MAX_IDENTICAL_QUERIES));
-            all.insert(question, Arc::downgrade(&permits));
-            permits
-        })
+
+        let mut in_flight = self.from_host.lock();
+        in_flight.retain(|_, permits| permits.strong_count() > 0);
+        if let Some(permits) = in_flight.get(&question).and_then(Weak::upgrade) {
+            return permits;
+        }
+
+        let permits = Arc::new(Semaphore::new(MAX_IDENTICAL_QUERIES));
+        in_flight.insert(question, Arc::downgrade(&permits));
+        permits
     }
 }
 
@@ -137,6 +149,7 @@ async fn acquire_permit(permits: &Semaphore) -> Result<SemaphorePermit<'_>, Upst
     if let Ok(Ok(permit)) = timeout(LOOP_TIMEOUT, permits.acquire()).await {
         return Ok(permit);
     }
+
     // Fail all waiters until the looping queries have drained. Otherwise each released permit would
     // keep the loop going.
     permits.close();

@@ -12,7 +12,7 @@ const GC_INTERVAL: Duration = Duration::from_secs(30);
 pub(super) async fn forget_containers(dns: Dns, engine: Engine) {
     loop {
         tokio::time::sleep(GC_INTERVAL).await;
-        for id in dns.absent() {
+        for id in dns.absent_containers() {
             let gone = engine.container(&id).await;
             if gone.is_err_and(|error| error.is_not_found())
                 && let Err(error) = dns.forget_container(&id)

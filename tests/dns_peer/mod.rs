@@ -57,7 +57,7 @@ impl Peer {
         let dns = Dns::start(&config, Store::at(dir.path()), publish);
         tokio::spawn(dns.clone().follow(mesh.subscribe()));
         tokio::spawn(dns.clone().serve(config));
-        dns.containers(LocalChanges::new());
+        dns.update_containers(LocalChanges::new());
         Self {
             mesh,
             dns,

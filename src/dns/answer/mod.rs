@@ -17,7 +17,7 @@ use rand_chacha::ChaCha8Rng;
 
 pub(super) use self::reply::error_reply;
 use self::reply::{Data, Reply};
-use self::request::{QueryError, Request};
+use self::request::{ClientEdns, QueryError, Request};
 use super::acl::{Acl, Client, Origin};
 use super::local::{AddedName, Local, LocalContainer};
 use super::table::{Table, tree_key};
@@ -35,7 +35,7 @@ const MAX_TCP_SIZE: u16 = u16::MAX;
 
 /// How to handle a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
+pub(super) enum Decision {
     /// Send the response that was written to the output buffer.
     Reply(QueryKind, Outcome),
     /// Forward the query to the upstream servers.
@@ -91,7 +91,9 @@ pub(super) struct Scratch {
     /// The concatenated responses. The caller clears this after sending them.
     pub(super) out: Vec<u8>,
     random: ChaCha8Rng,
+    /// The [`tree_key`] of the name being looked up.
     key: String,
+    /// The addresses found, each with whether it is local.
     addresses: Vec<(IpAddr, bool)>,
 }
 
@@ -111,7 +113,8 @@ impl Scratch {
 #[derive(Debug)]
 pub(super) struct Zone {
     pub(super) domain: DnsName,
-    pub(super) domain_key: String,
+    /// The [`tree_key`] of `domain`.
+    domain_key: String,
     pub(super) ttl: u32,
     pub(super) table: Table,
     pub(super) acl: Acl,
@@ -139,6 +142,7 @@ impl Zone {
         if let Some(container) = &container {
             self.acl.insert(container);
         }
+
         let registrations = self.local.handle_container(id, container);
         self.table.handle_registrations(registrations);
     }
@@ -156,88 +160,69 @@ impl Zone {
         source: IpAddr,
         transport: Transport,
         scratch: &mut Scratch,
-    ) -> Verdict {
-        let origin = self.acl.origin(source);
+    ) -> Decision {
         if query.len() < HEADER {
-            return Verdict::Ignore;
+            return Decision::Ignore;
         }
+
+        // An external address gets no response, not even an error. It may yet turn out to be that
+        // of a container that Docker has not reported.
+        let origin = self.acl.origin(source);
         if origin == Origin::Foreign {
-            return Verdict::Wait;
+            return Decision::Wait;
         }
+
         let request = match Request::read(query) {
             Ok(request) => request,
             Err(error) => return refuse(query, error, scratch),
         };
         let question = &request.question;
         let kind = QueryKind::of(question.query_type);
-        key_of(&question.name, &mut scratch.key);
-        let Some(matched) = self.matched(question, &mut scratch.key) else {
-            return Verdict::Forward(kind);
+        let Some(lookup) = self.classify(question, &mut scratch.key) else {
+            return Decision::Forward(kind);
         };
-        let client = match origin {
-            Origin::Known(client) => client,
-            Origin::Unknown | Origin::Foreign => return Verdict::Wait,
+
+        // External names are the same for all containers, but ours depend on who is asking.
+        let Origin::Known(client) = origin else {
+            return Decision::Wait;
         };
-        let Some(content) = self.content(matched, question, client, scratch) else {
-            return Verdict::Forward(kind);
+        let result = match lookup {
+            Lookup::Address(address) => self.look_up_address(address, client),
+            Lookup::Name | Lookup::Short => self.look_up_name(lookup, question, client, scratch),
         };
+        let Some(result) = result else {
+            return Decision::Forward(kind);
+        };
+
         // The response is authoritative from here on, so validate the rest of the query.
-        let (question, edns) = match request.rest() {
-            Ok(rest) => rest,
+        let edns = match request.read_rest() {
+            Ok(edns) => edns,
             Err(error) => return refuse(query, error, scratch),
         };
-        let limit = match (transport, edns) {
-            (Transport::Tcp, _) => MAX_TCP_SIZE,
-            (Transport::Udp, None) => MAX_PLAIN_UDP_SIZE,
-            (Transport::Udp, Some(edns)) => {
-                edns.max_payload.clamp(MAX_PLAIN_UDP_SIZE, MAX_UDP_SIZE)
-            }
-        };
-        let mut reply = Reply::begin(&mut scratch.out, query, question, limit, edns);
-        if edns.is_some_and(|edns| edns.version > 0) {
-            reply.finish(ResponseCode::BADVERS, edns, MAX_UDP_SIZE);
-            return Verdict::Reply(kind, Outcome::Refused);
-        }
-        let order = &mut scratch.random;
-        let (whole, code, outcome) = match content {
-            LookupResult::NxDomain => (true, ResponseCode::NXDomain, Outcome::Unknown),
-            LookupResult::Addresses if scratch.addresses.is_empty() => {
-                (true, ResponseCode::NoError, Outcome::Empty)
-            }
-            LookupResult::Addresses => {
-                scratch.addresses.shuffle(order);
-                scratch.addresses.sort_by_key(|(_, local)| !local);
-                let mut addresses = scratch.addresses.iter();
-                let whole = addresses.all(|(a, _)| reply.push(self.ttl, Data::Address(*a)));
-                (whole, ResponseCode::NoError, Outcome::Found)
-            }
-            LookupResult::Names(mut names) => {
-                names.shuffle(order);
-                let whole = names.iter().all(|n| reply.push(self.ttl, Data::Name(n)));
-                (whole, ResponseCode::NoError, Outcome::Found)
-            }
-        };
-        // The TC bit is pointless over TCP, since the client has no larger transport to retry with.
-        if !whole && transport == Transport::Udp {
-            reply.truncated();
-        }
-        reply.finish(code, edns, MAX_UDP_SIZE);
-        Verdict::Reply(kind, outcome)
+        let outcome = self.write_reply(&request, edns, transport, result, scratch);
+        Decision::Reply(kind, outcome)
     }
 
-    /// Classifies a question, or returns `None` if it must be forwarded. Appends the domain to
-    /// `key` for single-label names.
-    fn matched(&self, question: &Query, key: &mut String) -> Option<Lookup> {
+    /// Returns the lookup that a question needs, or `None` if it must be forwarded. Leaves the
+    /// [`tree_key`] to look up in `key`.
+    fn classify(&self, question: &Query, key: &mut String) -> Option<Lookup> {
+        write_key(&question.name, key);
+
         if let Some(below) = key.strip_prefix(self.domain_key.as_str())
             && (below.is_empty() || below.starts_with('.'))
         {
             return Some(Lookup::Name);
         }
+
         if question.query_type == RecordType::PTR && key.starts_with("arpa.") {
             let net = question.name.parse_arpa_name().ok()?;
-            let whole = net.prefix_len() == net.max_prefix_len();
-            return whole.then(|| Lookup::Address(net.addr()));
+            // A shorter name stands for a whole subnet.
+            if net.prefix_len() != net.max_prefix_len() {
+                return None;
+            }
+            return Some(Lookup::Address(net.addr()));
         }
+
         // Resolve single-label names too, for clients that have no search domain.
         if key.is_empty() || key.contains('.') {
             return None;
@@ -247,42 +232,91 @@ impl Zone {
         Some(Lookup::Short)
     }
 
-    /// Looks up a name or address, or returns `None` if this server is not authoritative for it.
-    fn content(
+    /// Looks up the names of an address. Returns `None` if no reachable peer has registered it.
+    fn look_up_address(&self, address: IpAddr, client: Client<'_>) -> Option<LookupResult<'_>> {
+        let names = self.table.names_of(address, client)?;
+        if names.is_empty() {
+            return Some(LookupResult::NxDomain);
+        }
+        Some(LookupResult::Names(names))
+    }
+
+    /// Looks up `scratch.key`. Returns `None` if this server is not authoritative for the name.
+    fn look_up_name(
         &self,
-        matched: Lookup,
+        lookup: Lookup,
         question: &Query,
         client: Client<'_>,
         scratch: &mut Scratch,
     ) -> Option<LookupResult<'_>> {
-        if let Lookup::Address(address) = matched {
-            let names = self.table.names_of(address, client)?;
-            return Some(if names.is_empty() {
-                LookupResult::NxDomain
-            } else {
-                LookupResult::Names(names)
-            });
+        let Scratch { key, addresses, .. } = scratch;
+        addresses.clear();
+
+        if !self.table.find(key, client, addresses) {
+            // An upstream server may know a single-label name.
+            if lookup == Lookup::Short {
+                return None;
+            }
+            // The zone apex exists even if the zone is empty.
+            if *key != self.domain_key {
+                return Some(LookupResult::NxDomain);
+            }
         }
-        scratch.addresses.clear();
-        let found = self
-            .table
-            .find(&scratch.key, client, &mut scratch.addresses);
-        if !found && matched == Lookup::Short {
-            return None;
-        }
-        // The zone apex exists even if the zone is empty.
-        if !found && scratch.key != self.domain_key {
-            return Some(LookupResult::NxDomain);
-        }
-        scratch
-            .addresses
-            .retain(|(address, _)| match question.query_type {
-                RecordType::A => address.is_ipv4(),
-                RecordType::AAAA => address.is_ipv6(),
-                RecordType::ANY => true,
-                _ => false,
-            });
+
+        addresses.retain(|(address, _)| match question.query_type {
+            RecordType::A => address.is_ipv4(),
+            RecordType::AAAA => address.is_ipv6(),
+            RecordType::ANY => true,
+            _ => false,
+        });
         Some(LookupResult::Addresses)
+    }
+
+    /// Appends an authoritative response to `scratch.out`, with as many records as fit.
+    fn write_reply(
+        &self,
+        request: &Request<'_>,
+        edns: Option<ClientEdns>,
+        transport: Transport,
+        result: LookupResult<'_>,
+        scratch: &mut Scratch,
+    ) -> Outcome {
+        let limit = size_limit(transport, edns);
+        let mut reply = Reply::begin(&mut scratch.out, request, limit, edns);
+
+        // Only version 0 of EDNS exists (RFC 6891, section 6.1.3).
+        if edns.is_some_and(|edns| edns.version > 0) {
+            reply.finish(ResponseCode::BADVERS, MAX_UDP_SIZE);
+            return Outcome::Refused;
+        }
+
+        let mut all_fit = true;
+        let (code, outcome) = match result {
+            LookupResult::NxDomain => (ResponseCode::NXDomain, Outcome::Unknown),
+            LookupResult::Addresses if scratch.addresses.is_empty() => {
+                (ResponseCode::NoError, Outcome::Empty)
+            }
+            LookupResult::Addresses => {
+                // Clients tend to use the first address, so spread the load but prefer this host.
+                scratch.addresses.shuffle(&mut scratch.random);
+                scratch.addresses.sort_by_key(|(_, is_local)| !is_local);
+                let records = scratch.addresses.iter().map(|(ip, _)| Data::Address(*ip));
+                all_fit = reply.push_all(self.ttl, records);
+                (ResponseCode::NoError, Outcome::Found)
+            }
+            LookupResult::Names(mut names) => {
+                names.shuffle(&mut scratch.random);
+                all_fit = reply.push_all(self.ttl, names.into_iter().map(Data::Name));
+                (ResponseCode::NoError, Outcome::Found)
+            }
+        };
+
+        // The TC bit is pointless over TCP, since the client has no larger transport to retry with.
+        if !all_fit && transport == Transport::Udp {
+            reply.set_truncated();
+        }
+        reply.finish(code, MAX_UDP_SIZE);
+        outcome
     }
 }
 
@@ -306,9 +340,18 @@ enum LookupResult<'a> {
     Names(Vec<&'a DnsName>),
 }
 
+/// Returns the size in bytes of the largest response that the client accepts.
+fn size_limit(transport: Transport, edns: Option<ClientEdns>) -> u16 {
+    match (transport, edns) {
+        (Transport::Tcp, _) => MAX_TCP_SIZE,
+        (Transport::Udp, None) => MAX_PLAIN_UDP_SIZE,
+        (Transport::Udp, Some(edns)) => edns.max_payload.clamp(MAX_PLAIN_UDP_SIZE, MAX_UDP_SIZE),
+    }
+}
+
 /// Converts a query name to a [`tree_key`]. Labels that no registered name can contain become a
 /// placeholder that matches nothing.
-fn key_of(name: &Name, key: &mut String) {
+fn write_key(name: &Name, key: &mut String) {
     key.clear();
     for label in name.iter().rev() {
         if !key.is_empty() {
@@ -322,12 +365,12 @@ fn key_of(name: &Name, key: &mut String) {
     key.make_ascii_lowercase();
 }
 
-fn refuse(query: &[u8], error: QueryError, scratch: &mut Scratch) -> Verdict {
+fn refuse(query: &[u8], error: QueryError, scratch: &mut Scratch) -> Decision {
     match error {
-        QueryError::NotAQuery => Verdict::Ignore,
+        QueryError::NotAQuery => Decision::Ignore,
         QueryError::Refused(code) => {
             scratch.out.extend_from_slice(&error_reply(query, code));
-            Verdict::Reply(QueryKind::Other, Outcome::Refused)
+            Decision::Reply(QueryKind::Other, Outcome::Refused)
         }
     }
 }

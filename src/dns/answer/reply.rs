@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 
-use super::request::ClientEdns;
+use super::request::{ClientEdns, Request};
 use crate::common::types::DnsName;
 use crate::resolver::client::{HEADER, question_of};
 
@@ -17,8 +17,16 @@ const CLASS_IN: u16 = 1;
 /// A compression pointer to the question's name, which directly follows the header.
 const QUESTION_POINTER: [u8; 2] = [0xc0, HEADER as u8];
 
+/// Offsets of the header's fields (RFC 1035, section 4.1.1).
+const FLAGS: usize = 2;
+const RESPONSE_CODE: usize = 3;
+const QUESTION_COUNT: usize = 4;
+const ANSWER_COUNT: usize = 6;
+const ADDITIONAL_COUNT: usize = 10;
+
 /// Flags in the third byte of the header.
 const RESPONSE: u8 = 0x80;
+const OPCODE_MASK: u8 = 0x78;
 const AUTHORITATIVE: u8 = 0x04;
 const TRUNCATED: u8 = 0x02;
 const RECURSION_DESIRED: u8 = 0x01;
@@ -28,6 +36,9 @@ const RECURSION_AVAILABLE: u8 = 0x80;
 
 /// Size in bytes of an OPT record without options (RFC 6891, section 6.1.2).
 const EDNS_SIZE: usize = 11;
+
+/// The DO bit in the flags of an OPT record (RFC 3225, section 3).
+const DNSSEC_OK: u16 = 0x8000;
 
 /// The RDATA of an answer record.
 #[derive(Debug, Clone, Copy)]
@@ -39,99 +50,122 @@ pub(super) enum Data<'a> {
 /// A response under construction.
 pub(super) struct Reply<'a> {
     out: &'a mut Vec<u8>,
+    /// The offset of the header in `out`.
     start: usize,
+    /// The offset that answers must not extend beyond.
     end: usize,
     answers: u16,
+    edns: Option<ClientEdns>,
 }
 
 impl<'a> Reply<'a> {
-    /// Starts a response at the end of `out`, copying `question` verbatim.
+    /// Starts a response at the end of `out`, copying the request's question verbatim.
     ///
     /// The response will not exceed `limit` bytes, including the OPT record if `edns` is set.
     pub(super) fn begin(
         out: &'a mut Vec<u8>,
-        query: &[u8],
-        question: &[u8],
+        request: &Request<'_>,
         limit: u16,
         edns: Option<ClientEdns>,
     ) -> Self {
         let start = out.len();
-        let desired = query[2] & RECURSION_DESIRED;
-        out.extend_from_slice(&query[..2]);
-        out.extend_from_slice(&[RESPONSE | AUTHORITATIVE | desired, RECURSION_AVAILABLE]);
+        let query = request.bytes;
+
+        let flags = RESPONSE | AUTHORITATIVE | (query[FLAGS] & RECURSION_DESIRED);
+        out.extend_from_slice(&query[..FLAGS]);
+        out.extend_from_slice(&[flags, RECURSION_AVAILABLE]);
+        // There is one question. `finish` fills in the other counts.
         out.extend_from_slice(&[0, 1, 0, 0, 0, 0, 0, 0]);
-        out.extend_from_slice(question);
-        let room = usize::from(limit) - edns.map_or(0, |_| EDNS_SIZE);
+        out.extend_from_slice(request.raw_question);
+
+        let reserved = if edns.is_some() { EDNS_SIZE } else { 0 };
         Self {
             out,
             start,
-            end: start + room,
+            end: start + usize::from(limit) - reserved,
             answers: 0,
+            edns,
         }
     }
 
-    /// Appends an answer record for the question's name. Returns `false` if it does not fit.
-    pub(super) fn push(&mut self, ttl: u32, data: Data<'_>) -> bool {
-        let before = self.out.len();
-        let (kind, length) = match data {
-            Data::Address(IpAddr::V4(_)) => (RecordType::A, 4),
-            Data::Address(IpAddr::V6(_)) => (RecordType::AAAA, 16),
-            // One length byte per label, plus the root label.
-            Data::Name(name) => (RecordType::PTR, name.as_str().len() + 2),
-        };
-        self.out.extend_from_slice(&QUESTION_POINTER);
-        self.number(u16::from(kind));
-        self.number(CLASS_IN);
-        self.out.extend_from_slice(&ttl.to_be_bytes());
-        // Names have at most 253 characters.
-        self.number(length as u16);
-        match data {
-            Data::Address(IpAddr::V4(address)) => self.out.extend_from_slice(&address.octets()),
-            Data::Address(IpAddr::V6(address)) => self.out.extend_from_slice(&address.octets()),
-            Data::Name(name) => {
-                for label in name.labels() {
-                    // Labels have at most 63 characters.
-                    self.out.push(label.len() as u8);
-                    self.out.extend_from_slice(label.as_bytes());
-                }
-                self.out.push(0);
+    /// Appends answer records for the question's name. Stops and returns `false` at the first one
+    /// that does not fit.
+    pub(super) fn push_all<'d>(
+        &mut self,
+        ttl: u32,
+        records: impl Iterator<Item = Data<'d>>,
+    ) -> bool {
+        for data in records {
+            let length_before = self.out.len();
+            self.put_answer(ttl, data);
+            if self.out.len() > self.end {
+                self.out.truncate(length_before);
+                return false;
             }
-        }
-        let fits = self.out.len() <= self.end;
-        if fits {
             self.answers += 1;
-        } else {
-            self.out.truncate(before);
         }
-        fits
+        true
     }
 
-    /// Sets the TC (truncated) bit.
-    pub(super) fn truncated(&mut self) {
-        self.out[self.start + 2] |= TRUNCATED;
+    /// Sets the TC bit, which makes the client retry over TCP.
+    pub(super) fn set_truncated(&mut self) {
+        self.out[self.start + FLAGS] |= TRUNCATED;
     }
 
     /// Sets the response code. If the client uses EDNS, appends an OPT record that advertises
     /// `our_payload`.
-    pub(super) fn finish(self, code: ResponseCode, edns: Option<ClientEdns>, our_payload: u16) {
-        let [high, low] = self.answers.to_be_bytes();
-        self.out[self.start + 3] |= code.low();
-        self.out[self.start + 6] = high;
-        self.out[self.start + 7] = low;
-        let Some(edns) = edns else {
+    pub(super) fn finish(mut self, code: ResponseCode, our_payload: u16) {
+        let header = &mut self.out[self.start..];
+        header[RESPONSE_CODE] |= code.low();
+        set_count(header, ANSWER_COUNT, self.answers);
+
+        let Some(edns) = self.edns else {
             return;
         };
-        self.out[self.start + 11] = 1;
+        set_count(header, ADDITIONAL_COUNT, 1);
+
+        // An OPT record belongs to the root name, and reuses the class and TTL fields.
         self.out.push(0);
-        self.out
-            .extend_from_slice(&u16::from(RecordType::OPT).to_be_bytes());
-        self.out.extend_from_slice(&our_payload.to_be_bytes());
-        let dnssec_ok = if edns.dnssec_ok { 0x80 } else { 0 };
-        self.out
-            .extend_from_slice(&[code.high(), 0, dnssec_ok, 0, 0, 0]);
+        self.put_u16(u16::from(RecordType::OPT));
+        self.put_u16(our_payload);
+        self.out.push(code.high());
+        self.out.push(0); // version
+        self.put_u16(if edns.dnssec_ok { DNSSEC_OK } else { 0 });
+        self.put_u16(0); // length of the options
     }
 
-    fn number(&mut self, number: u16) {
+    fn put_answer(&mut self, ttl: u32, data: Data<'_>) {
+        let (record_type, length) = match data {
+            Data::Address(IpAddr::V4(_)) => (RecordType::A, 4),
+            Data::Address(IpAddr::V6(_)) => (RecordType::AAAA, 16),
+            // Each dot becomes a length byte. The first label and the root label add one each.
+            Data::Name(name) => (RecordType::PTR, name.as_str().len() + 2),
+        };
+
+        self.out.extend_from_slice(&QUESTION_POINTER);
+        self.put_u16(u16::from(record_type));
+        self.put_u16(CLASS_IN);
+        self.out.extend_from_slice(&ttl.to_be_bytes());
+        // Names have at most 253 characters.
+        self.put_u16(length as u16);
+
+        match data {
+            Data::Address(IpAddr::V4(address)) => self.out.extend_from_slice(&address.octets()),
+            Data::Address(IpAddr::V6(address)) => self.out.extend_from_slice(&address.octets()),
+            Data::Name(name) => self.put_name(name),
+        }
+    }
+
+    fn put_name(&mut self, name: &DnsName) {
+        for label in name.labels() {
+            // Labels have at most 63 characters.
+            self.out.push(label.len() as u8);
+            self.out.extend_from_slice(label.as_bytes());
+        }
+        self.out.push(0);
+    }
+
+    fn put_u16(&mut self, number: u16) {
         self.out.extend_from_slice(&number.to_be_bytes());
     }
 }
@@ -139,14 +173,17 @@ impl<'a> Reply<'a> {
 /// Builds an error response. Only the query's header needs to be valid.
 pub(in crate::dns) fn error_reply(query: &[u8], code: ResponseCode) -> Vec<u8> {
     let mut reply = vec![0; HEADER];
-    reply[..2].copy_from_slice(&query[..2]);
-    // Copy the opcode and the RD bit from the query.
-    reply[2] = 0x80 | (query[2] & 0x79);
-    reply[3] = 0x80 | code.low();
-    let Some(question) = question_of(query) else {
-        return reply;
-    };
-    reply[5] = 1;
-    reply.extend_from_slice(question);
+    reply[..FLAGS].copy_from_slice(&query[..FLAGS]);
+    reply[FLAGS] = RESPONSE | (query[FLAGS] & (OPCODE_MASK | RECURSION_DESIRED));
+    reply[RESPONSE_CODE] = RECURSION_AVAILABLE | code.low();
+
+    if let Some(question) = question_of(query) {
+        set_count(&mut reply, QUESTION_COUNT, 1);
+        reply.extend_from_slice(question);
+    }
     reply
+}
+
+fn set_count(header: &mut [u8], offset: usize, count: u16) {
+    header[offset..offset + 2].copy_from_slice(&count.to_be_bytes());
 }

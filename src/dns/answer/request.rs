@@ -12,11 +12,12 @@ use crate::resolver::client::{HEADER, is_uncompressed};
 /// A query with one question.
 #[derive(Debug)]
 pub(super) struct Request<'a> {
-    bytes: &'a [u8],
+    /// The whole message.
+    pub(super) bytes: &'a [u8],
     header: Header,
     pub(super) question: Query,
     /// The raw bytes of the question.
-    raw_question: &'a [u8],
+    pub(super) raw_question: &'a [u8],
 }
 
 /// Why a query was rejected.
@@ -39,26 +40,29 @@ pub(super) struct ClientEdns {
 impl<'a> Request<'a> {
     /// Parses a query up to the end of its question.
     pub(super) fn read(bytes: &'a [u8]) -> Result<Self, QueryError> {
-        let refused = |code| Err(QueryError::Refused(code));
         let mut decoder = BinDecoder::new(bytes);
+
         let Ok(header) = Header::read(&mut decoder) else {
             return Err(QueryError::NotAQuery);
         };
+        // Responding to a response could start an endless exchange with another server.
         if header.metadata.message_type == MessageType::Response {
             return Err(QueryError::NotAQuery);
         }
         if header.metadata.op_code != OpCode::Query {
-            return refused(ResponseCode::NotImp);
+            return Err(QueryError::Refused(ResponseCode::NotImp));
         }
         if header.counts.queries != 1 {
-            return refused(ResponseCode::FormErr);
+            return Err(QueryError::Refused(ResponseCode::FormErr));
         }
+
         let Ok(question) = Query::read(&mut decoder) else {
-            return refused(ResponseCode::FormErr);
+            return Err(QueryError::Refused(ResponseCode::FormErr));
         };
         if question.query_class != DNSClass::IN {
-            return refused(ResponseCode::Refused);
+            return Err(QueryError::Refused(ResponseCode::Refused));
         }
+
         Ok(Self {
             bytes,
             header,
@@ -67,24 +71,26 @@ impl<'a> Request<'a> {
         })
     }
 
-    /// Validates the rest of the query, and returns the raw question and the EDNS parameters.
+    /// Validates the rest of the query, and returns its EDNS parameters.
     ///
     /// Compressed questions are rejected, because they cannot be copied into the response.
-    pub(super) fn rest(&self) -> Result<(&'a [u8], Option<ClientEdns>), QueryError> {
+    pub(super) fn read_rest(&self) -> Result<Option<ClientEdns>, QueryError> {
         let malformed = QueryError::Refused(ResponseCode::FormErr);
         if !is_uncompressed(self.raw_question, &self.question.name) {
             return Err(malformed);
         }
+
+        // A query that ends with its question needs no second parse.
         let counts = &self.header.counts;
-        if (counts.answers, counts.authorities, counts.additionals) == (0, 0, 0) {
-            return Ok((self.raw_question, None));
+        if counts.answers == 0 && counts.authorities == 0 && counts.additionals == 0 {
+            return Ok(None);
         }
+
         let message = Message::from_vec(self.bytes).map_err(|_| malformed)?;
-        let edns = message.edns.map(|edns| ClientEdns {
+        Ok(message.edns.map(|edns| ClientEdns {
             max_payload: edns.max_payload(),
             version: edns.version(),
             dnssec_ok: edns.flags().dnssec_ok,
-        });
-        Ok((self.raw_question, edns))
+        }))
     }
 }

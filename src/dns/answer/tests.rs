@@ -59,20 +59,20 @@ fn query(name: &str, kind: RecordType) -> Message {
     query
 }
 
-fn verdict(message: &Message, source: [u8; 4], transport: Transport) -> Verdict {
+fn decision(message: &Message, source: [u8; 4], transport: Transport) -> Decision {
     handle(&message.to_vec().unwrap(), source, transport).0
 }
 
-/// Returns the verdict for a query and the response bytes, if any.
-fn handle(query: &[u8], source: [u8; 4], transport: Transport) -> (Verdict, Vec<u8>) {
+/// Returns the decision for a query and the response bytes, if any.
+fn handle(query: &[u8], source: [u8; 4], transport: Transport) -> (Decision, Vec<u8>) {
     let mut scratch = Scratch::new([1; 32]);
-    let verdict = zone().answer(query, source.into(), transport, &mut scratch);
-    (verdict, scratch.out)
+    let decision = zone().answer(query, source.into(), transport, &mut scratch);
+    (decision, scratch.out)
 }
 
 fn reply(message: &Message, source: [u8; 4], transport: Transport) -> Message {
     match handle(&message.to_vec().unwrap(), source, transport) {
-        (Verdict::Reply(..), bytes) => Message::from_vec(&bytes).unwrap(),
+        (Decision::Reply(..), bytes) => Message::from_vec(&bytes).unwrap(),
         (other, _) => panic!("{other:?}"),
     }
 }
@@ -130,12 +130,12 @@ fn external_names_are_forwarded_and_unknown_clients_wait() {
         // External names are forwarded even for a container that is not identified yet.
         ("example.org.", RecordType::MX, [172, 18, 0, 9]),
     ] {
-        let forwarded = verdict(&query(name, kind), source, Transport::Udp);
-        assert_eq!(forwarded, Verdict::Forward(QueryKind::of(kind)), "{name}");
+        let forwarded = decision(&query(name, kind), source, Transport::Udp);
+        assert_eq!(forwarded, Decision::Forward(QueryKind::of(kind)), "{name}");
     }
     let name = query("foo.weave.local.", RecordType::A);
     for source in [[172, 18, 0, 9], [192, 0, 2, 1]] {
-        assert_eq!(verdict(&name, source, Transport::Udp), Verdict::Wait);
+        assert_eq!(decision(&name, source, Transport::Udp), Decision::Wait);
     }
 }
 
@@ -191,8 +191,8 @@ fn local_addresses_come_first_and_all_in_random_order() {
     let mut first = BTreeSet::new();
     for _ in 0..100 {
         scratch.out.clear();
-        let verdict = zone.answer(&message, HOST.into(), Transport::Tcp, &mut scratch);
-        assert_eq!(verdict, Verdict::Reply(QueryKind::A, Outcome::Found));
+        let decision = zone.answer(&message, HOST.into(), Transport::Tcp, &mut scratch);
+        assert_eq!(decision, Decision::Reply(QueryKind::A, Outcome::Found));
         let answers = Message::from_vec(&scratch.out).unwrap().answers;
         let remote = |record: &Record| record.data.to_string().starts_with("10.8.");
         assert_eq!(answers.len(), 62);
@@ -210,8 +210,8 @@ fn malformed_queries_are_rejected_and_responses_ignored() {
         let mut changed = bytes.clone();
         change(&mut changed);
         match handle(&changed, HOST, Transport::Udp) {
-            (Verdict::Reply(_, Outcome::Refused), reply) => Some(reply[3] & 0x0f),
-            (Verdict::Ignore, _) => None,
+            (Decision::Reply(_, Outcome::Refused), reply) => Some(reply[3] & 0x0f),
+            (Decision::Ignore, _) => None,
             (other, _) => panic!("{other:?}"),
         }
     };
@@ -262,7 +262,7 @@ proptest! {
             let at = at.min(bytes.len() - 1);
             bytes[at] = value;
         }
-        if let (Verdict::Reply(..), reply) = handle(&bytes, HOST, Transport::Udp) {
+        if let (Decision::Reply(..), reply) = handle(&bytes, HOST, Transport::Udp) {
             prop_assert_eq!(&reply[..2], &bytes[..2]);
             prop_assert!(reply[2] & 0x80 != 0);
             prop_assert!(reply.len() <= usize::from(MAX_UDP_SIZE));

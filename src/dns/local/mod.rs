@@ -7,7 +7,7 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use super::record::{Binding, Registration};
-use super::{DnsError, NameRequest, within};
+use super::{DnsError, NameRequest, qualify};
 use crate::common::lookup::{self, short_id};
 use crate::common::types::{DnsName, SegmentId};
 
@@ -73,19 +73,13 @@ impl Local {
 
     /// Replaces the set of added names.
     pub(super) fn handle_added(&mut self, added: Vec<AddedName>) -> Registrations {
-        let registrations = |local: &Self| {
-            let added = local.added.iter();
-            added
-                .filter_map(|entry| local.registration(entry))
-                .collect()
-        };
-        let before = registrations(self);
+        let before = self.added_registrations();
         self.added = added;
-        difference(before, registrations(self))
+        difference(before, self.added_registrations())
     }
 
     /// Returns the IDs of containers that have added names but are not running.
-    pub(super) fn absent(&self) -> BTreeSet<String> {
+    pub(super) fn absent_containers(&self) -> BTreeSet<String> {
         self.added
             .iter()
             .filter_map(|entry| entry.container.as_ref())
@@ -104,40 +98,41 @@ impl Local {
     }
 
     /// Returns the added names as they would be after adding `request`.
-    pub(super) fn with(
+    pub(super) fn with_name(
         &self,
         domain: &DnsName,
         request: NameRequest,
     ) -> Result<Vec<AddedName>, DnsError> {
-        let container = self.find(request.container.as_deref())?;
-        let name = match (&request.name, &container) {
-            (Some(name), _) => within(domain, name)?,
-            (None, Some((_, container))) => of_container(domain, container)?,
+        let (id, container) = self.find(request.container.as_deref())?.unzip();
+
+        let name = match (&request.name, container) {
+            (Some(name), _) => qualify(domain, name)?,
+            (None, Some(container)) => default_name(domain, container)?,
             (None, None) => return Err(DnsError::Incomplete),
         };
         if name.as_str().len() > MAX_ADDED_NAME_LEN {
             return Err(DnsError::NameTooLong(name));
         }
-        if request.addresses.is_empty() {
-            match &container {
-                None => return Err(DnsError::Incomplete),
-                Some((_, container)) if container.bindings.is_empty() => {
-                    return Err(DnsError::NoAddress(container.name.clone()));
-                }
-                Some(_) => {}
+
+        // A name without addresses of its own follows those of its container.
+        let follows_container = request.addresses.is_empty();
+        if follows_container {
+            let container = container.ok_or(DnsError::Incomplete)?;
+            if container.bindings.is_empty() {
+                return Err(DnsError::NoAddress(container.name.clone()));
             }
         }
-        let id = container.map(|(id, _)| id.to_owned());
+
         let mut added = self.added.clone();
-        let known = added
+        let existing = added
             .iter_mut()
-            .find(|entry| entry.name == name && entry.container == id);
-        match known {
-            Some(entry) if request.addresses.is_empty() => entry.addresses.clear(),
+            .find(|entry| entry.name == name && entry.container.as_deref() == id);
+        match existing {
+            Some(entry) if follows_container => entry.addresses.clear(),
             Some(entry) => entry.addresses.extend(request.addresses),
             None => added.push(AddedName {
                 name,
-                container: id,
+                container: id.map(str::to_owned),
                 addresses: request.addresses,
             }),
         }
@@ -145,35 +140,28 @@ impl Local {
     }
 
     /// Returns the added names as they would be after removing `request`.
-    pub(super) fn without(
+    pub(super) fn without_name(
         &self,
         domain: &DnsName,
         request: NameRequest,
     ) -> Result<Vec<AddedName>, DnsError> {
-        let container = self.find(request.container.as_deref())?;
-        let id = container.map(|(id, _)| id.to_owned());
-        if id.is_none() && request.name.is_none() {
-            return Err(DnsError::Incomplete);
-        }
-        let name = request
-            .name
-            .as_ref()
-            .map(|name| within(domain, name))
-            .transpose()?;
+        let id = self.find(request.container.as_deref())?.map(|(id, _)| id);
+        let name = match &request.name {
+            Some(name) => Some(qualify(domain, name)?),
+            None if id.is_some() => None,
+            None => return Err(DnsError::Incomplete),
+        };
+
         let mut kept = Vec::new();
         for entry in &self.added {
-            let named = name.as_ref().is_none_or(|name| entry.name == *name);
-            if !named || entry.container != id {
+            let has_name = name.as_ref().is_none_or(|name| entry.name == *name);
+            if !has_name || entry.container.as_deref() != id {
                 kept.push(entry.clone());
-                continue;
-            }
-            let mut rest = entry.clone();
-            rest.addresses.retain(|a| !request.addresses.contains(a));
-            let emptied = rest.addresses.is_empty() && !entry.addresses.is_empty();
-            if !emptied && !request.addresses.is_empty() {
+            } else if let Some(rest) = entry.without_addresses(&request.addresses) {
                 kept.push(rest);
             }
         }
+
         if kept == self.added {
             return Err(DnsError::NothingToRemove);
         }
@@ -182,20 +170,33 @@ impl Local {
 
     /// Returns the registrations for a container's own and added names.
     fn registrations_of(&self, id: &str) -> Vec<(String, Registration)> {
+        let mut registrations = Vec::new();
         let Some(container) = self.containers.get(id) else {
-            return Vec::new();
+            return registrations;
         };
-        let own = Registration {
-            container: Some(container.name.clone()),
-            bindings: container.bindings.clone(),
-        };
-        let own = (!own.bindings.is_empty()).then(|| (short_id(id).to_owned(), own));
-        let added = self
-            .added
+
+        if !container.bindings.is_empty() {
+            let own = Registration {
+                container: Some(container.name.clone()),
+                bindings: container.bindings.clone(),
+            };
+            registrations.push((short_id(id).to_owned(), own));
+        }
+
+        for entry in &self.added {
+            if entry.container.as_deref() == Some(id)
+                && let Some(registration) = self.registration(entry)
+            {
+                registrations.push(registration);
+            }
+        }
+        registrations
+    }
+
+    fn added_registrations(&self) -> Vec<(String, Registration)> {
+        self.added
             .iter()
-            .filter(|entry| entry.container.as_deref() == Some(id));
-        own.into_iter()
-            .chain(added.filter_map(|entry| self.registration(entry)))
+            .filter_map(|entry| self.registration(entry))
             .collect()
     }
 
@@ -206,6 +207,7 @@ impl Local {
             Some(id) => Some(self.containers.get(id)?.as_ref()),
             None => None,
         };
+
         let registration = Registration {
             container: container.map(|container| container.name.clone()),
             bindings: entry.bindings(container),
@@ -220,8 +222,10 @@ impl Local {
             return Ok(None);
         };
 
-        let running = self.containers.iter();
-        let running = running.map(|(id, container)| (id.as_str(), container.name.as_str()));
+        let running = self
+            .containers
+            .iter()
+            .map(|(id, container)| (id.as_str(), container.name.as_str()));
         match lookup::resolve(wanted, running)? {
             Some(id) => Ok(Some((id, self.containers[id].as_ref()))),
             None => Err(DnsError::UnknownContainer(wanted.to_owned())),
@@ -230,44 +234,79 @@ impl Local {
 }
 
 impl AddedName {
-    fn bindings(&self, container: Option<&LocalContainer>) -> Vec<Binding> {
-        let names = vec![self.name.clone()];
-        let known = container.into_iter().flat_map(|c| &c.bindings);
-        if self.addresses.is_empty() {
-            let all = known.map(|binding| Binding {
-                names: names.clone(),
-                ..binding.clone()
-            });
-            return all.collect();
+    /// Returns what remains of this entry without `addresses`. An empty set removes all of it.
+    fn without_addresses(&self, addresses: &BTreeSet<IpAddr>) -> Option<Self> {
+        if addresses.is_empty() {
+            return None;
         }
-        let known: Vec<_> = known.collect();
-        let given = self.addresses.iter().map(|address| {
-            let binding = known.iter().find(|b| b.addresses.contains(address));
-            Binding {
-                segment: binding.and_then(|binding| binding.segment.clone()),
+
+        let mut rest = self.clone();
+        rest.addresses
+            .retain(|address| !addresses.contains(address));
+
+        // An entry that lost its last address would start to follow its container.
+        if rest.addresses.is_empty() && !self.addresses.is_empty() {
+            return None;
+        }
+        Some(rest)
+    }
+
+    fn bindings(&self, container: Option<&LocalContainer>) -> Vec<Binding> {
+        let container_bindings = container.map_or(&[][..], |container| &container.bindings);
+
+        if self.addresses.is_empty() {
+            return container_bindings
+                .iter()
+                .map(|binding| Binding {
+                    names: vec![self.name.clone()],
+                    ..binding.clone()
+                })
+                .collect();
+        }
+
+        // An address of the container is only visible on its segment. Any other is visible to all.
+        let segment_of = |address| {
+            let binding = container_bindings
+                .iter()
+                .find(|binding| binding.addresses.contains(address))?;
+            binding.segment.clone()
+        };
+        self.addresses
+            .iter()
+            .map(|address| Binding {
+                segment: segment_of(address),
                 addresses: vec![*address],
-                names: names.clone(),
-            }
-        });
-        given.collect()
+                names: vec![self.name.clone()],
+            })
+            .collect()
     }
 }
 
+/// Returns the changes that replace `before` with `after`, including those that have no effect.
 fn difference(
     before: Vec<(String, Registration)>,
     after: Vec<(String, Registration)>,
 ) -> Registrations {
-    let gone = before.into_iter().map(|(origin, _)| (origin, None));
-    let there = after.into_iter().map(|(origin, new)| (origin, Some(new)));
-    gone.chain(there).collect()
+    let mut changes = Registrations::new();
+    for (origin, _) in before {
+        changes.insert(origin, None);
+    }
+    for (origin, registration) in after {
+        changes.insert(origin, Some(registration));
+    }
+    changes
 }
 
-fn of_container(domain: &DnsName, container: &LocalContainer) -> Result<DnsName, DnsError> {
-    let outside = |_| DnsError::OutsideDomain {
-        domain: domain.clone(),
-        got: container.name.clone(),
-    };
-    within(domain, &container.name.parse().map_err(outside)?)
+/// Returns the container's name in `domain`.
+fn default_name(domain: &DnsName, container: &LocalContainer) -> Result<DnsName, DnsError> {
+    let name = container
+        .name
+        .parse()
+        .map_err(|_| DnsError::OutsideDomain {
+            domain: domain.clone(),
+            got: container.name.clone(),
+        })?;
+    qualify(domain, &name)
 }
 
 #[cfg(test)]

@@ -65,7 +65,7 @@ fn names_are_added_and_removed_for_containers_and_for_addresses() {
         request("out", "", &[[192, 0, 2, 2]]),
         request("a", "c0ffeec0ffee", &[[10, 1, 0, 1], [10, 9, 0, 1]]),
     ] {
-        let added = local.with(&domain, added).unwrap();
+        let added = local.with_name(&domain, added).unwrap();
         local.handle_added(added);
     }
     let all = [
@@ -90,11 +90,13 @@ fn names_are_added_and_removed_for_containers_and_for_addresses() {
         request("", "shop", &[]),
         request("out", "", &[[192, 0, 2, 1]]),
     ] {
-        let left = local.without(&domain, removed).unwrap();
+        let left = local.without_name(&domain, removed).unwrap();
         local.handle_added(left);
     }
     assert_eq!(shown(&local), ["out.weave.local [192.0.2.2] all", own]);
-    let left = local.without(&domain, request("out", "", &[])).unwrap();
+    let left = local
+        .without_name(&domain, request("out", "", &[]))
+        .unwrap();
     local.handle_added(left);
     assert_eq!(shown(&local), [own]);
 }
@@ -111,33 +113,42 @@ fn invalid_requests_are_rejected() {
         request("", "plain", &[]),
         request("weave.local", "shop", &[]),
     ] {
-        assert!(local.with(&domain, wrong.clone()).is_err(), "{wrong:?}");
+        assert!(
+            local.with_name(&domain, wrong.clone()).is_err(),
+            "{wrong:?}"
+        );
     }
-    assert!(local.without(&domain, request("x", "", &[])).is_err());
-    assert!(local.without(&domain, request("", "shop", &[])).is_err());
+    assert!(local.without_name(&domain, request("x", "", &[])).is_err());
+    assert!(
+        local
+            .without_name(&domain, request("", "shop", &[]))
+            .is_err()
+    );
 }
 
 #[test]
 fn added_names_go_with_their_container() {
     let domain = "weave.local".parse().unwrap();
     let mut local = local();
-    let added = local.with(&domain, request("www", "shop", &[])).unwrap();
+    let added = local
+        .with_name(&domain, request("www", "shop", &[]))
+        .unwrap();
     local.handle_added(added);
-    assert!(local.absent().is_empty());
+    assert!(local.absent_containers().is_empty());
     let updates = local.handle_container("c0ffee".repeat(4), None);
     let gone = ["c0ffeec0ffee", "c0ffeec0ffee+www.weave.local"];
     assert_eq!(updates, gone.map(|origin| (origin.to_owned(), None)).into());
     assert_eq!(shown(&local), [""; 0]);
-    let absent = local.absent();
+    let absent = local.absent_containers();
     assert_eq!(absent, ["c0ffee".repeat(4)].into());
     local.handle_added(local.without_container(&"c0ffee".repeat(4)));
-    assert!(local.absent().is_empty());
+    assert!(local.absent_containers().is_empty());
 }
 
 #[test]
 fn a_name_that_is_too_long_is_reported_as_such() {
     let domain = "weave.local".parse().unwrap();
     let name = format!("{}.weave.local", vec!["a".repeat(55); 4].join("."));
-    let result = local().with(&domain, request(&name, "", &[[192, 0, 2, 1]]));
+    let result = local().with_name(&domain, request(&name, "", &[[192, 0, 2, 1]]));
     assert!(matches!(result, Err(DnsError::NameTooLong(_))));
 }

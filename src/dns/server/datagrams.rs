@@ -1,5 +1,6 @@
 //! The UDP server: dedicated threads that receive and answer queries in batches.
 
+use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +14,7 @@ use tokio::runtime::Handle;
 
 use super::resolve;
 use crate::dns::Shared;
-use crate::dns::answer::{Scratch, Verdict, error_reply};
+use crate::dns::answer::{Decision, Scratch, error_reply};
 use crate::dns::counters::{IGNORED, Sample};
 use crate::linux::input_probe;
 use crate::linux::udp::{ReceiveBuffers, Transmit, UdpSocket};
@@ -39,6 +40,7 @@ fn bind(address: SocketAddr) -> io::Result<UdpSocket> {
     socket.set_reuse_port(true)?;
     // Best effort: the kernel caps the size.
     let _ = socket.set_recv_buffer_size(RECEIVE_BUFFER_SIZE);
+
     socket.bind(&address.into())?;
     Ok(UdpSocket::of(socket))
 }
@@ -58,11 +60,13 @@ impl DatagramThread {
     pub(super) fn start(address: SocketAddr, shared: Arc<Shared>) -> io::Result<Self> {
         let socket = Arc::new(bind(address)?);
         let stop = Arc::new(AtomicBool::new(false));
+
         let mut datagrams = Datagrams::new(Arc::clone(&socket), shared);
         let stopped = Arc::clone(&stop);
         let thread = thread::Builder::new()
             .name("dns".to_owned())
             .spawn(move || datagrams.serve(&stopped))?;
+
         Ok(Self {
             socket,
             stop,
@@ -72,7 +76,9 @@ impl DatagramThread {
 
     /// Returns `false` if the thread has exited after a socket error.
     pub(super) fn is_running(&self) -> bool {
-        self.thread.as_ref().is_some_and(|t| !t.is_finished())
+        self.thread
+            .as_ref()
+            .is_some_and(|thread| !thread.is_finished())
     }
 }
 
@@ -95,9 +101,9 @@ struct Datagrams {
     buffers: ReceiveBuffers,
     scratch: Scratch,
     replies: Vec<Transmit>,
-    counted: Vec<Sample>,
-    /// The batch index and verdict of each query that cannot be answered immediately.
-    deferred: Vec<(usize, Verdict)>,
+    samples: Vec<Sample>,
+    /// The batch index of, and the decision on, each query that cannot be answered immediately.
+    deferred: VecDeque<(usize, Decision)>,
 }
 
 impl Datagrams {
@@ -109,20 +115,22 @@ impl Datagrams {
             buffers: ReceiveBuffers::of(MAX_QUERY_SIZE),
             scratch: Scratch::new(rand::random()),
             replies: Vec::new(),
-            counted: Vec::new(),
-            deferred: Vec::new(),
+            samples: Vec::new(),
+            deferred: VecDeque::new(),
         }
     }
 
+    /// Answers queries until `stopped` is set or the socket fails.
     fn serve(&mut self, stopped: &AtomicBool) {
         loop {
             let received = self.socket.wait(&mut self.buffers);
             if stopped.load(Ordering::Relaxed) {
                 return;
             }
+
             match received {
                 Ok(count) => {
-                    self.answer(count);
+                    self.handle_batch(count);
                     // If all cores are busy, yielding lets clients run, so the next batch is
                     // larger.
                     thread::yield_now();
@@ -136,69 +144,95 @@ impl Datagrams {
         }
     }
 
-    /// Answers a batch of `count` queries under a single read lock.
-    fn answer(&mut self, count: usize) {
-        self.counted.clear();
+    /// Handles the `count` queries in the receive buffers.
+    fn handle_batch(&mut self, count: usize) {
+        self.answer_from_zone(count);
+
+        // Count before sending, so that a client never sees a response that the counters lack.
+        self.shared.counters.add(&self.samples);
+        // Treat send errors, such as a full queue or a vanished client, as packet loss.
+        self.socket.send(&self.scratch.out, &self.replies, |_| ());
+
+        while let Some((index, decision)) = self.deferred.pop_front() {
+            self.defer(index, decision);
+        }
+    }
+
+    /// Prepares the replies to a batch under a single read lock, and sets the other queries aside.
+    fn answer_from_zone(&mut self, count: usize) {
+        self.samples.clear();
         self.scratch.out.clear();
         self.replies.clear();
-        self.deferred.clear();
-        let mut begin = Instant::now();
+
+        // The end of one answer is the start of the next, which halves the reads of the clock.
+        let mut started = Instant::now();
         self.shared.read(|zone| {
-            for at in 0..count {
-                let (received, query) = self.buffers.entry(at);
-                let start = self.scratch.out.len();
-                let source = received.from.ip();
-                match zone.answer(query, source, Transport::Udp, &mut self.scratch) {
-                    Verdict::Reply(kind, outcome) => {
-                        let end = Instant::now();
-                        self.counted.push((kind, outcome, Some(end - begin)));
-                        begin = end;
+            for index in 0..count {
+                let (received, query) = self.buffers.entry(index);
+                let offset = self.scratch.out.len();
+
+                match zone.answer(query, received.from.ip(), Transport::Udp, &mut self.scratch) {
+                    Decision::Reply(kind, outcome) => {
+                        let now = Instant::now();
+                        self.samples.push((kind, outcome, Some(now - started)));
+                        started = now;
+
                         self.replies.push(Transmit {
                             to: received.from,
-                            range: start..self.scratch.out.len(),
-                            segment: self.scratch.out.len() - start,
+                            range: offset..self.scratch.out.len(),
+                            segment: self.scratch.out.len() - offset,
                             tag: 0,
                         });
                     }
                     // The daemon's own firewall probes are not queries.
-                    Verdict::Ignore if query == input_probe::PAYLOAD => {}
-                    Verdict::Ignore => self.counted.push(IGNORED),
-                    verdict => self.deferred.push((at, verdict)),
+                    Decision::Ignore if query == input_probe::PAYLOAD => {}
+                    Decision::Ignore => self.samples.push(IGNORED),
+                    decision @ (Decision::Forward(_) | Decision::Wait) => {
+                        self.deferred.push_back((index, decision));
+                    }
                 }
             }
         });
-        // Count before sending, so that a client never sees a response that the counters lack.
-        self.shared.counters.add(&self.counted);
-        // Treat send errors, such as a full queue or a vanished client, as packet loss.
-        let lost = |_| ();
-        self.socket.send(&self.scratch.out, &self.replies, lost);
-        for (at, verdict) in self.deferred.drain(..) {
-            let slots = match verdict {
-                Verdict::Wait => &self.shared.waiting,
-                _ => &self.shared.forwarded,
-            };
-            let (received, query) = self.buffers.entry(at);
-            let Ok(slot) = Arc::clone(slots).try_acquire_owned() else {
-                if let Verdict::Forward(kind) = verdict {
-                    let reason = "too many queries are waiting for upstream DNS servers";
-                    self.shared.counters.failed(kind, reason.to_owned());
-                    // Fail fast, so that the client can try another server.
-                    let reply = error_reply(query, ResponseCode::ServFail);
-                    let _ = self.socket.send_one(received.from, &reply);
-                } else {
-                    self.shared.counters.add(&[IGNORED]);
-                }
-                continue;
-            };
-            let (socket, shared) = (Arc::clone(&self.socket), Arc::clone(&self.shared));
-            let (from, query) = (received.from, query.to_vec());
-            let answer = async move {
-                if let Some(reply) = resolve(&shared, &query, from, Transport::Udp).await {
-                    let _ = socket.send_one(from, &reply);
-                }
-                drop(slot);
-            };
-            self.runtime.spawn(answer);
-        }
     }
+
+    /// Resolves a query in a task of its own, unless too many such tasks are running.
+    fn defer(&mut self, index: usize, decision: Decision) {
+        let (received, query) = self.buffers.entry(index);
+        let from = received.from;
+
+        // The limits are separate, so that unidentified clients cannot crowd out known ones.
+        let permits = match decision {
+            Decision::Wait => &self.shared.waiting,
+            _ => &self.shared.forwarded,
+        };
+        let Ok(permit) = Arc::clone(permits).try_acquire_owned() else {
+            shed(&self.shared, &self.socket, query, from, decision);
+            return;
+        };
+
+        let socket = Arc::clone(&self.socket);
+        let shared = Arc::clone(&self.shared);
+        let query = query.to_vec();
+        self.runtime.spawn(async move {
+            if let Some(reply) = resolve(&shared, &query, from, Transport::Udp).await {
+                let _ = socket.send_one(from, &reply);
+            }
+            drop(permit);
+        });
+    }
+}
+
+/// Disposes of a query that there is no capacity for.
+fn shed(shared: &Shared, socket: &UdpSocket, query: &[u8], from: SocketAddr, decision: Decision) {
+    let Decision::Forward(kind) = decision else {
+        shared.counters.add(&[IGNORED]);
+        return;
+    };
+
+    let reason = "too many queries are waiting for upstream DNS servers";
+    shared.counters.add_failure(kind, reason.to_owned());
+
+    // Fail fast, so that the client can try another server.
+    let reply = error_reply(query, ResponseCode::ServFail);
+    let _ = socket.send_one(from, &reply);
 }

@@ -18,7 +18,7 @@ use tokio::time::timeout;
 use self::datagrams::DatagramThread;
 use super::Shared;
 use super::acl::{Client, Origin};
-use super::answer::{Outcome, QueryKind, Scratch, Verdict, error_reply};
+use super::answer::{Decision, Outcome, QueryKind, Scratch, error_reply};
 use super::counters::IGNORED;
 use crate::resolver::client::{Transport, read_message, write_message};
 
@@ -34,6 +34,9 @@ const MAX_CONNECTIONS: usize = 128;
 /// Timeout for reading a query or writing a response over TCP.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Delay before accepting again after a failure.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+
 /// Maximum number of UDP sockets, each with its own thread.
 const MAX_SOCKETS: usize = 4;
 
@@ -47,22 +50,19 @@ pub(super) struct Server {
 impl Server {
     /// Binds the sockets and starts serving. Port 0 selects an ephemeral port.
     pub(super) fn start(address: SocketAddr, shared: &Arc<Shared>) -> io::Result<Self> {
-        let listener = Socket::new(
-            Domain::for_address(address),
-            Type::STREAM.nonblocking(),
-            Some(Protocol::TCP),
-        )?;
-        listener.set_reuse_address(true)?;
-        listener.bind(&address.into())?;
-        listener.listen(MAX_CONNECTIONS as i32)?;
-        let listener = TcpListener::from_std(listener.into())?;
+        // Bind TCP first, so that all UDP sockets get the port that the kernel has chosen for it.
+        let listener = bind_tcp(address)?;
         let address = listener.local_addr()?;
-        let threads = std::thread::available_parallelism().map_or(1, NonZero::get);
-        let datagrams = (0..threads.min(MAX_SOCKETS))
+
+        let cpus = std::thread::available_parallelism().map_or(1, NonZero::get);
+        let datagrams = (0..cpus.min(MAX_SOCKETS))
             .map(|_| DatagramThread::start(address, Arc::clone(shared)))
             .collect::<io::Result<_>>()?;
+
+        // Dropping the set aborts the task, and so closes the listener.
         let mut connections = JoinSet::new();
         connections.spawn(serve_connections(listener, Arc::clone(shared)));
+
         Ok(Self {
             address,
             datagrams,
@@ -82,27 +82,44 @@ impl Server {
     }
 }
 
+fn bind_tcp(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = Socket::new(
+        Domain::for_address(address),
+        Type::STREAM.nonblocking(),
+        Some(Protocol::TCP),
+    )?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&address.into())?;
+    socket.listen(MAX_CONNECTIONS as i32)?;
+    TcpListener::from_std(socket.into())
+}
+
 async fn serve_connections(listener: TcpListener, shared: Arc<Shared>) {
-    let slots = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let permits = Arc::new(Semaphore::new(MAX_CONNECTIONS));
     loop {
-        // The semaphore is never closed, so this always yields a permit.
-        let slot = Arc::clone(&slots).acquire_owned().await.ok();
-        match listener.accept().await {
-            Ok((stream, from)) => {
-                let shared = Arc::clone(&shared);
-                tokio::spawn(async move {
-                    if let Err(error) = serve_connection(stream, from, &shared).await {
-                        tracing::trace!(%error, "a DNS connection ended");
-                    }
-                    drop(slot);
-                });
-            }
+        // At the limit, further clients wait in the listen backlog.
+        let permit = Arc::clone(&permits)
+            .acquire_owned()
+            .await
+            .expect("the semaphore is never closed");
+
+        let (stream, from) = match listener.accept().await {
+            Ok(accepted) => accepted,
             Err(error) => {
                 // The process is out of file descriptors, or the client has already disconnected.
                 tracing::debug!(%error, "cannot accept a DNS connection");
-                tokio::time::sleep(Duration::from_millis(100)).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
             }
-        }
+        };
+
+        let shared = Arc::clone(&shared);
+        tokio::spawn(async move {
+            if let Err(error) = serve_connection(stream, from, &shared).await {
+                tracing::trace!(%error, "a DNS connection ended");
+            }
+            drop(permit);
+        });
     }
 }
 
@@ -115,6 +132,7 @@ async fn serve_connection(
     if shared.read(|zone| zone.acl.origin(from.ip()) == Origin::Foreign) {
         return Ok(());
     }
+
     loop {
         let query = timeout(IDLE_TIMEOUT, read_message(&mut stream)).await??;
         let Some(reply) = resolve(shared, &query, from, Transport::Tcp).await else {
@@ -134,36 +152,40 @@ async fn resolve(
     transport: Transport,
 ) -> Option<Vec<u8>> {
     let mut scratch = Scratch::new(rand::random());
-    let begin = Instant::now();
+    let started = Instant::now();
     let mut changes = shared.changes.subscribe();
     let deadline = tokio::time::Instant::now() + UNKNOWN_CLIENT_TIMEOUT;
+
     loop {
+        // Reset before reading the zone, so that no later change is missed.
         changes.mark_unchanged();
-        let source = from.ip();
-        match shared.read(|zone| zone.answer(query, source, transport, &mut scratch)) {
-            Verdict::Reply(kind, outcome) => {
-                let counted = (kind, outcome, Some(begin.elapsed()));
-                shared.counters.add(&[counted]);
+
+        match shared.read(|zone| zone.answer(query, from.ip(), transport, &mut scratch)) {
+            Decision::Reply(kind, outcome) => {
+                let sample = (kind, outcome, Some(started.elapsed()));
+                shared.counters.add(&[sample]);
                 return Some(scratch.out);
             }
-            Verdict::Ignore => {
-                shared.counters.add(&[IGNORED]);
-                return None;
-            }
-            Verdict::Forward(kind) => {
+            Decision::Forward(kind) => {
                 return Some(forward(shared, query, from, transport, kind).await);
             }
-            Verdict::Wait => {
+            Decision::Wait => {
+                // Any change may be the one that identifies the client, so try again after each.
                 let changed = tokio::time::timeout_at(deadline, changes.changed()).await;
                 if !matches!(changed, Ok(Ok(()))) {
-                    shared.counters.add(&[IGNORED]);
-                    return None;
+                    tracing::trace!(%from, "dropping a query from an unidentified client");
+                    break;
                 }
             }
+            Decision::Ignore => break,
         }
     }
+
+    shared.counters.add(&[IGNORED]);
+    None
 }
 
+/// Returns the response of an upstream server, or SERVFAIL if there is none.
 async fn forward(
     shared: &Shared,
     query: &[u8],
@@ -172,13 +194,14 @@ async fn forward(
     kind: QueryKind,
 ) -> Vec<u8> {
     let from_host = shared.read(|zone| zone.acl.origin(from.ip()) == Origin::Known(Client::Host));
+
     match shared.upstreams.forward(query, transport, from_host).await {
         Ok(answer) => {
             shared.counters.add(&[(kind, Outcome::Forwarded, None)]);
             answer
         }
         Err(error) => {
-            shared.counters.failed(kind, error.to_string());
+            shared.counters.add_failure(kind, error.to_string());
             error_reply(query, ResponseCode::ServFail)
         }
     }

@@ -10,6 +10,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use tracing::{debug, trace};
 
 use super::acl::Client;
 use super::record::Registration;
@@ -57,14 +58,14 @@ pub(super) struct Table {
 impl Table {
     /// Creates an empty table.
     pub(super) fn new(own: PeerId, domain: &DnsName) -> Self {
-        let here = Peer {
+        let own_peer = Peer {
             reachable: true,
             records: BTreeMap::new(),
         };
         Self {
             own,
             complete: false,
-            peers: [(own, here)].into_iter().collect(),
+            peers: BTreeMap::from([(own, own_peer)]),
             depth: domain.labels().count(),
             names: HashMap::new(),
             deep: BTreeSet::new(),
@@ -90,10 +91,14 @@ impl Table {
     /// It follows all other records, and makes peers discard any from a previous run that were not
     /// republished.
     pub(super) fn handle_complete(&mut self) {
-        if !std::mem::replace(&mut self.complete, true) {
-            let queued = (Key::complete(Kind::NAME), Some(Bytes::new()));
-            self.outbox.push_back(queued);
+        if self.complete {
+            return;
         }
+        self.complete = true;
+
+        debug!(entries = self.local_count(), "local DNS names are complete");
+        let marker = (Key::complete(Kind::NAME), Some(Bytes::new()));
+        self.outbox.push_back(marker);
     }
 
     /// Applies a mesh event.
@@ -102,9 +107,7 @@ impl Table {
             MeshEvent::Record { owner, key, value }
                 if owner != self.own && key.kind == Kind::NAME =>
             {
-                // Treat a record that fails to decode as absent.
-                let value = value.filter(|value| Registration::decode(value).is_ok());
-                self.store(owner, key.id, value);
+                self.handle_record(owner, key.id, value);
             }
             MeshEvent::Reachable { peer, .. } => {
                 self.peers.entry(peer).or_default().reachable = true;
@@ -114,6 +117,7 @@ impl Table {
             }
             MeshEvent::Forgotten { peer } | MeshEvent::Excluded { peer } => {
                 let forgotten = self.peers.remove(&peer).unwrap_or_default();
+                debug!(%peer, records = forgotten.records.len(), "dropping a peer's DNS names");
                 for value in forgotten.records.values() {
                     self.remove(peer, value);
                 }
@@ -138,27 +142,32 @@ impl Table {
         client: Client<'_>,
         addresses: &mut Vec<(IpAddr, bool)>,
     ) -> bool {
-        let before = addresses.len();
-        let entries = self.names.get(key).into_iter().flatten();
-        for entry in entries.filter(|entry| self.is_visible(entry, client)) {
-            let mut known = addresses[before..].iter();
-            if known.all(|(known, _)| *known != entry.address) {
+        let start = addresses.len();
+        for entry in self.entries_named(key) {
+            if !self.is_visible(entry, client) {
+                continue;
+            }
+
+            // Several registrations can give a name the same address.
+            let mut found = addresses[start..].iter();
+            if !found.any(|(address, _)| *address == entry.address) {
                 addresses.push((entry.address, entry.owner == self.own));
             }
         }
-        addresses.len() > before || self.has_below(key, client)
+
+        addresses.len() > start || self.has_below(key, client)
     }
 
     /// Returns the names of `address` that are visible to the client, or `None` if no reachable
     /// peer has registered the address.
     pub(super) fn names_of(&self, address: IpAddr, client: Client<'_>) -> Option<Vec<&DnsName>> {
         let entries = self.addresses.get(&address)?;
-        let mut live = entries
+        if !entries.iter().any(|entry| self.is_live(entry)) {
+            return None;
+        }
+
+        let mut names: Vec<_> = entries
             .iter()
-            .filter(|entry| self.is_live(entry))
-            .peekable();
-        live.peek()?;
-        let mut names: Vec<_> = live
             .filter(|entry| self.is_visible(entry, client))
             .map(|entry| &entry.name)
             .collect();
@@ -171,8 +180,9 @@ impl Table {
     ///
     /// They are unsorted, so that the caller can sort them after releasing the lock.
     pub(super) fn entries(&self) -> Vec<(Arc<Entry>, bool)> {
-        let entries = self.names.values().flatten();
-        entries
+        self.names
+            .values()
+            .flatten()
             .map(|entry| (Arc::clone(entry), self.is_live(entry)))
             .collect()
     }
@@ -184,14 +194,25 @@ impl Table {
 
     /// Returns the total number of entries, and the number owned by unreachable peers.
     pub(super) fn count(&self) -> (usize, usize) {
-        let is_reachable = |peer| self.peers.get(peer).is_some_and(|peer| peer.reachable);
-        let unreachable = self
-            .counts
-            .iter()
-            .filter(|(peer, _)| !is_reachable(*peer))
-            .map(|(_, count)| count)
-            .sum();
-        (self.counts.values().sum(), unreachable)
+        let mut total = 0;
+        let mut unreachable = 0;
+        for (peer, count) in &self.counts {
+            total += count;
+            if !self.is_reachable(peer) {
+                unreachable += count;
+            }
+        }
+        (total, unreachable)
+    }
+
+    fn handle_record(&mut self, owner: PeerId, id: Bytes, mut value: Option<Bytes>) {
+        if let Some(bytes) = &value
+            && let Err(error) = Registration::decode(bytes)
+        {
+            trace!(%owner, %error, "treating an undecodable name record as absent");
+            value = None;
+        }
+        self.store(owner, id, value);
     }
 
     /// Stores a record, or removes it if `new` is `None`. Returns whether anything changed.
@@ -204,6 +225,7 @@ impl Table {
         if old == new {
             return false;
         }
+
         if let Some(old) = old {
             self.remove(owner, &old);
         }
@@ -213,17 +235,24 @@ impl Table {
         true
     }
 
+    fn entries_named(&self, key: &str) -> &[Arc<Entry>] {
+        self.names.get(key).map_or(&[], Vec::as_slice)
+    }
+
+    fn is_reachable(&self, peer: &PeerId) -> bool {
+        self.peers.get(peer).is_some_and(|peer| peer.reachable)
+    }
+
     fn is_live(&self, entry: &Entry) -> bool {
-        let owner = self.peers.get(&entry.owner);
-        owner.is_some_and(|owner| owner.reachable)
+        self.is_reachable(&entry.owner)
     }
 
     fn is_visible(&self, entry: &Entry, client: Client<'_>) -> bool {
         let allowed = match (&entry.segment, client) {
             (None, _) | (_, Client::Host) => true,
-            (Some(segment), Client::Container(containers)) => {
-                containers.iter().any(|c| c.segments.contains(segment))
-            }
+            (Some(segment), Client::Container(containers)) => containers
+                .iter()
+                .any(|container| container.segments.contains(segment)),
         };
         allowed && self.is_live(entry)
     }
@@ -231,44 +260,48 @@ impl Table {
     /// Returns whether the client can see a name below `key` (RFC 8020). Not valid for the zone
     /// apex.
     fn has_below(&self, key: &str, client: Client<'_>) -> bool {
+        // Most zones are flat, and this spares their lookups an allocation.
         if self.deep.is_empty() {
             return false;
         }
-        let first = format!("{key}.");
-        let below = self
-            .deep
-            .range::<str, _>((Bound::Included(first.as_str()), Bound::Unbounded));
-        let mut below = below.take_while(|name| name.starts_with(&first));
-        below.any(|name| {
-            let mut entries = self.names.get(name).into_iter().flatten();
-            entries.any(|entry| self.is_visible(entry, client))
-        })
+
+        // Keys have their labels reversed, so the descendants of a name are adjacent.
+        let prefix = format!("{key}.");
+        self.deep
+            .range::<str, _>((Bound::Included(prefix.as_str()), Bound::Unbounded))
+            .take_while(|descendant| descendant.starts_with(&prefix))
+            .flat_map(|descendant| self.entries_named(descendant))
+            .any(|entry| self.is_visible(entry, client))
     }
 
     fn is_deep(&self, name: &DnsName) -> bool {
         name.labels().count() > self.depth + 1
     }
 
+    /// Adds the entries of an encoded registration to the indexes.
     fn insert(&mut self, owner: PeerId, value: &[u8]) {
         let entries = entries(owner, value);
         *self.counts.entry(owner).or_default() += entries.len();
+
         for entry in entries {
             let entry = Arc::new(entry);
             let key: Box<str> = tree_key(&entry.name).into();
             if self.is_deep(&entry.name) {
                 self.deep.insert(key.clone());
             }
-            let by_name = self.names.entry(key);
-            by_name.or_default().push(Arc::clone(&entry));
-            let by_address = self.addresses.entry(entry.address);
-            by_address.or_default().push(entry);
+
+            self.names.entry(key).or_default().push(Arc::clone(&entry));
+            self.addresses.entry(entry.address).or_default().push(entry);
         }
     }
 
+    /// Reverses [`insert`](Self::insert).
     fn remove(&mut self, owner: PeerId, value: &[u8]) {
         let entries = entries(owner, value);
-        // Cannot underflow: these entries were counted on insertion.
-        *self.counts.entry(owner).or_default() -= entries.len();
+        let count = self.counts.entry(owner).or_default();
+        debug_assert!(*count >= entries.len(), "entries are counted on insertion");
+        *count -= entries.len();
+
         for entry in entries {
             let key = tree_key(&entry.name);
             if let Some(entries) = self.names.get_mut(key.as_str()) {
@@ -278,6 +311,7 @@ impl Table {
                     self.deep.remove(key.as_str());
                 }
             }
+
             if let Some(entries) = self.addresses.get_mut(&entry.address) {
                 remove_one(entries, &entry);
                 if entries.is_empty() {
@@ -293,16 +327,19 @@ fn entries(owner: PeerId, value: &[u8]) -> Vec<Entry> {
     // Only records that decode successfully are stored.
     let registration = Registration::decode(value).unwrap_or_default();
     let container: Option<Arc<str>> = registration.container.map(Into::into);
+
     let mut entries = Vec::new();
-    for binding in registration.bindings {
-        for name in binding.names {
-            entries.extend(binding.addresses.iter().map(|address| Entry {
-                owner,
-                name: name.clone(),
-                address: *address,
-                segment: binding.segment.clone(),
-                container: container.clone(),
-            }));
+    for binding in &registration.bindings {
+        for name in &binding.names {
+            for &address in &binding.addresses {
+                entries.push(Entry {
+                    owner,
+                    name: name.clone(),
+                    address,
+                    segment: binding.segment.clone(),
+                    container: container.clone(),
+                });
+            }
         }
     }
     entries

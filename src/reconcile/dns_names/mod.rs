@@ -34,7 +34,7 @@ pub(super) async fn watch(
     while is_open {
         names.handle_containers(docker.take_changes());
         // Publish what is already known without waiting for the Engine.
-        dns.containers(names.poll_changes());
+        dns.update_containers(names.poll_changes());
         docker.request(names.poll_queries());
         let changed = tokio::select! {
             changed = docker.containers.changed() => changed,

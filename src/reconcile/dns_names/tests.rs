@@ -245,14 +245,14 @@ fn one_change_among_fifty_thousand_containers() {
     timed("all", &mut || {
         names.handle_joined(&joined);
         names.handle_containers(all.clone());
-        dns.containers(names.poll_changes());
+        dns.update_containers(names.poll_changes());
     });
     let one = format!("{:064x}", 4711);
     let one = (one.clone(), all[&one].clone());
     let endpoint = one.0.parse().unwrap();
     timed("the end of one", &mut || {
         names.handle_containers([(one.0.clone(), None)].into());
-        dns.containers(names.poll_changes());
+        dns.update_containers(names.poll_changes());
     });
     let left = joined.remove(&endpoint).unwrap();
     timed("its endpoint left", &mut || names.handle_joined(&joined));
@@ -260,7 +260,7 @@ fn one_change_among_fifty_thousand_containers() {
     timed("its endpoint joined", &mut || names.handle_joined(&joined));
     timed("the start of one", &mut || {
         names.handle_containers([one.clone()].into());
-        dns.containers(names.poll_changes());
+        dns.update_containers(names.poll_changes());
     });
     assert_eq!(dns.lookup(&"c4711".parse().unwrap()).len(), 1);
 }
