@@ -15,7 +15,7 @@ pub struct DockerSocket(PathBuf);
 
 impl DockerSocket {
     /// Returns the path on the host.
-    pub fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.0
     }
 }
@@ -40,13 +40,12 @@ impl FromStr for DockerSocket {
         if !path.starts_with('/') || path.ends_with('/') {
             return Err(ParseError::new("a socket, as unix:///PATH or /PATH", text));
         }
+
         // `/var/run` is a symlink to `/run` on all current Docker hosts.
-        let path = Path::new(path);
-        let below_run = path.strip_prefix("/var/run");
-        Ok(Self(below_run.map_or_else(
-            |_| path.to_owned(),
-            |rest| Path::new("/run").join(rest),
-        )))
+        match Path::new(path).strip_prefix("/var/run") {
+            Ok(rest) => Ok(Self(Path::new("/run").join(rest))),
+            Err(_) => Ok(Self(path.into())),
+        }
     }
 }
 

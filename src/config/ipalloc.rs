@@ -1,6 +1,7 @@
 //! The `--ipalloc-init` setting.
 
 use std::fmt;
+use std::num::NonZeroU16;
 use std::str::FromStr;
 
 use crate::common::types::ParseError;
@@ -33,37 +34,33 @@ impl FromStr for AllocationInit {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let error = || {
-            ParseError::new(
-                "`consensus`, `consensus=NUMBER`, `seed=PEER,PEER,...` or `observer`",
-                text,
-            )
+        let mode = match text.split_once('=') {
+            None if text == "observer" => Some(Self::Observer),
+            None if text == "consensus" => Some(Self::Consensus(None)),
+            Some(("consensus", count)) => parse_consensus(count),
+            Some(("seed", peers)) => parse_seed(peers),
+            _ => None,
         };
-        let (word, value) = match text.split_once('=') {
-            Some((word, value)) => (word, Some(value)),
-            None => (text, None),
-        };
-        match (word, value) {
-            ("observer", None) => Ok(Self::Observer),
-            ("consensus", None) => Ok(Self::Consensus(None)),
-            ("consensus", Some(peers)) => match peers.parse() {
-                Ok(peers) if peers > 0 => Ok(Self::Consensus(Some(peers))),
-                _ => Err(error()),
-            },
-            ("seed", Some(peers)) => {
-                let peers: Vec<_> = peers
-                    .split(',')
-                    .map(str::trim)
-                    .filter(|peer| !peer.is_empty())
-                    .map(str::to_owned)
-                    .collect();
-                if peers.is_empty() {
-                    Err(error())
-                } else {
-                    Ok(Self::Seed(peers))
-                }
-            }
-            _ => Err(error()),
-        }
+
+        let expected = "`consensus`, `consensus=NUMBER`, `seed=PEER,PEER,...` or `observer`";
+        mode.ok_or_else(|| ParseError::new(expected, text))
     }
+}
+
+fn parse_consensus(count: &str) -> Option<AllocationInit> {
+    let count: NonZeroU16 = count.parse().ok()?;
+    Some(AllocationInit::Consensus(Some(count.get())))
+}
+
+fn parse_seed(list: &str) -> Option<AllocationInit> {
+    let peers: Vec<_> = list
+        .split(',')
+        .map(str::trim)
+        .filter(|peer| !peer.is_empty())
+        .map(str::to_owned)
+        .collect();
+    if peers.is_empty() {
+        return None;
+    }
+    Some(AllocationInit::Seed(peers))
 }

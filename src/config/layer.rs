@@ -28,10 +28,11 @@ impl Layer {
 
     /// Creates the lowest layer, in which every setting has its default.
     pub(super) fn defaults() -> Self {
-        let layer = Self::new(Source::Default);
-        SETTINGS
-            .iter()
-            .fold(layer, |layer, setting| layer.with(setting.key, None))
+        let mut layer = Self::new(Source::Default);
+        for setting in SETTINGS {
+            layer = layer.with(setting.key, None);
+        }
+        layer
     }
 
     /// Sets a value that needs no validation. `None` overrides lower layers with the default.
@@ -47,7 +48,8 @@ impl Layer {
     /// Returns the expected format if `text` is invalid. The value must be left out here: once
     /// merged, it would hide the value that the setting falls back to.
     pub(super) fn add(&mut self, setting: &Setting, text: &str) -> Result<(), &'static str> {
-        (setting.set)(&mut Settings::default(), text)?;
+        setting.validate(text)?;
+
         let value = self.values.entry(setting.key.to_owned());
         match (setting.shape, value.or_insert(Empty::None.into())) {
             (Shape::List, Value::Array(_, entries)) => entries.push(text.into()),
@@ -58,7 +60,7 @@ impl Layer {
     }
 
     /// Returns the number of entries in a list.
-    pub(super) fn entries(&self, setting: &Setting) -> usize {
+    pub(super) fn list_len(&self, setting: &Setting) -> usize {
         let entries = self.values.get(setting.key).and_then(Value::as_array);
         entries.map_or(0, <[Value]>::len)
     }
@@ -76,16 +78,21 @@ impl Provider for Layer {
 
 /// Returns the source of each setting, by key. That of a list is the source of its last entry.
 pub(super) fn sources(figment: &Figment) -> BTreeMap<&'static str, Source> {
-    let source = |setting: &Setting| {
-        let value = figment.find_value(setting.key).ok()?;
-        let last = value.as_array().and_then(<[Value]>::last).unwrap_or(&value);
-        let name = &figment.get_metadata(last.tag())?.name;
-        let source = Source::ALL
-            .into_iter()
-            .find(|source| source.name() == name)?;
-        Some((setting.key, source))
-    };
-    SETTINGS.iter().filter_map(source).collect()
+    SETTINGS
+        .iter()
+        .filter_map(|setting| Some((setting.key, source_of(figment, setting.key)?)))
+        .collect()
+}
+
+fn source_of(figment: &Figment, key: &str) -> Option<Source> {
+    let value = figment.find_value(key).ok()?;
+    let last = value.as_array().and_then(<[Value]>::last).unwrap_or(&value);
+
+    // figment tags each value with the metadata of its layer, which is named after its source.
+    let layer_name = &figment.get_metadata(last.tag())?.name;
+    Source::ALL
+        .into_iter()
+        .find(|source| source.name() == layer_name)
 }
 
 impl<'de> Deserialize<'de> for Settings {
@@ -99,6 +106,7 @@ impl<'de> Deserialize<'de> for Settings {
         }
 
         let mut values = BTreeMap::<String, Option<Text>>::deserialize(deserializer)?;
+
         let mut settings = Self::default();
         for setting in SETTINGS {
             let texts = match values.remove(setting.key).flatten() {
@@ -106,6 +114,7 @@ impl<'de> Deserialize<'de> for Settings {
                 Some(Text::List(texts)) => texts,
                 None => continue,
             };
+
             for text in texts {
                 (setting.set)(&mut settings, &text).map_err(|expected| {
                     de::Error::custom(format_args!("{}: expected {expected}", setting.name()))

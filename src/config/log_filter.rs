@@ -23,7 +23,7 @@ pub struct LogFilter {
 impl LogFilter {
     /// Returns the filter for events. Dependencies log only warnings and errors, unless the default
     /// level is `trace`.
-    pub fn targets(&self) -> Targets {
+    pub(crate) fn targets(&self) -> Targets {
         let dependencies = match self.default {
             Level::TRACE | Level::ERROR => self.default,
             _ => Level::WARN,
@@ -107,21 +107,33 @@ fn module_path(name: &str) -> ParseResult<String> {
         let modules = Vec::from_iter(top_level_modules()).join(", ");
         format!("one of these modules before `=`: {modules}")
     });
-    let mut segments: Vec<&str> = name.split("::").collect();
-    if segments.first() != Some(&CRATE) {
-        segments.insert(0, CRATE);
+
+    let mut parts: Vec<&str> = name.split("::").collect();
+    if parts.first() != Some(&CRATE) {
+        parts.insert(0, CRATE);
     }
-    match segments.get(1) {
+    match parts.get(1) {
         Some(top) if !top_level_modules().any(|module| module == *top) => Err(EXPECTED.as_str()),
-        _ => Ok(segments.join("::")),
+        _ => Ok(parts.join("::")),
     }
 }
 
 /// Iterates over the modules that the crate root declares, so that a new one needs no registration.
 fn top_level_modules() -> impl Iterator<Item = &'static str> {
-    let lines = include_str!("../lib.rs").lines();
-    let modules = lines.filter_map(|line| line.strip_prefix("pub mod ")?.strip_suffix(';'));
-    modules.filter(|module| *module != "fuzz")
+    include_str!("../lib.rs")
+        .lines()
+        .filter_map(declared_module)
+        .filter(|module| *module != "fuzz")
+}
+
+/// Returns the name in a module declaration of any visibility, such as `pub mod dns;`.
+fn declared_module(line: &str) -> Option<&str> {
+    let (visibility, name) = line.strip_suffix(';')?.split_once("mod ")?;
+    if visibility.is_empty() || visibility.starts_with("pub") {
+        Some(name)
+    } else {
+        None
+    }
 }
 
 #[cfg(test)]
@@ -154,6 +166,14 @@ mod tests {
             let expected = LogFilter::parse(text).unwrap_err();
             assert!(expected.contains(" ipam, "), "{text}: {expected}");
         }
+    }
+
+    #[test]
+    fn private_modules_are_recognised() {
+        for line in ["mod proxy;", "pub mod proxy;", "pub(crate) mod proxy;"] {
+            assert_eq!(declared_module(line), Some("proxy"), "{line}");
+        }
+        assert_eq!(declared_module("// mod proxy;"), None);
     }
 
     #[test]

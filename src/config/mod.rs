@@ -11,8 +11,8 @@
 //! Commands are stricter than the plugin: [`SettingArgs`] rejects invalid input before anything
 //! changes.
 
-mod args;
-mod argv;
+mod cli_flags;
+mod daemon_flags;
 mod docker_socket;
 mod file;
 mod ipalloc;
@@ -24,6 +24,7 @@ mod paths;
 mod peers;
 mod ports;
 mod proxy;
+mod quoting;
 mod raw;
 mod retired;
 mod settings;
@@ -31,22 +32,26 @@ mod source;
 mod tls;
 mod values;
 
-pub use self::args::{InvalidSetting, SettingArgs};
+pub use self::cli_flags::{InvalidSetting, SettingArgs};
 pub use self::docker_socket::DockerSocket;
-pub use self::file::read_small;
+pub(crate) use self::file::read_small;
 pub use self::ipalloc::AllocationInit;
 pub use self::load::Rejected;
 pub use self::log_filter::LogFilter;
 pub use self::password::PasswordState;
-pub use self::paths::{HOST_ROOT_VARIABLE, MANAGED_SOCKET_NAME, Paths};
+pub use self::paths::Paths;
+pub(crate) use self::paths::{HOST_ROOT_VARIABLE, MANAGED_SOCKET_NAME};
 pub use self::peers::{Host, PeerAddress};
 pub use self::ports::Port;
-pub use self::proxy::{DEDICATED_PROXY_SOCKET, ProxyAddress};
+pub(crate) use self::proxy::DEDICATED_PROXY_SOCKET;
+pub use self::proxy::ProxyAddress;
 pub use self::raw::RawSettings;
-pub use self::settings::{ENABLED_BY_LAUNCH, EffectiveSetting, Settings};
+pub(crate) use self::settings::ENABLED_BY_LAUNCH;
+pub use self::settings::{EffectiveSetting, Settings};
 pub use self::source::Source;
-pub use self::tls::{TlsFiles, TlsSource};
-pub use self::values::{DEFAULT_RANGE, LegacySocket, Scope, TAKEOVER_AFTER};
+pub use self::tls::{MissingTlsFile, TlsFiles, TlsSource};
+pub(crate) use self::values::TAKEOVER_AFTER;
+pub use self::values::{LegacySocket, Scope};
 
 #[cfg(test)]
 mod tests;

@@ -2,9 +2,12 @@
 
 use std::fmt;
 use std::path::Path;
+use std::string::FromUtf8Error;
+
+use thiserror::Error;
 
 use super::Paths;
-use super::file::read_small;
+use super::file::{FileError, read_small};
 use crate::common::types::Secret;
 
 /// Maximum size of a password file, in bytes.
@@ -35,6 +38,17 @@ impl fmt::Display for PasswordState {
     }
 }
 
+/// The reason why a password file is unusable.
+#[derive(Debug, Error)]
+pub(super) enum PasswordFileError {
+    #[error(transparent)]
+    File(#[from] FileError),
+    #[error("cannot read the file: {0}")]
+    NotUtf8(#[from] FromUtf8Error),
+    #[error("the first line of the file is empty")]
+    Empty,
+}
+
 /// Generates a password that no peer has.
 pub(super) fn random() -> Secret {
     let random: [u8; 32] = rand::random();
@@ -43,16 +57,18 @@ pub(super) fn random() -> Secret {
 }
 
 /// Reads the password from line 1 of `file`, and the optional previous password from line 2.
-pub(super) fn read(file: &Path, paths: &Paths) -> Result<(Secret, Option<Secret>), String> {
+pub(super) fn read(
+    file: &Path,
+    paths: &Paths,
+) -> Result<(Secret, Option<Secret>), PasswordFileError> {
     let bytes = read_small(&paths.resolve(file), MAX_PASSWORD_FILE_SIZE)?;
-    let text =
-        String::from_utf8(bytes).map_err(|error| format!("cannot read the file: {error}"))?;
+    let text = String::from_utf8(bytes)?;
+
     let mut lines = text.lines();
-    match lines.next().unwrap_or_default() {
-        "" => Err("the first line of the file is empty".to_owned()),
-        password => {
-            let old = lines.next().filter(|old| !old.is_empty());
-            Ok((Secret::new(password), old.map(Secret::new)))
-        }
+    let password = lines.next().unwrap_or_default();
+    if password.is_empty() {
+        return Err(PasswordFileError::Empty);
     }
+    let old = lines.next().filter(|old| !old.is_empty());
+    Ok((Secret::new(password), old.map(Secret::new)))
 }

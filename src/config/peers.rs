@@ -10,6 +10,9 @@ use crate::common::types::{ParseError, as_text};
 /// Maximum length of a hostname in text form, without the trailing dot (RFC 1035, section 2.3.4).
 const MAX_HOST_NAME: usize = 253;
 
+/// Maximum length of one label of a hostname.
+const MAX_LABEL: usize = 63;
+
 /// The address of a peer, as `HOST[:PORT]`. An IPv6 address with a port must be in brackets.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct PeerAddress {
@@ -28,7 +31,7 @@ pub enum Host {
 
 impl PeerAddress {
     /// Returns the hostname or IP address.
-    pub const fn host(&self) -> &Host {
+    pub(crate) const fn host(&self) -> &Host {
         &self.host
     }
 
@@ -54,7 +57,7 @@ impl FromStr for PeerAddress {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        Self::read(text).ok_or_else(|| {
+        parse_address(text).ok_or_else(|| {
             ParseError::new(
                 "HOST, HOST:PORT or [IPV6]:PORT, with a port from 1 to 65535",
                 text,
@@ -63,48 +66,51 @@ impl FromStr for PeerAddress {
     }
 }
 
-impl PeerAddress {
-    fn read(text: &str) -> Option<Self> {
+fn parse_address(text: &str) -> Option<PeerAddress> {
+    let (host, port) = if let Ok(ip) = text.parse::<Ipv6Addr>() {
         // The colons in a bare IPv6 address do not introduce a port.
-        let bare = text.parse::<Ipv6Addr>().ok();
-        let (host, port) = match text.rsplit_once(':') {
-            Some((host, port)) if bare.is_none() && !text.ends_with(']') => {
-                (host, Some(port_number(port)?))
-            }
-            _ => (text, None),
-        };
-        let brackets = host.strip_prefix('[').and_then(|ip| ip.strip_suffix(']'));
-        let host = match bare.or_else(|| brackets?.parse().ok()) {
-            Some(ip) => Host::Ip(ip.into()),
-            None => named(host)?,
-        };
-        match host {
-            Host::Ip(ip) if ip.is_unspecified() || ip.is_multicast() => None,
-            host => Some(Self { host, port }),
-        }
+        (Host::Ip(ip.into()), None)
+    } else if let Some((host, port)) = text.rsplit_once(':')
+        && !text.ends_with(']')
+    {
+        (parse_host(host)?, Some(port_number(port)?))
+    } else {
+        (parse_host(text)?, None)
+    };
+
+    match host {
+        Host::Ip(ip) if ip.is_unspecified() || ip.is_multicast() => None,
+        host => Some(PeerAddress { host, port }),
     }
 }
 
-fn named(text: &str) -> Option<Host> {
+/// Parses a hostname, an IPv4 address, or an IPv6 address in brackets.
+fn parse_host(text: &str) -> Option<Host> {
+    if let Some(bracketed) = text.strip_prefix('[') {
+        let ip: Ipv6Addr = bracketed.strip_suffix(']')?.parse().ok()?;
+        return Some(Host::Ip(ip.into()));
+    }
     if let Ok(ip) = text.parse::<Ipv4Addr>() {
         return Some(Host::Ip(ip.into()));
     }
+
     // A name of only digits and dots is a mistyped IPv4 address; do not send it to a resolver.
     if text.chars().all(|c| c.is_ascii_digit() || c == '.') {
         return None;
     }
-    let label = |label: &str| {
-        (1..=63).contains(&label.len())
-            && !label.starts_with('-')
-            && label
-                .chars()
-                .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
-    };
+
     let name = text.strip_suffix('.').unwrap_or(text);
-    if name.len() > MAX_HOST_NAME || !name.split('.').all(label) {
+    if name.len() > MAX_HOST_NAME || !name.split('.').all(is_valid_label) {
         return None;
     }
     Some(Host::Name(name.to_ascii_lowercase()))
+}
+
+fn is_valid_label(label: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+    (1..=MAX_LABEL).contains(&label.len())
+        && !label.starts_with('-')
+        && label.chars().all(is_allowed)
 }
 
 impl From<IpAddr> for PeerAddress {

@@ -6,25 +6,26 @@ pub struct Port(pub(super) u16);
 
 impl Port {
     /// Parses the mesh port.
-    pub(super) fn read(text: &str) -> Result<Self, &'static str> {
+    pub(super) fn parse(text: &str) -> Result<Self, &'static str> {
         let port = port_number(text).filter(|port| *port < u16::MAX);
         port.map(Self).ok_or("a port from 1 to 65534")
     }
 
     /// Returns the port for mesh sessions (TCP) and the tunnel (UDP).
-    pub const fn control(self) -> u16 {
+    pub(crate) const fn control(self) -> u16 {
         self.0
     }
 
     /// Returns the UDP port for VXLAN.
-    pub const fn vxlan(self) -> u16 {
+    pub(crate) const fn vxlan(self) -> u16 {
         self.0 + 1
     }
 }
 
 /// Parses a nonzero port number. Only digits are accepted, without a sign.
 pub(super) fn port_number(text: &str) -> Option<u16> {
-    let digits = text.chars().all(|c| c.is_ascii_digit());
-    let port = text.parse().ok().filter(|_| digits);
-    port.filter(|port| *port != 0)
+    if !text.chars().all(|c| c.is_ascii_digit()) {
+        return None;
+    }
+    text.parse().ok().filter(|port| *port != 0)
 }

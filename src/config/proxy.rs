@@ -15,7 +15,7 @@ const SOCKET: &str = "/var/run/weave/weave.sock";
 
 /// A second name of the default socket, in a directory that containers can bind-mount. The
 /// directory holds nothing else and is never removed, not even by `weave reset`.
-pub const DEDICATED_PROXY_SOCKET: &str = "/var/run/weave-proxy/weave.sock";
+pub(crate) const DEDICATED_PROXY_SOCKET: &str = "/var/run/weave-proxy/weave.sock";
 
 /// A listen address of the proxy, in `DOCKER_HOST` syntax.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -35,15 +35,15 @@ impl Default for ProxyAddress {
 impl ProxyAddress {
     /// Returns whether this is a TCP address.
     #[must_use]
-    pub const fn is_tcp(&self) -> bool {
+    pub(crate) const fn is_tcp(&self) -> bool {
         matches!(self, Self::Tcp(_))
     }
 
     /// Returns whether both addresses are equal, given that `/var/run` is a symlink to `/run`.
     #[must_use]
-    pub fn is_same(&self, other: &Self) -> bool {
-        let normalized = |address: &Self| address.to_string().replace("///var/run/", "///run/");
-        normalized(self) == normalized(other)
+    pub(crate) fn is_same(&self, other: &Self) -> bool {
+        let normalised = |address: &Self| address.to_string().replace("///var/run/", "///run/");
+        normalised(self) == normalised(other)
     }
 
     /// Returns the listen address for clients whose `DOCKER_HOST` is `docker`, or `None` if that is
@@ -52,20 +52,19 @@ impl ProxyAddress {
     /// The proxy uses its default port, on loopback if `docker` is a loopback address and on all
     /// interfaces otherwise.
     #[must_use]
-    pub fn for_docker_host(docker: &str) -> Option<Self> {
+    pub(crate) fn for_docker_host(docker: &str) -> Option<Self> {
         let text = docker.strip_prefix("tcp://")?;
-        let any = Ipv4Addr::UNSPECIFIED.into();
         let ip = match text.parse() {
             Ok(Self::Tcp(address)) if address.ip().is_loopback() => address.ip(),
             Ok(Self::Tcp(address)) if address.is_ipv6() => Ipv6Addr::UNSPECIFIED.into(),
-            _ => any,
+            _ => Ipv4Addr::UNSPECIFIED.into(),
         };
         Some(Self::Tcp(SocketAddr::new(ip, PORT)))
     }
 
     /// Returns the address that a local client connects to, replacing a wildcard with loopback.
     #[must_use]
-    pub fn for_local_client(self) -> Self {
+    pub(crate) fn for_local_client(self) -> Self {
         match self {
             Self::Tcp(mut address) if address.ip().is_unspecified() => {
                 address.set_ip(match address.ip() {
@@ -92,40 +91,42 @@ impl FromStr for ProxyAddress {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let error = || {
-            ParseError::new(
-                "unix:///PATH, or tcp://IP[:PORT] with an address of this host",
-                text,
-            )
+        let address = match text.strip_prefix("unix://").or(text.strip_prefix("unix:")) {
+            Some(path) if path.starts_with('/') && !path.ends_with('/') => {
+                Some(Self::Unix(path.into()))
+            }
+            Some(_) => None,
+            None => parse_tcp(text.strip_prefix("tcp://").unwrap_or(text)).map(Self::Tcp),
         };
-        if let Some(path) = text.strip_prefix("unix://").or(text.strip_prefix("unix:")) {
-            return if path.starts_with('/') && !path.ends_with('/') {
-                Ok(Self::Unix(path.into()))
-            } else {
-                Err(error())
-            };
-        }
-        let text = text.strip_prefix("tcp://").unwrap_or(text);
-        if let Ok(address) = text.parse::<SocketAddr>() {
-            return Ok(Self::Tcp(address));
-        }
-        if let Ok(ip) = text.trim_matches(['[', ']']).parse::<IpAddr>() {
-            return Ok(Self::Tcp(SocketAddr::new(ip, PORT)));
-        }
-        let (host, port) = text.split_once(':').unwrap_or((text, ""));
-        let port = match port {
-            "" => PORT,
-            port => port.parse().map_err(|_| error())?,
-        };
-        match host {
-            "localhost" => Ok(Self::Tcp((Ipv4Addr::LOCALHOST, port).into())),
-            "" if text.contains(':') => Ok(Self::Tcp((Ipv4Addr::UNSPECIFIED, port).into())),
-            _ => Err(error()),
-        }
+
+        let expected = "unix:///PATH, or tcp://IP[:PORT] with an address of this host";
+        address.ok_or_else(|| ParseError::new(expected, text))
     }
 }
 
 as_text!(ProxyAddress);
+
+/// Parses `IP[:PORT]`, `localhost[:PORT]`, or `:PORT` for all addresses.
+fn parse_tcp(text: &str) -> Option<SocketAddr> {
+    if let Ok(address) = text.parse() {
+        return Some(address);
+    }
+    if let Ok(ip) = text.trim_matches(['[', ']']).parse() {
+        return Some(SocketAddr::new(ip, PORT));
+    }
+
+    let (host, port) = text.split_once(':').unwrap_or((text, ""));
+    let ip = match host {
+        "localhost" => Ipv4Addr::LOCALHOST,
+        "" if text.contains(':') => Ipv4Addr::UNSPECIFIED,
+        _ => return None,
+    };
+    let port = match port {
+        "" => PORT,
+        port => port.parse().ok()?,
+    };
+    Some((ip, port).into())
+}
 
 #[cfg(test)]
 mod tests {

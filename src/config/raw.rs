@@ -3,52 +3,57 @@
 use std::collections::BTreeMap;
 
 use super::settings::{self, EXTRA_ARGS, MAY_BE_EMPTY, Setting, Shape};
-use super::{Paths, Rejected, Settings, argv, retired, values};
+use super::{Paths, Rejected, Settings, daemon_flags, quoting, retired, values};
 
-/// The password variables, which are always replaced as a group.
-const PASSWORD: [&str; 3] = [
-    "WEAVE_PASSWORD",
-    "WEAVE_PASSWORD_FILE",
-    "WEAVE_PASSWORD_OLD",
-];
+const PASSWORD: &str = "WEAVE_PASSWORD";
+const PASSWORD_FILE: &str = "WEAVE_PASSWORD_FILE";
+const PASSWORD_OLD: &str = "WEAVE_PASSWORD_OLD";
 
 /// Settings as strings, keyed by environment variable, or by flag if a setting has no variable.
+///
+/// `EXTRA_ARGS` is a key only if its quoting is invalid. It may hold a password, so it is kept for
+/// `Settings::load` to reject, which then fails closed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct RawSettings(BTreeMap<String, String>);
 
 impl RawSettings {
     /// Collects settings from environment variables and arguments. Arguments take precedence,
     /// except that lists are concatenated.
-    pub fn new(
+    pub(crate) fn new(
         variables: impl IntoIterator<Item = (String, String)>,
         arguments: &[String],
     ) -> Self {
         let mut raw = Self::default();
-        let mut extra = Vec::new();
+        let mut extra_args = String::new();
         for (name, value) in variables {
-            match settings::by_name(&name) {
-                Some(setting) if !value.is_empty() || name == MAY_BE_EMPTY => {
-                    raw.set(setting, &value);
-                }
-                None if name == EXTRA_ARGS => extra = argv::split_stored(&value),
-                _ => {}
+            if name == EXTRA_ARGS {
+                extra_args = value;
+            } else if let Some(setting) = settings::by_name(&name)
+                && (!value.is_empty() || name == MAY_BE_EMPTY)
+            {
+                raw.set(setting, &value);
             }
         }
-        for args in [&extra, arguments] {
-            raw.add_args(args);
+
+        if let Ok(args) = quoting::split(&extra_args) {
+            raw.add_args(&args);
+        } else {
+            raw.0.insert(EXTRA_ARGS.to_owned(), extra_args);
         }
+        raw.add_args(arguments);
         raw
     }
 
     /// Fills in unspecified settings from `previous`. A new password or password file replaces all
     /// of the previous password settings.
     #[must_use]
-    pub fn or(mut self, mut previous: Self) -> Self {
-        if PASSWORD[..2].iter().any(|name| self.0.contains_key(*name)) {
-            previous
-                .0
-                .retain(|name, _| !PASSWORD.contains(&name.as_str()));
+    pub(crate) fn or(mut self, mut previous: Self) -> Self {
+        if self.contains(PASSWORD) || self.contains(PASSWORD_FILE) {
+            for name in [PASSWORD, PASSWORD_FILE, PASSWORD_OLD, EXTRA_ARGS] {
+                previous.0.remove(name);
+            }
         }
+
         for (name, value) in previous.0 {
             self.0.entry(name).or_insert(value);
         }
@@ -56,14 +61,14 @@ impl RawSettings {
     }
 
     /// Returns whether the setting with this name (its variable, or else its flag) was given.
-    pub fn contains(&self, name: &str) -> bool {
+    pub(crate) fn contains(&self, name: &str) -> bool {
         self.0.contains_key(name)
     }
 
     /// Replaces the password settings with a reference to `file`.
     #[must_use]
-    pub fn with_password_file(mut self, file: &str) -> Self {
-        for (name, value) in PASSWORD.into_iter().zip(["", file, ""]) {
+    pub(crate) fn with_password_file(mut self, file: &str) -> Self {
+        for (name, value) in [(PASSWORD, ""), (PASSWORD_FILE, file), (PASSWORD_OLD, "")] {
             self.0.insert(name.to_owned(), value.to_owned());
         }
         self
@@ -71,7 +76,7 @@ impl RawSettings {
 
     /// Enables each of `variables` that is unset or empty.
     #[must_use]
-    pub fn with_enabled(mut self, variables: &[&str]) -> Self {
+    pub(crate) fn with_enabled(mut self, variables: &[&str]) -> Self {
         for name in variables {
             let value = self.0.entry((*name).to_owned()).or_default();
             if value.is_empty() {
@@ -82,47 +87,55 @@ impl RawSettings {
     }
 
     /// Returns the daemon's environment. Settings that have only a flag are passed in `EXTRA_ARGS`.
-    pub fn variables(&self) -> BTreeMap<String, String> {
-        let (flags, mut variables): (BTreeMap<_, _>, BTreeMap<_, _>) = self
-            .0
-            .clone()
-            .into_iter()
-            .partition(|(name, _)| name.starts_with('-'));
-        let flags: Vec<String> = flags
-            .into_iter()
-            .map(|(flag, value)| format!("{flag}={value}"))
-            .collect();
-        variables.insert(EXTRA_ARGS.to_owned(), argv::join(&flags));
+    pub(crate) fn variables(&self) -> BTreeMap<String, String> {
+        let mut variables = BTreeMap::new();
+        let mut flags = Vec::new();
+        for (name, value) in &self.0 {
+            if name.starts_with('-') {
+                flags.push(format!("{name}={value}"));
+            } else {
+                variables.insert(name.clone(), value.clone());
+            }
+        }
+
+        // An invalid `EXTRA_ARGS` takes the place of the flags, so that it is still rejected.
+        variables
+            .entry(EXTRA_ARGS.to_owned())
+            .or_insert_with(|| quoting::join(&flags));
         variables
     }
 
     /// Parses these settings as the daemon will, and returns them with those that it will reject.
-    pub fn load(&self, paths: &Paths) -> (Settings, Vec<Rejected>) {
+    pub(crate) fn load(&self, paths: &Paths) -> (Settings, Vec<Rejected>) {
         let variables = self.variables().into_iter();
         let environment = variables.map(|(name, value)| (name.into(), value.into()));
         Settings::load(environment, &[], paths)
     }
 
     fn add_args(&mut self, args: &[String]) {
-        // The `--` separator is parsed as an empty peer; skip it.
-        let flags = argv::flags(args).into_iter();
-        for flag in flags.filter(|flag| flag.name != "peer" || flag.value != Some("")) {
+        for flag in daemon_flags::parse(args) {
             let value = flag.value.unwrap_or_default();
             match flag.setting {
+                // An empty argument names no peer, and must not replace the previous list.
+                Some(_) if flag.name == "peer" && value.is_empty() => {}
                 Some(setting) => self.set(setting, value),
                 None if retired::by_name(&flag.name).is_some() => {}
                 // Pass unknown flags through, so that the daemon reports them.
-                None => drop(self.0.insert(flag.name, value.to_owned())),
+                None => {
+                    self.0.insert(flag.name, value.to_owned());
+                }
             }
         }
     }
 
     fn set(&mut self, setting: &Setting, value: &str) {
+        // Keep one key for both `--dns` and `--no-dns`, so that the later one wins.
         if setting.key == "no_dns" {
             let is_on = values::switch(value) != Ok(true);
             self.0.insert("WEAVE_DNS".to_owned(), is_on.to_string());
             return;
         }
+
         let current = self.0.entry(setting.name().to_owned()).or_default();
         if setting.shape == Shape::List && !current.is_empty() {
             *current += &format!(" {value}");
@@ -135,6 +148,7 @@ impl RawSettings {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::PasswordState;
 
     fn raw(variables: &[(&str, &str)], line: &str) -> RawSettings {
         let variables = variables
@@ -205,6 +219,17 @@ WEAVE_PORT=7001
             display(&raw),
             "EXTRA_ARGS=\nWEAVE_PASSWORD=\nWEAVE_PASSWORD_FILE=/run/p\nWEAVE_PASSWORD_OLD=\nWEAVE_PEERS=h1\n"
         );
+    }
+
+    #[test]
+    fn invalid_quoting_fails_closed_until_a_new_password_is_given() {
+        let previous = raw(&[("EXTRA_ARGS", "--password 'x")], "");
+        let state = |line| {
+            let merged = raw(&[], line).or(previous.clone());
+            merged.load(&Paths::of_host()).0.password_state
+        };
+        assert_eq!(state("-H=unix:///x"), PasswordState::Lost);
+        assert_eq!(state("--password=y"), PasswordState::Set);
     }
 
     #[test]

@@ -17,7 +17,7 @@ use crate::common::types::{DnsName, Secret};
 
 /// Settings that `weave launch` and `weave daemon` enable by default. They default to off in a
 /// plugin that was installed with `docker plugin install`.
-pub const ENABLED_BY_LAUNCH: [&str; 3] =
+pub(crate) const ENABLED_BY_LAUNCH: [&str; 3] =
     ["WEAVE_DNS", "WEAVE_LEGACY_SOCKETS", "WEAVE_DEFAULT_NETWORK"];
 
 /// The syntax of a setting's value.
@@ -51,6 +51,7 @@ pub(super) struct Setting {
     pub(super) show: fn(&Settings) -> String,
 }
 
+/// Assigns a parsed value to its field, or appends it to a list that does not have it yet.
 macro_rules! put {
     (List, $list:expr, $entry:expr) => {{
         let entry = $entry;
@@ -158,7 +159,7 @@ settings! {
 
     /// TCP and UDP port of the mesh; VXLAN uses the next port
     "WEAVE_PORT", "--port" => One("PORT") port: Port = Port(6783);
-        Port::read,
+        Port::parse,
 
     /// Local address to bind to and advertise to peers
     "WEAVE_HOST", "--host" => One("IP") host: Option<IpAddr> = None, "all addresses";
@@ -337,6 +338,11 @@ impl Setting {
         }
     }
 
+    /// Checks a single value or list entry. The error describes the expected format.
+    pub(super) fn validate(&self, text: &str) -> Result<(), &'static str> {
+        (self.set)(&mut Settings::default(), text)
+    }
+
     /// Returns whether the value must never be displayed or logged.
     pub(super) fn is_secret(&self) -> bool {
         [PASSWORD, PASSWORD_OLD].contains(&self.key)
@@ -364,26 +370,29 @@ pub(super) fn by_name(name: &str) -> Option<&'static Setting> {
 pub(super) fn closest(name: &str) -> Option<&'static Setting> {
     // The threshold follows clap's own suggestions.
     const MIN_SIMILARITY: f64 = 0.8;
-    // Most names share a prefix, which would inflate their similarity.
-    fn stem(name: &str) -> &str {
-        name.trim_start_matches("WEAVE_").trim_start_matches('-')
-    }
-    let similarity = |other: &&str| {
-        if other.starts_with('-') == name.starts_with('-') {
-            strsim::jaro(stem(name), stem(other))
-        } else {
-            0.0
+
+    let mut closest = None;
+    let mut best_score = 0.0;
+    for setting in SETTINGS {
+        for candidate in setting.names {
+            // Compare flags only with flags, and variables only with variables.
+            if candidate.starts_with('-') != name.starts_with('-') {
+                continue;
+            }
+
+            let score = strsim::jaro(stem(name), stem(candidate));
+            if score > MIN_SIMILARITY && score >= best_score {
+                closest = Some(setting);
+                best_score = score;
+            }
         }
-    };
-    SETTINGS
-        .iter()
-        .map(|setting| {
-            let score = setting.names.iter().map(similarity).fold(0.0, f64::max);
-            (setting, score)
-        })
-        .filter(|(_, score)| *score > MIN_SIMILARITY)
-        .max_by(|(_, a), (_, b)| a.total_cmp(b))
-        .map(|(setting, _)| setting)
+    }
+    closest
+}
+
+/// Removes the prefix that most names share, which would inflate their similarity.
+fn stem(name: &str) -> &str {
+    name.trim_start_matches("WEAVE_").trim_start_matches('-')
 }
 
 /// A setting and its effective value, as shown by `weave status settings`.
@@ -401,17 +410,16 @@ pub struct EffectiveSetting {
 
 impl Settings {
     /// Returns every setting with its effective value and source. Passwords are redacted.
-    pub fn effective(&self) -> Vec<EffectiveSetting> {
-        let entry = |setting: &Setting| {
-            let source = self.sources.get(setting.key);
-            EffectiveSetting {
+    pub(crate) fn effective(&self) -> Vec<EffectiveSetting> {
+        SETTINGS
+            .iter()
+            .map(|setting| EffectiveSetting {
                 setting: setting.name().to_owned(),
                 value: self.display(setting),
-                source: source.copied().unwrap_or(Source::Default),
+                source: *self.sources.get(setting.key).unwrap_or(&Source::Default),
                 help: setting.help.to_owned(),
-            }
-        };
-        SETTINGS.iter().map(entry).collect()
+            })
+            .collect()
     }
 
     /// Formats the value of `setting` for display. Passwords are redacted.
@@ -423,12 +431,12 @@ impl Settings {
     }
 
     /// Returns the subnet for networks that do not specify one.
-    pub fn default_subnet(&self) -> IpNet {
+    pub(crate) fn default_subnet(&self) -> IpNet {
         IpNet::V4(self.ipalloc_default_subnet.unwrap_or(self.ipalloc_range))
     }
 
     /// Returns the listen addresses of the Docker API proxy.
-    pub fn proxy_addresses(&self) -> Vec<ProxyAddress> {
+    pub(crate) fn proxy_addresses(&self) -> Vec<ProxyAddress> {
         if self.proxy_listen.is_empty() {
             vec![ProxyAddress::default()]
         } else {

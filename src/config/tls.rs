@@ -2,6 +2,8 @@
 
 use std::path::PathBuf;
 
+use thiserror::Error;
+
 use super::Settings;
 
 /// The source of the TLS configuration for the proxy's TCP listeners.
@@ -11,8 +13,15 @@ pub enum TlsSource {
     Off,
     /// The configuration is inherited from dockerd.
     Docker,
-    /// The files are specified in the settings. The error names a required flag that is missing.
-    Given(Result<TlsFiles, String>),
+    /// The files are specified in the settings.
+    Given(Result<TlsFiles, MissingTlsFile>),
+}
+
+/// TLS is enabled, but the flag for one of its files was not given.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error("{flag} is missing; it is required for TLS")]
+pub struct MissingTlsFile {
+    flag: &'static str,
 }
 
 /// Host paths of a TLS server's PEM files.
@@ -28,7 +37,7 @@ pub struct TlsFiles {
 
 impl TlsFiles {
     /// Returns each file together with the flag that specifies it.
-    pub fn named(&self) -> impl Iterator<Item = (&'static str, &PathBuf)> {
+    pub(crate) fn named(&self) -> impl Iterator<Item = (&'static str, &PathBuf)> {
         let authority = self.authority.iter().map(|path| ("--tlscacert", path));
         let own = [("--tlscert", &self.certificate), ("--tlskey", &self.key)];
         authority.chain(own)
@@ -37,34 +46,31 @@ impl TlsFiles {
 
 impl Settings {
     /// Returns the source of the proxy's TLS configuration. Specifying any TLS file enables TLS.
-    pub fn proxy_tls(&self) -> TlsSource {
-        let is_wanted = self.tls
-            || self.tlsverify
-            || [&self.tlscacert, &self.tlscert, &self.tlskey]
-                .into_iter()
-                .any(Option::is_some);
-        match (is_wanted, self.no_detect_tls) {
-            (true, _) => TlsSource::Given(self.tls_files()),
-            (false, true) => TlsSource::Off,
-            (false, false) => TlsSource::Docker,
+    pub(crate) fn proxy_tls(&self) -> TlsSource {
+        let names_file =
+            self.tlscacert.is_some() || self.tlscert.is_some() || self.tlskey.is_some();
+        if self.tls || self.tlsverify || names_file {
+            TlsSource::Given(self.tls_files())
+        } else if self.no_detect_tls {
+            TlsSource::Off
+        } else {
+            TlsSource::Docker
         }
     }
 
-    fn tls_files(&self) -> Result<TlsFiles, String> {
-        let needed = |file: &Option<PathBuf>, flag: &str| {
-            let file = file.clone();
-            file.ok_or_else(|| format!("{flag} is missing; it is required for TLS"))
-        };
+    fn tls_files(&self) -> Result<TlsFiles, MissingTlsFile> {
+        let require = |file: &Option<PathBuf>, flag| file.clone().ok_or(MissingTlsFile { flag });
+
         // `--tlscacert` implies `--tlsverify`, since the CA has no other purpose.
         let authority = if self.tlsverify || self.tlscacert.is_some() {
-            Some(needed(&self.tlscacert, "--tlscacert")?)
+            Some(require(&self.tlscacert, "--tlscacert")?)
         } else {
             None
         };
         Ok(TlsFiles {
             authority,
-            certificate: needed(&self.tlscert, "--tlscert")?,
-            key: needed(&self.tlskey, "--tlskey")?,
+            certificate: require(&self.tlscert, "--tlscert")?,
+            key: require(&self.tlskey, "--tlskey")?,
         })
     }
 }
@@ -97,9 +103,13 @@ mod tests {
         assert_eq!(given(files).unwrap(), verified);
         let unverified = given("--tls --tlscert=/t/cert.pem --tlskey=/t/key.pem").unwrap();
         assert_eq!(unverified.authority, None);
-        let missing = given("--tls --tlscert=/t/cert.pem").unwrap_err();
+        let missing = given("--tls --tlscert=/t/cert.pem")
+            .unwrap_err()
+            .to_string();
         assert!(missing.contains("--tlskey is missing"), "{missing}");
-        let missing = given("--tlsverify --tlscert=/t/c --tlskey=/t/k").unwrap_err();
+        let missing = given("--tlsverify --tlscert=/t/c --tlskey=/t/k")
+            .unwrap_err()
+            .to_string();
         assert!(missing.contains("--tlscacert"), "{missing}");
     }
 }

@@ -18,11 +18,11 @@ use super::{AllocationInit, DockerSocket, PeerAddress, Port, ProxyAddress};
 use crate::common::types::{DnsName, ParseError, Secret};
 
 /// Default IP allocation range.
-pub const DEFAULT_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 32, 0, 0), 12);
+pub(super) const DEFAULT_RANGE: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(10, 32, 0, 0), 12);
 
 /// Default time that a peer must be unreachable before its IP ranges are reclaimed. One day exceeds
 /// the usual downtime for repairing a host.
-pub const TAKEOVER_AFTER: Duration = Duration::from_secs(24 * 3600);
+pub(crate) const TAKEOVER_AFTER: Duration = Duration::from_secs(24 * 3600);
 
 /// Minimum takeover delay. A peer that is unreachable for less time may just be restarting.
 const MIN_TAKEOVER_AFTER: Duration = Duration::from_secs(10);
@@ -66,7 +66,7 @@ pub enum LegacySocket {
 
 impl LegacySocket {
     /// Returns the driver name, which is the socket's file name without `.sock`.
-    pub const fn name(self) -> &'static str {
+    pub(crate) const fn name(self) -> &'static str {
         match self {
             Self::Weave => "weave",
             Self::Weavemesh => "weavemesh",
@@ -94,11 +94,9 @@ pub(super) fn number<T: FromStr + PartialOrd>(
     range: RangeInclusive<T>,
     expected: &'static str,
 ) -> impl Fn(&str) -> ParseResult<T> {
-    move |text| {
-        let number = text.parse().ok();
-        number
-            .filter(|number| range.contains(number))
-            .ok_or(expected)
+    move |text| match text.parse() {
+        Ok(number) if range.contains(&number) => Ok(number),
+        _ => Err(expected),
     }
 }
 
@@ -124,31 +122,31 @@ pub(super) fn loose_switch(text: &str) -> ParseResult<bool> {
 
 /// Parses an IPv4 or IPv6 subnet and clears its host bits. A bare address is a /32 or /128.
 pub(super) fn subnet(text: &str) -> ParseResult<IpNet> {
-    let address = || text.parse::<IpAddr>().map(IpNet::from);
-    let subnet = text.parse::<IpNet>().or_else(|_| address());
-    subnet
-        .map(|subnet| subnet.trunc())
-        .map_err(|_| "a subnet like 192.0.2.0/24 or fd00::/64")
+    if let Ok(address) = text.parse::<IpAddr>() {
+        return Ok(address.into());
+    }
+    match text.parse::<IpNet>() {
+        Ok(subnet) => Ok(subnet.trunc()),
+        Err(_) => Err("a subnet like 192.0.2.0/24 or fd00::/64"),
+    }
 }
 
 /// Parses an allocation range of at least 4 addresses and clears its host bits.
 pub(super) fn range(text: &str) -> ParseResult<Ipv4Net> {
-    let range = text.parse::<Ipv4Net>().ok();
-    range
-        .filter(|range| (2..=30).contains(&range.prefix_len()))
-        .map(|range| range.trunc())
-        .ok_or("an IPv4 range like 10.32.0.0/12, with a prefix length from 2 to 30")
+    match text.parse::<Ipv4Net>() {
+        Ok(range) if (2..=30).contains(&range.prefix_len()) => Ok(range.trunc()),
+        _ => Err("an IPv4 range like 10.32.0.0/12, with a prefix length from 2 to 30"),
+    }
 }
 
 pub(super) fn takeover_after(text: &str) -> ParseResult<Option<Duration>> {
     if text == "never" {
         return Ok(None);
     }
-    humantime::parse_duration(text)
-        .ok()
-        .filter(|after| *after >= MIN_TAKEOVER_AFTER)
-        .map(Some)
-        .ok_or("`never`, or a duration of at least 10s, like 90s, 1h or 7d")
+    match humantime::parse_duration(text) {
+        Ok(delay) if delay >= MIN_TAKEOVER_AFTER => Ok(Some(delay)),
+        _ => Err("`never`, or a duration of at least 10s, like 90s, 1h or 7d"),
+    }
 }
 
 /// Returns whether `address` identifies a single host, so it is neither a wildcard nor multicast.
@@ -157,40 +155,47 @@ fn is_unicast(address: IpAddr) -> bool {
 }
 
 pub(super) fn host_address(text: &str) -> ParseResult<IpAddr> {
-    let address = text.parse().ok().filter(|address| is_unicast(*address));
-    address.ok_or("an IP address of this host, like 192.0.2.1")
+    match text.parse() {
+        Ok(address) if is_unicast(address) => Ok(address),
+        _ => Err("an IP address of this host, like 192.0.2.1"),
+    }
 }
 
 /// Parses the weaveDNS listen address. Wildcards are rejected, because a response must come from
 /// the address that the query was sent to.
 pub(super) fn dns_address(text: &str) -> ParseResult<SocketAddr> {
-    text.parse()
-        .map(|ip| SocketAddr::new(ip, DNS_PORT))
-        .or_else(|_| text.parse::<SocketAddr>())
-        .ok()
-        .filter(|address| is_unicast(address.ip()) && address.port() != 0)
-        .ok_or("IP[:PORT] with a specific address of this host, like 172.17.0.1")
+    let address = match text.parse() {
+        Ok(ip) => Ok(SocketAddr::new(ip, DNS_PORT)),
+        Err(_) => text.parse::<SocketAddr>(),
+    };
+    match address {
+        Ok(address) if is_unicast(address.ip()) && address.port() != 0 => Ok(address),
+        _ => Err("IP[:PORT] with a specific address of this host, like 172.17.0.1"),
+    }
 }
 
 pub(super) fn status_address(text: &str) -> ParseResult<Option<SocketAddr>> {
     if text.is_empty() || text.eq_ignore_ascii_case("off") {
         return Ok(None);
     }
-    let address = match text.strip_prefix(':').and_then(port_number) {
-        Some(port) => Some((Ipv4Addr::UNSPECIFIED, port).into()),
-        None => text.parse::<SocketAddr>().ok(),
-    };
-    address
-        .filter(|address| address.port() != 0)
-        .map(Some)
-        .ok_or("IP:PORT, like 127.0.0.1:6782, or an empty value to disable")
+
+    // As in Go, `:PORT` stands for all addresses.
+    if let Some(port) = text.strip_prefix(':').and_then(port_number) {
+        return Ok(Some((Ipv4Addr::UNSPECIFIED, port).into()));
+    }
+
+    match text.parse::<SocketAddr>() {
+        Ok(address) if address.port() != 0 => Ok(Some(address)),
+        _ => Err("IP:PORT, like 127.0.0.1:6782, or an empty value to disable"),
+    }
 }
 
 pub(super) fn connection_limit(text: &str) -> ParseResult<Option<usize>> {
-    let limit = text.parse::<u32>();
-    limit
-        .map(|limit| Some(limit as usize).filter(|limit| *limit > 0))
-        .map_err(|_| "a number of connections, or 0 for no limit")
+    match text.parse::<u32>() {
+        Ok(0) => Ok(None),
+        Ok(limit) => Ok(Some(limit as usize)),
+        Err(_) => Err("a number of connections, or 0 for no limit"),
+    }
 }
 
 pub(super) fn nickname(text: &str) -> ParseResult<String> {
@@ -212,8 +217,7 @@ pub(super) fn default_nickname() -> String {
 
 /// Returns the default weaveDNS domain.
 pub(super) fn default_domain() -> DnsName {
-    // The literal is a valid DNS name.
-    "weave.local".parse().expect("a domain")
+    "weave.local".parse().expect("the literal is a valid name")
 }
 
 pub(super) fn domain(text: &str) -> ParseResult<DnsName> {
@@ -226,9 +230,10 @@ pub(super) fn legacy_sockets(text: &str) -> ParseResult<Vec<LegacySocket>> {
         Ok(false) => return Ok(Vec::new()),
         Err(_) => {}
     }
-    let socket = named("`weave`, `weavemesh`, `true` (both) or `false`");
+
+    let parse_name = named("`weave`, `weavemesh`, `true` (both) or `false`");
     let names = text.split([',', ' ']).filter(|name| !name.is_empty());
-    let sockets: BTreeSet<LegacySocket> = names.map(socket).collect::<Result<_, _>>()?;
+    let sockets: BTreeSet<LegacySocket> = names.map(parse_name).collect::<Result<_, _>>()?;
     Ok(sockets.into_iter().collect())
 }
 

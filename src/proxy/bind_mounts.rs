@@ -6,7 +6,7 @@
 
 use std::fs;
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use tokio::sync::watch;
@@ -15,7 +15,7 @@ use tokio::time::sleep;
 use crate::common::task::blocking;
 use crate::common::warnings::{Warning, Warnings};
 use crate::config::{DEDICATED_PROXY_SOCKET, Paths, ProxyAddress};
-use crate::docker::engine::{Engine, EngineError, Mount, found};
+use crate::docker::engine::{Engine, EngineError, found};
 use crate::docker::mirror::Containers;
 use crate::linux::bind_mount;
 
@@ -27,38 +27,63 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 
 const TOPIC: &str = "proxy bind mounts";
 
+/// A socket file as it exists at one moment.
+#[derive(PartialEq)]
+struct Socket {
+    canonical_path: PathBuf,
+    inode: u64,
+}
+
+impl Socket {
+    fn at(path: &Path) -> Option<Self> {
+        Some(Self {
+            canonical_path: fs::canonicalize(path).ok()?,
+            inode: fs::metadata(path).ok()?.ino(),
+        })
+    }
+
+    /// Returns whether a mount of `source` is a mount of this socket.
+    fn is_at(&self, source: &Path) -> bool {
+        // Matching the name first avoids touching other mounts, such as a hung NFS share.
+        source.file_name() == self.canonical_path.file_name()
+            && fs::canonicalize(source).is_ok_and(|source| source == self.canonical_path)
+    }
+}
+
 /// Remounts the sockets among `addresses` whenever they are recreated, until shutdown.
-pub async fn refresh(
+pub(crate) async fn refresh(
     addresses: Vec<ProxyAddress>,
     paths: Paths,
     engine: Engine,
     mut containers: watch::Receiver<Containers>,
     warnings: Warnings,
 ) {
-    let sockets: Vec<PathBuf> = addresses
-        .into_iter()
-        .filter_map(|address| match address {
-            ProxyAddress::Unix(path) => Some(path),
-            ProxyAddress::Tcp(_) => None,
-        })
-        .chain([DEDICATED_PROXY_SOCKET.into()])
-        .map(|path| paths.resolve(&path))
-        .collect();
+    let mut socket_paths = Vec::new();
+    for address in &addresses {
+        if let ProxyAddress::Unix(path) = address {
+            socket_paths.push(paths.resolve(path));
+        }
+    }
+    socket_paths.push(paths.resolve(Path::new(DEDICATED_PROXY_SOCKET)));
+
     // Docker's API does not respond while it is starting plugins.
     if containers.wait_for(Containers::is_known).await.is_err() {
         return;
     }
-    let mut refreshed = Vec::new();
+
+    // The sockets that all containers are known to have. After a failure they stay as they were,
+    // so that the next round tries again.
+    let mut mounted = Vec::new();
     loop {
-        let current: Vec<_> = sockets
+        let current: Vec<_> = socket_paths
             .iter()
-            .filter_map(|path| Some((fs::canonicalize(path).ok()?, fs::metadata(path).ok()?.ino())))
+            .filter_map(|path| Socket::at(path))
             .collect();
-        if !current.is_empty() && current != refreshed {
+        if !current.is_empty() && current != mounted {
             match remount_all(&engine, &current).await {
                 Ok(None) => {
                     warnings.clear(TOPIC);
-                    refreshed = current;
+                    mounted = current;
                 }
                 Ok(Some(warning)) => {
                     warnings.set(TOPIC, warning);
@@ -74,36 +99,25 @@ pub async fn refresh(
     }
 }
 
-/// Remounts `sockets`, given by canonical path and inode. Returns a warning if that failed in a
-/// container.
-async fn remount_all(
-    engine: &Engine,
-    sockets: &[(PathBuf, u64)],
-) -> Result<Option<Warning>, EngineError> {
+/// Remounts `sockets` in all containers. Returns a warning if that failed in one of them.
+async fn remount_all(engine: &Engine, sockets: &[Socket]) -> Result<Option<Warning>, EngineError> {
     let mut warning = None;
     for container in engine.containers().await? {
         let name = container.name();
-        for Mount {
-            source,
-            destination,
-        } in container.mounts.clone()
-        {
-            // Matching the name first avoids touching other mounts, such as a hung NFS share.
-            let Some((socket, _)) = sockets.iter().find(|(socket, _)| {
-                socket.file_name() == source.file_name()
-                    && fs::canonicalize(&source).is_ok_and(|source| source == *socket)
-            }) else {
+        for mount in &container.mounts {
+            let Some(socket) = sockets.iter().find(|socket| socket.is_at(&mount.source)) else {
                 continue;
             };
-            let detail = found(engine.container(&container.id).await)?;
-            let Some(pid) = detail
-                .map(|detail| detail.state.pid)
-                .filter(|pid| *pid != 0)
-            else {
-                continue;
+
+            // A container that is not running gets the current socket when it starts.
+            let pid = match found(engine.container(&container.id).await)? {
+                Some(detail) if detail.state.pid != 0 => detail.state.pid,
+                _ => continue,
             };
-            let socket = socket.clone();
-            match blocking(move || bind_mount::replace_socket(&socket, pid, &destination)).await {
+
+            let source = socket.canonical_path.clone();
+            let destination = mount.destination.clone();
+            match blocking(move || bind_mount::replace_socket(&source, pid, &destination)).await {
                 Ok(true) => tracing::info!(container = name, "remounted the proxy's socket"),
                 Ok(false) => {}
                 Err(error) => {

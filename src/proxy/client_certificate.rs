@@ -58,22 +58,37 @@ impl ClientVerifier {
         })
     }
 
+    /// Returns whether Docker accepts a certificate that rustls has rejected.
+    fn is_accepted_by_docker(&self, der: &CertificateDer<'_>, now: UnixTime) -> bool {
+        let Some(certificate) = parse(der) else {
+            return false;
+        };
+        if !is_valid(&certificate, now) {
+            return false;
+        }
+
+        if is_version_1(&certificate) {
+            self.has_trusted_issuer(&certificate, der, now)
+        } else {
+            self.authorities.contains(der) && allows_client_auth(&certificate)
+        }
+    }
+
     /// Returns whether a trusted CA issued this v1 certificate, which has no extensions to check.
-    fn is_issued(&self, certificate: &Certificate, der: &[u8], now: UnixTime) -> bool {
+    fn has_trusted_issuer(&self, certificate: &Certificate, der: &[u8], now: UnixTime) -> bool {
         let Ok(signed) = signed_part(der) else {
             return false;
         };
         let signature = certificate.signature().raw_bytes();
-        let mut authorities = self.authorities.iter().filter_map(parse);
-        is_valid(certificate, now)
-            && authorities.any(|authority| {
-                let is_issuer =
-                    authority.tbs_certificate().subject() == certificate.tbs_certificate().issuer();
-                is_issuer
-                    && is_valid(&authority, now)
-                    && may_issue(&authority)
-                    && self.has_signed(&authority, signed, signature)
-            })
+        let issuer = certificate.tbs_certificate().issuer();
+
+        // Several CAs can have the same subject, so try them all.
+        self.authorities.iter().filter_map(parse).any(|authority| {
+            authority.tbs_certificate().subject() == issuer
+                && is_valid(&authority, now)
+                && may_issue(&authority)
+                && self.has_signed(&authority, signed, signature)
+        })
     }
 
     fn has_signed(&self, signer: &Certificate, signed: &[u8], signature: &[u8]) -> bool {
@@ -83,6 +98,7 @@ impl ClientVerifier {
         let Ok(key) = RawPublicKeyEntity::try_from(&key) else {
             return false;
         };
+
         self.algorithms
             .all
             .iter()
@@ -101,24 +117,14 @@ impl ClientCertVerifier for ClientVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        let verified = self
+        match self
             .webpki_verifier
-            .verify_client_cert(end_entity, intermediates, now);
-        let Err(error) = verified else {
-            return verified;
-        };
-        let is_accepted = parse(end_entity).is_some_and(|certificate| {
-            if is_version_1(&certificate) {
-                return self.is_issued(&certificate, end_entity, now);
+            .verify_client_cert(end_entity, intermediates, now)
+        {
+            Err(_) if self.is_accepted_by_docker(end_entity, now) => {
+                Ok(ClientCertVerified::assertion())
             }
-            self.authorities.contains(end_entity)
-                && is_valid(&certificate, now)
-                && allows_client_auth(&certificate)
-        });
-        if is_accepted {
-            Ok(ClientCertVerified::assertion())
-        } else {
-            Err(error)
+            result => result,
         }
     }
 
@@ -134,22 +140,23 @@ impl ClientCertVerifier for ClientVerifier {
                 .verify_tls12_signature(message, certificate, signature);
         };
         let key = RawPublicKeyEntity::try_from(&key).map_err(|_| CertificateError::BadEncoding)?;
-        let is_valid = self
-            .algorithms
-            .mapping
-            .iter()
-            .find(|(scheme, _)| *scheme == signature.scheme)
-            .into_iter()
-            .flat_map(|(_, algorithms)| *algorithms)
-            .any(|algorithm| {
-                key.verify_signature(*algorithm, message, signature.signature())
-                    .is_ok()
-            });
-        if is_valid {
-            Ok(HandshakeSignatureValid::assertion())
-        } else {
-            Err(CertificateError::BadSignature.into())
+
+        // rustls has no TLS 1.2 counterpart of `verify_tls13_signature_with_raw_key`. In TLS 1.2, a
+        // scheme does not fix the curve, so it can stand for several algorithms.
+        let mut mapping = self.algorithms.mapping.iter();
+        let Some((_, algorithms)) = mapping.find(|(scheme, _)| *scheme == signature.scheme) else {
+            return Err(CertificateError::BadSignature.into());
+        };
+
+        for algorithm in *algorithms {
+            if key
+                .verify_signature(*algorithm, message, signature.signature())
+                .is_ok()
+            {
+                return Ok(HandshakeSignatureValid::assertion());
+            }
         }
+        Err(CertificateError::BadSignature.into())
     }
 
     fn verify_tls13_signature(
@@ -184,7 +191,8 @@ fn parse(der: &CertificateDer<'_>) -> Option<Certificate> {
 
 /// Returns the public key of a v1 certificate, or `None` if `der` is anything else.
 pub(super) fn v1_public_key(der: &CertificateDer<'_>) -> Option<SubjectPublicKeyInfoDer<'static>> {
-    parse(der).filter(is_version_1).and_then(|c| public_key(&c))
+    let certificate = parse(der).filter(is_version_1)?;
+    public_key(&certificate)
 }
 
 fn is_version_1(certificate: &Certificate) -> bool {
@@ -207,26 +215,39 @@ fn may_issue(authority: &Certificate) -> bool {
     let Ok(usage) = extensions.get_extension::<KeyUsage>() else {
         return false;
     };
-    // Without basic constraints, only a v1 certificate can be a CA.
-    constraints.map_or(is_version_1(authority), |(_, constraints)| constraints.ca)
-        && usage.is_none_or(|(_, usage)| usage.key_cert_sign())
-        && matches!(extensions.get_extension::<NameConstraints>(), Ok(None))
-        && allows_client_auth(authority)
+
+    let is_authority = match constraints {
+        Some((_, constraints)) => constraints.ca,
+        // Without basic constraints, only a v1 certificate can be a CA.
+        None => is_version_1(authority),
+    };
+    let may_sign = usage.is_none_or(|(_, usage)| usage.key_cert_sign());
+    let is_unconstrained = matches!(extensions.get_extension::<NameConstraints>(), Ok(None));
+
+    is_authority && may_sign && is_unconstrained && allows_client_auth(authority)
 }
 
 fn allows_client_auth(certificate: &Certificate) -> bool {
-    let purposes = certificate.tbs_certificate().get_extension();
-    purposes.is_ok_and(|purposes: Option<(bool, ExtendedKeyUsage)>| {
-        purposes
-            .is_none_or(|(_, purposes)| CLIENT_KEY_USAGES.iter().any(|p| purposes.0.contains(p)))
-    })
+    match certificate
+        .tbs_certificate()
+        .get_extension::<ExtendedKeyUsage>()
+    {
+        Ok(Some((_, usages))) => CLIENT_KEY_USAGES
+            .iter()
+            .any(|usage| usages.0.contains(usage)),
+        // Without the extension, a certificate may be used for any purpose.
+        Ok(None) => true,
+        Err(_) => false,
+    }
 }
 
 /// Returns the bytes of a certificate that its issuer signed (RFC 5280, section 4.1.1.3).
 fn signed_part(certificate: &[u8]) -> der::Result<&[u8]> {
     SliceReader::new(certificate)?.sequence(|parts| {
         let signed = parts.tlv_bytes()?;
-        let (_algorithm, _signature) = (parts.tlv_bytes()?, parts.tlv_bytes()?);
+        // The reader insists that the whole sequence is consumed.
+        let _algorithm = parts.tlv_bytes()?;
+        let _signature = parts.tlv_bytes()?;
         Ok(signed)
     })
 }

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use serde_json::{Map, Value, json};
 
-use super::fields::{append, field, key, object, value};
+use super::fields::{append, field_mut, key, list_field, object_field, object_mut, text_field};
 use super::hostname::hostname;
 use super::links::{BRIDGE, Link};
 use crate::config::Settings;
@@ -39,13 +39,12 @@ impl Placement {
 
     fn apply_to(&self, endpoint: &mut Map<String, Value>) {
         if let Some(address) = self.address {
-            let ipam = object(endpoint, "IPAMConfig");
-            *value(ipam, "IPv4Address") = json!(address);
+            let ipam = object_mut(endpoint, "IPAMConfig");
+            *field_mut(ipam, "IPv4Address") = json!(address);
         }
         if self.without_multicast {
-            let options = object(endpoint, "DriverOpts");
-            let option = options.entry(MULTICAST_OPTION);
-            option.or_insert_with(|| json!(false.to_string()));
+            let options = object_mut(endpoint, "DriverOpts");
+            options.entry(MULTICAST_OPTION).or_insert(json!("false"));
         }
         for link in &self.links {
             append(endpoint, "Links", link.clone());
@@ -70,107 +69,142 @@ pub(super) fn place(
     nameservers: &[IpAddr],
     settings: &Settings,
 ) -> Vec<Placement> {
-    if !nameservers.is_empty() {
-        set_hostname(body, name, settings);
-    }
-    let hostname = full_hostname(body);
-    let is_bridge_configured = configures_bridge(body);
-    let (on_bridge, elsewhere): (Vec<&Link>, Vec<&Link>) = links
-        .iter()
-        .partition(|link| link.is_only_on_bridge(placements.iter().map(|p| p.network.as_str())));
-    if let Some(first) = placements.first_mut() {
-        first.links = elsewhere.into_iter().map(Link::text).collect();
-    }
-    let host = object(body, "HostConfig");
     if let Some((weave_dns, fallbacks)) = nameservers.split_first() {
-        // A container with servers of its own does not depend on weaveDNS for external names.
-        let own = field(host, "Dns").and_then(Value::as_array);
-        let needs_fallbacks = own.is_none_or(Vec::is_empty);
-        append(host, "Dns", weave_dns.to_string());
-        if needs_fallbacks {
-            for fallback in fallbacks {
-                append(host, "Dns", fallback.to_string());
-            }
-        }
-        let search = value(host, "DnsSearch");
-        if search.as_array().is_none_or(Vec::is_empty) {
-            *search = json!(search_domains(hostname.as_deref(), &settings.dns_domain));
-            let has_ndots = field(host, "DnsOptions")
-                .and_then(Value::as_array)
-                .into_iter()
-                .flatten()
-                .filter_map(Value::as_str)
-                .any(|option| option.starts_with("ndots:"));
-            if !has_ndots {
-                append(host, "DnsOptions", SEARCH_FIRST.to_owned());
-            }
-        }
+        set_hostname(body, name, settings);
+        let search = search_domains(full_hostname(body).as_deref(), &settings.dns_domain);
+
+        let host_config = object_mut(body, "HostConfig");
+        add_nameservers(host_config, *weave_dns, fallbacks);
+        set_search_domains(host_config, &search);
     }
-    // On a user-defined network, links belong to the endpoint.
-    if key(host, "Links").is_some() {
-        let left: Vec<String> = on_bridge.iter().map(|link| link.text()).collect();
-        *value(host, "Links") = if left.is_empty() {
-            Value::Null
+
+    // On a user-defined network, links belong to the endpoint. Only those that need the default
+    // bridge stay in `HostConfig`.
+    let mut bridge_links = Vec::new();
+    let mut endpoint_links = Vec::new();
+    for link in links {
+        let networks = placements
+            .iter()
+            .map(|placement| placement.network.as_str());
+        if link.is_only_on_bridge(networks) {
+            bridge_links.push(link.text());
         } else {
-            json!(left)
-        };
+            endpoint_links.push(link.text());
+        }
     }
-    if is_bridge_configured || !on_bridge.is_empty() || placements.is_empty() {
+    replace_links(object_mut(body, "HostConfig"), &bridge_links);
+
+    let Some(primary) = placements.first_mut() else {
         return placements;
+    };
+    primary.links = endpoint_links;
+
+    if bridge_links.is_empty() && !configures_bridge(body) {
+        replace_default_network(body, placements.remove(0));
     }
-    let placement = placements.remove(0);
-    *value(host, "NetworkMode") = json!(placement.network);
-    let config = object(body, "NetworkingConfig");
-    let endpoints = object(config, "EndpointsConfig");
-    let given: Vec<Value> = DEFAULT_NETWORK_MODES
-        .iter()
-        .filter_map(|name| endpoints.remove(*name))
-        .filter(Value::is_object)
-        .collect();
-    let mut endpoint = given.into_iter().next().unwrap_or_else(|| json!({}));
-    if let Some(endpoint) = endpoint.as_object_mut() {
-        placement.apply_to(endpoint);
-    }
-    endpoints.insert(placement.network.clone(), endpoint);
     placements
+}
+
+fn add_nameservers(host_config: &mut Map<String, Value>, weave_dns: IpAddr, fallbacks: &[IpAddr]) {
+    // A container with servers of its own does not depend on weaveDNS for external names.
+    let needs_fallbacks = list_field(host_config, "Dns").is_empty();
+
+    append(host_config, "Dns", weave_dns.to_string());
+    if needs_fallbacks {
+        for fallback in fallbacks {
+            append(host_config, "Dns", fallback.to_string());
+        }
+    }
+}
+
+/// Makes short names resolve in `domains`, unless the container has search domains of its own.
+fn set_search_domains(host_config: &mut Map<String, Value>, domains: &[String]) {
+    if !list_field(host_config, "DnsSearch").is_empty() {
+        return;
+    }
+    *field_mut(host_config, "DnsSearch") = json!(domains);
+
+    let has_ndots = list_field(host_config, "DnsOptions")
+        .iter()
+        .filter_map(Value::as_str)
+        .any(|option| option.starts_with("ndots:"));
+    if !has_ndots {
+        append(host_config, "DnsOptions", SEARCH_FIRST.to_owned());
+    }
+}
+
+/// Replaces the list of links, if the request has that field.
+fn replace_links(host_config: &mut Map<String, Value>, links: &[String]) {
+    if key(host_config, "Links").is_none() {
+        return;
+    }
+    *field_mut(host_config, "Links") = match links {
+        [] => Value::Null,
+        links => json!(links),
+    };
+}
+
+/// Makes `placement` the container's network instead of the default bridge.
+fn replace_default_network(body: &mut Map<String, Value>, placement: Placement) {
+    let host_config = object_mut(body, "HostConfig");
+    *field_mut(host_config, "NetworkMode") = json!(placement.network);
+
+    // Carry over what the client has set for the default network, such as aliases.
+    let endpoints = object_mut(object_mut(body, "NetworkingConfig"), "EndpointsConfig");
+    let mut given = None;
+    for name in DEFAULT_NETWORK_MODES {
+        if let Some(Value::Object(endpoint)) = endpoints.remove(name) {
+            given.get_or_insert(endpoint);
+        }
+    }
+
+    let mut endpoint = given.unwrap_or_default();
+    placement.apply_to(&mut endpoint);
+    endpoints.insert(placement.network, Value::Object(endpoint));
+}
+
+/// Returns the endpoint settings in a `create` request, by network name.
+pub(super) fn endpoints(body: &Map<String, Value>) -> Option<&Map<String, Value>> {
+    object_field(object_field(body, "NetworkingConfig")?, "EndpointsConfig")
 }
 
 /// Returns whether the request configures an endpoint on the default bridge. Newer clients always
 /// send that endpoint, with every field empty.
 fn configures_bridge(body: &Map<String, Value>) -> bool {
-    fn is_non_empty(value: &Value) -> bool {
-        match value {
-            Value::Null => false,
-            Value::Bool(is_set) => *is_set,
-            Value::Number(number) => number.as_f64() != Some(0.0),
-            Value::String(text) => !text.is_empty(),
-            Value::Array(list) => !list.is_empty(),
-            Value::Object(fields) => fields.values().any(is_non_empty),
-        }
-    }
-    let config = field(body, "NetworkingConfig").and_then(Value::as_object);
-    let endpoints = config.and_then(|config| field(config, "EndpointsConfig"));
-    endpoints.is_some_and(|endpoints| endpoints.get(BRIDGE).is_some_and(is_non_empty))
+    let endpoint = endpoints(body).and_then(|endpoints| endpoints.get(BRIDGE));
+    endpoint.is_some_and(is_non_zero)
 }
 
+/// Returns whether `value` holds anything other than Go's zero values.
+fn is_non_zero(value: &Value) -> bool {
+    match value {
+        Value::Null => false,
+        Value::Bool(is_set) => *is_set,
+        Value::Number(number) => number.as_f64() != Some(0.0),
+        Value::String(text) => !text.is_empty(),
+        Value::Array(list) => !list.is_empty(),
+        Value::Object(fields) => fields.values().any(is_non_zero),
+    }
+}
+
+/// Gives the container a hostname in the weaveDNS domain, unless the client has chosen one.
 fn set_hostname(body: &mut Map<String, Value>, name: Option<&str>, settings: &Settings) {
-    let labels = field(body, "Labels").and_then(Value::as_object);
-    let label = |wanted: &str| Some(labels?.get(wanted)?.as_str()?.to_owned());
-    let derived = hostname(settings, name, label);
-    let is_set = |object: &Map<String, Value>, name| {
-        let text = field(object, name).and_then(Value::as_str);
-        text.is_some_and(|text| !text.is_empty())
-    };
-    let host = field(body, "HostConfig").and_then(Value::as_object);
+    if text_field(body, "Hostname").is_some() || text_field(body, "Domainname").is_some() {
+        return;
+    }
+
     // With `--uts=host`, the container shares the host's name and Docker rejects any other.
-    let is_named = is_set(body, "Hostname")
-        || is_set(body, "Domainname")
-        || host.is_some_and(|host| is_set(host, "UTSMode"));
-    if let Some(derived) = derived
-        && !is_named
+    if let Some(host_config) = object_field(body, "HostConfig")
+        && text_field(host_config, "UTSMode").is_some()
     {
-        *value(body, "Hostname") = json!(derived);
-        *value(body, "Domainname") = json!(settings.dns_domain.as_str());
+        return;
+    }
+
+    let labels = object_field(body, "Labels");
+    let label = |key: &str| Some(labels?.get(key)?.as_str()?.to_owned());
+    if let Some(hostname) = hostname(settings, name, label) {
+        *field_mut(body, "Hostname") = json!(hostname);
+        *field_mut(body, "Domainname") = json!(settings.dns_domain.as_str());
     }
 }
 
@@ -178,15 +212,14 @@ fn set_hostname(body: &mut Map<String, Value>, name: Option<&str>, settings: &Se
 /// in a user namespace (moby, `daemon/oci_linux.go`, `kernel.domainname`).
 pub(super) fn join_hostname(body: &mut Map<String, Value>) {
     if let Some(hostname) = full_hostname(body) {
-        *value(body, "Hostname") = json!(hostname);
-        *value(body, "Domainname") = json!("");
+        *field_mut(body, "Hostname") = json!(hostname);
+        *field_mut(body, "Domainname") = json!("");
     }
 }
 
 fn full_hostname(body: &Map<String, Value>) -> Option<String> {
-    let text = |name| field(body, name).and_then(Value::as_str);
-    let hostname = text("Hostname").filter(|name| !name.is_empty())?;
-    match text("Domainname").filter(|name| !name.is_empty()) {
+    let hostname = text_field(body, "Hostname")?;
+    match text_field(body, "Domainname") {
         Some(domain) => Some(format!("{hostname}.{domain}")),
         None => Some(hostname.to_owned()),
     }

@@ -14,7 +14,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, join};
 use tokio::net::UnixStream;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, timeout, timeout_at};
 
 use super::ApiError;
 use super::rewrite::{Call, Rewriter};
@@ -50,31 +50,52 @@ pub(super) async fn forward(
 ) {
     let (reader, mut to_client) = tokio::io::split(client);
     let mut client = BufferedReader::new(reader);
-    let served = match first_request(&mut client, idle_timeout).await {
-        Ok(None) => return,
-        Ok(Some((_, Some(call)))) => {
+
+    let result = match read_head(&mut client, idle_timeout).await {
+        Ok(Some(Head {
+            call: Some(call), ..
+        })) => {
             intercept(&mut client, &mut to_client, rewriter, call).await;
             Ok(())
         }
-        Ok(Some((head, None))) => {
-            let engine = rewriter.paths.docker_socket();
-            relay(&mut client, &mut to_client, head, &engine).await
+        Ok(Some(Head { length, call: None })) => {
+            let socket = rewriter.paths.docker_socket();
+            relay(&mut client, &mut to_client, length, &socket).await
         }
+        Ok(None) => return,
         Err(error) => Err(error),
     };
-    let linger = async {
-        if let Err(error) = served {
-            tracing::debug!(%error, "rejected a Docker API request");
-            to_client.write_all(&error.bytes()).await?;
-        }
-        to_client.shutdown().await?;
-        while client.fill().await? {
-            client.buffer.clear();
-        }
-        Ok::<_, io::Error>(())
-    };
+
     // Errors and timeouts only mean that the client has disconnected or is still sending.
-    let _ = timeout(LINGER_TIMEOUT, linger).await;
+    let closed = close(&mut client, &mut to_client, result.err());
+    let _ = timeout(LINGER_TIMEOUT, closed).await;
+}
+
+/// Sends the error response, if there is one, and closes the connection gracefully.
+async fn close<R: AsyncRead + Unpin>(
+    client: &mut BufferedReader<R>,
+    to_client: &mut (impl AsyncWrite + Unpin),
+    error: Option<ApiError>,
+) -> io::Result<()> {
+    if let Some(error) = error {
+        tracing::debug!(%error, "rejected a Docker API request");
+        to_client.write_all(&error.to_bytes()).await?;
+    }
+    to_client.shutdown().await?;
+
+    // Closing a socket with unread input resets the connection, which can discard the response.
+    while client.fill().await? {
+        client.buffer.clear();
+    }
+    Ok(())
+}
+
+/// The request line and headers of a request.
+struct Head {
+    /// The size in bytes, including the empty line at the end.
+    length: usize,
+    /// The call to intercept, or `None` if the request passes through.
+    call: Option<Call>,
 }
 
 /// A reader with a buffer of unconsumed bytes.
@@ -93,15 +114,16 @@ impl<R: AsyncRead + Unpin> BufferedReader<R> {
     async fn fill(&mut self) -> io::Result<bool> {
         self.buffer.reserve(READ_SIZE);
         match self.reader.read_buf(&mut self.buffer).await {
+            Ok(count) => Ok(count > 0),
             // Python clients close without a TLS `close_notify`. Treating that as EOF is safe,
             // because HTTP messages carry their own length.
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Ok(false),
-            read => Ok(read? > 0),
+            Err(error) => Err(error),
         }
     }
 
     /// Copies the buffer and all further input to `to`, until EOF.
-    async fn pump(&mut self, to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
+    async fn copy_to(&mut self, to: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         loop {
             if !self.buffer.is_empty() {
                 to.write_all_buf(&mut self.buffer).await?;
@@ -114,60 +136,63 @@ impl<R: AsyncRead + Unpin> BufferedReader<R> {
     }
 }
 
-/// Reads the head of the first request. Returns its length and, if the request is intercepted, its
-/// kind. Returns `None` if the client disconnects or stays idle for too long.
-async fn first_request<R: AsyncRead + Unpin>(
+/// Buffers the head of the first request. Returns `None` if the client disconnects or stays idle
+/// for too long.
+async fn read_head<R: AsyncRead + Unpin>(
     client: &mut BufferedReader<R>,
     idle_timeout: impl Fn() -> Duration,
-) -> Result<Option<(usize, Option<Call>)>, ApiError> {
-    let begin = Instant::now();
+) -> Result<Option<Head>, ApiError> {
+    // Wait in short steps, because the idle timeout shrinks when the proxy gets busy.
+    let connected_at = Instant::now();
     while client.buffer.is_empty() {
         match timeout(IDLE_POLL_INTERVAL, client.fill()).await {
             Ok(Ok(true)) => {}
-            Err(_) if begin.elapsed() < idle_timeout() => {}
+            Err(_) if connected_at.elapsed() < idle_timeout() => {}
             _ => return Ok(None),
         }
     }
-    let whole = async {
-        loop {
-            let request = parse_head(&client.buffer)?;
-            if request.is_some() || !matches!(client.fill().await, Ok(true)) {
-                return Ok(request);
+
+    // One deadline covers the rest, so a client cannot hold its permit by trickling bytes.
+    let deadline = Instant::now() + HEAD_TIMEOUT;
+    loop {
+        if let Some(head) = parse_head(&client.buffer)? {
+            return Ok(Some(head));
+        }
+
+        match timeout_at(deadline, client.fill()).await {
+            Ok(Ok(true)) => {}
+            Ok(Ok(false) | Err(_)) => return Ok(None),
+            Err(_) => {
+                let text = format!("request headers timed out after {HEAD_TIMEOUT:?}");
+                return Err(ApiError::new(408, text));
             }
         }
-    };
-    let timed_out = || {
-        ApiError::new(
-            408,
-            format!("request headers timed out after {HEAD_TIMEOUT:?}"),
-        )
-    };
-    timeout(HEAD_TIMEOUT, whole)
-        .await
-        .unwrap_or_else(|_| Err(timed_out()))
+    }
 }
 
-/// Parses a request head like [`first_request`]. Returns `None` if it is incomplete.
-fn parse_head(bytes: &[u8]) -> Result<Option<(usize, Option<Call>)>, ApiError> {
+/// Parses the head at the start of `bytes`. Returns `None` if it is incomplete.
+fn parse_head(bytes: &[u8]) -> Result<Option<Head>, ApiError> {
     let mut headers = [EMPTY_HEADER; MAX_HEADERS];
     let mut request = httparse::Request::new(&mut headers);
+
     match request.parse(bytes) {
         Ok(Status::Complete(length)) => {
             let method = request.method.unwrap_or_default();
             let target = request.path.unwrap_or_default();
-            Ok(Some((length, Call::of(method, target))))
+            let call = Call::of(method, target);
+            Ok(Some(Head { length, call }))
         }
         Ok(Status::Partial) if bytes.len() < MAX_HEAD_SIZE => Ok(None),
-        Ok(_) | Err(httparse::Error::TooManyHeaders) => {
+        Ok(Status::Partial) | Err(httparse::Error::TooManyHeaders) => {
             let text = format!(
                 "request exceeds the limit of {MAX_HEADERS} headers or {MAX_HEAD_SIZE} header bytes"
             );
             Err(ApiError::new(431, text))
         }
-        Err(error) => Err(ApiError::new(
-            400,
-            format!("invalid HTTP/1.1 request: {error}"),
-        )),
+        Err(error) => {
+            let text = format!("invalid HTTP/1.1 request: {error}");
+            Err(ApiError::new(400, text))
+        }
     }
 }
 
@@ -178,17 +203,26 @@ async fn intercept<R: AsyncRead + Unpin + Send>(
     rewriter: &Arc<Rewriter>,
     call: Call,
 ) {
+    // hyper parses the request again, so replay the bytes that have been read.
     let buffered = std::mem::take(&mut client.buffer);
     let input = (&buffered[..]).chain(&mut client.reader);
     let stream = join(input, to_client);
-    let (rewriter, call) = (Arc::clone(rewriter), Arc::new(call));
+
+    let rewriter = Arc::clone(rewriter);
+    let call = Arc::new(call);
     let service = service_fn(move |request| {
-        let (rewriter, call) = (Arc::clone(&rewriter), Arc::clone(&call));
+        let rewriter = Arc::clone(&rewriter);
+        let call = Arc::clone(&call);
         async move {
-            let result = rewriter.handle(&call, request).await;
-            Ok::<_, Infallible>(result.map_or_else(|error| error.response(), |r| r.map(Into::into)))
+            let response = match rewriter.handle(&call, request).await {
+                Ok(response) => response.map(Into::into),
+                Err(error) => error.to_response(),
+            };
+            Ok::<_, Infallible>(response)
         }
     });
+
+    // `call` describes only the first request, so the connection must not carry a second one.
     let mut http = http1::Builder::new();
     http.keep_alive(false)
         .half_close(true)
@@ -207,7 +241,7 @@ async fn intercept<R: AsyncRead + Unpin + Send>(
 async fn relay<R: AsyncRead + Unpin>(
     client: &mut BufferedReader<R>,
     to_client: &mut (impl AsyncWrite + Unpin),
-    head: usize,
+    head_length: usize,
     socket: &Path,
 ) -> Result<(), ApiError> {
     let engine = UnixStream::connect(socket).await.map_err(|error| {
@@ -216,22 +250,26 @@ async fn relay<R: AsyncRead + Unpin>(
     })?;
     let (engine, mut to_engine) = engine.into_split();
     let mut engine = BufferedReader::new(engine);
-    let rest = client.buffer.split_off(head);
-    client.buffer.truncate(client.buffer.trim_ascii_end().len());
-    client
-        .buffer
-        .extend_from_slice(b"\r\nConnection: close\r\n\r\n");
-    client.buffer.unsplit(rest);
-    let up = async {
-        let _ = client.pump(&mut to_engine).await;
+
+    // Insert the header before the empty line that ends the head.
+    let buffer = &mut client.buffer;
+    let body = buffer.split_off(head_length);
+    buffer.truncate(buffer.trim_ascii_end().len());
+    buffer.extend_from_slice(b"\r\nConnection: close\r\n\r\n");
+    buffer.unsplit(body);
+
+    let send_request = async {
+        let _ = client.copy_to(&mut to_engine).await;
         // Half-close and keep relaying the response: the client may still be reading, and Docker
         // may still be writing after it stops reading. If the client is gone, Docker ends the call.
         let _ = to_engine.shutdown().await;
         pending::<()>().await;
     };
+
+    // Only the end of the response ends the exchange.
     tokio::select! {
-        () = up => {}
-        _ = engine.pump(to_client) => {}
+        () = send_request => {}
+        _ = engine.copy_to(to_client) => {}
     }
     Ok(())
 }

@@ -18,9 +18,13 @@ pub(super) fn hostname(
         let replacement = settings.hostname_replacement.as_deref().unwrap_or_default();
         text = pattern.replace_all(&text, replacement).into_owned();
     }
-    let allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
-    let fits = text.len() + 1 + settings.dns_domain.as_str().len() <= MAX_HOSTNAME_LEN;
-    (!text.is_empty() && fits && text.chars().all(allowed)).then_some(text)
+
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || "-_.".contains(c);
+    let full_len = text.len() + ".".len() + settings.dns_domain.as_str().len();
+    if text.is_empty() || full_len > MAX_HOSTNAME_LEN || !text.chars().all(is_allowed) {
+        return None;
+    }
+    Some(text)
 }
 
 #[cfg(test)]

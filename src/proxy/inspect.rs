@@ -3,9 +3,11 @@
 //! The JSON is edited as text, so that all other bytes are preserved.
 
 use std::net::IpAddr;
+use std::ops::Range;
 
 use serde_json::{Deserializer, Map, Value};
 
+use super::links::BRIDGE;
 use crate::ipam::pools::DEFAULT_NETWORK;
 use crate::linux::interfaces::{self, GATEWAY_BRIDGE};
 
@@ -29,33 +31,36 @@ const NO_GATEWAY: &str = r#""Gateway":"""#;
 pub(super) fn host_address() -> Option<IpAddr> {
     let found = interfaces::addresses()
         .into_iter()
-        .find(|a| a.interface == GATEWAY_BRIDGE && a.net.addr().is_ipv4())?;
+        .find(|address| address.interface == GATEWAY_BRIDGE && address.net.addr().is_ipv4())?;
     Some(found.net.addr())
 }
 
 /// Sets `gateway` on each endpoint of the proxy's networks that has none. Programs read that field
 /// to find the host.
 pub(super) fn with_gateway(response: &str, gateway: IpAddr) -> String {
-    let (mut rewritten, mut rest) = (String::new(), response);
-    while let Some((begin, networks, end)) = next_networks(rest) {
-        let (before, mut endpoints) = (&rest[..begin], rest[begin..end].to_owned());
-        let ours = networks.iter().filter(|(name, endpoint)| {
-            let text = |field| endpoint.get(field).and_then(Value::as_str);
-            let has_address = text("IPAddress").is_some_and(|address| !address.is_empty());
-            is_ours(name) && has_address && text("Gateway") == Some("")
-        });
-        for (name, _) in ours {
+    let gateway_field = format!(r#""Gateway":"{gateway}""#);
+    let mut rewritten = String::new();
+    let mut rest = response;
+
+    // A list has one `Networks` object for each container.
+    while let Some((span, networks)) = next_networks(rest) {
+        let mut endpoints = rest[span.clone()].to_owned();
+        for (name, endpoint) in &networks {
+            if !is_ours(name) || !has_address(endpoint) || endpoint["Gateway"] != "" {
+                continue;
+            }
+
             // The first match after the endpoint's name is its own field.
-            let at = endpoints
+            let start = endpoints
                 .find(&format!(r#""{name}":{{"#))
                 .unwrap_or_default();
-            let with =
-                endpoints[at..].replacen(NO_GATEWAY, &format!(r#""Gateway":"{gateway}""#), 1);
-            endpoints.replace_range(at.., &with);
+            let tail = endpoints[start..].replacen(NO_GATEWAY, &gateway_field, 1);
+            endpoints.replace_range(start.., &tail);
         }
-        rewritten += before;
+
+        rewritten += &rest[..span.start];
         rewritten += &endpoints;
-        rest = &rest[end..];
+        rest = &rest[span.end..];
     }
     rewritten + rest
 }
@@ -64,28 +69,35 @@ pub(super) fn with_gateway(response: &str, gateway: IpAddr) -> String {
 ///
 /// Returns `None` if the container has no address on `weave`, or has one on the default bridge.
 pub(super) fn with_address(response: &str) -> Option<String> {
-    let (networks_at, networks, _) = next_networks(response)?;
-    let address = |network| networks.get(network)?.get("IPAddress")?.as_str();
-    let has_one = |network| address(network).is_some_and(|address| !address.is_empty());
-    if !has_one(DEFAULT_NETWORK) || has_one("bridge") {
+    let (span, networks) = next_networks(response)?;
+    let endpoint = networks.get(DEFAULT_NETWORK)?;
+    if !has_address(endpoint) || networks.get(BRIDGE).is_some_and(has_address) {
         return None;
     }
-    let ours = networks.get(DEFAULT_NETWORK)?;
-    let begin = response[..networks_at].rfind(SETTINGS)? + SETTINGS.len();
-    let mut settings = response[begin..networks_at].to_owned();
-    for (field, empty_value) in BRIDGE_FIELDS {
-        let Some(value) = ours.get(field) else {
+
+    // The top-level fields lie between the start of `NetworkSettings` and its `Networks`.
+    let start = response[..span.start].rfind(SETTINGS)? + SETTINGS.len();
+    let mut settings = response[start..span.start].to_owned();
+    for (name, empty_value) in BRIDGE_FIELDS {
+        let Some(value) = endpoint.get(name) else {
             continue;
         };
-        let rewritten = format!(r#""{field}":{value}"#);
-        let empty = format!(r#""{field}":{empty_value}"#);
+
+        let filled = format!(r#""{name}":{value}"#);
+        let empty = format!(r#""{name}":{empty_value}"#);
         if settings.contains(&empty) {
-            settings = settings.replacen(&empty, &rewritten, 1);
+            settings = settings.replacen(&empty, &filled, 1);
         } else {
-            settings.insert_str(0, &format!("{rewritten},"));
+            settings.insert_str(0, &format!("{filled},"));
         }
     }
-    Some([&response[..begin], &settings, &response[networks_at..]].concat())
+
+    Some([&response[..start], &settings, &response[span.start..]].concat())
+}
+
+fn has_address(endpoint: &Value) -> bool {
+    let address = endpoint["IPAddress"].as_str();
+    address.is_some_and(|address| !address.is_empty())
 }
 
 /// Returns whether `network` is named like a network that the proxy uses.
@@ -94,12 +106,12 @@ fn is_ours(network: &str) -> bool {
     rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
 }
 
-/// Finds the next `Networks` object in `text`. Returns its start offset, contents and end offset.
-fn next_networks(text: &str) -> Option<(usize, Map<String, Value>, usize)> {
-    let begin = text.find(NETWORKS)? + NETWORKS.len();
-    let mut values = Deserializer::from_str(&text[begin..]).into_iter();
+/// Finds the next `Networks` object in `text`, and returns its position and contents.
+fn next_networks(text: &str) -> Option<(Range<usize>, Map<String, Value>)> {
+    let start = text.find(NETWORKS)? + NETWORKS.len();
+    let mut values = Deserializer::from_str(&text[start..]).into_iter();
     let networks = values.next()?.ok()?;
-    Some((begin, networks, begin + values.byte_offset()))
+    Some((start..start + values.byte_offset(), networks))
 }
 
 #[cfg(test)]

@@ -6,11 +6,14 @@
 
 use serde_json::{Map, Value};
 
-use super::fields::field;
+use super::fields::{list_field, object_field};
 use crate::docker::engine::ContainerDetail;
 
 /// Name of Docker's default bridge network.
 pub(super) const BRIDGE: &str = "bridge";
+
+/// The fields of an endpoint that a client sets, besides its links. Docker fills in the others.
+const CONFIGURED_FIELDS: [&str; 3] = ["IPAMConfig", "Aliases", "DriverOpts"];
 
 /// A link to another container.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -26,13 +29,16 @@ pub(super) struct Link {
 impl Link {
     /// Parses `NAME:ALIAS`, `NAME`, or the `/NAME:/OWN-NAME/ALIAS` form of `docker inspect`.
     pub(super) fn parse(text: &str) -> Option<Self> {
-        let (target, alias) = text.split_once(':').unwrap_or((text, text));
-        let (target, alias) = match target.strip_prefix('/') {
-            Some(target) => (target, alias.rsplit('/').next()?),
-            None => (target, alias),
-        };
-        let is_valid = !target.is_empty() && !alias.is_empty() && !alias.contains(':');
-        is_valid.then(|| Self {
+        let (mut target, mut alias) = text.split_once(':').unwrap_or((text, text));
+        if let Some(name) = target.strip_prefix('/') {
+            target = name;
+            alias = alias.rsplit('/').next()?;
+        }
+
+        if target.is_empty() || alias.is_empty() || alias.contains(':') {
+            return None;
+        }
+        Some(Self {
             target: target.to_owned(),
             alias: alias.to_owned(),
             container: None,
@@ -41,12 +47,11 @@ impl Link {
 
     /// Returns the links in a `create` request.
     pub(super) fn all(body: &Map<String, Value>) -> Vec<Self> {
-        field(body, "HostConfig")
-            .and_then(Value::as_object)
-            .and_then(|host| field(host, "Links"))
-            .and_then(Value::as_array)
-            .into_iter()
-            .flatten()
+        let Some(host_config) = object_field(body, "HostConfig") else {
+            return Vec::new();
+        };
+        list_field(host_config, "Links")
+            .iter()
             .filter_map(Value::as_str)
             .filter_map(Self::parse)
             .collect()
@@ -59,18 +64,17 @@ impl Link {
 
     /// Returns whether the target is on the default bridge and on none of `others`.
     pub(super) fn is_only_on_bridge<'a>(&self, others: impl IntoIterator<Item = &'a str>) -> bool {
-        self.container.as_ref().is_some_and(|container| {
-            let networks = &container.network_settings.networks;
-            networks.contains_key(BRIDGE)
-                && !others.into_iter().any(|name| networks.contains_key(name))
-        })
+        let Some(container) = &self.container else {
+            return false;
+        };
+        let networks = &container.network_settings.networks;
+        networks.contains_key(BRIDGE) && !others.into_iter().any(|name| networks.contains_key(name))
     }
 }
 
 /// Returns the settings for recreating an inspected `endpoint` without the link `alias`, or `None`
 /// if it has no such link.
 pub(super) fn without_link(endpoint: &Value, alias: &str) -> Option<Value> {
-    const PRESERVED_FIELDS: [&str; 4] = ["IPAMConfig", "Aliases", "DriverOpts", "Links"];
     let has_alias = |link: &Value| {
         let link = link.as_str().and_then(Link::parse);
         link.is_some_and(|link| link.alias == alias)
@@ -79,13 +83,17 @@ pub(super) fn without_link(endpoint: &Value, alias: &str) -> Option<Value> {
     if !links.iter().any(has_alias) {
         return None;
     }
-    let kept = PRESERVED_FIELDS
-        .iter()
-        .filter_map(|name| Some(((*name).to_owned(), endpoint.get(name)?.clone())));
-    let mut left: Map<String, Value> = kept.collect();
-    let links = links.iter().filter(|link| !has_alias(link)).cloned();
-    left.insert("Links".to_owned(), links.collect());
-    Some(Value::Object(left))
+
+    let mut settings = Map::new();
+    for name in CONFIGURED_FIELDS {
+        if let Some(value) = endpoint.get(name) {
+            settings.insert(name.to_owned(), value.clone());
+        }
+    }
+
+    let other_links = links.iter().filter(|link| !has_alias(link)).cloned();
+    settings.insert("Links".to_owned(), other_links.collect());
+    Some(Value::Object(settings))
 }
 
 #[cfg(test)]

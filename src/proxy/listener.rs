@@ -1,6 +1,8 @@
 //! The proxy's Unix and TCP listeners, with their connection limits and timeouts.
 
+use std::convert::Infallible;
 use std::future::pending;
+use std::net::SocketAddr;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::Path;
 use std::sync::Arc;
@@ -10,6 +12,7 @@ use std::{fs, io};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use socket2::{SockRef, TcpKeepalive};
+use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UnixListener};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -19,12 +22,14 @@ use tokio_rustls::TlsAcceptor;
 
 use super::forward::forward;
 use super::rewrite::Rewriter;
-use super::tls::Tls;
+use super::tls::{Tls, TlsError};
 use super::{ApiError, ListenerStatus, ProxyStatus};
-use crate::common::socket_file::SocketFile;
-use crate::config::{DEDICATED_PROXY_SOCKET, Paths, ProxyAddress, Settings, TlsFiles, TlsSource};
+use crate::common::socket_file::{SocketError, SocketFile};
+use crate::config::{
+    DEDICATED_PROXY_SOCKET, MissingTlsFile, Paths, ProxyAddress, Settings, TlsSource,
+};
 use crate::dns::Dns;
-use crate::docker::engine::{Engine, daemon_tls};
+use crate::docker::engine::{Engine, EngineError, daemon_tls};
 
 /// Maximum number of concurrent clients. Further clients wait to be accepted.
 const MAX_CONNECTIONS: usize = 400;
@@ -50,15 +55,42 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(15);
 /// The first byte of a TLS connection: the handshake record type (RFC 8446, section 5.1).
 const TLS_HANDSHAKE_RECORD: u8 = 22;
 
-/// The error for a non-loopback TCP address without client certificate verification.
-const INSECURE_ADDRESS_ERROR: &str = "any client could become root on this host: listen on 127.0.0.1, require \
-                       client certificates with --tlsverify, or pass --proxy-insecure";
+/// The reason why a listener is not serving.
+#[derive(Debug, Error)]
+enum ListenError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Socket(#[from] SocketError),
+    #[error(transparent)]
+    Tls(#[from] TlsError),
+    #[error(transparent)]
+    MissingTlsFile(#[from] MissingTlsFile),
+    /// dockerd's TLS settings could not be determined.
+    #[error("{0}")]
+    DetectTls(String),
+    /// A non-loopback TCP address lacks client certificate verification.
+    #[error(
+        "any client could become root on this host: listen on 127.0.0.1, require client \
+         certificates with --tlsverify, or pass --proxy-insecure"
+    )]
+    Insecure,
+    #[error("{prefix}: {0}", prefix = ListenerStatus::STARTING)]
+    WaitingForDocker(EngineError),
+    #[error(
+        "TCP clients would bypass Docker's authorization plugins ({}): listen on a Unix socket only",
+        .0.join(", ")
+    )]
+    AuthorisationPlugins(Vec<String>),
+}
 
 /// The Docker API proxy. Clones share the same state.
 #[derive(Debug, Clone)]
-pub struct Proxy {
+pub(crate) struct Proxy {
     pub(super) rewriter: Arc<Rewriter>,
+    /// Limits the clients being served.
     permits: Arc<Semaphore>,
+    /// Limits the TLS handshakes separately, so that they cannot starve established clients.
     handshakes: Arc<Semaphore>,
     /// The status of each listener, or `None` while the proxy is disabled.
     states: Arc<Mutex<Option<Vec<ListenerStatus>>>>,
@@ -66,7 +98,7 @@ pub struct Proxy {
 
 impl Proxy {
     /// Creates a proxy without starting it. If `dns` is given, new containers use weaveDNS.
-    pub fn new(settings: Settings, paths: Paths, dns: Option<Dns>) -> Self {
+    pub(crate) fn new(settings: Settings, paths: Paths, dns: Option<Dns>) -> Self {
         Self {
             rewriter: Arc::new(Rewriter::new(settings, paths, dns)),
             permits: Arc::new(Semaphore::new(MAX_CONNECTIONS)),
@@ -76,57 +108,65 @@ impl Proxy {
     }
 
     /// Returns the proxy's status, or `None` while it is disabled.
-    pub fn status(&self) -> Option<ProxyStatus> {
+    pub(crate) fn status(&self) -> Option<ProxyStatus> {
         let states = self.states.lock();
+        let listeners = states.clone()?;
+        let counts = self.rewriter.counts();
         Some(ProxyStatus {
-            listeners: states.clone()?,
+            listeners,
             connections: MAX_CONNECTIONS - self.permits.available_permits(),
-            ..self.rewriter.counts().clone()
+            attached: counts.attached,
+            skipped: counts.skipped,
+            refused: counts.refused,
         })
     }
 
     /// Serves clients while `enabled` is true. Disabling the proxy closes its connections.
-    pub async fn serve(self, mut enabled: watch::Receiver<bool>) {
+    pub(crate) async fn serve(self, mut enabled: watch::Receiver<bool>) {
         let addresses = self.rewriter.settings.proxy_addresses();
         loop {
             let is_enabled = *enabled.borrow_and_update();
-            self.reset_status(is_enabled.then_some(&addresses));
-            let listeners = async {
-                if is_enabled {
-                    let listen = addresses.iter().enumerate();
-                    join_all(listen.map(|(index, address)| self.listen(index, address))).await;
-                }
-                pending::<()>().await;
+            tracing::debug!(is_enabled, "applying the state of the Docker API proxy");
+            *self.states.lock() = if is_enabled {
+                Some(addresses.iter().map(ListenerStatus::starting).collect())
+            } else {
+                None
             };
-            tokio::select! {
-                () = listeners => {}
-                // This drops the listeners, which closes their connections as well.
-                changed = enabled.changed() => if changed.is_err() { return },
+
+            // A change drops the listeners, which closes their connections as well.
+            let changed = tokio::select! {
+                changed = enabled.changed() => changed,
+                never = self.listen_on_all(&addresses), if is_enabled => match never {},
+            };
+            if changed.is_err() {
+                return;
             }
         }
     }
 
-    fn reset_status(&self, addresses: Option<&Vec<ProxyAddress>>) {
-        let state = |address: &ProxyAddress| ListenerStatus {
-            address: address.clone(),
-            error: Some(ListenerStatus::STARTING.to_owned()),
-            tls: false,
-            stale: None,
-        };
-        let states = addresses.map(|all| all.iter().map(state).collect());
-        *self.states.lock() = states;
+    async fn listen_on_all(&self, addresses: &[ProxyAddress]) -> Infallible {
+        let listeners = addresses
+            .iter()
+            .enumerate()
+            .map(|(index, address)| self.listen(index, address));
+        join_all(listeners).await;
+        pending().await
     }
 
-    fn update_status(&self, index: usize, error: Option<String>, tls: Option<&Tls>) {
+    /// Records the state of a listener, and logs it if it has changed.
+    fn update_status(&self, index: usize, error: Option<ListenError>, tls: Option<&Tls>) {
         let mut states = self.states.lock();
         let Some(state) = states.as_mut().and_then(|states| states.get_mut(index)) else {
             return;
         };
         state.tls = tls.is_some();
         state.stale = tls.and_then(Tls::stale);
+
+        let error = error.map(|error| error.to_string());
         if state.error == error {
             return;
         }
+
         let address = &state.address;
         match &error {
             Some(error) => tracing::error!(error, %address, "Docker API proxy failed to listen"),
@@ -137,45 +177,44 @@ impl Proxy {
 
     /// Accepts clients on one address until the future is dropped.
     async fn listen(&self, index: usize, address: &ProxyAddress) {
+        // The cause of a failure can go away: Docker starts, or a certificate is installed.
+        let listener = loop {
+            match self.bind(address).await {
+                Ok(listener) => break listener,
+                Err(error) => self.update_status(index, Some(error), None),
+            }
+            sleep(RETRY_DELAY).await;
+        };
+        self.update_status(index, None, listener.tls());
+
         let mut clients = JoinSet::new();
         loop {
-            let listener = match self.bind(address).await {
-                Ok(listener) => listener,
+            // Reap the tasks of clients that have disconnected.
+            while clients.try_join_next().is_some() {}
+
+            let client = match listener.accept().await {
+                Ok(client) => client,
                 Err(error) => {
-                    self.update_status(index, Some(error), None);
+                    self.update_status(index, Some(error.into()), listener.tls());
                     sleep(RETRY_DELAY).await;
                     continue;
                 }
             };
+            // Accepting may have reloaded the certificates, or ended a series of errors.
             self.update_status(index, None, listener.tls());
-            loop {
-                while clients.try_join_next().is_some() {}
-                let client = match listener.accept().await {
-                    Ok(client) => client,
-                    Err(error) => {
-                        self.update_status(index, Some(error.to_string()), listener.tls());
-                        sleep(RETRY_DELAY).await;
-                        continue;
-                    }
-                };
-                self.update_status(index, None, listener.tls());
-                // While this waits, further clients queue in the listen backlog. Handshakes have
-                // their own limit so that they cannot starve established clients. The semaphores
-                // are never closed.
-                let semaphore = match client {
-                    Client::Ready(_) => &self.permits,
-                    Client::Tls(..) => &self.handshakes,
-                };
-                let Ok(permit) = Arc::clone(semaphore).acquire_owned().await else {
-                    return;
-                };
-                let proxy = self.clone();
-                clients.spawn(async move {
-                    if let Err(error) = proxy.serve_client(client, permit).await {
-                        tracing::debug!(%error, "connection to a Docker API client failed");
-                    }
-                });
-            }
+
+            // While this waits, further clients queue in the listen backlog.
+            let permit = match client {
+                Client::Ready(_) => acquire(&self.permits).await,
+                Client::Tls(..) => acquire(&self.handshakes).await,
+            };
+
+            let proxy = self.clone();
+            clients.spawn(async move {
+                if let Err(error) = proxy.serve_client(client, permit).await {
+                    tracing::debug!(%error, "connection to a Docker API client failed");
+                }
+            });
         }
     }
 
@@ -186,54 +225,56 @@ impl Proxy {
         client: Client,
         mut permit: OwnedSemaphorePermit,
     ) -> io::Result<()> {
-        let client = match client {
-            Client::Ready(client) => client,
+        let connection = match client {
+            Client::Ready(connection) => connection,
             Client::Tls(stream, acceptor) => {
-                let deadline =
-                    timeout_under_load(&self.handshakes, MAX_HANDSHAKES, HANDSHAKE_TIMEOUT);
-                let client = timeout(deadline, tls_handshake(stream, acceptor)).await??;
-                let served = Arc::clone(&self.permits).acquire_owned().await;
-                permit = served.map_err(io::Error::other)?;
-                client
+                let limit = timeout_under_load(&self.handshakes, MAX_HANDSHAKES, HANDSHAKE_TIMEOUT);
+                let connection = timeout(limit, tls_handshake(stream, acceptor)).await??;
+
+                // The handshake permit is held until here, which bounds the clients that wait.
+                permit = acquire(&self.permits).await;
+                connection
             }
         };
+
         let idle_timeout = || timeout_under_load(&self.permits, MAX_CONNECTIONS, IDLE_TIMEOUT);
-        forward(client, &self.rewriter, idle_timeout).await;
+        forward(connection, &self.rewriter, idle_timeout).await;
         drop(permit);
         Ok(())
     }
 
-    async fn bind(&self, address: &ProxyAddress) -> Result<Listener, String> {
-        let Rewriter {
-            settings, paths, ..
-        } = &*self.rewriter;
+    async fn bind(&self, address: &ProxyAddress) -> Result<Listener, ListenError> {
         match address {
             ProxyAddress::Unix(path) => {
-                let path = paths.resolve(path);
-                let engine = paths.docker_socket();
-                let bound = SocketFile::bind(path, |new| copy_permissions(new, &engine));
-                let (listener, file) = bound.map_err(|error| error.to_string())?;
+                let paths = &self.rewriter.paths;
+                let docker_socket = paths.docker_socket();
+                let (listener, file) = SocketFile::bind(paths.resolve(path), |socket| {
+                    copy_permissions(socket, &docker_socket)
+                })?;
+
                 Ok(Listener::Unix {
                     listener,
                     _link: self.link_dedicated(address, &file),
                     _file: file,
                 })
             }
-            ProxyAddress::Tcp(address) => {
-                let tls = self
-                    .tls_files()?
-                    .map(|files| Tls::new(files, paths.clone()))
-                    .transpose()?;
-                let verifies = tls.as_ref().is_some_and(Tls::verifies);
-                if !address.ip().is_loopback() && !settings.proxy_insecure && !verifies {
-                    return Err(INSECURE_ADDRESS_ERROR.to_owned());
-                }
-                let bound = TcpListener::bind(address).await;
-                let listener = bound.map_err(|error| error.to_string())?;
-                self.refuse_authorization_plugins().await?;
-                Ok(Listener::Tcp(listener, tls))
-            }
+            ProxyAddress::Tcp(address) => self.bind_tcp(*address).await,
         }
+    }
+
+    async fn bind_tcp(&self, address: SocketAddr) -> Result<Listener, ListenError> {
+        let tls = self.load_tls()?;
+
+        // Access to Docker's API amounts to root access, so remote clients must be authenticated.
+        let is_protected =
+            address.ip().is_loopback() || tls.as_ref().is_some_and(Tls::verifies_clients);
+        if !is_protected && !self.rewriter.settings.proxy_insecure {
+            return Err(ListenError::Insecure);
+        }
+
+        let listener = TcpListener::bind(address).await?;
+        self.refuse_authorisation_plugins().await?;
+        Ok(Listener::Tcp(listener, tls))
     }
 
     /// Links the default socket into its dedicated directory, unless `-H` names that path too.
@@ -245,45 +286,56 @@ impl Proxy {
         {
             return None;
         }
+
         let path = Path::new(DEDICATED_PROXY_SOCKET);
         file.link(self.rewriter.paths.resolve(path))
             .inspect_err(|error| tracing::warn!(%error, "failed to link the proxy's socket"))
             .ok()
     }
 
-    /// Fails if Docker uses authorization plugins.
+    /// Fails if Docker uses authorisation plugins.
     ///
     /// Those plugins restrict a client by the name in its certificate. Proxied requests reach
     /// Docker through its Unix socket without a name, and would bypass the restrictions.
-    async fn refuse_authorization_plugins(&self) -> Result<(), String> {
+    async fn refuse_authorisation_plugins(&self) -> Result<(), ListenError> {
         let engine = Engine::new(self.rewriter.paths.docker_socket());
-        let info = engine.info().await;
-        let info = info.map_err(|error| format!("{}: {error}", ListenerStatus::STARTING))?;
+        let info = engine.info().await.map_err(ListenError::WaitingForDocker)?;
+
         let plugins = info.plugins.authorization;
-        if plugins.is_empty() {
-            return Ok(());
+        if !plugins.is_empty() {
+            return Err(ListenError::AuthorisationPlugins(plugins));
         }
-        Err(format!(
-            "TCP clients would bypass Docker's authorization plugins ({}): listen on a Unix \
-             socket only",
-            plugins.join(", ")
-        ))
+        Ok(())
     }
 
-    fn tls_files(&self) -> Result<Option<TlsFiles>, String> {
-        match self.rewriter.settings.proxy_tls() {
-            TlsSource::Off => Ok(None),
-            TlsSource::Given(files) => files.map(Some),
-            TlsSource::Docker => daemon_tls::detect(&self.rewriter.paths),
+    /// Loads the TLS configuration for TCP listeners, or returns `None` if they do not use TLS.
+    fn load_tls(&self) -> Result<Option<Tls>, ListenError> {
+        let paths = &self.rewriter.paths;
+        let files = match self.rewriter.settings.proxy_tls() {
+            TlsSource::Off => None,
+            TlsSource::Given(files) => Some(files?),
+            TlsSource::Docker => daemon_tls::detect(paths).map_err(ListenError::DetectTls)?,
+        };
+
+        match files {
+            Some(files) => Ok(Some(Tls::new(files, paths.clone())?)),
+            None => Ok(None),
         }
     }
 }
 
+async fn acquire(semaphore: &Arc<Semaphore>) -> OwnedSemaphorePermit {
+    Arc::clone(semaphore)
+        .acquire_owned()
+        .await
+        .expect("the semaphore is never closed")
+}
+
 /// Copies the owner and permissions of Docker's socket to the proxy's socket.
 fn copy_permissions(socket: &Path, engine: &Path) -> io::Result<()> {
-    if let Ok(like) = fs::metadata(engine) {
-        chown(socket, Some(like.uid()), Some(like.gid()))?;
-        fs::set_permissions(socket, fs::Permissions::from_mode(like.mode() & 0o777))?;
+    if let Ok(metadata) = fs::metadata(engine) {
+        chown(socket, Some(metadata.uid()), Some(metadata.gid()))?;
+        fs::set_permissions(socket, fs::Permissions::from_mode(metadata.mode() & 0o777))?;
     }
     Ok(())
 }
@@ -316,19 +368,20 @@ impl Listener {
     }
 
     async fn accept(&self) -> io::Result<Client> {
-        let (listener, tls) = match self {
+        match self {
             Self::Unix { listener, .. } => {
                 let (stream, _) = listener.accept().await?;
-                return Ok(Client::Ready(Box::new(stream)));
+                Ok(Client::Ready(Box::new(stream)))
             }
-            Self::Tcp(listener, tls) => (listener, tls),
-        };
-        let (stream, _) = listener.accept().await?;
-        set_tcp_options(&stream)?;
-        Ok(match tls {
-            Some(tls) => Client::Tls(stream, tls.acceptor()),
-            None => Client::Ready(Box::new(stream)),
-        })
+            Self::Tcp(listener, tls) => {
+                let (stream, _) = listener.accept().await?;
+                set_tcp_options(&stream)?;
+                Ok(match tls {
+                    Some(tls) => Client::Tls(stream, tls.acceptor()),
+                    None => Client::Ready(Box::new(stream)),
+                })
+            }
+        }
     }
 }
 
@@ -355,14 +408,16 @@ fn set_tcp_options(stream: &TcpStream) -> io::Result<()> {
 }
 
 async fn tls_handshake(mut stream: TcpStream, acceptor: TlsAcceptor) -> io::Result<Connection> {
+    // Answer plain HTTP in kind. Its client could not make sense of a TLS alert.
     let mut first = [0];
     if stream.peek(&mut first).await? == 1 && first[0] != TLS_HANDSHAKE_RECORD {
         let text = "this port requires TLS: use `weave env` or `docker --tlsverify`";
         let error = ApiError::new(400, text);
-        stream.write_all(&error.bytes()).await?;
+        stream.write_all(&error.to_bytes()).await?;
         stream.shutdown().await?;
         return Err(io::Error::other(text));
     }
+
     let client = stream.peer_addr()?;
     let accepted = acceptor.accept(stream).await.inspect_err(|error| {
         tracing::info!(%client, %error, "TLS handshake with a Docker API client failed");

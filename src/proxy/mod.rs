@@ -19,7 +19,7 @@
 //! each connection and `rewrite` handles intercepted requests. `selection` decides which containers
 //! to attach, and `networks` maps their addresses to Docker networks.
 
-pub mod bind_mounts;
+pub(crate) mod bind_mounts;
 mod client_certificate;
 mod create;
 mod fields;
@@ -40,7 +40,7 @@ use serde_json::{Value, json};
 use thiserror::Error;
 use warp::reply::{self, Reply, Response};
 
-pub use self::listener::Proxy;
+pub(crate) use self::listener::Proxy;
 use crate::config::ProxyAddress;
 use crate::docker::engine::EngineError;
 
@@ -67,16 +67,23 @@ pub struct ListenerStatus {
     /// Why the listener is not serving, or `None` if it is.
     pub error: Option<String>,
     /// Whether clients must use TLS.
-    #[serde(default)]
     pub tls: bool,
     /// The error from reloading the certificates, while the previous ones remain in use.
-    #[serde(default)]
     pub stale: Option<String>,
 }
 
 impl ListenerStatus {
     /// Prefix of `error` until the listener is bound, which may have to wait for Docker.
-    pub const STARTING: &str = "starting";
+    pub(crate) const STARTING: &str = "starting";
+
+    fn starting(address: &ProxyAddress) -> Self {
+        Self {
+            address: address.clone(),
+            error: Some(Self::STARTING.to_owned()),
+            tls: false,
+            stale: None,
+        }
+    }
 }
 
 /// An error response in the format of Docker's API.
@@ -111,14 +118,14 @@ impl ApiError {
         json!({ "message": self.message })
     }
 
-    /// Converts the error to an HTTP response.
-    fn response(&self) -> Response {
+    fn to_response(&self) -> Response {
         reply::with_status(reply::json(&self.body()), self.status()).into_response()
     }
 
     /// Serialises the error as a raw HTTP response, for connections that hyper does not manage.
-    fn bytes(&self) -> Vec<u8> {
-        let (status, body) = (self.status(), self.body().to_string());
+    fn to_bytes(&self) -> Vec<u8> {
+        let status = self.status();
+        let body = self.body().to_string();
         let length = body.len();
         format!(
             "HTTP/1.1 {status}\r\nContent-Type: application/json\r\nConnection: close\r\n\

@@ -20,16 +20,15 @@ pub(super) async fn place(
     specs: &[AddressSpec],
 ) -> Result<Vec<Placement>, ApiError> {
     let networks = default_network::list_once_present(engine).await?;
-    let weave = networks
+    let Some(weave) = networks
         .iter()
         .find(|network| network.name == DEFAULT_NETWORK)
-        .ok_or_else(|| {
-            ApiError::new(
-                500,
-                "cannot attach the container: this host has no network `weave`; check \
-                 `weave status` or run `weave launch-plugin`",
-            )
-        })?;
+    else {
+        let text = "cannot attach the container: this host has no network `weave`; check \
+                    `weave status` or run `weave launch-plugin`";
+        return Err(ApiError::new(500, text));
+    };
+
     let mut placements: Vec<Placement> = Vec::new();
     for spec in specs {
         let (subnet, address) = subnet_and_address(spec, default_subnet)?;
@@ -38,6 +37,8 @@ pub(super) async fn place(
         } else {
             ensure(engine, weave, &networks, subnet).await?
         };
+
+        // A container can have only one endpoint on each network.
         if placements.iter().any(|other| other.network == network) {
             let text = format!("cannot add {spec}: WEAVE_CIDR allows one address in each subnet");
             return Err(ApiError::new(400, text));
@@ -60,11 +61,18 @@ pub(super) async fn is_ours(engine: &Engine, mode: &str) -> Result<bool, ApiErro
     let Some(network) = found(engine.network(mode).await)? else {
         return Ok(false);
     };
-    if LEGACY_DRIVERS.contains(&&*network.driver) {
+
+    if has_legacy_driver(&network) {
         return Ok(true);
     }
+
+    // The plugin can be installed under any name, so compare with the driver of our own network.
     let weave = engine.network(DEFAULT_NETWORK).await;
     Ok(weave.is_ok_and(|weave| weave.driver == network.driver))
+}
+
+fn has_legacy_driver(network: &Network) -> bool {
+    LEGACY_DRIVERS.contains(&network.driver.as_str())
 }
 
 /// Returns the subnet of `spec`, and its address if it requests a specific one.
@@ -81,6 +89,7 @@ fn subnet_and_address(
             return Err(ApiError::new(400, text));
         }
     };
+
     if subnet.max_prefix_len() - subnet.prefix_len() < 2 {
         let text = format!("expected a subnet with room for hosts, /30 or larger, got {spec}");
         return Err(ApiError::new(400, text));
@@ -96,15 +105,17 @@ async fn ensure(
     subnet: IpNet,
 ) -> Result<String, ApiError> {
     let existing = networks.iter().find(|network| {
-        let ours = network.driver == weave.driver || LEGACY_DRIVERS.contains(&&*network.driver);
+        let is_ours = network.driver == weave.driver || has_legacy_driver(network);
         // A network with an explicit segment name is not on its subnet's segment.
         let is_plain = !network.options.contains_key(NAME_OPTION);
-        ours && is_plain && network.subnets().any(|existing| existing == subnet)
+        is_ours && is_plain && network.subnets().any(|existing| existing == subnet)
     });
     if let Some(network) = existing {
         return Ok(network.name.clone());
     }
+
     let name = name_of_subnet(subnet);
+    tracing::debug!(network = name, %subnet, "creating a network for WEAVE_CIDR");
     default_network::ensure(engine, &name, &weave.driver, subnet).await?;
     Ok(name)
 }

@@ -6,15 +6,17 @@ use std::time::Duration;
 use bytes::Bytes;
 use http_body_util::{BodyExt, LengthLimitError, Limited};
 use hyper::body::Incoming;
+use hyper::http::request::Parts;
 use hyper::{Request, Response, StatusCode};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use serde_json::{Map, Value};
 use tokio::sync::OnceCell;
 use tokio::time::timeout;
+use tracing::{debug, warn};
 
 use super::create::Placement;
 use super::links::{Link, without_link};
-use super::{ApiError, ProxyStatus, create, inspect, networks, selection, start};
+use super::{ApiError, create, inspect, networks, selection, start};
 use crate::config::{Paths, Settings};
 use crate::dns::Dns;
 use crate::docker::engine::{Engine, EngineError, found, parse_version};
@@ -55,16 +57,18 @@ impl Call {
     /// Classifies a request. Returns `None` if it passes through unchanged.
     pub(super) fn of(method: &str, target: &str) -> Option<Self> {
         let (path, query) = target.split_once('?').unwrap_or((target, ""));
-        let segments: Vec<&str> = path.split('/').skip(1).collect();
-        let first = segments.split_first();
-        let (version, segments) = match first.and_then(|(v, rest)| Some((version_of(v)?, rest))) {
-            Some((version, rest)) => (Some(version), rest),
-            None => (None, &segments[..]),
-        };
-        let is_old = version.is_some_and(|version| version < START_WITHOUT_BODY);
-        match (method, segments) {
+        let mut components: Vec<&str> = path.split('/').skip(1).collect();
+
+        // The version prefix is optional. Without it, Docker assumes its newest version.
+        let mut start_has_body = false;
+        if let Some(version) = components.first().copied().and_then(version_of) {
+            start_has_body = version < START_WITHOUT_BODY;
+            components.remove(0);
+        }
+
+        match (method, components.as_slice()) {
             ("POST", ["containers", "create"]) => Some(Self::Create(name_of(query))),
-            ("POST", ["containers", name, "start"]) if is_old => {
+            ("POST", ["containers", name, "start"]) if start_has_body => {
                 Some(Self::Start((*name).to_owned()))
             }
             ("POST", ["containers", name, "start" | "restart"]) => {
@@ -80,6 +84,14 @@ impl Call {
     }
 }
 
+/// What became of the containers created through the proxy.
+#[derive(Debug, Clone, Copy, Default)]
+pub(super) struct Counts {
+    pub(super) attached: u64,
+    pub(super) skipped: u64,
+    pub(super) refused: u64,
+}
+
 /// Rewrites intercepted calls according to the settings.
 #[derive(Debug)]
 pub(super) struct Rewriter {
@@ -89,8 +101,7 @@ pub(super) struct Rewriter {
     engine: Engine,
     /// Whether Docker uses user namespaces. Cached, as it changes only when Docker restarts.
     has_userns: OnceCell<bool>,
-    /// The container counters. The other fields are filled in by the listener.
-    counts: Mutex<ProxyStatus>,
+    counts: Mutex<Counts>,
 }
 
 impl Rewriter {
@@ -105,9 +116,9 @@ impl Rewriter {
         }
     }
 
-    /// Locks and returns the container counters.
-    pub(super) fn counts(&self) -> MutexGuard<'_, ProxyStatus> {
-        self.counts.lock()
+    /// Returns a snapshot of the container counters.
+    pub(super) fn counts(&self) -> Counts {
+        *self.counts.lock()
     }
 
     /// Forwards an intercepted call to Docker, rewriting its request or response.
@@ -117,30 +128,12 @@ impl Rewriter {
         request: Request<Incoming>,
     ) -> Result<Response<Bytes>, ApiError> {
         let (head, body) = request.into_parts();
-        let body = timeout(BODY_TIMEOUT, Limited::new(body, MAX_BODY_SIZE).collect())
-            .await
-            .map_err(|_| {
-                ApiError::new(
-                    408,
-                    format!("request body timed out after {BODY_TIMEOUT:?}"),
-                )
-            })?
-            .map_err(|error| {
-                if error.is::<LengthLimitError>() {
-                    ApiError::new(413, format!("request body exceeds {MAX_BODY_SIZE} bytes"))
-                } else {
-                    ApiError::new(400, error)
-                }
-            })?
-            .to_bytes();
-        let pass = async |body| {
-            let request = Request::from_parts(head, body);
-            Ok::<_, ApiError>(self.engine.pass(request).await?)
-        };
+        let body = read_body(body).await?;
+
         match call {
             Call::Create(name) => {
-                let (body, remaining) = self.create(name.as_deref(), body).await?;
-                let response = pass(body).await?;
+                let (body, remaining) = self.rewrite_create(name.as_deref(), body).await?;
+                let response = self.send(head, body).await?;
                 if response.status() == StatusCode::CREATED && !remaining.is_empty() {
                     self.connect(response.body(), &remaining).await?;
                 }
@@ -148,26 +141,37 @@ impl Rewriter {
             }
             Call::Start(name) => {
                 default_network::wait_until_startable(&self.engine, name).await;
-                pass(self.start(name, body).await?).await
+                let body = self.rewrite_start(name, body).await?;
+                self.send(head, body).await
             }
             Call::Resume(name) => {
                 default_network::wait_until_startable(&self.engine, name).await;
-                pass(body).await
+                self.send(head, body).await
             }
-            Call::Unlink(name, alias) if self.unlink(name, alias).await? => {
+            Call::Unlink(name, alias) => {
+                // Docker removes links on the default bridge itself.
+                if !self.unlink(name, alias).await? {
+                    return self.send(head, body).await;
+                }
+
                 let mut response = Response::default();
                 *response.status_mut() = StatusCode::NO_CONTENT;
                 Ok(response)
             }
-            Call::Unlink(..) => pass(body).await,
             Call::Inspect | Call::List => {
-                Ok(pass(body).await?.map(|body| rewrite_response(call, body)))
+                let response = self.send(head, body).await?;
+                Ok(response.map(|body| rewrite_response(call, body)))
             }
         }
     }
 
+    /// Sends a client's request to Docker.
+    async fn send(&self, head: Parts, body: Bytes) -> Result<Response<Bytes>, ApiError> {
+        Ok(self.engine.pass(Request::from_parts(head, body)).await?)
+    }
+
     /// Returns the rewritten `create` body and the networks to connect afterwards.
-    async fn create(
+    async fn rewrite_create(
         &self,
         name: Option<&str>,
         payload: Bytes,
@@ -176,16 +180,23 @@ impl Rewriter {
         let Ok(mut body) = serde_json::from_slice::<Map<String, Value>>(&payload) else {
             return Ok((payload, Vec::new()));
         };
-        let result = self.place(name, &mut body).await;
-        match &result {
-            Ok(Some(_)) => self.counts().attached += 1,
-            Ok(None) => self.counts().skipped += 1,
-            Err(_) => self.counts().refused += 1,
+
+        match self.place(name, &mut body).await {
+            Ok(Some(remaining)) => {
+                self.counts.lock().attached += 1;
+                Ok((Value::Object(body).to_string().into(), remaining))
+            }
+            Ok(None) => {
+                debug!(container = name, "leaving a new container unchanged");
+                self.counts.lock().skipped += 1;
+                Ok((payload, Vec::new()))
+            }
+            Err(error) => {
+                debug!(container = name, %error, "refusing to create a container");
+                self.counts.lock().refused += 1;
+                Err(error)
+            }
         }
-        Ok(match result? {
-            Some(remaining) => (Value::Object(body).to_string().into(), remaining),
-            None => (payload, Vec::new()),
-        })
     }
 
     /// Puts a container on its networks. Returns those to connect afterwards, because Docker before
@@ -201,23 +212,22 @@ impl Rewriter {
         let Some(specs) = wanted else {
             return Ok(None);
         };
+
         let mut placements =
             networks::place(&self.engine, settings.default_subnet(), &specs).await?;
         for placement in &mut placements {
             placement.without_multicast = settings.no_multicast_route;
         }
+        debug!(container = name, ?placements, "attaching a new container");
+
+        // Where a link goes depends on the networks of its target.
         let mut links = Link::all(body);
         for link in &mut links {
             link.container = found(self.engine.container(&link.target).await)?;
         }
-        let remaining = create::place(
-            body,
-            name,
-            placements,
-            &links,
-            &self.nameservers(),
-            settings,
-        );
+
+        let nameservers = self.nameservers();
+        let remaining = create::place(body, name, placements, &links, &nameservers, settings);
         if self.has_userns().await {
             create::join_hostname(body);
         }
@@ -228,7 +238,10 @@ impl Rewriter {
     fn nameserver(&self) -> Option<IpAddr> {
         let address = self.dns.as_ref()?.listening().ok()?;
         // Docker only queries name servers on port 53.
-        (address.port() == DNS_PORT).then_some(address.ip())
+        if address.port() != DNS_PORT {
+            return None;
+        }
+        Some(address.ip())
     }
 
     /// The name servers for a new container: weaveDNS followed by its fallbacks.
@@ -244,39 +257,46 @@ impl Rewriter {
             let options = self.engine.info().await?.security_options;
             Ok::<_, EngineError>(options.iter().any(|option| option == "name=userns"))
         };
+
         // Errors are not cached, so the next container retries the query.
         self.has_userns
             .get_or_try_init(query)
             .await
-            .is_ok_and(|has| *has)
+            .is_ok_and(|has_userns| *has_userns)
     }
 
     /// Removes a link by recreating the endpoint, since Docker cannot modify one. Returns `false`
     /// if the container has no such link on a Weave network.
     async fn unlink(&self, name: &str, alias: &str) -> Result<bool, ApiError> {
         let container = found(self.engine.container_json(name).await)?.unwrap_or_default();
-        let endpoints = container["NetworkSettings"]["Networks"].as_object();
-        let mut linked = endpoints
-            .into_iter()
-            .flatten()
-            .filter_map(|(network, endpoint)| {
-                let left = without_link(endpoint, alias)?;
-                Some((network, left))
-            });
-        let Some((network, endpoint)) = linked.next() else {
+        let Some(endpoints) = container["NetworkSettings"]["Networks"].as_object() else {
             return Ok(false);
         };
-        if !networks::is_ours(&self.engine, network).await? {
-            return Ok(false);
+
+        for (network, endpoint) in endpoints {
+            let Some(settings) = without_link(endpoint, alias) else {
+                continue;
+            };
+            if !networks::is_ours(&self.engine, network).await? {
+                return Ok(false);
+            }
+
+            debug!(
+                container = name,
+                network, alias, "reconnecting to remove a link"
+            );
+            self.engine.disconnect_container(network, name).await?;
+            self.engine
+                .connect_container(network, name, &settings)
+                .await?;
+            return Ok(true);
         }
-        let engine = &self.engine;
-        engine.disconnect_container(network, name).await?;
-        engine.connect_container(network, name, &endpoint).await?;
-        Ok(true)
+        Ok(false)
     }
 
     /// Returns the rewritten body of a legacy `start` request.
-    async fn start(&self, name: &str, payload: Bytes) -> Result<Bytes, ApiError> {
+    async fn rewrite_start(&self, name: &str, payload: Bytes) -> Result<Bytes, ApiError> {
+        // Leave invalid JSON and unknown containers for Docker to reject.
         let Ok(mut body) = serde_json::from_slice::<Map<String, Value>>(&payload) else {
             return Ok(payload);
         };
@@ -284,25 +304,27 @@ impl Rewriter {
         let Some(current) = container["HostConfig"].as_object() else {
             return Ok(payload);
         };
-        let mode = current.get("NetworkMode").and_then(Value::as_str);
-        let Some(host) = start::replacement(&mut body, current) else {
+
+        // Only a request that replaces the `HostConfig` of one of our containers needs a change.
+        let Some(requested) = start::replacement(&mut body, current) else {
             return Ok(payload);
         };
+        let mode = current.get("NetworkMode").and_then(Value::as_str);
         if !networks::is_ours(&self.engine, mode.unwrap_or_default()).await? {
             return Ok(payload);
         }
-        if !start::preserve_network(host, current, self.nameserver()) {
-            let text = "links on a user-defined network must be set when the container is created";
-            return Err(ApiError::new(400, text));
-        }
+
+        start::preserve_network(requested, current, self.nameserver())
+            .map_err(|error| ApiError::new(400, error))?;
         Ok(Value::Object(body).to_string().into())
     }
 
     /// Connects a newly created container to further networks, and removes it if that fails.
-    async fn connect(&self, payload: &[u8], remaining: &[Placement]) -> Result<(), ApiError> {
+    async fn connect(&self, response: &[u8], remaining: &[Placement]) -> Result<(), ApiError> {
         let created: Value =
-            serde_json::from_slice(payload).map_err(|error| ApiError::new(502, error))?;
+            serde_json::from_slice(response).map_err(|error| ApiError::new(502, error))?;
         let container = created["Id"].as_str().unwrap_or_default();
+
         for placement in remaining {
             let endpoint = placement.endpoint();
             let connected = self
@@ -310,17 +332,38 @@ impl Rewriter {
                 .connect_container(&placement.network, container, &endpoint)
                 .await;
             if let Err(error) = connected {
-                if let Err(error) = self.engine.remove_container(container).await {
-                    let text = "failed to remove a container after connecting it failed";
-                    tracing::warn!(%error, container, "{text}");
-                }
-                let mut counts = self.counts();
-                counts.attached -= 1;
-                counts.refused += 1;
+                self.undo_create(container).await;
                 return Err(error.into());
             }
         }
         Ok(())
+    }
+
+    /// Removes a container whose client is about to be told that creating it failed.
+    async fn undo_create(&self, container: &str) {
+        if let Err(error) = self.engine.remove_container(container).await {
+            warn!(%error, container, "failed to remove a container after connecting it failed");
+        }
+
+        let mut counts = self.counts.lock();
+        counts.attached -= 1;
+        counts.refused += 1;
+    }
+}
+
+/// Receives a request body, subject to the limits on its size and duration.
+async fn read_body(body: Incoming) -> Result<Bytes, ApiError> {
+    match timeout(BODY_TIMEOUT, Limited::new(body, MAX_BODY_SIZE).collect()).await {
+        Ok(Ok(collected)) => Ok(collected.to_bytes()),
+        Ok(Err(error)) if error.is::<LengthLimitError>() => {
+            let text = format!("request body exceeds {MAX_BODY_SIZE} bytes");
+            Err(ApiError::new(413, text))
+        }
+        Ok(Err(error)) => Err(ApiError::new(400, error)),
+        Err(_) => {
+            let text = format!("request body timed out after {BODY_TIMEOUT:?}");
+            Err(ApiError::new(408, text))
+        }
     }
 }
 
@@ -329,41 +372,53 @@ fn rewrite_response(call: &Call, response: Bytes) -> Bytes {
     let Ok(text) = str::from_utf8(&response) else {
         return response;
     };
+
     let rewritten = match inspect::host_address() {
         Some(gateway) => inspect::with_gateway(text, gateway),
         None => text.to_owned(),
     };
-    let with_address = match call {
-        Call::Inspect => inspect::with_address(&rewritten),
-        _ => None,
-    };
-    with_address.unwrap_or(rewritten).into()
+    if *call == Call::Inspect
+        && let Some(with_address) = inspect::with_address(&rewritten)
+    {
+        return with_address.into();
+    }
+    rewritten.into()
 }
 
 /// Returns whether a boolean query parameter is true by Docker's rules.
 fn is_set(query: &str, flag: &str) -> bool {
-    let mut pairs = query.split('&').filter_map(|pair| pair.split_once('='));
-    let value = pairs.find_map(|(name, value)| (name == flag).then(|| value.to_ascii_lowercase()));
-    value.is_some_and(|value| !["", "0", "no", "false", "none"].contains(&value.as_str()))
+    let value = parameter(query, flag)
+        .unwrap_or_default()
+        .to_ascii_lowercase();
+    !["", "0", "no", "false", "none"].contains(&value.as_str())
 }
 
-/// Parses an API version path segment such as `v1.41`.
+/// Returns the first value of a query parameter, without decoding it.
+fn parameter<'a>(query: &'a str, name: &str) -> Option<&'a str> {
+    query
+        .split('&')
+        .find_map(|pair| pair.strip_prefix(name)?.strip_prefix('='))
+}
+
+/// Parses the API version in a path, such as `v1.41`.
 fn version_of(text: &str) -> Option<(u16, u16)> {
     parse_version(text.strip_prefix('v')?)
 }
 
 /// Returns the container name from the query string of `create`.
 fn name_of(query: &str) -> Option<String> {
-    let name = query
-        .split('&')
-        .find_map(|pair| pair.strip_prefix("name="))?;
+    let encoded = parameter(query, "name")?;
+
     // Valid names need no escaping, except for an optional leading slash.
-    let name = name
+    let name = encoded
         .strip_prefix("%2F")
-        .or(name.strip_prefix("%2f"))
-        .unwrap_or(name);
-    let name = name.trim_start_matches('/');
-    (!name.is_empty()).then(|| name.to_owned())
+        .or(encoded.strip_prefix("%2f"))
+        .unwrap_or(encoded)
+        .trim_start_matches('/');
+    if name.is_empty() {
+        return None;
+    }
+    Some(name.to_owned())
 }
 
 #[cfg(test)]
@@ -392,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn only_version_segments_parse_as_versions() {
+    fn only_version_prefixes_parse_as_versions() {
         assert_eq!(version_of("v1.41"), Some((1, 41)));
         assert_eq!(version_of("v1.5.1"), Some((1, 5)));
         for other in ["containers", "v.1", "1.41", "v1.x", "v", ""] {

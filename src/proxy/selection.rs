@@ -2,8 +2,8 @@
 
 use serde_json::{Map, Value};
 
-use super::create::DEFAULT_NETWORK_MODES;
-use super::fields::field;
+use super::create::{DEFAULT_NETWORK_MODES, endpoints};
+use super::fields::{field, list_field, object_field, text_field};
 use crate::common::types::ParseError;
 use crate::network::AddressSpec;
 
@@ -22,32 +22,16 @@ pub(super) fn wanted(
     body: &Map<String, Value>,
     only_with_cidr: bool,
 ) -> Result<Option<Vec<AddressSpec>>, ParseError> {
-    let mode = field(body, "HostConfig")
-        .and_then(Value::as_object)
-        .and_then(|host| field(host, "NetworkMode"))
-        .and_then(Value::as_str)
-        .unwrap_or_default();
-    let disabled = field(body, "NetworkDisabled").and_then(Value::as_bool);
-    let mut own = field(body, "NetworkingConfig")
-        .and_then(Value::as_object)
-        .and_then(|config| field(config, "EndpointsConfig"))
-        .and_then(Value::as_object)
-        .into_iter()
-        .flat_map(Map::keys);
-    if disabled == Some(true)
-        || !DEFAULT_NETWORK_MODES.contains(&mode)
-        || own.any(|network| !DEFAULT_NETWORK_MODES.contains(&network.as_str()))
-    {
+    if chooses_network(body) {
         return Ok(None);
     }
+
     // The last definition wins, as in Docker.
-    let cidr = field(body, "Env")
-        .and_then(Value::as_array)
-        .into_iter()
-        .flatten()
-        .filter_map(Value::as_str)
-        .filter_map(|variable| variable.strip_prefix(CIDR_VARIABLE))
-        .next_back();
+    let cidr = list_field(body, "Env")
+        .iter()
+        .rev()
+        .find_map(|variable| variable.as_str()?.strip_prefix(CIDR_VARIABLE));
+
     match cidr.map(str::trim) {
         Some(NO_CIDR) => Ok(None),
         None if only_with_cidr => Ok(None),
@@ -57,6 +41,21 @@ pub(super) fn wanted(
             specs.collect::<Result<Vec<_>, _>>().map(Some)
         }
     }
+}
+
+/// Returns whether the request disables networking or names a network other than the default.
+fn chooses_network(body: &Map<String, Value>) -> bool {
+    if field(body, "NetworkDisabled") == Some(&Value::Bool(true)) {
+        return true;
+    }
+
+    let is_other = |network: &str| !DEFAULT_NETWORK_MODES.contains(&network);
+    let mode =
+        object_field(body, "HostConfig").and_then(|config| text_field(config, "NetworkMode"));
+    if mode.is_some_and(is_other) {
+        return true;
+    }
+    endpoints(body).is_some_and(|endpoints| endpoints.keys().any(|network| is_other(network)))
 }
 
 #[cfg(test)]

@@ -7,9 +7,10 @@
 use std::net::IpAddr;
 
 use serde_json::{Map, Value, json};
+use thiserror::Error;
 
 use super::create::DEFAULT_NETWORK_MODES;
-use super::fields::{field, key, value};
+use super::fields::{field, field_mut, key};
 
 /// `HostConfig` fields that Docker omits from `inspect` when they are empty.
 const OMITTED_IF_EMPTY: [&str; 9] = [
@@ -27,61 +28,83 @@ const OMITTED_IF_EMPTY: [&str; 9] = [
 /// `HostConfig` fields that the proxy sets in `create`, besides the network mode.
 const DNS_FIELDS: [&str; 3] = ["Dns", "DnsSearch", "DnsOptions"];
 
+/// A `start` request has links. They belong to the endpoint, which `start` cannot change.
+#[derive(Debug, Error)]
+#[error("links on a user-defined network must be set when the container is created")]
+pub(super) struct LinksAtStart;
+
 /// Returns the part of `body` that Docker would use to replace `current`, the container's current
 /// `HostConfig`. Returns `None` if the request replaces nothing.
 pub(super) fn replacement<'a>(
     body: &'a mut Map<String, Value>,
     current: &Map<String, Value>,
 ) -> Option<&'a mut Map<String, Value>> {
-    let inner = key(body, "HostConfig").filter(|key| !body[key].is_null());
-    if let Some(inner) = inner {
-        return body.get_mut(&inner)?.as_object_mut();
+    if let Some(nested) = key(body, "HostConfig")
+        && !body[&nested].is_null()
+    {
+        return body.get_mut(&nested)?.as_object_mut();
     }
-    let mut known = current.keys().map(String::as_str).chain(OMITTED_IF_EMPTY);
-    let has_known_field = known.any(|name| key(body, name).is_some());
-    has_known_field.then_some(body)
+
+    // The oldest clients send the fields at the top level.
+    let mut known_fields = current.keys().map(String::as_str).chain(OMITTED_IF_EMPTY);
+    if known_fields.any(|name| key(body, name).is_some()) {
+        Some(body)
+    } else {
+        None
+    }
 }
 
-/// Copies the network and DNS settings from `current` into `host`, unless `host` specifies another
-/// network. Invalid values are left for Docker to reject.
-///
-/// Returns `false` if `host` has links. They belong to the endpoint, which `start` cannot change.
+/// Copies the network and DNS settings from `current` into `requested`, unless that specifies
+/// another network. Invalid values are left for Docker to reject.
 pub(super) fn preserve_network(
-    host: &mut Map<String, Value>,
+    requested: &mut Map<String, Value>,
     current: &Map<String, Value>,
     nameserver: Option<IpAddr>,
-) -> bool {
-    let before = field(current, "NetworkMode").cloned().unwrap_or_default();
-    let stays = match field(host, "NetworkMode") {
+) -> Result<(), LinksAtStart> {
+    let current_mode = field(current, "NetworkMode").cloned().unwrap_or_default();
+    let keeps_network = match field(requested, "NetworkMode") {
         None | Some(Value::Null) => true,
         Some(Value::String(mode)) => {
-            DEFAULT_NETWORK_MODES.contains(&mode.as_str()) || *mode == before
+            DEFAULT_NETWORK_MODES.contains(&mode.as_str()) || *mode == current_mode
         }
         Some(_) => false,
     };
-    if !stays {
-        return true;
+    if !keeps_network {
+        return Ok(());
     }
-    if field(host, "Links").is_some_and(|links| !is_empty(links)) {
-        return false;
+
+    if field(requested, "Links").is_some_and(|links| !is_empty(links)) {
+        return Err(LinksAtStart);
     }
-    *value(host, "NetworkMode") = before;
-    let nameserver = nameserver.map(|nameserver| json!(nameserver));
+
+    *field_mut(requested, "NetworkMode") = current_mode;
+    preserve_dns(requested, current, nameserver);
+    Ok(())
+}
+
+/// Restores the DNS fields that `requested` leaves empty, and keeps weaveDNS among its servers.
+fn preserve_dns(
+    requested: &mut Map<String, Value>,
+    current: &Map<String, Value>,
+    nameserver: Option<IpAddr>,
+) {
+    let nameserver = nameserver.map(|address| json!(address));
     for name in DNS_FIELDS {
-        let Some(Value::Array(given)) = field(current, name) else {
+        let Some(Value::Array(current_list)) = field(current, name) else {
             continue;
         };
-        match value(host, name) {
-            own if is_empty(own) => *own = json!(given),
-            Value::Array(own) => own.extend(
-                nameserver
-                    .clone()
-                    .filter(|address| given.contains(address) && !own.contains(address)),
-            ),
-            _ => {}
+
+        let value = field_mut(requested, name);
+        if is_empty(value) {
+            *value = json!(current_list);
+        } else if let Value::Array(list) = value
+            && let Some(nameserver) = &nameserver
+            && current_list.contains(nameserver)
+            && !list.contains(nameserver)
+        {
+            list.push(nameserver.clone());
         }
     }
-    true
 }
 
 fn is_empty(list: &Value) -> bool {
@@ -101,7 +124,7 @@ mod tests {
         let nameserver = Some([172, 17, 0, 1].into());
         let mut body = body.as_object().unwrap().clone();
         let done = replacement(&mut body, current)
-            .is_none_or(|host| preserve_network(host, current, nameserver));
+            .is_none_or(|host| preserve_network(host, current, nameserver).is_ok());
         (Value::Object(body), done)
     }
 

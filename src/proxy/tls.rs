@@ -1,18 +1,19 @@
 //! TLS for the proxy's TCP listeners, compatible with the Docker daemon's.
 
 use std::os::unix::fs::MetadataExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::{fmt, fs};
 
 use parking_lot::Mutex;
+use thiserror::Error;
 use tokio_rustls::TlsAcceptor;
-use tokio_rustls::rustls::crypto::ring;
+use tokio_rustls::rustls::crypto::{CryptoProvider, ring};
 use tokio_rustls::rustls::pki_types::pem::{Error as PemError, PemObject};
 use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::rustls::server::NoServerSessionStorage;
 use tokio_rustls::rustls::sign::{CertifiedKey, SingleCertAndKey};
-use tokio_rustls::rustls::{RootCertStore, ServerConfig};
+use tokio_rustls::rustls::{self, RootCertStore, ServerConfig};
 
 use super::client_certificate::{ClientVerifier, v1_public_key};
 use crate::config::{Paths, TlsFiles, read_small};
@@ -22,6 +23,19 @@ const MAX_FILE_SIZE: u64 = 1 << 20;
 
 /// The ALPN protocol (RFC 7301), which the Docker daemon also advertises.
 const ALPN_PROTOCOL: &[u8] = b"http/1.1";
+
+/// An error from loading the TLS configuration.
+#[derive(Debug, Error)]
+pub(super) enum TlsError {
+    #[error("{flag}={}: {reason}", path.display())]
+    File {
+        flag: &'static str,
+        path: PathBuf,
+        reason: String,
+    },
+    #[error(transparent)]
+    Provider(#[from] rustls::Error),
+}
 
 /// A TLS server configuration that is reloaded when its files change.
 pub(super) struct Tls {
@@ -42,11 +56,12 @@ struct State {
 type FileStamp = (u64, u64, i64, i64);
 
 impl Tls {
-    /// Loads the files. An error names the flag and the file that is at fault.
-    pub(super) fn new(files: TlsFiles, paths: Paths) -> Result<Self, String> {
+    /// Loads the files.
+    pub(super) fn new(files: TlsFiles, paths: Paths) -> Result<Self, TlsError> {
+        // Take the stamps first, so that a change during loading causes a reload.
         let seen = stamps(&files, &paths);
         let state = State {
-            acceptor: acceptor(&files, &paths)?,
+            acceptor: load(&files, &paths)?,
             seen,
             stale: None,
         };
@@ -58,7 +73,7 @@ impl Tls {
     }
 
     /// Returns whether clients must present a certificate.
-    pub(super) fn verifies(&self) -> bool {
+    pub(super) fn verifies_clients(&self) -> bool {
         self.files.authority.is_some()
     }
 
@@ -69,18 +84,21 @@ impl Tls {
     pub(super) fn acceptor(&self) -> TlsAcceptor {
         let mut state = self.state.lock();
         let seen = stamps(&self.files, &self.paths);
-        if seen != state.seen {
-            state.seen = seen;
-            match acceptor(&self.files, &self.paths) {
-                Ok(acceptor) => {
-                    tracing::info!("reloaded the proxy's TLS certificates");
-                    state.acceptor = acceptor;
-                    state.stale = None;
-                }
-                Err(error) => {
-                    tracing::warn!(error, "failed to reload the proxy's TLS certificates");
-                    state.stale = Some(error);
-                }
+        if seen == state.seen {
+            return state.acceptor.clone();
+        }
+        state.seen = seen;
+
+        match load(&self.files, &self.paths) {
+            Ok(acceptor) => {
+                tracing::info!("reloaded the proxy's TLS certificates");
+                state.acceptor = acceptor;
+                state.stale = None;
+            }
+            Err(error) => {
+                let error = error.to_string();
+                tracing::warn!(error, "failed to reload the proxy's TLS certificates");
+                state.stale = Some(error);
             }
         }
         state.acceptor.clone()
@@ -88,89 +106,137 @@ impl Tls {
 
     /// Returns the error from the last reload, if it failed.
     pub(super) fn stale(&self) -> Option<String> {
-        let state = self.state.lock();
-        state.stale.clone()
+        self.state.lock().stale.clone()
     }
 }
 
 fn stamps(files: &TlsFiles, paths: &Paths) -> Vec<Option<FileStamp>> {
-    let stamp = |path: &PathBuf| {
-        let found = fs::metadata(paths.resolve(path)).ok()?;
-        let inode = found.ino();
-        Some((inode, found.size(), found.mtime(), found.mtime_nsec()))
-    };
-    files.named().map(|(_, path)| stamp(path)).collect()
+    files
+        .named()
+        .map(|(_, path)| stamp(&paths.resolve(path)))
+        .collect()
 }
 
-fn acceptor(files: &TlsFiles, paths: &Paths) -> Result<TlsAcceptor, String> {
-    let file_error = |(flag, path): (&str, &PathBuf), error: &dyn fmt::Display| {
-        format!("{flag}={}: {error}", path.display())
-    };
-    let read = |(flag, path): (&'static str, &PathBuf)| {
-        let bytes = read_small(&paths.resolve(path), MAX_FILE_SIZE);
-        bytes.map_err(|error| file_error((flag, path), &error))
-    };
-    let certificates = |file: (&'static str, &PathBuf)| {
-        let all = CertificateDer::pem_slice_iter(&read(file)?).collect::<Result<Vec<_>, _>>();
-        match all {
-            Ok(all) if !all.is_empty() => Ok(all),
-            Ok(_) => Err(file_error(file, &"expected a certificate in PEM format")),
-            Err(error) => Err(file_error(file, &format_args!("invalid PEM: {error}"))),
-        }
-    };
+fn stamp(path: &Path) -> Option<FileStamp> {
+    let file = fs::metadata(path).ok()?;
+    Some((file.ino(), file.size(), file.mtime(), file.mtime_nsec()))
+}
+
+fn load(files: &TlsFiles, paths: &Paths) -> Result<TlsAcceptor, TlsError> {
     let provider = Arc::new(ring::default_provider());
     let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
-        .with_safe_default_protocol_versions()
-        .map_err(|error| error.to_string())?;
+        .with_safe_default_protocol_versions()?;
+
     let builder = match &files.authority {
-        None => builder.with_no_client_auth(),
         Some(path) => {
-            let file = ("--tlscacert", path);
-            let authorities = certificates(file)?;
-            let mut roots = RootCertStore::empty();
-            for certificate in &authorities {
-                let added = roots.add(certificate.clone());
-                added.map_err(|error| file_error(file, &error))?;
-            }
-            let verifier = ClientVerifier::new(roots, authorities, Arc::clone(&provider));
-            builder.with_client_cert_verifier(Arc::new(verifier.map_err(|e| file_error(file, &e))?))
+            let verifier = load_verifier(path, paths, Arc::clone(&provider))?;
+            builder.with_client_cert_verifier(Arc::new(verifier))
         }
+        None => builder.with_no_client_auth(),
     };
-    let chain = certificates(("--tlscert", &files.certificate))?;
-    let file = ("--tlskey", &files.key);
-    let key = PrivateKeyDer::from_pem_slice(&read(file)?).map_err(|error| match error {
-        PemError::NoItemsFound => {
-            file_error(file, &"expected an unencrypted private key in PEM format")
-        }
-        error => file_error(file, &format_args!("invalid PEM: {error}")),
-    })?;
-    let key = provider
-        .key_provider
-        .load_private_key(key)
-        .map_err(|error| file_error(file, &error))?;
-    let certified = CertifiedKey::new(chain, key);
-    // rustls can only match the key against a v3 certificate.
-    if let Err(error) = certified.keys_match()
-        && v1_public_key(&certified.cert[0]) != certified.key.public_key()
-    {
-        let text = format!(
-            "key does not match the certificate {}: {error}",
-            files.certificate.display()
-        );
-        return Err(file_error(file, &text));
-    }
-    let certified = SingleCertAndKey::from(certified);
-    let mut config = builder.with_cert_resolver(Arc::new(certified));
+
+    let identity = SingleCertAndKey::from(load_identity(files, paths, &provider)?);
+    let mut config = builder.with_cert_resolver(Arc::new(identity));
     config.alpn_protocols = vec![ALPN_PROTOCOL.to_vec()];
+
     // Disable session resumption, which would skip verifying the client's certificate.
     config.send_tls13_tickets = 0;
     config.session_storage = Arc::new(NoServerSessionStorage {});
+
     Ok(TlsAcceptor::from(Arc::new(config)))
+}
+
+/// Loads the CAs that issue client certificates.
+fn load_verifier(
+    path: &Path,
+    paths: &Paths,
+    provider: Arc<CryptoProvider>,
+) -> Result<ClientVerifier, TlsError> {
+    let file = PemFile::new("--tlscacert", path);
+    let authorities = file.read_certificates(paths)?;
+
+    let mut roots = RootCertStore::empty();
+    for authority in &authorities {
+        roots
+            .add(authority.clone())
+            .map_err(|error| file.error(error))?;
+    }
+    ClientVerifier::new(roots, authorities, provider).map_err(|error| file.error(error))
+}
+
+/// Loads the server's certificate chain and key, and checks that they belong together.
+fn load_identity(
+    files: &TlsFiles,
+    paths: &Paths,
+    provider: &CryptoProvider,
+) -> Result<CertifiedKey, TlsError> {
+    let chain = PemFile::new("--tlscert", &files.certificate).read_certificates(paths)?;
+
+    let key_file = PemFile::new("--tlskey", &files.key);
+    let key = provider
+        .key_provider
+        .load_private_key(key_file.read_key(paths)?)
+        .map_err(|error| key_file.error(error))?;
+    let identity = CertifiedKey::new(chain, key);
+
+    // rustls can only match the key against a v3 certificate.
+    if let Err(error) = identity.keys_match()
+        && v1_public_key(&identity.cert[0]) != identity.key.public_key()
+    {
+        let certificate = files.certificate.display();
+        let reason = format!("key does not match the certificate {certificate}: {error}");
+        return Err(key_file.error(reason));
+    }
+    Ok(identity)
+}
+
+/// A PEM file, with the flag that names it in errors.
+struct PemFile<'a> {
+    flag: &'static str,
+    path: &'a Path,
+}
+
+impl<'a> PemFile<'a> {
+    fn new(flag: &'static str, path: &'a Path) -> Self {
+        Self { flag, path }
+    }
+
+    /// Reads at least one certificate.
+    fn read_certificates(&self, paths: &Paths) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+        let pem = self.read(paths)?;
+        let certificates = CertificateDer::pem_slice_iter(&pem)
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|error| self.error(format!("invalid PEM: {error}")))?;
+        if certificates.is_empty() {
+            return Err(self.error("expected a certificate in PEM format"));
+        }
+        Ok(certificates)
+    }
+
+    fn read_key(&self, paths: &Paths) -> Result<PrivateKeyDer<'static>, TlsError> {
+        PrivateKeyDer::from_pem_slice(&self.read(paths)?).map_err(|error| match error {
+            PemError::NoItemsFound => {
+                self.error("expected an unencrypted private key in PEM format")
+            }
+            error => self.error(format!("invalid PEM: {error}")),
+        })
+    }
+
+    fn read(&self, paths: &Paths) -> Result<Vec<u8>, TlsError> {
+        read_small(&paths.resolve(self.path), MAX_FILE_SIZE).map_err(|error| self.error(error))
+    }
+
+    fn error(&self, reason: impl fmt::Display) -> TlsError {
+        TlsError::File {
+            flag: self.flag,
+            path: self.path.to_owned(),
+            reason: reason.to_string(),
+        }
+    }
 }
 
 #[cfg(test)]
 pub(super) mod tests {
-    use std::path::Path;
     use std::process::Command;
 
     use super::*;
@@ -204,7 +270,8 @@ pub(super) mod tests {
         let dir = tempfile::tempdir().unwrap();
         let good = files(dir.path());
         make(dir.path(), "other");
-        let file_error = |files: TlsFiles| Tls::new(files, Paths::of_host()).err().unwrap();
+        let file_error =
+            |files: TlsFiles| Tls::new(files, Paths::of_host()).err().unwrap().to_string();
         let mut files = good.clone();
         files.key = dir.path().join("other.key");
         let error = file_error(files);

@@ -224,7 +224,7 @@ impl Certificates {
     /// Reads a file under the data root. Blocking is acceptable, as the file is in the page cache.
     fn read(&self, name: &str) -> Result<String, String> {
         let path = self.path(name);
-        let text = read_small(&path, MAX_FILE_BYTES);
+        let text = read_small(&path, MAX_FILE_BYTES).map_err(|error| error.to_string());
         let text = text.and_then(|text| String::from_utf8(text).map_err(|e| e.to_string()));
         text.map_err(|error| {
             format!(

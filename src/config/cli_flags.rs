@@ -1,10 +1,11 @@
-//! Command-line arguments for the settings, generated from the settings table.
+//! The flags of the commands that accept settings, generated for clap from the settings table.
 //!
 //! The plugin falls back to a default when a value is invalid, because it has no user to report
 //! to. A command has one, so it validates its flags and environment before it changes anything.
 
 use std::ffi::OsString;
-use std::path;
+use std::fmt::Display;
+use std::{io, path};
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches};
 use thiserror::Error;
@@ -14,7 +15,7 @@ use super::password::MAX_PASSWORD_FILE_SIZE;
 use super::settings::{
     self, ENABLED_BY_LAUNCH, EXTRA_ARGS, MAY_BE_EMPTY, PEERS, SETTINGS, Setting, Settings, Shape,
 };
-use super::{argv, retired, values};
+use super::{quoting, retired, values};
 
 /// ID of the positional argument. The other arguments use their flag as their ID.
 const POSITIONAL: &str = "PEER";
@@ -29,10 +30,25 @@ pub struct InvalidSetting(String);
 
 impl InvalidSetting {
     /// Creates an error in clap's format. `value` is `None` if it must not be shown.
-    pub fn new(name: &str, value: Option<&str>, reason: &str) -> Self {
+    pub(crate) fn new(name: &str, value: Option<&str>, reason: impl Display) -> Self {
         let value = value.map(|value| format!(" '{value}'")).unwrap_or_default();
         Self(format!("invalid value{value} for '{name}': {reason}"))
     }
+}
+
+/// The reason why a value is invalid.
+#[derive(Debug, Error)]
+enum ValueError {
+    #[error("expected {0}")]
+    Expected(&'static str),
+    #[error("must not be empty")]
+    Empty,
+    #[error("must be one line of at most {MAX_PASSWORD_LEN} bytes")]
+    UnstorablePassword,
+    #[error("to set a boolean flag, write --FLAG={0}")]
+    DetachedBoolean(String),
+    #[error(transparent)]
+    Path(#[from] io::Error),
 }
 
 /// The settings and peers given on a command line.
@@ -46,7 +62,7 @@ pub struct SettingArgs {
 
 impl SettingArgs {
     /// Returns the settings as `--flag=value` arguments for [`Settings::load`].
-    pub fn arguments(&self) -> Vec<String> {
+    pub(crate) fn arguments(&self) -> Vec<String> {
         self.values
             .iter()
             .filter_map(|(setting, value)| Some(format!("{}={value}", setting.flag()?)))
@@ -58,20 +74,23 @@ impl SettingArgs {
     ///
     /// # Errors
     /// Fails on the first invalid value, and on a variable that looks like a misspelled setting.
-    pub fn validate(
+    pub(crate) fn validate(
         &self,
         environment: impl IntoIterator<Item = (OsString, OsString)>,
     ) -> Result<Vec<String>, InvalidSetting> {
-        for (setting, value) in self
-            .values
-            .iter()
-            .filter(|(setting, _)| setting.is_secret())
-        {
-            let flag = setting.flag().unwrap_or_default();
-            check(setting, value).map_err(|reason| InvalidSetting::new(flag, None, &reason))?;
+        for (setting, value) in &self.values {
+            if setting.is_secret() {
+                let flag = setting.flag().unwrap_or_default();
+                check(setting, value).map_err(|reason| InvalidSetting::new(flag, None, reason))?;
+            }
         }
-        let flags = self.retired.iter().copied();
-        let mut notices: Vec<String> = flags.filter_map(retired_notice).collect();
+
+        let mut notices: Vec<String> = self
+            .retired
+            .iter()
+            .copied()
+            .filter_map(retired_notice)
+            .collect();
         for (name, value) in environment {
             notices.extend(check_variable(&name.to_string_lossy(), value)?);
         }
@@ -80,10 +99,11 @@ impl SettingArgs {
 
     /// Rewrites Go-style long flags (`-port`), which Weave Net 2.x accepted, to use two dashes.
     /// Otherwise clap would parse `-host` as `-h`.
-    pub fn normalize(argument: OsString) -> OsString {
+    pub(crate) fn normalize(argument: OsString) -> OsString {
         let Some(text) = argument.to_str() else {
             return argument;
         };
+
         let long = format!("-{text}");
         let name = long.split('=').next().unwrap_or_default();
         let is_known = settings::by_name(name).is_some() || retired::by_name(name).is_some();
@@ -102,6 +122,7 @@ impl Args for SettingArgs {
             .args_override_self(true)
             .arg(positional())
             .args(SETTINGS.iter().filter_map(setting_arg));
+
         // A command may define a retired flag itself, and clap defines `--version`.
         let is_defined = |flag: &str| {
             let long = flag.strip_prefix("--");
@@ -121,26 +142,31 @@ impl Args for SettingArgs {
 
 impl FromArgMatches for SettingArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let mut values = Vec::new();
+        // clap groups values by flag, but their order matters: the last of `--dns` and `--no-dns`
+        // wins.
+        let mut indexed = Vec::new();
         for id in matches.ids().map(clap::Id::as_str) {
             let setting = match id {
                 POSITIONAL => settings::by_key(PEERS),
                 flag => settings::by_name(flag),
             };
+            // The other arguments are retired flags, or belong to the command itself.
             let Some(setting) = setting else { continue };
+
             let indices = matches.indices_of(id).into_iter().flatten();
             let texts = matches.get_many::<String>(id).into_iter().flatten();
-            values.extend(indices.zip(texts.map(|text| (setting, text.clone()))));
+            for (index, text) in indices.zip(texts) {
+                indexed.push((index, (setting, text.clone())));
+            }
         }
-        // Order matters: the last of `--dns` and `--no-dns` wins.
-        values.sort_by_key(|(index, _)| *index);
-        Ok(Self {
-            values: values.into_iter().map(|(_, value)| value).collect(),
-            retired: retired::flags()
-                .map(|(flag, _)| flag)
-                .filter(|flag| matches.ids().any(|id| id == flag))
-                .collect(),
-        })
+        indexed.sort_by_key(|(index, _)| *index);
+        let values = indexed.into_iter().map(|(_, value)| value).collect();
+
+        let retired = retired::flags()
+            .map(|(flag, _)| flag)
+            .filter(|flag| matches.ids().any(|id| id == flag))
+            .collect();
+        Ok(Self { values, retired })
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
@@ -150,17 +176,9 @@ impl FromArgMatches for SettingArgs {
 }
 
 fn positional() -> Arg {
-    let parse = |text: &str| {
-        // `--proxy false` would otherwise enable the proxy and add a peer named `false`.
-        if values::switch(text).is_ok() {
-            return Err(format!("to set a boolean flag, write --FLAG={text}"));
-        }
-        settings::by_key(PEERS).map_or(Ok(()), |peers| check(peers, text))?;
-        Ok(text.to_owned())
-    };
     Arg::new(POSITIONAL)
         .action(ArgAction::Append)
-        .value_parser(parse)
+        .value_parser(parse_peers)
         .help("Peers to connect to, as HOST[:PORT]; the other peers are discovered through them")
 }
 
@@ -171,6 +189,7 @@ fn flag_arg(flag: &'static str, takes_value: bool) -> Arg {
         Some(long) => arg.long(long),
         None => arg.short(flag.chars().last()),
     };
+
     if takes_value {
         arg.allow_negative_numbers(true)
     } else {
@@ -183,17 +202,21 @@ fn flag_arg(flag: &'static str, takes_value: bool) -> Arg {
 
 fn setting_arg(setting: &'static Setting) -> Option<Arg> {
     let flag = setting.flag()?;
-    let aliases = setting.names.iter().filter(|name| **name != flag);
     let takes_value = setting.shape != Shape::Switch;
-    let arg = flag_arg(flag, takes_value)
-        .aliases(aliases.filter_map(|name| name.strip_prefix("--")))
+    let aliases = setting
+        .names
+        .iter()
+        .filter(|name| **name != flag)
+        .filter_map(|name| name.strip_prefix("--"));
+
+    let mut arg = flag_arg(flag, takes_value)
+        .aliases(aliases)
         .value_parser(move |text: &str| parse_value(setting, text))
         .help(help(setting));
-    Some(if takes_value {
-        arg.value_name(setting.value_name)
-    } else {
-        arg
-    })
+    if takes_value {
+        arg = arg.value_name(setting.value_name);
+    }
+    Some(arg)
 }
 
 /// Appends the variable and the default to the help text. clap's `env` and `default_value` are
@@ -203,6 +226,7 @@ fn help(setting: &Setting) -> String {
     if let Some(variable) = setting.variable() {
         help += &format!(" [env: {variable}]");
     }
+
     let default = if ENABLED_BY_LAUNCH.contains(&setting.name()) {
         "true".to_owned()
     } else {
@@ -215,38 +239,51 @@ fn help(setting: &Setting) -> String {
     help
 }
 
-fn parse_value(setting: &Setting, text: &str) -> Result<String, String> {
+fn parse_peers(text: &str) -> Result<String, ValueError> {
+    // `--proxy false` would otherwise enable the proxy and add a peer named `false`.
+    if values::switch(text).is_ok() {
+        return Err(ValueError::DetachedBoolean(text.to_owned()));
+    }
+
+    let peers = settings::by_key(PEERS).expect("the settings table has peers");
+    check(peers, text)?;
+    Ok(text.to_owned())
+}
+
+/// Validates the value of a flag, and returns it in the form to pass to the daemon.
+fn parse_value(setting: &Setting, text: &str) -> Result<String, ValueError> {
+    // clap's error would echo a password, so `SettingArgs::validate` checks those.
     if setting.is_secret() {
         return Ok(text.to_owned());
     }
+
     if setting.shape == Shape::Switch {
         // Stricter than WEAVE_MULTICAST, which any text enables, as in Weave Net 2.x.
-        values::switch(text).map_err(|expected| format!("expected {expected}"))?;
+        values::switch(text).map_err(ValueError::Expected)?;
     }
     check(setting, text)?;
+
     if setting.value_name == "FILE" {
         // The daemon has a different working directory.
-        let path = path::absolute(text).map_err(|error| error.to_string())?;
-        return Ok(path.display().to_string());
+        return Ok(path::absolute(text)?.display().to_string());
     }
     Ok(text.to_owned())
 }
 
-/// Checks that `text` is a valid value for `setting`, and otherwise returns the reason.
-fn check(setting: &Setting, text: &str) -> Result<(), String> {
+/// Checks that `text` is a valid value for `setting`.
+fn check(setting: &Setting, text: &str) -> Result<(), ValueError> {
     // An empty value is usually an unset shell variable.
     let may_be_empty = setting.name() == MAY_BE_EMPTY || setting.key == "hostname_replacement";
     for entry in setting.entries(text) {
-        (setting.set)(&mut Settings::default(), entry)
-            .map_err(|expected| format!("expected {expected}"))?;
+        setting.validate(entry).map_err(ValueError::Expected)?;
         if entry.is_empty() && !may_be_empty {
-            return Err("must not be empty".to_owned());
+            return Err(ValueError::Empty);
         }
     }
+
+    // `weave launch` stores each password as a line of the password file.
     if setting.is_secret() && (text.contains(['\n', '\r']) || text.len() > MAX_PASSWORD_LEN) {
-        return Err(format!(
-            "must be one line of at most {MAX_PASSWORD_LEN} bytes"
-        ));
+        return Err(ValueError::UnstorablePassword);
     }
     Ok(())
 }
@@ -255,25 +292,33 @@ fn check(setting: &Setting, text: &str) -> Result<(), String> {
 fn check_variable(name: &str, value: OsString) -> Result<Vec<String>, InvalidSetting> {
     let setting = settings::by_name(name);
     if setting.is_none() && name != EXTRA_ARGS {
-        return check_unknown_variable(name).map(Vec::from_iter);
+        let notice = check_unknown_variable(name)?;
+        return Ok(notice.into_iter().collect());
     }
-    let invalid = |value, reason: &str| InvalidSetting::new(name, value, reason);
-    let value = value.into_string();
-    let value = value.map_err(|_| invalid(None, "must be valid UTF-8"))?;
-    match setting {
-        // An empty variable counts as unset.
-        _ if value.is_empty() => Ok(Vec::new()),
-        Some(setting) => {
-            let display = (!setting.is_secret()).then_some(value.as_str());
-            check(setting, &value).map_err(|reason| invalid(display, &reason))?;
-            Ok(Vec::new())
-        }
-        None => parse_extra_args(&value)
-            .map_err(|reason| invalid(None, &reason))?
-            .validate([]),
+
+    let Ok(value) = value.into_string() else {
+        return Err(InvalidSetting::new(name, None, "must be valid UTF-8"));
+    };
+    // An empty variable counts as unset.
+    if value.is_empty() {
+        return Ok(Vec::new());
     }
+
+    let Some(setting) = setting else {
+        return parse_extra_args(&value)?.validate([]);
+    };
+    if let Err(reason) = check(setting, &value) {
+        let shown = if setting.is_secret() {
+            None
+        } else {
+            Some(value.as_str())
+        };
+        return Err(InvalidSetting::new(name, shown, reason));
+    }
+    Ok(Vec::new())
 }
 
+/// Returns the notice for a variable that is not a setting, or fails if it looks like a typo.
 fn check_unknown_variable(name: &str) -> Result<Option<String>, InvalidSetting> {
     if let Some(notice) = retired_notice(name) {
         return Ok(Some(notice));
@@ -281,6 +326,7 @@ fn check_unknown_variable(name: &str) -> Result<Option<String>, InvalidSetting> 
     if !has_setting_prefix(name) {
         return Ok(None);
     }
+
     match settings::closest(name).and_then(Setting::variable) {
         Some(similar) => Err(InvalidSetting(format!(
             "unexpected environment variable '{name}' found\n\n  \
@@ -291,15 +337,19 @@ fn check_unknown_variable(name: &str) -> Result<Option<String>, InvalidSetting> 
     }
 }
 
-fn parse_extra_args(text: &str) -> Result<SettingArgs, String> {
-    let arguments = argv::split(text).map_err(|error| error.to_string())?;
-    parse(arguments).map_err(|error| {
-        // The message and its tip are relevant here; the usage line that follows is not.
-        let message = error.to_string();
-        let message = message.trim_start_matches("error: ");
-        let end = message.find("\n\nUsage:").or(message.find("\n\nFor more"));
-        message[..end.unwrap_or(message.len())].to_owned()
-    })
+/// Parses `EXTRA_ARGS`. An error does not quote the variable, which may contain a password.
+fn parse_extra_args(text: &str) -> Result<SettingArgs, InvalidSetting> {
+    let arguments =
+        quoting::split(text).map_err(|error| InvalidSetting::new(EXTRA_ARGS, None, error))?;
+    parse(arguments).map_err(|error| InvalidSetting::new(EXTRA_ARGS, None, without_usage(&error)))
+}
+
+/// Returns clap's message and tip. The usage line that follows them does not apply to a variable.
+fn without_usage(error: &clap::Error) -> String {
+    let rendered = error.to_string();
+    let message = rendered.trim_start_matches("error: ");
+    let end = message.find("\n\nUsage:").or(message.find("\n\nFor more"));
+    message[..end.unwrap_or(message.len())].to_owned()
 }
 
 fn parse(arguments: Vec<String>) -> Result<SettingArgs, clap::Error> {
@@ -322,7 +372,7 @@ mod tests {
     use super::*;
 
     fn args(line: &str) -> Result<SettingArgs, String> {
-        parse(argv::split(line).unwrap()).map_err(|error| error.to_string())
+        parse(quoting::split(line).unwrap()).map_err(|error| error.to_string())
     }
 
     fn validate(line: &str, environment: &[(&str, &str)]) -> Result<Vec<String>, String> {
