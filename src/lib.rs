@@ -5,8 +5,8 @@
 //! | Layer | Modules |
 //! |---|---|
 //! | Entry points | [`cli`], [`daemon`] |
-//! | Interfaces | [`control`], [`status`], [`proxy`], [`reconcile`], [`attach`], [`plugin`], [`docker`] |
-//! | Features | [`dns`], [`ipam`], [`policy`], [`services`], [`multicast`], [`transport`], [`network`] |
+//! | Interfaces | [`control`], [`status`], `proxy`, [`reconcile`], [`attach`], [`plugin`], [`docker`] |
+//! | Features | [`dns`], [`ipam`], [`policy`], `services`, [`multicast`], [`transport`], [`network`] |
 //! | Mechanisms | [`firewall`], [`datapath`], [`tunnel`], [`mesh`] |
 //! | Base | [`linux`], [`resolver`], [`config`], [`common`] |
 //!
@@ -35,10 +35,10 @@ pub mod multicast;
 pub mod network;
 pub mod plugin;
 pub mod policy;
-pub mod proxy;
+mod proxy;
 pub mod reconcile;
 pub mod resolver;
-pub mod services;
+mod services;
 pub mod status;
 pub mod transport;
 pub mod tunnel;

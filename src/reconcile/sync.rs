@@ -26,7 +26,7 @@ pub(super) async fn sync_containers(context: Arc<Context>) {
             }
             (containers.names(), tasks(&containers))
         };
-        context.services.tasks(tasks);
+        context.services.set_tasks(tasks);
         let attached = attached.borrow_and_update().clone();
         names.extend(attached.into_iter().map(|(id, a)| (id, a.name)));
         context.networks.containers(names).await;
@@ -38,7 +38,7 @@ pub(super) async fn sync_services(context: Arc<Context>) {
     let mut known = context.docker.services.clone();
     while known.changed().await.is_ok() {
         let services = known.borrow_and_update().clone();
-        context.services.services(services);
+        context.services.set_services(services);
     }
 }
 
@@ -50,7 +50,7 @@ pub(super) async fn sync_swarm(context: Arc<Context>) {
         let Some(swarm) = known.borrow_and_update().clone() else {
             continue;
         };
-        context.services.down(swarm.down());
+        context.services.set_down_nodes(swarm.down());
         let nodes = swarm.nodes.as_ref();
         // A manager without a quorum cannot list nodes, so it keeps the previous addresses.
         if nodes.is_some() || !swarm.info.control_available {

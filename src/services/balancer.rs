@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use ipnet::IpNet;
+use tracing::{debug, trace};
 
 use super::record::{
     Backend, BackendRecord, DOWN, MANAGER, Service, ServiceId, TaskState, down_key, manager_key,
@@ -28,12 +29,23 @@ pub(super) struct BackendSet {
     /// Tasks that are shutting down. They keep their existing connections.
     pub(super) stopping: BTreeSet<Ipv4Addr>,
     /// Tasks that swarm has abandoned. Their connections are reset.
-    pub(super) given_up: BTreeSet<Ipv4Addr>,
+    pub(super) abandoned: BTreeSet<Ipv4Addr>,
 }
 
 /// The backends of each VIP on one network.
 pub(super) type VipTable = BTreeMap<Ipv4Addr, Arc<BackendSet>>;
 
+/// A VIP on a network. The subnets of different networks may overlap.
+type NetworkVip = (NetworkId, Ipv4Addr);
+
+/// A task of a service, as this host sees it.
+struct Task<'a> {
+    peer: PeerId,
+    certainty: Certainty,
+    backend: &'a Backend,
+}
+
+/// What one peer, possibly this one, has advertised.
 #[derive(Debug, Default)]
 struct Peer {
     reachable: bool,
@@ -67,21 +79,21 @@ pub(super) struct LoadBalancer {
     subnets: BTreeMap<NetworkId, Vec<IpNet>>,
     /// The peer and record ID of each service's tasks.
     task_index: BTreeMap<ServiceId, BTreeSet<(PeerId, Bytes)>>,
-    balances: BTreeMap<NetworkId, VipTable>,
-    /// The service that owns each VIP in `balances`.
-    owners: BTreeMap<(NetworkId, Ipv4Addr), ServiceId>,
+    vip_tables: BTreeMap<NetworkId, VipTable>,
+    /// The service that owns each VIP in `vip_tables`.
+    owners: BTreeMap<NetworkVip, ServiceId>,
     /// The VIPs assigned to each service.
-    assigned: BTreeMap<ServiceId, Vec<(NetworkId, Ipv4Addr)>>,
+    assigned: BTreeMap<ServiceId, Vec<NetworkVip>>,
     dirty: Dirty,
     /// Whether a complete service list existed at the last recomputation.
-    current: bool,
+    had_complete_list: bool,
     outbox: VecDeque<(Key, Option<Bytes>)>,
 }
 
 impl LoadBalancer {
     /// Creates the state for peer `id`. `instance` identifies this run of its daemon.
     pub(super) fn new(id: PeerId, instance: u64) -> Self {
-        let here = Peer {
+        let own = Peer {
             reachable: true,
             instance: Some(instance),
             ..Peer::default()
@@ -89,14 +101,14 @@ impl LoadBalancer {
         Self {
             id,
             instance,
-            peers: [(id, here)].into_iter().collect(),
+            peers: BTreeMap::from([(id, own)]),
             subnets: BTreeMap::new(),
             task_index: BTreeMap::new(),
-            balances: BTreeMap::new(),
+            vip_tables: BTreeMap::new(),
             owners: BTreeMap::new(),
             assigned: BTreeMap::new(),
             dirty: Dirty::default(),
-            current: false,
+            had_complete_list: false,
             outbox: VecDeque::new(),
         }
     }
@@ -115,78 +127,74 @@ impl LoadBalancer {
 
     /// Replaces the set of local tasks, keyed by endpoint.
     pub(super) fn handle_tasks(&mut self, tasks: BTreeMap<EndpointId, Backend>) {
-        let instance = self.instance;
-        let tasks: BTreeMap<Bytes, BackendRecord> = tasks
-            .into_iter()
-            .map(|(endpoint, backend)| {
-                let record = BackendRecord { instance, backend };
-                (Backend::key(&endpoint).id, record)
-            })
-            .collect();
-        let here = self.peers.entry(self.id).or_default();
-        let gone: Vec<_> = here
-            .backends
-            .keys()
-            .filter(|id| !tasks.contains_key(*id))
-            .cloned()
-            .collect();
-        let new: Vec<_> = tasks
-            .into_iter()
-            .filter(|(id, record)| here.backends.get(id) != Some(record))
-            .collect();
-        for id in gone {
-            self.outbox
-                .push_back((Key::new(Kind::BACKEND, id.clone()), None));
+        let mut records = BTreeMap::new();
+        for (endpoint, backend) in tasks {
+            let instance = self.instance;
+            records.insert(
+                Backend::key(&endpoint).id,
+                BackendRecord { instance, backend },
+            );
+        }
+
+        let own = self.peers.entry(self.id).or_default();
+        let (changed, removed) = difference(&own.backends, records);
+
+        for id in removed {
+            self.publish(Key::new(Kind::BACKEND, id.clone()), None);
             self.set_backend(self.id, id, None);
         }
-        for (id, record) in new {
-            let key = Key::new(Kind::BACKEND, id.clone());
-            self.outbox.push_back((key, Some(record.encode())));
+        for (id, record) in changed {
+            debug!(task = ?record.backend, "advertising a local task");
+            self.publish(Key::new(Kind::BACKEND, id.clone()), Some(record.encode()));
             self.set_backend(self.id, id, Some(record));
         }
     }
 
     /// Replaces the services known to the local engine. `None` means that it is not a manager.
     pub(super) fn handle_services(&mut self, services: Option<BTreeMap<ServiceId, Service>>) {
-        let here = self.peers.entry(self.id).or_default();
+        let own = self.peers.entry(self.id).or_default();
         let listed = services.as_ref().map(BTreeMap::len);
-        let listed_before = here.listed;
-        let services = services.unwrap_or_default();
-        let known = here.services.keys();
-        let gone: Vec<_> = known
-            .filter(|id| !services.contains_key(*id))
-            .cloned()
-            .collect();
-        let new: Vec<_> = services
-            .into_iter()
-            .filter(|(id, service)| here.services.get(id) != Some(service))
-            .collect();
+        let count_changed = listed != own.listed;
+        let (changed, removed) = difference(&own.services, services.unwrap_or_default());
+
         // Peers apply records one at a time. Publishing additions, then the count, then removals
         // keeps the list complete at every step.
-        for (id, service) in new {
-            self.outbox
-                .push_back((Service::key(&id), Some(service.encode())));
+        for (id, service) in changed {
+            debug!(service = service.name, vips = ?service.vips, "advertising a service");
+            self.publish(Service::key(&id), Some(service.encode()));
             self.set_service(self.id, id, Some(service));
         }
-        if listed != listed_before {
-            self.outbox
-                .push_back((manager_key(), listed.map(|listed| listed.encode())));
+
+        if count_changed {
+            self.publish(manager_key(), listed.map(|listed| listed.encode()));
             self.set_listed(self.id, listed);
         }
-        for id in gone {
-            self.outbox.push_back((Service::key(&id), None));
+
+        for id in removed {
+            debug!(service = id.0, "withdrawing a service");
+            self.publish(Service::key(&id), None);
             self.set_service(self.id, id, None);
         }
     }
 
     /// Replaces the set of swarm nodes that the local manager reports as down.
     pub(super) fn handle_down(&mut self, nodes: BTreeSet<String>) {
-        let known = self.peers.get(&self.id).map(|here| &here.down);
-        if known != Some(&nodes) {
-            let value = (!nodes.is_empty()).then(|| nodes.encode());
-            self.outbox.push_back((down_key(), value));
-            self.set_down(self.id, nodes);
+        if self
+            .peers
+            .get(&self.id)
+            .is_some_and(|own| own.down == nodes)
+        {
+            return;
         }
+
+        debug!(?nodes, "advertising the swarm nodes that are down");
+        let value = if nodes.is_empty() {
+            None
+        } else {
+            Some(nodes.encode())
+        };
+        self.publish(down_key(), value);
+        self.set_down(self.id, nodes);
     }
 
     /// Applies a mesh event.
@@ -217,66 +225,50 @@ impl LoadBalancer {
     /// Recomputes the affected backend sets and returns the networks on which any changed.
     #[must_use]
     pub(super) fn poll_changed(&mut self) -> BTreeSet<NetworkId> {
-        let current = self.current();
-        let dirty = std::mem::take(&mut self.dirty);
-        let all = dirty.all || std::mem::replace(&mut self.current, current) != current;
-        let dirty = if all {
-            self.peers
-                .values()
-                .flat_map(|peer| peer.services.keys().chain(peer.retired.keys()))
-                .chain(self.assigned.keys())
-                .cloned()
-                .collect()
-        } else {
-            dirty.services
-        };
+        let has_complete_list = self.has_complete_list();
+        let dirty = self.take_dirty(has_complete_list);
+
+        // Release all VIPs before assigning any, because one may have moved between two services.
+        let mut released = self.release_vips(&dirty);
+
         let mut changed = BTreeSet::new();
-        let mut before = BTreeMap::new();
-        for id in &dirty {
-            for place in self.assigned.remove(id).unwrap_or_default() {
-                // The VIP may have been reassigned to another service.
-                if self.owners.get(&place) != Some(id) {
-                    continue;
-                }
-                self.owners.remove(&place);
-                let on_network = self.balances.entry(place.0.clone()).or_default();
-                if let Some(balance) = on_network.remove(&place.1) {
-                    before.insert(place, balance);
-                }
-            }
-        }
         for id in dirty {
-            let Some(vips) = self.service(&id, current).map(|s| s.vips.clone()) else {
+            let Some(service) = self.service(&id, has_complete_list) else {
                 continue;
             };
-            for place in &vips {
-                let (network, vip) = place;
+            let vips = service.vips.clone();
+
+            for key @ (network, vip) in &vips {
                 if !self.is_in_subnets(network, *vip) {
                     continue;
                 }
-                let balance = self.balance(network, &id);
-                let balance = match before.remove(place) {
+
+                let computed = self.backend_set(network, &id);
+                let backends = match released.remove(key) {
                     // Reuse the `Arc`, so that consumers can detect an unchanged set by pointer.
-                    Some(before) if *before == balance => before,
+                    Some(previous) if *previous == computed => previous,
                     _ => {
                         changed.insert(network.clone());
-                        Arc::new(balance)
+                        Arc::new(computed)
                     }
                 };
-                let on_network = self.balances.entry(network.clone()).or_default();
-                on_network.insert(*vip, balance);
-                self.owners.insert(place.clone(), id.clone());
+
+                let table = self.vip_tables.entry(network.clone()).or_default();
+                table.insert(*vip, backends);
+                self.owners.insert(key.clone(), id.clone());
             }
             self.assigned.insert(id, vips);
         }
-        changed.extend(before.into_keys().map(|(network, _)| network));
-        self.balances.retain(|_, of_network| !of_network.is_empty());
+
+        // The VIPs that no service has claimed again are gone.
+        changed.extend(released.into_keys().map(|(network, _)| network));
+        self.vip_tables.retain(|_, table| !table.is_empty());
         changed
     }
 
     /// Returns the backend sets of each network as of the last [`LoadBalancer::poll_changed`].
-    pub(super) fn balances(&self) -> &BTreeMap<NetworkId, VipTable> {
-        &self.balances
+    pub(super) fn vip_tables(&self) -> &BTreeMap<NetworkId, VipTable> {
+        &self.vip_tables
     }
 
     /// Returns whether any manager has advertised its services.
@@ -285,60 +277,114 @@ impl LoadBalancer {
         peers.any(|peer| peer.listed.is_some() || !peer.services.is_empty())
     }
 
+    /// Returns each service on each of its networks. The caller fills in names and connections.
     pub(super) fn status(&self) -> Vec<ServiceStatus> {
-        let current = self.current();
+        let has_complete_list = self.has_complete_list();
         let mut statuses = Vec::new();
+
         for id in self.assigned.keys() {
-            let Some(service) = self.service(id, current) else {
+            let Some(service) = self.service(id, has_complete_list) else {
                 continue;
             };
+
+            let tasks = self.tasks(id);
             for (network, vip) in &service.vips {
-                let tasks = self.tasks(id).into_iter();
-                let on_network = tasks.filter(|(_, _, b)| b.network == *network);
-                let backends = on_network.map(|(peer, certainty, backend)| BackendStatus {
-                    address: backend.address,
-                    peer,
-                    host: String::new(),
-                    certainty,
-                    state: backend.state,
-                    connections: 0,
-                });
+                let backends = tasks
+                    .iter()
+                    .filter(|task| task.backend.network == *network)
+                    .map(Task::status)
+                    .collect();
                 statuses.push(ServiceStatus {
                     service: service.name.clone(),
                     network: network.clone(),
                     network_name: None,
                     vip: *vip,
-                    backends: backends.collect(),
+                    backends,
                 });
             }
         }
         statuses
     }
 
+    fn publish(&mut self, key: Key, value: Option<Bytes>) {
+        self.outbox.push_back((key, value));
+    }
+
+    /// Returns the services to recompute, and marks them as clean.
+    fn take_dirty(&mut self, has_complete_list: bool) -> BTreeSet<ServiceId> {
+        let dirty = std::mem::take(&mut self.dirty);
+        if !dirty.all {
+            if self.had_complete_list == has_complete_list {
+                return dirty.services;
+            }
+            // This decides which managers are believed, so any service may be affected.
+            debug!(
+                has_complete_list,
+                "the source of service definitions changed"
+            );
+            self.had_complete_list = has_complete_list;
+        }
+
+        self.peers
+            .values()
+            .flat_map(|peer| peer.services.keys().chain(peer.retired.keys()))
+            .chain(self.assigned.keys())
+            .cloned()
+            .collect()
+    }
+
+    /// Removes the VIPs of `services` from the tables, and returns their backend sets.
+    fn release_vips(
+        &mut self,
+        services: &BTreeSet<ServiceId>,
+    ) -> BTreeMap<NetworkVip, Arc<BackendSet>> {
+        let mut released = BTreeMap::new();
+        for id in services {
+            for key in self.assigned.remove(id).unwrap_or_default() {
+                // The VIP may have been reassigned to another service.
+                if self.owners.get(&key) != Some(id) {
+                    continue;
+                }
+                self.owners.remove(&key);
+
+                let (network, vip) = &key;
+                if let Some(table) = self.vip_tables.get_mut(network)
+                    && let Some(backends) = table.remove(vip)
+                {
+                    released.insert(key, backends);
+                }
+            }
+        }
+        released
+    }
+
     fn handle_service_record(&mut self, owner: PeerId, id: &[u8], value: Option<&[u8]>) {
-        let Ok(id) = std::str::from_utf8(id) else {
+        let Ok(id) = str::from_utf8(id) else {
             return;
         };
-        if id == MANAGER {
-            // A count from a newer version may fail to decode.
-            let listed = value.map(|value| usize::decode(value).unwrap_or(0));
-            return self.set_listed(owner, listed);
-        }
-        if id == DOWN {
-            // A list from a newer version may fail to decode.
-            let down = value.and_then(|value| BTreeSet::decode(value).ok());
-            return self.set_down(owner, down.unwrap_or_default());
-        }
-        // Ignore records from a newer version that fail to decode.
-        if let Ok(service) = value.map(Service::decode).transpose() {
-            self.set_service(owner, ServiceId(id.to_owned()), service);
+
+        // Any of these values may come from a newer version and fail to decode.
+        match id {
+            MANAGER => {
+                let listed = value.map(|value| usize::decode(value).unwrap_or(0));
+                self.set_listed(owner, listed);
+            }
+            DOWN => {
+                let nodes = value.and_then(|value| BTreeSet::decode(value).ok());
+                self.set_down(owner, nodes.unwrap_or_default());
+            }
+            _ => match value.map(Service::decode).transpose() {
+                Ok(service) => self.set_service(owner, ServiceId(id.to_owned()), service),
+                Err(error) => trace!(%owner, %error, "ignoring an undecodable service record"),
+            },
         }
     }
 
     fn handle_backend_record(&mut self, owner: PeerId, id: Bytes, value: Option<&[u8]>) {
-        // Ignore records from a newer version that fail to decode.
-        if let Ok(record) = value.map(BackendRecord::decode).transpose() {
-            self.set_backend(owner, id, record);
+        match value.map(BackendRecord::decode).transpose() {
+            Ok(record) => self.set_backend(owner, id, record),
+            // It may come from a newer version.
+            Err(error) => trace!(%owner, %error, "ignoring an undecodable task record"),
         }
     }
 
@@ -354,16 +400,12 @@ impl LoadBalancer {
 
     fn set_service(&mut self, peer: PeerId, id: ServiceId, service: Option<Service>) {
         let known = self.peers.entry(peer).or_default();
-        match service {
-            Some(service) => {
-                known.services.insert(id.clone(), service);
-            }
-            None => {
-                if let Some(service) = known.services.remove(&id) {
-                    known.retired.insert(id.clone(), service);
-                }
-            }
+        if let Some(service) = service {
+            known.services.insert(id.clone(), service);
+        } else if let Some(withdrawn) = known.services.remove(&id) {
+            known.retired.insert(id.clone(), withdrawn);
         }
+
         self.dirty.services.insert(id);
         self.forget_retired(peer);
     }
@@ -377,37 +419,38 @@ impl LoadBalancer {
         }
     }
 
+    /// Stores a task's record, or removes it if `record` is `None`.
     fn set_backend(&mut self, peer: PeerId, id: Bytes, record: Option<BackendRecord>) {
         let known = self.peers.entry(peer).or_default();
-        let place = (peer, id.clone());
-        let service = record.as_ref().map(|record| record.backend.service.clone());
-        if let Some(service) = &service {
-            let tasks = self.task_index.entry(service.clone()).or_default();
-            tasks.insert(place.clone());
-            self.dirty.services.insert(service.clone());
-        }
-        let before = match record {
-            Some(record) => known.backends.insert(id, record),
-            None => known.backends.remove(&id),
-        };
-        let Some(before) = before.map(|before| before.backend.service) else {
-            return;
-        };
-        if Some(&before) != service.as_ref()
-            && let Some(tasks) = self.task_index.get_mut(&before)
-        {
-            tasks.remove(&place);
-            if tasks.is_empty() {
-                self.task_index.remove(&before);
+        let index_key = (peer, id.clone());
+
+        // The old record may belong to another service than the new one.
+        if let Some(old) = known.backends.remove(&id) {
+            let service = old.backend.service;
+            if let Some(tasks) = self.task_index.get_mut(&service) {
+                tasks.remove(&index_key);
+                if tasks.is_empty() {
+                    self.task_index.remove(&service);
+                }
             }
+            self.dirty.services.insert(service);
         }
-        self.dirty.services.insert(before);
+
+        if let Some(new) = record {
+            let service = &new.backend.service;
+            self.task_index
+                .entry(service.clone())
+                .or_default()
+                .insert(index_key);
+            self.dirty.services.insert(service.clone());
+            known.backends.insert(id, new);
+        }
     }
 
     fn set_instance(&mut self, peer: PeerId, instance: Option<u64>) {
         let known = self.peers.entry(peer).or_default();
         known.instance = instance;
-        self.dirty.services.extend(known.backed());
+        self.dirty.services.extend(known.services_with_tasks());
     }
 
     fn set_reachable(&mut self, peer: PeerId, reachable: bool) {
@@ -416,72 +459,84 @@ impl LoadBalancer {
             return;
         }
         known.reachable = reachable;
-        self.dirty.services.extend(known.backed());
-        self.dirty.all |=
-            known.listed.is_some() || !known.services.is_empty() || !known.down.is_empty();
+        self.dirty.services.extend(known.services_with_tasks());
+
+        // What a manager says counts for more while it is reachable, and that affects any service.
+        if known.listed.is_some() || !known.services.is_empty() || !known.down.is_empty() {
+            self.dirty.all = true;
+        }
     }
 
     fn forget(&mut self, peer: PeerId) {
         let Some(known) = self.peers.get(&peer) else {
             return;
         };
+
+        // Remove the tasks one by one, so that they leave the index too.
         let tasks: Vec<_> = known.backends.keys().cloned().collect();
         for id in tasks {
             self.set_backend(peer, id, None);
         }
+
         self.peers.remove(&peer);
         self.dirty.all = true;
     }
 
     /// Returns whether a reachable manager has a complete service list.
-    fn current(&self) -> bool {
+    fn has_complete_list(&self) -> bool {
         let mut peers = self.peers.values();
         peers.any(|peer| peer.reachable && peer.is_complete())
     }
 
-    /// Looks up a service.
-    ///
-    /// If `current` is set, only reachable managers are consulted. An unreachable one may still
-    /// list a deleted service whose VIP has since been reassigned.
-    fn service(&self, id: &ServiceId, current: bool) -> Option<&Service> {
+    /// Looks up a service. If managers disagree, the one with the highest peer ID wins.
+    fn service(&self, id: &ServiceId, has_complete_list: bool) -> Option<&Service> {
         let peers = || self.peers.values().rev();
-        if current {
-            let mut reachable = peers().filter(|peer| peer.reachable);
-            return reachable.find_map(|peer| peer.services.get(id));
+
+        // An unreachable manager may still list a deleted service whose VIP has been reassigned.
+        if has_complete_list {
+            return peers()
+                .filter(|peer| peer.reachable)
+                .find_map(|peer| peer.services.get(id));
         }
-        let known = peers().find_map(|peer| peer.services.get(id));
-        known.or_else(|| peers().find_map(|peer| peer.retired.get(id)))
+
+        // Without a complete list, outdated knowledge is better than none.
+        let listed = peers().find_map(|peer| peer.services.get(id));
+        listed.or_else(|| peers().find_map(|peer| peer.retired.get(id)))
     }
 
     /// Computes a service's backend set on one network from the tasks with the highest certainty.
     ///
     /// A host that is unreachable or has not confirmed its tasks may only be restarting its daemon,
     /// so its tasks are used as a last resort.
-    fn balance(&self, network: &NetworkId, service: &ServiceId) -> BackendSet {
-        let mut ready: BTreeMap<Certainty, BTreeSet<Ipv4Addr>> = BTreeMap::new();
+    fn backend_set(&self, network: &NetworkId, service: &ServiceId) -> BackendSet {
+        let mut set = BackendSet::default();
+        let mut ready_by_certainty: BTreeMap<Certainty, BTreeSet<Ipv4Addr>> = BTreeMap::new();
         let mut paused = BTreeSet::new();
-        let mut stopping = BTreeSet::new();
-        let mut given_up = BTreeSet::new();
-        for (_, certainty, backend) in self.tasks(service) {
+
+        for Task {
+            certainty, backend, ..
+        } in self.tasks(service)
+        {
             if backend.network != *network || !self.is_in_subnets(network, backend.address) {
                 continue;
             }
-            match (backend.state, certainty) {
-                (_, Certainty::GivenUp) => given_up.insert(backend.address),
-                (TaskState::Ready, _) => {
-                    ready.entry(certainty).or_default().insert(backend.address)
-                }
-                (TaskState::Paused, _) => paused.insert(backend.address),
-                (TaskState::Stopping, Certainty::Confirmed) => stopping.insert(backend.address),
-                _ => false,
+
+            let group = match (backend.state, certainty) {
+                (_, Certainty::Abandoned) => &mut set.abandoned,
+                (TaskState::Ready, _) => ready_by_certainty.entry(certainty).or_default(),
+                (TaskState::Paused, _) => &mut paused,
+                (TaskState::Stopping, Certainty::Confirmed) => &mut set.stopping,
+                (TaskState::Stopping | TaskState::Starting | TaskState::Unhealthy, _) => continue,
             };
+            group.insert(backend.address);
         }
-        BackendSet {
+
+        set.ready = match ready_by_certainty.pop_first() {
+            Some((_, most_certain)) => most_certain,
             // Most pauses are short (`docker commit`, backups), so waiting beats being refused.
-            ready: ready.pop_first().map_or(paused, |(_, surest)| surest),
-            stopping,
-            given_up,
-        }
+            None => paused,
+        };
+        set
     }
 
     fn is_in_subnets(&self, network: &NetworkId, address: Ipv4Addr) -> bool {
@@ -489,43 +544,55 @@ impl LoadBalancer {
         !address.is_loopback() && subnets.any(|subnet| subnet.contains(&IpAddr::V4(address)))
     }
 
-    fn tasks(&self, service: &ServiceId) -> Vec<(PeerId, Certainty, &Backend)> {
-        let managers = self.peers.values().filter(|peer| peer.reachable);
-        let down: Vec<_> = managers
+    /// Returns the tasks of a service on all networks, each with how certain it is to be running.
+    fn tasks(&self, service: &ServiceId) -> Vec<Task<'_>> {
+        let down_lists: Vec<_> = self
+            .peers
+            .values()
+            .filter(|peer| peer.reachable && !peer.down.is_empty())
             .map(|manager| &manager.down)
-            .filter(|nodes| !nodes.is_empty())
             .collect();
-        let is_down = |task: &Backend| down.iter().any(|nodes| nodes.contains(&task.node));
-        let places = self.task_index.get(service).into_iter().flatten();
-        let tasks = places.filter_map(|(id, task)| {
-            let peer = self.peers.get(id)?;
-            let record = peer.backends.get(task)?;
+        let is_down = |node: &String| down_lists.iter().any(|nodes| nodes.contains(node));
+
+        let mut tasks = Vec::new();
+        for (peer_id, record_id) in self.task_index.get(service).into_iter().flatten() {
+            // `set_backend` keeps the index in step with the records.
+            let peer = &self.peers[peer_id];
+            let record = &peer.backends[record_id];
+
             let certainty = match peer.certainty(record) {
                 // The host's daemon outlives its engine and keeps advertising stale tasks.
-                Certainty::Confirmed if is_down(&record.backend) => Certainty::Remembered,
+                Certainty::Confirmed if is_down(&record.backend.node) => Certainty::Remembered,
+                // The mesh and swarm agree that the host is gone.
+                Certainty::Unreachable if is_down(&record.backend.node) => Certainty::Abandoned,
                 certainty => certainty,
             };
-            Some((*id, certainty, &record.backend))
-        });
-        let mut tasks: Vec<_> = tasks.collect();
-        let confirmed = |certainty| certainty == Certainty::Confirmed;
-        if tasks.iter().all(|(_, certainty, _)| confirmed(*certainty)) {
-            return tasks;
+            tasks.push(Task {
+                peer: *peer_id,
+                certainty,
+                backend: &record.backend,
+            });
         }
-        let filled: BTreeSet<_> = tasks
-            .iter()
-            .filter(|(_, certainty, task)| {
-                confirmed(*certainty) && task.state != TaskState::Stopping
-            })
-            .map(|(_, _, task)| task.slot.as_str())
-            .collect();
-        for (_, certainty, task) in &mut tasks {
-            let is_dead = *certainty == Certainty::Unreachable && is_down(task);
-            if is_dead || !confirmed(*certainty) && filled.contains(task.slot.as_str()) {
-                *certainty = Certainty::GivenUp;
-            }
-        }
+
+        abandon_replaced(&mut tasks);
         tasks
+    }
+}
+
+impl Task<'_> {
+    fn is_confirmed(&self) -> bool {
+        self.certainty == Certainty::Confirmed
+    }
+
+    fn status(&self) -> BackendStatus {
+        BackendStatus {
+            address: self.backend.address,
+            peer: self.peer,
+            host: String::new(),
+            certainty: self.certainty,
+            state: self.backend.state,
+            connections: 0,
+        }
     }
 }
 
@@ -547,10 +614,46 @@ impl Peer {
     }
 
     /// Returns the services that have tasks on this peer.
-    fn backed(&self) -> impl Iterator<Item = ServiceId> {
+    fn services_with_tasks(&self) -> impl Iterator<Item = ServiceId> {
         let tasks = self.backends.values();
         tasks.map(|record| record.backend.service.clone())
     }
+}
+
+/// Marks each unconfirmed task as abandoned if a confirmed one has taken its slot.
+///
+/// Two confirmed tasks can share a slot, because a rolling update may start the new task first.
+fn abandon_replaced(tasks: &mut [Task<'_>]) {
+    if tasks.iter().all(Task::is_confirmed) {
+        return;
+    }
+
+    let taken_slots: BTreeSet<&str> = tasks
+        .iter()
+        .filter(|task| task.is_confirmed() && task.backend.state != TaskState::Stopping)
+        .map(|task| task.backend.slot.as_str())
+        .collect();
+
+    for task in tasks {
+        if !task.is_confirmed() && taken_slots.contains(task.backend.slot.as_str()) {
+            task.certainty = Certainty::Abandoned;
+        }
+    }
+}
+
+/// Returns the entries of `new` that are missing or different in `old`, and the keys that only
+/// `old` has.
+fn difference<K: Ord + Clone, V: PartialEq>(
+    old: &BTreeMap<K, V>,
+    mut new: BTreeMap<K, V>,
+) -> (BTreeMap<K, V>, Vec<K>) {
+    let removed = old
+        .keys()
+        .filter(|key| !new.contains_key(key))
+        .cloned()
+        .collect();
+    new.retain(|key, value| old.get(key) != Some(value));
+    (new, removed)
 }
 
 #[cfg(test)]
@@ -559,7 +662,7 @@ mod tests {
 
     #[test]
     fn a_service_is_balanced_over_the_tasks_of_all_hosts() {
-        let (mut manager, mut worker) = (core(1), core(2));
+        let (mut manager, mut worker) = (balancer(1), balancer(2));
         manager.handle_services(Some(web()));
         manager.handle_tasks(tasks(&[("e1", 3)]));
         worker.handle_tasks(tasks(&[("e2", 4)]));
@@ -570,7 +673,7 @@ mod tests {
 
     #[test]
     fn addresses_outside_the_network_are_ignored() {
-        let (mut rogue, mut host) = (core(1), core(2));
+        let (mut rogue, mut host) = (balancer(1), balancer(2));
         let mut services = web();
         let service = services.values_mut().next().unwrap();
         for outside in [[8, 8, 8, 8], [127, 0, 0, 11], [10, 0, 2, 2]] {
@@ -583,8 +686,8 @@ mod tests {
         rogue.handle_tasks(tasks);
         exchange(&mut rogue, &mut host);
         assert_eq!(addresses(&mut host), [3]);
-        let translated = |core: &LoadBalancer| -> Vec<_> {
-            let of_network = core.balances().get(&network()).into_iter().flatten();
+        let translated = |balancer: &LoadBalancer| -> Vec<_> {
+            let of_network = balancer.vip_tables().get(&network()).into_iter().flatten();
             of_network.map(|(vip, _)| *vip).collect()
         };
         assert_eq!(translated(&host), [ip(2)]);
@@ -598,7 +701,7 @@ mod tests {
 
     #[test]
     fn stopped_tasks_and_dead_hosts_are_removed() {
-        let (mut manager, mut worker) = (core(1), core(2));
+        let (mut manager, mut worker) = (balancer(1), balancer(2));
         manager.handle_services(Some(web()));
         manager.handle_tasks(tasks(&[("e1", 3), ("e3", 5)]));
         worker.handle_tasks(tasks(&[("e2", 4)]));
@@ -613,8 +716,8 @@ mod tests {
     }
 
     #[test]
-    fn a_task_is_given_up_when_its_node_is_down_or_another_one_has_its_slot() {
-        let (mut manager, mut worker, mut client) = (core(1), core(2), core(3));
+    fn a_task_is_abandoned_when_its_node_is_down_or_another_one_has_its_slot() {
+        let (mut manager, mut worker, mut client) = (balancer(1), balancer(2), balancer(3));
         manager.handle_services(Some(web()));
         let mut record = tasks(&[("e1", 3), ("e2", 4)]);
         record
@@ -623,21 +726,21 @@ mod tests {
         worker.handle_tasks(record);
         exchange(&mut manager, &mut client);
         exchange(&mut worker, &mut client);
-        let given_up = |core: &mut LoadBalancer| {
-            let _ = core.poll_changed();
-            let balance = &core.balances()[&network()][&ip(2)];
-            (balance.ready.len(), balance.given_up.clone())
+        let abandoned = |balancer: &mut LoadBalancer| {
+            let _ = balancer.poll_changed();
+            let backends = &balancer.vip_tables()[&network()][&ip(2)];
+            (backends.ready.len(), backends.abandoned.clone())
         };
-        // A down node's tasks are only given up if its host is also unreachable.
+        // A down node's tasks are only abandoned if its host is also unreachable.
         manager.handle_down(["n2".to_owned()].into());
         exchange(&mut manager, &mut client);
-        assert_eq!(given_up(&mut client), (2, [].into()));
+        assert_eq!(abandoned(&mut client), (2, [].into()));
         let peer = worker.id;
         client.handle_mesh_event(MeshEvent::Unreachable { peer });
-        assert_eq!(given_up(&mut client), (0, [ip(3), ip(4)].into()));
+        assert_eq!(abandoned(&mut client), (0, [ip(3), ip(4)].into()));
         manager.handle_down(BTreeSet::new());
         exchange(&mut manager, &mut client);
-        assert_eq!(given_up(&mut client), (2, [].into()));
+        assert_eq!(abandoned(&mut client), (2, [].into()));
         // Swarm has rescheduled one of the tasks.
         let mut renewed = tasks(&[("e3", 5)]);
         renewed
@@ -645,18 +748,18 @@ mod tests {
             .for_each(|task| task.slot = "3".to_owned());
         manager.handle_tasks(renewed);
         exchange(&mut manager, &mut client);
-        assert_eq!(given_up(&mut client), (1, [ip(3)].into()));
+        assert_eq!(abandoned(&mut client), (1, [ip(3)].into()));
         // A rolling update starts a slot's new task before it stops the old one.
         exchange(&mut worker, &mut client);
-        assert_eq!(given_up(&mut client), (3, [].into()));
+        assert_eq!(abandoned(&mut client), (3, [].into()));
         // A restarted daemon has not confirmed its previous tasks.
         exchange(&mut LoadBalancer::new(peer, 99), &mut client);
-        assert_eq!(given_up(&mut client), (1, [ip(3)].into()));
+        assert_eq!(abandoned(&mut client), (1, [ip(3)].into()));
     }
 
     #[test]
     fn tasks_of_a_node_whose_engine_is_dead_are_not_relied_on() {
-        let (mut manager, mut worker) = (core(1), core(2));
+        let (mut manager, mut worker) = (balancer(1), balancer(2));
         manager.handle_services(Some(web()));
         let mut record = tasks(&[("e1", 3), ("e2", 4)]);
         record
@@ -671,8 +774,8 @@ mod tests {
                 .for_each(|task| task.slot = "3".to_owned());
             manager.handle_tasks(here);
             let ready = addresses(&mut manager);
-            let balance = &manager.balances()[&network()][&ip(2)];
-            (ready, balance.given_up.clone())
+            let backends = &manager.vip_tables()[&network()][&ip(2)];
+            (ready, backends.abandoned.clone())
         };
         // The engine may only be down briefly, and there are no other tasks.
         assert_eq!(balanced(&["n2"], &[]), (vec![3, 4], [].into()));
@@ -683,7 +786,7 @@ mod tests {
 
     #[test]
     fn unconfirmed_tasks_are_the_last_resort() {
-        let (mut manager, mut worker) = (core(1), core(2));
+        let (mut manager, mut worker) = (balancer(1), balancer(2));
         manager.handle_services(Some(web()));
         manager.handle_tasks(tasks(&[("e1", 3)]));
         worker.handle_tasks(tasks(&[("e2", 4), ("e3", 5)]));
@@ -700,7 +803,7 @@ mod tests {
         exchange(&mut manager, &mut again);
         assert_eq!(addresses(&mut manager), [5]);
         // Unconfirmed tasks rank above those on unreachable hosts.
-        let mut third = core(3);
+        let mut third = balancer(3);
         third.handle_tasks(tasks(&[("e4", 6)]));
         exchange(&mut manager, &mut third);
         manager.handle_mesh_event(MeshEvent::Unreachable { peer: third.id });
@@ -710,8 +813,8 @@ mod tests {
 
     #[test]
     fn tasks_that_are_not_ready_are_shown_and_left_alone() {
-        let mut core = core(1);
-        core.handle_services(Some(web()));
+        let mut balancer = balancer(1);
+        balancer.handle_services(Some(web()));
         let mut tasks = tasks(&[("e1", 3), ("e2", 4), ("e3", 5), ("e4", 6)]);
         let states = [
             TaskState::Ready,
@@ -722,28 +825,28 @@ mod tests {
         for (task, state) in tasks.values_mut().zip(states) {
             task.state = state;
         }
-        core.handle_tasks(tasks);
-        assert_eq!(addresses(&mut core), [3]);
-        let balance = &core.balances()[&network()][&ip(2)];
-        assert_eq!(balance.stopping, [ip(6)].into());
-        assert_eq!(core.status()[0].backends.len(), 4);
+        balancer.handle_tasks(tasks);
+        assert_eq!(addresses(&mut balancer), [3]);
+        let backends = &balancer.vip_tables()[&network()][&ip(2)];
+        assert_eq!(backends.stopping, [ip(6)].into());
+        assert_eq!(balancer.status()[0].backends.len(), 4);
     }
 
     #[test]
     fn a_paused_task_gets_connections_only_if_no_task_is_ready() {
-        let mut core = core(1);
-        core.handle_services(Some(web()));
+        let mut balancer = balancer(1);
+        balancer.handle_services(Some(web()));
         let mut tasks = tasks(&[("e1", 3), ("e2", 4)]);
         for (paused, expected) in [("e1", &[4][..]), ("e2", &[3, 4])] {
             tasks.get_mut(&paused.parse().unwrap()).unwrap().state = TaskState::Paused;
-            core.handle_tasks(tasks.clone());
-            assert_eq!(addresses(&mut core), expected);
+            balancer.handle_tasks(tasks.clone());
+            assert_eq!(addresses(&mut balancer), expected);
         }
     }
 
     #[test]
     fn services_keep_working_without_managers() {
-        let (mut manager, mut worker) = (core(1), core(2));
+        let (mut manager, mut worker) = (balancer(1), balancer(2));
         manager.handle_services(Some(web()));
         worker.handle_tasks(tasks(&[("e2", 4)]));
         exchange(&mut manager, &mut worker);
@@ -753,19 +856,19 @@ mod tests {
 
     #[test]
     fn a_reachable_manager_overrides_an_unreachable_one() {
-        let (mut old, mut new, mut worker) = (core(1), core(2), core(3));
+        let (mut old, mut new, mut worker) = (balancer(1), balancer(2), balancer(3));
         old.handle_services(Some(web()));
         exchange(&mut old, &mut worker);
         new.handle_services(Some(BTreeMap::new()));
         exchange(&mut new, &mut worker);
         worker.handle_mesh_event(MeshEvent::Unreachable { peer: old.id });
         let _ = worker.poll_changed();
-        assert!(worker.balances().is_empty());
+        assert!(worker.vip_tables().is_empty());
     }
 
     #[test]
     fn a_manager_that_restarts_takes_nothing_away() {
-        let (mut manager, mut worker) = (core(1), core(2));
+        let (mut manager, mut worker) = (balancer(1), balancer(2));
         manager.handle_services(Some(web()));
         worker.handle_tasks(tasks(&[("e2", 4)]));
         exchange(&mut manager, &mut worker);
@@ -777,10 +880,10 @@ mod tests {
         manager.handle_services(Some(BTreeMap::new()));
         exchange(&mut manager, &mut worker);
         let _ = worker.poll_changed();
-        assert!(worker.balances().is_empty());
+        assert!(worker.vip_tables().is_empty());
         worker.handle_mesh_event(MeshEvent::Unreachable { peer: manager.id });
         let _ = worker.poll_changed();
-        assert!(worker.balances().is_empty());
+        assert!(worker.vip_tables().is_empty());
     }
 
     #[test]
@@ -794,7 +897,7 @@ mod tests {
             });
             all.collect::<BTreeMap<_, _>>()
         };
-        let (mut manager, mut worker) = (core(1), core(2));
+        let (mut manager, mut worker) = (balancer(1), balancer(2));
         manager.handle_services(Some(named(&["a", "z"])));
         exchange(&mut manager, &mut worker);
         let owner = manager.id;
@@ -803,7 +906,7 @@ mod tests {
                 let record = format!("{key:?}");
                 worker.handle_mesh_event(MeshEvent::Record { owner, key, value });
                 let _ = worker.poll_changed();
-                let vips: Vec<_> = worker.balances()[&network()].keys().copied().collect();
+                let vips: Vec<_> = worker.vip_tables()[&network()].keys().copied().collect();
                 assert!(vips.starts_with(&[ip(2), ip(3)]), "{vips:?} after {record}");
             }
         };
@@ -812,7 +915,7 @@ mod tests {
         let names = kept.keys().map(Service::key).chain([manager_key()]);
         let names: BTreeSet<_> = names.collect();
         take(names.into_iter().map(|key| (key, None)).collect());
-        let mut manager = core(1);
+        let mut manager = balancer(1);
         manager.handle_services(Some(kept));
         take(published(&mut manager));
         manager.handle_services(Some(named(&["a", "z", "b", "c"])));
@@ -825,44 +928,44 @@ mod tests {
 
     #[test]
     fn only_changed_services_are_recomputed() {
-        let mut core = core(1);
+        let mut balancer = balancer(1);
         let service = |n: u8| Service {
             name: n.to_string(),
             vips: vec![(network(), ip(n))],
         };
         let id = |n: u8| ServiceId(format!("s{n}"));
-        core.handle_services(Some((1..200).map(|n| (id(n), service(n))).collect()));
-        assert_eq!(core.poll_changed(), [network()].into());
-        let before = core.balances()[&network()].clone();
-        core.handle_tasks(tasks(&[("e1", 220)]));
-        assert_eq!(core.dirty.services, [id(1)].into());
-        assert_eq!(core.poll_changed(), [network()].into());
-        let after = &core.balances()[&network()];
+        balancer.handle_services(Some((1..200).map(|n| (id(n), service(n))).collect()));
+        assert_eq!(balancer.poll_changed(), [network()].into());
+        let before = balancer.vip_tables()[&network()].clone();
+        balancer.handle_tasks(tasks(&[("e1", 220)]));
+        assert_eq!(balancer.dirty.services, [id(1)].into());
+        assert_eq!(balancer.poll_changed(), [network()].into());
+        let after = &balancer.vip_tables()[&network()];
         let same = |vip: &u8| Arc::ptr_eq(&before[&ip(*vip)], &after[&ip(*vip)]);
         assert_eq!((1..200).filter(|n| !same(n)).collect::<Vec<_>>(), [1]);
-        assert!(core.poll_changed().is_empty());
+        assert!(balancer.poll_changed().is_empty());
     }
 
     #[test]
     fn a_reassigned_vip_belongs_to_its_new_service() {
-        let mut core = core(1);
+        let mut balancer = balancer(1);
         let named = |id: &str| {
             let mut services = web();
             let service = services.pop_first().unwrap().1;
             BTreeMap::from([(ServiceId(id.to_owned()), service)])
         };
-        core.handle_services(Some(web()));
-        let _ = core.poll_changed();
-        core.handle_tasks(tasks(&[("e1", 3)]));
-        core.handle_services(Some(named("s2")));
-        assert_eq!(addresses(&mut core), [0; 0]);
-        core.handle_services(Some(web()));
-        assert_eq!(addresses(&mut core), [3]);
+        balancer.handle_services(Some(web()));
+        let _ = balancer.poll_changed();
+        balancer.handle_tasks(tasks(&[("e1", 3)]));
+        balancer.handle_services(Some(named("s2")));
+        assert_eq!(addresses(&mut balancer), [0; 0]);
+        balancer.handle_services(Some(web()));
+        assert_eq!(addresses(&mut balancer), [3]);
     }
 
     #[test]
     fn nothing_is_published_twice() {
-        let mut manager = core(1);
+        let mut manager = balancer(1);
         manager.handle_services(Some(web()));
         manager.handle_tasks(tasks(&[("e1", 3)]));
         assert_eq!(published(&mut manager).len(), 3);
@@ -875,11 +978,11 @@ mod tests {
         assert!(gone.iter().all(|(_, value)| value.is_none()) && gone.len() == 3);
     }
 
-    fn core(number: u8) -> LoadBalancer {
+    fn balancer(number: u8) -> LoadBalancer {
         let id = PeerId::from_bytes([number; 16]);
-        let mut core = LoadBalancer::new(id, number.into());
-        core.handle_subnets(subnets("10.0.1.0/24"));
-        core
+        let mut balancer = LoadBalancer::new(id, number.into());
+        balancer.handle_subnets(subnets("10.0.1.0/24"));
+        balancer
     }
 
     fn subnets(subnet: &str) -> BTreeMap<NetworkId, Vec<IpNet>> {
@@ -917,15 +1020,15 @@ mod tests {
             .collect()
     }
 
-    fn addresses(core: &mut LoadBalancer) -> Vec<u8> {
-        let _ = core.poll_changed();
-        let balance = &core.balances()[&network()][&ip(2)];
-        let ready = balance.ready.iter();
+    fn addresses(balancer: &mut LoadBalancer) -> Vec<u8> {
+        let _ = balancer.poll_changed();
+        let backends = &balancer.vip_tables()[&network()][&ip(2)];
+        let ready = backends.ready.iter();
         ready.map(|address| address.octets()[3]).collect()
     }
 
-    fn published(core: &mut LoadBalancer) -> Vec<(Key, Option<Bytes>)> {
-        std::iter::from_fn(|| core.poll_publish()).collect()
+    fn published(balancer: &mut LoadBalancer) -> Vec<(Key, Option<Bytes>)> {
+        std::iter::from_fn(|| balancer.poll_publish()).collect()
     }
 
     fn exchange(one: &mut LoadBalancer, two: &mut LoadBalancer) {

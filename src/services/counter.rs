@@ -39,11 +39,12 @@ impl Counter {
         {
             return connections.clone();
         }
+
         // The task keeps running, and holds the lock, even if the caller is cancelled.
         let counting = spawn_blocking(move || {
-            let begin = Instant::now();
+            let started = Instant::now();
             let connections = count();
-            let fresh_until = Instant::now() + begin.elapsed() * CACHE_FACTOR;
+            let fresh_until = Instant::now() + started.elapsed() * CACHE_FACTOR;
             *last = Some((connections.clone(), fresh_until));
             connections
         });

@@ -15,6 +15,6 @@ mod sandbox;
 mod status;
 mod support;
 
-pub use self::reconciler::Services;
-pub use self::record::{Backend, Service, ServiceId, TaskState};
-pub use self::status::{BackendStatus, Certainty, ServiceStatus, ServicesStatus};
+pub(crate) use self::reconciler::Services;
+pub(crate) use self::record::{Backend, Service, ServiceId, TaskState};
+pub(crate) use self::status::{BackendStatus, Certainty, ServiceStatus, ServicesStatus};

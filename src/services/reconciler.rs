@@ -4,13 +4,14 @@
 //! changes are retried, and those of other programs are undone.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
+use std::{fmt, io};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
+use thiserror::Error;
 use tokio::sync::{Notify, Semaphore, watch};
 use tracing::{debug, warn, warn_span};
 
@@ -23,9 +24,9 @@ use super::support::{self, Support};
 use crate::common::task::blocking;
 use crate::common::tick;
 use crate::common::types::{EndpointId, NetworkId, PeerId};
-use crate::linux::conntrack::{self, Flow};
+use crate::linux::conntrack;
 use crate::linux::netns::NetNs;
-use crate::linux::nftables::{Checkpoint, Connection};
+use crate::linux::nftables::{Checkpoint, Connection, NftError};
 use crate::mesh::{Key, MeshEvents};
 use crate::network::JoinedEndpoints;
 
@@ -63,7 +64,7 @@ const MAX_GRACE_PERIOD: Duration = Duration::from_secs(15);
 
 /// A cloneable handle to this host's service load balancing.
 #[derive(Debug, Clone)]
-pub struct Services {
+pub(crate) struct Services {
     inner: Arc<Inner>,
 }
 
@@ -79,7 +80,7 @@ struct Inner {
 }
 
 struct State {
-    core: LoadBalancer,
+    balancer: LoadBalancer,
     started: Instant,
     joined: JoinedEndpoints,
     /// `None` until the engine has reported its tasks.
@@ -94,14 +95,15 @@ struct State {
 #[derive(Debug)]
 struct Client {
     networks: BTreeSet<NetworkId>,
-    joined: Instant,
+    joined_at: Instant,
     /// Whether the container predates this run of the daemon, and so may already have rules.
     inherited: bool,
     /// The namespace's rule state, or `None` while a job holds it.
     sandbox: Option<Sandbox>,
     /// When to update the rules, or `None` if they are up to date.
     due: Option<Instant>,
-    problem: Option<String>,
+    /// Why the last job failed, if it did.
+    problem: Option<JobError>,
 }
 
 /// A namespace and the backend sets to install in it.
@@ -111,12 +113,20 @@ struct Job {
     wanted: VipTable,
 }
 
+#[derive(Debug, Error)]
+enum JobError {
+    #[error("cannot enter the namespace: {0}")]
+    Namespace(#[from] io::Error),
+    #[error(transparent)]
+    Rules(#[from] NftError),
+}
+
 impl Services {
     /// Starts the reconciler and adopts the containers that are already joined.
     ///
     /// `run_dir` is where the host's `/run` is mounted. `instance` is the mesh's instance number
     /// for this run of the daemon.
-    pub fn start(
+    pub(crate) fn start(
         id: PeerId,
         instance: u64,
         run_dir: PathBuf,
@@ -125,7 +135,7 @@ impl Services {
         publish: impl Fn(Key, Option<Bytes>) + Send + Sync + 'static,
     ) -> Self {
         let mut state = State {
-            core: LoadBalancer::new(id, instance),
+            balancer: LoadBalancer::new(id, instance),
             started: Instant::now(),
             joined: JoinedEndpoints::new(),
             tasks: None,
@@ -134,6 +144,7 @@ impl Services {
             stopped: false,
         };
         state.handle_joined(joined.borrow_and_update().clone(), true);
+
         let inner = Inner {
             run_dir,
             state: Mutex::new(state),
@@ -145,6 +156,8 @@ impl Services {
         let services = Self {
             inner: Arc::new(inner),
         };
+
+        // Nothing waits for the probe. Its result only affects the status, retries and checks.
         let probing = services.clone();
         tokio::task::spawn_blocking(move || match support::probe() {
             Ok(support) => probing.update(|state| state.handle_support(support)),
@@ -157,7 +170,7 @@ impl Services {
 
     /// Replaces the set of local tasks, keyed by endpoint. Tasks on networks of other drivers are
     /// ignored.
-    pub fn tasks(&self, tasks: BTreeMap<EndpointId, Backend>) {
+    pub(crate) fn set_tasks(&self, tasks: BTreeMap<EndpointId, Backend>) {
         self.update(|state| {
             state.tasks = Some(tasks);
             state.sync_tasks();
@@ -165,35 +178,39 @@ impl Services {
     }
 
     /// Replaces the services known to the local engine. `None` means that it is not a manager.
-    pub fn services(&self, services: Option<BTreeMap<ServiceId, Service>>) {
-        self.update(|state| state.core.handle_services(services));
+    pub(crate) fn set_services(&self, services: Option<BTreeMap<ServiceId, Service>>) {
+        self.update(|state| state.balancer.handle_services(services));
     }
 
     /// Replaces the set of swarm nodes that the local engine reports as down.
-    pub fn down(&self, nodes: BTreeSet<String>) {
-        self.update(|state| state.core.handle_down(nodes));
+    pub(crate) fn set_down_nodes(&self, nodes: BTreeSet<String>) {
+        self.update(|state| state.balancer.handle_down(nodes));
     }
 
     /// Returns the status of all services. Connection counts may come from a cache.
-    pub async fn status(&self) -> ServicesStatus {
+    pub(crate) async fn status(&self) -> ServicesStatus {
         let services = self.clone();
         let count = move || {
-            let clients = services.state().with_tables();
-            count(&services.inner.run_dir, &clients)
+            let clients = services.state().clients_with_tables();
+            count_connections(&services.inner.run_dir, &clients)
         };
+
         let connections = self.inner.counter.get(count).await;
         self.state().status(&connections)
     }
 
     /// Freezes all rules. Call this before stopping the mesh, so that the resulting disconnects are
     /// not mistaken for failed hosts.
-    pub fn stop(&self) {
+    pub(crate) fn stop(&self) {
         self.state().stopped = true;
     }
 
     /// Processes endpoint changes, mesh events and timers.
     async fn run(self, mut joined: watch::Receiver<JoinedEndpoints>, mut mesh_events: MeshEvents) {
-        let (mut networks_live, mut mesh_lives) = (true, true);
+        // A closed channel is always ready, so it must not be polled again.
+        let mut mesh_is_open = true;
+        let mut joined_is_open = true;
+
         loop {
             let deadline = self.deadline();
             let sleep = async {
@@ -202,26 +219,28 @@ impl Services {
                     None => std::future::pending().await,
                 }
             };
+
             tokio::select! {
-                event = mesh_events.recv(), if mesh_lives => {
-                    mesh_lives = event.is_some();
+                event = mesh_events.recv(), if mesh_is_open => {
+                    mesh_is_open = event.is_some();
                     // Drain the queue, so that rules are recomputed once per batch.
                     self.update(|state| {
                         let mut next = event;
                         while let Some(event) = next {
-                            state.core.handle_mesh_event(event);
+                            state.balancer.handle_mesh_event(event);
                             next = mesh_events.try_recv().ok();
                         }
                     });
                 }
-                result = joined.changed(), if networks_live => {
-                    networks_live = result.is_ok();
-                    let joined = joined.borrow_and_update().clone();
+                result = joined.changed(), if joined_is_open => {
+                    joined_is_open = result.is_ok();
+                    let endpoints = joined.borrow_and_update().clone();
                     self.update(|state| {
-                        state.handle_joined(joined, false);
+                        state.handle_joined(endpoints, false);
                         state.sync_tasks();
                     });
                 }
+                // The next iteration picks up the new deadline.
                 () = self.inner.changed.notified() => {}
                 () = sleep => self.update(|_| ()),
             }
@@ -249,25 +268,37 @@ impl Services {
     fn update(&self, change: impl FnOnce(&mut State)) {
         let mut state = self.state();
         change(&mut state);
-        self.run_actions(state);
+        state.rebalance();
+
+        // Publishing under the lock keeps the records in order.
+        while let Some((key, value)) = state.balancer.poll_publish() {
+            (self.inner.publish)(key, value);
+        }
+
+        let free = self.inner.jobs.available_permits();
+        for job in state.next_jobs(free, &self.inner.run_dir, Instant::now()) {
+            self.spawn_job(job);
+        }
+
+        drop(state);
         self.inner.changed.notify_one();
     }
 
-    fn run_actions(&self, mut state: MutexGuard<'_, State>) {
-        state.rebalance();
-        while let Some((key, value)) = state.core.poll_publish() {
-            (self.inner.publish)(key, value);
-        }
-        let free = self.inner.jobs.available_permits();
-        for job in state.next_jobs(free, &self.inner.run_dir, Instant::now()) {
-            let permit = Arc::clone(&self.inner.jobs).try_acquire_owned();
-            let services = self.clone();
-            tokio::task::spawn_blocking(move || {
-                let (path, sandbox, result) = apply(&services.inner.run_dir, job);
-                drop(permit);
-                services.update(|state| state.handle_applied(&path, sandbox, result));
-            });
-        }
+    fn spawn_job(&self, mut job: Job) {
+        let permit = Arc::clone(&self.inner.jobs).try_acquire_owned();
+        debug_assert!(
+            permit.is_ok(),
+            "permits are counted and taken under the state lock"
+        );
+
+        let services = self.clone();
+        tokio::task::spawn_blocking(move || {
+            let result = job.run(&services.inner.run_dir);
+
+            // Release the permit first, so that the update can start the next job.
+            drop(permit);
+            services.update(|state| state.handle_applied(&job.path, job.sandbox, result));
+        });
     }
 
     /// Returns the next deadline, or `None` if all job slots are busy. A finishing job wakes the
@@ -291,24 +322,28 @@ impl fmt::Debug for Inner {
 }
 
 impl State {
+    /// Replaces the joined endpoints, and schedules an update of each container whose networks have
+    /// changed. `inherited` is true for the endpoints that exist at startup.
     fn handle_joined(&mut self, joined: JoinedEndpoints, inherited: bool) {
-        let subnets = joined
-            .values()
-            .map(|e| (e.network.clone(), e.subnets.clone()));
-        self.core.handle_subnets(subnets.collect());
-        let mut networks: BTreeMap<&Path, BTreeSet<NetworkId>> = BTreeMap::new();
+        let mut subnets = BTreeMap::new();
+        let mut networks_by_path: BTreeMap<&Path, BTreeSet<NetworkId>> = BTreeMap::new();
         for endpoint in joined.values() {
-            let of_container = networks.entry(&endpoint.sandbox).or_default();
-            of_container.insert(endpoint.network.clone());
+            subnets.insert(endpoint.network.clone(), endpoint.subnets.clone());
+            let networks = networks_by_path.entry(&endpoint.sandbox).or_default();
+            networks.insert(endpoint.network.clone());
         }
+        self.balancer.handle_subnets(subnets);
+
+        // A container that has left its last network is tracked until its rules are gone.
         let now = Instant::now();
         for (path, client) in &mut self.clients {
-            if !client.networks.is_empty() && !networks.contains_key(path.as_path()) {
+            if !client.networks.is_empty() && !networks_by_path.contains_key(path.as_path()) {
                 client.networks.clear();
                 client.due = Some(now + CLEANUP_DELAY);
             }
         }
-        for (path, networks) in networks {
+
+        for (path, networks) in networks_by_path {
             match self.clients.get_mut(path) {
                 Some(client) if client.networks == networks => {}
                 Some(client) => {
@@ -321,29 +356,34 @@ impl State {
                 }
             }
         }
+
         self.joined = joined;
     }
 
+    /// Passes the local tasks that are on our networks to the balancer.
     fn sync_tasks(&mut self) {
-        if let Some(tasks) = &self.tasks {
-            let ours = tasks
-                .iter()
-                .filter(|(id, _)| self.joined.contains_key(*id))
-                .map(|(id, task)| (id.clone(), task.clone()));
-            self.core.handle_tasks(ours.collect());
-        }
+        let Some(tasks) = &self.tasks else {
+            return;
+        };
+        let ours = tasks
+            .iter()
+            .filter(|(id, _)| self.joined.contains_key(*id))
+            .map(|(id, task)| (id.clone(), task.clone()));
+        self.balancer.handle_tasks(ours.collect());
     }
 
     /// Recomputes the backend sets and schedules an update for each affected container.
     fn rebalance(&mut self) {
-        let changed = self.core.poll_changed();
+        let changed = self.balancer.poll_changed();
         if changed.is_empty() {
             return;
         }
+        debug!(networks = ?changed, "backends of service VIPs changed");
+
         let now = Instant::now();
         for client in self.clients.values_mut() {
-            if !client.networks.is_disjoint(&changed) {
-                client.due = Some(client.due.unwrap_or(now).min(now));
+            if !client.networks.is_disjoint(&changed) && !client.is_due(now) {
+                client.due = Some(now);
             }
         }
     }
@@ -354,42 +394,36 @@ impl State {
         if self.stopped {
             return jobs;
         }
-        let held = self.held_until().is_none_or(|until| now < until);
-        let is_sandbox = |path: &Path| NetNs::is_sandbox(run_dir, path);
-        self.clients.retain(|path, client| {
-            let due = client.due.is_some_and(|due| due <= now);
-            let left = client.networks.is_empty() && client.sandbox.is_some();
-            let cleared = client.is_up_to_date(&VipTable::new());
-            !(left && (!client.has_table() || due && (cleared || !is_sandbox(path))))
-        });
+
+        self.clients
+            .retain(|path, client| !client.is_finished(run_dir, path, now));
+
+        let keeps_inherited = self.held_until().is_none_or(|until| now < until);
         for (path, client) in &mut self.clients {
             if jobs.len() >= limit {
                 break;
             }
-            let due = client.due.is_some_and(|due| due <= now);
-            if !due || (client.inherited && held) {
+            if !client.is_due(now) || (client.inherited && keeps_inherited) {
                 continue;
             }
-            let wanted = client.wanted(self.core.balances());
+
+            let wanted = client.wanted(self.balancer.vip_tables());
             if client.is_up_to_date(&wanted) {
                 client.due = None;
                 continue;
             }
-            if !is_sandbox(path) {
-                let young = now.saturating_duration_since(client.joined) < STARTUP_WINDOW;
-                client.due = Some(
-                    now + if young {
-                        STARTUP_POLL_INTERVAL
-                    } else {
-                        SLOW_POLL_INTERVAL
-                    },
-                );
+
+            // Docker announces the namespace's path before it mounts the namespace there.
+            if !NetNs::is_sandbox(run_dir, path) {
+                client.due = Some(now + client.poll_interval(now));
                 continue;
             }
-            // Skip the namespace if a job for it is still running.
+
+            // If a job is still running, the container stays due and gets the next one.
             let Some(sandbox) = client.sandbox.take() else {
                 continue;
             };
+            debug!(path = %path.display(), vips = wanted.len(), "updating service rules");
             client.due = None;
             jobs.push(Job {
                 path: path.clone(),
@@ -400,17 +434,17 @@ impl State {
         jobs
     }
 
+    /// Returns when the next job can start.
     fn deadline(&self) -> Option<Instant> {
-        let held = self.held_until();
-        let waiting = self.clients.values().filter(|c| c.sandbox.is_some());
-        let due = waiting.filter_map(|client| {
-            if client.inherited {
-                Some(client.due?.max(held?))
-            } else {
-                client.due
-            }
-        });
-        due.min().filter(|_| !self.stopped)
+        if self.stopped {
+            return None;
+        }
+
+        let held_until = self.held_until();
+        self.clients
+            .values()
+            .filter_map(|client| client.deadline(held_until))
+            .min()
     }
 
     /// Returns the time until which inherited rules are kept.
@@ -418,7 +452,7 @@ impl State {
     /// `None` means indefinitely: until a manager advertises its services, the inherited rules are
     /// the only information available.
     fn held_until(&self) -> Option<Instant> {
-        if !self.core.knows_services() {
+        if !self.balancer.knows_services() {
             return None;
         }
         let hold = match self.tasks {
@@ -429,7 +463,7 @@ impl State {
     }
 
     fn handle_support(&mut self, support: Support) {
-        let missing = [&support.unsupported, &support.no_flows];
+        let missing = [&support.unsupported, &support.no_conntrack];
         for reason in missing.into_iter().flatten() {
             warn!(reason, "kernel support for service VIPs is incomplete");
         }
@@ -437,31 +471,42 @@ impl State {
     }
 
     /// Records the result of a job and returns the rule state to its container.
-    fn handle_applied(&mut self, path: &Path, sandbox: Sandbox, result: Result<(), String>) {
+    fn handle_applied(&mut self, path: &Path, sandbox: Sandbox, result: Result<(), JobError>) {
         let now = Instant::now();
-        let Some(client) = self.clients.get_mut(path) else {
-            return;
-        };
+        let client = self.clients.get_mut(path);
+        debug_assert!(
+            client.is_some(),
+            "a container is tracked while its job runs"
+        );
+        let Some(client) = client else { return };
         client.sandbox = Some(sandbox);
-        client.inherited &= result.is_err();
-        client.problem = result.err();
-        if client.networks.is_empty() {
-            client.due = Some(now);
-        }
-        if let Some(problem) = &client.problem {
-            debug!(problem, path = %path.display(), "failed to update service rules");
-            let pause = match self.support.unsupported {
-                Some(_) => UNSUPPORTED_RETRY_DELAY,
-                None => RETRY_DELAY,
-            };
-            client.due = Some(now + pause);
+
+        match result {
+            Ok(()) => {
+                client.inherited = false;
+                client.problem = None;
+                // A container that has left can be forgotten, or cleaned up, right away.
+                if client.networks.is_empty() {
+                    client.due = Some(now);
+                }
+            }
+            Err(error) => {
+                debug!(%error, path = %path.display(), "failed to update service rules");
+                let delay = match self.support.unsupported {
+                    Some(_) => UNSUPPORTED_RETRY_DELAY,
+                    None => RETRY_DELAY,
+                };
+                client.problem = Some(error);
+                client.due = Some(now + delay);
+            }
         }
     }
 
     /// Returns the idle containers, and when each was last known to have the right rules. Outside a
     /// swarm there are none, because no container has rules.
     fn checkpoints(&self) -> Vec<(PathBuf, Option<Checkpoint>)> {
-        let has_services = self.core.knows_services() && self.support.unsupported.is_none();
+        let has_services = self.balancer.knows_services() && self.support.unsupported.is_none();
+
         let mut checkpoints = Vec::new();
         for (path, client) in &self.clients {
             if let Some(sandbox) = &client.sandbox
@@ -480,14 +525,15 @@ impl State {
             if let Some(client) = self.clients.get_mut(path)
                 && let Some(sandbox) = &mut client.sandbox
             {
-                sandbox.suspect();
+                debug!(path = %path.display(), "the ruleset of a container has changed");
+                sandbox.mark_suspect();
                 client.due.get_or_insert_with(Instant::now);
             }
         }
     }
 
     /// Returns the containers that may have rules, with their networks.
-    fn with_tables(&self) -> Vec<(PathBuf, BTreeSet<NetworkId>)> {
+    fn clients_with_tables(&self) -> Vec<(PathBuf, BTreeSet<NetworkId>)> {
         self.clients
             .iter()
             .filter(|(_, client)| client.has_table())
@@ -496,54 +542,103 @@ impl State {
     }
 
     fn status(&self, connections: &Connections) -> ServicesStatus {
-        let problems = self.clients.iter().filter_map(|(path, client)| {
-            let problem = client.problem.as_ref()?;
-            let path = path.display();
-            Some(format!(
-                "failed to update service VIPs in namespace {path}: {problem}"
-            ))
-        });
-        let mut services = self.core.status();
+        let mut services = self.balancer.status();
         for service in &mut services {
             for task in &mut service.backends {
-                let of_task = (service.network.clone(), service.vip, task.address);
-                task.connections = connections.get(&of_task).copied().unwrap_or(0);
+                let key = (service.network.clone(), service.vip, task.address);
+                task.connections = connections.get(&key).copied().unwrap_or(0);
             }
         }
+
         ServicesStatus {
             services,
             unsupported: self.support.unsupported.clone(),
-            no_flows: self.support.no_flows.clone(),
-            // Without kernel support, every namespace would report the same error.
-            problems: match self.support.unsupported {
-                Some(_) => Vec::new(),
-                None => problems.collect(),
-            },
+            no_flows: self.support.no_conntrack.clone(),
+            problems: self.problems(),
         }
+    }
+
+    fn problems(&self) -> Vec<String> {
+        // Without kernel support, every namespace would report the same error.
+        if self.support.unsupported.is_some() {
+            return Vec::new();
+        }
+
+        let mut problems = Vec::new();
+        for (path, client) in &self.clients {
+            if let Some(problem) = &client.problem {
+                let path = path.display();
+                problems.push(format!(
+                    "failed to update service VIPs in namespace {path}: {problem}"
+                ));
+            }
+        }
+        problems
     }
 }
 
 impl Client {
     fn new(networks: BTreeSet<NetworkId>, inherited: bool, now: Instant) -> Self {
+        let sandbox = if inherited {
+            Sandbox::inherited()
+        } else {
+            Sandbox::default()
+        };
         Self {
             networks,
-            joined: now,
+            joined_at: now,
             inherited,
-            sandbox: Some(if inherited {
-                Sandbox::inherited()
-            } else {
-                Sandbox::default()
-            }),
+            sandbox: Some(sandbox),
             due: Some(now),
             problem: None,
         }
     }
 
-    fn wanted(&self, balances: &BTreeMap<NetworkId, VipTable>) -> VipTable {
-        let mine = self.networks.iter().filter_map(|id| balances.get(id));
-        mine.flatten()
+    /// Returns the VIPs of all the container's networks.
+    fn wanted(&self, vip_tables: &BTreeMap<NetworkId, VipTable>) -> VipTable {
+        self.networks
+            .iter()
+            .filter_map(|network| vip_tables.get(network))
+            .flatten()
             .map(|(vip, backends)| (*vip, Arc::clone(backends)))
             .collect()
+    }
+
+    fn is_due(&self, now: Instant) -> bool {
+        self.due.is_some_and(|due| due <= now)
+    }
+
+    /// Returns when the container's next job can start; see [`State::held_until`].
+    fn deadline(&self, held_until: Option<Instant>) -> Option<Instant> {
+        match (&self.sandbox, self.due) {
+            // A running job wakes the main loop when it finishes.
+            (None, _) | (_, None) => None,
+            (Some(_), Some(due)) if self.inherited => Some(due.max(held_until?)),
+            (Some(_), Some(due)) => Some(due),
+        }
+    }
+
+    /// Returns how long to wait before looking for the container's namespace again.
+    fn poll_interval(&self, now: Instant) -> Duration {
+        if now.saturating_duration_since(self.joined_at) < STARTUP_WINDOW {
+            STARTUP_POLL_INTERVAL
+        } else {
+            SLOW_POLL_INTERVAL
+        }
+    }
+
+    /// Returns whether the container has left all our networks and needs no more cleaning up.
+    fn is_finished(&self, run_dir: &Path, path: &Path, now: Instant) -> bool {
+        if !self.networks.is_empty() || self.sandbox.is_none() {
+            return false;
+        }
+        if !self.has_table() {
+            return true;
+        }
+
+        // Either the VIPs have been removed, or they have disappeared with the namespace.
+        self.is_due(now)
+            && (self.is_up_to_date(&VipTable::new()) || !NetNs::is_sandbox(run_dir, path))
     }
 
     /// Returns whether the namespace may have rules. Always true while a job is running.
@@ -557,28 +652,24 @@ impl Client {
     }
 }
 
-fn apply(run_dir: &Path, job: Job) -> (PathBuf, Sandbox, Result<(), String>) {
-    let Job {
-        path,
-        mut sandbox,
-        wanted,
-    } = job;
-    let span = warn_span!("container", namespace = %path.display());
+impl Job {
+    /// Enters the namespace and installs the rules. This blocks.
+    fn run(&mut self, run_dir: &Path) -> Result<(), JobError> {
+        let span = warn_span!("container", namespace = %self.path.display());
 
-    // Close the namespace promptly, since an open handle keeps it alive after the container exits.
-    let result = NetNs::open_sandbox(run_dir, &path)
-        .and_then(|namespace| namespace.run(|| span.in_scope(|| sandbox.apply(&wanted))))
-        .map_err(|error| format!("cannot enter the namespace: {error}"))
-        .and_then(|applied| applied.map_err(|error| error.to_string()));
-    (path, sandbox, result)
+        // The handle is not cached, since it would keep the namespace alive after its container.
+        let namespace = NetNs::open_sandbox(run_dir, &self.path)?;
+        namespace.run(|| span.in_scope(|| self.sandbox.apply(&self.wanted)))??;
+        Ok(())
+    }
 }
 
 /// Returns the containers in which another program has changed any table since their checkpoint.
 fn changed_rulesets(run_dir: &Path, verified: &[(PathBuf, Option<Checkpoint>)]) -> Vec<PathBuf> {
     let mut changed = Vec::new();
     let visited = NetNs::visit_sandboxes(run_dir, verified, |path, verified| {
-        let now = Connection::open().and_then(|connection| connection.checkpoint());
-        if now.is_ok_and(|now| verified.as_ref() != Some(&now)) {
+        let current = Connection::open().and_then(|connection| connection.checkpoint());
+        if current.is_ok_and(|current| verified.as_ref() != Some(&current)) {
             changed.push(path.to_owned());
         }
     });
@@ -590,22 +681,23 @@ fn changed_rulesets(run_dir: &Path, verified: &[(PathBuf, Option<Checkpoint>)]) 
 }
 
 /// Counts the containers' open connections by network, VIP and task address.
-fn count(run_dir: &Path, clients: &[(PathBuf, BTreeSet<NetworkId>)]) -> Connections {
+fn count_connections(run_dir: &Path, clients: &[(PathBuf, BTreeSet<NetworkId>)]) -> Connections {
     let mut connections = Connections::new();
     for (path, networks) in clients {
         // Skip containers that have exited in the meantime.
-        let flows = NetNs::open_sandbox(run_dir, path)
-            .and_then(|namespace| namespace.run(conntrack::flows))
-            .flatten();
-        for flow in flows.unwrap_or_default().iter().filter(|flow| flow.open) {
-            let Flow {
-                destination,
-                reply_source,
-                ..
-            } = flow;
+        let Ok(namespace) = NetNs::open_sandbox(run_dir, path) else {
+            continue;
+        };
+        let Ok(Ok(entries)) = namespace.run(conntrack::flows) else {
+            continue;
+        };
+
+        // An entry does not name its network, so count it on all of them. The status looks up only
+        // the combinations that exist.
+        for entry in entries.iter().filter(|entry| entry.open) {
             for network in networks {
-                let of_task = (network.clone(), *destination, *reply_source);
-                *connections.entry(of_task).or_default() += 1;
+                let key = (network.clone(), entry.destination, entry.reply_source);
+                *connections.entry(key).or_default() += 1;
             }
         }
     }
@@ -670,11 +762,11 @@ mod tests {
         let (_mesh, mesh_events) = mpsc::channel(1);
         let id = PeerId::from_bytes([1; 16]);
         let services = Services::start(id, 1, "/run".into(), joined, mesh_events, |_, _| ());
-        services.services(Some(BTreeMap::from([
+        services.set_services(Some(BTreeMap::from([
             service("s1", "n1", [10, 0, 1, 2]),
             service("s2", "n2", [10, 0, 2, 2]),
         ])));
-        services.tasks(BTreeMap::from([task("e1", "s1", "n1", [10, 0, 1, 3])]));
+        services.set_tasks(BTreeMap::from([task("e1", "s1", "n1", [10, 0, 1, 3])]));
         joined_sender.send_replace(JoinedEndpoints::from([
             endpoint("e1", "n1", &one.path),
             endpoint("e2", "n2", &two.path),
@@ -697,7 +789,7 @@ mod tests {
         ]));
         one.until(|rules| rules.contains("10.0.1.2") && rules.contains("10.0.2.2"))
             .await;
-        services.services(Some([service("s2", "n2", [10, 0, 2, 2])].into()));
+        services.set_services(Some([service("s2", "n2", [10, 0, 2, 2])].into()));
         one.until(|rules| !rules.contains("10.0.1.2") && rules.contains("10.0.2.2"))
             .await;
         // The container that left the network loses its rules.

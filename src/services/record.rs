@@ -14,7 +14,7 @@ pub struct ServiceId(pub String);
 /// A service and its VIPs, as advertised by a manager. Keyed by service ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Service {
-    /// The service's name.
+    /// The name that the user gave the service.
     pub name: String,
     /// The service's virtual address on each network.
     pub vips: Vec<(NetworkId, Ipv4Addr)>,
@@ -22,19 +22,19 @@ pub struct Service {
 
 /// A running task on one network. Keyed by the short endpoint ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Backend {
+pub(crate) struct Backend {
     /// The service it belongs to.
-    pub service: ServiceId,
-    /// The network.
-    pub network: NetworkId,
+    pub(crate) service: ServiceId,
+    /// The network that the task is attached to.
+    pub(crate) network: NetworkId,
     /// The task's address on the network.
-    pub address: Ipv4Addr,
+    pub(crate) address: Ipv4Addr,
     /// Whether the task accepts connections.
-    pub state: TaskState,
+    pub(crate) state: TaskState,
     /// Swarm's identifier of the node that the task runs on.
-    pub node: String,
+    pub(crate) node: String,
     /// The task's swarm slot. A new task in the same slot replaces this one.
-    pub slot: String,
+    pub(crate) slot: String,
 }
 
 /// Whether a running task accepts connections.

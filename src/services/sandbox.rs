@@ -13,6 +13,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
+use tracing::debug;
+
 use super::balancer::{BackendSet, VipTable};
 use crate::linux::conntrack::{self, Flow};
 use crate::linux::nftables::table::Table;
@@ -55,7 +57,7 @@ pub(super) struct Sandbox {
 /// The backends of a VIP, and the map slot of each ready task.
 #[derive(Debug, Clone)]
 struct InstalledVip {
-    balance: Arc<BackendSet>,
+    backends: Arc<BackendSet>,
     slots: Vec<Ipv4Addr>,
 }
 
@@ -96,7 +98,7 @@ impl Sandbox {
     }
 
     /// Makes the next [`apply`](Self::apply) look for changes by other programs.
-    pub(super) fn suspect(&mut self) {
+    pub(super) fn mark_suspect(&mut self) {
         self.is_suspect = true;
     }
 
@@ -109,8 +111,13 @@ impl Sandbox {
             return wanted.is_empty();
         };
 
-        let unchanged = |vip, of_vip| applied.get(vip).is_some_and(|was| was.is(of_vip));
-        applied.len() == wanted.len() && wanted.iter().all(|(vip, of_vip)| unchanged(vip, of_vip))
+        if applied.len() != wanted.len() {
+            return false;
+        }
+        wanted.iter().all(|(vip, backends)| {
+            let installed = applied.get(vip);
+            installed.is_some_and(|installed| installed.has_backends(backends))
+        })
     }
 
     /// Installs `wanted` in the calling thread's namespace.
@@ -123,6 +130,7 @@ impl Sandbox {
         if self.is_up_to_date(wanted) {
             return Ok(());
         }
+
         // The flag stays set if this fails.
         self.is_suspect = true;
         let is_intact = self.table.verify();
@@ -134,11 +142,18 @@ impl Sandbox {
             return Ok(());
         }
 
+        // Send only the differences if the table is as we left it. Otherwise, start afresh.
         let mut plan = Plan::default();
         let nothing = BTreeMap::new();
         let applied = self.applied.as_ref().unwrap_or(&nothing);
         let changes = |batch: &mut Batch| plan = Plan::new(batch, applied, wanted);
-        if !(is_intact && self.table.update(changes)) {
+        let is_updated = is_intact && self.table.update(changes);
+        if !is_updated {
+            debug!(
+                is_intact,
+                vips = wanted.len(),
+                "creating the table of service VIPs"
+            );
             let mut batch = self.table.batch();
             create_table(&mut batch);
             plan = Plan::new(&mut batch, &nothing, wanted);
@@ -147,54 +162,71 @@ impl Sandbox {
         }
         self.is_suspect = false;
 
-        let applied = self.applied.get_or_insert_default();
-        let lost = |(vip, installed): &(&Ipv4Addr, &InstalledVip)| {
-            let before = applied.get(vip);
-            before.is_none_or(|before| before.balance.loses(&installed.balance))
-        };
-        let lost = plan
-            .changed
-            .iter()
-            .filter(lost)
-            .map(|(vip, _)| vip)
-            .chain(&plan.gone)
-            .copied()
-            .collect();
-        applied.extend(plan.changed);
-        applied.retain(|vip, _| !plan.gone.contains(vip));
-        self.delete_stale_flows(&lost);
+        // With the new rules in place, a deleted entry cannot be recreated for the same task.
+        let affected = self.record_applied(plan);
+        self.delete_stale_entries(&affected);
         Ok(())
     }
 
+    /// Records a plan that the kernel has accepted. Returns the VIPs that may now have stale
+    /// conntrack entries.
+    fn record_applied(&mut self, plan: Plan) -> BTreeSet<Ipv4Addr> {
+        let applied = self.applied.get_or_insert_default();
+        applied.retain(|vip, _| !plan.gone.contains(vip));
+
+        let mut affected = plan.gone;
+        for (vip, installed) in plan.changed {
+            // A new VIP may have entries from before its rules existed.
+            let before = applied.get(&vip);
+            if before.is_none_or(|before| before.backends.loses_task(&installed.backends)) {
+                affected.insert(vip);
+            }
+            applied.insert(vip, installed);
+        }
+        affected
+    }
+
     /// Deletes the conntrack entries that lead from `vips` to tasks that are gone.
-    ///
-    /// Connectionless flows would otherwise never recover, and unanswered connection attempts move
-    /// to another task on retransmission. Established connections are only dropped once swarm has
-    /// abandoned the task, because it may just be temporarily unreachable.
-    fn delete_stale_flows(&self, vips: &BTreeSet<Ipv4Addr>) {
+    fn delete_stale_entries(&self, vips: &BTreeSet<Ipv4Addr>) {
         if vips.is_empty() {
             return;
         }
-        let applied = self.applied.as_ref();
-        let is_dead = |flow: &&Flow| {
-            let to = flow.reply_source;
-            let installed = applied.and_then(|applied| applied.get(&flow.destination));
-            let lives = installed.is_some_and(|installed| installed.balance.has(to));
-            // A flow to the VIP itself started before the rules were installed.
-            let untranslated = to == flow.destination;
-            let unanswered = !flow.answered || !flow.is_connection();
-            let given_up =
-                installed.is_some_and(|installed| installed.balance.given_up.contains(&to));
-            let ends = untranslated || unanswered || given_up;
-            vips.contains(&flow.destination) && !lives && ends
-        };
-        // If conntrack cannot be listed, flows expire after their idle timeout.
-        let Ok(flows) = conntrack::flows() else {
+        // If conntrack cannot be listed, entries expire after their idle timeout.
+        let Ok(entries) = conntrack::flows() else {
             return;
         };
-        if let Err(error) = conntrack::forget(flows.iter().filter(is_dead)) {
-            tracing::debug!(%error, "failed to delete conntrack entries of removed tasks");
+
+        let stale = entries
+            .iter()
+            .filter(|entry| vips.contains(&entry.destination) && self.is_stale(entry));
+        if let Err(error) = conntrack::forget(stale) {
+            debug!(%error, "failed to delete conntrack entries of removed tasks");
         }
+    }
+
+    /// Returns whether a conntrack entry for a VIP should be deleted.
+    fn is_stale(&self, entry: &Flow) -> bool {
+        let vip = entry.destination;
+        let task = entry.reply_source;
+
+        if let Some(installed) = self.applied.as_ref().and_then(|applied| applied.get(&vip)) {
+            if installed.backends.contains(task) {
+                return false;
+            }
+            if installed.backends.abandoned.contains(&task) {
+                return true;
+            }
+        }
+
+        // An entry that leads to the VIP itself was created before the rules were installed.
+        if task == vip {
+            return true;
+        }
+
+        // The task may just be unreachable for a while, so established connections are kept.
+        // Connectionless traffic would never recover, and an unanswered connection attempt moves to
+        // another task when it is retransmitted.
+        !entry.answered || !entry.is_connection()
     }
 }
 
@@ -206,15 +238,18 @@ impl Plan {
         wanted: &VipTable,
     ) -> Self {
         let mut plan = Self::default();
-        for (vip, balance) in wanted {
+        for (vip, backends) in wanted {
             let before = applied.get(vip);
-            if before.is_some_and(|before| before.is(balance)) {
+            if before.is_some_and(|before| before.has_backends(backends)) {
                 continue;
             }
-            let balance = Arc::clone(balance);
-            let slots = assign_slots(before.map(|b| &b.slots[..]).unwrap_or_default(), &balance);
+
+            let old_slots = before.map_or(&[][..], |before| &before.slots);
+            let slots = assign_slots(old_slots, backends);
             change(batch, *vip, before, &slots);
-            plan.changed.insert(*vip, InstalledVip { balance, slots });
+
+            let backends = Arc::clone(backends);
+            plan.changed.insert(*vip, InstalledVip { backends, slots });
         }
 
         for vip in applied.keys().filter(|vip| !wanted.contains_key(vip)) {
@@ -226,38 +261,44 @@ impl Plan {
 }
 
 impl BackendSet {
-    fn has(&self, task: Ipv4Addr) -> bool {
+    /// Returns whether `task` may keep its connections.
+    fn contains(&self, task: Ipv4Addr) -> bool {
         self.ready.contains(&task) || self.stopping.contains(&task)
     }
 
-    /// Returns whether `other` drops one of these tasks, or gives up an additional one.
-    fn loses(&self, other: &Self) -> bool {
+    /// Returns whether `next` drops one of these tasks, or abandons an additional one.
+    fn loses_task(&self, next: &Self) -> bool {
         let mut tasks = self.ready.iter().chain(&self.stopping);
-        tasks.any(|task| !other.has(*task)) || !other.given_up.is_subset(&self.given_up)
+        tasks.any(|task| !next.contains(*task)) || !next.abandoned.is_subset(&self.abandoned)
     }
 }
 
 impl InstalledVip {
-    fn is(&self, balance: &Arc<BackendSet>) -> bool {
-        Arc::ptr_eq(&self.balance, balance) || self.balance == *balance
+    fn has_backends(&self, backends: &Arc<BackendSet>) -> bool {
+        Arc::ptr_eq(&self.backends, backends) || self.backends == *backends
     }
 }
 
 /// Assigns map slots to the ready tasks. A task keeps its slot unless that would leave a gap.
-fn assign_slots(before: &[Ipv4Addr], balance: &BackendSet) -> Vec<Ipv4Addr> {
-    let count = balance.ready.len();
-    let kept: BTreeSet<_> = before
+fn assign_slots(before: &[Ipv4Addr], backends: &BackendSet) -> Vec<Ipv4Addr> {
+    // The rule picks a random number below the task count, so any higher slot must be vacated.
+    let count = backends.ready.len();
+    let staying: BTreeSet<_> = before
         .iter()
         .take(count)
-        .filter(|task| balance.ready.contains(*task))
+        .filter(|task| backends.ready.contains(*task))
         .collect();
-    let mut others = balance.ready.iter().filter(|task| !kept.contains(task));
-    (0..count)
-        .filter_map(|slot| {
-            let stays = before.get(slot).filter(|task| kept.contains(task));
-            stays.or_else(|| others.next()).copied()
-        })
-        .collect()
+
+    let mut unplaced = backends.ready.iter().filter(|task| !staying.contains(task));
+    let mut slots = Vec::with_capacity(count);
+    for slot in 0..count {
+        let task = match before.get(slot) {
+            Some(task) if staying.contains(task) => task,
+            _ => unplaced.next().expect("there are as many tasks as slots"),
+        };
+        slots.push(*task);
+    }
+    slots
 }
 
 fn create_table(batch: &mut Batch) {
@@ -378,13 +419,13 @@ mod tests {
 
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
-    fn rules_follow_the_balances() {
+    fn rules_follow_the_backends() {
         in_namespace(|| {
             let mut sandbox = Sandbox::default();
             sandbox.apply(&VipTable::new()).unwrap();
             assert_eq!(nft("list ruleset"), "");
 
-            let wanted = balances(&[(2, &[3, 4]), (5, &[])]);
+            let wanted = vip_table(&[(2, &[3, 4]), (5, &[])]);
             sandbox.apply(&wanted).unwrap();
             assert_eq!(tasks(2), [3, 4]);
             assert_eq!(tasks(5), [0; 0]);
@@ -393,23 +434,23 @@ mod tests {
             assert!(sandbox.is_up_to_date(&wanted));
             reload_ruleset();
 
-            sandbox.apply(&balances(&[(2, &[6])])).unwrap();
+            sandbox.apply(&vip_table(&[(2, &[6])])).unwrap();
             assert_eq!(tasks(2), [6]);
             assert!(!nft("list ruleset").contains("10.0.0.5"));
 
             // Another program flushes the rules.
             nft("flush ruleset");
-            sandbox.apply(&balances(&[(2, &[7])])).unwrap();
+            sandbox.apply(&vip_table(&[(2, &[7])])).unwrap();
             assert_eq!(tasks(2), [7]);
 
-            sandbox.suspect();
+            sandbox.mark_suspect();
             nft("flush map ip weave tasks-10.0.0.2");
-            sandbox.apply(&balances(&[(2, &[7])])).unwrap();
+            sandbox.apply(&vip_table(&[(2, &[7])])).unwrap();
             assert_eq!(tasks(2), [7]);
 
             // A restarted daemon does not know the existing rules.
             let mut again = Sandbox::inherited();
-            again.apply(&balances(&[(2, &[8])])).unwrap();
+            again.apply(&vip_table(&[(2, &[8])])).unwrap();
             assert_eq!(tasks(2), [8]);
             Sandbox::inherited().apply(&VipTable::new()).unwrap();
             assert!(!nft("list ruleset").contains("10.0.0.2"));
@@ -422,12 +463,12 @@ mod tests {
         let mut sizes = Vec::new();
         for services in [1, 90] {
             let mut wanted: VipTable = (2..=services)
-                .map(|vip| (ip(&vip), balance(&[100, 101])))
+                .map(|vip| (ip(&vip), backends(&[100, 101])))
                 .collect();
-            wanted.insert(ip(&1), balance(&many));
+            wanted.insert(ip(&1), backends(&many));
             let mut sandbox = Sandbox::default();
             sandbox.note(&wanted);
-            wanted.insert(ip(&1), balance(&many[1..]));
+            wanted.insert(ip(&1), backends(&many[1..]));
             sizes.push(sandbox.update_size(&wanted));
         }
         println!("one of 100 tasks gone, among 1 and 90 services: {sizes:?} bytes");
@@ -445,31 +486,31 @@ mod tests {
                 "address add 10.0.0.3/32 dev lo",
             ]);
             let mut sandbox = Sandbox::default();
-            sandbox.apply(&balances(&[(2, &[3])])).unwrap();
+            sandbox.apply(&vip_table(&[(2, &[3])])).unwrap();
             let server = TcpListener::bind("10.0.0.3:80").unwrap();
             let mut client = TcpStream::connect("10.0.0.2:80").unwrap();
             let (mut accepted, _) = server.accept().unwrap();
             client.set_read_timeout(Some(TIMEOUT)).unwrap();
             accepted.set_read_timeout(Some(TIMEOUT)).unwrap();
-            for wanted in [balances(&[(2, &[])]), balances(&[])] {
+            for wanted in [vip_table(&[(2, &[])]), vip_table(&[])] {
                 sandbox.apply(&wanted).unwrap();
                 send_and_receive(&mut client, &mut accepted).unwrap();
                 send_and_receive(&mut accepted, &mut client).unwrap();
             }
             // Test both with and without a replacement task.
             for ready in [&[4][..], &[]] {
-                sandbox.apply(&balances(&[(2, &[3])])).unwrap();
+                sandbox.apply(&vip_table(&[(2, &[3])])).unwrap();
                 let mut client = TcpStream::connect("10.0.0.2:80").unwrap();
                 let (mut accepted, _) = server.accept().unwrap();
                 client.set_read_timeout(Some(TIMEOUT)).unwrap();
                 accepted.set_read_timeout(Some(TIMEOUT)).unwrap();
                 send_and_receive(&mut client, &mut accepted).unwrap();
-                let given_up = BackendSet {
+                let abandoned = BackendSet {
                     ready: ready.iter().map(ip).collect(),
-                    given_up: [ip(&3)].into(),
+                    abandoned: [ip(&3)].into(),
                     ..BackendSet::default()
                 };
-                let wanted = VipTable::from([(ip(&2), Arc::new(given_up))]);
+                let wanted = VipTable::from([(ip(&2), Arc::new(abandoned))]);
                 sandbox.apply(&wanted).unwrap();
                 client.write_all(b"still").unwrap();
                 let error = client.read(&mut [0]).unwrap_err();
@@ -493,7 +534,7 @@ mod tests {
                     "address add 10.9.0.1/24 dev in0",
                     "link set in0 up",
                 ]);
-                Sandbox::default().apply(&balances(&[(2, &[3])])).unwrap();
+                Sandbox::default().apply(&vip_table(&[(2, &[3])])).unwrap();
                 TcpListener::bind("10.0.0.3:80").unwrap()
             });
             ip_commands(&[
@@ -532,7 +573,7 @@ mod tests {
             let send = || drop(client.send_to(b"hello", "10.0.0.2:53"));
 
             let mut sandbox = Sandbox::default();
-            sandbox.apply(&balances(&[(2, &[3])])).unwrap();
+            sandbox.apply(&vip_table(&[(2, &[3])])).unwrap();
             send();
             assert!(received(&three));
             // A stopping task keeps its existing flows.
@@ -543,14 +584,14 @@ mod tests {
             sandbox.apply(&stopping).unwrap();
             send();
             assert!(received(&three) && !received(&four));
-            sandbox.apply(&balances(&[(2, &[4])])).unwrap();
+            sandbox.apply(&vip_table(&[(2, &[4])])).unwrap();
             send();
             assert!(!received(&three) && received(&four));
             // A flow that starts while there is no task reaches one that appears later.
-            sandbox.apply(&balances(&[(2, &[])])).unwrap();
+            sandbox.apply(&vip_table(&[(2, &[])])).unwrap();
             send();
             assert!(!received(&three) && !received(&four));
-            sandbox.apply(&balances(&[(2, &[3])])).unwrap();
+            sandbox.apply(&vip_table(&[(2, &[3])])).unwrap();
             send();
             assert!(received(&three));
         });
@@ -562,14 +603,14 @@ mod tests {
     fn hundreds_of_services_are_installed_in_one_batch() {
         in_namespace(|| {
             let ip = |n: u32| Ipv4Addr::from(0x0a00_0000 + n);
-            let balance = |n: u32| {
+            let backends = |n: u32| {
                 let ready = (0..10).map(|task| ip(n * 16 + 1 + task)).collect();
                 Arc::new(BackendSet {
                     ready,
                     ..BackendSet::default()
                 })
             };
-            let mut wanted: VipTable = (1..=500).map(|n| (ip(n * 16), balance(n))).collect();
+            let mut wanted: VipTable = (1..=500).map(|n| (ip(n * 16), backends(n))).collect();
             let mut sandbox = Sandbox::default();
             let begin = Instant::now();
             sandbox.apply(&wanted).unwrap();
@@ -607,8 +648,8 @@ mod tests {
     }
 
     impl Sandbox {
-        fn note(&mut self, balances: &VipTable) {
-            let plan = Plan::new(&mut self.table.batch(), &BTreeMap::new(), balances);
+        fn note(&mut self, vip_table: &VipTable) {
+            let plan = Plan::new(&mut self.table.batch(), &BTreeMap::new(), vip_table);
             self.applied = Some(plan.changed);
         }
 
@@ -651,7 +692,7 @@ mod tests {
         Ipv4Addr::from([10, 0, 0, *last])
     }
 
-    fn balance(ready: &[u8]) -> Arc<BackendSet> {
+    fn backends(ready: &[u8]) -> Arc<BackendSet> {
         let ready = ready.iter().map(ip).collect();
         Arc::new(BackendSet {
             ready,
@@ -659,8 +700,8 @@ mod tests {
         })
     }
 
-    fn balances(of: &[(u8, &[u8])]) -> VipTable {
+    fn vip_table(of: &[(u8, &[u8])]) -> VipTable {
         let of = of.iter();
-        of.map(|(vip, ready)| (ip(vip), balance(ready))).collect()
+        of.map(|(vip, ready)| (ip(vip), backends(ready))).collect()
     }
 }

@@ -9,15 +9,15 @@ use crate::common::types::{NetworkId, PeerId};
 
 /// The status of all services, and any problems that affect them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServicesStatus {
+pub(crate) struct ServicesStatus {
     /// Every service on every network.
-    pub services: Vec<ServiceStatus>,
+    pub(crate) services: Vec<ServiceStatus>,
     /// Why the kernel cannot translate VIPs, if it cannot.
-    pub unsupported: Option<String>,
+    pub(crate) unsupported: Option<String>,
     /// Why conntrack entries cannot be listed, in which case UDP flows stick to removed tasks.
-    pub no_flows: Option<String>,
+    pub(crate) no_flows: Option<String>,
     /// Failed rule changes that are being retried.
-    pub problems: Vec<String>,
+    pub(crate) problems: Vec<String>,
 }
 
 /// A service on one network.
@@ -55,7 +55,7 @@ pub struct BackendStatus {
 
 impl BackendStatus {
     /// Returns whether the task is confirmed and ready for new connections.
-    pub fn is_ready(&self) -> bool {
+    pub(crate) fn is_ready(&self) -> bool {
         self.certainty == Certainty::Confirmed && self.state == TaskState::Ready
     }
 }
@@ -74,5 +74,5 @@ pub enum Certainty {
     /// The task is unconfirmed and swarm has abandoned it: its node is down, or another task has
     /// taken its slot.
     #[serde(rename = "given up")]
-    GivenUp,
+    Abandoned,
 }

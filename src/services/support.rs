@@ -18,9 +18,9 @@ const TASK: Ipv4Addr = Ipv4Addr::new(192, 0, 2, 2);
 pub(super) struct Support {
     /// Why VIPs cannot be translated, if they cannot.
     pub(super) unsupported: Option<String>,
-    /// Why conntrack entries cannot be listed. Flows then stick to removed tasks until they time
+    /// Why conntrack entries cannot be listed. They then stick to removed tasks until they time
     /// out.
-    pub(super) no_flows: Option<String>,
+    pub(super) no_conntrack: Option<String>,
 }
 
 /// Installs sample rules in a temporary network namespace.
@@ -28,24 +28,27 @@ pub(super) struct Support {
 /// # Errors
 /// Fails if the namespace cannot be created or entered.
 pub(super) fn probe() -> io::Result<Support> {
-    let balance = BackendSet {
-        ready: [TASK].into_iter().collect(),
+    let backends = BackendSet {
+        ready: [TASK].into(),
         ..BackendSet::default()
     };
-    let balances: VipTable = [(VIP, Arc::new(balance))].into_iter().collect();
+    let sample = VipTable::from([(VIP, Arc::new(backends))]);
+
     NetNs::anonymous()?.run(|| {
-        let refused = Sandbox::default().apply(&balances).err();
-        let no_flows = conntrack::flows().err();
-        Support {
-            // Conntrack is irrelevant if the rules cannot be installed.
-            no_flows: no_flows.filter(|_| refused.is_none()).map(|error| {
-                format!("cannot list conntrack entries (requires CONFIG_NF_CT_NETLINK): {error}")
-            }),
-            unsupported: refused.map(|error| {
-                let needed = "CONFIG_NF_TABLES, CONFIG_NFT_NAT and CONFIG_NFT_NUMGEN";
-                format!("the kernel needs {needed}: {error}")
-            }),
+        let installed = Sandbox::default().apply(&sample);
+        let listed = conntrack::flows();
+
+        // Conntrack is irrelevant if the rules cannot be installed.
+        let mut support = Support::default();
+        if let Err(error) = installed {
+            let needed = "CONFIG_NF_TABLES, CONFIG_NFT_NAT and CONFIG_NFT_NUMGEN";
+            support.unsupported = Some(format!("the kernel needs {needed}: {error}"));
+        } else if let Err(error) = listed {
+            support.no_conntrack = Some(format!(
+                "cannot list conntrack entries (requires CONFIG_NF_CT_NETLINK): {error}"
+            ));
         }
+        support
     })
 }
 

@@ -86,7 +86,7 @@ pub(super) fn services(report: &Report, text: &mut Text) {
 fn task_state(task: &BackendStatus) -> (&'static str, State) {
     match task.state {
         _ if task.certainty == Certainty::Unreachable => ("host not reachable", State::Bad),
-        _ if task.certainty == Certainty::GivenUp => ("given up by swarm", State::Bad),
+        _ if task.certainty == Certainty::Abandoned => ("given up by swarm", State::Bad),
         _ if task.certainty == Certainty::Remembered => ("not confirmed", State::Plain),
         TaskState::Ready => ("ready", State::Good),
         TaskState::Starting => ("starting", State::Plain),
