@@ -6,7 +6,7 @@
 //! |---|---|
 //! | Entry points | [`cli`], [`daemon`] |
 //! | Interfaces | [`control`], [`status`], `proxy`, [`reconcile`], [`attach`], [`plugin`], [`docker`] |
-//! | Features | [`dns`], [`ipam`], [`policy`], `services`, [`multicast`], [`transport`], [`network`] |
+//! | Features | [`dns`], [`ipam`], [`policy`], `services`, `multicast`, [`transport`], [`network`] |
 //! | Mechanisms | [`firewall`], [`datapath`], [`tunnel`], [`mesh`] |
 //! | Base | [`linux`], [`resolver`], [`config`], [`common`] |
 //!
@@ -31,7 +31,7 @@ pub mod fuzz;
 pub mod ipam;
 pub mod linux;
 pub mod mesh;
-pub mod multicast;
+mod multicast;
 pub mod network;
 pub mod plugin;
 pub mod policy;

@@ -71,7 +71,8 @@ pub(super) fn find_remote(
 }
 
 fn exists(segment: &SegmentId, status: &NetworkStatus) -> bool {
-    status.segments.iter().any(|s| s.segment == *segment) || status.elsewhere.contains(segment)
+    status.segments.iter().any(|s| s.segment == *segment)
+        || status.remote_segments.contains(segment)
 }
 
 #[cfg(test)]
@@ -103,7 +104,7 @@ mod tests {
                 plain("attach-10.50", "10.50.0.0/16"),
                 segment(SegmentId::of_name("x"), "own", "10.60.0.0/16"),
             ],
-            elsewhere: [SegmentId::of_subnets([net("10.40.8.0/24")])].into(),
+            remote_segments: [SegmentId::of_subnets([net("10.40.8.0/24")])].into(),
             ..NetworkStatus::default()
         };
         let find = |given: &str| {

@@ -122,18 +122,21 @@ fn line(peer: &PeerAddress, report: &Report) -> PeerLine {
 fn connected(id: PeerId, mesh: &MeshStatus, report: &Report) -> (String, bool) {
     let peer = mesh.peers.iter().find(|peer| peer.id == id);
     let nickname = peer.map_or_else(|| id.short(), |peer| peer.nickname.clone());
-    let route = report.transports.iter().find(|status| status.peer == id);
-    let route = route.map(|status| &status.route);
-    let Some(route) = route.filter(|route| route.transport != Transport::None) else {
+    let status = report.transports.iter().find(|status| status.peer == id);
+    let selected = status.map(|status| &status.selected);
+    let Some(selected) = selected.filter(|selected| selected.transport != Transport::None) else {
         let state = format!("connected to {nickname} (no transport yet; see `weave status peers`)");
         return (state, false);
     };
-    let security = match route.transport {
+    let security = match selected.transport {
         Transport::Tunnel if mesh.password || mesh.swarm => "encrypted",
         Transport::Tunnel => "encrypted, but not authenticated",
         Transport::Vxlan | Transport::None => "not encrypted",
     };
-    let state = format!("connected to {nickname} ({}, {security})", route.transport);
+    let state = format!(
+        "connected to {nickname} ({}, {security})",
+        selected.transport
+    );
     (state, true)
 }
 

@@ -37,7 +37,7 @@ use crate::ipam::Ipam;
 use crate::linux::open_files;
 use crate::mesh::{Kind, Mesh, MeshConfig};
 use crate::multicast;
-use crate::network::{self, Networks, Policy, Stores};
+use crate::network::{self, EncryptionSettings, Networks, Stores};
 use crate::plugin::calls::Drivers;
 use crate::policy::{self, Enforcer};
 use crate::proxy::{Proxy, bind_mounts};
@@ -179,7 +179,7 @@ async fn build(
         settings.host.is_none(),
     ));
     // Restrict VXLAN senders before any VXLAN device exists.
-    let mut policy = Policy {
+    let mut encryption = EncryptionSettings {
         encrypt: settings.password.is_some(),
         trusted: match settings.password {
             Some(_) => settings.trusted_subnets.clone(),
@@ -192,7 +192,8 @@ async fn build(
     };
     let port = settings.port.vxlan();
     let former_senders =
-        vxlan_senders::restore_filter(&mut policy, port, stores.last_addresses(), warnings).await;
+        vxlan_senders::restore_filter(&mut encryption, port, stores.last_addresses(), warnings)
+            .await;
     tasks.spawn(namespace_pin::keep_namespace_pinned(
         Arc::clone(&datapath),
         warnings.clone(),
@@ -204,11 +205,11 @@ async fn build(
         tunnel_workers: settings
             .tunnel_workers
             .and_then(|count| NonZeroUsize::new(count.into())),
-        policy: policy.clone(),
+        encryption: encryption.clone(),
         former_senders,
     };
     let runtime_store = stores.runtime.clone();
-    let networks = start_networks(&context, policy, stores, &mesh, &datapath).await;
+    let networks = start_networks(&context, encryption, stores, &mesh, &datapath).await;
     let policy = start_policy(runtime_store, &mesh, &networks, &datapath);
     let workloads = Workloads::new(
         context.engine.clone(),
@@ -378,7 +379,7 @@ async fn open_datapath(context: &DaemonContext) -> HostDatapath {
         context
             .warnings
             .set("datapath", Warning::new(message, remedy));
-        HostDatapath::unavailable(error.to_string())
+        HostDatapath::unavailable(error)
     })
 }
 
@@ -411,7 +412,7 @@ fn start_mesh(context: &DaemonContext, certificates: &Certificates) -> Mesh {
 
 async fn start_networks(
     context: &DaemonContext,
-    policy: Policy,
+    encryption: EncryptionSettings,
     stores: Stores,
     mesh: &Mesh,
     datapath: &Arc<HostDatapath>,
@@ -420,7 +421,7 @@ async fn start_networks(
     let config = network::Config {
         id: mesh.id(),
         nickname: settings.nickname.clone(),
-        policy,
+        encryption,
         mtu: settings.mtu,
         multicast: settings.multicast,
     };

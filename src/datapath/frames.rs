@@ -9,6 +9,7 @@ const BROADCAST: Mac = Mac::new([0xff; 6]);
 /// The all-nodes multicast group (RFC 4291, section 2.7.1).
 pub(crate) const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
 const ETHERTYPE_ARP: u16 = 0x0806;
+pub(crate) const ETHERTYPE_IPV4: u16 = 0x0800;
 pub(crate) const ETHERTYPE_IPV6: u16 = 0x86dd;
 /// IPv6 next header value for ICMPv6 (RFC 4443, section 1).
 pub(crate) const ICMPV6: u8 = 58;
@@ -25,8 +26,11 @@ pub(super) fn announcement(mac: Mac, address: IpAddr) -> Vec<u8> {
 /// section 3).
 fn arp_announcement(mac: Mac, ip: Ipv4Addr) -> Vec<u8> {
     let mut frame = ethernet(BROADCAST, mac, ETHERTYPE_ARP);
+
     // Hardware type Ethernet, protocol type IPv4, address lengths, opcode request.
     frame.extend([0, 1, 8, 0, 6, 4, 0, 1]);
+
+    // The sender's addresses, then the target's, whose MAC address is unknown in a request.
     frame.extend(mac.octets());
     frame.extend(ip.octets());
     frame.extend([0; 6]);
@@ -43,6 +47,7 @@ fn neighbour_advertisement(mac: Mac, ip: Ipv6Addr) -> Vec<u8> {
     // Target link-layer address option: type 2, length 1 (in units of 8 bytes).
     body.extend([2, 1]);
     body.extend(mac.octets());
+
     let sum = icmpv6_checksum(ip, ALL_NODES, &body);
     body[2..4].copy_from_slice(&sum.to_be_bytes());
 

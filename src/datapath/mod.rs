@@ -10,7 +10,7 @@ pub(crate) mod frames;
 mod golden;
 mod host;
 pub mod mtu;
-pub mod namespace_pin;
+pub(crate) mod namespace_pin;
 pub mod probe_io;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -170,7 +170,7 @@ pub trait Datapath: Send + Sync + 'static {
 }
 
 /// Returns the name of the bridge for the segment with this tag.
-pub fn bridge_name(tag: u32) -> String {
+pub(crate) fn bridge_name(tag: u32) -> String {
     format!("br-{tag:08x}")
 }
 

@@ -13,10 +13,11 @@ const NAMESPACE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Keeps the datapath's network namespace mounted, so that it outlives the daemon. Cleanup scripts
 /// often delete every namespace that `ip netns` lists. Also restores the datapath's nftables table.
-pub async fn keep_namespace_pinned(datapath: Arc<HostDatapath>, warnings: Warnings) {
+pub(crate) async fn keep_namespace_pinned(datapath: Arc<HostDatapath>, warnings: Warnings) {
     if !datapath.is_available() {
         return;
     }
+
     let topic = "namespace of the devices";
     loop {
         match datapath.pin_namespace().await {
@@ -38,6 +39,7 @@ pub async fn keep_namespace_pinned(datapath: Arc<HostDatapath>, warnings: Warnin
         if let Err(error) = datapath.restore_resolution().await {
             tracing::debug!(%error, "failed to verify the datapath's nftables table");
         }
+
         tick::sleep(NAMESPACE_CHECK_INTERVAL).await;
     }
 }

@@ -18,7 +18,7 @@ pub trait ProbeIo: Send + 'static {
     /// Sends a probe to a peer, padded to a frame of `size` bytes.
     ///
     /// With `offloads`, the probe is sent like a container's TCP traffic: as one double-size packet
-    /// that the NIC must checksum and segment into two frames.
+    /// that the NIC must checksum and split into two frames.
     ///
     /// # Errors
     /// Returns `EMSGSIZE` if the frame exceeds the local device's MTU, and `Unsupported` if the
@@ -64,6 +64,7 @@ impl Message {
         if bytes[..4] != MAGIC || bytes[4] > 1 {
             return None;
         }
+
         Some(Self {
             seq: u64::from_be_bytes(*bytes.last_chunk()?),
             is_reply: bytes[4] == 1,

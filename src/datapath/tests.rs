@@ -88,7 +88,9 @@ impl Datapath for MemoryDatapath {
                 }
                 devices.ports.insert(port_name(&port.endpoint), port);
             }
-            DesiredState::NoPort(port) => drop(devices.ports.remove(&port)),
+            DesiredState::NoPort(port) => {
+                devices.ports.remove(&port);
+            }
         }
         Ok(())
     }

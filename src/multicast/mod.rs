@@ -16,4 +16,4 @@ mod packet;
 mod querier;
 mod shell;
 
-pub use self::shell::run;
+pub(crate) use self::shell::run;

@@ -6,7 +6,8 @@ use std::time::Duration;
 use crate::common::forwarding::MLD_ROUTERS;
 use crate::common::types::Mac;
 use crate::datapath::frames::{
-    ALL_NODES, ETHERTYPE_IPV6, ICMPV6, checksum, ethernet, icmpv6_checksum, multicast_mac,
+    ALL_NODES, ETHERTYPE_IPV4, ETHERTYPE_IPV6, ICMPV6, checksum, ethernet, icmpv6_checksum,
+    multicast_mac,
 };
 
 /// The group to which hosts send IGMPv3 reports (RFC 3376, section 4.2.14).
@@ -18,10 +19,33 @@ pub(super) const QUERY_INTERVAL: Duration = Duration::from_secs(125);
 /// The number of queries that a listener may miss (RFC 3376, section 8.1).
 pub(super) const ROBUSTNESS: u8 = 2;
 
-const ETHERTYPE_IPV4: u16 = 0x0800;
 /// IP protocol numbers.
 const HOP_BY_HOP: u8 = 0;
 const IGMP: u8 = 2;
+
+/// IGMP message types (RFC 3376, section 4).
+const IGMP_QUERY: u8 = 0x11;
+const IGMP_V1_REPORT: u8 = 0x12;
+const IGMP_V2_REPORT: u8 = 0x16;
+const IGMP_V2_LEAVE: u8 = 0x17;
+const IGMP_V3_REPORT: u8 = 0x22;
+
+/// The ICMPv6 types of MLD messages (RFC 3810, section 5).
+const MLD_QUERY: u8 = 130;
+const MLD_V1_REPORT: u8 = 131;
+const MLD_V1_DONE: u8 = 132;
+const MLD_V2_REPORT: u8 = 143;
+
+/// Group record types, which both protocols share (RFC 3376, section 4.2.12).
+const MODE_IS_INCLUDE: u8 = 1;
+const MODE_IS_EXCLUDE: u8 = 2;
+const CHANGE_TO_INCLUDE: u8 = 3;
+const CHANGE_TO_EXCLUDE: u8 = 4;
+const ALLOW_NEW_SOURCES: u8 = 5;
+const BLOCK_OLD_SOURCES: u8 = 6;
+
+/// The end of every query: the robustness variable, the query interval and an empty source list.
+const QUERY_PARAMETERS: [u8; 4] = [ROBUSTNESS, QUERY_INTERVAL.as_secs() as u8, 0, 0];
 
 const ALL_SYSTEMS: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 1);
 
@@ -54,41 +78,66 @@ pub(super) enum Change {
 ///
 /// Only routers send queries, so a query counts as a join of the routers' group.
 pub(super) fn parse(frame: &[u8]) -> Option<Report> {
+    let sender = Mac::new(array(frame, 6)?);
     let ether_type = u16::from_be_bytes(array(frame, 12)?);
     let packet = frame.get(14..)?;
-    let (changes, suppresses) = match ether_type {
-        ETHERTYPE_IPV4 if *packet.get(9)? == IGMP => {
-            let message = packet.get(usize::from(packet[0] & 0x0f) * 4..)?;
-            let group = array::<4>(message, 4)?.into();
-            match message[0] {
-                0x11 => (vec![Change::Join(IGMP_ROUTERS.into())], false),
-                0x12 | 0x16 => (vec![Change::Join(group)], true),
-                0x17 => (vec![Change::Leave(group)], false),
-                0x22 => (records::<4>(message)?, false),
-                _ => return None,
-            }
-        }
-        // MLD always has a Router Alert option.
-        ETHERTYPE_IPV6 if *packet.get(6)? == HOP_BY_HOP => {
-            let [ICMPV6, length] = array(packet, 40)? else {
-                return None;
-            };
-            let message = packet.get(48 + usize::from(length) * 8..)?;
-            let group = || array::<16>(message, 8).map(IpAddr::from);
-            match message.first()? {
-                130 => (vec![Change::Join(MLD_ROUTERS.into())], false),
-                131 => (vec![Change::Join(group()?)], true),
-                132 => (vec![Change::Leave(group()?)], false),
-                143 => (records::<16>(message)?, false),
-                _ => return None,
-            }
-        }
+
+    match ether_type {
+        ETHERTYPE_IPV4 => parse_igmp(sender, packet),
+        ETHERTYPE_IPV6 => parse_mld(sender, packet),
+        _ => None,
+    }
+}
+
+fn parse_igmp(sender: Mac, packet: &[u8]) -> Option<Report> {
+    let protocol = *packet.get(9)?;
+    if protocol != IGMP {
+        return None;
+    }
+
+    let header_length = usize::from(packet[0] & 0x0f) * 4;
+    let message = packet.get(header_length..)?;
+    let kind = *message.first()?;
+    let group = array::<4>(message, 4)?.into();
+
+    let changes = match kind {
+        IGMP_QUERY => vec![Change::Join(IGMP_ROUTERS.into())],
+        IGMP_V1_REPORT | IGMP_V2_REPORT => vec![Change::Join(group)],
+        IGMP_V2_LEAVE => vec![Change::Leave(group)],
+        IGMP_V3_REPORT => records::<4>(message)?,
         _ => return None,
     };
     Some(Report {
-        sender: Mac::new(array(frame, 6)?),
+        sender,
         changes,
-        suppresses,
+        suppresses: matches!(kind, IGMP_V1_REPORT | IGMP_V2_REPORT),
+    })
+}
+
+fn parse_mld(sender: Mac, packet: &[u8]) -> Option<Report> {
+    // MLD always has a Router Alert option, so a hop-by-hop header follows the IPv6 header.
+    let first_header = *packet.get(6)?;
+    let [next_header, options_length] = array(packet, 40)?;
+    if first_header != HOP_BY_HOP || next_header != ICMPV6 {
+        return None;
+    }
+
+    // The length is in units of 8 bytes, and does not count the first.
+    let message = packet.get(48 + usize::from(options_length) * 8..)?;
+    let kind = *message.first()?;
+    let group = array::<16>(message, 8).map(IpAddr::from);
+
+    let changes = match kind {
+        MLD_QUERY => vec![Change::Join(MLD_ROUTERS.into())],
+        MLD_V1_REPORT => vec![Change::Join(group?)],
+        MLD_V1_DONE => vec![Change::Leave(group?)],
+        MLD_V2_REPORT => records::<16>(message)?,
+        _ => return None,
+    };
+    Some(Report {
+        sender,
+        changes,
+        suppresses: kind == MLD_V1_REPORT,
     })
 }
 
@@ -99,17 +148,23 @@ where
 {
     let count = u16::from_be_bytes(array(message, 6)?);
     let mut rest = message.get(8..)?;
+
     let mut changes = Vec::new();
     for _ in 0..count {
         let [kind, auxiliary_words, high, low] = array(rest, 0)?;
         let sources = usize::from(u16::from_be_bytes([high, low]));
         let group = array::<N>(rest, 4)?.into();
         rest = rest.get(4 + N + sources * N + usize::from(auxiliary_words) * 4..)?;
-        // The record types are listed in RFC 3376, section 4.2.12.
-        match (kind, sources) {
-            // An empty INCLUDE list, or BLOCK_OLD_SOURCES.
-            (1 | 3, 0) | (6, _) => changes.push(Change::Leave(group)),
-            (1..=5, _) => changes.push(Change::Join(group)),
+
+        // Sources are not tracked, so blocking some may have been the last. A leave is always safe,
+        // because the querier asks for remaining listeners before it drops the group.
+        match kind {
+            MODE_IS_INCLUDE | CHANGE_TO_INCLUDE if sources == 0 => {
+                changes.push(Change::Leave(group))
+            }
+            BLOCK_OLD_SOURCES => changes.push(Change::Leave(group)),
+            MODE_IS_INCLUDE | MODE_IS_EXCLUDE | CHANGE_TO_INCLUDE | CHANGE_TO_EXCLUDE
+            | ALLOW_NEW_SOURCES => changes.push(Change::Join(group)),
             _ => {}
         }
     }
@@ -124,54 +179,70 @@ fn array<const N: usize>(bytes: &[u8], offset: usize) -> Option<[u8; N]> {
 ///
 /// `max_response` must be at most 12.7 s, above which IGMP uses another encoding.
 pub(super) fn query(group: IpAddr, max_response: Duration) -> Vec<u8> {
-    // The robustness variable, the query interval and an empty source list.
-    let parameters = [ROBUSTNESS, QUERY_INTERVAL.as_secs() as u8, 0, 0];
     let millis = max_response.as_millis() as u16;
+    debug_assert!(
+        millis <= 12_700,
+        "IGMP cannot encode {max_response:?} in tenths of a second"
+    );
+
     match group {
-        IpAddr::V4(group) => {
-            let to = if group.is_unspecified() {
-                ALL_SYSTEMS
-            } else {
-                group
-            };
-            let mut message = [
-                [0x11, (millis / 100) as u8, 0, 0],
-                group.octets(),
-                parameters,
-            ]
-            .concat();
-            let sum = checksum(&message);
-            message[2..4].copy_from_slice(&sum.to_be_bytes());
-            // A 24-byte header, network control precedence, total length, DF and a TTL of 1.
-            let mut header = vec![0x46, 0xc0, 0, 36, 0, 0, 0x40, 0, 1, IGMP, 0, 0];
-            // The addresses and the Router Alert option (RFC 2113).
-            header.extend([QUERIER_IPV4.octets(), to.octets(), [0x94, 4, 0, 0]].concat());
-            let sum = checksum(&header);
-            header[10..12].copy_from_slice(&sum.to_be_bytes());
-            let ethernet = ethernet(multicast_mac(to.into()), QUERIER_MAC, ETHERTYPE_IPV4);
-            [ethernet, header, message].concat()
-        }
-        IpAddr::V6(group) => {
-            let to = if group.is_unspecified() {
-                ALL_NODES
-            } else {
-                group
-            };
-            let [high, low] = millis.to_be_bytes();
-            let start = [130, 0, 0, 0, high, low, 0, 0];
-            let mut message = [&start[..], &group.octets(), &parameters].concat();
-            let sum = icmpv6_checksum(QUERIER_IPV6, to, &message);
-            message[2..4].copy_from_slice(&sum.to_be_bytes());
-            let mut frame = ethernet(multicast_mac(to.into()), QUERIER_MAC, ETHERTYPE_IPV6);
-            // Version 6, payload length, next header and a hop limit of 1.
-            frame.extend([0x60, 0, 0, 0, 0, 36, HOP_BY_HOP, 1]);
-            frame.extend([QUERIER_IPV6.octets(), to.octets()].concat());
-            // The Router Alert option (RFC 2711) and padding.
-            frame.extend([ICMPV6, 0, 5, 2, 0, 0, 1, 0]);
-            frame.extend(message);
-            frame
-        }
+        IpAddr::V4(group) => igmp_query(group, (millis / 100) as u8),
+        IpAddr::V6(group) => mld_query(group, millis),
     }
+}
+
+/// Builds an IGMPv3 query (RFC 3376, section 4.1).
+fn igmp_query(group: Ipv4Addr, max_response_tenths: u8) -> Vec<u8> {
+    let to = if group.is_unspecified() {
+        ALL_SYSTEMS
+    } else {
+        group
+    };
+
+    let mut message = vec![IGMP_QUERY, max_response_tenths, 0, 0];
+    message.extend(group.octets());
+    message.extend(QUERY_PARAMETERS);
+    let message_checksum = checksum(&message);
+    message[2..4].copy_from_slice(&message_checksum.to_be_bytes());
+
+    // A 24-byte header, network control precedence, total length, DF and a TTL of 1.
+    let mut header = vec![0x46, 0xc0, 0, 36, 0, 0, 0x40, 0, 1, IGMP, 0, 0];
+    header.extend(QUERIER_IPV4.octets());
+    header.extend(to.octets());
+    // The Router Alert option (RFC 2113).
+    header.extend([0x94, 4, 0, 0]);
+    let header_checksum = checksum(&header);
+    header[10..12].copy_from_slice(&header_checksum.to_be_bytes());
+
+    let ethernet = ethernet(multicast_mac(to.into()), QUERIER_MAC, ETHERTYPE_IPV4);
+    [ethernet, header, message].concat()
+}
+
+/// Builds an MLDv2 query (RFC 3810, section 5.1).
+fn mld_query(group: Ipv6Addr, max_response_millis: u16) -> Vec<u8> {
+    let to = if group.is_unspecified() {
+        ALL_NODES
+    } else {
+        group
+    };
+
+    // Type, code, checksum placeholder, maximum response delay and a reserved field.
+    let [high, low] = max_response_millis.to_be_bytes();
+    let mut message = vec![MLD_QUERY, 0, 0, 0, high, low, 0, 0];
+    message.extend(group.octets());
+    message.extend(QUERY_PARAMETERS);
+    let message_checksum = icmpv6_checksum(QUERIER_IPV6, to, &message);
+    message[2..4].copy_from_slice(&message_checksum.to_be_bytes());
+
+    // Version 6, payload length, next header and a hop limit of 1.
+    let mut header = vec![0x60, 0, 0, 0, 0, 36, HOP_BY_HOP, 1];
+    header.extend(QUERIER_IPV6.octets());
+    header.extend(to.octets());
+    // The Router Alert option (RFC 2711) and padding.
+    header.extend([ICMPV6, 0, 5, 2, 0, 0, 1, 0]);
+
+    let ethernet = ethernet(multicast_mac(to.into()), QUERIER_MAC, ETHERTYPE_IPV6);
+    [ethernet, header, message].concat()
 }
 
 #[cfg(test)]

@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
 
+use tracing::trace;
+
 use super::packet::{Change, IGMP_ROUTERS, QUERY_INTERVAL, ROBUSTNESS};
 use crate::common::forwarding::{Groups, MLD_ROUTERS};
 use crate::network::Listeners;
@@ -88,8 +90,13 @@ impl Querier {
     /// Returns the local listeners, or `None` if they are not fully known yet.
     pub(super) fn listeners(&self) -> Option<Listeners> {
         if self.startup.is_some() {
-            None
-        } else if ROUTER_GROUPS.iter().any(|g| self.groups.contains_key(g)) {
+            return None;
+        }
+
+        let has_router = ROUTER_GROUPS
+            .iter()
+            .any(|group| self.groups.contains_key(group));
+        if has_router {
             Some(Listeners::Router)
         } else if self.overflow.is_some() {
             Some(Listeners::TooMany)
@@ -100,27 +107,22 @@ impl Querier {
 
     /// Sets the bridge ports of the local containers.
     pub(super) fn set_ports(&mut self, ports: BTreeSet<String>, now: Instant) {
-        let added = ports.difference(&self.ports);
-        self.new_ports
-            .extend(added.map(|port| (port.clone(), now + NEW_PORT_DELAY)));
+        for port in ports.difference(&self.ports) {
+            self.new_ports.insert(port.clone(), now + NEW_PORT_DELAY);
+        }
         self.ports = ports;
     }
 
     /// Applies a change that a listener has reported.
     pub(super) fn handle_change(&mut self, change: Change, now: Instant) {
         match change {
-            Change::Join(group) if Groups::is_prunable(group) || ROUTER_GROUPS.contains(&group) => {
-                self.leaving.remove(&group);
-                if self.groups.len() < Listeners::MAX_GROUPS || self.groups.contains_key(&group) {
-                    self.groups.insert(group, 0);
-                } else {
-                    self.overflow = Some(0);
+            Change::Join(group) => self.handle_join(group),
+            // Other listeners may remain, so the group is only dropped if queries go unanswered.
+            Change::Leave(group) => {
+                if self.groups.contains_key(&group) {
+                    self.leaving.entry(group).or_insert(Countdown::new(now));
                 }
             }
-            Change::Leave(group) if self.groups.contains_key(&group) => {
-                self.leaving.entry(group).or_insert(Countdown::new(now));
-            }
-            Change::Join(_) | Change::Leave(_) => {}
         }
     }
 
@@ -136,34 +138,15 @@ impl Querier {
 
     /// Advances the timers. All reports received until `now` must have been handled.
     pub(super) fn handle_timeout(&mut self, now: Instant) {
-        if let Some(startup) = self.startup.take_if(|startup| startup.due <= now) {
-            self.startup = startup.next(now);
-            if self.startup.is_some() {
-                self.query_all(FAST_RESPONSE_TIME, self.ports.clone());
-            }
-        }
+        self.advance_startup(now);
         if self.next_general_query <= now {
-            self.next_general_query = now + QUERY_INTERVAL;
-            let survives = |unanswered: &mut u8| {
-                *unanswered += 1;
-                *unanswered <= ROBUSTNESS
-            };
-            self.groups.retain(|_, unanswered| survives(unanswered));
-            self.overflow.take_if(|unanswered| !survives(unanswered));
-            self.query_all(RESPONSE_TIME, self.ports.clone());
+            self.start_query_interval(now);
         }
-        let due = self.leaving.extract_if(.., |_, check| check.due <= now);
-        for (group, check) in due.collect::<Vec<_>>() {
-            if let Some(check) = check.next(now) {
-                self.leaving.insert(group, check);
-                self.query(group, FAST_RESPONSE_TIME, self.ports.clone());
-            } else {
-                self.groups.remove(&group);
-            }
-        }
+        self.advance_leaves(now);
+
         let due = self.new_ports.extract_if(.., |_, due| *due <= now);
-        let ports = due.map(|(port, _)| port).collect();
-        self.query_all(FAST_RESPONSE_TIME, ports);
+        let new_ports = due.map(|(port, _)| port).collect();
+        self.query_all(FAST_RESPONSE_TIME, new_ports);
     }
 
     /// Returns the time at which to call [`handle_timeout`](Self::handle_timeout).
@@ -180,6 +163,68 @@ impl Querier {
         self.queries.pop_front()
     }
 
+    fn handle_join(&mut self, group: IpAddr) {
+        // Other groups are always flooded, so their listeners do not matter.
+        if !Groups::is_prunable(group) && !ROUTER_GROUPS.contains(&group) {
+            return;
+        }
+        self.leaving.remove(&group);
+
+        if self.groups.len() < Listeners::MAX_GROUPS || self.groups.contains_key(&group) {
+            self.groups.insert(group, 0);
+        } else {
+            self.overflow = Some(0);
+        }
+    }
+
+    fn advance_startup(&mut self, now: Instant) {
+        let Some(countdown) = self.startup.take_if(|countdown| countdown.due <= now) else {
+            return;
+        };
+
+        self.startup = countdown.next(now);
+        if self.startup.is_some() {
+            self.query_all(FAST_RESPONSE_TIME, self.ports.clone());
+        }
+    }
+
+    /// Expires the groups that have missed too many general queries, and sends the next one.
+    fn start_query_interval(&mut self, now: Instant) {
+        self.next_general_query = now + QUERY_INTERVAL;
+
+        self.groups.retain(|_, unanswered| {
+            *unanswered += 1;
+            *unanswered <= ROBUSTNESS
+        });
+
+        // The groups that did not fit expire together, in the same way.
+        self.overflow = match self.overflow {
+            Some(unanswered) if unanswered < ROBUSTNESS => Some(unanswered + 1),
+            _ => None,
+        };
+
+        self.query_all(RESPONSE_TIME, self.ports.clone());
+    }
+
+    /// Asks for the remaining listeners of groups that were left, and drops those that have none.
+    fn advance_leaves(&mut self, now: Instant) {
+        let due: Vec<_> = self
+            .leaving
+            .extract_if(.., |_, countdown| countdown.due <= now)
+            .collect();
+
+        for (group, countdown) in due {
+            if let Some(next) = countdown.next(now) {
+                self.leaving.insert(group, next);
+                self.query(group, FAST_RESPONSE_TIME, self.ports.clone());
+            } else {
+                trace!(%group, "the last listener has left");
+                self.groups.remove(&group);
+            }
+        }
+    }
+
+    /// Queues a general query for both IPv4 and IPv6.
     fn query_all(&mut self, max_response: Duration, ports: BTreeSet<String>) {
         self.query(Ipv4Addr::UNSPECIFIED.into(), max_response, ports.clone());
         self.query(Ipv6Addr::UNSPECIFIED.into(), max_response, ports);
@@ -198,8 +243,10 @@ impl Querier {
 
 impl Countdown {
     fn new(due: Instant) -> Self {
-        let left = ROBUSTNESS;
-        Self { left, due }
+        Self {
+            left: ROBUSTNESS,
+            due,
+        }
     }
 
     /// Accounts for a query sent at `now`, or returns `None` if the series is over.

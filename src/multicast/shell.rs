@@ -18,7 +18,7 @@ use crate::common::types::SegmentId;
 use crate::datapath::{HostDatapath, bridge_name};
 use crate::linux::membership::MembershipSocket;
 use crate::linux::netns::NetNs;
-use crate::network::{Networks, PrunedPorts};
+use crate::network::{ListenersUnknown, Networks, PrunedPorts};
 
 /// Delay before reopening the socket, usually because the bridge is still being created.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -30,21 +30,20 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(50);
 /// Maximum number of frames per batch, which bounds the CPU time that a container can cause.
 const MAX_BATCH: usize = 1024;
 
-/// The status of a segment while its querier starts.
-const LEARNING: &str = "its listeners are not known yet";
-
 /// Tracks the local listeners on each segment that uses pruning, and reports them to `networks`.
-pub async fn run(datapath: Arc<HostDatapath>, networks: Networks) {
+pub(crate) async fn run(datapath: Arc<HostDatapath>, networks: Networks) {
     // Without a datapath there are no containers.
     let Ok(namespace) = datapath.namespace() else {
         return;
     };
+
     let mut ports = networks.pruned_ports();
     let mut started = BTreeSet::new();
     let mut running = FuturesUnordered::new();
     loop {
         for id in ports.borrow_and_update().keys() {
             if started.insert(id.clone()) {
+                debug!(segment = %id, "tracking multicast listeners");
                 let segment = Segment {
                     id: id.clone(),
                     networks: networks.clone(),
@@ -53,8 +52,12 @@ pub async fn run(datapath: Arc<HostDatapath>, networks: Networks) {
                 running.push(segment.run(namespace));
             }
         }
+
+        // A querier ends by itself. If its segment is back by then, the next pass restarts it.
         tokio::select! {
-            Some(id) = running.next() => drop(started.remove(&id)),
+            Some(id) = running.next() => {
+                started.remove(&id);
+            }
             changed = ports.changed() => if changed.is_err() {
                 return;
             },
@@ -62,6 +65,7 @@ pub async fn run(datapath: Arc<HostDatapath>, networks: Networks) {
     }
 }
 
+/// The I/O for the querier of one segment.
 struct Segment {
     id: SegmentId,
     networks: Networks,
@@ -73,24 +77,30 @@ impl Segment {
     async fn run(mut self, namespace: &NetNs) -> SegmentId {
         while self.ports.borrow().contains_key(&self.id) {
             let reason = match self.open_and_serve(namespace).await {
-                Ok(()) => LEARNING.to_owned(),
-                Err(error) => format!("cannot read membership reports from its bridge: {error}"),
+                Ok(()) => ListenersUnknown::Learning,
+                Err(error) => ListenersUnknown::Socket(error),
             };
-            self.networks.listeners(&self.id, Err(reason));
+
+            // Joins go unnoticed until there is a new querier, so ask for all groups until then.
+            self.networks.set_listeners(&self.id, Err(reason));
             sleep(RETRY_DELAY).await;
         }
         self.id
     }
 
     async fn open_and_serve(&mut self, namespace: &NetNs) -> io::Result<()> {
-        let (namespace, bridge) = (namespace.clone(), bridge_name(self.id.tag()));
+        let namespace = namespace.clone();
+        let bridge = bridge_name(self.id.tag());
         let socket = spawn_blocking(move || MembershipSocket::open(&namespace, &bridge)).await??;
+
         let result = self.serve(&socket).await;
+
         // Closing a packet socket waits for an RCU grace period.
         spawn_blocking(move || drop(socket));
         result
     }
 
+    /// Runs a querier until the socket fails or the segment no longer uses pruning.
     async fn serve(&mut self, socket: &MembershipSocket) -> io::Result<()> {
         let mut querier = Querier::new(Instant::now());
         loop {
@@ -99,16 +109,21 @@ impl Segment {
             };
             let now = Instant::now();
             querier.set_ports(ports, now);
-            if self.receive(socket, &mut querier, now)? {
+
+            // A group must not expire while the report that would keep it is still in the socket.
+            let is_drained = self.receive(socket, &mut querier, now)?;
+            if is_drained {
                 querier.handle_timeout(now);
             }
             if socket.take_loss()? {
                 debug!(segment = %self.id, "membership reports were lost; querying again");
                 querier.handle_loss(now);
             }
-            let listeners = querier.listeners().ok_or_else(|| LEARNING.to_owned());
-            self.networks.listeners(&self.id, listeners);
+
+            let listeners = querier.listeners().ok_or(ListenersUnknown::Learning);
+            self.networks.set_listeners(&self.id, listeners);
             send_queries(socket, &mut querier).await;
+
             sleep(BATCH_INTERVAL).await;
             tokio::select! {
                 ready = socket.readable() => ready?,
@@ -131,14 +146,18 @@ impl Segment {
             let Some(frame) = socket.try_receive(&mut buffer)? else {
                 return Ok(true);
             };
+            let Some(report) = packet::parse(frame) else {
+                continue;
+            };
+
             // The bridge also delivers the reports of remote containers. One that suppresses other
             // reports may be standing in for a local listener.
-            if let Some(report) = packet::parse(frame)
-                && (report.suppresses || !self.networks.is_remote(&self.id, report.sender))
-            {
-                for change in report.changes {
-                    querier.handle_change(change, now);
-                }
+            if !report.suppresses && self.networks.is_remote(&self.id, report.sender) {
+                continue;
+            }
+
+            for change in report.changes {
+                querier.handle_change(change, now);
             }
         }
         Ok(false)

@@ -46,36 +46,50 @@ impl FromStr for AddressSpec {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        if text == "net:default" {
-            return Ok(Self::Default);
+        match text.strip_prefix("net:") {
+            Some("default") => Ok(Self::Default),
+            Some(subnet) => parse_subnet(subnet, text).map(Self::Subnet),
+            None => parse_address(text).map(Self::Exact),
         }
-        if let Some(subnet) = text.strip_prefix("net:") {
-            let expected = "a subnet like net:10.2.1.0/24, or net:default";
-            let subnet = parse(subnet, expected, text)?;
-            if subnet.addr() != subnet.network() {
-                let expected = "the subnet's own address after net:, with no host bits set";
-                return Err(ParseError::new(expected, text));
-            }
-            if subnet.max_prefix_len() - subnet.prefix_len() < 2 {
-                let expected = "a subnet with room for hosts: /30 or larger";
-                return Err(ParseError::new(expected, text));
-            }
-            return Ok(Self::Subnet(subnet));
-        }
-        let expected = "an address with prefix length like 10.2.1.5/24, net:SUBNET or net:default";
-        let address = parse(text.strip_prefix("ip:").unwrap_or(text), expected, text)?;
-        let has_hosts = address.max_prefix_len() - address.prefix_len() >= 2;
-        let is_host = address.addr() != address.network() && address.addr() != address.broadcast();
-        if has_hosts && !is_host {
-            let expected = "the address of a host, not a network or broadcast address";
-            return Err(ParseError::new(expected, text));
-        }
-        Ok(Self::Exact(address))
     }
 }
 
-fn parse(part: &str, expected: &'static str, whole: &str) -> Result<IpNet, ParseError> {
-    part.parse().map_err(|_| ParseError::new(expected, whole))
+/// Parses the part of `text` that follows `net:`.
+fn parse_subnet(part: &str, text: &str) -> Result<IpNet, ParseError> {
+    let Ok(subnet) = part.parse::<IpNet>() else {
+        let expected = "a subnet like net:10.2.1.0/24, or net:default";
+        return Err(ParseError::new(expected, text));
+    };
+
+    if subnet.addr() != subnet.network() {
+        let expected = "the subnet's own address after net:, with no host bits set";
+        return Err(ParseError::new(expected, text));
+    }
+    if !has_room_for_hosts(subnet) {
+        let expected = "a subnet with room for hosts: /30 or larger";
+        return Err(ParseError::new(expected, text));
+    }
+    Ok(subnet)
+}
+
+fn parse_address(text: &str) -> Result<IpNet, ParseError> {
+    let Ok(address) = text.strip_prefix("ip:").unwrap_or(text).parse::<IpNet>() else {
+        let expected = "an address with prefix length like 10.2.1.5/24, net:SUBNET or net:default";
+        return Err(ParseError::new(expected, text));
+    };
+
+    // A /31 or /32 has no network or broadcast address (RFC 3021).
+    let is_reserved = address.addr() == address.network() || address.addr() == address.broadcast();
+    if is_reserved && has_room_for_hosts(address) {
+        let expected = "the address of a host, not a network or broadcast address";
+        return Err(ParseError::new(expected, text));
+    }
+    Ok(address)
+}
+
+/// Returns whether a subnet has any addresses apart from its first and last.
+fn has_room_for_hosts(subnet: IpNet) -> bool {
+    subnet.max_prefix_len() - subnet.prefix_len() >= 2
 }
 
 impl From<AddressSpec> for String {

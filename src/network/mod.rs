@@ -13,11 +13,12 @@ pub mod fuzz;
 mod golden;
 mod networks;
 pub(crate) mod record;
-pub(crate) mod route;
 mod state;
 mod status;
+mod transport;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -30,12 +31,12 @@ pub use self::address_spec::AddressSpec;
 pub use self::directory::{NetworkDirectory, NetworkRecord};
 pub use self::networks::{Networks, Stores};
 pub use self::record::Listeners;
-pub use self::route::{Policy, Route, Transport};
-pub use self::state::CoreConfig as Config;
 pub use self::status::{
-    EndpointStatus, FloodedHost, GroupStatus, MulticastStatus, NetworkStatus, RouteStatus,
-    SegmentStatus,
+    EndpointStatus, FloodedHost, GroupStatus, MulticastStatus, NetworkStatus, SegmentStatus,
+    TransportStatus,
 };
+pub(crate) use self::transport::is_within;
+pub use self::transport::{EncryptionSettings, SelectedTransport, Transport};
 use crate::common::types::{EndpointId, Mac, NetworkId, ParseError, PeerId, SegmentId, Vni};
 
 /// The option that carries a network's VNI from the swarm manager to all nodes.
@@ -56,6 +57,21 @@ const EXPOSED: &str = "`weave expose`";
 pub const RELOAD_SWARM_ALLOCATOR: &str =
     "restart Docker on the swarm leader while the plugin is enabled on all managers";
 
+/// This peer's identity and network settings.
+#[derive(Debug, Clone)]
+pub struct Config {
+    /// This peer's ID.
+    pub id: PeerId,
+    /// This host's nickname.
+    pub nickname: String,
+    /// Where frames may be sent in plaintext.
+    pub encryption: EncryptionSettings,
+    /// Upper limit on the container MTU in bytes (`WEAVE_MTU`).
+    pub mtu: Option<u16>,
+    /// Default for networks without a multicast option (`WEAVE_MULTICAST`).
+    pub multicast: bool,
+}
+
 /// The definition of a Docker network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkSpec {
@@ -70,7 +86,7 @@ pub struct NetworkSpec {
 impl NetworkSpec {
     /// Returns the segment that the network belongs to.
     pub fn segment(&self) -> SegmentId {
-        if self.options.vni.is_some() {
+        if self.is_swarm() {
             return SegmentId::of_swarm_network(&self.id);
         }
         if let Some(name) = &self.options.segment {
@@ -83,8 +99,20 @@ impl NetworkSpec {
                 SegmentId::of_host_network(network)
             }
             Sharing::BySubnets if self.pools.is_empty() => SegmentId::of_name(self.id.as_str()),
-            Sharing::BySubnets => SegmentId::of_subnets(self.pools.iter().map(|pool| pool.subnet)),
+            Sharing::BySubnets => SegmentId::of_subnets(self.subnets()),
         }
+    }
+
+    fn is_swarm(&self) -> bool {
+        self.options.vni.is_some()
+    }
+
+    fn subnets(&self) -> impl Iterator<Item = IpNet> {
+        self.pools.iter().map(|pool| pool.subnet)
+    }
+
+    fn has_subnet(&self, subnet: IpNet) -> bool {
+        self.subnets().any(|own| own == subnet)
     }
 }
 
@@ -136,13 +164,10 @@ pub struct NetworkOptions {
     /// `--internal`: the network has no external connectivity.
     pub internal: bool,
     /// `encrypted`, as for Docker's overlay driver: frames only use the encrypted tunnel.
-    #[serde(default)]
     pub encrypted: bool,
     /// `com.docker.network.container_iface_prefix`: prefix of interface names in containers.
-    #[serde(default)]
     pub interface_prefix: Option<String>,
     /// Whether `weave attach` or `weave expose` defined the network, rather than Docker.
-    #[serde(default)]
     pub for_attachments: bool,
     /// `works.weave.prune=false`: multicast and ARP requests are sent to all hosts.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -177,8 +202,14 @@ pub struct EndpointSpec {
     /// The requested MAC address, if any.
     pub mac: Option<Mac>,
     /// Whether to route multicast through this endpoint. Overrides the network's option.
-    #[serde(default)]
     pub wants_multicast: Option<bool>,
+}
+
+impl EndpointSpec {
+    fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let with_prefix = self.ipv4.into_iter().chain(self.ipv6);
+        with_prefix.map(|net| net.addr())
+    }
 }
 
 /// What Docker needs to attach a container.
@@ -245,6 +276,17 @@ pub type EndpointsByNetwork = BTreeMap<NetworkId, BTreeSet<EndpointId>>;
 /// The peers that share a segment with this host, each with the size in bytes of the largest
 /// container packet that VXLAN has to carry to it.
 pub type SharedPeers = BTreeMap<PeerId, u16>;
+
+/// Why the multicast listeners among a segment's local containers are not known.
+#[derive(Debug, Error)]
+pub enum ListenersUnknown {
+    /// The containers have not had time to answer the initial queries.
+    #[error("its listeners are not known yet")]
+    Learning,
+    /// The socket on the segment's bridge could not be opened or read.
+    #[error("cannot read membership reports from its bridge: {0}")]
+    Socket(io::Error),
+}
 
 /// An error from a network or endpoint operation.
 #[derive(Debug, Error, Clone, PartialEq, Eq)]

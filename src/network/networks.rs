@@ -10,7 +10,7 @@ use std::future::poll_fn;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::task::Poll;
+use std::task::{Poll, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -20,21 +20,23 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
-use tracing::warn;
+use tracing::{debug, warn};
 
 use super::device_worker::DeviceWorker;
-use super::state::{
-    Action, Attachments, CoreConfig, Definitions, NetworkState, PATHS_DOCUMENT, SavedPaths,
-};
+use super::state::{Action, Attachments, Definitions, NetworkState, SavedPaths};
 use super::{
-    AccessOptions, Attachment, EndpointSpec, EndpointStatus, EndpointsByNetwork, JoinedEndpoints,
-    Listeners, MulticastStatus, NetworkDirectory, NetworkError, NetworkSpec, NetworkStatus, Ports,
-    PrunedPorts, Route, SharedPeers, Sharing,
+    AccessOptions, Attachment, Config, EndpointSpec, EndpointStatus, EndpointsByNetwork,
+    JoinedEndpoints, Listeners, ListenersUnknown, MulticastStatus, NetworkDirectory, NetworkError,
+    NetworkSpec, NetworkStatus, Ports, PrunedPorts, SelectedTransport, SharedPeers, Sharing,
 };
 use crate::common::store::{Store, StoreError};
+use crate::common::task::run_blocking;
 use crate::common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId};
 use crate::datapath::{Datapath, host_name};
 use crate::mesh::{Key, MeshEvents};
+
+/// Name of the stored [`SavedPaths`] document.
+const PATHS_DOCUMENT: &str = "ways";
 
 /// How long a new endpoint on a swarm network waits for another host to release its address.
 ///
@@ -110,7 +112,7 @@ pub struct Networks {
 }
 
 struct Inner {
-    state: Mutex<State>,
+    locked: Mutex<Locked>,
     devices: DeviceWorker,
     directory: NetworkDirectory,
     /// State that survives a reboot.
@@ -122,12 +124,14 @@ struct Inner {
     joined: watch::Sender<JoinedEndpoints>,
     ports: watch::Sender<Ports>,
     pruned_ports: watch::Sender<PrunedPorts>,
-    shared: watch::Sender<SharedPeers>,
+    shared_peers: watch::Sender<SharedPeers>,
     publish: Box<dyn Fn(Key, Option<Bytes>) + Send + Sync>,
 }
 
-struct State {
-    core: NetworkState,
+/// The state, and the events that are yet to be applied to it. They share a lock so that events are
+/// applied in order, whichever caller takes them.
+struct Locked {
+    state: NetworkState,
     mesh_events: MeshEvents,
 }
 
@@ -144,7 +148,7 @@ impl Networks {
     ///
     /// State that cannot be read or adopted is logged and skipped.
     pub async fn start<D: Datapath>(
-        config: CoreConfig,
+        config: Config,
         underlay_mtu: u16,
         datapath: Arc<D>,
         stores: Stores,
@@ -154,24 +158,27 @@ impl Networks {
         let definitions = Document::<Definitions>::load(&stores.durable, "networks");
         let attachments = Document::<Attachments>::load(&stores.runtime, "endpoints");
         let saved_paths = Document::<SavedPaths>::load(&stores.runtime, PATHS_DOCUMENT);
-        let mut core = NetworkState::new(
+        let mut state = NetworkState::new(
             config,
             underlay_mtu,
             definitions.written.lock().clone(),
             attachments.written.lock().clone(),
             saved_paths.written.lock().clone(),
         );
+
+        // The devices outlive the daemon, and containers may have come or gone in the meantime.
         match datapath.inventory().await {
-            Ok(inventory) => core.handle_inventory(&inventory),
+            Ok(inventory) => state.handle_inventory(&inventory),
             Err(error) => warn!(%error, "failed to list existing network devices"),
         }
-        core.handle_started();
+        state.handle_started();
+
         let inner = Inner {
-            joined: watch::Sender::new(core.joined()),
-            ports: watch::Sender::new(core.ports()),
-            pruned_ports: watch::Sender::new(core.pruned_ports()),
-            shared: watch::Sender::new(SharedPeers::new()),
-            state: Mutex::new(State { core, mesh_events }),
+            joined: watch::Sender::new(state.local().joined()),
+            ports: watch::Sender::new(state.local().ports()),
+            pruned_ports: watch::Sender::new(state.local().pruned_ports()),
+            shared_peers: watch::Sender::new(SharedPeers::new()),
+            locked: Mutex::new(Locked { state, mesh_events }),
             devices: DeviceWorker::start(Arc::clone(&datapath)),
             directory: NetworkDirectory::default(),
             definitions,
@@ -182,7 +189,9 @@ impl Networks {
         let networks = Self {
             inner: Arc::new(inner),
         };
-        networks.with_core(|_| ());
+
+        // Restoring the state has queued its devices and records.
+        networks.catch_up();
         tokio::spawn(networks.clone().watch_mesh());
         tokio::spawn(networks.clone().watch_learned(datapath));
         networks
@@ -197,9 +206,11 @@ impl Networks {
         id: NetworkId,
         options: BTreeMap<String, String>,
     ) -> Result<BTreeMap<String, String>, NetworkError> {
-        let chosen = self.with_core(|core| core.handle_allocate(&id, options))?;
+        let chosen = self.with_state(|state| state.handle_allocate(&id, options))?;
+
+        // A VNI that is not on disk could be allocated again after a restart.
         if let Err(error) = self.save_definitions().await {
-            self.with_core(|core| core.handle_free(&id));
+            self.with_state(|state| state.handle_free(&id));
             return Err(error);
         }
         Ok(chosen)
@@ -207,36 +218,38 @@ impl Networks {
 
     /// Releases the VNI of a deleted swarm network. Docker calls this on the swarm manager.
     pub async fn free(&self, id: NetworkId) {
-        self.with_core(|core| core.handle_free(&id));
+        self.with_state(|state| state.handle_free(&id));
         warn_unsaved(self.save_definitions().await);
     }
 
     /// Creates a network. Its devices are set up in the background.
     pub async fn create(&self, spec: NetworkSpec) -> Result<(), NetworkError> {
         let id = spec.id.clone();
-        let is_new = self.with_core(|core| core.handle_create_network(spec))?;
+        let is_new = self.with_state(|state| state.handle_create_network(spec))?;
+
+        // Docker treats the network as not created if the call fails, so roll it back.
         let saved = self.save_definitions().await;
         if saved.is_err() && is_new {
-            self.with_core(|core| core.handle_delete_network(&id));
+            self.with_state(|state| state.handle_delete_network(&id));
         }
         saved
     }
 
     /// Sets the sharing of a network that is still [`Sharing::Undecided`], and ignores any other.
     pub async fn decide(&self, id: &NetworkId, sharing: Sharing) -> Result<(), NetworkError> {
-        self.with_core(|core| core.handle_decided(id, sharing))?;
+        self.with_state(|state| state.handle_decided(id, sharing))?;
         self.save_definitions().await
     }
 
     /// Returns a network's definition, or `None` if the network is unknown.
     pub fn spec(&self, id: &NetworkId) -> Option<NetworkSpec> {
-        self.with_core(|core| core.spec(id).cloned())
+        self.with_state(|state| state.local().network(id).cloned())
     }
 
     /// Returns the segment that `weave attach` and `weave expose` join for `address`, which has
     /// the prefix length of its subnet.
     pub fn segment_for_attachments(&self, address: IpNet) -> SegmentId {
-        self.with_core(|core| core.segment_for_attachments(address.trunc()))
+        self.with_state(|state| state.local().segment_for_attachments(address.trunc()))
     }
 
     /// Returns the local-scope networks of other hosts.
@@ -251,25 +264,26 @@ impl Networks {
 
     /// Deletes a network. Does nothing if it is unknown.
     pub async fn delete(&self, id: NetworkId) {
-        self.with_core(|core| core.handle_delete_network(&id));
+        self.with_state(|state| state.handle_delete_network(&id));
         warn_unsaved(self.save_definitions().await);
         warn_unsaved(self.save_attachments().await);
     }
 
     /// Creates an endpoint, replacing a stale one with the same ID, and returns its MAC address.
     pub async fn create_endpoint(&self, spec: EndpointSpec) -> Result<Mac, NetworkError> {
-        let id = spec.endpoint.clone();
         let deadline = Instant::now() + ADDRESS_REUSE_TIMEOUT;
         let mac = loop {
-            match self.with_core(|core| core.handle_create_endpoint(spec.clone())) {
+            match self.with_state(|state| state.handle_create_endpoint(spec.clone())) {
                 Err(NetworkError::SwarmAddressInUse { .. }) if Instant::now() < deadline => {
+                    debug!(endpoint = %spec.endpoint, "waiting for a peer to release the address");
                     sleep(ADDRESS_REUSE_POLL_INTERVAL).await;
                 }
                 result => break result?,
             }
         };
+
         if let Err(error) = self.save_attachments().await {
-            self.with_core(|core| core.handle_delete_endpoint(&id));
+            self.with_state(|state| state.handle_delete_endpoint(&spec.endpoint));
             return Err(error);
         }
         Ok(mac)
@@ -295,36 +309,45 @@ impl Networks {
         endpoint: EndpointId,
         sandbox: Option<PathBuf>,
     ) -> Result<Attachment, NetworkError> {
-        let plug = self.with_core(|core| core.handle_join(&network, &endpoint, sandbox))?;
-        let plugged = self.inner.devices.plug(plug.port.clone()).await;
-        self.with_core(|core| core.handle_plugged(&endpoint, &plug.port.segment))?;
-        let saved = match plugged {
+        let info = self.with_state(|state| state.handle_join(&network, &endpoint, sandbox))?;
+
+        // Even a failed attempt may have changed devices, so the state must always hear of it.
+        let created = self.inner.devices.create_port(info.port.clone()).await;
+        self.with_state(|state| state.finish_join(&endpoint, &info.port.segment))?;
+
+        let result = match created {
             Ok(()) => self.save_attachments().await,
             Err(error) => Err(NetworkError::Datapath(error.to_string())),
         };
-        if saved.is_err() {
-            self.with_core(|core| core.handle_leave(&endpoint));
+        if let Err(error) = result {
+            debug!(%endpoint, %error, "rolling back a join");
+            self.with_state(|state| state.handle_leave(&endpoint));
+            return Err(error);
         }
-        saved?;
-        self.with_core(|core| core.announce(&endpoint));
+
+        self.with_state(|state| state.announce(&endpoint));
         tokio::spawn(self.clone().repeat_announcement(endpoint.clone()));
+
         Ok(Attachment {
             interface: host_name(&endpoint),
-            connected_routes: plug.connected_routes,
-            prefix: plug.prefix,
+            connected_routes: info.connected_routes,
+            prefix: info.prefix,
         })
     }
 
     /// Repeats the announcement of a new endpoint, so that neighbours replace the MAC address they
     /// have cached for the previous holder of its IP address.
     async fn repeat_announcement(self, endpoint: EndpointId) {
-        let mut generation = 0;
+        let mut last_generation = 0;
         for (repeat, delay) in ANNOUNCE_DELAYS.into_iter().enumerate() {
             sleep(delay).await;
-            self.with_core(|core| {
-                let previous = std::mem::replace(&mut generation, core.path_generation());
-                if repeat < UNCONDITIONAL_ANNOUNCEMENTS || previous != generation {
-                    core.announce(&endpoint);
+
+            self.with_state(|state| {
+                let have_paths_changed = state.path_generation() != last_generation;
+                last_generation = state.path_generation();
+
+                if repeat < UNCONDITIONAL_ANNOUNCEMENTS || have_paths_changed {
+                    state.announce(&endpoint);
                 }
             });
         }
@@ -332,58 +355,58 @@ impl Networks {
 
     /// Removes the port of an endpoint that the container no longer uses.
     pub async fn leave(&self, endpoint: EndpointId) {
-        self.with_core(|core| core.handle_leave(&endpoint));
+        self.with_state(|state| state.handle_leave(&endpoint));
         warn_unsaved(self.save_attachments().await);
     }
 
     /// Deletes an endpoint. Does nothing if it is unknown.
     pub async fn delete_endpoint(&self, endpoint: EndpointId) {
-        self.with_core(|core| core.handle_delete_endpoint(&endpoint));
+        self.with_state(|state| state.handle_delete_endpoint(&endpoint));
         warn_unsaved(self.save_attachments().await);
     }
 
     /// Returns the details of an endpoint, or an empty map if it is unknown.
     pub fn describe(&self, endpoint: &EndpointId) -> BTreeMap<String, String> {
-        self.with_core(|core| core.describe(endpoint))
+        self.with_state(|state| state.local().describe(endpoint))
     }
 
     /// Returns this host's networks with their endpoints.
     pub fn endpoints_by_network(&self) -> EndpointsByNetwork {
-        self.with_core(|core| core.endpoints_by_network())
+        self.with_state(|state| state.local().endpoints_by_network())
     }
 
     /// Returns whether a container on any host uses `address` on a segment that a new local
     /// container with that address would join. The prefix length must be that of the subnet.
     pub fn is_used(&self, address: IpNet) -> bool {
-        self.with_core(|core| core.is_used(address))
+        self.with_state(|state| state.is_used(address))
     }
 
     /// Records the container name of each endpoint, for status output and error messages.
-    pub async fn containers(&self, containers: BTreeMap<EndpointId, String>) {
-        self.with_core(|core| core.handle_containers(&containers));
+    pub async fn set_container_names(&self, names: BTreeMap<EndpointId, String>) {
+        self.with_state(|state| state.handle_containers(&names));
         warn_unsaved(self.save_attachments().await);
     }
 
     /// Removes endpoints that Docker no longer has.
     pub async fn remove_stale_endpoints(&self, endpoints: BTreeSet<EndpointId>) {
-        self.with_core(|core| core.handle_stale_endpoints(&endpoints));
+        self.with_state(|state| state.handle_stale_endpoints(&endpoints));
         warn_unsaved(self.save_definitions().await);
         warn_unsaved(self.save_attachments().await);
     }
 
     /// Sets the underlay MTU in bytes.
-    pub fn underlay_mtu(&self, mtu: u16) {
-        self.with_core(|core| core.handle_underlay_mtu(mtu));
+    pub fn set_underlay_mtu(&self, mtu: u16) {
+        self.with_state(|state| state.handle_underlay_mtu(mtu));
     }
 
-    /// Sets the route to a peer.
-    pub fn route(&self, peer: PeerId, route: Route) {
-        self.with_core(|core| core.handle_route(peer, route));
+    /// Sets the transport that probing has selected for a peer.
+    pub fn set_transport(&self, peer: PeerId, selected: SelectedTransport) {
+        self.with_state(|state| state.handle_transport(peer, selected));
     }
 
     /// Subscribes to the set of peers that share a segment with this host.
     pub fn shared(&self) -> watch::Receiver<SharedPeers> {
-        self.inner.shared.subscribe()
+        self.inner.shared_peers.subscribe()
     }
 
     /// Subscribes to the local endpoints that are joined to a container.
@@ -400,7 +423,7 @@ impl Networks {
     /// Returns a network's segment and its options for network policy, or `None` if the network is
     /// unknown.
     pub fn access(&self, network: &NetworkId) -> Option<(SegmentId, AccessOptions)> {
-        self.with_core(|core| core.access(network))
+        self.with_state(|state| state.local().access(network))
     }
 
     /// Subscribes to the segments whose multicast listeners must be tracked.
@@ -410,23 +433,27 @@ impl Networks {
 
     /// Advertises the listeners among a segment's local containers. If they are not known, pass
     /// the reason for status output; other hosts then send this host all groups.
-    pub fn listeners(&self, segment: &SegmentId, listeners: Result<Listeners, String>) {
-        self.with_core(|core| core.handle_listeners(segment, listeners));
+    pub fn set_listeners(
+        &self,
+        segment: &SegmentId,
+        listeners: Result<Listeners, ListenersUnknown>,
+    ) {
+        self.with_state(|state| state.handle_listeners(segment, listeners));
     }
 
     /// Returns whether `mac` belongs to an endpoint on another host, and to none on this one.
     pub fn is_remote(&self, segment: &SegmentId, mac: Mac) -> bool {
-        self.with_core(|core| core.is_remote(segment, mac))
+        self.with_state(|state| state.is_remote(segment, mac))
     }
 
     /// Returns the multicast groups and listeners of each segment.
     pub fn multicast_status(&self) -> Vec<MulticastStatus> {
-        self.with_core(|core| core.multicast_status())
+        self.with_state(|state| state.view().multicast_status())
     }
 
-    /// Returns the status of segments, endpoints and routes to peers.
+    /// Returns the status of segments, endpoints and transports to peers.
     pub fn status(&self) -> NetworkStatus {
-        let mut status = self.with_core(|core| core.status());
+        let mut status = self.with_state(|state| state.view().status());
         status.warnings.extend(self.inner.devices.problems());
         status
     }
@@ -439,45 +466,56 @@ impl Networks {
         let mut all = Vec::new();
         let mut next = Some(PeerId::from_bytes([0; 16]));
         while let Some(from) = next {
-            let (part, more) = self.with_core(|core| core.remote_endpoints(from));
-            all.extend(part);
-            next = more;
+            let (batch, rest) = self.with_state(|state| state.view().remote_endpoints(from));
+            all.extend(batch);
+            next = rest;
         }
         all
     }
 
     /// Processes mesh events until the mesh shuts down.
     async fn watch_mesh(self) {
-        loop {
-            let received = poll_fn(|context| {
-                let mut state = self.state();
-                let event = std::task::ready!(state.mesh_events.poll_recv(context));
-                Poll::Ready(event.map(|event| state.core.handle_mesh_event(event)))
-            });
-            if received.await.is_none() {
-                return;
-            }
-            self.with_core(|_| ());
-            if !self.state().mesh_events.is_empty() {
+        while self.apply_next_mesh_event().await {
+            self.catch_up();
+
+            let has_backlog = !self.lock().mesh_events.is_empty();
+            if has_backlog {
                 sleep(MESH_BATCH_DELAY).await;
             }
         }
+    }
+
+    /// Waits for a mesh event and applies it. Returns `false` once the mesh has shut down.
+    async fn apply_next_mesh_event(&self) -> bool {
+        // The receiver is behind the lock, which must not be held while waiting.
+        poll_fn(|context| {
+            let mut locked = self.lock();
+            let Some(event) = ready!(locked.mesh_events.poll_recv(context)) else {
+                return Poll::Ready(false);
+            };
+
+            locked.state.handle_mesh_event(event);
+            Poll::Ready(true)
+        })
+        .await
     }
 
     /// Tracks the MAC addresses that the bridges learn from local containers. Never returns.
     async fn watch_learned<D: Datapath>(self, datapath: Arc<D>) {
         // The datapath only reports on segments that it has set up.
         self.inner.devices.wait_for_initial_setup().await;
+
         loop {
             let pause = match datapath.learned().await {
                 Ok(learned) => {
-                    self.with_core(|core| core.handle_learned(&learned));
+                    self.with_state(|state| state.handle_learned(&learned));
                     LEARN_INTERVAL
                 }
                 Err(error) => {
                     warn!(
                         %error,
-                        "failed to read learned MAC addresses; their frames are flooded to all hosts"
+                        "failed to read learned MAC addresses; their frames are flooded to all \
+                         hosts"
                     );
                     LEARN_RETRY_DELAY
                 }
@@ -490,28 +528,39 @@ impl Networks {
     ///
     /// Pending mesh events are applied first, because another host may just have released the
     /// address that `call` needs.
-    fn with_core<T>(&self, call: impl FnOnce(&mut NetworkState) -> T) -> T {
-        let mut state = self.state();
-        state.apply_mesh_events();
-        let result = call(&mut state.core);
-        self.run_actions(state);
+    fn with_state<T>(&self, call: impl FnOnce(&mut NetworkState) -> T) -> T {
+        let mut locked = self.lock();
+        locked.apply_mesh_events();
+
+        let result = call(&mut locked.state);
+
+        // Keep the lock, so that the actions of concurrent callers are not reordered.
+        while let Some(action) = locked.state.poll_action() {
+            self.perform(action);
+        }
         result
     }
 
-    /// Locks the state. If the lock is contended, waits without blocking other tasks.
-    fn state(&self) -> MutexGuard<'_, State> {
-        let free = self.inner.state.try_lock();
-        free.unwrap_or_else(|| crate::common::task::run_blocking(|| self.inner.state.lock()))
+    /// Applies a batch of pending mesh events and performs all pending actions.
+    fn catch_up(&self) {
+        self.with_state(|_| ());
     }
 
-    fn run_actions(&self, mut state: MutexGuard<'_, State>) {
-        let inner = &self.inner;
-        while let Some(action) = state.core.poll_action() {
-            match action {
-                Action::Publish(key, value) => (inner.publish)(key, value),
-                Action::Devices(desired) => inner.devices.add(desired),
-                Action::Share(peers) => send_if_changed(&inner.shared, peers),
-                Action::SavePaths => drop(tokio::spawn(self.clone().save_paths())),
+    /// Locks the state. If the lock is contended, waits without blocking other tasks.
+    fn lock(&self) -> MutexGuard<'_, Locked> {
+        match self.inner.locked.try_lock() {
+            Some(guard) => guard,
+            None => run_blocking(|| self.inner.locked.lock()),
+        }
+    }
+
+    fn perform(&self, action: Action) {
+        match action {
+            Action::Publish(key, value) => (self.inner.publish)(key, value),
+            Action::Devices(desired) => self.inner.devices.add(desired),
+            Action::Share(peers) => send_if_changed(&self.inner.shared_peers, peers),
+            Action::SavePaths => {
+                tokio::spawn(self.clone().save_paths());
             }
         }
     }
@@ -519,30 +568,38 @@ impl Networks {
     /// Persists the peer paths after the debounce delay.
     async fn save_paths(self) {
         sleep(PATH_SAVE_DEBOUNCE).await;
+
         let saved = self
             .save(|inner| &inner.saved_paths, NetworkState::take_paths)
             .await;
         if let Err(error) = saved {
-            warn!(%error, "failed to persist peer transports; a restart will have to probe them again");
+            warn!(
+                %error,
+                "failed to persist peer transports; a restart will have to probe them again"
+            );
         }
     }
 
+    /// Notifies the subscribers that depend on the networks, and persists the networks.
     async fn save_definitions(&self) -> Result<(), NetworkError> {
-        self.with_core(|core| {
-            send_if_changed(&self.inner.ports, core.ports());
-            send_if_changed(&self.inner.pruned_ports, core.pruned_ports());
+        self.with_state(|state| {
+            send_if_changed(&self.inner.ports, state.local().ports());
+            send_if_changed(&self.inner.pruned_ports, state.local().pruned_ports());
         });
-        self.save(|inner| &inner.definitions, |core| core.definitions())
+
+        self.save(|inner| &inner.definitions, |state| state.definitions())
             .await
     }
 
+    /// Notifies the subscribers that depend on the endpoints, and persists the endpoints.
     async fn save_attachments(&self) -> Result<(), NetworkError> {
-        self.with_core(|core| {
-            send_if_changed(&self.inner.joined, core.joined());
-            send_if_changed(&self.inner.ports, core.ports());
-            send_if_changed(&self.inner.pruned_ports, core.pruned_ports());
+        self.with_state(|state| {
+            send_if_changed(&self.inner.joined, state.local().joined());
+            send_if_changed(&self.inner.ports, state.local().ports());
+            send_if_changed(&self.inner.pruned_ports, state.local().pruned_ports());
         });
-        self.save(|inner| &inner.attachments, |core| core.attachments())
+
+        self.save(|inner| &inner.attachments, |state| state.attachments())
             .await
     }
 
@@ -550,16 +607,19 @@ impl Networks {
     async fn save<T: Serialize + PartialEq + 'static>(
         &self,
         document: fn(&Inner) -> &Document<T>,
-        now: fn(&mut NetworkState) -> T,
+        snapshot: fn(&mut NetworkState) -> T,
     ) -> Result<(), NetworkError> {
         let inner = Arc::clone(&self.inner);
-        let saved = tokio::task::spawn_blocking(move || {
-            document(&inner).write(|| now(&mut inner.state.lock().core))
+        let write = tokio::task::spawn_blocking(move || {
+            // The state is only locked for the snapshot, not while waiting for the disk.
+            document(&inner).write(|| snapshot(&mut inner.locked.lock().state))
         });
-        saved
-            .await
-            .map_err(|error| NetworkError::Store(error.to_string()))?
-            .map_err(|error| NetworkError::Store(error.to_string()))
+
+        match write.await {
+            Ok(Ok(())) => Ok(()),
+            Ok(Err(error)) => Err(NetworkError::Store(error.to_string())),
+            Err(cancelled) => Err(NetworkError::Store(cancelled.to_string())),
+        }
     }
 }
 
@@ -569,7 +629,7 @@ impl fmt::Debug for Inner {
     }
 }
 
-impl State {
+impl Locked {
     /// Applies a batch of pending mesh events, so that forwarding is recomputed once for all of
     /// them.
     fn apply_mesh_events(&mut self) {
@@ -577,7 +637,7 @@ impl State {
             let Ok(event) = self.mesh_events.try_recv() else {
                 break;
             };
-            self.core.handle_mesh_event(event);
+            self.state.handle_mesh_event(event);
         }
     }
 }
@@ -597,22 +657,24 @@ impl<T: Serialize + DeserializeOwned + Default + PartialEq> Document<T> {
 }
 
 impl<T: Serialize + PartialEq> Document<T> {
-    fn write(&self, now: impl FnOnce() -> T) -> Result<(), StoreError> {
+    /// Writes the value that `snapshot` returns once earlier writes have finished, if it is new.
+    fn write(&self, snapshot: impl FnOnce() -> T) -> Result<(), StoreError> {
         let mut written = self.written.lock();
-        let now = now();
-        if *written != now {
-            self.store.save(self.name, &now)?;
-            *written = now;
+        let value = snapshot();
+
+        if *written != value {
+            self.store.save(self.name, &value)?;
+            *written = value;
         }
         Ok(())
     }
 }
 
 /// Updates a watch channel, notifying receivers only if the value changed.
-fn send_if_changed<T: PartialEq>(watchers: &watch::Sender<T>, now: T) {
+fn send_if_changed<T: PartialEq>(watchers: &watch::Sender<T>, value: T) {
     watchers.send_if_modified(|current| {
-        let is_new = *current != now;
-        *current = now;
+        let is_new = *current != value;
+        *current = value;
         is_new
     });
 }
@@ -620,7 +682,10 @@ fn send_if_changed<T: PartialEq>(watchers: &watch::Sender<T>, now: T) {
 /// Logs a failed write. The next successful write will include the change.
 fn warn_unsaved(saved: Result<(), NetworkError>) {
     if let Err(error) = saved {
-        warn!(%error, "failed to persist a change; removed networks or endpoints may reappear after a restart");
+        warn!(
+            %error,
+            "failed to persist a change; removed networks or endpoints may reappear after a restart"
+        );
     }
 }
 
@@ -635,7 +700,7 @@ mod tests {
     use crate::datapath::Arrival;
     use crate::datapath::tests::MemoryDatapath;
     use crate::mesh::{Kind, MeshEvent};
-    use crate::network::Policy;
+    use crate::network::EncryptionSettings;
 
     impl Networks {
         /// Creates an instance backed by an in-memory datapath.
@@ -663,12 +728,12 @@ mod tests {
                 .replace('.', "x")
                 .parse()
                 .unwrap();
-            self.with_core(|core| {
-                core.handle_mesh_event(MeshEvent::Reachable {
+            self.with_state(|state| {
+                state.handle_mesh_event(MeshEvent::Reachable {
                     peer,
                     address: None,
                 });
-                core.handle_mesh_event(MeshEvent::Record {
+                state.handle_mesh_event(MeshEvent::Record {
                     owner: peer,
                     key: EndpointRecord::key(&id),
                     value: Some(record.encode()),
@@ -682,10 +747,10 @@ mod tests {
         datapath: Arc<MemoryDatapath>,
         publish: impl Fn(Key, Option<Bytes>) + Send + Sync + 'static,
     ) -> Networks {
-        let config = CoreConfig {
+        let config = Config {
             id: PeerId::from_bytes([1; 16]),
             nickname: "host1".to_owned(),
-            policy: Policy {
+            encryption: EncryptionSettings {
                 encrypt: false,
                 trusted: Vec::new(),
             },
@@ -703,7 +768,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn an_attachment_plugs_a_port_and_its_end_removes_it() {
+    async fn an_attachment_creates_a_port_and_its_end_removes_it() {
         let host = Host::new();
         let networks = host.start();
         networks.create(network("n1")).await.unwrap();
@@ -744,7 +809,7 @@ mod tests {
             container: Some("db".to_owned()),
             claim: 1,
         };
-        let gossip = |event| networks.with_core(|core| core.handle_mesh_event(event));
+        let gossip = |event| networks.with_state(|state| state.handle_mesh_event(event));
         let record = |value| MeshEvent::Record {
             owner: peer,
             key: EndpointRecord::key(&"e9".parse().unwrap()),

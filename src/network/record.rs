@@ -32,7 +32,7 @@ impl<T: Serialize + DeserializeOwned> Record for T {}
 
 /// Advertises that a peer has a network on a segment. Keyed by segment ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct SegmentRecord {
+pub(super) struct SegmentRecord {
     /// The peer's underlay MTU in bytes.
     pub underlay_mtu: u16,
     /// The smallest MTU among the peer's containers on the segment, in bytes.
@@ -48,7 +48,7 @@ pub(crate) struct SegmentRecord {
 /// Each address has a claim number, which is higher than any other claim to it that the peer knew
 /// of when it learned the address.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct LearnedRecord {
+pub(super) struct LearnedRecord {
     /// The learned addresses, at most [`MAX_ADDRESSES`](Self::MAX_ADDRESSES).
     pub addresses: BTreeMap<Mac, u64>,
 }
@@ -68,14 +68,10 @@ pub enum Listeners {
 
 /// Advertises one of a peer's endpoints. Keyed by the short endpoint ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct EndpointRecord {
-    /// The segment of the endpoint.
+pub(super) struct EndpointRecord {
     pub segment: SegmentId,
-    /// The endpoint's MAC address.
     pub mac: Mac,
-    /// The endpoint's IPv4 address.
     pub ipv4: Option<Ipv4Addr>,
-    /// The endpoint's IPv6 address.
     pub ipv6: Option<Ipv6Addr>,
     /// The container's name, once Docker has reported it.
     pub container: Option<String>,
@@ -85,8 +81,7 @@ pub(crate) struct EndpointRecord {
 }
 
 impl SegmentRecord {
-    /// Returns the record key for a segment.
-    pub(crate) fn key(segment: &SegmentId) -> Key {
+    pub(super) fn key(segment: &SegmentId) -> Key {
         Key::new(Kind::SEGMENT, segment.as_str().to_owned())
     }
 }
@@ -94,10 +89,9 @@ impl SegmentRecord {
 impl LearnedRecord {
     /// Maximum number of addresses advertised or accepted per peer and segment. A container can
     /// generate any number of them; frames for the excess are flooded.
-    pub(crate) const MAX_ADDRESSES: usize = 1024;
+    pub(super) const MAX_ADDRESSES: usize = 1024;
 
-    /// Returns the record key for a segment.
-    pub(crate) fn key(segment: &SegmentId) -> Key {
+    pub(super) fn key(segment: &SegmentId) -> Key {
         Key::new(Kind::LEARNED, segment.as_str().to_owned())
     }
 }
@@ -106,8 +100,7 @@ impl Listeners {
     /// Maximum number of groups per peer and segment. The record then has up to 17 KiB.
     pub const MAX_GROUPS: usize = 1024;
 
-    /// Returns the record key for a segment.
-    pub(crate) fn key(segment: &SegmentId) -> Key {
+    pub(super) fn key(segment: &SegmentId) -> Key {
         Key::new(Kind::LISTENERS, segment.as_str().to_owned())
     }
 
@@ -121,25 +114,14 @@ impl Listeners {
         }
         self
     }
-
-    /// Returns the groups, or the reason why the peer needs all of them.
-    pub(super) fn groups(&self) -> Result<&BTreeSet<IpAddr>, &'static str> {
-        match self {
-            Self::Groups(groups) => Ok(groups),
-            Self::Router => Err("one of its containers is a multicast router"),
-            Self::TooMany => Err("its containers listen to too many groups"),
-        }
-    }
 }
 
 impl EndpointRecord {
-    /// Returns the record key for an endpoint.
-    pub(crate) fn key(endpoint: &EndpointId) -> Key {
+    pub(super) fn key(endpoint: &EndpointId) -> Key {
         Key::new(Kind::ENDPOINT, endpoint.short().to_owned())
     }
 
-    /// Returns the endpoint's IP addresses.
-    pub(crate) fn addresses(&self) -> Vec<IpAddr> {
+    pub(super) fn addresses(&self) -> Vec<IpAddr> {
         let ipv4 = self.ipv4.map(IpAddr::V4);
         ipv4.into_iter().chain(self.ipv6.map(IpAddr::V6)).collect()
     }

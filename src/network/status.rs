@@ -6,22 +6,22 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::Route;
+use super::SelectedTransport;
 use crate::common::types::{EndpointId, Mac, NetworkId, PeerId, SegmentId, Vni};
 
-/// The status of segments, endpoints and routes to peers.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+/// The status of segments, endpoints and transports to peers.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct NetworkStatus {
     /// The segments that this host has joined.
     pub segments: Vec<SegmentStatus>,
     /// The endpoints of this host.
     pub endpoints: Vec<EndpointStatus>,
     /// Number of remote endpoints on each of those segments.
-    pub endpoints_elsewhere: BTreeMap<SegmentId, usize>,
+    pub remote_endpoint_counts: BTreeMap<SegmentId, usize>,
     /// The segments that other hosts have joined.
-    pub elsewhere: BTreeSet<SegmentId>,
-    /// The route to each known peer.
-    pub routes: Vec<RouteStatus>,
+    pub remote_segments: BTreeSet<SegmentId>,
+    /// The transport to each known peer.
+    pub transports: Vec<TransportStatus>,
     /// Problems that need an operator's attention.
     pub warnings: Vec<String>,
 }
@@ -106,9 +106,9 @@ pub struct FloodedHost {
     pub reason: String,
 }
 
-/// The route to one peer. The caller fills in the nickname and the MTU.
+/// The transport to one peer. The caller fills in the nickname and the MTU.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RouteStatus {
+pub struct TransportStatus {
     /// The peer.
     pub peer: PeerId,
     /// The peer's nickname.
@@ -119,5 +119,5 @@ pub struct RouteStatus {
     pub mtu: Option<u16>,
     /// The transport and the reason for it.
     #[serde(flatten)]
-    pub route: Route,
+    pub selected: SelectedTransport,
 }

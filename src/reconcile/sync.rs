@@ -29,7 +29,7 @@ pub(super) async fn sync_containers(context: Arc<Context>) {
         context.services.set_tasks(tasks);
         let attached = attached.borrow_and_update().clone();
         names.extend(attached.into_iter().map(|(id, a)| (id, a.name)));
-        context.networks.containers(names).await;
+        context.networks.set_container_names(names).await;
     }
 }
 

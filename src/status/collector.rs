@@ -24,7 +24,7 @@ use crate::ipam::Ipam;
 use crate::linux::link::LinkTraffic;
 use crate::linux::tap;
 use crate::mesh::{Kind, Mesh, MeshStatus};
-use crate::network::{MulticastStatus, NetworkStatus, Networks, RouteStatus};
+use crate::network::{MulticastStatus, NetworkStatus, Networks, TransportStatus};
 use crate::plugin::scope::ScopeSelector;
 use crate::plugin::sockets::Sockets;
 use crate::policy::{Enforcer, NetworkView, PolicyStatus};
@@ -71,7 +71,7 @@ pub(crate) struct StatusCaches {
 struct DatapathStatus {
     tunnel: Option<TunnelStatus>,
     /// The transport to each peer, with its MTU.
-    transports: Vec<RouteStatus>,
+    transports: Vec<TransportStatus>,
     /// VXLAN traffic by segment tag.
     vxlan: BTreeMap<u32, LinkTraffic>,
     capabilities: Vec<Capability>,
@@ -120,7 +120,7 @@ impl ReportSource for Collector {
         let mut network = network.unwrap_or_default();
         let services = services.unwrap_or_default();
         let names = mesh.as_ref().map(MeshStatus::nicknames).unwrap_or_default();
-        let mut transports = std::mem::take(&mut network.routes);
+        let mut transports = std::mem::take(&mut network.transports);
         for transport in &mut transports {
             transport.nickname = names.get(transport.peer);
         }
@@ -138,7 +138,7 @@ impl ReportSource for Collector {
         warnings.extend(self.all_warnings(&network, &services));
         let networks = self.docker.network_names();
         let segments = network.segments.iter().map(|segment| {
-            let remote = network.endpoints_elsewhere.get(&segment.segment);
+            let remote = network.remote_endpoint_counts.get(&segment.segment);
             let networks = segment.networks.iter().map(|id| NetworkReport {
                 id: id.clone(),
                 name: networks.get(id).cloned(),
@@ -266,7 +266,7 @@ impl ReportSource for Collector {
 impl Collector {
     async fn datapath_status(
         &self,
-        mut transports: Vec<RouteStatus>,
+        mut transports: Vec<TransportStatus>,
         names: &Nicknames,
     ) -> DatapathStatus {
         let tunnel = transports::tunnel(&self.datapath, names).await;

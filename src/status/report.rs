@@ -15,7 +15,7 @@ use crate::dns::{DnsStatus, no_bridge_reason};
 use crate::ipam::{IpamState, IpamStatus};
 use crate::linux::link::LinkTraffic;
 use crate::mesh::{ConnectionState, ConnectionStatus, MeshStatus};
-use crate::network::{EndpointStatus, MulticastStatus, RouteStatus};
+use crate::network::{EndpointStatus, MulticastStatus, TransportStatus};
 use crate::plugin::sockets::SocketStatus;
 use crate::policy::{Flow, PolicyStatus};
 use crate::proxy::ProxyStatus;
@@ -47,7 +47,7 @@ pub struct Report {
     #[serde(default)]
     pub proxy: Option<ProxyStatus>,
     /// The transport that carries frames to each peer.
-    pub transports: Vec<RouteStatus>,
+    pub transports: Vec<TransportStatus>,
     /// The encrypted tunnel, or `None` if it is unavailable.
     pub tunnel: Option<TunnelStatus>,
     /// Segments that have local endpoints or that peers advertise.
@@ -350,7 +350,7 @@ pub(crate) mod examples {
     use crate::ipam::{PeerShare, SpaceStatus};
     use crate::linux::link::Traffic;
     use crate::mesh::{MeshCounters, PeerStatus, TargetStatus};
-    use crate::network::{FloodedHost, GroupStatus, Route, Transport};
+    use crate::network::{FloodedHost, GroupStatus, SelectedTransport, Transport};
     use crate::policy::{
         FlowKey, Gap, Guard, Identity, Mode, Protected, Reason, Verdict, Violations,
     };
@@ -386,12 +386,12 @@ pub(crate) mod examples {
             ipam: Some(ipam()),
             dns: Some(dns()),
             proxy: Some(proxy()),
-            transports: vec![RouteStatus {
+            transports: vec![TransportStatus {
                 peer: PeerId::from_bytes([2; 16]),
                 nickname: "node2".into(),
                 address: Some([192, 0, 2, 2].into()),
                 mtu: Some(1450),
-                route: Route {
+                selected: SelectedTransport {
                     transport: Transport::Vxlan,
                     reason: "nothing is encrypted".into(),
                 },

@@ -23,7 +23,7 @@ use crate::config::Scope;
 use crate::control::socket::tests::Fake;
 use crate::ipam::PeerShare;
 use crate::mesh::{ConnectionState, ConnectionStatus, PeerStatus};
-use crate::network::{EndpointStatus, Route, RouteStatus, Transport};
+use crate::network::{EndpointStatus, SelectedTransport, Transport, TransportStatus};
 use crate::policy::{Flow, FlowKey, Identity, Verdict};
 
 /// A name that injects a script unless the page escapes it.
@@ -251,12 +251,12 @@ fn report(peers: usize) -> Report {
                 (true, 0) => (Transport::Tunnel, "UDP 6784 is blocked"),
                 (true, _) => (Transport::Vxlan, "no password is set and UDP 6784 is open"),
             };
-            RouteStatus {
+            TransportStatus {
                 peer: id(n),
                 nickname: name(n),
                 address: Some(address(n).ip()),
                 mtu: Some(1450),
-                route: Route {
+                selected: SelectedTransport {
                     transport,
                     reason: reason.into(),
                 },

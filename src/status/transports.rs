@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::common::nicknames::Nicknames;
 use crate::common::task::blocking;
 use crate::datapath::{HostDatapath, mtu};
-use crate::network::{RouteStatus, Transport};
+use crate::network::{Transport, TransportStatus};
 use crate::transport::path_mtu::PathMtus;
 use crate::tunnel::TunnelStatus;
 
@@ -27,12 +27,12 @@ pub(super) async fn tunnel(datapath: &HostDatapath, names: &Nicknames) -> Option
 
 /// Fills in the MTU of each peer's transport.
 pub(super) async fn add_mtus(
-    transports: &mut [RouteStatus],
+    transports: &mut [TransportStatus],
     path_mtus: &tokio::sync::Mutex<PathMtus>,
     datapath: &HostDatapath,
     tunnel: Option<&TunnelStatus>,
 ) {
-    let uses_vxlan = |transport: &RouteStatus| transport.route.transport == Transport::Vxlan;
+    let uses_vxlan = |transport: &TransportStatus| transport.selected.transport == Transport::Vxlan;
     let direct = transports.iter().filter(|transport| uses_vxlan(transport));
     let addresses = direct.filter_map(|transport| transport.address).collect();
     let mut paths = path_mtus.lock().await;
@@ -41,7 +41,7 @@ pub(super) async fn add_mtus(
     let peers = tunnel.iter().flat_map(|tunnel| &tunnel.peers);
     let tunnel_mtus: BTreeMap<_, _> = peers.map(|peer| (peer.peer, peer.mtu)).collect();
     for transport in transports {
-        transport.mtu = match transport.route.transport {
+        transport.mtu = match transport.selected.transport {
             Transport::Vxlan => transport.address.and_then(|to| {
                 let underlay = underlay?.get(&to).copied().flatten()?;
                 Some(mtu::through_vxlan(underlay, to))

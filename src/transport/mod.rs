@@ -31,7 +31,7 @@ use std::net::IpAddr;
 use std::num::NonZeroUsize;
 
 pub use self::shell::run;
-use crate::network::Policy;
+use crate::network::EncryptionSettings;
 
 /// Settings for transport selection.
 #[derive(Debug, Clone)]
@@ -45,7 +45,7 @@ pub struct Config {
     /// Number of the tunnel's worker threads, or `None` for the default.
     pub tunnel_workers: Option<NonZeroUsize>,
     /// Which transports may carry frames.
-    pub policy: Policy,
+    pub encryption: EncryptionSettings,
     /// The hosts that the VXLAN filter allowed when the daemon started.
     pub former_senders: BTreeSet<IpAddr>,
 }

@@ -90,7 +90,7 @@ pub async fn watch(
         if let Some(mtus) = mtus.map(|mtus| mtus.values().flatten().copied().collect())
             && let Some(mtu) = underlay_mtu(&datapath, mtus).await
         {
-            networks.underlay_mtu(mtu);
+            networks.set_underlay_mtu(mtu);
         }
     }
 }

@@ -27,7 +27,7 @@ use crate::firewall::vxlan_filter;
 use crate::mesh::datagrams::{self, ConnectionLimiter};
 use crate::mesh::{Key, Kind, Mesh, MeshEvent, MeshEvents};
 use crate::network::record::Record;
-use crate::network::{Networks, Route, SharedPeers};
+use crate::network::{Networks, SelectedTransport, SharedPeers};
 use crate::tunnel::io::stream::{DatagramStream, StreamAddresses};
 use crate::tunnel::{Output, TunnelConfig, TunnelError};
 
@@ -48,7 +48,7 @@ pub async fn run(
     if !datapath.is_available() {
         return;
     }
-    let trusted = Some(&config.policy.trusted).filter(|subnets| !subnets.is_empty());
+    let trusted = Some(&config.encryption.trusted).filter(|subnets| !subnets.is_empty());
     publish(&mesh, Key::new(Kind::TRUST, "subnets"), trusted);
     let (updates_tx, updates) = mpsc::unbounded_channel();
     let mut shared = networks.shared();
@@ -207,11 +207,11 @@ impl Shell {
                         Reason::VxlanCorrupted => self.nic_to(peer).await,
                         _ => None,
                     };
-                    let route = self.selector.route(choice, nic.as_deref());
-                    let Route { transport, reason } = &route;
+                    let selected = self.selector.describe(choice, nic.as_deref());
+                    let SelectedTransport { transport, reason } = &selected;
                     let name = self.selector.name(peer);
                     info!(peer = name, %transport, reason, "transport chosen");
-                    self.networks.route(peer, route);
+                    self.networks.set_transport(peer, selected);
                 }
             }
         }

@@ -15,7 +15,7 @@ use super::vxlan_probe::{ProbeResult, Target};
 use crate::common::types::PeerId;
 use crate::mesh::{Key, Kind, MeshEvent, MeshStatus, PeerStatus};
 use crate::network::record::Record;
-use crate::network::{Policy, Route, SharedPeers, Transport};
+use crate::network::{EncryptionSettings, SelectedTransport, SharedPeers, Transport};
 use crate::tunnel::{PathState, PeerRoute};
 
 const ME: PeerId = PeerId::from_bytes([1; 16]);
@@ -32,7 +32,7 @@ struct Host {
     route: BTreeMap<PeerId, PeerRoute>,
     probed: BTreeMap<PeerId, Target>,
     allowed: BTreeSet<IpAddr>,
-    chosen: Vec<Route>,
+    chosen: Vec<SelectedTransport>,
     connections: Vec<Action>,
     mapping: Option<SocketAddr>,
     links: Vec<PeerId>,
@@ -45,7 +45,7 @@ impl Host {
             port: 7000,
             vxlan_port: 7001,
             tunnel_workers: None,
-            policy: Policy {
+            encryption: EncryptionSettings {
                 encrypt,
                 trusted: Vec::new(),
             },
@@ -142,7 +142,8 @@ impl Host {
                     // Peers that are in the topology must be logged with their nickname.
                     let known = self.status().peers.iter().any(|known| known.id == peer);
                     assert!(!known || self.selector.name(peer).starts_with("host"));
-                    self.chosen.push(self.selector.route(choice, Some("eth0")));
+                    self.chosen
+                        .push(self.selector.describe(choice, Some("eth0")));
                 }
             }
         }
@@ -450,7 +451,7 @@ fn password_disables_vxlan_probes_and_selects_the_tunnel() {
 fn with_a_password_vxlan_is_probed_where_both_hosts_trust_the_subnet() {
     let mut host = Host::new(ME, true);
     let subnets = |subnet: &str| -> Vec<IpNet> { vec![subnet.parse().unwrap()] };
-    host.selector.config.policy.trusted = subnets("192.0.2.0/24");
+    host.selector.config.encryption.trusted = subnets("192.0.2.0/24");
     host.wait(SECOND);
     assert!(host.probed.is_empty());
     host.receive_record(Kind::TRUST, subnets("10.0.0.0/24").encode());

@@ -6,26 +6,26 @@ use std::net::IpAddr;
 use crate::common::task::blocking;
 use crate::common::warnings::{Warning, Warnings};
 use crate::firewall::vxlan_filter;
-use crate::network::Policy;
+use crate::network::EncryptionSettings;
 
 /// Restores the VXLAN sender filter of the previous run, which applies until the current peers are
 /// known. Returns the allowed senders.
 ///
-/// If the filter cannot be installed, removes all trusted subnets from `policy`.
+/// If the filter cannot be installed, removes all trusted subnets from `encryption`.
 pub async fn restore_filter(
-    policy: &mut Policy,
+    encryption: &mut EncryptionSettings,
     port: u16,
     known: BTreeSet<IpAddr>,
     warnings: &Warnings,
 ) -> BTreeSet<IpAddr> {
-    let allowed = policy.clone();
+    let allowed = encryption.clone();
     let is_allowed = move |sender| allowed.allows_vxlan_to(sender);
     let filter = move || vxlan_filter::resume(port, known, is_allowed);
     let error = match blocking(filter).await {
         Ok(senders) => return senders,
         Err(error) => error,
     };
-    let (message, remedy) = if policy.encrypt {
+    let (message, remedy) = if encryption.encrypt {
         (
             format!("ignoring WEAVE_TRUSTED_SUBNETS: failed to filter VXLAN senders: {error}"),
             "enable NF_TABLES in the kernel; until then all traffic is encrypted",
@@ -36,9 +36,9 @@ pub async fn restore_filter(
             "enable NF_TABLES in the kernel, or set a password",
         )
     };
-    if policy.allows_vxlan() {
+    if encryption.allows_vxlan() {
         warnings.set("vxlan filter", Warning::new(message, remedy));
     }
-    policy.trusted.clear();
+    encryption.trusted.clear();
     BTreeSet::new()
 }

@@ -297,7 +297,7 @@ impl<'a> Tracer<'a> {
 
         let is_encrypted =
             segment.is_some_and(|segment| segment.networks.iter().any(|network| network.encrypted));
-        let text = match (path.route.transport, &path.route.reason) {
+        let text = match (path.selected.transport, &path.selected.reason) {
             (Transport::None, reason) => {
                 return (Outcome::Failed, format!("none to {host}: {reason}"));
             }

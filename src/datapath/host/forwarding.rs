@@ -88,6 +88,7 @@ pub(super) fn ports_used(forwarding: &Forwarding) -> BTreeSet<RemotePort> {
     let after_ipv4 = flood
         .range(Via::Vxlan(Ipv6Addr::UNSPECIFIED.into())..)
         .next();
+
     [flood.first(), after_ipv4, flood.last()]
         .into_iter()
         .flatten()
@@ -97,13 +98,14 @@ pub(super) fn ports_used(forwarding: &Forwarding) -> BTreeSet<RemotePort> {
 
 /// Returns all FDB entries that implement `forwarding`.
 pub(super) fn entries(forwarding: &Forwarding, ports: &Ports) -> BTreeSet<FdbEntry> {
-    let known = forwarding.unicast.iter().chain(forwarding.learned.iter());
-    let macs = known.map(|(mac, _)| mac).chain(ports.local.keys().copied());
-    let entries: Vec<_> = macs
-        .flat_map(|mac| entries_for(mac, forwarding, ports))
+    let remote = forwarding.unicast.iter().chain(forwarding.learned.iter());
+    let macs = remote
+        .map(|(mac, _)| mac)
+        .chain(ports.local.keys().copied());
+
+    macs.flat_map(|mac| entries_for(mac, forwarding, ports))
         .chain(flood(forwarding, ports))
-        .collect();
-    entries.into_iter().collect()
+        .collect()
 }
 
 /// Returns the changes from `before` to `after`, assuming that `before` is fully installed.
@@ -115,17 +117,20 @@ pub(super) fn changes_between(
     let unicast = after.unicast.differences(&before.unicast);
     let learned = after.learned.differences(&before.learned);
     let macs: BTreeSet<_> = unicast.chain(learned).collect();
-    let flood_of = |forwarding| {
-        let changed = (before.flood != after.flood).then(|| flood(forwarding, ports));
-        changed.into_iter().flatten()
-    };
-    // An address that has since become local still has its old remote entries.
-    let current = macs
-        .iter()
-        .flat_map(|mac| remote_entries(*mac, before, ports));
-    let wanted = macs.iter().flat_map(|mac| entries_for(*mac, after, ports));
-    let current = current.chain(flood_of(before)).collect();
-    changes(&current, &wanted.chain(flood_of(after)).collect())
+
+    let mut current = BTreeSet::new();
+    let mut wanted = BTreeSet::new();
+    for mac in macs {
+        // An address that has since become local still has its old remote entries.
+        current.extend(remote_entries(mac, before, ports));
+        wanted.extend(entries_for(mac, after, ports));
+    }
+
+    if before.flood != after.flood {
+        current.extend(flood(before, ports));
+        wanted.extend(flood(after, ports));
+    }
+    changes(&current, &wanted)
 }
 
 /// Returns the FDB entries for one MAC address.
@@ -142,22 +147,33 @@ pub(super) fn entries_for(mac: Mac, forwarding: &Forwarding, ports: &Ports) -> V
 
 /// Returns the bridge entry and, if applicable, the VXLAN entry for a remote MAC address.
 fn remote_entries(mac: Mac, forwarding: &Forwarding, ports: &Ports) -> Vec<FdbEntry> {
-    let known = forwarding
-        .unicast
-        .get(mac)
-        .map(|via| (via, MovePolicy::Sticky));
-    let learned = || Some((forwarding.learned.get(mac)?, MovePolicy::Movable));
-    let Some((via, on_move)) = known.or_else(learned) else {
+    // An endpoint's address stays where it is. A learned one follows the frames sent from it.
+    let (via, on_move) = if let Some(via) = forwarding.unicast.get(mac) {
+        (via, MovePolicy::Sticky)
+    } else if let Some(via) = forwarding.learned.get(mac) {
+        (via, MovePolicy::Movable)
+    } else {
         return Vec::new();
     };
-    let (port, host) = RemotePort::towards(via);
-    let Some(&port) = ports.remote.get(&port) else {
+
+    // The port is missing if it could not be set up.
+    let (remote_port, host) = RemotePort::towards(via);
+    let Some(&port) = ports.remote.get(&remote_port) else {
         return Vec::new();
     };
-    let device = port;
-    let vxlan = host.map(|host| FdbEntry::Vxlan { mac, device, host });
+
     let in_bridge = FdbEntry::Bridge { mac, port, on_move };
-    [in_bridge].into_iter().chain(vxlan).collect()
+    match host {
+        Some(host) => vec![
+            in_bridge,
+            FdbEntry::Vxlan {
+                mac,
+                device: port,
+                host,
+            },
+        ],
+        None => vec![in_bridge],
+    }
 }
 
 /// Returns the VXLAN entries for broadcast, multicast and unknown unicast frames.
@@ -177,33 +193,41 @@ fn flood(forwarding: &Forwarding, ports: &Ports) -> impl Iterator<Item = FdbEntr
 /// Additions precede removals, and VXLAN entries precede the bridge entries that depend on them, so
 /// that no frame is blackholed during the update.
 pub(super) fn changes(current: &BTreeSet<FdbEntry>, wanted: &BTreeSet<FdbEntry>) -> Vec<FdbChange> {
-    let replaced: BTreeSet<_> = wanted.iter().filter_map(fdb_key).collect();
-    let is_bridge = |entry: &&FdbEntry| matches!(entry, FdbEntry::Bridge { .. });
-    let missing = || wanted.difference(current);
-    let removed = current
-        .difference(wanted)
-        .filter(|entry| fdb_key(entry).is_none_or(|fdb_key| !replaced.contains(&fdb_key)));
+    let mut changes = Vec::new();
+
+    for entry in wanted.difference(current) {
+        if let FdbEntry::Vxlan { .. } = entry {
+            changes.push(FdbChange::Set(*entry));
+        }
+    }
+
     // Replacing an entry preserves its sticky flag, so a sticky entry that becomes movable must be
     // removed first.
-    let movable: BTreeSet<_> = wanted
+    let movable_keys: BTreeSet<_> = wanted
         .iter()
-        .filter(|e| is_movable(e))
+        .filter(|entry| is_movable(entry))
         .filter_map(fdb_key)
         .collect();
-    let held = current.iter().filter(|entry| {
-        !is_movable(entry) && fdb_key(entry).is_some_and(|fdb_key| movable.contains(&fdb_key))
-    });
-    let remote = missing().filter(|entry| !is_bridge(entry));
-    remote
-        .map(|entry| FdbChange::Set(*entry))
-        .chain(held.map(|entry| FdbChange::Remove(*entry)))
-        .chain(
-            missing()
-                .filter(is_bridge)
-                .map(|entry| FdbChange::Set(*entry)),
-        )
-        .chain(removed.map(|entry| FdbChange::Remove(*entry)))
-        .collect()
+    for entry in current {
+        if !is_movable(entry) && fdb_key(entry).is_some_and(|key| movable_keys.contains(&key)) {
+            changes.push(FdbChange::Remove(*entry));
+        }
+    }
+
+    for entry in wanted.difference(current) {
+        if let FdbEntry::Bridge { .. } = entry {
+            changes.push(FdbChange::Set(*entry));
+        }
+    }
+
+    // An old entry whose key is still wanted has already been replaced above.
+    let wanted_keys: BTreeSet<_> = wanted.iter().filter_map(fdb_key).collect();
+    for entry in current.difference(wanted) {
+        if !fdb_key(entry).is_some_and(|key| wanted_keys.contains(&key)) {
+            changes.push(FdbChange::Remove(*entry));
+        }
+    }
+    changes
 }
 
 /// Returns `true` if the entry can move and age like a dynamically learned one.
@@ -287,7 +311,9 @@ mod tests {
                 table.retain(|old| fdb_key(&entry).is_none() || fdb_key(old) != fdb_key(&entry));
                 table.insert(entry);
             }
-            FdbChange::Remove(entry) => drop(table.remove(&entry)),
+            FdbChange::Remove(entry) => {
+                table.remove(&entry);
+            }
         }
     }
 

@@ -17,20 +17,19 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use devices::Devices;
-use netlink_packet_route::link::InfoKind;
-use nix::errno::Errno;
+use devices::{Devices, Errors};
 use parking_lot::{Mutex, MutexGuard};
 pub use probe::ProbeSockets;
 use probe::ProbeTargets;
 use resolution::Resolution;
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
+use tracing::debug;
 
 use super::{Datapath, DatapathError, DesiredState, Inventory, Learned, SegmentSpec, frames};
 use crate::common::forwarding::Forwarding;
 use crate::common::types::{Mac, PeerId, SegmentId};
-use crate::linux::fdb::{self, FdbWriter, Learning};
+use crate::linux::fdb::{self, Learning};
 use crate::linux::link::LinkTraffic;
 use crate::linux::netlink::{self, Netlink, NetlinkError};
 use crate::linux::netns::NetNs;
@@ -77,7 +76,7 @@ pub struct PruningLimits {
 #[derive(Debug, Clone)]
 pub struct HostDatapath {
     /// The datapath, or the reason why it is unavailable.
-    inner: Result<Arc<Inner>, String>,
+    inner: Result<Arc<Inner>, Arc<DatapathError>>,
 }
 
 #[derive(Debug)]
@@ -119,29 +118,19 @@ impl HostDatapath {
         let host = NetNs::current().map_err(unsupported("the host's network namespace"))?;
         let weave = NetNs::persistent(&config.run_dir, NAMESPACE)
             .map_err(unsupported("network namespaces"))?;
+
         // Both steps are retried later by `pin_namespace` and `limitations`, which report errors.
         let _ = weave.keep(&config.run_dir, NAMESPACE);
         let _ = disable_bridge_netfilter(&weave);
-        let netlink = |namespace: &NetNs| Netlink::open(namespace).map_err(unsupported("netlink"));
+
         let tunnel = Arc::default();
-        let devices = Devices {
-            in_host: netlink(&host)?,
-            in_weave: netlink(&weave)?,
-            fdb: FdbWriter::open(&weave).map_err(unsupported("netlink"))?,
-            host,
-            weave: weave.clone(),
-            vxlan_port: config.vxlan_port,
-            port_owner: None,
-            mdb_unsupported: None,
-            is_stopping: false,
-            segments: BTreeMap::new(),
-            tunnel: Arc::clone(&tunnel),
-        };
+        let devices = Devices::open(host, weave.clone(), config.vxlan_port, Arc::clone(&tunnel))?;
+
         let inner = Inner {
             devices: Mutex::new(devices),
             tunnel,
-            reader: Mutex::new(netlink(&weave)?),
-            teardown: Mutex::new(netlink(&weave)?),
+            reader: Mutex::new(open_netlink(&weave)?),
+            teardown: Mutex::new(open_netlink(&weave)?),
             segments: Mutex::new(()),
             resolution: Mutex::new(Resolution::new(weave.clone())),
             pruning_limits: Mutex::default(),
@@ -157,8 +146,10 @@ impl HostDatapath {
     }
 
     /// Creates a handle whose operations always fail with `reason`.
-    pub fn unavailable(reason: String) -> Self {
-        Self { inner: Err(reason) }
+    pub fn unavailable(reason: DatapathError) -> Self {
+        Self {
+            inner: Err(Arc::new(reason)),
+        }
     }
 
     /// Returns `true` if the datapath was opened successfully.
@@ -167,11 +158,7 @@ impl HostDatapath {
     }
 
     fn inner(&self) -> Result<&Arc<Inner>, DatapathError> {
-        let unavailable = |reason: &String| DatapathError::Unsupported {
-            what: "the datapath",
-            reason: reason.clone(),
-        };
-        self.inner.as_ref().map_err(unavailable)
+        self.inner.as_ref().map_err(unsupported("the datapath"))
     }
 
     /// Starts the tunnel with all current segments and no peers.
@@ -188,9 +175,11 @@ impl HostDatapath {
         let Ok(inner) = &self.inner else {
             return Ok(());
         };
+
         let tunnel = Tunnel::start(config, output)?;
         // Cannot already be set: a second tunnel would have failed to bind the port.
         let _ = inner.tunnel.set(Arc::new(tunnel));
+
         inner.devices().sync_all_to_tunnel();
         Ok(())
     }
@@ -220,11 +209,10 @@ impl HostDatapath {
 
     /// Returns what the kernel has been unable to prune.
     pub fn pruning_limits(&self) -> PruningLimits {
-        let limits = self
-            .inner
-            .as_ref()
-            .map(|inner| inner.pruning_limits.lock().clone());
-        limits.unwrap_or_default()
+        match &self.inner {
+            Ok(inner) => inner.pruning_limits.lock().clone(),
+            Err(_) => PruningLimits::default(),
+        }
     }
 
     /// Makes the kernel flood multicast and ARP requests from now on.
@@ -273,6 +261,7 @@ impl HostDatapath {
         self.run("pin the device namespace", |inner| {
             // `br_netfilter` may have been loaded in the meantime. `limitations` reports failures.
             let _ = disable_bridge_netfilter(&inner.weave);
+
             inner
                 .weave
                 .keep(&inner.run_dir, NAMESPACE)
@@ -302,13 +291,20 @@ impl HostDatapath {
     pub async fn connected_ports(&self) -> Result<BTreeSet<String>, DatapathError> {
         self.query("list container ports", |devices| {
             let links = devices.in_weave.links(None)?;
-            let up: BTreeSet<_> = links.iter().filter(|l| l.up).map(|l| l.index).collect();
-            Ok(links
-                .into_iter()
-                .filter(|link| devices::is_port(&link.name) && link.carrier)
-                .filter(|link| link.master.is_some_and(|bridge| up.contains(&bridge)))
-                .map(|link| link.name)
-                .collect())
+            let up: BTreeSet<_> = links
+                .iter()
+                .filter(|link| link.up)
+                .map(|link| link.index)
+                .collect();
+
+            let mut connected = BTreeSet::new();
+            for link in links {
+                let is_bridge_up = link.master.is_some_and(|bridge| up.contains(&bridge));
+                if devices::is_port(&link.name) && link.carrier && is_bridge_up {
+                    connected.insert(link.name);
+                }
+            }
+            Ok(connected)
         })
         .await
     }
@@ -319,8 +315,8 @@ impl HostDatapath {
     /// Fails if the datapath is unavailable or the file descriptor limit is reached.
     pub fn probe_sockets(&self, me: PeerId) -> Result<ProbeSockets, DatapathError> {
         let inner = self.inner()?;
-        let (namespace, probed) = (inner.weave.clone(), Arc::clone(&inner.probed));
-        ProbeSockets::new(me, namespace, probed).map_err(unsupported("VXLAN probes"))
+        ProbeSockets::new(me, inner.weave.clone(), Arc::clone(&inner.probed))
+            .map_err(unsupported("VXLAN probes"))
     }
 
     /// Replaces the set of peers that VXLAN probes can reach, given their underlay addresses.
@@ -355,25 +351,28 @@ impl HostDatapath {
         self.run_with_timeout(CALL_TIMEOUT, what, call).await
     }
 
+    /// Runs `call` on the blocking thread pool. After a timeout, it continues in the background.
     async fn run_with_timeout<T: Send + 'static>(
         &self,
-        deadline: Duration,
+        limit: Duration,
         what: &'static str,
         call: impl FnOnce(&Inner) -> Result<T, DatapathError> + Send + 'static,
     ) -> Result<T, DatapathError> {
         let inner = Arc::clone(self.inner()?);
-        let failed = |reason: String| DatapathError::Step {
+        let task = spawn_blocking(move || call(&inner));
+
+        let reason = match timeout(limit, task).await {
+            Ok(Ok(result)) => return result,
+            Ok(Err(cancelled)) => cancelled.to_string(),
+            Err(_) => format!(
+                "timed out after {} s waiting for the kernel",
+                limit.as_secs()
+            ),
+        };
+        Err(DatapathError::Step {
             step: what.to_owned(),
             reason,
-        };
-        match timeout(deadline, spawn_blocking(move || call(&inner))).await {
-            Ok(Ok(result)) => result,
-            Ok(Err(error)) => Err(failed(error.to_string())),
-            Err(_) => Err(failed(format!(
-                "timed out after {} s waiting for the kernel",
-                deadline.as_secs()
-            ))),
-        }
+        })
     }
 }
 
@@ -383,8 +382,10 @@ impl Inner {
     }
 
     fn limitations(&self) -> Vec<DatapathError> {
-        let mut limitations = probe(&mut self.devices());
-        limitations.extend(disable_bridge_netfilter(&self.weave).err());
+        let mut limitations = self.devices().missing_device_types();
+        if let Err(error) = disable_bridge_netfilter(&self.weave) {
+            limitations.push(error);
+        }
         limitations
     }
 
@@ -398,14 +399,21 @@ impl Inner {
         segment: &SegmentId,
         forwarding: Forwarding,
     ) -> Result<(), DatapathError> {
-        let mut netlink = self.reader.lock();
+        // Held throughout, so that a slow update cannot overwrite a later one.
+        let mut reader = self.reader.lock();
         let neighbours = forwarding.neighbours.clone();
         let bridge_to_dump = self.devices().set_desired_forwarding(segment, forwarding)?;
-        let found = bridge_to_dump
-            .map(|bridge| netlink.fdb(bridge))
-            .transpose()
-            .map_err(step(|| format!("read the forwarding table of {segment}")))?;
-        let forwarded = self.devices().apply_forwarding(segment, found);
+
+        // A dump is slow, so it runs without the lock on the devices, which Docker's calls need.
+        let mut dump = None;
+        if let Some(bridge) = bridge_to_dump {
+            debug!(%segment, "reading the forwarding table back from the kernel");
+            let failed = || format!("read the forwarding table of {segment}");
+            dump = Some(reader.fdb(bridge).map_err(step(failed))?);
+        }
+        let result = self.devices().apply_forwarding(segment, dump);
+
+        // The pruning of ARP requests does not depend on the FDB, so update it even after an error.
         let multicast = self.devices().mdb_unsupported.clone();
         let mut resolution = self.resolution.lock();
         resolution.set(segment.tag(), neighbours);
@@ -413,11 +421,12 @@ impl Inner {
             multicast,
             resolution: resolution.failure().map(str::to_owned),
         };
+
+        // Dumping and diffing the entries of 100,000 containers allocates 40 MB.
         if bridge_to_dump.is_some() {
-            // Dumping and diffing the entries of 100,000 containers allocates 40 MB.
             memory::release();
         }
-        forwarded
+        result
     }
 
     /// Applies `changes` and returns all learned addresses. With `None`, reloads them from the
@@ -427,13 +436,12 @@ impl Inner {
         changes: Option<Vec<(fdb::Learned, bool)>>,
     ) -> Result<Learned, DatapathError> {
         if let Some(changes) = changes {
-            return Ok(self.devices().learned(changes));
+            return Ok(self.devices().update_learned(changes));
         }
-        let all = self.reader.lock().learned();
-        let all = all.map_err(step(|| "list learned MAC addresses".to_owned()))?;
-        let mut devices = self.devices();
-        devices.forget_learned();
-        Ok(devices.learned(all.into_iter().map(|entry| (entry, true)).collect()))
+
+        let failed = || "list learned MAC addresses".to_owned();
+        let entries = self.reader.lock().learned().map_err(step(failed))?;
+        Ok(self.devices().replace_learned(entries))
     }
 
     fn remove_segment(&self, tag: u32) -> Result<(), DatapathError> {
@@ -441,15 +449,16 @@ impl Inner {
         // `segments` would block the creation of new segments.
         let mut netlink = self.teardown.lock();
         self.resolution.lock().set(tag, None);
+
         let _guard = self.segments.lock();
         self.devices().forget_segment(tag);
-        let errors: Vec<_> = devices::names(tag)
-            .filter_map(|name| {
-                let result = netlink.delete_link(&name);
-                result.map_err(step(|| format!("remove {name}"))).err()
-            })
-            .collect();
-        devices::combine_errors(errors)
+
+        let mut errors = Errors::default();
+        for name in devices::names(tag) {
+            let deleted = netlink.delete_link(&name);
+            errors.record(deleted.map_err(step(|| format!("remove {name}"))));
+        }
+        errors.into_result()
     }
 
     fn remove_port(&self, port: &str) -> Result<(), DatapathError> {
@@ -460,12 +469,14 @@ impl Inner {
                 reason: "not a container port name".to_owned(),
             });
         }
+
         let mut netlink = self.teardown.lock();
         let Some(link) = netlink.link(port).map_err(step(failed))? else {
             return Ok(());
         };
         netlink.delete_link(port).map_err(step(failed))?;
         drop(netlink);
+
         self.devices().handle_port_removed(&link)
     }
 
@@ -492,7 +503,7 @@ impl Inner {
             for port in ports {
                 // Like the bridge, skip a port that is down or has just been removed.
                 if let Err(error) = self.announcer.send(port, &frame) {
-                    tracing::debug!(%error, port, %address, "skipped a port for an announcement");
+                    debug!(%error, port, %address, "skipped a port for an announcement");
                 }
             }
         }
@@ -507,12 +518,13 @@ impl Datapath for HostDatapath {
     }
 
     async fn apply(&self, desired: DesiredState) -> Result<(), DatapathError> {
-        let (deadline, what) = match desired {
+        let (limit, what) = match desired {
             DesiredState::Forwarding(..) => (LONG_TIMEOUT, "set up forwarding"),
             DesiredState::Port(_) => (LONG_TIMEOUT, "attach a container"),
             _ => (CALL_TIMEOUT, "configure network devices"),
         };
-        self.run_with_timeout(deadline, what, move |inner| match desired {
+
+        self.run_with_timeout(limit, what, move |inner| match desired {
             DesiredState::Segment(spec) => inner.ensure_segment(spec),
             DesiredState::NoSegment(tag) => inner.remove_segment(tag),
             DesiredState::Forwarding(segment, forwarding) => {
@@ -532,6 +544,8 @@ impl Datapath for HostDatapath {
             // Without a datapath, nothing is ever learned.
             return std::future::pending().await;
         };
+
+        // Subscribe before the first full load, so that no change in between is missed.
         let mut learning = inner.learning.lock().await;
         let changes = match &*learning {
             Some(learning) => {
@@ -544,6 +558,7 @@ impl Datapath for HostDatapath {
                 None
             }
         };
+
         let learned = self
             .run("list learned MAC addresses", |inner| inner.learned(changes))
             .await;
@@ -555,31 +570,6 @@ impl Datapath for HostDatapath {
     }
 }
 
-/// Checks that the kernel supports every required device type.
-fn probe(devices: &mut Devices) -> Vec<DatapathError> {
-    let kinds = [
-        (InfoKind::Bridge, "bridges"),
-        (InfoKind::Veth, "veth pairs"),
-        (InfoKind::Vxlan, "VXLAN"),
-    ];
-    let probed = kinds.map(|(kind, what)| {
-        let module = kind.to_string();
-        let error = devices.in_weave.probe(kind).err()?;
-        let reason = creation_failure(&error, &module);
-        Some(DatapathError::Unsupported { what, reason })
-    });
-    probed.into_iter().flatten().collect()
-}
-
-/// Describes a failure to create a device of the type that the kernel module `module` provides.
-fn creation_failure(error: &NetlinkError, module: &str) -> String {
-    if error.is(Errno::EOPNOTSUPP) {
-        format!("{error}: kernel module {module} is not loaded; try `modprobe {module}`")
-    } else {
-        error.to_string()
-    }
-}
-
 /// Stops bridged packets from traversing netfilter in `namespace`. The namespace has no rules for
 /// them, but with `br_netfilter` loaded the traversal still costs CPU time.
 fn disable_bridge_netfilter(namespace: &NetNs) -> Result<(), DatapathError> {
@@ -588,6 +578,11 @@ fn disable_bridge_netfilter(namespace: &NetNs) -> Result<(), DatapathError> {
     sysctl::set(namespace, &names, "0").map_err(unsupported("bridges without netfilter"))
 }
 
+fn open_netlink(namespace: &NetNs) -> Result<Netlink, DatapathError> {
+    Netlink::open(namespace).map_err(unsupported("netlink"))
+}
+
+/// Returns a function for `map_err` that reports `what` as unusable on this host.
 fn unsupported<E: ToString>(what: &'static str) -> impl FnOnce(E) -> DatapathError {
     move |error| DatapathError::Unsupported {
         what,
@@ -595,6 +590,7 @@ fn unsupported<E: ToString>(what: &'static str) -> impl FnOnce(E) -> DatapathErr
     }
 }
 
+/// Returns a function for `map_err` that names the failed step.
 fn step<E: Into<NetlinkError>>(step: impl FnOnce() -> String) -> impl FnOnce(E) -> DatapathError {
     move |error| DatapathError::Step {
         step: step(),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::{AsFd, AsRawFd};
+use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -13,6 +13,7 @@ use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use nix::sys::socket::{MsgFlags, recv};
 use parking_lot::Mutex;
+use tracing::debug;
 
 use super::devices::Devices;
 use super::{probe_frame, step};
@@ -27,11 +28,11 @@ use crate::linux::packet::PacketSocket;
 /// Name of the probe device for each address family.
 const DEVICE_NAMES: [(Family, &str); 2] = [(Family::Ipv4, "vx-probe"), (Family::Ipv6, "vy-probe")];
 
-/// Receive buffer size in bytes. Both segments of an offloaded probe may arrive as one frame.
+/// Receive buffer size in bytes. Both frames of an offloaded probe may arrive as one frame.
 const BUFFER_SIZE: usize = 2 * MAX_PROBE_SIZE as usize + 256;
 
 /// The peers being probed and the devices used to reach them.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub(super) struct ProbeTargets {
     /// Interface indexes of the probe devices. `None` before the first update, when devices from a
     /// previous daemon instance may still exist.
@@ -78,13 +79,52 @@ impl ProbeSockets {
         device.ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 
+    /// Returns the socket on a probe device, opening it on first use.
     fn socket(&mut self, device: u32) -> io::Result<&PacketSocket> {
-        Ok(match self.sockets.entry(device) {
-            Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => {
-                new.insert(PacketSocket::open_with_offloads(&self.namespace, device)?)
+        match self.sockets.entry(device) {
+            Entry::Occupied(entry) => Ok(entry.into_mut()),
+            Entry::Vacant(entry) => {
+                let socket = PacketSocket::open_with_offloads(&self.namespace, device)?;
+                Ok(entry.insert(socket))
             }
-        })
+        }
+    }
+
+    /// Opens and closes sockets so that there is one on each current probe device.
+    fn sync_sockets(&mut self) {
+        let devices: Vec<u32> = match &self.probed.lock().devices {
+            Some(devices) => devices.values().copied().collect(),
+            None => Vec::new(),
+        };
+
+        self.sockets.retain(|device, _| devices.contains(device));
+        for device in devices {
+            // Fails if the device is being removed.
+            let _ = self.socket(device);
+        }
+    }
+
+    /// Waits for a socket to become readable. Returns `None` after the timeout or a wakeup.
+    fn wait_readable(&self, timeout: Duration) -> io::Result<Option<RawFd>> {
+        let sockets = self.sockets.values().map(AsFd::as_fd);
+        let mut fds: Vec<_> = sockets
+            .chain([self.wake.as_fd()])
+            .map(|fd| PollFd::new(fd, PollFlags::POLLIN))
+            .collect();
+
+        // Round up, or the caller would spin during the last millisecond.
+        let millis = u16::try_from(timeout.as_millis() + 1).unwrap_or(u16::MAX);
+        poll(&mut fds, millis)?;
+
+        for (socket, fd) in self.sockets.values().zip(&fds) {
+            if fd.any() == Some(true) {
+                return Ok(Some(socket.as_fd().as_raw_fd()));
+            }
+        }
+
+        // The read fails if `poll` timed out without a wakeup, which is fine.
+        let _ = self.wake.read();
+        Ok(None)
     }
 }
 
@@ -92,6 +132,7 @@ impl ProbeIo for ProbeSockets {
     fn send(&mut self, to: PeerId, probe: &Message, size: u16, offloads: bool) -> io::Result<()> {
         let device = self.device_to(to)?;
         let frame = probe_frame::encode(to, self.me, probe, size, offloads);
+
         let sent = self.socket(device)?.send(device, &frame);
         sent.map_err(|error| match error.raw_os_error() {
             Some(libc::EINVAL | libc::EOPNOTSUPP) => io::ErrorKind::Unsupported.into(),
@@ -100,30 +141,11 @@ impl ProbeIo for ProbeSockets {
     }
 
     fn receive(&mut self, timeout: Duration) -> io::Result<(Message, PeerId)> {
-        let devices: Vec<u32> = {
-            let probed = self.probed.lock();
-            let devices = probed.devices.iter().flat_map(BTreeMap::values);
-            devices.copied().collect()
-        };
-        self.sockets.retain(|device, _| devices.contains(device));
-        for device in devices {
-            // Fails if the device is being removed.
-            let _ = self.socket(device);
-        }
-        let sockets = self.sockets.values().map(AsFd::as_fd);
-        let mut ready: Vec<_> = sockets
-            .chain([self.wake.as_fd()])
-            .map(|fd| PollFd::new(fd, PollFlags::POLLIN))
-            .collect();
-        let timeout = u16::try_from(timeout.as_millis() + 1).unwrap_or(u16::MAX);
-        poll(&mut ready, timeout)?;
-        let readable = ready.iter().position(|fd| fd.any() == Some(true));
-        let Some(socket) = readable.and_then(|at| self.sockets.values().nth(at)) else {
-            // The read fails if `poll` timed out without a wakeup, which is fine.
-            let _ = self.wake.read();
+        self.sync_sockets();
+        let Some(socket) = self.wait_readable(timeout)? else {
             return Err(io::ErrorKind::WouldBlock.into());
         };
-        let socket = socket.as_fd().as_raw_fd();
+
         let length = recv(socket, &mut self.buffer, MsgFlags::MSG_DONTWAIT)?;
         let probe = probe_frame::decode(&self.buffer[..length]);
         probe.ok_or_else(|| io::ErrorKind::WouldBlock.into())
@@ -145,51 +167,50 @@ impl Devices {
         probed: &Mutex<ProbeTargets>,
         peers: BTreeMap<PeerId, IpAddr>,
     ) -> Result<(), DatapathError> {
-        let (known, before, was_complete) = {
+        // Work on a copy, so that the prober does not wait for the kernel. The targets count as
+        // incomplete until this call has succeeded.
+        let previous = {
             let mut probed = probed.lock();
-            let was_complete = std::mem::take(&mut probed.is_complete);
-            (probed.devices.clone(), probed.peers.clone(), was_complete)
+            let previous = probed.clone();
+            probed.is_complete = false;
+            previous
         };
-        let mut devices = known.unwrap_or_default();
+
+        let devices = self.ensure_probe_devices(previous.devices.as_ref(), &peers)?;
+        let result = self.fdb.change(&fdb_changes(&previous, &peers, &devices));
+
+        // The devices exist even if their entries could not be written.
+        let mut probed = probed.lock();
+        probed.devices = Some(devices);
+        result.map_err(step(|| "set up VXLAN probes".to_owned()))?;
+
+        probed.peers = peers;
+        probed.is_complete = true;
+        Ok(())
+    }
+
+    /// Keeps a probe device for each address family among `peers`, and returns their indexes.
+    fn ensure_probe_devices(
+        &mut self,
+        known: Option<&BTreeMap<Family, u32>>,
+        peers: &BTreeMap<PeerId, IpAddr>,
+    ) -> Result<BTreeMap<Family, u32>, DatapathError> {
+        let mut devices = known.cloned().unwrap_or_default();
         for (family, name) in DEVICE_NAMES {
-            let wanted = peers.values().any(|address| family_of(address) == family);
-            let known = devices.contains_key(&family);
-            if wanted && !known {
+            let is_wanted = peers.values().any(|address| family_of(address) == family);
+            let exists = devices.contains_key(&family);
+            // Before the first update, the previous daemon's device may still be there.
+            let may_exist = exists || known.is_none();
+
+            if is_wanted && !exists {
                 devices.insert(family, self.create_probe_device(name, family)?);
-            } else if !wanted && (known || probed.lock().devices.is_none()) {
+            } else if !is_wanted && may_exist {
+                debug!(name, "no peer needs this probe device");
                 self.remove_probe_device(name)?;
                 devices.remove(&family);
             }
         }
-        let entry = |(peer, address): (&PeerId, &IpAddr)| {
-            Some(FdbEntry::Vxlan {
-                mac: probe_frame::mac_of(*peer),
-                device: *devices.get(&family_of(address))?,
-                host: *address,
-            })
-        };
-        let gone = before.iter().filter(|(peer, address)| {
-            let now = peers.get(*peer);
-            now.is_none_or(|now| family_of(now) != family_of(address))
-        });
-        let removed = gone.filter_map(entry).map(FdbChange::Remove);
-        // After a failure the kernel's entries are unknown, so set all of them again.
-        let is_new = |(peer, address): &(&PeerId, &IpAddr)| {
-            !was_complete || before.get(*peer) != Some(*address)
-        };
-        let added = peers
-            .iter()
-            .filter(is_new)
-            .filter_map(entry)
-            .map(FdbChange::Set);
-        let changes: Vec<_> = removed.chain(added).collect();
-        let changed = self.fdb.change(&changes);
-        let mut probed = probed.lock();
-        probed.devices = Some(devices);
-        changed.map_err(step(|| "set up VXLAN probes".to_owned()))?;
-        probed.peers = peers;
-        probed.is_complete = true;
-        Ok(())
+        Ok(devices)
     }
 
     fn create_probe_device(&mut self, name: &str, family: Family) -> Result<u32, DatapathError> {
@@ -198,6 +219,7 @@ impl Devices {
             port: self.vxlan_port,
         };
         let link = self.create_vxlan(name, &spec, family)?;
+
         // Bringing the device up binds its UDP port, which may be in use.
         self.in_weave
             .set_link_up(name, "weave probes")
@@ -210,6 +232,40 @@ impl Devices {
             .delete_link(name)
             .map_err(step(|| format!("remove {name}")))
     }
+}
+
+/// Returns the changes after which the probe devices have an FDB entry for each of `peers`.
+fn fdb_changes(
+    previous: &ProbeTargets,
+    peers: &BTreeMap<PeerId, IpAddr>,
+    devices: &BTreeMap<Family, u32>,
+) -> Vec<FdbChange> {
+    // A device that has been removed took its entries with it.
+    let entry = |peer: &PeerId, address: &IpAddr| {
+        Some(FdbEntry::Vxlan {
+            mac: probe_frame::mac_of(*peer),
+            device: *devices.get(&family_of(address))?,
+            host: *address,
+        })
+    };
+    let mut changes = Vec::new();
+
+    // A new address of the same family is on the same device, and replaces the old entry.
+    for (peer, old) in &previous.peers {
+        let is_replaced = peers.get(peer).map(family_of) == Some(family_of(old));
+        if !is_replaced && let Some(entry) = entry(peer, old) {
+            changes.push(FdbChange::Remove(entry));
+        }
+    }
+
+    // After a failure the kernel's entries are unknown, so set all of them again.
+    for (peer, address) in peers {
+        let is_installed = previous.is_complete && previous.peers.get(peer) == Some(address);
+        if !is_installed && let Some(entry) = entry(peer, address) {
+            changes.push(FdbChange::Set(entry));
+        }
+    }
+    changes
 }
 
 fn family_of(address: &IpAddr) -> Family {

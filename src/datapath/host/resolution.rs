@@ -149,6 +149,7 @@ impl Resolution {
         {
             tracing::warn!(%error, "failed to update table {TABLE}; ARP may be flooded");
         }
+
         self.failure = result.err().map(|error| error.to_string());
     }
 

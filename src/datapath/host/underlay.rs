@@ -1,6 +1,7 @@
 //! Queries about the underlay network: path MTUs, egress interfaces and routes.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::path::Path;
 
 use ipnet::{IpNet, Ipv4Net};
 
@@ -39,16 +40,19 @@ impl HostDatapath {
     ///
     /// Returns `None` if there is no route or the lookup fails.
     pub async fn nic_towards(&self, to: IpAddr) -> Option<String> {
-        let found = self.query("look up the route to a peer", move |devices| {
+        let lookup = self.query("look up the route to a peer", move |devices| {
             devices.in_host.interface_to(to)
         });
-        let name = found.await.ok()??.name;
+        let Ok(Some(Link { name, .. })) = lookup.await else {
+            return None;
+        };
+
+        // Virtual devices have no driver link.
         let driver = std::fs::read_link(format!("/sys/class/net/{name}/device/driver")).ok();
-        let driver = driver.as_deref().and_then(std::path::Path::file_name);
-        Some(match driver {
-            Some(driver) => format!("{name} (driver {})", driver.display()),
-            None => name,
-        })
+        match driver.as_deref().and_then(Path::file_name) {
+            Some(driver) => Some(format!("{name} (driver {})", driver.display())),
+            None => Some(name),
+        }
     }
 
     /// Returns the host routes that overlap `subnet`, each with its egress device.
@@ -60,18 +64,17 @@ impl HostDatapath {
             IpNet::V4(net) => net.contains(&subnet) || subnet.contains(net),
             IpNet::V6(_) => false,
         };
+
         self.query("list the host's routes", move |devices| {
             let routes = devices.in_host.ipv4_routes()?;
             let links = devices.in_host.links(None)?;
-            let device = |index| links.iter().find(|link| link.index == index).cloned();
-            Ok(routes
-                .into_iter()
-                .filter(overlaps)
-                .map(|route| {
-                    let device = device(route.interface);
-                    (route, device)
-                })
-                .collect())
+
+            let mut found = Vec::new();
+            for route in routes.into_iter().filter(overlaps) {
+                let device = links.iter().find(|link| link.index == route.interface);
+                found.push((route, device.cloned()));
+            }
+            Ok(found)
         })
         .await
     }

@@ -38,12 +38,23 @@ struct State {
     busy: Option<Subject>,
 }
 
+/// What the worker does next.
+enum Next {
+    Run(Job),
+    /// Sleep until a failed job is due for a retry, or a new one is added.
+    SleepUntil(Instant),
+    /// Sleep until a job is added.
+    Idle,
+}
+
 impl DeviceWorker {
     pub(super) fn start<D: Datapath>(datapath: Arc<D>) -> Self {
+        // Erasing the datapath's type keeps it out of the signature of `Networks`.
         let apply = move |desired| -> BoxFuture<'static, _> {
             let datapath = Arc::clone(&datapath);
             Box::pin(async move { datapath.apply(desired).await })
         };
+
         let shared = Arc::new(Shared {
             apply: Box::new(apply),
             state: Mutex::default(),
@@ -63,37 +74,56 @@ impl DeviceWorker {
     /// Creates a container's port, bypassing the queue.
     ///
     /// Waits only for a job in progress on the same port or segment.
-    pub(super) async fn plug(&self, spec: PortSpec) -> Result<(), DatapathError> {
-        let port = Subject::Port(port_name(&spec.endpoint));
-        let segment = Subject::Segment(spec.segment.id.tag());
-        // If the container was attached before, the removal of its port may still be pending.
-        self.0.state().work.cancel(&port);
-        let is_free = |state: &State| ![Some(&port), Some(&segment)].contains(&state.busy.as_ref());
-        self.0.until(is_free).await;
-        // A removal that was in progress may have failed and been queued again.
-        self.0.state().work.cancel(&port);
-        let (devices, port) = (
-            DesiredState::Segment(spec.segment.clone()),
-            DesiredState::Port(spec),
-        );
-        if (self.0.apply)(port.clone()).await.is_ok() {
+    pub(super) async fn create_port(&self, spec: PortSpec) -> Result<(), DatapathError> {
+        self.take_over(&spec).await;
+
+        let segment = DesiredState::Segment(spec.segment.clone());
+        let port = DesiredState::Port(spec);
+        let Err(error) = (self.0.apply)(port.clone()).await else {
             return Ok(());
-        }
+        };
+
         // The segment's devices may not exist yet, may have been deleted externally, or may still
         // be configured for plaintext.
-        let requested = (self.0.apply)(devices).await;
+        debug!(%error, "failed to create a port; setting up its segment first");
+        let segment_result = (self.0.apply)(segment).await;
+
         // Attach the container to its bridge even if a transport could not be set up.
-        let plugged = (self.0.apply)(port).await;
-        plugged.map_err(|error| requested.err().unwrap_or(error))
+        let Err(port_error) = (self.0.apply)(port).await else {
+            return Ok(());
+        };
+
+        // If both have failed, the segment's error is the cause.
+        segment_result?;
+        Err(port_error)
+    }
+
+    /// Cancels the queued job for a port, and waits until the worker is busy with neither the port
+    /// nor its segment.
+    async fn take_over(&self, spec: &PortSpec) {
+        let port = Subject::Port(port_name(&spec.endpoint));
+        let segment = Subject::Segment(spec.segment.id.tag());
+
+        // If the container was attached before, the removal of its port may still be pending.
+        self.0.state().work.cancel(&port);
+
+        let is_free = |state: &State| match &state.busy {
+            Some(subject) => *subject != port && *subject != segment,
+            None => true,
+        };
+        self.0.until(is_free).await;
+
+        // A removal that was in progress may have failed and been queued again.
+        self.0.state().work.cancel(&port);
     }
 
     /// Waits until the setup of every segment has been attempted at least once.
     pub(super) async fn wait_for_initial_setup(&self) {
-        let tried = |state: &State| {
+        let all_attempted = |state: &State| {
             let is_busy = matches!(state.busy, Some(Subject::Segment(_)));
             !is_busy && !state.work.has_new_segments()
         };
-        self.0.until(tried).await;
+        self.0.until(all_attempted).await;
     }
 
     /// Describes the failed changes that are being retried.
@@ -110,6 +140,7 @@ impl Shared {
     /// Waits until `holds` returns true.
     async fn until(&self, holds: impl Fn(&State) -> bool) {
         loop {
+            // Subscribe before checking, so that a job that finishes in between is not missed.
             let done = self.done.notified();
             if holds(&self.state()) {
                 return;
@@ -118,25 +149,31 @@ impl Shared {
         }
     }
 
-    /// Takes the next due job, or returns the time at which one becomes due.
-    fn next(&self) -> Result<Job, Option<Instant>> {
+    /// Takes the next job if one is due, and marks its subject as busy.
+    fn next(&self) -> Next {
         let mut state = self.state();
-        let Some(job) = state.work.next(Instant::now()) else {
-            return Err(state.work.poll_timeout());
-        };
-        state.busy = Some(job.desired.subject());
-        Ok(job)
+        if let Some(job) = state.work.next(Instant::now()) {
+            state.busy = Some(job.desired.subject());
+            return Next::Run(job);
+        }
+
+        match state.work.poll_timeout() {
+            Some(due) => Next::SleepUntil(due),
+            None => Next::Idle,
+        }
     }
 
     fn finish(&self, job: Job, result: Result<(), DatapathError>) {
         let desired = job.desired.to_string();
         debug!(succeeded = result.is_ok(), "finished {desired}");
+
         let outcome = {
             let mut state = self.state();
             state.busy = None;
             state.work.finish(job, result, Instant::now())
         };
         self.done.notify_waiters();
+
         match outcome {
             Some(Outcome::Failed(error)) => warn!(error, "{desired} failed; retrying"),
             Some(Outcome::Recovered) => info!("{desired} succeeded on retry"),
@@ -148,14 +185,15 @@ impl Shared {
 async fn run(shared: Arc<Shared>) {
     loop {
         match shared.next() {
-            Ok(job) => {
+            Next::Run(job) => {
                 let span = span(&job.desired);
                 let apply = (shared.apply)(job.desired.clone());
                 let result = apply.instrument(span.clone()).await;
                 span.in_scope(|| shared.finish(job, result));
             }
-            Err(None) => shared.wake.notified().await,
-            Err(Some(due)) => {
+            Next::Idle => shared.wake.notified().await,
+            Next::SleepUntil(due) => {
+                // Whether the time is up or a job was added, the queue has to be checked again.
                 let _ = tokio::time::timeout_at(due.into(), shared.wake.notified()).await;
             }
         }
@@ -204,7 +242,7 @@ mod tests {
             vxlan: false,
             ..in_clear
         };
-        // The worker task has not run yet when `plug` is called.
+        // The worker task has not run yet when `create_port` is called.
         worker.add(DesiredState::Segment(encrypted.clone()));
         let port = PortSpec {
             endpoint: "e1".parse().unwrap(),
@@ -212,7 +250,7 @@ mod tests {
             mac: Mac::new([2, 0, 0, 0, 0, 1]),
             mtu: 1450,
         };
-        worker.plug(port).await.unwrap();
+        worker.create_port(port).await.unwrap();
         assert_eq!(datapath.devices().segments[&id.tag()], encrypted);
     }
 }

@@ -64,12 +64,14 @@ pub(super) struct Work {
 impl Work {
     /// Queues a desired state, replacing any pending one for the same subject.
     pub(super) fn add(&mut self, desired: DesiredState, now: Instant) {
+        // The forwarding table goes with the devices, so an update of it could only fail.
         if let DesiredState::NoSegment(tag) = desired {
-            let is_left =
-                |subject: &Subject| !matches!(subject, Subject::Forwarding(id) if id.tag() == tag);
-            self.jobs.retain(|subject, _| is_left(subject));
-            self.problems.retain(|subject, _| is_left(subject));
+            let is_obsolete =
+                |subject: &Subject| matches!(subject, Subject::Forwarding(id) if id.tag() == tag);
+            self.jobs.retain(|subject, _| !is_obsolete(subject));
+            self.problems.retain(|subject, _| !is_obsolete(subject));
         }
+
         let job = Job {
             desired,
             due: now,
@@ -109,63 +111,78 @@ impl Work {
         result: Result<(), DatapathError>,
         now: Instant,
     ) -> Option<Outcome> {
+        // If a newer job for the subject has arrived, only its result matters.
         let subject = job.desired.subject();
         if self.jobs.contains_key(&subject) {
             return None;
         }
-        let reason = match (result, &job.desired) {
-            (Ok(()), desired) => {
-                if let DesiredState::Segment(spec) = desired
-                    && let Some(waiting) = self.jobs.get_mut(&Subject::Forwarding(spec.id.clone()))
-                {
-                    waiting.due = now;
-                }
-                return self.problems.remove(&subject).map(|_| Outcome::Recovered);
-            }
-            (
-                Err(DatapathError::UnknownSegment(_)),
-                DesiredState::Forwarding(segment, _) | DesiredState::Announced(segment, ..),
-            ) => {
-                // The segment's devices have been removed, or have not been created yet.
-                if !self.jobs.contains_key(&Subject::Segment(segment.tag())) {
-                    self.problems.remove(&subject);
-                    return None;
-                }
-                None
-            }
-            (Err(error), _) => Some(error.to_string()),
+
+        let Err(error) = result else {
+            self.expedite_dependents(&job.desired, now);
+            let problem = self.problems.remove(&subject);
+            return problem.map(|_| Outcome::Recovered);
         };
-        let problem = reason.map(|reason| Problem {
+
+        // Missing devices are not this job's problem. Either they are still to be created, and it
+        // waits for them, or they have been removed, and it is obsolete.
+        if let DatapathError::UnknownSegment(_) = error
+            && let DesiredState::Forwarding(segment, _) | DesiredState::Announced(segment, ..) =
+                &job.desired
+        {
+            if self.jobs.contains_key(&Subject::Segment(segment.tag())) {
+                self.retry(job, now);
+            } else {
+                self.problems.remove(&subject);
+            }
+            return None;
+        }
+
+        let problem = Problem {
             desired: job.desired.to_string(),
-            reason,
-        });
-        let failures = job.failures + 1;
-        let job = Job {
-            due: now + Backoff::linear(RETRY_STEP, MAX_RETRY_DELAY).delay(job.failures),
-            failures,
-            ..job
+            reason: error.to_string(),
         };
-        self.jobs.insert(subject.clone(), job);
-        let problem = problem?;
-        let reason = problem.reason.clone();
-        let before = self.problems.insert(subject, problem);
-        let is_new = before.is_none_or(|before| before.reason != reason);
-        is_new.then_some(Outcome::Failed(reason))
+        self.retry(job, now);
+        self.record_problem(subject, problem)
     }
 
     /// Describes the failed changes that are being retried.
     pub(super) fn problems(&self) -> Vec<String> {
-        let message = |(subject, problem): (&Subject, &Problem)| {
+        let mut messages = Vec::new();
+        for (subject, problem) in &self.problems {
             // If a segment's setup fails, its forwarding fails for the same reason. Report it once.
             if let Subject::Forwarding(segment) = subject
-                && let Some(devices) = self.problems.get(&Subject::Segment(segment.tag()))
-                && devices.reason == problem.reason
+                && let Some(setup) = self.problems.get(&Subject::Segment(segment.tag()))
+                && setup.reason == problem.reason
             {
-                return None;
+                continue;
             }
-            Some(format!("{}: {}", problem.desired, problem.reason))
-        };
-        self.problems.iter().filter_map(message).collect()
+            messages.push(format!("{}: {}", problem.desired, problem.reason));
+        }
+        messages
+    }
+
+    /// Ends the backoff of a forwarding update whose segment has just been set up.
+    fn expedite_dependents(&mut self, applied: &DesiredState, now: Instant) {
+        if let DesiredState::Segment(spec) = applied
+            && let Some(waiting) = self.jobs.get_mut(&Subject::Forwarding(spec.id.clone()))
+        {
+            waiting.due = now;
+        }
+    }
+
+    fn retry(&mut self, mut job: Job, now: Instant) {
+        job.due = now + Backoff::linear(RETRY_STEP, MAX_RETRY_DELAY).delay(job.failures);
+        job.failures += 1;
+        self.jobs.insert(job.desired.subject(), job);
+    }
+
+    /// Records a failure. Returns it for logging, unless the previous one had the same reason.
+    fn record_problem(&mut self, subject: Subject, problem: Problem) -> Option<Outcome> {
+        let reason = problem.reason.clone();
+        match self.problems.insert(subject, problem) {
+            Some(previous) if previous.reason == reason => None,
+            _ => Some(Outcome::Failed(reason)),
+        }
     }
 }
 

@@ -8,22 +8,47 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::multicast::Flooding;
-use super::neighbours::LocalAddresses;
+use tracing::debug;
+
+use super::container_mtu;
+use super::learned::LearnedMacs;
+use super::local::LocalHost;
+use super::multicast::{self, Flooding};
+use super::neighbours::{self, OwnerTracker};
+use super::peers::{EndpointChange, Peers};
 use super::remote::Address;
-use super::{NetworkState, Peer};
 use crate::common::forwarding::{Forwarding, Via};
 use crate::common::types::{Mac, PeerId, SegmentId};
-use crate::network::record::EndpointRecord;
 
-/// The forwarding last sent to the datapath, and the next hops it was computed from.
+/// The forwarding of each local segment, and the parts of it that are out of date.
+///
+/// Events only mark what they may have changed, so a burst of them causes one recomputation. Marks
+/// for segments that this host has not joined are ignored.
 #[derive(Debug, Default)]
-pub(super) struct Installed {
-    pub(super) forwarding: Forwarding,
+pub(super) struct Forwarder {
+    tables: BTreeMap<SegmentId, Table>,
+    outdated: BTreeMap<SegmentId, Changes>,
+}
+
+/// The state from which a segment's forwarding is derived.
+#[derive(Clone, Copy)]
+pub(super) struct Inputs<'a> {
+    pub(super) segment: &'a SegmentId,
+    pub(super) local: &'a LocalHost,
+    pub(super) peers: &'a Peers,
+    pub(super) learned: &'a LearnedMacs,
+}
+
+/// A segment's forwarding, and the intermediate results that it was computed from.
+#[derive(Debug, Default)]
+struct Table {
+    forwarding: Forwarding,
+    /// Whether the datapath has been given `forwarding`.
+    is_installed: bool,
     next_hops: BTreeMap<PeerId, NextHop>,
     /// Why `forwarding` has no groups.
-    pub(super) flooding: Option<Flooding>,
-    local_addresses: LocalAddresses,
+    flooding: Option<Flooding>,
+    owners: OwnerTracker,
 }
 
 /// How a segment's frames reach a peer.
@@ -37,7 +62,7 @@ struct NextHop {
 
 /// The parts of a segment's forwarding that must be recomputed.
 #[derive(Debug, Default)]
-pub(super) struct Changes {
+struct Changes {
     /// Whether a next hop or the set of peers with endpoints may have changed.
     next_hops: bool,
     /// MAC addresses that may have moved.
@@ -48,172 +73,275 @@ pub(super) struct Changes {
     ips: BTreeSet<IpAddr>,
 }
 
-impl NetworkState {
-    /// Marks `macs` for recomputation on a segment, and all next hops too if `next_hops` is set.
-    pub(super) fn forwarding_changed(
+impl Forwarder {
+    /// Starts a segment from an empty table, as its devices do when they are created.
+    pub(super) fn reset(&mut self, segment: &SegmentId) {
+        self.tables.insert(segment.clone(), Table::default());
+        self.outdated.entry(segment.clone()).or_default();
+    }
+
+    pub(super) fn remove(&mut self, segment: &SegmentId) {
+        self.tables.remove(segment);
+        self.outdated.remove(segment);
+    }
+
+    pub(super) fn invalidate_next_hops(&mut self, segment: &SegmentId) {
+        if let Some(changes) = self.changes(segment) {
+            changes.next_hops = true;
+        }
+    }
+
+    pub(super) fn invalidate_groups(&mut self, segment: &SegmentId) {
+        if let Some(changes) = self.changes(segment) {
+            changes.groups = true;
+        }
+    }
+
+    pub(super) fn invalidate_macs(
         &mut self,
-        name: &SegmentId,
-        next_hops: bool,
+        segment: &SegmentId,
         macs: impl IntoIterator<Item = Mac>,
     ) {
-        if self.segments.contains_key(name) {
-            let changes = self.changes.entry(name.clone()).or_default();
-            changes.next_hops |= next_hops;
+        if let Some(changes) = self.changes(segment) {
             changes.macs.extend(macs);
         }
     }
 
-    /// Marks a segment's multicast groups for recomputation.
-    pub(super) fn groups_changed(&mut self, name: &SegmentId) {
-        if self.segments.contains_key(name) {
-            self.changes.entry(name.clone()).or_default().groups = true;
-        }
+    /// Marks what depends on a local endpoint. That includes the next hops, because the MTUs of the
+    /// local containers decide whether VXLAN can carry their packets.
+    pub(super) fn invalidate_local_endpoint(&mut self, segment: &SegmentId, mac: Mac) {
+        self.invalidate_next_hops(segment);
+        self.invalidate_macs(segment, [mac]);
     }
 
-    /// Marks the IP addresses of a remote endpoint for recomputation, if their owners are tracked.
-    pub(super) fn owners_changed(&mut self, record: &EndpointRecord) {
-        let segment = self.segments.get(&record.segment);
-        let installed = segment.and_then(|segment| segment.installed.as_ref());
-        if installed.is_some_and(|installed| installed.forwarding.neighbours.is_some()) {
-            let changes = self.changes.entry(record.segment.clone()).or_default();
+    /// Marks what depends on a remote endpoint.
+    pub(super) fn invalidate_remote_endpoint(&mut self, change: EndpointChange<'_>) {
+        let record = change.record;
+        let tracks_owners = self.prunes_resolution(&record.segment);
+        let Some(changes) = self.changes(&record.segment) else {
+            return;
+        };
+
+        changes.next_hops |= change.is_first_or_last;
+        changes.macs.insert(record.mac);
+        if tracks_owners {
             changes.ips.extend(record.addresses());
         }
     }
 
-    /// Returns the next segment whose forwarding differs from what the datapath has.
-    pub(super) fn next_forwarding(&mut self) -> Option<(SegmentId, Forwarding)> {
-        while let Some(name) = self.changes.keys().next().cloned() {
-            self.withdraw_superseded(&name);
-            let changes = self.changes.remove(&name).unwrap_or_default();
-            if let Some(forwarding) = self.update_forwarding(&name, changes) {
-                return Some((name, forwarding));
-            }
-        }
-        None
+    /// Returns a segment that needs an [`update`](Self::update).
+    pub(super) fn next_outdated(&self) -> Option<SegmentId> {
+        self.outdated.keys().next().cloned()
     }
 
-    fn update_forwarding(&mut self, name: &SegmentId, changes: Changes) -> Option<Forwarding> {
-        let before = self.segments.get_mut(name)?.installed.take();
-        let mut is_changed = before.is_none();
-        let mut installed = before.unwrap_or_default();
-        let mut macs = changes.macs;
+    /// Recomputes the marked parts of a segment's forwarding. Returns the result if it differs from
+    /// what the datapath has.
+    pub(super) fn update(&mut self, inputs: Inputs<'_>) -> Option<Forwarding> {
+        let mut changes = self.outdated.remove(inputs.segment)?;
+        let table = self.tables.get_mut(inputs.segment)?;
+
+        // Even an empty table is sent once, so that the datapath removes stale entries.
+        let mut is_changed = !table.is_installed;
+        table.is_installed = true;
+
+        // Everything else is derived from the next hops, so they come first.
         if changes.next_hops || is_changed {
-            let next_hops = self.next_hops(name);
-            let other = |peer: &PeerId| next_hops.get(peer) != installed.next_hops.get(peer);
-            macs.extend(self.remote_macs(name, other));
-            if next_hops != installed.next_hops {
-                is_changed = true;
-                installed.forwarding.flood =
-                    Arc::new(next_hops.values().map(|hop| hop.via).collect());
-                let limits = next_hops
-                    .iter()
-                    .filter_map(|(peer, hop)| Some((*peer, hop.limit?)));
-                installed.forwarding.limits = Arc::new(limits.collect());
-                installed.next_hops = next_hops;
-            }
+            is_changed |= table.update_next_hops(inputs, &mut changes.macs);
         }
         if changes.groups || is_changed {
-            let peers = installed.next_hops.iter().map(|(id, hop)| (*id, hop.via));
-            let groups = self.groups(name, peers);
-            installed.flooding = groups.as_ref().err().copied();
-            if groups.as_ref().ok() != installed.forwarding.groups.as_deref() {
-                is_changed = true;
-                installed.forwarding.groups = groups.ok().map(Arc::new);
-            }
+            is_changed |= table.update_groups(inputs);
         }
-        is_changed |= self.update_neighbours(
-            name,
-            installed.next_hops.len() + 1,
-            changes.ips,
-            &mut installed.local_addresses,
-            &mut installed.forwarding.neighbours,
-        );
-        let here: BTreeSet<_> = self.endpoints_on(name).map(|e| e.assigned_mac).collect();
+        is_changed |= table.update_neighbours(inputs, changes.ips);
+        is_changed |= table.update_macs(inputs, changes.macs);
+
+        is_changed.then(|| table.forwarding.clone())
+    }
+
+    /// Returns why a segment's multicast is flooded, if it is.
+    pub(super) fn multicast_flooding(&self, segment: &SegmentId) -> Option<Flooding> {
+        self.tables.get(segment)?.flooding
+    }
+
+    /// Returns whether ARP requests and neighbour solicitations go only to the address's owner.
+    pub(super) fn prunes_resolution(&self, segment: &SegmentId) -> bool {
+        let table = self.tables.get(segment);
+        table.is_some_and(|table| table.forwarding.neighbours.is_some())
+    }
+
+    /// Marks a local segment as outdated and returns its pending changes.
+    fn changes(&mut self, segment: &SegmentId) -> Option<&mut Changes> {
+        if !self.tables.contains_key(segment) {
+            return None;
+        }
+        Some(self.outdated.entry(segment.clone()).or_default())
+    }
+}
+
+/// Each `update_*` method returns whether it changed anything.
+impl Table {
+    /// Recomputes the next hops, and adds the MAC addresses behind those that changed to `moved`.
+    fn update_next_hops(&mut self, inputs: Inputs<'_>, moved: &mut BTreeSet<Mac>) -> bool {
+        let next_hops = inputs.next_hops();
+        if next_hops == self.next_hops {
+            return false;
+        }
+        debug!(segment = %inputs.segment, peers = next_hops.len(), "next hops changed");
+
+        let has_changed = |peer: PeerId| next_hops.get(&peer) != self.next_hops.get(&peer);
+        moved.extend(inputs.remote_macs(has_changed));
+
+        let flood = next_hops.values().map(|hop| hop.via).collect();
+        let limits = next_hops
+            .iter()
+            .filter_map(|(peer, hop)| Some((*peer, hop.limit?)))
+            .collect();
+        self.forwarding.flood = Arc::new(flood);
+        self.forwarding.limits = Arc::new(limits);
+        self.next_hops = next_hops;
+        true
+    }
+
+    fn update_groups(&mut self, inputs: Inputs<'_>) -> bool {
+        let next_hops = self.next_hops.iter().map(|(peer, hop)| (*peer, hop.via));
+        let result = multicast::groups(inputs.local, inputs.peers, inputs.segment, next_hops);
+
+        let flooding = result.as_ref().err().copied();
+        if flooding != self.flooding {
+            debug!(segment = %inputs.segment, ?flooding, "multicast pruning changed");
+            self.flooding = flooding;
+        }
+
+        // Keep the `Arc` if the groups are equal, so that the datapath only compares pointers.
+        let groups = result.ok();
+        if groups.as_ref() == self.forwarding.groups.as_deref() {
+            return false;
+        }
+        self.forwarding.groups = groups.map(Arc::new);
+        true
+    }
+
+    fn update_neighbours(&mut self, inputs: Inputs<'_>, changed: BTreeSet<IpAddr>) -> bool {
+        let Inputs {
+            segment,
+            local,
+            peers,
+            ..
+        } = inputs;
+        let current = &mut self.forwarding.neighbours;
+
+        let hosts = self.next_hops.len() + 1;
+        let was_pruning = current.is_some();
+        let should_prune =
+            neighbours::is_worth_pruning(hosts, was_pruning) && local.is_pruned(segment);
+        if should_prune != was_pruning {
+            debug!(%segment, hosts, enabled = should_prune, "pruning of ARP requests changed");
+        }
+
+        if should_prune {
+            self.owners.update(local, peers, segment, changed, current)
+        } else {
+            *current = None;
+            was_pruning
+        }
+    }
+
+    fn update_macs(&mut self, inputs: Inputs<'_>, macs: BTreeSet<Mac>) -> bool {
+        let remote = inputs.peers.index(inputs.segment);
+        let local_macs: BTreeSet<_> = inputs
+            .local
+            .endpoints_on(inputs.segment)
+            .map(|endpoint| endpoint.assigned_mac)
+            .collect();
+
+        let mut is_changed = false;
         for mac in macs {
-            let (unicast, learned) = if here.contains(&mac) {
-                (None, None)
-            } else {
-                self.lookup_mac(name, mac, &installed.next_hops)
-            };
-            is_changed |= installed.forwarding.unicast.set(mac, unicast);
-            is_changed |= installed.forwarding.learned.set(mac, learned);
+            // An address has at most one entry. In order of precedence, it belongs to a local
+            // endpoint, to a remote one, to the local bridge that learned it, or to a remote one.
+            let mut unicast = None;
+            let mut learned = None;
+            if !local_macs.contains(&mac) {
+                unicast = self.winner(remote.claims(Address::Mac(mac)));
+                if unicast.is_none() && !inputs.learned.is_claimed(inputs.segment, mac) {
+                    learned = self.winner(remote.learners(mac));
+                }
+            }
+
+            is_changed |= self.forwarding.unicast.set(mac, unicast);
+            is_changed |= self.forwarding.learned.set(mac, learned);
         }
-        let forwarding = installed.forwarding.clone();
-        self.segments.get_mut(name)?.installed = Some(installed);
-        is_changed.then_some(forwarding)
+        is_changed
     }
 
-    /// Computes the next hop for each peer with endpoints on a segment.
-    fn next_hops(&self, name: &SegmentId) -> BTreeMap<PeerId, NextHop> {
-        let sent = self.max_local_mtu(name);
-        let encrypted = self.is_encrypted(name);
-        let hop = |id: PeerId| {
-            let peer = self.peers.get(&id)?;
-            // Send nothing until the peer's segment record shows whether it requires encryption.
-            let record = peer.segments.get(name)?;
-            let via = if encrypted || record.encrypted || self.is_too_large(sent, name, peer) {
-                Via::Tunnel(id)
-            } else {
-                peer.via(id, &self.config.policy)?
-            };
-            let is_limited = record.mtu < sent && matches!(via, Via::Tunnel(_));
-            let reachable = peer.reachable;
-            Some((
-                id,
-                NextHop {
-                    via,
-                    reachable,
-                    limit: is_limited.then_some(record.mtu),
-                },
-            ))
-        };
-        let remote = self.remote.get(name);
-        let peers = remote.into_iter().flat_map(|remote| remote.peers());
-        peers.filter_map(hop).collect()
-    }
-
-    /// Returns the endpoint and learned MAC addresses on a segment for the peers that `of` selects.
-    fn remote_macs(&self, name: &SegmentId, of: impl Fn(&PeerId) -> bool) -> BTreeSet<Mac> {
-        let Some(remote) = self.remote.get(name) else {
-            return BTreeSet::new();
-        };
-        let macs = remote
-            .peers()
-            .filter(|peer| of(peer))
-            .filter_map(|peer| self.peers.get(&peer))
-            .flat_map(|peer: &Peer| peer.endpoints.values())
-            .filter(|record| record.segment == *name);
-        let learned = remote.learned().filter(|(_, peer)| of(peer));
-        macs.map(|record| record.mac)
-            .chain(learned.map(|(mac, _)| mac))
-            .collect()
-    }
-
-    /// Returns the unicast and learned table entries for `mac`, of which at most one is set.
-    ///
-    /// An address that this host has learned itself gets no learned entry.
-    fn lookup_mac(
-        &self,
-        name: &SegmentId,
-        mac: Mac,
-        next_hops: &BTreeMap<PeerId, NextHop>,
-    ) -> (Option<Via>, Option<Via>) {
-        let Some(remote) = self.remote.get(name) else {
-            return (None, None);
-        };
-        let rank = |(peer, claim)| {
-            let hop = next_hops.get(&peer)?;
+    /// Returns the next hop of the peer whose claim to an address wins.
+    fn winner(&self, claims: impl Iterator<Item = (PeerId, u64)>) -> Option<Via> {
+        let ranked = claims.filter_map(|(peer, claim)| {
+            let hop = self.next_hops.get(&peer)?;
             Some(((hop.reachable, claim, peer), hop.via))
-        };
-        let holders = remote.holders(Address::Mac(mac)).filter_map(rank);
-        if let Some((_, via)) = holders.max() {
-            return (Some(via), None);
+        });
+        ranked.max().map(|(_, via)| via)
+    }
+}
+
+impl Inputs<'_> {
+    /// Computes the next hop for each peer with endpoints on the segment.
+    fn next_hops(self) -> BTreeMap<PeerId, NextHop> {
+        let Self {
+            segment,
+            local,
+            peers,
+            ..
+        } = self;
+        let largest_packet = container_mtu::largest_packet(local, peers, segment);
+        let is_encrypted = local.is_encrypted(segment);
+
+        let mut next_hops = BTreeMap::new();
+        for (id, peer) in peers.on_segment(segment) {
+            // Send nothing until the peer's segment record shows whether it requires encryption.
+            let Some(theirs) = peer.segments.get(segment) else {
+                continue;
+            };
+
+            // The transport is selected per peer, but a single segment can rule VXLAN out.
+            let needs_tunnel = is_encrypted
+                || theirs.encrypted
+                || container_mtu::exceeds_vxlan(local, peer, segment, largest_packet);
+            let via = if needs_tunnel {
+                Via::Tunnel(id)
+            } else if let Some(via) = peer.via(id, &local.config.encryption) {
+                via
+            } else {
+                continue;
+            };
+
+            // Packets that exceed the MTU of the peer's containers have ruled VXLAN out above.
+            let is_limited = theirs.mtu < largest_packet;
+            debug_assert!(!is_limited || via == Via::Tunnel(id));
+            let hop = NextHop {
+                via,
+                reachable: peer.reachable,
+                limit: is_limited.then_some(theirs.mtu),
+            };
+            next_hops.insert(id, hop);
         }
-        let segment = self.segments.get(name);
-        if segment.is_some_and(|segment| segment.learned.contains_key(&mac)) {
-            return (None, None);
-        }
-        let learners = remote.learners(mac).filter_map(rank);
-        (None, learners.max().map(|(_, via)| via))
+        next_hops
+    }
+
+    /// Returns the endpoint and learned MAC addresses that the selected peers have on the segment.
+    fn remote_macs(self, is_selected: impl Fn(PeerId) -> bool) -> BTreeSet<Mac> {
+        let Self { segment, peers, .. } = self;
+
+        let of_endpoints = peers
+            .on_segment(segment)
+            .filter(|(id, _)| is_selected(*id))
+            .flat_map(|(_, peer)| peer.endpoints())
+            .filter(|(_, record)| record.segment == *segment)
+            .map(|(_, record)| record.mac);
+        let learned = peers
+            .index(segment)
+            .learned()
+            .filter(|(_, peer)| is_selected(*peer))
+            .map(|(mac, _)| mac);
+
+        of_endpoints.chain(learned).collect()
     }
 }

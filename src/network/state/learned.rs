@@ -7,139 +7,137 @@
 
 use std::collections::BTreeMap;
 
-use bytes::Bytes;
+use tracing::debug;
 
-use super::remote::Address;
-use super::{NetworkState, parse_segment_id};
+use super::local::LocalHost;
+use super::outbox::Outbox;
+use super::peers::Peers;
 use crate::common::types::{Mac, PeerId, SegmentId};
-use crate::datapath::{Arrival, Learned};
-use crate::mesh::{Key, Kind};
-use crate::network::record::{LearnedRecord, Record};
+use crate::datapath::Arrival;
+use crate::network::record::LearnedRecord;
+
+/// Learned MAC addresses with their claim numbers.
+type Claims = BTreeMap<Mac, u64>;
 
 /// Reachability, claim number and peer ID. The highest tuple owns the address.
 type ClaimRank = (bool, u64, PeerId);
 
-impl NetworkState {
-    /// Updates the addresses that the local bridges have learned from containers.
-    pub(in crate::network) fn handle_learned(&mut self, learned: &Learned) {
-        let names: Vec<_> = self.segments.keys().cloned().collect();
-        for name in names {
-            let seen = learned.get(&name.tag());
-            let before = self.segments.get(&name).map(|segment| &segment.learned);
-            if seen.is_none() && before.is_none_or(BTreeMap::is_empty) {
-                continue;
-            }
-            let ours = self.claim_learned(&name, seen.unwrap_or(&BTreeMap::new()));
-            self.set_learned(&name, ours);
-        }
-        self.publish_complete(Kind::LEARNED);
+/// This host's claims to the MAC addresses that its bridges have learned from containers.
+///
+/// The methods that change the claims publish them, and return the addresses whose forwarding must
+/// be recomputed.
+#[derive(Debug, Default)]
+pub(super) struct LearnedMacs {
+    /// Has no entry for a segment without claims.
+    claims: BTreeMap<SegmentId, Claims>,
+}
+
+impl LearnedMacs {
+    pub(super) fn is_claimed(&self, segment: &SegmentId, mac: Mac) -> bool {
+        let claims = self.claims.get(segment);
+        claims.is_some_and(|claims| claims.contains_key(&mac))
     }
 
-    /// Applies a peer's record of learned addresses.
-    pub(super) fn handle_learned_record(
+    /// Updates the claims on a segment, given all the addresses that its bridge has learned.
+    pub(super) fn observe(
         &mut self,
-        owner: PeerId,
-        key: &Key,
-        value: Option<&Bytes>,
-    ) {
-        let Some(name) = parse_segment_id(&key.id) else {
-            return;
-        };
-        let record = match value.map(|value| LearnedRecord::decode(value)) {
-            Some(Ok(record)) => record,
-            Some(Err(_)) => return,
-            None => LearnedRecord::default(),
-        };
-        let taken = record
-            .addresses
-            .into_iter()
-            .take(LearnedRecord::MAX_ADDRESSES);
-        self.set_remote_learned(owner, &name, &taken.collect());
-    }
+        local: &LocalHost,
+        peers: &Peers,
+        segment: &SegmentId,
+        seen: &BTreeMap<Mac, Arrival>,
+        outbox: &mut Outbox,
+    ) -> Vec<Mac> {
+        // Existing claims keep their number, and their place within the limit.
+        let mut claims = self.claims.get(segment).cloned().unwrap_or_default();
+        claims.retain(|mac, _| seen.contains_key(mac));
 
-    /// Withdraws the local claims that another peer has superseded.
-    pub(super) fn withdraw_superseded(&mut self, name: &SegmentId) {
-        let Some(segment) = self.segments.get(name) else {
-            return;
-        };
-        if segment.learned.is_empty() {
-            return;
-        }
-        let mut ours = segment.learned.clone();
-        ours.retain(|mac, claim| {
-            let best = self.best_learned(name, *mac);
-            best.is_none_or(|best| best < (true, *claim, self.config.id))
-        });
-        self.set_learned(name, ours);
-    }
-
-    /// Returns the locally seen addresses that this host claims, with their claim numbers.
-    fn claim_learned(&self, name: &SegmentId, seen: &BTreeMap<Mac, Arrival>) -> BTreeMap<Mac, u64> {
-        let mut ours = BTreeMap::new();
-        if let Some(segment) = self.segments.get(name) {
-            let kept = segment
-                .learned
-                .iter()
-                .filter(|(mac, _)| seen.contains_key(mac));
-            ours.extend(kept.map(|(mac, claim)| (*mac, *claim)));
-        }
-        for (mac, arrival) in seen {
-            if ours.len() >= LearnedRecord::MAX_ADDRESSES {
+        for (&mac, arrival) in seen {
+            if claims.len() >= LearnedRecord::MAX_ADDRESSES {
                 break;
             }
-            if ours.contains_key(mac) {
+            if claims.contains_key(&mac) {
                 continue;
             }
-            let remote = self.best_learned(name, *mac).map(|(_, claim, _)| claim);
-            let claim = match (remote, arrival) {
+
+            let claim = match (best_remote_claim(peers, segment, mac), arrival) {
                 (None, _) => 1,
-                (Some(claim), Arrival::Moved) => claim.saturating_add(1),
+                (Some((_, theirs, _)), Arrival::Moved) => theirs.saturating_add(1),
                 // A stale bridge entry from before the address moved to the other host.
                 (Some(_), Arrival::New) => continue,
             };
-            if !self.has_endpoint(name, *mac) {
-                ours.insert(*mac, claim);
+
+            // A container cannot take over an endpoint's address by sending from it.
+            if !local.has_mac(segment, mac) && !peers.index(segment).has_mac(mac) {
+                claims.insert(mac, claim);
             }
         }
-        ours
+
+        self.replace(segment, claims, outbox)
     }
 
-    pub(super) fn set_learned(&mut self, name: &SegmentId, learned: BTreeMap<Mac, u64>) {
-        let Some(segment) = self.segments.get_mut(name) else {
-            return;
-        };
-        if segment.learned == learned {
-            return;
+    /// Withdraws the claims of this host, `me`, that another peer has superseded.
+    pub(super) fn withdraw_superseded(
+        &mut self,
+        me: PeerId,
+        peers: &Peers,
+        segment: &SegmentId,
+        outbox: &mut Outbox,
+    ) -> Vec<Mac> {
+        let mut claims = self.claims.get(segment).cloned().unwrap_or_default();
+        claims.retain(|mac, claim| {
+            let ours: ClaimRank = (true, *claim, me);
+            best_remote_claim(peers, segment, *mac).is_none_or(|theirs| theirs < ours)
+        });
+
+        self.replace(segment, claims, outbox)
+    }
+
+    /// Withdraws all claims on a segment that this host has left.
+    pub(super) fn remove(&mut self, segment: &SegmentId, outbox: &mut Outbox) {
+        self.replace(segment, Claims::new(), outbox);
+    }
+
+    fn replace(&mut self, segment: &SegmentId, claims: Claims, outbox: &mut Outbox) -> Vec<Mac> {
+        let old = self.claims.remove(segment).unwrap_or_default();
+        let record = LearnedRecord { addresses: claims };
+
+        let mut affected = Vec::new();
+        if old != record.addresses {
+            debug!(%segment, count = record.addresses.len(), "learned MAC addresses changed");
+            affected.extend(old.keys().chain(record.addresses.keys()));
+
+            let key = LearnedRecord::key(segment);
+            if record.addresses.is_empty() {
+                outbox.withdraw(key);
+            } else {
+                outbox.publish(key, &record);
+            }
         }
-        let before = std::mem::replace(&mut segment.learned, learned.clone());
-        let macs = before.into_keys().chain(learned.keys().copied());
-        self.forwarding_changed(name, false, macs);
-        let record = LearnedRecord { addresses: learned };
-        let value = (!record.addresses.is_empty()).then(|| record.encode());
-        self.publish(LearnedRecord::key(name), value);
-    }
 
-    fn best_learned(&self, name: &SegmentId, mac: Mac) -> Option<ClaimRank> {
-        let claims = self.remote.get(name)?.learners(mac);
-        let rank = |(id, claim)| Some((self.peers.get(&id)?.reachable, claim, id));
-        claims.filter_map(rank).max()
+        if !record.addresses.is_empty() {
+            self.claims.insert(segment.clone(), record.addresses);
+        }
+        affected
     }
+}
 
-    fn has_endpoint(&self, name: &SegmentId, mac: Mac) -> bool {
-        let mut here = self.endpoints_on(name);
-        let remote = self.remote.get(name);
-        here.any(|endpoint| endpoint.assigned_mac == mac)
-            || remote.is_some_and(|e| e.holders(Address::Mac(mac)).next().is_some())
-    }
+fn best_remote_claim(peers: &Peers, segment: &SegmentId, mac: Mac) -> Option<ClaimRank> {
+    peers
+        .index(segment)
+        .learners(mac)
+        .filter_map(|(id, claim)| Some((peers.get(id)?.reachable, claim, id)))
+        .max()
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::mac_of_endpoint;
+    use super::super::endpoint::mac_of_endpoint;
     use super::super::tests::{Host, exchange};
     use super::*;
     use crate::common::forwarding::{MacTable, Via};
+    use crate::datapath::Learned;
     use crate::mesh::MeshEvent;
+    use crate::network::record::Record;
 
     const VM_MAC: Mac = Mac::new([0x52, 0x54, 0, 0x12, 0x34, 0x56]);
 
@@ -169,7 +167,7 @@ mod tests {
         let name = SegmentId::of_subnets(["10.5.0.0/16".parse().unwrap()]);
         let seen = arrival.map(|arrival| (VM_MAC, arrival));
         let learned = Learned::from([(name.tag(), seen.into_iter().collect())]);
-        host.core.handle_learned(&learned);
+        host.state.handle_learned(&learned);
     }
 
     fn next_hops(hosts: &mut [Host; 3]) -> [Option<Via>; 3] {
@@ -211,7 +209,8 @@ mod tests {
         exchange_all(&mut hosts);
         let peer = hosts[0].id;
         for host in &mut hosts[1..] {
-            host.core.handle_mesh_event(MeshEvent::Unreachable { peer });
+            host.state
+                .handle_mesh_event(MeshEvent::Unreachable { peer });
         }
         observe_mac(&mut hosts[1], Some(Arrival::Moved));
         let [_, two, three] = &mut hosts;
@@ -236,7 +235,7 @@ mod tests {
             key: LearnedRecord::key(&name),
             value: Some(record.encode()),
         };
-        hosts[2].core.handle_mesh_event(lie);
+        hosts[2].state.handle_mesh_event(lie);
         let two = hosts[1].via();
         let forwarding = hosts[2].forwarding();
         assert_eq!(forwarding.learned, MacTable::default());
@@ -253,7 +252,7 @@ mod tests {
             (Mac::new([2, 0, 0, 0, high, low]), Arrival::New)
         });
         let learned = Learned::from([(name.tag(), made_up.collect())]);
-        hosts[0].core.handle_learned(&learned);
+        hosts[0].state.handle_learned(&learned);
         exchange_all(&mut hosts);
         let known = hosts[2].forwarding().learned.iter().count();
         assert_eq!(known, LearnedRecord::MAX_ADDRESSES);
@@ -264,7 +263,7 @@ mod tests {
         let mut hosts = hosts();
         observe_mac(&mut hosts[0], Some(Arrival::New));
         exchange_all(&mut hosts);
-        hosts[0].core.handle_delete_network(&"n".parse().unwrap());
+        hosts[0].state.handle_delete_network(&"n".parse().unwrap());
         exchange_all(&mut hosts);
         assert_eq!(next_hops(&mut hosts)[2], None);
     }

@@ -1,31 +1,29 @@
 //! Advertises the local multicast listeners, and derives each group's next hops from the peers'.
 //!
-//! A peer is left out of a group only if it is reachable and has advertised a list without it. An
-//! older daemon, a restart or a partition therefore causes flooding, not loss.
+//! A peer is left out of a group only if it is reachable and has advertised a list without it. A
+//! restart or a partition therefore causes flooding, not loss.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-use super::neighbours::MIN_HOSTS;
-use super::remote::Address;
-use super::{NetworkState, Peer, parse_segment_id};
+use thiserror::Error;
+
+use super::local::LocalHost;
+use super::outbox::Outbox;
+use super::peers::{Peer, Peers};
 use crate::common::forwarding::{Groups, Via};
-use crate::common::nicknames::Nicknames;
-use crate::common::types::{Mac, PeerId, SegmentId};
-use crate::datapath::port_name;
-use crate::mesh::Key;
-use crate::network::PrunedPorts;
-use crate::network::record::{Listeners, Record};
-use crate::network::status::{FloodedHost, GroupStatus, MulticastStatus};
+use crate::common::types::{PeerId, SegmentId};
+use crate::network::ListenersUnknown;
+use crate::network::record::Listeners;
 
 /// Maximum number of pairs of a group and a next hop per segment. Above it, multicast is flooded.
 /// Each pair takes about 250 bytes in the kernel, and a change of listeners visits them all.
-const MAX_NEXT_HOPS: usize = 65_536;
+pub(super) const MAX_NEXT_HOPS: usize = 65_536;
 
 /// The status of a segment whose network has disabled pruning.
-const DISABLED: &str = "pruning is disabled for the network";
+pub(super) const DISABLED: &str = "pruning is disabled for the network";
 
-/// Why a segment's multicast is flooded.
+/// Why this host floods a segment's multicast.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Flooding {
     Disabled,
@@ -34,196 +32,134 @@ pub(super) enum Flooding {
     TooManyGroups,
 }
 
-impl NetworkState {
-    /// Sets the listeners among the local containers, or the reason why they are not known.
-    pub(in crate::network) fn handle_listeners(
+/// Why a host receives every group.
+#[derive(Debug, Error)]
+pub(super) enum NeedsAllGroups<'a> {
+    #[error("{DISABLED}")]
+    Disabled,
+    #[error("its listeners are not tracked yet")]
+    NotTracked,
+    #[error("{0}")]
+    Unknown(&'a ListenersUnknown),
+    #[error("its daemon is not reachable")]
+    Unreachable,
+    #[error("its daemon is starting or has pruning disabled")]
+    NoRecord,
+    #[error("one of its containers is a multicast router")]
+    Router,
+    #[error("its containers listen to too many groups")]
+    TooMany,
+}
+
+/// The groups that a host needs on a segment.
+pub(super) type NeededGroups<'a> = Result<&'a BTreeSet<IpAddr>, NeedsAllGroups<'a>>;
+
+/// The listeners among the local containers on each segment.
+#[derive(Debug, Default)]
+pub(super) struct LocalListeners(BTreeMap<SegmentId, Result<Listeners, ListenersUnknown>>);
+
+impl LocalListeners {
+    /// Advertises a segment's listeners, or withdraws them if they are no longer known.
+    pub(super) fn set(
         &mut self,
-        name: &SegmentId,
-        listeners: Result<Listeners, String>,
+        segment: &SegmentId,
+        listeners: Result<Listeners, ListenersUnknown>,
+        outbox: &mut Outbox,
     ) {
-        let Some(segment) = self.segments.get_mut(name) else {
-            return;
-        };
-        let before = segment.listeners.take().and_then(Result::ok);
-        let now = segment.listeners.insert(listeners).as_ref().ok();
-        if now != before.as_ref() {
-            let value = now.map(Record::encode);
-            self.publish(Listeners::key(name), value);
-        }
-    }
-
-    /// Applies a peer's record of listeners. A record that cannot be decoded counts as absent.
-    pub(super) fn handle_listeners_record(
-        &mut self,
-        owner: PeerId,
-        key: &Key,
-        value: Option<&[u8]>,
-    ) {
-        let Some(name) = parse_segment_id(&key.id) else {
-            return;
-        };
-        let listeners = &mut self.peers.entry(owner).or_default().listeners;
-        match value.and_then(|value| Listeners::decode(value).ok()) {
-            Some(record) => drop(listeners.insert(name.clone(), record.validated())),
-            None => drop(listeners.remove(&name)),
-        }
-        self.groups_changed(&name);
-    }
-
-    /// Returns the segments that use pruning, with the ports of their local containers.
-    pub(in crate::network) fn pruned_ports(&self) -> PrunedPorts {
-        let pruned = self.segments.keys().filter(|name| self.is_pruned(name));
-        let mut ports: PrunedPorts = pruned.map(|name| (name.clone(), BTreeSet::new())).collect();
-        for (id, endpoint) in &self.endpoints {
-            if endpoint.sandbox.is_some()
-                && let Some(network) = self.networks.get(&endpoint.spec.network)
-                && let Some(ports) = ports.get_mut(&network.segment())
-            {
-                ports.insert(port_name(id));
+        let advertised = self.0.get(segment).and_then(|old| old.as_ref().ok());
+        if listeners.as_ref().ok() != advertised {
+            match &listeners {
+                Ok(listeners) => outbox.publish(Listeners::key(segment), listeners),
+                Err(_) => outbox.withdraw(Listeners::key(segment)),
             }
         }
-        ports
+
+        self.0.insert(segment.clone(), listeners);
     }
 
-    /// Returns whether `mac` belongs to an endpoint on another host, and to none on this one.
-    pub(in crate::network) fn is_remote(&self, name: &SegmentId, mac: Mac) -> bool {
-        let remote = self.remote.get(name);
-        remote.is_some_and(|remote| remote.holders(Address::Mac(mac)).next().is_some())
-            && !self.endpoints_on(name).any(|e| e.assigned_mac == mac)
+    /// Withdraws the listeners of a segment that this host has left.
+    pub(super) fn remove(&mut self, segment: &SegmentId, outbox: &mut Outbox) {
+        if let Some(Ok(_)) = self.0.remove(segment) {
+            outbox.withdraw(Listeners::key(segment));
+        }
     }
 
-    /// Returns whether all local networks on the segment allow pruning.
-    pub(super) fn is_pruned(&self, name: &SegmentId) -> bool {
-        !self.networks_on(name).any(|spec| spec.options.flood)
-    }
+    pub(super) fn needed_groups(&self, local: &LocalHost, segment: &SegmentId) -> NeededGroups<'_> {
+        if !local.is_pruned(segment) {
+            return Err(NeedsAllGroups::Disabled);
+        }
 
-    /// Computes the next hops for a segment's groups, given the next hop for each of its peers.
-    pub(super) fn groups(
-        &self,
-        name: &SegmentId,
-        peers: impl Iterator<Item = (PeerId, Via)>,
-    ) -> Result<Groups, Flooding> {
-        if !self.is_pruned(name) {
-            return Err(Flooding::Disabled);
-        }
-        let mut groups = Groups::default();
-        let (mut is_any_known, mut pairs) = (false, 0);
-        for (id, via) in peers {
-            let Some(Ok(joined)) = self.peers.get(&id).map(|peer| peer.groups(name)) else {
-                groups.default.insert(via);
-                continue;
-            };
-            is_any_known = true;
-            pairs += joined.len();
-            if pairs > MAX_NEXT_HOPS {
-                return Err(Flooding::TooManyGroups);
-            }
-            for group in joined {
-                groups.listed.entry(*group).or_default().insert(via);
-            }
-        }
-        if !is_any_known {
-            return Err(Flooding::NoPeerKnown);
-        }
-        if pairs + groups.listed.len() * groups.default.len() > MAX_NEXT_HOPS {
-            return Err(Flooding::TooManyGroups);
-        }
-        for hops in groups.listed.values_mut() {
-            hops.extend(&groups.default);
-        }
-        Ok(groups)
-    }
-
-    /// Returns the groups and listeners of each segment.
-    pub(in crate::network) fn multicast_status(&self) -> Vec<MulticastStatus> {
-        let names = self.segments.keys();
-        names
-            .filter_map(|name| self.segment_multicast(name))
-            .collect()
-    }
-
-    fn segment_multicast(&self, name: &SegmentId) -> Option<MulticastStatus> {
-        let segment = self.segments.get(name)?;
-        let own = match &segment.listeners {
-            _ if !self.is_pruned(name) => Err(DISABLED),
-            Some(Ok(listeners)) => listeners.groups(),
-            Some(Err(reason)) => Err(reason.as_str()),
-            None => Err("its listeners are not tracked yet"),
-        };
-        let remote = self.remote.get(name).into_iter().flat_map(|r| r.peers());
-        let remote = remote.filter_map(|id| {
-            let peer = self.peers.get(&id)?;
-            Some((
-                id,
-                peer.segments.get(name)?.host.as_str(),
-                peer.groups(name),
-            ))
-        });
-        let mut hosts: Vec<_> = remote.collect();
-        hosts.push((self.config.id, self.config.nickname.as_str(), own));
-        let names = Nicknames::new(hosts.iter().map(|(id, nickname, _)| (*id, *nickname)));
-
-        let mut listeners = BTreeMap::<IpAddr, BTreeSet<String>>::new();
-        let mut flooded_hosts = Vec::new();
-        for (id, _, groups) in hosts {
-            let host = names.unique(id);
-            match groups {
-                Ok(groups) => {
-                    for group in groups {
-                        listeners.entry(*group).or_default().insert(host.clone());
-                    }
-                }
-                Err(reason) => flooded_hosts.push(FloodedHost {
-                    host,
-                    reason: reason.to_owned(),
-                }),
-            }
-        }
-        flooded_hosts.sort();
-        let installed = segment.installed.as_ref();
-        let flooding = match installed.and_then(|installed| installed.flooding) {
-            Some(Flooding::Disabled) => Some(DISABLED.to_owned()),
-            Some(Flooding::TooManyGroups) => Some(format!(
-                "there are more than {MAX_NEXT_HOPS} pairs of a group and a host"
-            )),
-            // Each peer is listed with its own reason.
-            Some(Flooding::NoPeerKnown) | None => None,
-        };
-        let groups = listeners.into_iter().map(|(group, hosts)| GroupStatus {
-            group,
-            hosts: hosts.into_iter().collect(),
-        });
-        Some(MulticastStatus {
-            segment: name.clone(),
-            networks: segment.networks.iter().map(ToString::to_string).collect(),
-            multicast_flooded: flooding,
-            arp_flooded: self.why_arp_is_flooded(name),
-            groups: groups.collect(),
-            flooded_hosts,
-        })
-    }
-
-    fn why_arp_is_flooded(&self, name: &SegmentId) -> Option<String> {
-        let installed = self.segments.get(name)?.installed.as_ref();
-        if !self.is_pruned(name) {
-            Some(DISABLED.to_owned())
-        } else if installed.is_some_and(|installed| installed.forwarding.neighbours.is_some()) {
-            None
-        } else {
-            Some(format!("the network has fewer than {MIN_HOSTS} hosts"))
+        match self.0.get(segment) {
+            Some(Ok(listeners)) => listed_groups(listeners),
+            Some(Err(unknown)) => Err(NeedsAllGroups::Unknown(unknown)),
+            None => Err(NeedsAllGroups::NotTracked),
         }
     }
 }
 
-impl Peer {
-    /// Returns the groups that the peer needs on a segment, or the reason why it gets all of them.
-    fn groups(&self, name: &SegmentId) -> Result<&BTreeSet<IpAddr>, &'static str> {
-        match self.listeners.get(name) {
-            // Its containers may still be running and joining groups.
-            _ if !self.reachable => Err("its daemon is not reachable"),
-            Some(listeners) => listeners.groups(),
-            None => Err("its daemon is starting, is an older version, or has pruning disabled"),
+/// Computes the next hops for a segment's groups, given the next hop for each of its peers.
+pub(super) fn groups(
+    local: &LocalHost,
+    peers: &Peers,
+    segment: &SegmentId,
+    next_hops: impl Iterator<Item = (PeerId, Via)>,
+) -> Result<Groups, Flooding> {
+    if !local.is_pruned(segment) {
+        return Err(Flooding::Disabled);
+    }
+
+    let mut groups = Groups::default();
+    let mut is_any_known = false;
+    let mut pairs = 0;
+    for (id, via) in next_hops {
+        let Some(Ok(needed)) = peers.get(id).map(|peer| needed_by(peer, segment)) else {
+            groups.default.insert(via);
+            continue;
+        };
+        is_any_known = true;
+
+        // Check before inserting, so that the peers' records cannot exhaust our memory.
+        pairs += needed.len();
+        if pairs > MAX_NEXT_HOPS {
+            return Err(Flooding::TooManyGroups);
         }
+        for group in needed {
+            groups.listed.entry(*group).or_default().insert(via);
+        }
+    }
+    if !is_any_known {
+        return Err(Flooding::NoPeerKnown);
+    }
+
+    // The default only applies to groups that are not listed, so the peers that need everything
+    // must be added to each listed group too.
+    if pairs + groups.listed.len() * groups.default.len() > MAX_NEXT_HOPS {
+        return Err(Flooding::TooManyGroups);
+    }
+    for hops in groups.listed.values_mut() {
+        hops.extend(&groups.default);
+    }
+    Ok(groups)
+}
+
+/// Returns the groups that a peer needs on a segment.
+pub(super) fn needed_by<'a>(peer: &'a Peer, segment: &SegmentId) -> NeededGroups<'a> {
+    // Its containers may still be running and joining groups.
+    if !peer.reachable {
+        return Err(NeedsAllGroups::Unreachable);
+    }
+
+    match peer.listeners.get(segment) {
+        Some(listeners) => listed_groups(listeners),
+        None => Err(NeedsAllGroups::NoRecord),
+    }
+}
+
+fn listed_groups(listeners: &Listeners) -> NeededGroups<'_> {
+    match listeners {
+        Listeners::Groups(groups) => Ok(groups),
+        Listeners::Router => Err(NeedsAllGroups::Router),
+        Listeners::TooMany => Err(NeedsAllGroups::TooMany),
     }
 }
 
@@ -233,8 +169,8 @@ mod tests {
 
     use super::super::tests::{Host, exchange};
     use super::*;
-    use crate::mesh::{Kind, MeshEvent};
-    use crate::network::NetworkOptions;
+    use crate::mesh::{Key, Kind, MeshEvent};
+    use crate::network::{NetworkOptions, PrunedPorts};
 
     const GROUP: IpAddr = IpAddr::V4(Ipv4Addr::new(239, 1, 1, 1));
 
@@ -252,7 +188,7 @@ mod tests {
 
     fn listen(sender: &mut Host, host: &mut Host, groups: impl IntoIterator<Item = IpAddr>) {
         let listeners = Listeners::Groups(groups.into_iter().collect());
-        host.core.handle_listeners(&segment(), Ok(listeners));
+        host.state.handle_listeners(&segment(), Ok(listeners));
         exchange(sender, host);
     }
 
@@ -272,7 +208,7 @@ mod tests {
         listen(&mut one, &mut three, []);
         listen(&mut one, &mut two, [GROUP]);
         assert_eq!(next_hops(&mut one), Some([vec![two.via()], vec![]]));
-        let status = &one.core.multicast_status()[0];
+        let status = &one.state.view().multicast_status()[0];
         assert_eq!(status.groups[0].hosts, ["host2"]);
         listen(&mut one, &mut two, []);
         assert_eq!(next_hops(&mut one), Some([vec![], vec![]]));
@@ -282,24 +218,24 @@ mod tests {
     fn a_peer_gets_every_group_when_in_doubt() {
         let doubts: [fn(&mut Host, &mut Host); 5] = [
             |one, three| {
-                one.core
+                one.state
                     .handle_mesh_event(MeshEvent::Unreachable { peer: three.id })
             },
             |one, three| {
                 let (owner, key) = (three.id, Listeners::key(&segment()));
                 let value = Some(vec![99].into());
-                one.core
+                one.state
                     .handle_mesh_event(MeshEvent::Record { owner, key, value });
             },
             |one, three| {
                 three
-                    .core
-                    .handle_listeners(&segment(), Err("unknown".to_owned()));
+                    .state
+                    .handle_listeners(&segment(), Err(ListenersUnknown::Learning));
                 exchange(one, three);
             },
             |one, three| {
                 three
-                    .core
+                    .state
                     .handle_listeners(&segment(), Ok(Listeners::Router));
                 exchange(one, three);
             },
@@ -318,7 +254,7 @@ mod tests {
             doubt(&mut one, &mut three);
             let expected = [vec![two.via(), three.via()], vec![three.via()]];
             assert_eq!(next_hops(&mut one), Some(expected));
-            let status = &one.core.multicast_status()[0];
+            let status = &one.state.view().multicast_status()[0];
             assert!(
                 status
                     .flooded_hosts
@@ -331,7 +267,7 @@ mod tests {
     #[test]
     fn a_restarted_daemon_withdraws_its_previous_listeners() {
         let mut one = host(1);
-        one.core.handle_started();
+        one.state.handle_started();
         one.actions();
         assert!(one.published.contains_key(&Key::complete(Kind::LISTENERS)));
     }
@@ -358,7 +294,11 @@ mod tests {
             exchange(&mut one, &mut host(number));
         }
         assert_eq!(one.forwarding().groups, None);
-        assert!(one.core.multicast_status()[0].multicast_flooded.is_some());
+        assert!(
+            one.state.view().multicast_status()[0]
+                .multicast_flooded
+                .is_some()
+        );
     }
 
     #[test]
@@ -371,8 +311,8 @@ mod tests {
         };
         one.add("other", "10.5.0.0/16", options);
         assert_eq!(next_hops(&mut one), None);
-        assert_eq!(one.core.pruned_ports(), PrunedPorts::new());
-        one.core.handle_delete_network(&"other".parse().unwrap());
+        assert_eq!(one.state.local().pruned_ports(), PrunedPorts::new());
+        one.state.handle_delete_network(&"other".parse().unwrap());
         assert_eq!(next_hops(&mut one), Some([vec![], vec![]]));
     }
 }

@@ -5,7 +5,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::NetworkState;
+use super::local::LocalHost;
+use super::peers::Peers;
+use super::remote::RemoteIndex;
 use crate::common::forwarding::Neighbours;
 use crate::common::types::{Mac, SegmentId};
 use crate::datapath::port_name;
@@ -17,40 +19,43 @@ pub(super) const MIN_HOSTS: usize = 16;
 /// Pruning continues until this many hosts fewer remain, so that it does not flap.
 const HYSTERESIS: usize = 4;
 
-/// The MAC address for each local IP address, or `None` if several endpoints have it.
-pub(super) type LocalAddresses = BTreeMap<IpAddr, Option<Mac>>;
+/// Returns whether a segment that spans `hosts` is large enough for its requests to be pruned.
+pub(super) fn is_worth_pruning(hosts: usize, is_pruning: bool) -> bool {
+    let margin = if is_pruning { HYSTERESIS } else { 0 };
+    hosts + margin >= MIN_HOSTS
+}
 
-impl NetworkState {
-    /// Updates `neighbours` for a segment that spans `hosts`, and returns whether it changed.
+/// Keeps the [`Neighbours`] of one segment up to date.
+#[derive(Debug, Default)]
+pub(super) struct OwnerTracker {
+    /// The MAC address for each local IP address, or `None` if several endpoints have it.
+    local_owners: BTreeMap<IpAddr, Option<Mac>>,
+}
+
+impl OwnerTracker {
+    /// Creates or updates `neighbours`, and returns whether it changed.
     ///
-    /// `changed` holds the remote addresses that may have changed. `local` holds the local
-    /// addresses from the previous call.
-    pub(super) fn update_neighbours(
-        &self,
-        name: &SegmentId,
-        hosts: usize,
+    /// `changed` holds the remote addresses that may have changed since the previous call.
+    pub(super) fn update(
+        &mut self,
+        local: &LocalHost,
+        peers: &Peers,
+        segment: &SegmentId,
         mut changed: BTreeSet<IpAddr>,
-        local: &mut LocalAddresses,
         neighbours: &mut Option<Neighbours>,
     ) -> bool {
-        let margin = if neighbours.is_some() { HYSTERESIS } else { 0 };
-        if hosts + margin < MIN_HOSTS || !self.is_pruned(name) {
-            return neighbours.take().is_some();
-        }
-        let remote = self.remote.get(name);
-        let mut is_changed = neighbours.is_none();
-        let all_remote = remote.filter(|_| is_changed).into_iter();
-        let all_remote = all_remote.flat_map(|remote| remote.ip_addresses());
+        let is_new = neighbours.is_none();
+        let mut is_changed = is_new;
         let neighbours = neighbours.get_or_insert_default();
 
-        changed.extend(std::mem::take(local).into_keys());
+        // There are few local addresses, so revisit all of them, both the old and the new ones.
+        changed.extend(std::mem::take(&mut self.local_owners).into_keys());
         let mut ports = BTreeMap::new();
-        for endpoint in self.endpoints_on(name) {
-            let record = endpoint.record(name.clone());
-            ports.insert(port_name(&endpoint.spec.endpoint), record.ipv4);
+        for endpoint in local.endpoints_on(segment) {
+            let record = endpoint.record(segment.clone());
+            ports.insert(port_name(endpoint.id()), record.ipv4);
             for address in record.addresses() {
-                let owner = local.entry(address).and_modify(|owner| *owner = None);
-                owner.or_insert(Some(record.mac));
+                self.add_local(address, record.mac);
                 changed.insert(address);
             }
         }
@@ -59,16 +64,37 @@ impl NetworkState {
             is_changed = true;
         }
 
-        for address in changed.into_iter().chain(all_remote) {
-            let mut owners = remote
-                .into_iter()
-                .flat_map(|remote| remote.owners(address))
-                .chain(local.get(&address).copied());
-            // Requests for a contested address are flooded, as they would be on a switch.
-            let owner = owners.next().filter(|_| owners.next().is_none()).flatten();
-            is_changed |= neighbours.owners.set(address, owner);
+        let remote = peers.index(segment);
+        for address in changed {
+            is_changed |= neighbours.owners.set(address, self.owner(remote, address));
+        }
+
+        // Changes of remote addresses are only recorded while requests are pruned.
+        if is_new {
+            for address in remote.ip_addresses() {
+                neighbours.owners.set(address, self.owner(remote, address));
+            }
         }
         is_changed
+    }
+
+    fn add_local(&mut self, address: IpAddr, mac: Mac) {
+        self.local_owners
+            .entry(address)
+            .and_modify(|owner| *owner = None)
+            .or_insert(Some(mac));
+    }
+
+    /// Returns the MAC address of the only endpoint that has `address`.
+    fn owner(&self, remote: &RemoteIndex, address: IpAddr) -> Option<Mac> {
+        let local = self.local_owners.get(&address).copied();
+        let mut owners = remote.owners(address).chain(local);
+
+        match (owners.next(), owners.next()) {
+            (Some(owner), None) => owner,
+            // Requests for a contested address are flooded, as they would be on a switch.
+            _ => None,
+        }
     }
 }
 
@@ -110,7 +136,7 @@ mod tests {
         for number in 0..=HYSTERESIS as u8 {
             assert!(one.forwarding().neighbours.is_some());
             let peer = Host::new(2 + number).id;
-            one.core.handle_mesh_event(MeshEvent::Forgotten { peer });
+            one.state.handle_mesh_event(MeshEvent::Forgotten { peer });
         }
         assert_eq!(one.forwarding().neighbours, None);
     }
@@ -123,9 +149,9 @@ mod tests {
         assert_eq!(owner(&mut one, 1), Some(host(1).1));
         exchange(&mut one, &mut other);
         assert_eq!(owner(&mut one, 1), None);
-        one.core.handle_delete_endpoint(&"e1".parse().unwrap());
+        one.state.handle_delete_endpoint(&"e1".parse().unwrap());
         assert_eq!(owner(&mut one, 1), Some(mac));
-        other.core.handle_delete_endpoint(&"twin".parse().unwrap());
+        other.state.handle_delete_endpoint(&"twin".parse().unwrap());
         exchange(&mut one, &mut other);
         assert_eq!(owner(&mut one, 1), None);
     }

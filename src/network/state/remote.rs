@@ -6,9 +6,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use super::{NetworkState, describe_holder};
-use crate::common::types::{Mac, PeerId, SegmentId};
+use crate::common::types::{Mac, PeerId};
 use crate::network::record::EndpointRecord;
+
+/// Bounds for range queries over all peers.
+const MIN_PEER: PeerId = PeerId::from_bytes([0; 16]);
+const MAX_PEER: PeerId = PeerId::from_bytes([0xff; 16]);
 
 /// An address of an endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -20,46 +23,69 @@ pub(super) enum Address {
 /// The remote addresses on one segment.
 #[derive(Debug, Default)]
 pub(super) struct RemoteIndex {
-    /// For each address, owner and claim number: the number of endpoints, and the MAC address of
-    /// the latest one.
-    endpoints: BTreeMap<(Address, PeerId, u64), (u32, Mac)>,
+    /// The endpoints behind each address, owner and claim number.
+    claims: BTreeMap<(Address, PeerId, u64), Claimants>,
     /// The claim number for each learned MAC address and peer.
     learned: BTreeMap<(Mac, PeerId), u64>,
     /// Number of endpoints per peer.
     peers: BTreeMap<PeerId, u32>,
 }
 
+/// The endpoints of one peer that claim an address with the same number. Usually there is one.
+#[derive(Debug)]
+struct Claimants {
+    count: u32,
+    /// The MAC address of the one that was added last.
+    mac: Mac,
+}
+
 impl RemoteIndex {
+    pub(super) const fn new() -> Self {
+        Self {
+            claims: BTreeMap::new(),
+            learned: BTreeMap::new(),
+            peers: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.peers.is_empty() && self.learned.is_empty()
+    }
+
     /// Returns the peers that have endpoints on the segment.
     pub(super) fn peers(&self) -> impl Iterator<Item = PeerId> {
         self.peers.keys().copied()
     }
 
-    /// Returns the total number of endpoints.
-    pub(super) fn count(&self) -> usize {
+    pub(super) fn endpoint_count(&self) -> usize {
         self.peers.values().map(|count| *count as usize).sum()
     }
 
     /// Returns whether `peer` has endpoints on the segment.
-    pub(super) fn has(&self, peer: PeerId) -> bool {
+    pub(super) fn has_peer(&self, peer: PeerId) -> bool {
         self.peers.contains_key(&peer)
     }
 
+    /// Returns whether an endpoint has `mac`.
+    pub(super) fn has_mac(&self, mac: Mac) -> bool {
+        self.claims(Address::Mac(mac)).next().is_some()
+    }
+
     /// Returns the peers that have an endpoint with `address`, and their claim numbers.
-    pub(super) fn holders(&self, address: Address) -> impl Iterator<Item = (PeerId, u64)> {
-        let holders = self.endpoints.range(claims_to(address));
-        holders.map(|((_, peer, claim), _)| (*peer, *claim))
+    pub(super) fn claims(&self, address: Address) -> impl Iterator<Item = (PeerId, u64)> {
+        let claims = self.claims.range(claims_to(address));
+        claims.map(|((_, peer, claim), _)| (*peer, *claim))
     }
 
     /// Returns the MAC address for each claim to `address`, or `None` if endpoints share the claim.
     pub(super) fn owners(&self, address: IpAddr) -> impl Iterator<Item = Option<Mac>> {
-        let holders = self.endpoints.range(claims_to(Address::Ip(address)));
-        holders.map(|(_, (count, mac))| (*count == 1).then_some(*mac))
+        let claims = self.claims.range(claims_to(Address::Ip(address)));
+        claims.map(|(_, claimants)| (claimants.count == 1).then_some(claimants.mac))
     }
 
     /// Returns the IP addresses of all endpoints.
     pub(super) fn ip_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.endpoints
+        self.claims
             .keys()
             .filter_map(|(address, ..)| match address {
                 Address::Ip(ip) => Some(*ip),
@@ -78,36 +104,63 @@ impl RemoteIndex {
         self.learned.keys().copied()
     }
 
-    fn add(&mut self, owner: PeerId, record: &EndpointRecord) {
+    /// Adds an endpoint, and returns whether it is the first of its peer.
+    pub(super) fn add(&mut self, owner: PeerId, record: &EndpointRecord) -> bool {
+        let mac = record.mac;
         for address in addresses_of(record) {
             let key = (address, owner, record.claim);
-            let (count, mac) = self.endpoints.entry(key).or_insert((0, record.mac));
-            (*count, *mac) = (*count + 1, record.mac);
+            let claimants = self
+                .claims
+                .entry(key)
+                .or_insert(Claimants { count: 0, mac });
+            claimants.count += 1;
+            claimants.mac = mac;
         }
-        *self.peers.entry(owner).or_default() += 1;
+
+        let endpoints = self.peers.entry(owner).or_default();
+        *endpoints += 1;
+        *endpoints == 1
     }
 
-    fn remove(&mut self, owner: PeerId, record: &EndpointRecord) {
+    /// Removes an endpoint that has been added, and returns whether it was the last of its peer.
+    pub(super) fn remove(&mut self, owner: PeerId, record: &EndpointRecord) -> bool {
+        debug_assert!(self.has_peer(owner), "the endpoint was never added");
+
         for address in addresses_of(record) {
-            decrement(
-                &mut self.endpoints,
-                &(address, owner, record.claim),
-                |(count, _)| count,
-            );
+            let key = (address, owner, record.claim);
+            match self.claims.get_mut(&key) {
+                Some(claimants) if claimants.count > 1 => claimants.count -= 1,
+                _ => {
+                    self.claims.remove(&key);
+                }
+            }
         }
-        decrement(&mut self.peers, &owner, |count| count);
+
+        match self.peers.get_mut(&owner) {
+            Some(endpoints) if *endpoints > 1 => {
+                *endpoints -= 1;
+                false
+            }
+            _ => self.peers.remove(&owner).is_some(),
+        }
     }
 
     /// Replaces a peer's learned addresses and returns those that changed.
-    fn set_learned(&mut self, owner: PeerId, learned: &BTreeMap<Mac, u64>) -> BTreeSet<Mac> {
-        let gone = |(mac, peer): &(Mac, PeerId), claim: &mut u64| {
-            *peer == owner && learned.get(mac) != Some(claim)
-        };
-        let mut changed: BTreeSet<_> = self
-            .learned
-            .extract_if(.., gone)
-            .map(|((mac, _), _)| mac)
-            .collect();
+    pub(super) fn set_learned(
+        &mut self,
+        owner: PeerId,
+        learned: &BTreeMap<Mac, u64>,
+    ) -> BTreeSet<Mac> {
+        let mut changed = BTreeSet::new();
+
+        self.learned.retain(|(mac, peer), claim| {
+            let is_outdated = *peer == owner && learned.get(mac) != Some(claim);
+            if is_outdated {
+                changed.insert(*mac);
+            }
+            !is_outdated
+        });
+
         for (mac, claim) in learned {
             if self.learned.insert((*mac, owner), *claim).is_none() {
                 changed.insert(*mac);
@@ -117,142 +170,12 @@ impl RemoteIndex {
     }
 }
 
-/// Bounds for range queries over all peers.
-const MIN_PEER: PeerId = PeerId::from_bytes([0; 16]);
-const MAX_PEER: PeerId = PeerId::from_bytes([0xff; 16]);
-
 /// Returns the IP and MAC addresses of an endpoint.
-fn addresses_of(record: &EndpointRecord) -> impl Iterator<Item = Address> {
+pub(super) fn addresses_of(record: &EndpointRecord) -> impl Iterator<Item = Address> {
     let ips = record.addresses().into_iter().map(Address::Ip);
     ips.chain([Address::Mac(record.mac)])
 }
 
 fn claims_to(address: Address) -> RangeInclusive<(Address, PeerId, u64)> {
     (address, MIN_PEER, 0)..=(address, MAX_PEER, u64::MAX)
-}
-
-/// Decrements the count in an entry, and removes the entry at zero.
-fn decrement<K: Ord, V>(counts: &mut BTreeMap<K, V>, key: &K, count_of: fn(&mut V) -> &mut u32) {
-    if let Some(count) = counts.get_mut(key).map(count_of) {
-        *count -= 1;
-        if *count == 0 {
-            counts.remove(key);
-        }
-    }
-}
-
-impl NetworkState {
-    /// Returns the endpoints on reachable peers that use `address` on a segment, each as a
-    /// description, a host name and the record.
-    pub(super) fn holders<'a>(
-        &'a self,
-        name: &'a SegmentId,
-        address: Address,
-    ) -> impl Iterator<Item = (String, &'a str, &'a EndpointRecord)> {
-        let owners: BTreeSet<_> = self
-            .remote
-            .get(name)
-            .into_iter()
-            .flat_map(|all| all.holders(address))
-            .map(|(peer, _)| peer)
-            .collect();
-        let peers = owners.into_iter().filter_map(|peer| self.peers.get(&peer));
-        peers.filter(|peer| peer.reachable).flat_map(move |peer| {
-            let host = peer.segments.get(name).map_or("?", |known| &known.host);
-            let has_it = move |record: &EndpointRecord| {
-                record.segment == *name && addresses_of(record).any(|one| one == address)
-            };
-            let endpoints = peer
-                .endpoints
-                .iter()
-                .filter(move |(_, record)| has_it(record));
-            endpoints.map(move |(id, record)| {
-                (
-                    describe_holder(id, record.container.as_ref()),
-                    host,
-                    &**record,
-                )
-            })
-        })
-    }
-
-    /// Adds or updates a remote endpoint, or removes it if `record` is `None`.
-    pub(super) fn set_remote_endpoint(
-        &mut self,
-        owner: PeerId,
-        id: &[u8],
-        record: Option<EndpointRecord>,
-    ) {
-        let peer = self.peers.entry(owner).or_default();
-        if peer.endpoints.get(id).map(Box::as_ref) == record.as_ref() {
-            return;
-        }
-        let before = peer.endpoints.remove(id);
-        if let Some(mut record) = record {
-            // Share one allocation of the segment ID among all its endpoints.
-            if let Some((name, _)) = self.remote.get_key_value(&record.segment) {
-                record.segment = name.clone();
-            }
-            self.update_remote_index(owner, &record, RemoteIndex::add);
-            let peer = self.peers.entry(owner).or_default();
-            peer.endpoints.insert(id.into(), Box::new(record));
-        }
-        // Remove the old record last. Otherwise a peer with a single endpoint would briefly have
-        // none, which would trigger a recomputation of all next hops.
-        if let Some(before) = before {
-            self.update_remote_index(owner, &before, RemoteIndex::remove);
-        }
-    }
-
-    fn update_remote_index(
-        &mut self,
-        owner: PeerId,
-        record: &EndpointRecord,
-        change: fn(&mut RemoteIndex, PeerId, &EndpointRecord),
-    ) {
-        let is_other_peer = self.with_remote_index(&record.segment, |remote| {
-            let had = remote.has(owner);
-            change(remote, owner, record);
-            had != remote.has(owner)
-        });
-        self.forwarding_changed(&record.segment, is_other_peer, [record.mac]);
-        self.owners_changed(record);
-    }
-
-    /// Replaces the addresses that a peer has learned on a segment.
-    pub(super) fn set_remote_learned(
-        &mut self,
-        owner: PeerId,
-        name: &SegmentId,
-        learned: &BTreeMap<Mac, u64>,
-    ) {
-        let changed = self.with_remote_index(name, |remote| remote.set_learned(owner, learned));
-        self.forwarding_changed(name, false, changed);
-    }
-
-    /// Removes a peer's endpoints and learned addresses from all segments.
-    pub(super) fn remove_remote_peer(&mut self, owner: PeerId) {
-        let peer = self.peers.get_mut(&owner);
-        let endpoints = peer.map(|peer| std::mem::take(&mut peer.endpoints));
-        for record in endpoints.unwrap_or_default().into_values() {
-            self.update_remote_index(owner, &record, RemoteIndex::remove);
-        }
-        let names: Vec<_> = self.remote.keys().cloned().collect();
-        for name in names {
-            self.set_remote_learned(owner, &name, &BTreeMap::new());
-        }
-    }
-
-    fn with_remote_index<T>(
-        &mut self,
-        name: &SegmentId,
-        change: impl FnOnce(&mut RemoteIndex) -> T,
-    ) -> T {
-        let remote = self.remote.entry(name.clone()).or_default();
-        let result = change(remote);
-        if remote.peers.is_empty() && remote.learned.is_empty() {
-            self.remote.remove(name);
-        }
-        result
-    }
 }

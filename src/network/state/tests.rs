@@ -1,9 +1,13 @@
 //! Tests in which simulated hosts exchange their records directly.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::super::{NetworkOptions, Pool};
+use bytes::Bytes;
+
+use super::super::{EncryptionSettings, HOST, NetworkOptions, Pool, SharedPeers, Transport};
+use super::vni::vni_of;
 use super::*;
 use crate::common::forwarding::{Forwarding, MacTable, Via};
 
@@ -23,13 +27,13 @@ fn a_vni_is_allocated_once_and_options_come_back() {
     let mut host = Host::new(1);
     let options = BTreeMap::from([("foo".to_owned(), "bar".to_owned())]);
     let id = "ob5a0kd8tmw1ml0rdmzvnxt7l".parse().unwrap();
-    let first = host.core.handle_allocate(&id, options.clone()).unwrap();
+    let first = host.state.handle_allocate(&id, options.clone()).unwrap();
     assert_eq!(first["foo"], "bar");
-    assert_eq!(host.core.handle_allocate(&id, options).unwrap(), first);
+    assert_eq!(host.state.handle_allocate(&id, options).unwrap(), first);
     // Another manager is called with the first manager's response.
     let mut other = Host::new(2);
     assert_eq!(
-        other.core.handle_allocate(&id, first.clone()).unwrap(),
+        other.state.handle_allocate(&id, first.clone()).unwrap(),
         first
     );
 }
@@ -38,7 +42,7 @@ fn a_vni_is_allocated_once_and_options_come_back() {
 fn a_malformed_vni_names_the_option() {
     let mut host = Host::new(1);
     let options = BTreeMap::from([(VNI_OPTION.to_owned(), "0".to_owned())]);
-    let error = host.core.handle_allocate(&"n".parse().unwrap(), options);
+    let error = host.state.handle_allocate(&"n".parse().unwrap(), options);
     assert!(error.unwrap_err().to_string().contains(VNI_OPTION));
 }
 
@@ -63,7 +67,7 @@ fn hosts_without_endpoints_are_not_flooded_to() {
     two.network("n2", "10.5.0.0/16");
     two.endpoint("n2", "e2", "10.5.0.3/16").unwrap();
     exchange(&mut one, &mut two);
-    two.core.handle_delete_endpoint(&"e2".parse().unwrap());
+    two.state.handle_delete_endpoint(&"e2".parse().unwrap());
     exchange(&mut one, &mut two);
     assert_eq!(one.forwarding(), Forwarding::default());
 }
@@ -77,7 +81,7 @@ fn an_unreachable_host_keeps_its_forwarding() {
     exchange(&mut one, &mut two);
     let before = one.forwarding();
     let lost = MeshEvent::Unreachable { peer: two.id };
-    one.core.handle_mesh_event(lost);
+    one.state.handle_mesh_event(lost);
     assert_eq!(one.forwarding(), before);
     assert_eq!(before.unicast.iter().count(), 1);
 }
@@ -92,9 +96,9 @@ fn a_mac_that_two_hosts_claim_goes_to_the_later_claim() {
         mac: Some(Mac::new([2, 0, 0, 0, 0, 7])),
         ..endpoint_spec("swarm0", id, "10.5.0.3/16")
     };
-    two.core.handle_create_endpoint(with_mac("e2")).unwrap();
+    two.state.handle_create_endpoint(with_mac("e2")).unwrap();
     exchange(&mut two, &mut three);
-    three.core.handle_create_endpoint(with_mac("e3")).unwrap();
+    three.state.handle_create_endpoint(with_mac("e3")).unwrap();
     exchange(&mut one, &mut three);
     exchange(&mut one, &mut two);
     let forwarding = one.forwarding();
@@ -117,7 +121,7 @@ fn an_encrypted_network_uses_the_tunnel_alone_on_all_its_hosts() {
     };
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     one.add("swarm0", "10.9.0.0/16", encrypted(Some(77)));
-    // A node that runs an older version may not have received the option.
+    // One host with the option is enough.
     two.swarm_network(77);
     one.endpoint("swarm0", "e1", "10.9.0.2/16").unwrap();
     two.endpoint("swarm0", "e2", "10.9.0.3/16").unwrap();
@@ -126,11 +130,11 @@ fn an_encrypted_network_uses_the_tunnel_alone_on_all_its_hosts() {
         let forwarding = host.forwarding();
         assert_eq!(*forwarding.flood, BTreeSet::from([Via::Tunnel(other)]));
     }
-    let segments = one.core.status().segments;
+    let segments = one.state.view().status().segments;
     assert!(segments[0].encrypted);
-    assert!(segments[0].mtu < two.core.status().segments[0].mtu);
+    assert!(segments[0].mtu < two.state.view().status().segments[0].mtu);
 
-    let refused = one.core.handle_create_network(NetworkSpec {
+    let refused = one.state.handle_create_network(NetworkSpec {
         id: "n1".parse().unwrap(),
         pools: Vec::new(),
         options: encrypted(None),
@@ -140,13 +144,13 @@ fn an_encrypted_network_uses_the_tunnel_alone_on_all_its_hosts() {
 }
 
 #[test]
-fn an_address_in_add_remote_endpoint_is_refused_with_its_holder() {
+fn an_address_in_use_is_refused_with_its_holder() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
     one.network("n1", "10.5.0.0/16");
     two.network("n2", "10.5.0.0/16");
     two.endpoint("n2", "e2", "10.5.0.3/16").unwrap();
     let containers = BTreeMap::from([("e2".parse().unwrap(), "db".to_owned())]);
-    two.core.handle_containers(&containers);
+    two.state.handle_containers(&containers);
     exchange(&mut one, &mut two);
     let error = one.endpoint("n1", "e1", "10.5.0.3/16").unwrap_err();
     let text = error.to_string();
@@ -155,7 +159,7 @@ fn an_address_in_add_remote_endpoint_is_refused_with_its_holder() {
     one.endpoint("n1", "e1", "10.5.0.4/16").unwrap();
 
     // An allocator can detect the conflict in advance.
-    let uses = |text: &str| one.core.is_used(text.parse().unwrap());
+    let uses = |text: &str| one.state.is_used(text.parse().unwrap());
     assert!(uses("10.5.0.3/16"));
     assert!(!uses("10.5.0.5/16") && !uses("10.5.0.3/24"));
     // Local addresses count too, because an allocator that lost its state does not know them.
@@ -169,7 +173,7 @@ fn an_exposed_address_is_refused_with_its_own_remedy() {
     host.network("web", "10.5.0.0/16");
     host.endpoint("attach", "e1", "10.5.0.2/16").unwrap();
     let exposed = BTreeMap::from([("e1".parse().unwrap(), HOST.to_owned())]);
-    host.core.handle_containers(&exposed);
+    host.state.handle_containers(&exposed);
     let error = host.endpoint("web", "e2", "10.5.0.2/16").unwrap_err();
     assert!(error.to_string().contains("`weave hide`"), "{error}");
 }
@@ -184,12 +188,12 @@ fn a_mac_address_that_two_containers_have_is_warned_of() {
             mac: Some(mac),
             ..endpoint_spec("n1", "e1", address)
         };
-        host.core.handle_create_endpoint(spec).unwrap();
+        host.state.handle_create_endpoint(spec).unwrap();
     }
-    assert_eq!(one.core.status().warnings, Vec::<String>::new());
+    assert_eq!(one.state.view().status().warnings, Vec::<String>::new());
     exchange(&mut one, &mut two);
     for (host, other) in [(&one, "host2"), (&two, "host1")] {
-        let warnings = host.core.status().warnings;
+        let warnings = host.state.view().status().warnings;
         assert_eq!(warnings.len(), 1);
         assert!(warnings[0].starts_with("MAC address 02:00:00:00:00:07"));
         assert!(warnings[0].contains(other));
@@ -198,8 +202,8 @@ fn a_mac_address_that_two_containers_have_is_warned_of() {
         mac: Some(mac),
         ..endpoint_spec("n1", "e2", "10.5.0.4/16")
     };
-    one.core.handle_create_endpoint(spec).unwrap();
-    assert_eq!(one.core.status().warnings.len(), 3);
+    one.state.handle_create_endpoint(spec).unwrap();
+    assert_eq!(one.state.view().status().warnings.len(), 3);
 }
 
 #[test]
@@ -211,10 +215,10 @@ fn a_duplicate_address_on_a_swarm_network_has_the_remedy_for_swarm() {
     }
     two.endpoint("swarm0", "e3", "10.9.0.4/16").unwrap();
     let containers = BTreeMap::from([("e3".parse().unwrap(), "db".to_owned())]);
-    two.core.handle_containers(&containers);
+    two.state.handle_containers(&containers);
     exchange(&mut one, &mut two);
     let refusal = one.endpoint("swarm0", "e4", "10.9.0.4/16").unwrap_err();
-    let [warning] = one.core.status().warnings.try_into().unwrap();
+    let [warning] = one.state.view().status().warnings.try_into().unwrap();
     for text in [refusal.to_string(), warning] {
         assert!(text.contains("on host host2"), "{text}");
         assert!(
@@ -235,7 +239,7 @@ fn a_reused_address_replaces_the_stale_endpoint() {
     host.endpoint("n1", "e2", "10.5.0.3/16").unwrap();
     let actions = host.actions();
     assert!(actions.contains(&Action::Devices(DesiredState::NoPort("vpe1".to_owned()))));
-    assert_eq!(host.core.status().endpoints.len(), 1);
+    assert_eq!(host.state.view().status().endpoints.len(), 1);
 }
 
 #[test]
@@ -262,8 +266,8 @@ fn hosts_have_the_same_vni_and_refuse_a_network_that_would_share_one() {
         Some((first, number))
     });
     let (first, second) = same.unwrap();
-    one.core.handle_create_network(named(first)).unwrap();
-    let refused = one.core.handle_create_network(named(second)).unwrap_err();
+    one.state.handle_create_network(named(first)).unwrap();
+    let refused = one.state.handle_create_network(named(second)).unwrap_err();
     let text = refused.to_string();
     assert!(text.contains("works.weave.network"), "{text}");
     // A second network on the same segment may share the VNI.
@@ -271,13 +275,13 @@ fn hosts_have_the_same_vni_and_refuse_a_network_that_would_share_one() {
         id: "again".parse().unwrap(),
         ..named(first)
     };
-    one.core.handle_create_network(again).unwrap();
+    one.state.handle_create_network(again).unwrap();
 }
 
 #[test]
 fn with_a_password_nothing_goes_in_the_clear() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
-    one.core.config.policy.encrypt = true;
+    one.state.local.config.encryption.encrypt = true;
     one.network("n1", "10.5.0.0/16");
     two.network("n2", "10.5.0.0/16");
     two.endpoint("n2", "e2", "10.5.0.3/16").unwrap();
@@ -297,7 +301,7 @@ fn with_a_password_nothing_goes_in_the_clear() {
     assert!(!segment.vxlan);
     assert_eq!(segment.mtu, 1418);
     assert_eq!(
-        one.core.status().routes[0].route.transport,
+        one.state.view().status().transports[0].selected.transport,
         Transport::Tunnel
     );
 }
@@ -332,7 +336,7 @@ fn frames_wait_until_it_is_known_whether_a_peer_wants_encryption() {
 #[test]
 fn a_peer_that_leaves_a_trusted_subnet_gets_no_plaintext() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
-    one.core.config.policy = Policy {
+    one.state.local.config.encryption = EncryptionSettings {
         encrypt: true,
         trusted: vec!["192.168.77.0/24".parse().unwrap()],
     };
@@ -340,13 +344,14 @@ fn a_peer_that_leaves_a_trusted_subnet_gets_no_plaintext() {
     two.network("n2", "10.5.0.0/16");
     two.endpoint("n2", "e2", "10.5.0.3/16").unwrap();
     exchange(&mut one, &mut two);
-    one.core.handle_route(two.id, route(Transport::Vxlan));
+    one.state
+        .handle_transport(two.id, selected(Transport::Vxlan));
     assert_eq!(*one.forwarding().flood, BTreeSet::from([two.via()]));
     let moved = MeshEvent::Reachable {
         peer: two.id,
         address: Some([198, 51, 100, 2].into()),
     };
-    one.core.handle_mesh_event(moved);
+    one.state.handle_mesh_event(moved);
     let tunnel = Via::Tunnel(two.id);
     assert_eq!(*one.forwarding().flood, BTreeSet::from([tunnel]));
 }
@@ -360,10 +365,12 @@ fn the_selected_transport_is_used_and_survives_a_restart() {
     exchange(&mut one, &mut two);
     assert_eq!(*one.forwarding().flood, BTreeSet::from([two.via()]));
     let tunnel = BTreeSet::from([Via::Tunnel(two.id)]);
-    one.core.handle_route(two.id, route(Transport::Tunnel));
+    one.state
+        .handle_transport(two.id, selected(Transport::Tunnel));
     assert_eq!(*one.forwarding().flood, tunnel);
     assert_eq!(*one.restarted().forwarding().flood, tunnel);
-    one.core.handle_route(two.id, route(Transport::Vxlan));
+    one.state
+        .handle_transport(two.id, selected(Transport::Vxlan));
     assert_eq!(*one.forwarding().flood, BTreeSet::from([two.via()]));
     assert_eq!(
         *one.restarted().forwarding().flood,
@@ -374,20 +381,21 @@ fn the_selected_transport_is_used_and_survives_a_restart() {
 #[test]
 fn vxlan_resumes_after_a_restart_only_if_still_trusted() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
-    let trusted = |subnet: &str| Policy {
+    let trusted = |subnet: &str| EncryptionSettings {
         encrypt: true,
         trusted: vec![subnet.parse().unwrap()],
     };
-    one.core.config.policy = trusted("192.168.77.0/24");
+    one.state.local.config.encryption = trusted("192.168.77.0/24");
     one.network("n1", "10.5.0.0/16");
     two.network("n2", "10.5.0.0/16");
     two.endpoint("n2", "e2", "10.5.0.3/16").unwrap();
     exchange(&mut one, &mut two);
-    one.core.handle_route(two.id, route(Transport::Vxlan));
+    one.state
+        .handle_transport(two.id, selected(Transport::Vxlan));
     let tunnel = BTreeSet::from([Via::Tunnel(two.id)]);
-    one.core.config.policy = trusted("192.168.78.0/24");
+    one.state.local.config.encryption = trusted("192.168.78.0/24");
     assert_eq!(*one.restarted().forwarding().flood, tunnel);
-    one.core.config.policy = trusted("192.168.77.0/24");
+    one.state.local.config.encryption = trusted("192.168.77.0/24");
     let mut again = one.restarted();
     assert_eq!(*again.forwarding().flood, BTreeSet::from([two.via()]));
     again.receive_from(&mut two);
@@ -397,7 +405,7 @@ fn vxlan_resumes_after_a_restart_only_if_still_trusted() {
         peer: two.id,
         address: Some([198, 51, 100, 2].into()),
     };
-    again.core.handle_mesh_event(moved);
+    again.state.handle_mesh_event(moved);
     assert_eq!(*again.forwarding().flood, tunnel);
 }
 
@@ -409,15 +417,15 @@ fn only_peers_on_a_common_segment_are_reported() {
     three.network("n3", "10.6.0.0/16");
     exchange(&mut one, &mut two);
     exchange(&mut one, &mut three);
-    let shared = |host: &Host| host.core.shared_peers();
+    let shared = |host: &Host| host.shared_peers();
     assert_eq!(shared(&one), SharedPeers::from([(two.id, 1450)]));
-    one.core.handle_delete_network(&"n1".parse().unwrap());
+    one.state.handle_delete_network(&"n1".parse().unwrap());
     let actions = one.actions();
     assert!(actions.contains(&Action::Share(SharedPeers::new())));
 }
 
-fn route(transport: Transport) -> Route {
-    Route {
+fn selected(transport: Transport) -> SelectedTransport {
+    SelectedTransport {
         transport,
         reason: String::new(),
     }
@@ -430,7 +438,7 @@ fn the_mtu_is_the_smallest_of_similar_hosts_less_the_overhead() {
     one.endpoint("n1", "e1", "10.5.0.2/16").unwrap();
     one.join("n1", "e1", "/ns/a");
     assert_eq!(one.segment_spec("10.5.0.0/16").mtu, 1450);
-    two.core.handle_underlay_mtu(1400);
+    two.state.handle_underlay_mtu(1400);
     two.network("n2", "10.5.0.0/16");
     exchange(&mut one, &mut two);
     assert_eq!(one.segment_spec("10.5.0.0/16").mtu, 1350);
@@ -439,14 +447,14 @@ fn the_mtu_is_the_smallest_of_similar_hosts_less_the_overhead() {
     exchange(&mut one, &mut two);
     let tunnel = BTreeSet::from([Via::Tunnel(two.id)]);
     assert_eq!(*one.forwarding().flood, tunnel);
-    one.core.handle_delete_endpoint(&"e1".parse().unwrap());
+    one.state.handle_delete_endpoint(&"e1".parse().unwrap());
     assert_eq!(*one.forwarding().flood, BTreeSet::from([two.via()]));
 }
 
 #[test]
 fn values_that_no_host_can_have_are_ignored() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
-    two.core.handle_underlay_mtu(0);
+    two.state.handle_underlay_mtu(0);
     for host in [&mut one, &mut two] {
         host.swarm_network(77);
     }
@@ -457,7 +465,7 @@ fn values_that_no_host_can_have_are_ignored() {
     record.claim = u64::MAX;
     two.published.insert(key, record.encode());
     one.receive_from(&mut two);
-    let segments = one.core.status().segments;
+    let segments = one.state.view().status().segments;
     assert_eq!(segments[0].mtu, 1450);
     // The address is reused, and the new claim number saturates.
     one.endpoint("swarm0", "e1", "10.9.0.3/16").unwrap();
@@ -470,7 +478,7 @@ fn values_that_no_host_can_have_are_ignored() {
 #[test]
 fn jumbo_hosts_keep_their_mtu_and_respect_smaller_peers() {
     let (mut one, mut two) = (Host::new(1), Host::new(2));
-    one.core.handle_underlay_mtu(9000);
+    one.state.handle_underlay_mtu(9000);
     one.network("n1", "10.5.0.0/16");
     two.network("n2", "10.5.0.0/16");
     two.endpoint("n2", "e2", "10.5.0.3/16").unwrap();
@@ -483,8 +491,8 @@ fn jumbo_hosts_keep_their_mtu_and_respect_smaller_peers() {
     assert_eq!(*forwarding.limits, BTreeMap::from([(two.id, 1450)]));
     assert_eq!(*two.forwarding().limits, BTreeMap::new());
     // VXLAN is still probed, at the size that it would have to carry.
-    assert_eq!(one.core.shared_peers()[&two.id], 1450);
-    assert_eq!(two.core.shared_peers()[&one.id], 1450);
+    assert_eq!(one.shared_peers()[&two.id], 1450);
+    assert_eq!(two.shared_peers()[&one.id], 1450);
 }
 
 #[test]
@@ -505,7 +513,7 @@ fn a_configured_mtu_is_capped_by_the_underlay() {
     assert_eq!(one.flood("10.5.0.0/16"), BTreeSet::from([two.via()]));
 
     let mut set = Host::new(3);
-    set.core.config.mtu = Some(1500);
+    set.state.local.config.mtu = Some(1500);
     set.network("n1", "10.5.0.0/16");
     assert_eq!(set.segment_spec("10.5.0.0/16").mtu, 1450);
 }
@@ -523,15 +531,15 @@ fn tunnel_fallback_for_a_large_mtu_is_per_segment() {
         }
         // This container keeps its MTU when the underlay MTU shrinks.
         host.join("n1", "e1", "/ns/a");
-        host.core.handle_underlay_mtu(1400);
+        host.state.handle_underlay_mtu(1400);
     }
     exchange(&mut one, &mut two);
     let tunnel = BTreeSet::from([Via::Tunnel(two.id)]);
     assert_eq!(one.flood("10.5.0.0/16"), tunnel);
     assert_eq!(one.flood("10.6.0.0/16"), BTreeSet::from([two.via()]));
-    assert_eq!(one.core.shared_peers()[&two.id], 1350);
-    let routes = one.core.status().routes;
-    let reason = &routes[0].route.reason;
+    assert_eq!(one.shared_peers()[&two.id], 1350);
+    let transports = one.state.view().status().transports;
+    let reason = &transports[0].selected.reason;
     assert!(
         reason.contains("the tunnel carries 10.5.0.0/16,"),
         "{reason}"
@@ -548,7 +556,7 @@ fn existing_containers_keep_their_mtu_when_the_underlay_shrinks() {
         host.network(network, "10.5.0.0/16");
         host.endpoint(network, endpoint, address).unwrap();
         host.join(network, endpoint, "/ns/a");
-        host.core.handle_underlay_mtu(1280);
+        host.state.handle_underlay_mtu(1280);
     }
     exchange(&mut one, &mut two);
     assert_eq!(two.segment_spec("10.5.0.0/16").mtu, 1230);
@@ -558,7 +566,7 @@ fn existing_containers_keep_their_mtu_when_the_underlay_shrinks() {
         BTreeSet::from([Via::Tunnel(two.id)])
     );
     assert_eq!(*one.forwarding().limits, BTreeMap::new());
-    two.core.handle_delete_endpoint(&"e2".parse().unwrap());
+    two.state.handle_delete_endpoint(&"e2".parse().unwrap());
     two.endpoint("n2", "e3", "10.5.0.4/16").unwrap();
     exchange(&mut one, &mut two);
     assert_eq!(*one.forwarding().limits, BTreeMap::from([(two.id, 1230)]));
@@ -567,7 +575,7 @@ fn existing_containers_keep_their_mtu_when_the_underlay_shrinks() {
 #[test]
 fn a_network_with_ipv6_has_the_mtu_that_ipv6_needs() {
     let mut host = Host::new(1);
-    host.core.handle_underlay_mtu(1280);
+    host.state.handle_underlay_mtu(1280);
     host.network("n1", "10.5.0.0/16");
     host.network("n2", "fd00:5::/64");
     assert_eq!(host.segment_spec("10.5.0.0/16").mtu, 1230);
@@ -577,8 +585,13 @@ fn a_network_with_ipv6_has_the_mtu_that_ipv6_needs() {
     other.network("n2", "fd00:5::/64");
     exchange(&mut host, &mut other);
     let name = SegmentId::of_subnets(["fd00:5::/64".parse().unwrap()]);
-    let peer = &host.core.peers[&other.id];
-    assert!(host.core.is_too_large(1280, &name, peer));
+    let peer = host.state.peers.get(other.id).unwrap();
+    assert!(container_mtu::exceeds_vxlan(
+        &host.state.local,
+        peer,
+        &name,
+        1280
+    ));
 }
 
 #[test]
@@ -595,16 +608,18 @@ fn a_reused_ip_address_gets_a_new_mac_address() {
 /// wins the longest-prefix match for multicast and broadcast.
 fn multicast_network(order: &[u8], opted_in: Option<u8>, attached: Option<u8>) -> u8 {
     let mut host = Host::new(1);
-    host.core.config.multicast = true;
+    host.state.local.config.multicast = true;
     let mut table = BTreeMap::new();
     for &n in order {
         let (network, endpoint) = (format!("n{n}"), format!("e{n}"));
-        host.network(&network, &format!("10.{n}.0.0/16"));
-        let definition = host.core.networks.get_mut(&network.parse().unwrap());
-        definition.unwrap().options.for_attachments = attached == Some(n);
+        let options = NetworkOptions {
+            for_attachments: attached == Some(n),
+            ..NetworkOptions::default()
+        };
+        host.add(&network, &format!("10.{n}.0.0/16"), options);
         let mut spec = endpoint_spec(&network, &endpoint, &format!("10.{n}.0.2/16"));
         spec.wants_multicast = [opted_in, attached].contains(&Some(n)).then_some(true);
-        host.core.handle_create_endpoint(spec).unwrap();
+        host.state.handle_create_endpoint(spec).unwrap();
         let routes = host.join(&network, &endpoint, "/ns/a").connected_routes;
         let repeated = host.join(&network, &endpoint, "/ns/a").connected_routes;
         assert_eq!(repeated, routes);
@@ -654,7 +669,7 @@ fn the_other_subnets_of_a_network_are_on_link() {
         subnet: subnet.parse().unwrap(),
         gateway: None,
     });
-    let created = host.core.handle_create_network(NetworkSpec {
+    let created = host.state.handle_create_network(NetworkSpec {
         id: "n1".parse().unwrap(),
         pools: pools.into(),
         options: NetworkOptions::default(),
@@ -667,7 +682,7 @@ fn the_other_subnets_of_a_network_are_on_link() {
 
     let mut spec = endpoint_spec("n1", "e2", "10.6.0.2/25");
     spec.ipv6 = Some("fd01::2/64".parse().unwrap());
-    host.core.handle_create_endpoint(spec).unwrap();
+    host.state.handle_create_endpoint(spec).unwrap();
     let joined = host.join("n1", "e2", "/ns/b").connected_routes;
     assert_eq!(joined, [route("10.5.0.0/25"), route("fd00::/64")]);
 
@@ -681,11 +696,11 @@ fn the_other_subnets_of_a_network_are_on_link() {
 #[test]
 fn an_endpoint_can_override_the_multicast_default() {
     let mut host = Host::new(1);
-    host.core.config.multicast = true;
+    host.state.local.config.multicast = true;
     host.network("n1", "10.5.0.0/16");
     let mut spec = endpoint_spec("n1", "e1", "10.5.0.2/16");
     spec.wants_multicast = Some(false);
-    host.core.handle_create_endpoint(spec).unwrap();
+    host.state.handle_create_endpoint(spec).unwrap();
     assert_eq!(host.join("n1", "e1", "/ns/a").connected_routes.len(), 0);
     let mut again = host.restarted();
     assert_eq!(again.join("n1", "e1", "/ns/a").connected_routes.len(), 0);
@@ -703,7 +718,7 @@ fn a_restart_keeps_networks_endpoints_and_forwarding() {
     let before = one.forwarding();
     let mut again = one.restarted();
     assert_eq!(again.forwarding(), before);
-    assert_eq!(again.core.attachments(), one.core.attachments());
+    assert_eq!(again.state.attachments(), one.state.attachments());
 }
 
 /// The kernel still has the entries from before the restart.
@@ -717,9 +732,9 @@ fn forwarding_is_untouched_until_the_mesh_has_synced() {
     let is_forwarding =
         |action: &Action| matches!(action, Action::Devices(DesiredState::Forwarding(..)));
     let mut again = one.restarted();
-    again.core.is_synced = false;
+    again.state.is_synced = false;
     assert!(!again.actions().iter().any(is_forwarding));
-    again.core.handle_mesh_event(MeshEvent::Current);
+    again.state.handle_mesh_event(MeshEvent::Current);
     assert!(again.actions().iter().any(is_forwarding));
 }
 
@@ -757,11 +772,12 @@ fn changed_peer_paths_are_persisted() {
     let remembers = |host: &mut Host| host.actions().contains(&Action::SavePaths);
     assert!(one.other_actions.contains(&Action::SavePaths));
     // No second write is scheduled while one is pending.
-    one.core
+    one.state
         .handle_mesh_event(MeshEvent::Unreachable { peer: two.id });
     assert!(!remembers(&mut one));
-    assert!(one.core.take_paths().contains_key(&two.id));
-    one.core.handle_route(two.id, route(Transport::Tunnel));
+    assert!(one.state.take_paths().contains_key(&two.id));
+    one.state
+        .handle_transport(two.id, selected(Transport::Tunnel));
     assert!(remembers(&mut one));
 }
 
@@ -776,14 +792,14 @@ fn orphaned_devices_are_removed() {
         segments: BTreeSet::from([1]),
         ports: BTreeSet::from(["vpold".to_owned()]),
     };
-    host.core.handle_inventory(&inventory);
+    host.state.handle_inventory(&inventory);
     let actions = host.actions();
     assert!(
         actions.contains(&Action::Devices(DesiredState::NoSegment(1))),
         "{actions:?}"
     );
     assert!(actions.contains(&Action::Devices(DesiredState::NoPort("vpold".to_owned()))));
-    assert!(host.core.status().endpoints.is_empty());
+    assert!(host.state.view().status().endpoints.is_empty());
 }
 
 /// The daemon exited between a container's leave and the removal of its port.
@@ -802,9 +818,9 @@ fn the_port_of_a_container_that_left_is_removed_at_the_start() {
         host.endpoint("n1", id, ip).unwrap();
         host.join("n1", id, "/ns/a");
     }
-    host.core.handle_leave(&"e1".parse().unwrap());
+    host.state.handle_leave(&"e1".parse().unwrap());
     let mut again = host.restarted();
-    again.core.handle_inventory(&inventory(&["e1", "e2"]));
+    again.state.handle_inventory(&inventory(&["e1", "e2"]));
     let unplugged = |action: Action| match action {
         Action::Devices(DesiredState::NoPort(port)) => Some(port),
         _ => None,
@@ -812,7 +828,7 @@ fn the_port_of_a_container_that_left_is_removed_at_the_start() {
     let unplugged: Vec<_> = again.actions().into_iter().filter_map(unplugged).collect();
     assert_eq!(unplugged, [port_name(&"e1".parse().unwrap())]);
     again.network("n2", "10.6.0.0/16");
-    let networks = again.core.endpoints_by_network();
+    let networks = again.state.local().endpoints_by_network();
     let counts = networks
         .iter()
         .map(|(id, on_it)| (id.as_str(), on_it.len()));
@@ -825,8 +841,8 @@ fn an_unused_swarm_network_is_removed_at_startup() {
     host.swarm_network(77);
     host.network("n1", "10.5.0.0/16");
     let mut again = host.restarted();
-    again.core.handle_inventory(&Inventory::default());
-    let left = again.core.status().segments;
+    again.state.handle_inventory(&Inventory::default());
+    let left = again.state.view().status().segments;
     assert_eq!(left.len(), 1);
     assert!(!left[0].segment.is_swarm());
 }
@@ -840,12 +856,12 @@ fn an_endpoint_is_only_collected_once_docker_no_longer_has_it() {
     host.actions();
     // A container that is not listed as running may be about to start.
     for _ in 0..3 {
-        host.core.handle_containers(&BTreeMap::new());
+        host.state.handle_containers(&BTreeMap::new());
     }
     assert!(host.actions().is_empty());
-    host.core
+    host.state
         .handle_stale_endpoints(&BTreeSet::from(["e1".parse().unwrap()]));
-    assert!(host.core.status().endpoints.is_empty());
+    assert!(host.state.view().status().endpoints.is_empty());
     assert!(
         host.actions()
             .contains(&Action::Devices(DesiredState::NoPort("vpe1".to_owned())))
@@ -863,9 +879,9 @@ fn a_swarm_network_is_removed_with_its_last_endpoint() {
     };
     // This network was just created, and its first endpoint has not arrived yet.
     host.add("swarm1", "10.8.0.0/16", options);
-    host.core
+    host.state
         .handle_stale_endpoints(&BTreeSet::from(["e1".parse().unwrap()]));
-    let left = host.core.status().segments;
+    let left = host.state.view().status().segments;
     let left: Vec<_> = left.iter().flat_map(|segment| &segment.networks).collect();
     assert_eq!(left, [&"swarm1".parse().unwrap()]);
 }
@@ -875,12 +891,12 @@ fn a_port_that_is_made_after_its_endpoint_has_gone_is_removed() {
     let mut host = Host::new(1);
     host.network("n1", "10.5.0.0/16");
     host.endpoint("n1", "e1", "10.5.0.2/16").unwrap();
-    let made = host.join("n1", "e1", "/ns/a").port.segment;
+    let initial = host.join("n1", "e1", "/ns/a").port.segment;
     let id = "e1".parse().unwrap();
-    assert_eq!(host.core.handle_plugged(&id, &made), Ok(()));
-    host.core.handle_delete_endpoint(&id);
+    assert_eq!(host.state.finish_join(&id, &initial), Ok(()));
+    host.state.handle_delete_endpoint(&id);
     host.actions();
-    assert!(host.core.handle_plugged(&id, &made).is_err());
+    assert!(host.state.finish_join(&id, &initial).is_err());
     let removal = Action::Devices(DesiredState::NoPort(port_name(&id)));
     assert_eq!(host.actions(), [removal]);
 }
@@ -894,18 +910,18 @@ fn devices_created_from_an_outdated_spec_are_corrected() {
     let wanted = host.join("n1", "e1", "/ns/a").port.segment;
     let id = "e1".parse().unwrap();
     host.actions();
-    host.core.handle_plugged(&id, &wanted).unwrap();
+    host.state.finish_join(&id, &wanted).unwrap();
     assert_eq!(host.actions(), []);
     let outdated = SegmentSpec {
         mtu: wanted.mtu - 1,
         ..wanted.clone()
     };
-    host.core.handle_plugged(&id, &outdated).unwrap();
+    host.state.finish_join(&id, &outdated).unwrap();
     let repaired = Action::Devices(DesiredState::Segment(wanted.clone()));
     assert_eq!(host.actions(), [repaired]);
-    host.core.handle_delete_network(&"n1".parse().unwrap());
+    host.state.handle_delete_network(&"n1".parse().unwrap());
     host.actions();
-    assert!(host.core.handle_plugged(&id, &wanted).is_err());
+    assert!(host.state.finish_join(&id, &wanted).is_err());
     let removal = Action::Devices(DesiredState::NoSegment(wanted.id.tag()));
     assert!(host.actions().contains(&removal));
 }
@@ -917,7 +933,7 @@ fn deleting_a_network_leaves_nothing() {
     host.endpoint("n1", "e1", "10.5.0.2/16").unwrap();
     host.join("n1", "e1", "/ns/a");
     host.actions();
-    assert!(host.core.handle_delete_network(&"n1".parse().unwrap()));
+    assert!(host.state.handle_delete_network(&"n1".parse().unwrap()));
     let actions = host.actions();
     assert!(actions.contains(&Action::Devices(DesiredState::NoPort("vpe1".to_owned()))));
     assert!(
@@ -925,14 +941,14 @@ fn deleting_a_network_leaves_nothing() {
             .iter()
             .any(|a| matches!(a, Action::Devices(DesiredState::NoSegment(_))))
     );
-    assert!(!host.core.handle_delete_network(&"n1".parse().unwrap()));
-    assert_eq!(host.core.attachments(), Attachments::default());
+    assert!(!host.state.handle_delete_network(&"n1".parse().unwrap()));
+    assert_eq!(host.state.attachments(), Attachments::default());
 }
 
 pub(super) struct Host {
     pub(super) id: PeerId,
     number: u8,
-    pub(super) core: NetworkState,
+    pub(super) state: NetworkState,
     pub(super) published: BTreeMap<Key, Bytes>,
     withdrawn: BTreeSet<Key>,
     /// The records that the simulated mesh has received from other peers.
@@ -943,10 +959,10 @@ pub(super) struct Host {
 impl Host {
     pub(super) fn new(number: u8) -> Self {
         let id = PeerId::from_bytes([number; 16]);
-        let config = CoreConfig {
+        let config = Config {
             id,
             nickname: format!("host{number}"),
-            policy: Policy {
+            encryption: EncryptionSettings {
                 encrypt: false,
                 trusted: Vec::new(),
             },
@@ -954,12 +970,13 @@ impl Host {
             multicast: false,
         };
         let (definitions, attachments) = (Definitions::default(), Attachments::default());
-        let mut core = NetworkState::new(config, 1500, definitions, attachments, SavedPaths::new());
-        core.handle_mesh_event(MeshEvent::Current);
+        let mut state =
+            NetworkState::new(config, 1500, definitions, attachments, SavedPaths::new());
+        state.handle_mesh_event(MeshEvent::Current);
         Self {
             id,
             number,
-            core,
+            state,
             published: BTreeMap::new(),
             withdrawn: BTreeSet::new(),
             received: BTreeMap::new(),
@@ -968,20 +985,20 @@ impl Host {
     }
 
     fn restarted(&mut self) -> Self {
-        let mut core = NetworkState::new(
-            self.core.config.clone(),
+        let mut state = NetworkState::new(
+            self.state.local.config.clone(),
             1500,
-            self.core.definitions(),
-            self.core.attachments(),
-            self.core.take_paths(),
+            self.state.definitions(),
+            self.state.attachments(),
+            self.state.take_paths(),
         );
         for ((owner, key), value) in self.received.clone() {
             let value = Some(value);
-            core.handle_mesh_event(MeshEvent::Record { owner, key, value });
+            state.handle_mesh_event(MeshEvent::Record { owner, key, value });
         }
-        core.handle_mesh_event(MeshEvent::Current);
+        state.handle_mesh_event(MeshEvent::Current);
         Self {
-            core,
+            state,
             received: self.received.clone(),
             ..Self::new(self.number)
         }
@@ -1012,7 +1029,7 @@ impl Host {
             subnet: subnet.parse().unwrap(),
             gateway: None,
         };
-        let created = self.core.handle_create_network(NetworkSpec {
+        let created = self.state.handle_create_network(NetworkSpec {
             id: id.parse().unwrap(),
             pools: vec![pool],
             options,
@@ -1027,12 +1044,12 @@ impl Host {
         ip: &str,
     ) -> Result<Mac, NetworkError> {
         let spec = endpoint_spec(network, id, ip);
-        self.core.handle_create_endpoint(spec)
+        self.state.handle_create_endpoint(spec)
     }
 
     fn join(&mut self, network: &str, id: &str, sandbox: &str) -> JoinInfo {
         let (network, id) = (network.parse().unwrap(), id.parse().unwrap());
-        self.core
+        self.state
             .handle_join(&network, &id, Some(sandbox.into()))
             .unwrap()
     }
@@ -1048,13 +1065,17 @@ impl Host {
 
     fn segment_spec(&self, subnet: &str) -> SegmentSpec {
         let name = SegmentId::of_subnets([subnet.parse().unwrap()]);
-        self.core.segment_spec(&name).unwrap()
+        segments::device_spec(&self.state.local, &self.state.peers, &name).unwrap()
+    }
+
+    fn shared_peers(&self) -> SharedPeers {
+        container_mtu::shared_peers(&self.state.local, &self.state.peers)
     }
 
     /// Drains the pending actions and applies published records to the simulated mesh.
     pub(super) fn actions(&mut self) -> Vec<Action> {
         let mut actions = Vec::new();
-        while let Some(action) = self.core.poll_action() {
+        while let Some(action) = self.state.poll_action() {
             if let Action::Publish(key, value) = &action {
                 match value {
                     Some(value) => {
@@ -1095,21 +1116,21 @@ impl Host {
             peer: other.id,
             address: Some(other.address()),
         };
-        self.core.handle_mesh_event(reachable);
+        self.state.handle_mesh_event(reachable);
         let updates = other.published.iter().map(|(k, v)| (k, Some(v)));
         let ends = other.withdrawn.iter().map(|k| (k, None));
         for (key, value) in updates.chain(ends) {
             let name = (other.id, key.clone());
             match value {
-                Some(value) => drop(self.received.insert(name, value.clone())),
-                None => drop(self.received.remove(&name)),
-            }
+                Some(value) => self.received.insert(name, value.clone()),
+                None => self.received.remove(&name),
+            };
             let event = MeshEvent::Record {
                 owner: other.id,
                 key: key.clone(),
                 value: value.cloned(),
             };
-            self.core.handle_mesh_event(event);
+            self.state.handle_mesh_event(event);
         }
     }
 }

@@ -1,121 +1,62 @@
-//! Builds the network status, including warnings about address conflicts.
+//! Builds the status reports.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 
-use super::remote::{Address, RemoteIndex};
-use super::{NetworkState, Peer};
+use super::forwarding::Forwarder;
+use super::local::LocalHost;
+use super::multicast::{self, DISABLED, Flooding, LocalListeners, MAX_NEXT_HOPS, NeededGroups};
+use super::neighbours::MIN_HOSTS;
+use super::peers::{Peer, Peers};
+use super::{conflicts, container_mtu, segments};
+use crate::common::nicknames::Nicknames;
 use crate::common::types::{PeerId, SegmentId};
-use crate::network::status::{EndpointStatus, NetworkStatus, RouteStatus, SegmentStatus};
-use crate::network::{NetworkSpec, RELOAD_SWARM_ALLOCATOR, Route, Transport};
+use crate::network::record::EndpointRecord;
+use crate::network::status::{
+    EndpointStatus, FloodedHost, GroupStatus, MulticastStatus, NetworkStatus, SegmentStatus,
+    TransportStatus,
+};
+use crate::network::{NetworkSpec, SelectedTransport, Transport};
 
 /// Approximate number of remote endpoints listed per batch, which takes about a millisecond.
 const BATCH_SIZE: usize = 1000;
 
-impl NetworkState {
+/// Read access to the parts of the state that status reports show.
+pub(in crate::network) struct View<'a> {
+    pub(super) local: &'a LocalHost,
+    pub(super) peers: &'a Peers,
+    pub(super) listeners: &'a LocalListeners,
+    pub(super) forwarder: &'a Forwarder,
+}
+
+impl View<'_> {
     /// Returns the network status. Remote endpoints are only counted, since this blocks Docker's
     /// calls.
     pub(in crate::network) fn status(&self) -> NetworkStatus {
-        let sent = self.sent();
-        let count = |name| self.remote.get(name).map_or(0, RemoteIndex::count);
-        let peers = self.peers.values();
-        let elsewhere: BTreeSet<_> = peers.flat_map(|peer| peer.segments.keys()).collect();
-        NetworkStatus {
-            segments: self
-                .segments
-                .keys()
-                .filter_map(|name| self.segment_status(name))
-                .collect(),
-            endpoints: self.local_endpoints(),
-            endpoints_elsewhere: self
-                .segments
-                .keys()
-                .map(|name| (name.clone(), count(name)))
-                .collect(),
-            elsewhere: elsewhere.into_iter().cloned().collect(),
-            routes: self
-                .peers
-                .iter()
-                .filter(|(_, peer)| peer.reachable || !peer.endpoints.is_empty())
-                .map(|(id, peer)| RouteStatus {
-                    peer: *id,
-                    nickname: String::new(),
-                    address: peer.address,
-                    mtu: None,
-                    route: self.route_status(*id, peer, &sent),
-                })
-                .collect(),
-            warnings: self.conflicts(),
+        let mut segments = Vec::new();
+        let mut remote_endpoint_counts = BTreeMap::new();
+        for segment in self.local.segments() {
+            segments.extend(self.segment_status(segment));
+            let count = self.peers.index(segment).endpoint_count();
+            remote_endpoint_counts.insert(segment.clone(), count);
         }
-    }
 
-    fn route_status(&self, id: PeerId, peer: &Peer, sent: &BTreeMap<&SegmentId, u16>) -> Route {
-        if peer.via(id, &self.config.policy).is_none() {
-            return Route {
-                transport: Transport::None,
-                reason: "the peer's address is not known".to_owned(),
-            };
-        }
-        let policy = &self.config.policy;
-        let route = peer.allowed_route(policy).cloned();
-        let mut route = route.unwrap_or_else(|| policy.first_route());
-        let too_large: Vec<_> = sent
+        let remote_segments: BTreeSet<_> = self
+            .peers
             .iter()
-            .filter(|(name, sent)| self.is_too_large(**sent, name, peer))
-            .flat_map(|(name, _)| self.subnets(name))
-            .map(|subnet| subnet.to_string())
+            .flat_map(|(_, peer)| peer.segments.keys())
             .collect();
-        if route.transport == Transport::Vxlan && !too_large.is_empty() {
-            let subnets = too_large.join(", ");
-            route.reason = format!(
-                "{}; the tunnel carries {subnets}, where the container MTU exceeds what VXLAN or \
-                 the other host supports",
-                route.reason
-            );
+
+        NetworkStatus {
+            segments,
+            endpoints: self.local_endpoints(),
+            remote_endpoint_counts,
+            remote_segments: remote_segments.into_iter().cloned().collect(),
+            transports: self.transports(),
+            warnings: conflicts::warnings(self.local, self.peers),
         }
-        route
-    }
-
-    fn subnets(&self, name: &SegmentId) -> BTreeSet<IpNet> {
-        self.networks_on(name)
-            .flat_map(|spec| &spec.pools)
-            .map(|pool| pool.subnet)
-            .collect()
-    }
-
-    fn segment_status(&self, name: &SegmentId) -> Option<SegmentStatus> {
-        let spec = self.segment_spec(name)?;
-        let networks = &self.segments.get(name)?.networks;
-        let remote = self.remote.get(name).into_iter();
-        Some(SegmentStatus {
-            segment: name.clone(),
-            vni: spec.vni,
-            mtu: spec.mtu,
-            encrypted: !spec.vxlan,
-            networks: networks.iter().cloned().collect(),
-            subnets: self.subnets(name).into_iter().collect(),
-            peers: remote.flat_map(|index| index.peers()).collect(),
-        })
-    }
-
-    fn local_endpoints(&self) -> Vec<EndpointStatus> {
-        let here = self.endpoints.iter().filter_map(|(id, endpoint)| {
-            let network = &endpoint.spec.network;
-            Some(EndpointStatus {
-                endpoint: id.clone(),
-                segment: self.networks.get(network)?.segment(),
-                network: Some(network.to_string()),
-                container: endpoint.container.clone(),
-                container_id: None,
-                addresses: endpoint.addresses(),
-                mac: endpoint.assigned_mac,
-                host: self.config.nickname.clone(),
-                peer: None,
-                local: true,
-            })
-        });
-        here.collect()
     }
 
     /// Returns a batch of the remote endpoints on this host's segments, starting at peer `from`,
@@ -124,109 +65,236 @@ impl NetworkState {
         &self,
         from: PeerId,
     ) -> (Vec<EndpointStatus>, Option<PeerId>) {
-        let mut part = Vec::new();
-        for (peer_id, peer) in self.peers.range(from..) {
-            if part.len() >= BATCH_SIZE {
-                return (part, Some(*peer_id));
+        let mut batch = Vec::new();
+        for (peer_id, peer) in self.peers.iter_from(from) {
+            if batch.len() >= BATCH_SIZE {
+                return (batch, Some(peer_id));
             }
-            part.extend(peer.endpoints.iter().filter_map(|(id, record)| {
-                self.segments.get(&record.segment)?;
-                let host = peer.segments.get(&record.segment);
-                Some(EndpointStatus {
-                    endpoint: std::str::from_utf8(id).ok()?.parse().ok()?,
-                    segment: record.segment.clone(),
-                    network: None,
-                    container: record.container.clone(),
-                    container_id: None,
-                    addresses: record.addresses(),
-                    mac: record.mac,
-                    host: host.map_or_else(|| peer_id.short(), |known| known.host.clone()),
-                    peer: Some(*peer_id),
-                    local: false,
-                })
-            }));
+
+            for (id, record) in peer.endpoints() {
+                if self.local.has_segment(&record.segment) {
+                    batch.extend(remote_endpoint(peer_id, peer, id, record));
+                }
+            }
         }
-        (part, None)
+        (batch, None)
     }
 
-    /// Returns a warning for each IP or MAC address conflict that involves a local endpoint.
-    fn conflicts(&self) -> Vec<String> {
-        let mut conflicts = Vec::new();
-        let mut here = BTreeMap::new();
-        for endpoint in self.endpoints.values() {
-            let Some(name) = self
-                .networks
-                .get(&endpoint.spec.network)
-                .map(NetworkSpec::segment)
-            else {
-                continue;
+    /// Returns the groups and listeners of each segment.
+    pub(in crate::network) fn multicast_status(&self) -> Vec<MulticastStatus> {
+        let segments = self.local.segments();
+        segments.map(|id| self.segment_multicast(id)).collect()
+    }
+
+    fn segment_status(&self, segment: &SegmentId) -> Option<SegmentStatus> {
+        let spec = segments::device_spec(self.local, self.peers, segment)?;
+        let networks = self.local.networks_on(segment);
+
+        Some(SegmentStatus {
+            segment: segment.clone(),
+            vni: spec.vni,
+            mtu: spec.mtu,
+            encrypted: !spec.vxlan,
+            networks: networks.map(|network| network.id.clone()).collect(),
+            subnets: self.subnets(segment).into_iter().collect(),
+            peers: self.peers.index(segment).peers().collect(),
+        })
+    }
+
+    fn subnets(&self, segment: &SegmentId) -> BTreeSet<IpNet> {
+        let networks = self.local.networks_on(segment);
+        networks.flat_map(NetworkSpec::subnets).collect()
+    }
+
+    fn local_endpoints(&self) -> Vec<EndpointStatus> {
+        self.local
+            .endpoints()
+            .map(|endpoint| EndpointStatus {
+                endpoint: endpoint.id().clone(),
+                segment: self.local.segment_of(endpoint),
+                network: Some(endpoint.spec.network.to_string()),
+                container: endpoint.container.clone(),
+                container_id: None,
+                addresses: endpoint.addresses(),
+                mac: endpoint.assigned_mac,
+                host: self.local.config.nickname.clone(),
+                peer: None,
+                local: true,
+            })
+            .collect()
+    }
+
+    fn transports(&self) -> Vec<TransportStatus> {
+        let largest_packets = container_mtu::largest_packets(self.local, self.peers);
+
+        // Frames are still forwarded to the endpoints of an unreachable peer.
+        self.peers
+            .iter()
+            .filter(|(_, peer)| peer.reachable || peer.has_endpoints())
+            .map(|(id, peer)| TransportStatus {
+                peer: id,
+                nickname: String::new(),
+                address: peer.address,
+                mtu: None,
+                selected: self.transport_to(id, peer, &largest_packets),
+            })
+            .collect()
+    }
+
+    /// Returns the transport that is in use for a peer, which may differ from the selected one.
+    fn transport_to(
+        &self,
+        id: PeerId,
+        peer: &Peer,
+        largest_packets: &BTreeMap<&SegmentId, u16>,
+    ) -> SelectedTransport {
+        let encryption = &self.local.config.encryption;
+        if peer.via(id, encryption).is_none() {
+            return SelectedTransport {
+                transport: Transport::None,
+                reason: "the peer's address is not known".to_owned(),
             };
-            let same_mac = |other: String, host: &str| {
-                format!(
-                    "MAC address {} of {} is also used by {other} on host {host}, so frames reach \
-                     only one of them: give each container its own, or let the plugin assign them",
-                    endpoint.assigned_mac,
-                    endpoint.holder(),
-                )
-            };
-            if let Some(other) = here.insert((name.clone(), endpoint.assigned_mac), endpoint) {
-                conflicts.push(same_mac(other.holder(), &self.config.nickname));
+        }
+
+        let mut selected = match peer.allowed_transport(encryption) {
+            Some(selected) => selected.clone(),
+            None => encryption.initial_transport(),
+        };
+
+        // Segments with large packets bypass VXLAN, which would puzzle a user who is not told.
+        let mut bypassing = Vec::new();
+        for (segment, size) in largest_packets {
+            if container_mtu::exceeds_vxlan(self.local, peer, segment, *size) {
+                bypassing.extend(self.subnets(segment).iter().map(ToString::to_string));
             }
-            let addresses = endpoint.addresses();
-            for address in &addresses {
-                for (other, host, _) in self.holders(&name, Address::Ip(*address)) {
-                    let remedy = duplicate_remedy(&name);
-                    conflicts.push(format!(
-                        "address {address} of {} is also used by {other} on host {host}: {remedy}",
-                        endpoint.holder(),
-                    ));
+        }
+        if selected.transport == Transport::Vxlan && !bypassing.is_empty() {
+            selected.reason = format!(
+                "{}; the tunnel carries {}, where the container MTU exceeds what VXLAN or the \
+                 other host supports",
+                selected.reason,
+                bypassing.join(", "),
+            );
+        }
+        selected
+    }
+
+    fn segment_multicast(&self, segment: &SegmentId) -> MulticastStatus {
+        // Turn the groups of each host into the hosts of each group.
+        let mut listeners = BTreeMap::<IpAddr, BTreeSet<String>>::new();
+        let mut flooded_hosts = Vec::new();
+        for (host, needed) in self.needed_groups_by_host(segment) {
+            match needed {
+                Ok(groups) => {
+                    for group in groups {
+                        listeners.entry(*group).or_default().insert(host.clone());
+                    }
                 }
-            }
-            for (other, host, record) in self.holders(&name, Address::Mac(endpoint.assigned_mac)) {
-                // A duplicate IP address has been reported above.
-                if record
-                    .addresses()
-                    .iter()
-                    .all(|one| !addresses.contains(one))
-                {
-                    conflicts.push(same_mac(other, host));
+                Err(reason) => {
+                    let reason = reason.to_string();
+                    flooded_hosts.push(FloodedHost { host, reason });
                 }
             }
         }
-        conflicts
+        flooded_hosts.sort();
+
+        let networks = self.local.networks_on(segment);
+        let groups = listeners.into_iter().map(|(group, hosts)| GroupStatus {
+            group,
+            hosts: hosts.into_iter().collect(),
+        });
+        MulticastStatus {
+            segment: segment.clone(),
+            networks: networks.map(|network| network.id.to_string()).collect(),
+            multicast_flooded: self.why_multicast_is_flooded(segment),
+            arp_flooded: self.why_arp_is_flooded(segment),
+            groups: groups.collect(),
+            flooded_hosts,
+        }
+    }
+
+    /// Returns a unique name and the needed groups for each host on a segment, including this one.
+    fn needed_groups_by_host(&self, segment: &SegmentId) -> Vec<(String, NeededGroups<'_>)> {
+        let mut hosts = Vec::new();
+        for (id, peer) in self.peers.on_segment(segment) {
+            if let Some(nickname) = peer.nickname(segment) {
+                hosts.push((id, nickname, multicast::needed_by(peer, segment)));
+            }
+        }
+
+        let config = &self.local.config;
+        let needed_here = self.listeners.needed_groups(self.local, segment);
+        hosts.push((config.id, config.nickname.as_str(), needed_here));
+
+        let names = Nicknames::new(hosts.iter().map(|(id, nickname, _)| (*id, *nickname)));
+        hosts
+            .into_iter()
+            .map(|(id, _, needed)| (names.unique(id), needed))
+            .collect()
+    }
+
+    fn why_multicast_is_flooded(&self, segment: &SegmentId) -> Option<String> {
+        match self.forwarder.multicast_flooding(segment)? {
+            Flooding::Disabled => Some(DISABLED.to_owned()),
+            Flooding::TooManyGroups => Some(format!(
+                "there are more than {MAX_NEXT_HOPS} pairs of a group and a host"
+            )),
+            // Each peer is listed with its own reason.
+            Flooding::NoPeerKnown => None,
+        }
+    }
+
+    fn why_arp_is_flooded(&self, segment: &SegmentId) -> Option<String> {
+        if !self.local.is_pruned(segment) {
+            Some(DISABLED.to_owned())
+        } else if self.forwarder.prunes_resolution(segment) {
+            None
+        } else {
+            Some(format!("the network has fewer than {MIN_HOSTS} hosts"))
+        }
     }
 }
 
-/// Returns how to resolve a duplicate IP address on `segment`.
-fn duplicate_remedy(segment: &SegmentId) -> String {
-    if segment.is_swarm() {
-        format!(
-            "swarm has allocated it twice; restart one of them (for a task, use `docker service \
-             update --force`), and then {RELOAD_SWARM_ALLOCATOR}"
-        )
-    } else {
-        "if their networks are unrelated, recreate one with another --subnet or \
-         works.weave.network; otherwise, restart one of them, and give each host its own part of \
-         the subnet (`--ip-range`)"
-            .into()
-    }
+/// Returns the status of a peer's endpoint, or `None` if `id` is not a valid endpoint ID.
+fn remote_endpoint(
+    peer_id: PeerId,
+    peer: &Peer,
+    id: &[u8],
+    record: &EndpointRecord,
+) -> Option<EndpointStatus> {
+    let endpoint = std::str::from_utf8(id).ok()?.parse().ok()?;
+    let host = match peer.nickname(&record.segment) {
+        Some(nickname) => nickname.to_owned(),
+        None => peer_id.short(),
+    };
+
+    Some(EndpointStatus {
+        endpoint,
+        segment: record.segment.clone(),
+        network: None,
+        container: record.container.clone(),
+        container_id: None,
+        addresses: record.addresses(),
+        mac: record.mac,
+        host,
+        peer: Some(peer_id),
+        local: false,
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
-
     use super::super::tests::Host;
     use super::*;
     use crate::common::types::Mac;
     use crate::mesh::MeshEvent;
-    use crate::network::record::{EndpointRecord, Record};
+    use crate::network::record::Record;
 
     #[test]
     fn remote_endpoints_are_counted_and_listed_in_batches() {
         let mut host = Host::new(9);
         host.network("n1", "10.5.0.0/16");
-        let core = &mut host.core;
+        let state = &mut host.state;
         let segment = SegmentId::of_subnets(["10.5.0.0/16".parse().unwrap()]);
         let here = segment.clone();
         for (peer, number) in (1..=3).flat_map(|peer| (0..600_u16).map(move |n| (peer, n))) {
@@ -249,20 +317,23 @@ mod tests {
                 key: EndpointRecord::key(&format!("{peer}x{number}").parse().unwrap()),
                 value: Some(record.encode()),
             };
-            core.handle_mesh_event(event);
+            state.handle_mesh_event(event);
         }
-        let status = core.status();
-        assert_eq!(status.endpoints_elsewhere, BTreeMap::from([(here, 1500)]));
+        let status = state.view().status();
+        assert_eq!(
+            status.remote_endpoint_counts,
+            BTreeMap::from([(here, 1500)])
+        );
         assert_eq!(
             (status.endpoints.len(), status.segments[0].peers.len()),
             (0, 3)
         );
-        let (first, next) = core.remote_endpoints(PeerId::from_bytes([0; 16]));
+        let (first, next) = state.view().remote_endpoints(PeerId::from_bytes([0; 16]));
         assert_eq!(
             (first.len(), next),
             (1000, Some(PeerId::from_bytes([3; 16])))
         );
-        let (second, next) = core.remote_endpoints(next.unwrap());
+        let (second, next) = state.view().remote_endpoints(next.unwrap());
         assert_eq!((second.len(), next), (500, None));
     }
 }

@@ -3,9 +3,10 @@
 //! A local-scope network derives its VNI from a hash of the segment name, so all hosts agree
 //! without coordination. A swarm network uses the VNI that a manager allocated.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::NetworkState;
+use serde::{Deserialize, Serialize};
+
 use crate::common::types::{NetworkId, SegmentId, Vni};
 use crate::datapath::probe_io::PROBE_VNI;
 use crate::network::{NetworkError, NetworkSpec};
@@ -13,40 +14,69 @@ use crate::network::{NetworkError, NetworkSpec};
 /// The lowest VNI that swarm managers allocate. Lower ones are reserved for local-scope networks.
 const FIRST_SWARM_VNI: u32 = 1 << 23;
 
-/// Returns the VNI of a network.
-pub(super) fn vni_of(spec: &NetworkSpec) -> Vni {
-    let of_name = || {
-        let number = 1 + spec.segment().tag() % (FIRST_SWARM_VNI - 1);
-        Vni::try_from(number).expect("a number from 1 to 2^23 - 1 is a VNI")
-    };
-    spec.options.vni.unwrap_or_else(of_name)
-}
+/// The VNIs that this host has allocated as a swarm manager.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(transparent)]
+pub(super) struct VniAllocator(BTreeMap<NetworkId, Vni>);
 
-impl NetworkState {
-    /// Rejects a network whose VNI another local segment uses, as the kernel would mix their
-    /// frames.
-    pub(super) fn check_vni(&self, spec: &NetworkSpec) -> Result<(), NetworkError> {
-        let (vni, segment) = (vni_of(spec), spec.segment());
-        let mut others = self.networks.values().filter(|other| other.id != spec.id);
-        match others.find(|other| vni_of(other) == vni && other.segment() != segment) {
-            Some(other) => Err(NetworkError::VniInUse {
-                network: spec.id.clone(),
-                other: other.id.clone(),
-            }),
-            None => Ok(()),
-        }
+impl VniAllocator {
+    /// Assigns a network the `requested` VNI, or else the one that it has, or else a free one.
+    pub(super) fn allocate(
+        &mut self,
+        network: &NetworkId,
+        requested: Option<Vni>,
+    ) -> Result<Vni, NetworkError> {
+        let vni = requested
+            .or_else(|| self.0.get(network).copied())
+            .or_else(|| self.find_free(network))
+            .ok_or_else(|| NetworkError::NoVni(network.clone()))?;
+
+        self.0.insert(network.clone(), vni);
+        Ok(vni)
     }
 
-    /// Returns a free VNI for a new swarm network.
-    pub(super) fn unused_vni(&self, id: &NetworkId) -> Option<Vni> {
-        let used: BTreeSet<_> = self.allocated.values().collect();
+    pub(super) fn free(&mut self, network: &NetworkId) {
+        self.0.remove(network);
+    }
+
+    fn find_free(&self, network: &NetworkId) -> Option<Vni> {
+        let used: BTreeSet<_> = self.0.values().collect();
+
         // Start at a hash of the network ID, so that managers rarely pick the same VNI even though
         // they do not coordinate.
         let count = PROBE_VNI.get() - FIRST_SWARM_VNI;
-        let first = FIRST_SWARM_VNI + SegmentId::of_swarm_network(id).tag() % count;
+        let first = FIRST_SWARM_VNI + SegmentId::of_swarm_network(network).tag() % count;
         (first..PROBE_VNI.get())
             .chain(FIRST_SWARM_VNI..first)
             .filter_map(|number| Vni::try_from(number).ok())
             .find(|vni| !used.contains(vni))
     }
+}
+
+pub(super) fn vni_of(network: &NetworkSpec) -> Vni {
+    if let Some(allocated) = network.options.vni {
+        return allocated;
+    }
+
+    let number = 1 + network.segment().tag() % (FIRST_SWARM_VNI - 1);
+    Vni::try_from(number).expect("a number from 1 to 2^23 - 1 is a VNI")
+}
+
+/// Rejects a network whose VNI another local segment uses, as the kernel would mix their frames.
+pub(super) fn check_unique<'a>(
+    network: &NetworkSpec,
+    existing: impl Iterator<Item = &'a NetworkSpec>,
+) -> Result<(), NetworkError> {
+    let vni = vni_of(network);
+    let segment = network.segment();
+
+    for other in existing.filter(|other| other.id != network.id) {
+        if vni_of(other) == vni && other.segment() != segment {
+            return Err(NetworkError::VniInUse {
+                network: network.id.clone(),
+                other: other.id.clone(),
+            });
+        }
+    }
+    Ok(())
 }

@@ -72,7 +72,7 @@ fn mesh(metrics: &mut Snapshot, report: &Report) {
     );
     let transports = report.transports.iter().map(|transport| {
         let peer = peer_labels(&transport.nickname, transport.peer);
-        let kind = labels(&[("transport", &transport.route.transport)]);
+        let kind = labels(&[("transport", &transport.selected.transport)]);
         ([peer, kind].concat(), 1)
     });
     metrics.gauges(
@@ -136,7 +136,7 @@ fn connections(metrics: &mut Snapshot, report: &Report, mesh: &MeshStatus) {
             .transports
             .iter()
             .find(|transport| Some(transport.peer) == connection.peer)
-            .map(|transport| transport.route.transport);
+            .map(|transport| transport.selected.transport);
         let (kind, encryption) = match transport {
             Some(Transport::Vxlan) => ("fastdp", ""),
             Some(Transport::Tunnel) => ("sleeve", "yes"),

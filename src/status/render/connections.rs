@@ -4,7 +4,7 @@ use super::duration;
 use super::mesh::{reached, transport};
 use super::text::{State, Text, cell, optional, state_cell};
 use crate::mesh::{ConnectionState, ConnectionStatus, MeshStatus, PeerStatus};
-use crate::network::RouteStatus;
+use crate::network::TransportStatus;
 use crate::status::Report;
 
 pub(super) fn connections(report: &Report, text: &mut Text) {
@@ -24,7 +24,7 @@ pub(super) fn connections(report: &Report, text: &mut Text) {
                 }
                 (_, nickname) => cell(nickname.as_deref().unwrap_or("-")),
             },
-            optional(transport.map(|t| t.route.transport)),
+            optional(transport.map(|t| t.selected.transport)),
             optional(transport.and_then(|t| t.mtu)),
             optional(connection.rtt.map(duration)),
             cell(info(connection, transport)),
@@ -33,13 +33,13 @@ pub(super) fn connections(report: &Report, text: &mut Text) {
     for peer in without_session(mesh) {
         let transport = transport(report, peer.id);
         let mut info = vec![format!("reachable {}", reached(mesh, &names, peer).0)];
-        info.extend(transport.map(|t| t.route.reason.clone()));
+        info.extend(transport.map(|t| t.selected.reason.clone()));
         text.add_row([
             cell(""),
             optional(peer.addresses.first()),
             state_cell("reached", State::Good),
             cell(names.unique(peer.id)),
-            optional(transport.map(|t| t.route.transport)),
+            optional(transport.map(|t| t.selected.transport)),
             optional(transport.and_then(|t| t.mtu)),
             cell("-"),
             cell(info.join("; ")),
@@ -54,9 +54,9 @@ fn without_session(mesh: &MeshStatus) -> impl Iterator<Item = &PeerStatus> {
         .filter(|peer| peer.id != mesh.id && peer.reachable && peer.via != Some(peer.id))
 }
 
-fn info(connection: &ConnectionStatus, transport: Option<&RouteStatus>) -> String {
+fn info(connection: &ConnectionStatus, transport: Option<&TransportStatus>) -> String {
     let mut info = vec![connection.reason.clone()];
-    info.extend(transport.map(|t| t.route.reason.clone()));
+    info.extend(transport.map(|t| t.selected.reason.clone()));
     info.extend(
         connection
             .retry_in

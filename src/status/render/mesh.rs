@@ -7,7 +7,7 @@ use super::text::{State, Text, cell, counts, list, optional, state_cell};
 use crate::common::nicknames::Nicknames;
 use crate::common::types::PeerId;
 use crate::mesh::{MeshStatus, PeerStatus};
-use crate::network::RouteStatus;
+use crate::network::TransportStatus;
 use crate::status::Report;
 
 pub(super) fn overview(
@@ -52,7 +52,7 @@ pub(super) fn overview(
             );
         }
     }
-    let transports = tally(report.transports.iter().map(|t| t.route.transport));
+    let transports = tally(report.transports.iter().map(|t| t.selected.transport));
     line("Transports", transports, State::Plain);
 }
 
@@ -67,7 +67,7 @@ pub(super) fn peers(report: &Report, text: &mut Text) {
             cell(&peer.nickname),
             cell(peer.id.short()),
             state_cell(&reached, state),
-            optional(transport.map(|t| t.route.transport)),
+            optional(transport.map(|t| t.selected.transport)),
             optional(transport.and_then(|t| t.mtu)),
             cell(peer.links.len()),
             cell(&peer.version),
@@ -97,7 +97,7 @@ pub(super) fn targets(report: &Report, text: &mut Text) {
     }
 }
 
-pub(super) fn transport(report: &Report, peer: PeerId) -> Option<&RouteStatus> {
+pub(super) fn transport(report: &Report, peer: PeerId) -> Option<&TransportStatus> {
     report.transports.iter().find(|t| t.peer == peer)
 }
 

@@ -23,9 +23,9 @@ use super::choice::{Choice, Chooser, Evidence, PlaintextPolicy};
 use super::vxlan_probe::{ProbeResult, Target};
 use crate::common::types::PeerId;
 use crate::mesh::{Kind, MeshEvent, MeshStatus};
+use crate::network::is_within;
 use crate::network::record::Record;
-use crate::network::route::is_within;
-use crate::network::{Route, SharedPeers};
+use crate::network::{SelectedTransport, SharedPeers};
 use crate::tunnel::{PathState, PeerRoute};
 
 /// Interval at which the mesh topology is polled for relays while a peer has no direct path.
@@ -445,7 +445,7 @@ impl PathSelector {
             .filter(|peer| self.plaintext(peer).allows())
             .flat_map(|peer| peer.addresses.iter().chain(&peer.address))
             .copied()
-            .filter(|address| self.config.policy.allows_vxlan_to(*address))
+            .filter(|address| self.config.encryption.allows_vxlan_to(*address))
             .collect();
         let former_until = *self
             .former_until
@@ -542,20 +542,20 @@ impl PathSelector {
     }
 
     fn plaintext(&self, peer: &Peer) -> PlaintextPolicy {
-        let policy = &self.config.policy;
+        let encryption = &self.config.encryption;
         let we_trust = peer
             .address
-            .is_some_and(|to| is_within(&policy.trusted, to));
+            .is_some_and(|to| is_within(&encryption.trusted, to));
         let they_trust = self
             .own_addresses
             .iter()
             .any(|address| is_within(&peer.trusted, *address));
-        PlaintextPolicy::of(policy.encrypt, we_trust, they_trust)
+        PlaintextPolicy::of(encryption.encrypt, we_trust, they_trust)
     }
 
     /// Converts a choice to its public form. `nic` is the interface that leads to the peer.
-    pub(super) fn route(&self, choice: Choice, nic: Option<&str>) -> Route {
-        Route {
+    pub(super) fn describe(&self, choice: Choice, nic: Option<&str>) -> SelectedTransport {
+        SelectedTransport {
             transport: choice.transport,
             reason: choice
                 .reason

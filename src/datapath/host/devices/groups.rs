@@ -6,11 +6,10 @@ use std::sync::Arc;
 
 use nix::errno::Errno;
 
-use super::Devices;
+use super::{Devices, Errors, tagged};
 use crate::common::forwarding::{Groups, MLD_ROUTERS, Via};
 use crate::datapath::DatapathError;
 use crate::datapath::host::forwarding::RemotePort;
-use crate::datapath::host::step;
 use crate::linux::link::Family;
 use crate::linux::mdb::MdbEntry;
 use crate::linux::netlink;
@@ -38,59 +37,67 @@ impl Devices {
     ///
     /// If the kernel does not support that, multicast is flooded and `mdb_unsupported` is set.
     pub(super) fn apply_groups(&mut self, tag: u32) -> Result<(), DatapathError> {
-        let result = match self.write_mdb(tag) {
-            Err(error) if error.is(Errno::EOPNOTSUPP) || error.is(Errno::EINVAL) => {
-                if self.mdb_unsupported.replace(error.to_string()).is_none() {
-                    tracing::info!(%error, "the kernel has no VXLAN MDB, so multicast is flooded");
-                    // Remove any entries that the kernel did accept.
-                    return self.apply_groups(tag);
-                }
-                Ok(())
-            }
-            result => result,
-        };
-        let Some(segment) = self.segments.get_mut(&tag) else {
+        let Err(error) = self.write_mdb(tag) else {
             return Ok(());
         };
-        if result.is_err() {
-            // A device may have been deleted, so the retry must look up the ports again.
-            segment.applied = None;
+
+        if error.is(Errno::EOPNOTSUPP) || error.is(Errno::EINVAL) {
+            let was_known = self.mdb_unsupported.is_some();
+            self.mdb_unsupported = Some(error.to_string());
+            if was_known {
+                return Ok(());
+            }
+
+            tracing::info!(%error, "the kernel has no VXLAN MDB, so multicast is flooded");
+            // Now that no groups are wanted, this removes any entries that the kernel did accept.
+            return self.apply_groups(tag);
         }
-        result.map_err(step(|| {
-            format!("update the multicast groups of {}", segment.spec.id)
-        }))
+
+        // A device may have been deleted, so the retry must look up the ports again.
+        let segment = tagged(&mut self.segments, tag);
+        segment.applied = None;
+        Err(DatapathError::Step {
+            step: format!("update the multicast groups of {}", segment.spec.id),
+            reason: error.to_string(),
+        })
     }
 
     /// Removes the MDB entries of all segments permanently.
     pub(in crate::datapath::host) fn stop_pruning(&mut self) -> Result<(), DatapathError> {
         self.is_stopping = true;
+
         let tags: Vec<_> = self.segments.keys().copied().collect();
-        let errors = tags
-            .into_iter()
-            .filter_map(|tag| self.apply_groups(tag).err());
-        super::combine_errors(errors.collect())
+        let mut errors = Errors::default();
+        for tag in tags {
+            errors.record(self.apply_groups(tag));
+        }
+        errors.into_result()
     }
 
     fn write_mdb(&mut self, tag: u32) -> netlink::Result<()> {
-        let Some(segment) = self.segments.get_mut(&tag) else {
+        let segment = tagged(&mut self.segments, tag);
+        let wanted = if self.is_stopping || self.mdb_unsupported.is_some() {
+            None
+        } else if let Some(forwarding) = &segment.forwarding {
+            forwarding.groups.clone()
+        } else {
+            // Keep the previous daemon's entries until the forwarding is known.
             return Ok(());
         };
-        let wanted = match &segment.forwarding {
-            _ if self.is_stopping || self.mdb_unsupported.is_some() => None,
-            Some(forwarding) => forwarding.groups.clone(),
-            None => return Ok(()),
-        };
-        let SegmentMdb { ports, applied } = &mut segment.mdb;
+
         // Comparing two handles to the same `Arc` does not visit its contents.
+        let SegmentMdb { ports, applied } = &mut segment.mdb;
         if applied.as_ref() == Some(&wanted) {
             return Ok(());
         }
+
+        // `applied` stays empty if the write fails, so that the retry reads the entries back.
         let current = match applied.take() {
             Some(groups) => entries(groups.as_deref(), ports),
             None => {
-                let mut all = self.fdb.mdb()?;
-                all.retain(|entry| ports.values().any(|port| *port == entry.device));
-                all
+                let mut dump = self.fdb.mdb()?;
+                dump.retain(|entry| ports.values().any(|port| *port == entry.device));
+                dump
             }
         };
         self.fdb
@@ -105,29 +112,52 @@ fn entries(groups: Option<&Groups>, ports: &BTreeMap<RemotePort, u32>) -> BTreeS
     let Some(Groups { listed, default }) = groups else {
         return BTreeSet::new();
     };
-    let (any_ipv4, any_ipv6) = (Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into());
-    let defaults: [IpAddr; 3] = [any_ipv4, any_ipv6, MLD_ROUTERS.into()];
+
+    // An unspecified group stands for all that are not listed, except link-local ones such as the
+    // destination of MLD reports.
+    let default_groups: [IpAddr; 3] = [
+        Ipv4Addr::UNSPECIFIED.into(),
+        Ipv6Addr::UNSPECIFIED.into(),
+        MLD_ROUTERS.into(),
+    ];
+
     let mut entries = BTreeSet::new();
-    for (family, discard) in [(Family::Ipv4, any_ipv4), (Family::Ipv6, any_ipv6)] {
-        let port = RemotePort::Vxlan(family);
-        let Some(&device) = ports.get(&port) else {
+    for family in [Family::Ipv4, Family::Ipv6] {
+        let Some(&device) = ports.get(&RemotePort::Vxlan(family)) else {
             continue;
         };
-        for (&group, hops) in listed.iter().chain(defaults.iter().map(|g| (g, default))) {
-            let on_port = |via: &Via| match RemotePort::towards(*via) {
-                (egress, host) if egress == port => host,
-                _ => None,
-            };
-            let mut hosts: Vec<_> = hops.iter().filter_map(on_port).collect();
-            if hosts.is_empty() {
-                hosts.push(discard);
+
+        let defaults = default_groups.iter().map(|group| (group, default));
+        for (&group, next_hops) in listed.iter().chain(defaults) {
+            for host in destinations(next_hops, family) {
+                entries.insert(MdbEntry {
+                    group,
+                    device,
+                    host,
+                });
             }
-            entries.extend(hosts.into_iter().map(|host| MdbEntry {
-                group,
-                device,
-                host,
-            }));
         }
     }
     entries
+}
+
+/// Returns the hosts to which the VXLAN device for `family` sends a group with these next hops.
+fn destinations(next_hops: &BTreeSet<Via>, family: Family) -> Vec<IpAddr> {
+    let mut hosts = Vec::new();
+    for via in next_hops {
+        if let (port, Some(host)) = RemotePort::towards(*via)
+            && port == RemotePort::Vxlan(family)
+        {
+            hosts.push(host);
+        }
+    }
+
+    // A group without an entry would be flooded. The unspecified address discards it instead.
+    if hosts.is_empty() {
+        hosts.push(match family {
+            Family::Ipv4 => Ipv4Addr::UNSPECIFIED.into(),
+            Family::Ipv6 => Ipv6Addr::UNSPECIFIED.into(),
+        });
+    }
+    hosts
 }

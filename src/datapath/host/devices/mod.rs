@@ -12,11 +12,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, OnceLock};
 
 use nix::errno::Errno;
+use tracing::debug;
 
+pub(super) use self::errors::Errors;
 use self::errors::PortOwner;
 use self::groups::SegmentMdb;
 use super::forwarding::{self, Ports, RemotePort};
-use super::step;
+use super::{open_netlink, step, unsupported};
 use crate::common::forwarding::Forwarding;
 use crate::common::types::{Mac, SegmentId};
 use crate::datapath::{
@@ -25,7 +27,7 @@ use crate::datapath::{
 };
 use crate::linux::fdb::{self, FdbChange, FdbEntry, FdbWriter, MovePolicy};
 use crate::linux::link::{Family, Link, VethSpec};
-use crate::linux::netlink::Netlink;
+use crate::linux::netlink::{self, Netlink};
 use crate::linux::netns::NetNs;
 use crate::linux::tap::Tap;
 use crate::tunnel::Tunnel;
@@ -36,47 +38,47 @@ const PORT_PREFIX: &str = "vp";
 /// The desired device state, and the netlink sockets used to apply it.
 #[derive(Debug)]
 pub(super) struct Devices {
-    pub(super) host: NetNs,
-    pub(super) weave: NetNs,
+    host: NetNs,
+    weave: NetNs,
     pub(super) in_host: Netlink,
     pub(super) in_weave: Netlink,
     pub(super) fdb: FdbWriter,
     pub(super) vxlan_port: u16,
-    pub(super) port_owner: PortOwner,
+    port_owner: Option<PortOwner>,
     /// The error with which the kernel has rejected MDB entries.
     pub(super) mdb_unsupported: Option<String>,
     /// Whether the daemon is shutting down, and therefore floods all multicast.
-    pub(super) is_stopping: bool,
+    is_stopping: bool,
     /// Desired state of each segment, keyed by tag.
-    pub(super) segments: BTreeMap<u32, Segment>,
+    segments: BTreeMap<u32, Segment>,
     /// Set once the tunnel has started.
-    pub(super) tunnel: Arc<OnceLock<Arc<Tunnel>>>,
+    tunnel: Arc<OnceLock<Arc<Tunnel>>>,
 }
 
 #[derive(Debug)]
 pub(super) struct Segment {
-    pub(super) spec: SegmentSpec,
+    spec: SegmentSpec,
     pub(super) bridge: u32,
     /// Desired forwarding state. Until it is first set, existing kernel entries are left untouched.
-    pub(super) forwarding: Option<Forwarding>,
+    forwarding: Option<Forwarding>,
     /// MAC addresses that the bridge has learned from local containers.
     learned: BTreeSet<Mac>,
     /// State last written to the kernel, or `None` if it must be read back.
-    pub(super) applied: Option<Applied>,
+    applied: Option<Applied>,
     mdb: SegmentMdb,
     /// Set while the bridge's FDB is being dumped. [`Devices::apply_forwarding`] applies the
     /// forwarding state once the dump is complete.
-    reading: bool,
+    is_dumping: bool,
     /// TAP device that connects the bridge to the tunnel. The kernel lets no other process open it
     /// while we hold it.
-    pub(super) tap: Option<Arc<Tap>>,
+    tap: Option<Arc<Tap>>,
 }
 
 /// The forwarding state and ports from which the kernel's current FDB entries were derived.
 #[derive(Debug)]
-pub(super) struct Applied {
+struct Applied {
     forwarding: Forwarding,
-    pub(super) ports: Ports,
+    ports: Ports,
 }
 
 /// Returns the names of all devices that a segment can have, ingress devices first.
@@ -91,17 +93,40 @@ pub(super) fn is_port(name: &str) -> bool {
 }
 
 impl Devices {
-    pub(super) fn inventory(&mut self) -> Result<Inventory, DatapathError> {
-        let links = self
-            .in_weave
-            .links(None)
-            .map_err(step(|| "list devices".to_owned()))?;
-        let names = links.into_iter().map(|link| link.name);
-        let (ports, others): (Vec<_>, Vec<_>) = names.partition(|name| is_port(name));
-        Ok(Inventory {
-            segments: others.iter().filter_map(|name| segment_tag(name)).collect(),
-            ports: ports.into_iter().collect(),
+    pub(super) fn open(
+        host: NetNs,
+        weave: NetNs,
+        vxlan_port: u16,
+        tunnel: Arc<OnceLock<Arc<Tunnel>>>,
+    ) -> Result<Self, DatapathError> {
+        Ok(Self {
+            in_host: open_netlink(&host)?,
+            in_weave: open_netlink(&weave)?,
+            fdb: FdbWriter::open(&weave).map_err(unsupported("netlink"))?,
+            host,
+            weave,
+            vxlan_port,
+            port_owner: None,
+            mdb_unsupported: None,
+            is_stopping: false,
+            segments: BTreeMap::new(),
+            tunnel,
         })
+    }
+
+    pub(super) fn inventory(&mut self) -> Result<Inventory, DatapathError> {
+        let failed = || "list devices".to_owned();
+        let links = self.in_weave.links(None).map_err(step(failed))?;
+
+        let mut inventory = Inventory::default();
+        for link in links {
+            if is_port(&link.name) {
+                inventory.ports.insert(link.name);
+            } else if let Some(tag) = segment_tag(&link.name) {
+                inventory.segments.insert(tag);
+            }
+        }
+        Ok(inventory)
     }
 
     /// Returns the interface indexes of a bridge's ports, without that of the container with `mac`.
@@ -129,6 +154,7 @@ impl Devices {
     }
 
     pub(super) fn ensure_segment(&mut self, spec: SegmentSpec) -> Result<(), DatapathError> {
+        // Device names contain only the tag, which is a hash of the ID.
         let tag = spec.id.tag();
         if let Some(other) = self.segments.get(&tag)
             && other.spec.id != spec.id
@@ -138,31 +164,22 @@ impl Devices {
                 reason: format!("segment {} has the same tag {tag:08x}", other.spec.id),
             });
         }
+
+        // This must succeed before anything else changes. Until it does, the stored spec keeps
+        // recording that the segment can carry plaintext.
         if !spec.vxlan {
-            // This must succeed before anything else changes. Until it does, the stored spec keeps
-            // recording that the segment can carry plaintext.
             self.remove_vxlan(tag)?;
         }
+
         let bridge = self.ensure_bridge(&spec)?;
-        let segment = self.segments.entry(tag).or_insert_with(|| Segment {
-            spec: spec.clone(),
-            bridge,
-            forwarding: None,
-            learned: BTreeSet::new(),
-            applied: None,
-            mdb: SegmentMdb::default(),
-            reading: false,
-            tap: None,
-        });
-        segment.spec = spec;
-        if segment.bridge != bridge {
-            // The previous bridge was deleted externally, along with its FDB.
-            segment.bridge = bridge;
-            segment.learned.clear();
-            segment.applied = None;
-            segment.reading = false;
+        match self.segments.get_mut(&tag) {
+            Some(segment) => segment.reconfigure(spec, bridge),
+            None => {
+                self.segments.insert(tag, Segment::new(spec, bridge));
+            }
         }
-        self.apply(tag, None)
+
+        self.reconcile(tag, None)
     }
 
     /// Drops a segment's desired state before its devices are removed.
@@ -192,10 +209,13 @@ impl Devices {
     ) -> Result<Option<u32>, DatapathError> {
         let segment = self.segment(id)?;
         let uses_tunnel = forwarding.uses_tunnel();
-        let before = segment.forwarding.replace(forwarding);
-        let used_tunnel = before.is_some_and(|before| before.uses_tunnel());
-        let bridge_to_dump = segment.applied.is_none().then_some(segment.bridge);
-        segment.reading = bridge_to_dump.is_some();
+        let previous = segment.forwarding.replace(forwarding);
+        let used_tunnel = previous.is_some_and(|previous| previous.uses_tunnel());
+
+        // Without a record of what the kernel has, the changes can only be computed from a dump.
+        segment.is_dumping = segment.applied.is_none();
+        let bridge_to_dump = segment.is_dumping.then_some(segment.bridge);
+
         // The tunnel needs no update while it carries none of this segment's traffic.
         if uses_tunnel || used_tunnel || segment.lacks_tap() {
             // `apply_forwarding` retries this and reports any error.
@@ -204,114 +224,84 @@ impl Devices {
         Ok(bridge_to_dump)
     }
 
-    /// Writes a segment's desired forwarding state to the kernel. `found` is the dump of the
-    /// bridge's FDB, if one was required.
+    /// Writes a segment's desired forwarding state to the kernel. `dump` holds the bridge's FDB,
+    /// if that was required.
     pub(super) fn apply_forwarding(
         &mut self,
         id: &SegmentId,
-        found: Option<BTreeSet<FdbEntry>>,
+        dump: Option<BTreeSet<FdbEntry>>,
     ) -> Result<(), DatapathError> {
-        let segment = self.segment(id)?;
-        segment.reading = false;
-        let forwarding = segment.forwarding.clone().unwrap_or_default();
-        let (lacks_tap, has_tap) = (segment.lacks_tap(), segment.tap.is_some());
-        let has_all_ports = |known: &mut Applied| {
-            let has_port = !has_tap || known.ports.remote.contains_key(&RemotePort::Tap);
-            !lacks_tap && has_port && known.ports.suffice_for(&forwarding)
-        };
         let tag = id.tag();
-        let Some(mut known) = segment.applied.take_if(has_all_ports) else {
-            return self.apply(tag, found);
+        let segment = self.segment(id)?;
+        segment.is_dumping = false;
+        let forwarding = segment.forwarding.clone().unwrap_or_default();
+
+        let Some(mut applied) = segment.take_applied_if_sufficient(&forwarding) else {
+            debug!(segment = %id, "the FDB is unknown or a port is missing; reconciling in full");
+            return self.reconcile(tag, dump);
         };
-        let changes = forwarding::changes_between(&known.forwarding, &forwarding, &known.ports);
+
+        // The common case: the ports are in place, and only the difference has to be written. If
+        // that fails, the segment is left without `applied`, so the retry reads the FDB back.
+        let changes = forwarding::changes_between(&applied.forwarding, &forwarding, &applied.ports);
         self.change_fdb(tag, &changes)?;
-        known.forwarding = forwarding;
-        if let Some(segment) = self.segments.get_mut(&tag) {
-            segment.applied = Some(known);
-        }
+        applied.forwarding = forwarding;
+        tagged(&mut self.segments, tag).applied = Some(applied);
+
         self.apply_groups(tag)
     }
 
-    fn change_fdb(&mut self, tag: u32, changes: &[FdbChange]) -> Result<(), DatapathError> {
-        let Some(segment) = self.segments.get_mut(&tag) else {
-            return Ok(());
-        };
-        // Setting an entry replaces a learned one, and the kernel sends no notification for that.
-        for change in changes {
-            if let FdbChange::Set(FdbEntry::Bridge { mac, .. }) = change {
-                segment.learned.remove(mac);
-            }
+    /// Replaces the learned addresses with those in a dump, and returns them.
+    pub(super) fn replace_learned(&mut self, entries: Vec<fdb::Learned>) -> Learned {
+        for segment in self.segments.values_mut() {
+            segment.learned.clear();
         }
-        let changed = self.fdb.change(changes);
-        if changed.is_err() {
-            // The changes may have been partially applied, so the next update must re-read the FDB.
-            segment.applied = None;
-        }
-        changed.map_err(step(|| {
-            format!("update the forwarding table of {}", segment.spec.id)
-        }))
-    }
 
-    /// Clears the learned addresses before a full reload through [`learned`](Self::learned).
-    pub(super) fn forget_learned(&mut self) {
-        let segments = self.segments.values_mut();
-        segments.for_each(|segment| segment.learned.clear());
+        self.update_learned(entries.into_iter().map(|entry| (entry, true)))
     }
 
     /// Applies bridge learning events and returns all learned addresses.
-    pub(super) fn learned(&mut self, changes: Vec<(fdb::Learned, bool)>) -> Learned {
-        for (entry, is_known) in changes {
-            let mut segments = self.segments.values_mut();
-            match segments.find(|segment| segment.bridge == entry.bridge) {
-                Some(segment) if is_known => drop(segment.learned.insert(entry.mac)),
-                Some(segment) => drop(segment.learned.remove(&entry.mac)),
-                None => {}
+    pub(super) fn update_learned(
+        &mut self,
+        changes: impl IntoIterator<Item = (fdb::Learned, bool)>,
+    ) -> Learned {
+        for (entry, is_present) in changes {
+            let Some(segment) = self.segment_with_bridge(entry.bridge) else {
+                continue;
+            };
+            if is_present {
+                segment.learned.insert(entry.mac);
+            } else {
+                segment.learned.remove(&entry.mac);
             }
         }
+
         self.segments
             .iter()
             .filter(|(_, segment)| !segment.learned.is_empty())
-            .map(|(tag, segment)| {
-                let arrivals = segment
-                    .learned
-                    .iter()
-                    .map(|mac| (*mac, segment.arrival(*mac)));
-                (*tag, arrivals.collect())
-            })
+            .map(|(tag, segment)| (*tag, segment.arrivals()))
             .collect()
     }
 
+    /// Creates a container's veth pair and attaches it to its segment's bridge.
     pub(super) fn add_port(&mut self, port: &PortSpec) -> Result<(), DatapathError> {
         let failed = || format!("attach endpoint {} to {}", port.endpoint, port.segment.id);
-        let id = &port.segment.id;
-        let segment = self.segment(id)?;
+
+        // A join can overtake the queued removal of the segment's VXLAN devices.
+        let segment = self.segment(&port.segment.id)?;
         if segment.spec.vxlan && !port.segment.vxlan {
             return Err(DatapathError::Step {
                 step: failed(),
                 reason: "the segment can still send unencrypted traffic".to_owned(),
             });
         }
-        let (bridge, segment_mtu) = (segment.bridge, segment.spec.mtu);
-        let (name, peer) = (port_name(&port.endpoint), host_name(&port.endpoint));
-        let spec = VethSpec {
-            port: &name,
-            port_mtu: port.mtu.max(segment_mtu),
-            alias: &port_alias(port),
-            bridge,
-            peer_namespace: &self.host,
-            peer: &peer,
-            peer_mac: port.mac,
-            peer_mtu: port.mtu,
-        };
-        let index = match self.in_weave.add_veth(&spec) {
-            Err(error) if error.is(Errno::EEXIST) => {
-                self.in_weave.delete_link(&name).map_err(step(failed))?;
-                self.in_host.delete_link(&peer).map_err(step(failed))?;
-                self.in_weave.add_veth(&spec)
-            }
-            result => result,
-        };
-        let index = index.map_err(step(failed))?;
+
+        let bridge = segment.bridge;
+        let port_mtu = port.mtu.max(segment.spec.mtu);
+        let index = self
+            .create_veth(port, bridge, port_mtu)
+            .map_err(step(failed))?;
+
         // Install the entry up front, so that frames for this address are never flooded.
         let entry = FdbEntry::Bridge {
             mac: port.mac,
@@ -321,9 +311,9 @@ impl Devices {
         self.fdb
             .change(&[FdbChange::Set(entry)])
             .map_err(step(failed))?;
-        let segment = self.segments.get_mut(&id.tag());
-        if let Some(known) = segment.and_then(|segment| segment.applied.as_mut()) {
-            known.ports.local.insert(port.mac, index);
+
+        if let Some(applied) = &mut self.segment(&port.segment.id)?.applied {
+            applied.ports.local.insert(port.mac, index);
         }
         Ok(())
     }
@@ -334,59 +324,85 @@ impl Devices {
         let Some(mac) = mac_of(port) else {
             return Ok(());
         };
-        let Some(segment) = self
-            .segments
-            .values_mut()
-            .find(|segment| Some(segment.bridge) == port.master)
+        let Some(segment) = port
+            .master
+            .and_then(|bridge| self.segment_with_bridge(bridge))
         else {
             return Ok(());
         };
+        // Without this record, the next update rebuilds all entries anyway.
         let Some(Applied { forwarding, ports }) = &mut segment.applied else {
             return Ok(());
         };
+
         // Another container may have taken over the address in the meantime.
         if ports.local.get(&mac) == Some(&port.index) {
             ports.local.remove(&mac);
         }
+
         let entries = forwarding::entries_for(mac, forwarding, ports);
         let changes: Vec<_> = entries.into_iter().map(FdbChange::Set).collect();
         let tag = segment.spec.id.tag();
         self.change_fdb(tag, &changes)
     }
 
+    fn segment_with_bridge(&mut self, bridge: u32) -> Option<&mut Segment> {
+        let mut segments = self.segments.values_mut();
+        segments.find(|segment| segment.bridge == bridge)
+    }
+
+    /// Creates a veth pair, and returns the interface index of its bridge port.
+    fn create_veth(&mut self, port: &PortSpec, bridge: u32, port_mtu: u16) -> netlink::Result<u32> {
+        let spec = VethSpec {
+            port: &port_name(&port.endpoint),
+            port_mtu,
+            alias: &port_alias(port),
+            bridge,
+            peer_namespace: &self.host,
+            peer: &host_name(&port.endpoint),
+            peer_mac: port.mac,
+            peer_mtu: port.mtu,
+        };
+
+        match self.in_weave.add_veth(&spec) {
+            // The container end of a leftover pair may be in any namespace, so do not reuse it.
+            Err(error) if error.is(Errno::EEXIST) => {
+                debug!(port = spec.port, "replacing a leftover veth pair");
+                self.in_weave.delete_link(spec.port)?;
+                self.in_host.delete_link(spec.peer)?;
+                self.in_weave.add_veth(&spec)
+            }
+            result => result,
+        }
+    }
+
+    /// Creates or adopts a segment's bridge, and returns its interface index.
     fn ensure_bridge(&mut self, spec: &SegmentSpec) -> Result<u32, DatapathError> {
         let name = bridge_name(spec.id.tag());
         let failed = || format!("set up bridge {name}");
-        let alias = format!("weave {} vni {}", spec.id, spec.vni);
-        let found = self.in_weave.link(&name).map_err(step(failed))?;
-        let bridge = match found {
+
+        let bridge = match self.in_weave.link(&name).map_err(step(failed))? {
             Some(bridge) => bridge,
             None => {
+                debug!(name, "creating a bridge");
                 self.in_weave.add_bridge(&name).map_err(step(failed))?;
-                let found = self.in_weave.link(&name).map_err(step(failed))?;
-                found.ok_or_else(|| DatapathError::Step {
-                    step: failed(),
-                    reason: "the device disappeared during creation".to_owned(),
-                })?
+                self.created_link(&name, failed)?
             }
         };
-        let mtu = u32::from(spec.mtu);
-        if bridge.mtu != mtu {
-            let ports = self.in_weave.links(Some(bridge.index));
-            // Only raise port MTUs. A container with a larger MTU keeps it, and the kernel notifies
-            // it of oversized packets.
-            let mut smaller: Vec<_> = ports
-                .map_err(step(failed))?
-                .iter()
-                .filter(|port| port.mtu < mtu)
-                .map(|port| port.index)
-                .collect();
-            smaller.push(bridge.index);
-            self.in_weave
-                .set_mtu(&smaller, spec.mtu)
+
+        if bridge.mtu != u32::from(spec.mtu) {
+            debug!(
+                name,
+                old = bridge.mtu,
+                new = spec.mtu,
+                "changing the MTU of a bridge"
+            );
+            self.set_bridge_mtu(bridge.index, spec.mtu)
                 .map_err(step(failed))?;
         }
+
         // Must follow the MTU change: below 1280 bytes a device has no IPv6 settings to configure.
+        let alias = segment_alias(spec);
         if !bridge.up || bridge.alias != alias {
             self.in_weave
                 .set_link_up(&name, &alias)
@@ -395,79 +411,194 @@ impl Devices {
         Ok(bridge.index)
     }
 
-    /// Reconciles a segment's remote ports and FDB.
-    fn apply(&mut self, tag: u32, found: Option<BTreeSet<FdbEntry>>) -> Result<(), DatapathError> {
+    fn set_bridge_mtu(&mut self, bridge: u32, mtu: u16) -> netlink::Result<()> {
+        // Only raise port MTUs. A container with a larger MTU keeps it, and the kernel notifies it
+        // of oversized packets.
+        let ports = self.in_weave.links(Some(bridge))?;
+        let smaller_ports = ports.iter().filter(|port| port.mtu < u32::from(mtu));
+
+        let indexes: Vec<_> = smaller_ports
+            .map(|port| port.index)
+            .chain([bridge])
+            .collect();
+        self.in_weave.set_mtu(&indexes, mtu)
+    }
+
+    /// Looks up a device that has just been created. `failed` names the step for errors.
+    fn created_link(
+        &mut self,
+        name: &str,
+        failed: impl Fn() -> String,
+    ) -> Result<Link, DatapathError> {
+        let found = self.in_weave.link(name).map_err(step(&failed))?;
+        found.ok_or_else(|| DatapathError::Step {
+            step: failed(),
+            reason: "the device disappeared during creation".to_owned(),
+        })
+    }
+
+    /// Reconciles a segment's remote ports, FDB and MDB, looking up all ports in the kernel.
+    ///
+    /// A remote port that fails does not stop the rest, so that the other transports keep working.
+    fn reconcile(
+        &mut self,
+        tag: u32,
+        dump: Option<BTreeSet<FdbEntry>>,
+    ) -> Result<(), DatapathError> {
         let tap_result = self.open_tap(tag);
-        let Some(segment) = self.segments.get_mut(&tag) else {
-            return Ok(());
-        };
-        let known = segment.applied.take();
-        let (spec, bridge) = (segment.spec.clone(), segment.bridge);
+
+        // `applied` is only put back if the ports and the FDB turn out as desired.
+        let segment = tagged(&mut self.segments, tag);
+        let applied = segment.applied.take();
+        let spec = segment.spec.clone();
+        let bridge = segment.bridge;
+
         // Skip the FDB while a dump is in progress. Dumping a large bridge takes seconds, and doing
         // it here would block Docker's calls.
-        let forwarding = segment.forwarding.clone().filter(|_| !segment.reading);
-        let (remote, mut errors) = self.ensure_remote_ports(&spec, bridge, forwarding.as_ref())?;
-        let failed = || format!("list the ports of {}", spec.id);
-        let local = self
-            .in_weave
-            .links(Some(bridge))
-            .map_err(step(failed))?
-            .iter()
-            .filter(|port| is_port(&port.name))
-            .filter_map(|port| Some((mac_of(port)?, port.index)))
-            .collect();
-        let ports = Ports { remote, local };
+        let forwarding = if segment.is_dumping {
+            None
+        } else {
+            segment.forwarding.clone()
+        };
+
+        let mut errors = Errors::default();
+        let ports = Ports {
+            remote: self.ensure_remote_ports(&spec, bridge, forwarding.as_ref(), &mut errors)?,
+            local: self.local_ports(&spec.id, bridge)?,
+        };
         // Even without forwarding state, a shutdown must find the previous daemon's MDB entries.
-        if let Some(segment) = self.segments.get_mut(&tag) {
-            segment.mdb.set_ports(&ports.remote);
-        }
-        let Some(forwarding) = forwarding else {
-            errors.extend(tap_result.err());
-            return combine_errors(errors);
-        };
-        let current = match (known, found) {
-            (Some(known), _) => {
-                forwarding::entries(&known.forwarding, &known.ports.retain_existing(&ports))
+        tagged(&mut self.segments, tag).mdb.set_ports(&ports.remote);
+
+        if let Some(forwarding) = forwarding {
+            let current = match (applied, dump) {
+                (Some(applied), _) => applied.into_entries(&ports),
+                (None, Some(dump)) => dump,
+                // A failed update has invalidated the cached state.
+                (None, None) => self.dump_fdb(&spec.id, bridge)?,
+            };
+            let changes = forwarding::changes(&current, &forwarding::entries(&forwarding, &ports));
+            errors.record(self.change_fdb(tag, &changes));
+
+            if errors.is_empty() {
+                tagged(&mut self.segments, tag).applied = Some(Applied { forwarding, ports });
             }
-            (None, Some(found)) => found,
-            // A failed update has invalidated the cached state.
-            (None, None) => {
-                let current = self.in_weave.fdb(bridge);
-                current.map_err(step(|| format!("read the forwarding table of {}", spec.id)))?
-            }
-        };
-        let changes = forwarding::changes(&current, &forwarding::entries(&forwarding, &ports));
-        errors.extend(self.change_fdb(tag, &changes).err());
-        if let Some(segment) = self.segments.get_mut(&tag) {
-            segment.applied = errors.is_empty().then_some(Applied { forwarding, ports });
+            errors.record(self.apply_groups(tag));
         }
-        errors.extend(self.apply_groups(tag).err());
-        errors.extend(tap_result.err());
-        combine_errors(errors)
+
+        errors.record(tap_result);
+        errors.into_result()
+    }
+
+    /// Returns the interface indexes of a bridge's container ports, by the container's MAC address.
+    fn local_ports(
+        &mut self,
+        segment: &SegmentId,
+        bridge: u32,
+    ) -> Result<BTreeMap<Mac, u32>, DatapathError> {
+        let failed = || format!("list the ports of {segment}");
+        let links = self.in_weave.links(Some(bridge)).map_err(step(failed))?;
+
+        let ports = links.iter().filter(|link| is_port(&link.name));
+        Ok(ports
+            .filter_map(|port| Some((mac_of(port)?, port.index)))
+            .collect())
+    }
+
+    fn dump_fdb(
+        &mut self,
+        segment: &SegmentId,
+        bridge: u32,
+    ) -> Result<BTreeSet<FdbEntry>, DatapathError> {
+        let failed = || format!("read the forwarding table of {segment}");
+        self.in_weave.fdb(bridge).map_err(step(failed))
+    }
+
+    fn change_fdb(&mut self, tag: u32, changes: &[FdbChange]) -> Result<(), DatapathError> {
+        let segment = tagged(&mut self.segments, tag);
+
+        // Setting an entry replaces a learned one, and the kernel sends no notification for that.
+        for change in changes {
+            if let FdbChange::Set(FdbEntry::Bridge { mac, .. }) = change {
+                segment.learned.remove(mac);
+            }
+        }
+
+        let result = self.fdb.change(changes);
+        if result.is_err() {
+            // The changes may have been partially applied, so the next update must re-read the FDB.
+            segment.applied = None;
+        }
+        result.map_err(step(|| {
+            format!("update the forwarding table of {}", segment.spec.id)
+        }))
     }
 }
 
 impl Segment {
-    /// Determines whether a learned address is new or has moved here from another host.
-    fn arrival(&self, mac: Mac) -> Arrival {
-        let known = self.applied.as_ref();
-        // Until our entries are applied, the bridge may hold a stale entry from before the address
-        // moved away, so that case does not count as a move.
-        if known.is_some_and(|known| known.forwarding.learned.get(mac).is_some()) {
-            Arrival::Moved
-        } else {
-            Arrival::New
+    fn new(spec: SegmentSpec, bridge: u32) -> Self {
+        Self {
+            spec,
+            bridge,
+            forwarding: None,
+            learned: BTreeSet::new(),
+            applied: None,
+            mdb: SegmentMdb::default(),
+            is_dumping: false,
+            tap: None,
         }
+    }
+
+    fn reconfigure(&mut self, spec: SegmentSpec, bridge: u32) {
+        self.spec = spec;
+
+        if self.bridge != bridge {
+            debug!(segment = %self.spec.id, "the bridge was replaced, and its FDB lost");
+            self.bridge = bridge;
+            self.learned.clear();
+            self.applied = None;
+            self.is_dumping = false;
+        }
+    }
+
+    /// Takes the applied state if it has all the remote ports that `forwarding` needs.
+    fn take_applied_if_sufficient(&mut self, forwarding: &Forwarding) -> Option<Applied> {
+        let ports = &self.applied.as_ref()?.ports;
+        let is_tap_detached = self.tap.is_some() && !ports.remote.contains_key(&RemotePort::Tap);
+
+        if self.lacks_tap() || is_tap_detached || !ports.suffice_for(forwarding) {
+            return None;
+        }
+        self.applied.take()
+    }
+
+    /// Returns whether each learned address is new or has moved here from another host.
+    fn arrivals(&self) -> BTreeMap<Mac, Arrival> {
+        let arrival = |mac| match &self.applied {
+            Some(applied) if applied.forwarding.learned.get(mac).is_some() => Arrival::Moved,
+            // Until our entries are applied, the bridge may hold a stale entry from before the
+            // address moved away, so that case does not count as a move.
+            _ => Arrival::New,
+        };
+        self.learned
+            .iter()
+            .map(|&mac| (mac, arrival(mac)))
+            .collect()
     }
 }
 
-/// Combines `errors` into a single result, which is `Ok` if there are none.
-pub(super) fn combine_errors(mut errors: Vec<DatapathError>) -> Result<(), DatapathError> {
-    match errors.len() {
-        0 => Ok(()),
-        1 => Err(errors.remove(0)),
-        _ => Err(DatapathError::Multiple(errors)),
+impl Applied {
+    /// Returns the entries that the kernel still has, given the ports that exist now.
+    fn into_entries(self, existing: &Ports) -> BTreeSet<FdbEntry> {
+        forwarding::entries(&self.forwarding, &self.ports.retain_existing(existing))
     }
+}
+
+/// Returns a segment that the caller has already looked up under the same lock. It takes the map
+/// instead of [`Devices`], so that the sockets can be used at the same time.
+fn tagged(segments: &mut BTreeMap<u32, Segment>, tag: u32) -> &mut Segment {
+    segments
+        .get_mut(&tag)
+        .expect("a segment is not removed during an operation on it")
 }
 
 /// Parses the segment tag from the name of a segment's device.
@@ -484,12 +615,18 @@ pub(super) fn vxlan_tag(name: &str) -> Option<u32> {
     names.iter().any(|known| known == name).then_some(tag)
 }
 
+/// Returns the interface alias for a segment's bridge and remote ports, which `ip link` shows.
+fn segment_alias(spec: &SegmentSpec) -> String {
+    format!("weave {} vni {}", spec.id, spec.vni)
+}
+
 /// Returns the interface alias for a port. It records the MAC address of the container end, which
 /// is in another namespace and cannot be queried from here.
 fn port_alias(port: &PortSpec) -> String {
     format!("weave {} {}", port.endpoint, port.mac)
 }
 
+/// Reads the MAC address back from a [`port_alias`].
 fn mac_of(port: &Link) -> Option<Mac> {
     port.alias.rsplit(' ').next()?.parse().ok()
 }

@@ -3,7 +3,9 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::{Devices, Segment};
+use tracing::debug;
+
+use super::{Devices, Errors, Segment, segment_alias, tagged};
 use crate::common::forwarding::Forwarding;
 use crate::datapath::host::forwarding::{self, RemotePort};
 use crate::datapath::host::{step, unsupported};
@@ -19,92 +21,95 @@ impl Devices {
     /// The TAP is created only once another host joins the segment, because creating a device is
     /// slow and should not delay a container's start.
     pub(super) fn open_tap(&mut self, tag: u32) -> Result<(), DatapathError> {
-        let Some(segment) = self.segments.get_mut(&tag) else {
-            return Ok(());
-        };
+        let segment = tagged(&mut self.segments, tag);
+
         if segment.lacks_tap() {
-            let tap = Tap::open(&tap_name(tag), &self.weave);
-            segment.tap = Some(Arc::new(tap.map_err(unsupported("the tunnel"))?));
+            debug!(segment = %segment.spec.id, "opening the TAP device");
+            let tap = Tap::open(&tap_name(tag), &self.weave).map_err(unsupported("the tunnel"))?;
+            segment.tap = Some(Arc::new(tap));
+
             // The new device is not attached to the bridge yet, so any recorded index is stale.
-            if let Some(known) = &mut segment.applied {
-                known.ports.remote.remove(&RemotePort::Tap);
+            if let Some(applied) = &mut segment.applied {
+                applied.ports.remote.remove(&RemotePort::Tap);
             }
         }
+
         segment.sync_to_tunnel(self.tunnel.get());
         Ok(())
     }
 
     /// Reconciles a segment's remote ports.
     ///
-    /// Returns the interface indexes of the working ports and the errors for the others. Failures
-    /// are independent, so a host without IPv6 can still reach its IPv4 peers.
+    /// Returns the interface indexes of the working ports, and adds the others' errors to `errors`.
+    /// Failures are independent, so a host without IPv6 can still reach its IPv4 peers.
     pub(super) fn ensure_remote_ports(
         &mut self,
         spec: &SegmentSpec,
         bridge: u32,
         forwarding: Option<&Forwarding>,
-    ) -> Result<(BTreeMap<RemotePort, u32>, Vec<DatapathError>), DatapathError> {
-        let tag = spec.id.tag();
-        let names = RemotePort::ALL.map(|port| port.name(tag));
-        let found = self
+        errors: &mut Errors,
+    ) -> Result<BTreeMap<RemotePort, u32>, DatapathError> {
+        let names = RemotePort::ALL.map(|port| port.name(spec.id.tag()));
+        let links = self
             .in_weave
             .links_named(names.each_ref().map(String::as_str))
             .map_err(step(|| format!("look up the devices of {}", spec.id)))?;
-        let used = forwarding.map(forwarding::ports_used);
-        let (mut ports, mut errors) = (BTreeMap::new(), Vec::new());
-        for ((port, name), link) in RemotePort::ALL.into_iter().zip(&names).zip(found) {
-            let ensured = match (port, &used) {
-                (RemotePort::Tap, _) => self.ensure_tap(name, link, spec, bridge),
+
+        let mut ports = BTreeMap::new();
+        for ((port, name), link) in RemotePort::ALL.into_iter().zip(&names).zip(links) {
+            let result = match port {
+                RemotePort::Tap => self.ensure_tap(name, link, spec, bridge),
                 // `ensure_segment` has already removed these devices.
-                (RemotePort::Vxlan(_), _) if !spec.vxlan => Ok(None),
-                (RemotePort::Vxlan(family), used) => {
-                    let needed = match (family, used) {
-                        (Family::Ipv4, _) => true,
-                        (Family::Ipv6, Some(used)) => used.contains(&port),
-                        (Family::Ipv6, None) => link.is_some(),
-                    };
-                    self.ensure_vxlan(family, name, link, needed, spec, bridge)
+                RemotePort::Vxlan(_) if !spec.vxlan => continue,
+                RemotePort::Vxlan(family) if needs_vxlan(family, forwarding, link.is_some()) => {
+                    self.ensure_vxlan(family, name, link, spec, bridge)
+                        .map(Some)
                 }
+                RemotePort::Vxlan(_) => self.remove_vxlan_device(name).map(|()| None),
             };
-            match ensured {
-                Ok(link) => ports.extend(link.map(|index| (port, index))),
+
+            match result {
+                Ok(Some(index)) => {
+                    ports.insert(port, index);
+                }
+                Ok(None) => {}
                 Err(error) => errors.push(error),
             }
         }
-        Ok((ports, errors))
+        Ok(ports)
     }
 
+    /// Creates or adopts a VXLAN device, attaches it to the bridge and returns its interface index.
     fn ensure_vxlan(
         &mut self,
         family: Family,
         name: &str,
-        found: Option<Link>,
-        needed: bool,
+        existing: Option<Link>,
         spec: &SegmentSpec,
         bridge: u32,
-    ) -> Result<Option<u32>, DatapathError> {
+    ) -> Result<u32, DatapathError> {
+        // The kernel cannot change the VNI or the port of an existing device.
         let wanted = VxlanSpec {
             vni: spec.vni,
             port: self.vxlan_port,
         };
-        let reusable = found.filter(|link| needed && link.vxlan == Some(wanted));
-        let link = match reusable {
-            Some(link) => link,
-            None if needed => self.create_vxlan(name, &wanted, family)?,
-            None => return self.remove_vxlan_device(name).map(|()| None),
+        let link = match existing {
+            Some(link) if link.vxlan == Some(wanted) => link,
+            _ => self.create_vxlan(name, &wanted, family)?,
         };
+
         // Bringing the device up binds its UDP port, which may be in use.
         self.attach_remote_port(name, &link, spec, bridge)
             .map_err(|error| self.vxlan_failed(name, &error))?;
-        Ok(Some(link.index))
+        Ok(link.index)
     }
 
     /// Removes the segment's VXLAN devices, if it has any.
     pub(super) fn remove_vxlan(&mut self, tag: u32) -> Result<(), DatapathError> {
-        let names = [Family::Ipv4, Family::Ipv6].map(|family| RemotePort::Vxlan(family).name(tag));
         // Try both devices even if removing the first one fails.
-        let removed = names.map(|name| self.remove_vxlan_device(&name));
-        removed.into_iter().collect()
+        let ipv4 = self.remove_vxlan_device(&RemotePort::Vxlan(Family::Ipv4).name(tag));
+        let ipv6 = self.remove_vxlan_device(&RemotePort::Vxlan(Family::Ipv6).name(tag));
+        ipv4.and(ipv6)
     }
 
     fn remove_vxlan_device(&mut self, name: &str) -> Result<(), DatapathError> {
@@ -119,33 +124,37 @@ impl Devices {
         spec: &VxlanSpec,
         family: Family,
     ) -> Result<Link, DatapathError> {
+        debug!(name, vni = %spec.vni, "creating a VXLAN device");
         let failed = || format!("set up VXLAN device {name}");
         self.in_weave.delete_link(name).map_err(step(failed))?;
-        let added = self.in_host.add_vxlan(name, spec, family, &self.weave);
-        added.map_err(|error| self.vxlan_failed(name, &error))?;
-        let created = self.in_weave.link(name).map_err(step(failed))?;
-        created.ok_or_else(|| DatapathError::Step {
-            step: failed(),
-            reason: "the device disappeared during creation".to_owned(),
-        })
+
+        // The device's socket stays in the namespace that the request comes from: the host's.
+        self.in_host
+            .add_vxlan(name, spec, family, &self.weave)
+            .map_err(|error| self.vxlan_failed(name, &error))?;
+
+        self.created_link(name, failed)
     }
 
     /// Attaches the segment's TAP device to the bridge, if the TAP exists.
     fn ensure_tap(
         &mut self,
         name: &str,
-        found: Option<Link>,
+        existing: Option<Link>,
         spec: &SegmentSpec,
         bridge: u32,
     ) -> Result<Option<u32>, DatapathError> {
         let failed = || format!("set up TAP {name}");
-        let Some(link) = found else {
+        let Some(link) = existing else {
             return Ok(None);
         };
+
         if link.mtu < u32::from(spec.mtu) {
-            let set = self.in_weave.set_mtu(&[link.index], spec.mtu);
-            set.map_err(step(failed))?;
+            self.in_weave
+                .set_mtu(&[link.index], spec.mtu)
+                .map_err(step(failed))?;
         }
+
         self.attach_remote_port(name, &link, spec, bridge)
             .map_err(step(failed))?;
         Ok(Some(link.index))
@@ -162,7 +171,8 @@ impl Devices {
         if link.master != Some(bridge) || !link.isolated {
             self.in_weave.attach_isolated(name, bridge)?;
         }
-        let alias = format!("weave {} vni {}", spec.id, spec.vni);
+
+        let alias = segment_alias(spec);
         if !link.up || link.alias != alias {
             self.in_weave.set_link_up(name, &alias)?;
         }
@@ -185,8 +195,24 @@ impl Segment {
     pub(super) fn sync_to_tunnel(&self, tunnel: Option<&Arc<Tunnel>>) {
         if let (Some(tap), Some(tunnel)) = (&self.tap, tunnel) {
             let forwarding = self.forwarding.clone().unwrap_or_default();
-            let (id, vni, tap) = (self.spec.id.clone(), self.spec.vni, Arc::clone(tap));
-            tunnel.set_segment(id, vni, tap, forwarding);
+            tunnel.set_segment(
+                self.spec.id.clone(),
+                self.spec.vni,
+                Arc::clone(tap),
+                forwarding,
+            );
         }
+    }
+}
+
+/// Returns whether a segment that allows plaintext needs a VXLAN device for `family`.
+fn needs_vxlan(family: Family, forwarding: Option<&Forwarding>, exists: bool) -> bool {
+    match (family, forwarding) {
+        (Family::Ipv4, _) => true,
+        (Family::Ipv6, Some(forwarding)) => {
+            forwarding::ports_used(forwarding).contains(&RemotePort::Vxlan(family))
+        }
+        // Until the forwarding is known, keep a device that may be carrying traffic.
+        (Family::Ipv6, None) => exists,
     }
 }

@@ -1,4 +1,4 @@
-//! The public result of transport selection, and the policy that constrains it.
+//! The result of transport selection, and the encryption settings that constrain it.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -30,16 +30,16 @@ impl fmt::Display for Transport {
 
 /// The transport selected for a peer, with a human-readable reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Route {
+pub struct SelectedTransport {
     /// The transport that carries frames to the peer.
     pub transport: Transport,
     /// Why this transport was chosen.
     pub reason: String,
 }
 
-/// The configured encryption policy.
+/// The settings that decide where frames may be sent in plaintext.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Policy {
+pub struct EncryptionSettings {
     /// Whether a password is set. If so, all traffic is encrypted, except between hosts that both
     /// trust the subnet between them.
     pub encrypt: bool,
@@ -47,7 +47,7 @@ pub struct Policy {
     pub trusted: Vec<IpNet>,
 }
 
-impl Policy {
+impl EncryptionSettings {
     /// Returns whether VXLAN can be used at all, and segments therefore need VXLAN devices.
     pub fn allows_vxlan(&self) -> bool {
         !self.encrypt || !self.trusted.is_empty()
@@ -58,19 +58,18 @@ impl Policy {
         !self.encrypt || is_within(&self.trusted, address)
     }
 
-    /// Returns the route to use for a peer until probe results are available.
-    pub fn first_route(&self) -> Route {
-        let (transport, reason) = if self.encrypt {
-            (Transport::Tunnel, "a password is set")
+    /// Returns the transport to use for a peer until probe results are available.
+    pub(super) fn initial_transport(&self) -> SelectedTransport {
+        if self.encrypt {
+            SelectedTransport {
+                transport: Transport::Tunnel,
+                reason: "a password is set".to_owned(),
+            }
         } else {
-            (
-                Transport::Vxlan,
-                "no password is set; no probe response yet",
-            )
-        };
-        Route {
-            transport,
-            reason: reason.to_owned(),
+            SelectedTransport {
+                transport: Transport::Vxlan,
+                reason: "no password is set; no probe response yet".to_owned(),
+            }
         }
     }
 }

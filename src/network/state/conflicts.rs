@@ -1,0 +1,146 @@
+//! Detects endpoints that use the same IP or MAC address on a segment.
+//!
+//! The endpoints of unreachable peers do not count, because such a peer may never come back to
+//! release its addresses. If it does come back, the conflict is reported as a warning.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ipnet::IpNet;
+
+use super::endpoint::Endpoint;
+use super::local::LocalHost;
+use super::peers::Peers;
+use super::remote::Address;
+use crate::common::types::SegmentId;
+use crate::network::{EndpointSpec, NetworkError, NetworkSpec, RELOAD_SWARM_ALLOCATOR};
+
+/// Refuses a new endpoint on a local-scope network if another endpoint has one of its addresses.
+pub(super) fn check_addresses(
+    local: &LocalHost,
+    peers: &Peers,
+    segment: &SegmentId,
+    spec: &EndpointSpec,
+) -> Result<(), NetworkError> {
+    for address in spec.addresses() {
+        let mut endpoints = local.endpoints_on(segment);
+        if let Some(holder) = endpoints.find(|endpoint| endpoint.has_address(address)) {
+            return Err(NetworkError::AddressInUse {
+                address,
+                holder: holder.description(),
+                host: local.config.nickname.clone(),
+            });
+        }
+
+        if let Some(holder) = peers.holders(segment, Address::Ip(address)).first() {
+            return Err(NetworkError::AddressInUse {
+                address,
+                holder: holder.description(),
+                host: holder.host.to_owned(),
+            });
+        }
+    }
+    Ok(())
+}
+
+/// Refuses an address that swarm has allocated although a container on a reachable host has it.
+/// Docker itself refuses those of this host's containers.
+pub(super) fn check_swarm_addresses(
+    peers: &Peers,
+    segment: &SegmentId,
+    spec: &EndpointSpec,
+) -> Result<(), NetworkError> {
+    for address in spec.addresses() {
+        for holder in peers.holders(segment, Address::Ip(address)) {
+            // An endpoint without a container may be left over from a failed start.
+            if holder.record.container.is_some() {
+                return Err(NetworkError::SwarmAddressInUse {
+                    address,
+                    holder: holder.description(),
+                    host: holder.host.to_owned(),
+                });
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Returns whether a new local endpoint with `address` would conflict with an existing one on any
+/// host.
+pub(super) fn is_used(local: &LocalHost, peers: &Peers, address: IpNet) -> bool {
+    let subnet = address.trunc();
+    let mut segments: BTreeSet<_> = local
+        .networks()
+        .filter(|network| !network.is_swarm() && network.has_subnet(subnet))
+        .map(NetworkSpec::segment)
+        .collect();
+    // `weave attach` creates its network only after allocating the address.
+    segments.insert(SegmentId::of_subnets([subnet]));
+
+    let ip = address.addr();
+    segments.iter().any(|segment| {
+        let mut endpoints = local.endpoints_on(segment);
+        endpoints.any(|endpoint| endpoint.has_address(ip))
+            || !peers.holders(segment, Address::Ip(ip)).is_empty()
+    })
+}
+
+/// Returns a warning for each IP or MAC address conflict that involves a local endpoint.
+pub(super) fn warnings(local: &LocalHost, peers: &Peers) -> Vec<String> {
+    let mut warnings = Vec::new();
+    let mut local_macs = BTreeMap::new();
+
+    for endpoint in local.endpoints() {
+        let segment = local.segment_of(endpoint);
+        let mac = endpoint.assigned_mac;
+
+        // Local endpoints can only share a MAC address. A duplicate IP address is refused.
+        if let Some(other) = local_macs.insert((segment.clone(), mac), endpoint) {
+            let host = &local.config.nickname;
+            warnings.push(duplicate_mac(endpoint, &other.description(), host));
+        }
+
+        for address in endpoint.spec.addresses() {
+            for other in peers.holders(&segment, Address::Ip(address)) {
+                warnings.push(format!(
+                    "address {address} of {} is also used by {} on host {}: {}",
+                    endpoint.description(),
+                    other.description(),
+                    other.host,
+                    duplicate_ip_remedy(&segment),
+                ));
+            }
+        }
+
+        for other in peers.holders(&segment, Address::Mac(mac)) {
+            // An endpoint that also has the same IP address has been reported above.
+            let addresses = other.record.addresses();
+            if !addresses.iter().any(|ip| endpoint.has_address(*ip)) {
+                warnings.push(duplicate_mac(endpoint, &other.description(), other.host));
+            }
+        }
+    }
+    warnings
+}
+
+fn duplicate_mac(endpoint: &Endpoint, other: &str, host: &str) -> String {
+    format!(
+        "MAC address {} of {} is also used by {other} on host {host}, so frames reach only one of \
+         them: give each container its own, or let the plugin assign them",
+        endpoint.assigned_mac,
+        endpoint.description(),
+    )
+}
+
+fn duplicate_ip_remedy(segment: &SegmentId) -> String {
+    if segment.is_swarm() {
+        format!(
+            "swarm has allocated it twice; restart one of them (for a task, use `docker service \
+             update --force`), and then {RELOAD_SWARM_ALLOCATOR}"
+        )
+    } else {
+        "if their networks are unrelated, recreate one with another --subnet or \
+         works.weave.network; otherwise, restart one of them, and give each host its own part of \
+         the subnet (`--ip-range`)"
+            .into()
+    }
+}
