@@ -74,48 +74,57 @@ impl Cache {
 
     /// Returns a write for each changed peer, if a flush is due.
     pub(super) fn flush(&mut self, replica: &mut Replica, now: Instant) -> Vec<CacheWrite> {
-        let mut writes = Vec::new();
         if self.due.take_if(|due| *due <= now).is_none() {
-            return writes;
+            return Vec::new();
         }
         self.written = Some(now);
-        for owner in std::mem::take(&mut self.changed) {
-            let position = replica.position(owner);
-            // An excluded peer has the default position until it is readmitted.
-            if position == Position::default() || position.is_forgotten() {
-                self.files.remove(&owner);
-                writes.push(CacheWrite {
-                    owner,
-                    bytes: Vec::new(),
-                    replace: true,
-                });
-                continue;
-            }
-            let file = self.files.entry(owner).or_default();
-            let from = if file.appended_bytes > file.snapshot_bytes.max(COMPACTION_THRESHOLD) {
-                Position::default()
-            } else {
-                file.position
-            };
-            let Some(delta) = replica.delta(owner, from) else {
-                continue;
-            };
-            let replace = delta.from == 0;
-            file.position = position;
-            let bytes = frame(&Message::Delta(delta).encode());
-            if replace {
-                file.snapshot_bytes = bytes.len();
-                file.appended_bytes = 0;
-            } else {
-                file.appended_bytes += bytes.len();
-            }
-            writes.push(CacheWrite {
+
+        let changed = std::mem::take(&mut self.changed);
+        changed
+            .into_iter()
+            .filter_map(|owner| self.update_file(owner, replica))
+            .collect()
+    }
+
+    /// Returns the write that brings the file of `owner` up to date, unless it already is.
+    fn update_file(&mut self, owner: PeerId, replica: &mut Replica) -> Option<CacheWrite> {
+        // Delete the file of a forgotten peer, and that of an excluded one, which has the default
+        // position until it is readmitted.
+        let position = replica.position(owner);
+        if position == Position::default() || position.is_forgotten() {
+            self.files.remove(&owner);
+            return Some(CacheWrite {
                 owner,
-                bytes,
-                replace,
+                bytes: Vec::new(),
+                replace: true,
             });
         }
-        writes
+
+        // Compact the file once its deltas outweigh its snapshot, by starting from nothing.
+        let file = self.files.entry(owner).or_default();
+        let from = if file.appended_bytes > file.snapshot_bytes.max(COMPACTION_THRESHOLD) {
+            Position::default()
+        } else {
+            file.position
+        };
+
+        // The replica also returns a snapshot if it cannot continue from the file's position.
+        let delta = replica.delta(owner, from)?;
+        let replace = delta.from == 0;
+        let bytes = frame(&Message::Delta(delta).encode());
+
+        file.position = position;
+        if replace {
+            file.snapshot_bytes = bytes.len();
+            file.appended_bytes = 0;
+        } else {
+            file.appended_bytes += bytes.len();
+        }
+        Some(CacheWrite {
+            owner,
+            bytes,
+            replace,
+        })
     }
 }
 
@@ -135,6 +144,8 @@ pub(super) fn write(dir: &Path, update: &CacheWrite) -> io::Result<()> {
             _ => Ok(()),
         };
     }
+
+    // The directory is created only when it turns out to be missing.
     match write_file(&path, update) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
@@ -147,16 +158,18 @@ pub(super) fn write(dir: &Path, update: &CacheWrite) -> io::Result<()> {
 fn write_file(path: &Path, update: &CacheWrite) -> io::Result<()> {
     let mut options = OpenOptions::new();
     options.create(true).write(true).mode(0o600);
+
     // Only an existing file must be replaced atomically, because readers skip a truncated tail.
     if !update.replace || !path.try_exists()? {
         return options.append(true).open(path)?.write_all(&update.bytes);
     }
-    let new = path.with_extension("new");
+
+    let temporary = path.with_extension("new");
     options
         .truncate(true)
-        .open(&new)?
+        .open(&temporary)?
         .write_all(&update.bytes)?;
-    fs::rename(new, path)
+    fs::rename(temporary, path)
 }
 
 /// Returns the cache directory for the identity `own`.
@@ -169,25 +182,39 @@ pub(super) fn directory(cache: &Path, own: PeerId) -> PathBuf {
 
 /// Deletes the cache directories of previous identities and of other protocol versions.
 pub(super) fn remove_other_caches(cache: &Path, own: PeerId) {
-    let entries = fs::read_dir(cache).into_iter().flatten().flatten();
-    for other in entries.filter(|other| other.path() != directory(cache, own)) {
-        // A directory that cannot be deleted is harmless, because it is never read.
-        let _ = fs::remove_dir_all(other.path());
+    let Ok(entries) = fs::read_dir(cache) else {
+        return;
+    };
+
+    let current = directory(cache, own);
+    for entry in entries.flatten() {
+        if entry.path() != current {
+            // A directory that cannot be deleted is harmless, because it is never read.
+            let _ = fs::remove_dir_all(entry.path());
+        }
     }
 }
 
 /// Reads all cached deltas, skipping unreadable files and truncated tails.
 pub(super) fn read(dir: &Path) -> Vec<Delta> {
-    fs::read_dir(dir)
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter(|file| file.path().extension().is_none())
-        .filter_map(|file| fs::read(file.path()).ok())
-        .flat_map(|bytes| messages(&bytes))
-        .collect()
+    let Ok(entries) = fs::read_dir(dir) else {
+        return Vec::new();
+    };
+
+    let mut deltas = Vec::new();
+    for entry in entries.flatten() {
+        // A file with an extension is left over from an interrupted compaction.
+        let path = entry.path();
+        if path.extension().is_none()
+            && let Ok(bytes) = fs::read(path)
+        {
+            deltas.extend(messages(&bytes));
+        }
+    }
+    deltas
 }
 
+/// Decodes the deltas of one file, up to the first that is truncated or malformed.
 fn messages(mut bytes: &[u8]) -> Vec<Delta> {
     let mut deltas = Vec::new();
     while let Some((length, rest)) = bytes.split_first_chunk()

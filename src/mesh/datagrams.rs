@@ -3,7 +3,7 @@
 //! A magic number distinguishes these connections from sessions, so no additional firewall port is
 //! needed. The tunnel encrypts the datagrams itself.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -31,7 +31,7 @@ const MAX_UNAUTHENTICATED_PER_SOURCE: usize = 16;
 /// # Errors
 ///
 /// Fails if the peer is unreachable.
-pub async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
+pub(crate) async fn connect(to: SocketAddr) -> io::Result<TcpStream> {
     let mut stream = TcpStream::connect(to).await?;
     stream.write_all(&MAGIC).await?;
     Ok(stream)
@@ -61,7 +61,7 @@ pub(super) fn is_datagram_prefix(prefix: &[u8]) -> bool {
 
 /// Limits the number of inbound datagram connections. Clones share the same counters.
 #[derive(Debug, Clone, Default)]
-pub struct ConnectionLimiter(Arc<Mutex<Counts>>);
+pub(crate) struct ConnectionLimiter(Arc<Mutex<Counts>>);
 
 #[derive(Debug, Default)]
 struct Counts {
@@ -71,7 +71,7 @@ struct Counts {
 
 /// Counts one connection against the limits until it is dropped.
 #[derive(Debug)]
-pub struct Permit {
+pub(crate) struct Permit {
     limiter: ConnectionLimiter,
     host: IpAddr,
     is_authenticated: bool,
@@ -79,14 +79,16 @@ pub struct Permit {
 
 impl ConnectionLimiter {
     /// Returns a permit for an unauthenticated connection from `address`, or `None` at the limit.
-    pub fn try_acquire(&self, address: IpAddr) -> Option<Permit> {
+    pub(crate) fn try_acquire(&self, address: IpAddr) -> Option<Permit> {
         let host = source_key(address);
         let mut counts = self.0.lock();
+
         let total = counts.unauthenticated.values().sum::<usize>();
         let from_host = counts.unauthenticated.get(&host).copied().unwrap_or(0);
         if total >= MAX_UNAUTHENTICATED || from_host >= MAX_UNAUTHENTICATED_PER_SOURCE {
             return None;
         }
+
         counts.unauthenticated.insert(host, from_host + 1);
         Some(Permit {
             limiter: self.clone(),
@@ -99,7 +101,7 @@ impl ConnectionLimiter {
 impl Permit {
     /// Marks the connection as authenticated. Returns false if there are too many authenticated
     /// connections, in which case it must be closed.
-    pub fn authenticate(&mut self) -> bool {
+    pub(crate) fn authenticate(&mut self) -> bool {
         let mut counts = self.limiter.0.lock();
         if !self.is_authenticated && counts.authenticated < MAX_AUTHENTICATED {
             counts.authenticated += 1;
@@ -123,10 +125,15 @@ impl Drop for Permit {
 
 impl Counts {
     fn release_unauthenticated(&mut self, host: IpAddr) {
-        self.unauthenticated.retain(|other, count| {
-            *count -= usize::from(*other == host);
-            *count > 0
-        });
+        let Entry::Occupied(mut count) = self.unauthenticated.entry(host) else {
+            debug_assert!(false, "every unauthenticated permit is counted");
+            return;
+        };
+
+        *count.get_mut() -= 1;
+        if *count.get() == 0 {
+            count.remove();
+        }
     }
 }
 

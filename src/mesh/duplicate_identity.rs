@@ -42,14 +42,16 @@ impl DuplicateDetector {
     /// Returns the addresses that another instance advertises in a delta of this peer's own
     /// records. They may belong to a duplicate.
     pub(super) fn suspects(&self, delta: &Delta) -> Vec<SocketAddr> {
-        delta
-            .entries
-            .iter()
-            .filter(|entry| entry.key == PeerInfo::key())
-            .filter_map(|entry| PeerInfo::decode(entry.value.as_ref()?))
-            .filter(|info| info.instance != self.instance)
-            .flat_map(|info| info.addresses)
-            .collect()
+        let mut addresses = Vec::new();
+        for entry in &delta.entries {
+            if entry.key == PeerInfo::key()
+                && let Some(info) = entry.value.as_deref().and_then(PeerInfo::decode)
+                && info.instance != self.instance
+            {
+                addresses.extend(info.addresses);
+            }
+        }
+        addresses
     }
 
     /// Returns whether the rate limit allows another dial to verify a report.
@@ -68,6 +70,7 @@ impl DuplicateDetector {
     ) -> String {
         let evidence = format!("{} has the same identity as this host", session.remote);
         let is_recent = |at| now.duration_since(at) < MIN_IDENTITY_LIFETIME;
+
         // The other host compares the same two numbers and reaches the same decision.
         let outcome = if self.instance <= session.instance {
             "that host must generate a new one"
@@ -78,6 +81,7 @@ impl DuplicateDetector {
             actions.push(Action::RegenerateIdentity { evidence });
             "generating a new one"
         };
+
         problems.warn(format!("{evidence}; {outcome}"));
         evidence
     }
@@ -93,28 +97,32 @@ pub(super) fn arbitrate(
     problems: &mut Problems,
     actions: &mut Actions,
 ) -> Vec<ConnId> {
-    let [Some(one), Some(two)] = conns.map(|conn| sessions.get(conn)) else {
+    let [Some(first), Some(second)] = conns.map(|conn| sessions.get(conn)) else {
         return Vec::new();
     };
-    let (loser, winner, winner_conn) = if one.session().instance > two.session().instance {
-        (one, two, conns[1])
+
+    // The host that started later has the higher instance number, and is presumably the clone.
+    let (loser, winner, winner_conn) = if first.session().instance > second.session().instance {
+        (first, second, conns[1])
     } else {
-        (two, one, conns[0])
+        (second, first, conns[0])
     };
+
+    // Tell both hosts, because a NAT or a firewall may let only one of them dial the other.
     actions.send(winner_conn, Message::DuplicateAt(vec![loser.address()]));
     problems.warn(format!(
         "two hosts share the identity of peer {}; the host at {} must generate a new one",
         loser.peer().short(),
         loser.session().remote
     ));
-    let mut losers = sessions.conns_of(loser.peer());
-    losers.retain(|conn| {
-        let instance = sessions.get(*conn).map(|link| link.session().instance);
-        instance == Some(loser.session().instance)
-    });
-    for conn in &losers {
-        actions.send(*conn, Message::DuplicateAt(vec![winner.address()]));
-        actions.send(*conn, Message::Goodbye(Goodbye::DuplicateIdentity));
+
+    let mut losing_conns = Vec::new();
+    for (conn, link) in sessions.iter() {
+        if link.peer() == loser.peer() && link.session().instance == loser.session().instance {
+            actions.send(conn, Message::DuplicateAt(vec![winner.address()]));
+            actions.send(conn, Message::Goodbye(Goodbye::DuplicateIdentity));
+            losing_conns.push(conn);
+        }
     }
-    losers
+    losing_conns
 }

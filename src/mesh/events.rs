@@ -29,14 +29,7 @@ impl Subscriber {
 
     /// Delivers an event if it matches the filter. Returns false if the receiver was dropped.
     pub(super) fn deliver(&self, event: &MeshEvent) -> bool {
-        let kind = match event {
-            MeshEvent::Record { key, .. } => Some(key.kind),
-            MeshEvent::Message { kind, .. } => Some(*kind),
-            _ => None,
-        };
-        if let (Some(kinds), Some(kind)) = (self.kinds, kind)
-            && !kinds.contains(&kind)
-        {
+        if !self.wants(event) {
             return !self.events.is_closed();
         }
         self.events.try_send(event.clone()).is_ok()
@@ -45,6 +38,17 @@ impl Subscriber {
     /// Returns whether the backlog exceeds [`MAX_BACKLOG`].
     pub(super) fn is_behind(&self) -> bool {
         self.events.max_capacity() - self.events.capacity() > MAX_BACKLOG
+    }
+
+    fn wants(&self, event: &MeshEvent) -> bool {
+        let Some(kinds) = self.kinds else {
+            return true;
+        };
+        match event {
+            MeshEvent::Record { key, .. } => kinds.contains(&key.kind),
+            MeshEvent::Message { kind, .. } => kinds.contains(kind),
+            _ => true,
+        }
     }
 }
 

@@ -17,6 +17,7 @@ pub fn handshake(bytes: &[u8]) {
     let Some((&[role, piece], rest)) = bytes.split_first_chunk() else {
         return;
     };
+
     let identity = Identity::generate();
     let credentials = Credentials::new(identity, Vec::new(), "host", 6783);
     let role = if role & 1 == 0 {
@@ -25,6 +26,7 @@ pub fn handshake(bytes: &[u8]) {
         Role::Responder
     };
     let mut handshake = Handshake::new(role, Arc::new(credentials), UnixTime::now());
+
     for piece in rest.chunks(usize::from(piece).max(1)) {
         if handshake.handle_bytes(piece).is_err() {
             break;
@@ -40,7 +42,9 @@ pub fn message(bytes: &[u8]) {
         let again = Message::decode(&message.encode());
         assert_eq!(again.ok().flatten(), Some(message));
     }
-    let _ = (PeerInfo::decode(bytes), LinkInfo::decode(bytes));
+
+    let _ = PeerInfo::decode(bytes);
+    let _ = LinkInfo::decode(bytes);
     frames(bytes);
 }
 
@@ -62,7 +66,9 @@ fn session() -> Option<snow::TransportState> {
     };
     let mut one = builder()?.build_initiator().ok()?;
     let mut two = builder()?.build_responder().ok()?;
-    let (mut wire, mut payload) = ([0; 256], [0; 256]);
+
+    let mut wire = [0; 256];
+    let mut payload = [0; 256];
     let len = one.write_message(&[], &mut wire).ok()?;
     two.read_message(&wire[..len], &mut payload).ok()?;
     let len = two.write_message(&[], &mut wire).ok()?;

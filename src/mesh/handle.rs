@@ -3,14 +3,15 @@
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use tokio::net::TcpStream;
-use tokio::sync::{Notify, mpsc};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Notify, mpsc, watch};
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, sleep_until, timeout};
 
 use super::config::MeshConfig;
@@ -18,12 +19,12 @@ use super::events::Subscriber;
 use super::router::SendError;
 use super::shell::Shell;
 use super::state::PublishError;
-use super::{Key, Kind, MeshEvents, MeshStatus, cache};
+use super::{CacheWrite, Key, Kind, MeshEvents, MeshStatus, cache};
 use crate::common::store::Store;
 use crate::common::task::run_blocking;
 use crate::common::types::PeerId;
 use crate::config::PeerAddress;
-use crate::mesh::dial::targets;
+use crate::mesh::dial::targets::{self, TargetsBySource};
 use crate::mesh::gossip::message::Message;
 use crate::mesh::persistence;
 use crate::mesh::session::ConnId;
@@ -55,7 +56,7 @@ pub struct Mesh(Arc<Shared>);
 struct Shared {
     id: PeerId,
     shell: Mutex<Shell>,
-    /// Serializes the connections that have received a message. They queue here asynchronously,
+    /// Serialises the connections that have received a message. They queue here asynchronously,
     /// because waiting for `shell` blocks a thread.
     receive_lock: tokio::sync::Mutex<()>,
     /// Wakes the driver task after a change, which may have produced work or an earlier deadline.
@@ -89,53 +90,29 @@ impl Mesh {
     /// This never fails. Errors binding the port, writing to disk or resolving a target are
     /// reported in the status and retried.
     pub fn start(config: MeshConfig, store: Option<Store>) -> Self {
-        let (bind, port) = (config.bind, config.port);
-        let (resolver, cache) = (config.resolver.clone(), config.cache.clone());
-        let bound = listener::bind(bind, port);
-        let listening = bound
-            .as_ref()
-            .map_err(Clone::clone)
-            .and_then(listener::local_address);
-        let shell = run_blocking(|| Shell::load(config, store.as_ref(), listening));
-        let identity = shell.credentials.identity.clone();
-        let (configured, persistent, warnings) = (
-            shell.configured.subscribe(),
-            shell.persistent.subscribe(),
-            shell.warnings.clone(),
-        );
+        // Bind first, because the port is part of this peer's advertised addresses.
+        let bound = listener::bind(config.bind, config.port);
+        let listening = listener::status(&bound);
+        let shell = run_blocking(|| Shell::load(config.clone(), store.as_ref(), listening));
+
         let mesh = Self(Arc::new(Shared {
-            id: identity.id(),
+            id: shell.credentials.identity.id(),
             shell: Mutex::new(shell),
             receive_lock: tokio::sync::Mutex::default(),
             changed: Notify::new(),
             replaced: Notify::new(),
         }));
-        let cache = cache.map(|cache| cache::directory(&cache, mesh.id()));
-        let (for_targets, for_writer) = (mesh.clone(), mesh.clone());
-        let on_resolved = move |targets| {
-            for_targets.change(|shell| shell.state.handle_targets(targets, Instant::now()));
-        };
-        let write_state = async move {
-            let Some(store) = store else { return };
-            if persistence::run(store, identity, persistent, warnings).await {
-                for_writer.0.replaced.notify_one();
-            }
-        };
+
+        // The writer is not a background task, because it must outlive them to store the final
+        // state.
         mesh.change(|shell| {
-            shell.writer = Some(tokio::spawn(write_state));
-            let mesh = mesh.clone();
-            shell.background.spawn(async move {
-                mesh.load_cache(cache.as_deref()).await;
-                let on_bound = |address| mesh.change(|shell| shell.set_listening(address));
-                let on_accepted = |stream, remote: SocketAddr| {
-                    mesh.change(|shell| shell.accept(stream, remote, &mesh));
-                };
-                tokio::join!(
-                    listener::run(bound.ok(), bind, port, on_bound, on_accepted),
-                    targets::run(resolver, configured, port, on_resolved),
-                    mesh.run(cache),
-                );
-            });
+            if let Some(store) = store {
+                shell.writer = Some(mesh.spawn_writer(shell, store));
+            }
+            let targets = shell.configured.subscribe();
+            shell
+                .background
+                .spawn(mesh.clone().run(config, bound.ok(), targets));
         });
         mesh
     }
@@ -266,50 +243,94 @@ impl Mesh {
     /// Closes all sessions gracefully, writes the persistent state and stops the mesh. Returns
     /// within two seconds.
     pub async fn stop(&self) {
+        // Stop the listener and the timers first, so that no new connection appears.
         let mut background = std::mem::take(&mut self.lock().background);
         background.shutdown().await;
+
+        // Abort connections whose goodbye takes too long. Their peers still see them close.
         let (mut connections, writer) = self.lock().end(self);
         let goodbyes = async { while connections.join_next().await.is_some() {} };
-        // Abort connections that take longer. Their peers still see the connection close.
         let _ = timeout(STOP_TIMEOUT, goodbyes).await;
         connections.shutdown().await;
+
         if let Some(writer) = writer {
             // Fails only if the runtime is shutting down.
             let _ = writer.await;
         }
     }
 
+    /// Spawns the task that writes the shell's persistent state to `store`.
+    fn spawn_writer(&self, shell: &Shell, store: Store) -> JoinHandle<()> {
+        let mesh = self.clone();
+        let identity = shell.credentials.identity.clone();
+        let persistent = shell.persistent.subscribe();
+        let warnings = shell.warnings.clone();
+
+        tokio::spawn(async move {
+            let was_replaced = persistence::run(store, identity, persistent, warnings).await;
+            if was_replaced {
+                mesh.0.replaced.notify_one();
+            }
+        })
+    }
+
+    /// Runs the listener, the resolver and the timers until the task is cancelled.
+    async fn run(
+        self,
+        config: MeshConfig,
+        bound: Option<TcpListener>,
+        targets: watch::Receiver<TargetsBySource>,
+    ) {
+        // Load the cache before any session exists, so that gossip transfers only what changed.
+        let cache = config.cache.map(|root| cache::directory(&root, self.id()));
+        self.load_cache(cache.as_deref()).await;
+
+        let on_bound = |address| self.change(|shell| shell.set_listening(address));
+        let on_accepted = |stream, remote: SocketAddr| {
+            self.change(|shell| shell.accept(stream, remote, &self));
+        };
+        let on_resolved = |resolved| {
+            self.change(|shell| shell.state.handle_targets(resolved, Instant::now()));
+        };
+        tokio::join!(
+            listener::run(bound, config.bind, config.port, on_bound, on_accepted),
+            targets::run(config.resolver, targets, config.port, on_resolved),
+            self.drive(cache.as_deref()),
+        );
+    }
+
     /// Loads the records cached by the previous instance. Verifying them can take seconds in a
     /// large, busy mesh, so this runs in the background while the daemon already serves Docker.
     async fn load_cache(&self, cache: Option<&Path>) {
-        let mut since = Instant::now();
+        let mut slice_start = Instant::now();
         for delta in cache.map(cache::read).unwrap_or_default() {
             self.change(|shell| shell.state.handle_cached(delta, Instant::now()));
+
             // Without a pause, other users of the lock would starve.
-            if since.elapsed() >= CACHE_LOAD_SLICE {
+            if slice_start.elapsed() >= CACHE_LOAD_SLICE {
                 sleep(CACHE_LOAD_PAUSE).await;
-                since = Instant::now();
+                slice_start = Instant::now();
             }
         }
+
         self.change(Shell::set_current);
     }
 
     /// Drives timers and deferred work until the mesh stops, and writes cache updates to `cache`.
-    async fn run(&self, cache: Option<PathBuf>) {
+    async fn drive(&self, cache: Option<&Path>) {
         let mut host_check = tokio::time::interval(HOST_CHECK_INTERVAL);
         loop {
-            let (next, cache_writes) = self.lock().advance(self);
-            for entry in cache_writes {
-                let Some(dir) = &cache else { continue };
-                if let Err(error) = cache::write(dir, &entry) {
-                    tracing::warn!(%error, dir = %dir.display(), "failed to write the peer cache");
-                }
+            // The files are written after the lock is released.
+            let (deadline, cache_writes) = self.lock().advance(self);
+            if let Some(dir) = cache {
+                write_cache(dir, cache_writes);
             }
+
             tokio::select! {
                 // The scheduler runs a notified task next. Let the other connections deliver their
                 // messages first, so that one round of deferred work covers all of them.
                 () = self.0.changed.notified() => tokio::task::yield_now().await,
-                () = sleep_until(next.into()) => {}
+                () = sleep_until(deadline.into()) => {}
                 _ = host_check.tick() => self.change(Shell::check_host),
             }
         }
@@ -331,6 +352,15 @@ impl Mesh {
     }
 }
 
+/// Applies updates to the cache in `dir`. Failures only make the next start slower.
+fn write_cache(dir: &Path, updates: Vec<CacheWrite>) {
+    for update in updates {
+        if let Err(error) = cache::write(dir, &update) {
+            tracing::warn!(%error, dir = %dir.display(), "failed to write the peer cache");
+        }
+    }
+}
+
 impl Handler for Mesh {
     fn handle_event(&self, conn: ConnId, event: ConnectionEvent) {
         self.change(|shell| shell.handle_event(conn, event));
@@ -342,10 +372,13 @@ impl Handler for Mesh {
         while self.lock().has_slow_subscribers() {
             sleep(BACKPRESSURE_INTERVAL).await;
         }
+
         self.change(|shell| {
             shell.state.handle_message(conn, message, Instant::now());
         });
         drop(receive_lock);
+
+        // A buffer full of messages never has to wait, and would keep other tasks from running.
         tokio::task::consume_budget().await;
     }
 }

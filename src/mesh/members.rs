@@ -1,4 +1,4 @@
-//! Peer authorization. A single table decides on sessions, records and messages.
+//! Peer authorisation. A single table decides on sessions, records and messages.
 //!
 //! In a swarm without a password, only the swarm's nodes may participate. A peer proves its node
 //! with a certificate, both in the handshake and in its [`PeerInfo`] record. One node can have
@@ -41,7 +41,7 @@ const FORMAT: u8 = 1;
 
 /// The decision on a delta.
 #[derive(Debug)]
-pub(super) enum Verdict {
+pub(super) enum Authorisation {
     /// Pass the delta on to the replica.
     Accept,
     /// Drop the delta.
@@ -54,7 +54,7 @@ pub(super) enum Verdict {
     },
 }
 
-/// The authorization table, and the state with which managers detect removed nodes.
+/// The authorisation table, and the state with which managers detect removed nodes.
 #[derive(Debug, Default)]
 pub(super) struct Members {
     membership: Membership,
@@ -89,7 +89,7 @@ impl Members {
         self.pending_join.contains_key(&peer)
     }
 
-    /// Returns whether `peer` is authorized.
+    /// Returns whether `peer` is authorised.
     pub(super) fn admits(&self, peer: PeerId) -> bool {
         let admits = |node| self.membership.admit(node).is_ok();
         !self.is_restricted || self.nodes.get(&peer).is_some_and(admits)
@@ -106,13 +106,15 @@ impl Members {
     }
 
     /// Replaces this host's membership.
-    pub(super) fn set(&mut self, membership: Membership, is_restricted: bool) {
+    pub(super) fn set_membership(&mut self, membership: Membership, is_restricted: bool) {
+        // What is known about the nodes of one swarm says nothing about another.
         if membership.removed.swarm != self.membership.removed.swarm {
             self.nodes.clear();
             self.seen.clear();
             self.listed.clear();
             self.missing.clear();
         }
+
         self.membership = membership;
         self.is_restricted = is_restricted;
         self.has_changed = true;
@@ -131,12 +133,14 @@ impl Members {
         }
     }
 
-    /// Applies a node removal record, provided that its owner is an authorized manager.
+    /// Applies a node removal record, provided that its owner is an authorised manager.
     pub(super) fn apply_removal(&mut self, owner: PeerId, key: &Key, value: &[u8], now: Instant) {
-        let of_manager = self.nodes.get(&owner).is_some_and(|n| n.is_manager);
-        if of_manager
-            && self.admits(owner)
-            && let Ok(node) = str::from_utf8(&key.id)
+        let is_manager = self.nodes.get(&owner).is_some_and(|node| node.is_manager);
+        if !is_manager || !self.admits(owner) {
+            return;
+        }
+
+        if let Ok(node) = str::from_utf8(&key.id)
             && let Ok(until) = codec::decode::<u64>(FORMAT, value)
         {
             self.remove(node.to_owned(), until, now);
@@ -144,7 +148,7 @@ impl Members {
     }
 
     /// Returns the membership if the table has changed since the last call. The caller must then
-    /// publish the [`removal_records`](Self::removal_records) and reauthorize all peers.
+    /// publish the [`removal_records`](Self::removal_records) and reauthorise all peers.
     pub(super) fn take_change(&mut self) -> Option<Membership> {
         if !std::mem::take(&mut self.has_changed) {
             return None;
@@ -157,11 +161,17 @@ impl Members {
 
     /// Returns this peer's record for each removed node. Only a manager publishes values.
     pub(super) fn removal_records(&self) -> Vec<(Key, Option<Bytes>)> {
-        let value = |until| self.is_manager().then(|| codec::encode(FORMAT, until));
-        let removed = self.membership.removed.until.iter();
-        removed
-            .map(|(node, until)| (removal_key(node), value(until)))
-            .collect()
+        let mut records = Vec::new();
+        for (node, until) in &self.membership.removed.until {
+            // A deletion withdraws the record that a demoted manager has published.
+            let value = if self.is_manager() {
+                Some(codec::encode(FORMAT, until))
+            } else {
+                None
+            };
+            records.push((removal_key(node), value));
+        }
+        records
     }
 
     /// Drops expired removals, and returns the keys of the records to delete.
@@ -175,8 +185,8 @@ impl Members {
         self.nodes.keys().copied()
     }
 
-    /// Authorizes a peer by its known node, falling back to the proof that it published.
-    pub(super) fn reauthorize(
+    /// Authorises a peer by its known node, falling back to the proof that it published.
+    pub(super) fn reauthorise(
         &mut self,
         peer: PeerId,
         published: Option<&Proof>,
@@ -184,14 +194,14 @@ impl Members {
     ) -> Result<(), Refusal> {
         match self.nodes.get(&peer) {
             Some(member) => self.membership.admit(member)?,
-            None => self.authorize(peer, published, now)?,
+            None => self.authorise(peer, published, now)?,
         }
         self.pending_join.remove(&peer);
         Ok(())
     }
 
-    /// Authorizes the peer of a new session.
-    pub(super) fn authorize_session(&mut self, session: &Session) -> Result<(), Refusal> {
+    /// Authorises the peer of a new session.
+    pub(super) fn authorise_session(&mut self, session: &Session) -> Result<(), Refusal> {
         if !self.is_restricted {
             return Ok(());
         }
@@ -202,62 +212,79 @@ impl Members {
         Ok(())
     }
 
-    /// Decides whether the owner of a delta is authorized.
+    /// Decides whether the owner of a delta is authorised.
     ///
     /// `known` is the proof that the owner published before. `may_be_outdated` is true if the delta
     /// was relayed although the owner is a neighbour.
     ///
     /// A delta with an invalid signature never changes the table. It is passed on to the replica,
     /// which rejects it.
-    pub(super) fn authorize_delta(
+    pub(super) fn authorise_delta(
         &mut self,
         delta: &Delta,
         known: Option<&Proof>,
         may_be_outdated: bool,
         replica: &Replica,
         now: Instant,
-    ) -> Verdict {
+    ) -> Authorisation {
+        // The marker of a forgotten peer is created by other peers, and has no records.
         let owner = delta.owner;
         if !self.is_restricted || delta.position().is_forgotten() {
-            return Verdict::Accept;
+            return Authorisation::Accept;
         }
-        let mut entries = delta.entries.iter().rev();
-        let Some(entry) = entries.find(|entry| entry.key == PeerInfo::key()) else {
+
+        // Only the owner's metadata can change its standing, because that holds the proof.
+        let Some(entry) = delta
+            .entries
+            .iter()
+            .rfind(|entry| entry.key == PeerInfo::key())
+        else {
             return if self.admits(owner) {
-                Verdict::Accept
+                Authorisation::Accept
             } else {
-                Verdict::Ignore
+                Authorisation::Ignore
             };
         };
         let info = entry.value.as_deref().and_then(PeerInfo::decode);
         let proof = info.and_then(|info| info.proof);
-        let is_known = proof.is_some() && proof.as_ref() == known && self.admits(owner);
-        if is_known || !replica.is_update(delta) {
-            return Verdict::Accept;
+
+        // Verifying a proof is slow, so skip one that is unchanged. An old or forged delta must not
+        // count against its owner, and the replica will drop it.
+        let is_verified = proof.is_some() && proof.as_ref() == known && self.admits(owner);
+        if is_verified || !replica.is_update(delta) {
+            return Authorisation::Accept;
         }
+
         // A relayed record without a proof may predate the peer's join. Trust its live session.
         if proof.is_none() && may_be_outdated {
-            return Verdict::Ignore;
+            return Authorisation::Ignore;
         }
-        if let Err(refusal) = self.authorize(owner, proof.as_ref(), now) {
-            let has_proof = proof.is_some();
-            return Verdict::Reject { refusal, has_proof };
+
+        match self.authorise(owner, proof.as_ref(), now) {
+            Ok(()) => {
+                self.pending_join.remove(&owner);
+                Authorisation::Accept
+            }
+            Err(refusal) => Authorisation::Reject {
+                refusal,
+                has_proof: proof.is_some(),
+            },
         }
-        self.pending_join.remove(&owner);
-        Verdict::Accept
     }
 
-    /// Revokes a peer's authorization. Returns whether it must be excluded now.
+    /// Revokes a peer's authorisation. Returns whether it must be excluded now.
     ///
     /// A peer that may be about to join the swarm is granted [`JOIN_GRACE_PERIOD`] instead.
     pub(super) fn reject(&mut self, peer: PeerId, refusal: &Refusal, now: Instant) -> bool {
         self.forget(peer);
+
         if refusal.is_resolved_by_joining() {
             self.pending_join
                 .entry(peer)
                 .or_insert(now + JOIN_GRACE_PERIOD);
             return false;
         }
+
         self.pending_join.remove(&peer);
         true
     }
@@ -272,6 +299,7 @@ impl Members {
         self.membership.own().is_some_and(|own| own.is_manager)
     }
 
+    /// Returns the wall-clock time at `now`, extrapolated from the last reading.
     fn time(&self, now: Instant) -> UnixTime {
         let time = self.clock.map_or(Duration::ZERO, |(time, at)| {
             Duration::from_secs(time.as_secs()) + now.saturating_duration_since(at)
@@ -285,13 +313,14 @@ impl Members {
         if self.is_manager() {
             self.seen.insert(member.node.clone());
         }
+
         self.membership.admit(&member)?;
         self.nodes.insert(peer, member);
         Ok(())
     }
 
-    /// Authorizes a peer by verifying its proof.
-    fn authorize(
+    /// Authorises a peer by verifying its proof.
+    fn authorise(
         &mut self,
         peer: PeerId,
         proof: Option<&Proof>,
@@ -305,37 +334,48 @@ impl Members {
 
     /// Compares all known nodes with the swarm's node list, and returns those that were removed.
     fn compare(&mut self, nodes: BTreeSet<String>, now: Instant) -> Vec<String> {
-        let own = self.membership.own();
-        let Some(own) = own.filter(|own| own.is_manager && nodes.contains(&own.node)) else {
+        // A list without this host's own node is not a list of its swarm.
+        let Some(own) = self.membership.own() else {
             return Vec::new();
         };
+        if !own.is_manager || !nodes.contains(&own.node) {
+            return Vec::new();
+        }
+
         // A host gets a new node ID whenever it joins a swarm. If the previous list lacks the
         // current ID, it belongs to an earlier membership.
         if !self.listed.contains(&own.node) {
             self.listed.clear();
         }
-        let verified = self.nodes.values().map(|member| &member.node);
-        let known = self.listed.iter().chain(&self.seen).chain(verified);
-        let removed = &self.membership.removed.until;
-        let missing: BTreeMap<_, _> = known
-            .filter(|node| !nodes.contains(*node) && !removed.contains_key(*node))
-            .map(|node| {
-                let since = self.missing.get(node).copied().unwrap_or(now);
-                (node.clone(), since)
-            })
-            .collect();
-        let is_gone = |since: Instant| now.duration_since(since) >= REMOVAL_DELAY;
+
+        let mut missing = self.find_missing(&nodes, now);
         let gone = missing
-            .iter()
-            .filter(|(_, since)| is_gone(**since))
-            .map(|(node, _)| node.clone())
+            .extract_if(.., |_, since| now.duration_since(*since) >= REMOVAL_DELAY)
+            .map(|(node, _)| node)
             .collect();
+
+        // Nodes that have not been missing for long enough count as listed, so that the next
+        // comparison checks them again.
         self.seen.clear();
         self.listed = nodes;
+        self.listed.extend(missing.keys().cloned());
         self.missing = missing;
-        self.missing.retain(|_, since| !is_gone(*since));
-        self.listed.extend(self.missing.keys().cloned());
         gone
+    }
+
+    /// Returns the known nodes that are neither in `nodes` nor removed yet, and since when.
+    fn find_missing(&self, nodes: &BTreeSet<String>, now: Instant) -> BTreeMap<String, Instant> {
+        let verified = self.nodes.values().map(|member| &member.node);
+        let known = self.listed.iter().chain(&self.seen).chain(verified);
+
+        let mut missing = BTreeMap::new();
+        for node in known {
+            if !nodes.contains(node) && !self.membership.removed.until.contains_key(node) {
+                let since = self.missing.get(node).copied().unwrap_or(now);
+                missing.insert(node.clone(), since);
+            }
+        }
+        missing
     }
 
     /// Excludes a node until the given Unix time, in seconds.
@@ -360,21 +400,23 @@ impl Members {
 
     /// Drops and returns the removed nodes whose certificates have expired.
     fn expire_removals(&mut self, now: Instant) -> Vec<String> {
-        let now = self.time(now).as_secs();
-        let expired: Vec<_> = self
+        let time = self.time(now).as_secs();
+
+        // The list is shared with the credentials, so avoid copying it when nothing has expired.
+        if self
             .membership
             .removed
             .until
-            .iter()
-            .filter(|(_, until)| **until <= now)
-            .map(|(node, _)| node.clone())
-            .collect();
-        if !expired.is_empty() {
-            let removed = Arc::make_mut(&mut self.membership.removed);
-            removed.until.retain(|_, until| *until > now);
-            self.has_changed = true;
+            .values()
+            .all(|until| *until > time)
+        {
+            return Vec::new();
         }
-        expired
+
+        self.has_changed = true;
+        let removed = Arc::make_mut(&mut self.membership.removed);
+        let expired = removed.until.extract_if(.., |_, until| *until <= time);
+        expired.map(|(node, _)| node).collect()
     }
 }
 
@@ -396,7 +438,7 @@ mod tests {
             clock: Some((at(), now)),
             ..Members::default()
         };
-        members.set(member(node("one-manager"), 1, &[]), true);
+        members.set_membership(member(node("one-manager"), 1, &[]), true);
         members
     }
 
@@ -429,7 +471,7 @@ mod tests {
             member(node("one-worker"), 2, &[]),
             PeerId::from_bytes([2; 16]),
         );
-        members.authorize(peer, worker.proof(), start).unwrap();
+        members.authorise(peer, worker.proof(), start).unwrap();
         assert!(members.admits(peer));
         // The peer no longer presents a certificate.
         members.nodes.remove(&peer);

@@ -8,7 +8,7 @@ mod action;
 mod cache;
 pub mod codec;
 mod config;
-pub mod datagrams;
+pub(crate) mod datagrams;
 mod dial;
 mod duplicate_identity;
 mod events;
@@ -56,7 +56,7 @@ pub use crate::mesh::session::refusal::Refusal;
 pub struct Kind(pub u8);
 
 impl Kind {
-    /// A peer's own metadata: nickname, addresses, version and features.
+    /// A peer's own metadata: nickname, version, addresses and proof of membership.
     pub const PEER: Self = Self(0);
     /// A session between the owner and one of its neighbours.
     pub const LINK: Self = Self(1);
@@ -159,7 +159,7 @@ pub enum MeshEvent {
         /// The peer.
         peer: PeerId,
     },
-    /// A peer is not authorized to participate in the mesh, although it may be readmitted later.
+    /// A peer is not authorised to participate in the mesh, although it may be readmitted later.
     ///
     /// The deletion of its records has already been reported, except for its IPAM ring records,
     /// which are kept.
@@ -242,7 +242,6 @@ pub struct PeerStatus {
     pub records: usize,
     /// The version of the peer's records in the local replica. All peers show the same value once
     /// gossip has converged.
-    #[serde(default)]
     pub changes: u64,
 }
 
@@ -275,17 +274,14 @@ pub struct MeshStatus {
     /// The configured targets.
     pub targets: Vec<TargetStatus>,
     /// Outcome of the latest attempt at each target address. Addresses without one yet are absent.
-    #[serde(default)]
     pub dial_outcomes: BTreeMap<SocketAddr, DialOutcome>,
     /// Sessions and connection attempts.
     pub connections: Vec<ConnectionStatus>,
     /// All known peers, including this one.
     pub peers: Vec<PeerStatus>,
     /// Session statistics since the daemon started.
-    #[serde(default)]
     pub counters: MeshCounters,
     /// The number of tombstones in the local replica, by record kind.
-    #[serde(default)]
     pub tombstones: BTreeMap<u8, usize>,
     /// Problems that need an operator's attention, such as duplicate identities, rejected passwords
     /// and targets that do not resolve.

@@ -167,16 +167,27 @@ impl Peers {
         if let Some(link) = sessions.link_to(peer) {
             return Some(link.session().remote.ip());
         }
-        let info = info?;
-        let advertised = || info.addresses.iter().map(SocketAddr::ip);
-        let before = self.reachable.get(&peer).copied().flatten();
-        let still = before.filter(|before| advertised().any(|address| address == *before));
-        let is_near = |address: &IpAddr| own.iter().any(|own| is_same_network(own.ip(), *address));
-        let known = dialer.addresses(peer);
-        let behind_nat = before.filter(|before| known.iter().any(|known| known.ip() == *before));
-        still
-            .or_else(|| advertised().find(is_near))
-            .or(behind_nat)
-            .or_else(|| advertised().next())
+
+        // Without a session the address is a guess, so avoid changing it needlessly.
+        let advertised = &info?.addresses;
+        let previous = self.reachable.get(&peer).copied().flatten();
+        let is_previous = |address: &SocketAddr| Some(address.ip()) == previous;
+        if advertised.iter().any(is_previous) {
+            return previous;
+        }
+
+        for address in advertised {
+            if own
+                .iter()
+                .any(|own| is_same_network(own.ip(), address.ip()))
+            {
+                return Some(address.ip());
+            }
+        }
+
+        if dialer.addresses(peer).iter().any(is_previous) {
+            return previous;
+        }
+        advertised.first().map(SocketAddr::ip)
     }
 }

@@ -45,6 +45,7 @@ impl PersistentState {
         let Some(store) = store else {
             return Self::default();
         };
+
         let peers = store.load(PEERS).unwrap_or_else(|error| {
             let what = format!("failed to load the list of known peers: {error}");
             warnings.set("known peers", Warning::new(what, ""));
@@ -92,6 +93,7 @@ pub(super) async fn run(
     // Start unwritten, because saving the identity may have failed during startup.
     let mut is_written = false;
     loop {
+        // Wait for a change. Unwritten state is retried after a delay, even without one.
         let changed = if is_written {
             persistent.changed().await
         } else {
@@ -102,24 +104,30 @@ pub(super) async fn run(
         if changed.is_err() {
             return false;
         }
+
+        // Write a copy, so that the mesh does not wait for the disk to update the state.
         let latest = persistent.borrow_and_update().clone();
         let saved = latest.save(&store, &identity);
         is_written = saved.is_ok();
+
         match saved {
             Ok(()) if latest.is_cloned => return true,
             Ok(()) => warnings.clear("disk"),
-            Err(error) if latest.is_cloned => {
-                let what = format!(
-                    "another host has the same identity, and storing a new one failed: {error}"
-                );
-                let remedy = "free up disk space; this host cannot join the mesh until then";
-                warnings.set("disk", Warning::new(what, remedy));
-            }
-            Err(error) => {
-                let what = format!("failed to store the list of known peers: {error}");
-                warnings.set("disk", Warning::new(what, ""));
-            }
+            Err(error) => warnings.set("disk", unwritable(&latest, &error)),
         }
+    }
+}
+
+/// Returns the warning for a failure to store `state`.
+fn unwritable(state: &PersistentState, error: &StoreError) -> Warning {
+    if state.is_cloned {
+        let what =
+            format!("another host has the same identity, and storing a new one failed: {error}");
+        let remedy = "free up disk space; this host cannot join the mesh until then";
+        Warning::new(what, remedy)
+    } else {
+        let what = format!("failed to store the list of known peers: {error}");
+        Warning::new(what, "")
     }
 }
 

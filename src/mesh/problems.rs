@@ -35,7 +35,7 @@ impl Problems {
     }
 
     /// Records that an inbound connection failed to authenticate.
-    pub(super) fn refused(&mut self, host: IpAddr, refusal: &Refusal, now: Instant) {
+    pub(super) fn record_refusal(&mut self, host: IpAddr, refusal: &Refusal, now: Instant) {
         self.refused
             .retain(|_, (at, _)| *at + REFUSAL_RETENTION > now);
         if self.refused.len() < MAX_WARNINGS || self.refused.contains_key(&host) {
@@ -44,7 +44,7 @@ impl Problems {
     }
 
     /// Clears the rejection of a host that has now authenticated.
-    pub(super) fn authenticated(&mut self, host: IpAddr) {
+    pub(super) fn clear_refusal(&mut self, host: IpAddr) {
         self.refused.remove(&host);
     }
 

@@ -54,9 +54,12 @@ impl RelayAuth {
         if self.signer.is_none() {
             return true;
         }
-        let signature = message.signature.as_ref();
-        signature
-            .is_some_and(|signature| signature.verify(message.from, &message.signed_bytes(), None))
+        let Some(signature) = &message.signature else {
+            return false;
+        };
+
+        // Check the signature first, so that a forgery cannot advance the sender's sequence number.
+        signature.verify(message.from, &message.signed_bytes(), None)
             && self.is_new(message.from, message.sequence)
     }
 
@@ -64,6 +67,7 @@ impl RelayAuth {
         if self.seen.len() >= MAX_SENDERS && !self.seen.contains_key(&from) {
             self.seen.pop_first();
         }
+
         let highest = self.seen.entry(from).or_default();
         let is_new = sequence > *highest;
         *highest = sequence.max(*highest);

@@ -109,19 +109,23 @@ impl Router {
         sessions: &Sessions,
         now: Instant,
     ) -> Result<(ConnId, Routed), SendError> {
+        // Recomputing the routes is expensive, so try the possibly stale ones first.
         if self.route(to, sessions).is_none() {
             self.refresh(now);
         }
         let (conn, hops) = self.route(to, sessions).ok_or(SendError::Unreachable(to))?;
+
         let mut routed = Routed {
             from: self.own,
             to,
-            ttl: (hops + SPARE_HOPS).min(255) as u8,
+            ttl: u8::try_from(hops + SPARE_HOPS).unwrap_or(u8::MAX),
             kind,
             payload,
             sequence: 0,
             signature: None,
         };
+
+        // The session authenticates a direct message, so only a relayed one needs a signature.
         if hops > 1 {
             self.relay_auth.sign(&mut routed);
         }
@@ -139,29 +143,50 @@ impl Router {
     ) {
         // Never forward a message that claims to come from this peer: the next hop would treat it
         // as direct and skip the signature check.
-        let (from, to) = (routed.from, routed.to);
+        let from = routed.from;
         if routed.payload.len() > MAX_PAYLOAD || from == self.own {
             return;
         }
-        if to == self.own {
-            let is_direct = sessions.get(conn).is_some_and(|link| link.peer() == from);
-            if is_direct || members.admits(from) && self.relay_auth.verify(&routed) {
-                actions.event(MeshEvent::Message {
-                    from,
-                    kind: routed.kind,
-                    payload: routed.payload,
-                });
-            } else {
-                tracing::debug!(%from, "dropping a relayed message that is stale or not authentic");
+
+        if routed.to != self.own {
+            self.forward(conn, routed, sessions, actions);
+            return;
+        }
+
+        // The session vouches for a direct message. A relay could have forged or replayed any
+        // other.
+        let is_direct = sessions.get(conn).is_some_and(|link| link.peer() == from);
+        let is_authentic = is_direct || (members.admits(from) && self.relay_auth.verify(&routed));
+        if !is_authentic {
+            tracing::debug!(%from, "dropping a relayed message that is stale or not authentic");
+            return;
+        }
+
+        actions.event(MeshEvent::Message {
+            from,
+            kind: routed.kind,
+            payload: routed.payload,
+        });
+    }
+
+    /// Passes a message that was received on `conn` to the next hop.
+    fn forward(
+        &self,
+        conn: ConnId,
+        mut routed: Routed,
+        sessions: &Sessions,
+        actions: &mut Actions,
+    ) {
+        // While routes converge, the next hop may be the previous one, which would form a loop.
+        match self.route(routed.to, sessions) {
+            Some((next, _)) if routed.ttl > 0 && next != conn => {
+                routed.ttl -= 1;
+                actions.send(next, Message::Routed(routed));
             }
-        } else if let Some((next, _)) = self.route(to, sessions)
-            && routed.ttl > 0
-            && next != conn
-        {
-            let ttl = routed.ttl - 1;
-            actions.send(next, Message::Routed(Routed { ttl, ..routed }));
-        } else {
-            tracing::debug!(%from, %to, routed.ttl, "dropping a message that cannot be forwarded");
+            _ => {
+                let Routed { from, to, ttl, .. } = routed;
+                tracing::debug!(%from, %to, ttl, "dropping a message that cannot be forwarded");
+            }
         }
     }
 
@@ -176,7 +201,7 @@ impl Router {
     }
 
     /// Recomputes the routes if new links may have shortened some of them.
-    pub(super) fn optimize(&mut self, now: Instant) {
+    pub(super) fn optimise(&mut self, now: Instant) {
         if self.topology.is_improvable() {
             self.compute(now);
         }

@@ -18,6 +18,7 @@ use tracing::{Instrument, Span, field};
 
 use super::action::Action;
 use super::config::{MeshConfig, MeshStateConfig};
+use super::dial::KnownPeer;
 use super::events::Subscriber;
 use super::persistence::{PersistentState, StoredMembership};
 use super::session::membership::{Membership, Removed, Swarm};
@@ -25,7 +26,6 @@ use super::session::{ConnId, Session};
 use super::state::MeshState;
 use super::{CacheWrite, MeshCounters, MeshEvent, MeshStatus, cache};
 use crate::common::store::Store;
-use crate::common::types::Secret;
 use crate::common::warnings::{Warning, Warnings};
 use crate::mesh::dial::targets::TargetsBySource;
 use crate::mesh::gossip::message::Message;
@@ -50,7 +50,8 @@ struct Connection {
     local_ip: Option<IpAddr>,
     /// Whether this is an established session with another peer.
     is_session: bool,
-    /// Carries the remote address and, after the handshake, the peer's name. Events name it as their
+    /// Carries the remote address and, after the handshake, the peer's name. Events name it as
+    /// their
     /// parent, because one connection's task often acts on other connections.
     span: Span,
 }
@@ -75,7 +76,7 @@ pub(super) struct Shell {
     tasks: JoinSet<()>,
     admission: HandshakeLimiter,
     subscribers: Vec<Subscriber>,
-    listening: Result<SocketAddr, String>,
+    listening: listener::Status,
     counters: Arc<Mutex<MeshCounters>>,
     /// Cache updates waiting to be written.
     cache_writes: Vec<CacheWrite>,
@@ -88,31 +89,20 @@ impl Shell {
     pub(super) fn load(
         config: MeshConfig,
         store: Option<&Store>,
-        listening: Result<SocketAddr, String>,
+        listening: listener::Status,
     ) -> Self {
         let warnings = Warnings::default();
         let identity = Identity::load(store, &warnings);
         let mut persistent = PersistentState::load(store, &warnings);
         persistent.epoch = identity.epoch();
+
+        // The configured port may be 0, so prefer the one that was actually bound.
         let port = listening.as_ref().map_or(config.port, SocketAddr::port);
-        let state_config = MeshStateConfig {
-            id: identity.id(),
-            epoch: identity.epoch(),
-            instance: identity.instance(),
-            nickname: config.nickname.clone(),
-            version: config.version.clone(),
-            addresses: own_addresses(&config, port, BTreeSet::new()),
-            data_path: config.data_path,
-            discovery: config.discovery,
-            conn_limit: config.conn_limit,
-            forget_after: FORGET_AFTER,
-            known: persistent.peers.clone(),
-            renewed: identity.renewed(),
-            signer: Some(identity.signer().clone()),
-        };
+        let state_config = state_config(&config, &identity, &persistent, port);
         let rng = ChaCha8Rng::from_seed(rand::random());
-        let passwords = passwords(&config, &warnings);
+        let passwords = stretch_passwords(&config, &warnings);
         let credentials = Credentials::new(identity, passwords, &config.nickname, port);
+
         let mut shell = Self {
             state: MeshState::new(state_config, rng, Instant::now()),
             credentials: Arc::new(credentials),
@@ -132,7 +122,10 @@ impl Shell {
             is_current: false,
             config,
         };
+
+        // This must precede the first handshake, or a host in a swarm would admit anyone.
         shell.renew_membership();
+
         if let Some(cache) = &shell.config.cache {
             cache::remove_other_caches(cache, shell.credentials.identity.id());
         }
@@ -147,12 +140,15 @@ impl Shell {
     pub(super) fn advance(&mut self, handler: &impl Handler) -> (Instant, Vec<CacheWrite>) {
         self.state.handle_timeout(Instant::now());
         self.execute_all(handler);
+
+        // Reap the tasks of closed connections.
         while self.tasks.try_join_next().is_some() {}
-        let next = self.state.poll_timeout().map(|(at, _)| at);
-        (
-            next.unwrap_or_else(Instant::now),
-            std::mem::take(&mut self.cache_writes),
-        )
+
+        let deadline = match self.state.poll_timeout() {
+            Some((deadline, _)) => deadline,
+            None => Instant::now(),
+        };
+        (deadline, std::mem::take(&mut self.cache_writes))
     }
 
     /// Executes all actions, including those produced by deferred work.
@@ -171,23 +167,12 @@ impl Shell {
 
     fn execute(&mut self, action: Action, handler: &impl Handler) {
         match action {
-            Action::Dial { conn, address } => {
-                self.spawn_connection(conn, address, |credentials, outbox| {
-                    tracing::debug!("dialling");
-                    connection::dial(conn, address, credentials, outbox, handler.clone())
-                })
-            }
+            Action::Dial { conn, address } => self.dial(conn, address, handler),
             Action::Send { conn, message } => self.send(conn, &message),
             Action::Close { conn, reason } => self.close(conn, &reason),
             Action::Membership(membership) => self.set_membership(membership),
-            Action::Event(event) => self.subscribers.retain(|reader| reader.deliver(&event)),
-            Action::Persist { peers, epoch } => {
-                self.persistent.send_if_modified(|persistent| {
-                    let is_new = (&persistent.peers, persistent.epoch) != (&peers, epoch);
-                    (persistent.peers, persistent.epoch) = (peers, epoch);
-                    is_new
-                });
-            }
+            Action::Event(event) => self.deliver(&event),
+            Action::Persist { peers, epoch } => self.persist(peers, epoch),
             Action::WriteCache(write) => self.cache_writes.push(write),
             Action::RegenerateIdentity { evidence } => {
                 tracing::warn!(
@@ -200,6 +185,29 @@ impl Shell {
         }
     }
 
+    fn dial(&mut self, conn: ConnId, address: SocketAddr, handler: &impl Handler) {
+        self.spawn_connection(conn, address, |credentials, outbox| {
+            tracing::debug!("dialling");
+            connection::dial(conn, address, credentials, outbox, handler.clone())
+        });
+    }
+
+    /// Delivers an event to all subscribers, and removes those whose receiver was dropped.
+    fn deliver(&mut self, event: &MeshEvent) {
+        self.subscribers
+            .retain(|subscriber| subscriber.deliver(event));
+    }
+
+    /// Passes the known peers and the start counter to the writer task, if they have changed.
+    fn persist(&self, peers: Vec<KnownPeer>, epoch: u64) {
+        self.persistent.send_if_modified(|persistent| {
+            let has_changed = persistent.peers != peers || persistent.epoch != epoch;
+            persistent.peers = peers;
+            persistent.epoch = epoch;
+            has_changed
+        });
+    }
+
     /// Returns whether any subscriber's backlog exceeds the limit.
     pub(super) fn has_slow_subscribers(&self) -> bool {
         self.subscribers.iter().any(Subscriber::is_behind)
@@ -207,33 +215,28 @@ impl Shell {
 
     /// Sends the current state to a new subscriber and registers it for future events.
     pub(super) fn subscribe(&mut self, subscriber: Subscriber) {
-        let me = self.credentials.identity.id();
-        let records =
-            self.state
-                .records()
-                .filter(|(owner, ..)| *owner != me)
-                .map(|(owner, key, value)| MeshEvent::Record {
-                    owner,
-                    key,
-                    value: Some(Bytes::copy_from_slice(value)),
-                });
-        let reachable = self
-            .state
-            .reachable()
-            .map(|(peer, address)| MeshEvent::Reachable { peer, address });
-        let current = self.is_current.then_some(MeshEvent::Current);
-        for event in records.chain(reachable).chain(current) {
-            // A closed subscriber is removed at the next event.
-            let _ = subscriber.deliver(&event);
+        // The results are ignored, because a closed subscriber is removed at the next event.
+        let own = self.credentials.identity.id();
+        for (owner, key, value) in self.state.records() {
+            if owner != own {
+                let value = Some(Bytes::copy_from_slice(value));
+                subscriber.deliver(&MeshEvent::Record { owner, key, value });
+            }
         }
+        for (peer, address) in self.state.reachable() {
+            subscriber.deliver(&MeshEvent::Reachable { peer, address });
+        }
+        if self.is_current {
+            subscriber.deliver(&MeshEvent::Current);
+        }
+
         self.subscribers.push(subscriber);
     }
 
     /// Notifies the subscribers that the cache of the previous instance has been loaded.
     pub(super) fn set_current(&mut self) {
         self.is_current = true;
-        self.subscribers
-            .retain(|reader| reader.deliver(&MeshEvent::Current));
+        self.deliver(&MeshEvent::Current);
     }
 
     pub(super) fn status(&self) -> MeshStatus {
@@ -241,10 +244,10 @@ impl Shell {
         status.listening = self.listening.clone();
         status.password = self.config.password.is_some();
         status.counters = *self.counters.lock();
-        let warnings = self.warnings.all();
-        status
-            .warnings
-            .extend(warnings.iter().map(Warning::to_string));
+
+        for warning in self.warnings.all() {
+            status.warnings.push(warning.to_string());
+        }
         if let Err(reason) = &self.listening {
             status.warnings.push(format!("{reason}; retrying"));
         }
@@ -252,7 +255,7 @@ impl Shell {
     }
 
     /// Records the listening address or the bind error.
-    pub(super) fn set_listening(&mut self, listening: Result<SocketAddr, String>) {
+    pub(super) fn set_listening(&mut self, listening: listener::Status) {
         if listening != self.listening {
             tracing::info!(?listening, "mesh listener state changed");
         }
@@ -261,30 +264,36 @@ impl Shell {
 
     /// Starts the handshake on an inbound connection, unless its source is rate limited.
     pub(super) fn accept(&mut self, stream: TcpStream, remote: SocketAddr, handler: &impl Handler) {
-        let (conn, now) = (self.state.accept(), Instant::now());
+        let conn = self.state.accept();
+        let now = Instant::now();
         if !self.admission.begin(conn, remote.ip(), now) {
             tracing::debug!(%remote, "rejecting connection: handshake rate limit exceeded");
             return;
         }
-        if let Some(excess) = self.admission.excess() {
-            self.admission.end(excess, Penalty::AuthFailure, now);
-            self.close(excess, "too many pending handshakes");
+
+        // Abort the oldest handshake and not the new one, so that idle clients cannot lock peers
+        // out.
+        if let Some(oldest) = self.admission.excess() {
+            self.admission.end(oldest, Penalty::AuthFailure, now);
+            self.close(oldest, "too many pending handshakes");
         }
-        let role = Role::Responder;
+
         self.spawn_connection(conn, remote, |credentials, outbox| {
             tracing::debug!("accepted connection");
+            let handler = handler.clone();
             connection::run(
                 conn,
                 stream,
                 remote,
-                role,
+                Role::Responder,
                 credentials,
                 outbox,
-                handler.clone(),
+                handler,
             )
         });
     }
 
+    /// Spawns the task that `run` creates for a connection, and registers the connection.
     fn spawn_connection<F>(
         &mut self,
         conn: ConnId,
@@ -294,8 +303,11 @@ impl Shell {
         F: Future<Output = ()> + Send + 'static,
     {
         let (queue, outbox) = connection::queue(&self.counters);
+
+        // The connection outlives whatever caused it, so its span has no parent.
         let span = tracing::info_span!(parent: None, "peer", %address, name = field::Empty);
         let run = span.in_scope(|| run(Arc::clone(&self.credentials), outbox));
+
         let connection = Connection {
             queue,
             task: self.tasks.spawn(run.instrument(span.clone())),
@@ -321,10 +333,10 @@ impl Shell {
             // The ping only has to trigger a TCP acknowledgement, so the pong is ignored.
             ConnectionEvent::Silent => self.send(conn, &Message::Ping(0)),
             ConnectionEvent::CaughtUp => {
-                tracing::debug!("the send queue has drained; resynchronizing");
+                tracing::debug!("the send queue has drained; resynchronising");
                 self.state.handle_caught_up(conn);
             }
-            ConnectionEvent::Closed(reason) => self.handle_closed(conn, &reason),
+            ConnectionEvent::Closed(error) => self.handle_closed(conn, &error.to_string()),
         }
     }
 
@@ -335,6 +347,7 @@ impl Shell {
         };
         self.admission.end(conn, Penalty::None, now);
         connection.local_ip = Some(session.local.ip());
+
         // A host with this peer's own key does not count as a session.
         if session.peer != self.credentials.identity.id() {
             let name = session.peer.called(&session.nickname);
@@ -344,6 +357,8 @@ impl Shell {
             self.counters.lock().sessions += 1;
         }
         self.state.handle_session(conn, session, now);
+
+        // The session may use a local address that this peer does not advertise yet.
         self.check_addresses();
     }
 
@@ -359,9 +374,10 @@ impl Shell {
         if self.connections.remove(&conn).is_none() {
             return;
         }
-        let was_accepted = self.admission.end(conn, penalty, now);
+        let was_inbound = self.admission.end(conn, penalty, now);
+
         // Report inbound authentication failures such as a wrong password, but not port scans.
-        if !was_accepted || refusal.is_auth_failure() {
+        if !was_inbound || refusal.is_auth_failure() {
             tracing::debug!(%refusal, "failed to establish session");
             self.state.handle_dial_failed(conn, remote, refusal, now);
         }
@@ -371,10 +387,12 @@ impl Shell {
     fn handle_datagrams(&mut self, conn: ConnId, stream: TcpStream) {
         // The connection is still unauthenticated.
         self.admission.end(conn, Penalty::NonMember, Instant::now());
+        if self.connections.remove(&conn).is_none() {
+            return;
+        }
+
         // The connection is closed if there is no subscriber or its queue is full.
-        if self.connections.remove(&conn).is_some()
-            && let Some(datagrams) = &self.datagrams
-        {
+        if let Some(datagrams) = &self.datagrams {
             let _ = datagrams.try_send(stream);
         }
     }
@@ -403,11 +421,14 @@ impl Shell {
         };
         self.log_close(&connection, reason);
         self.admission.end(conn, Penalty::None, Instant::now());
-        // An established session flushes its queue first. A pending handshake is aborted.
+
+        // A pending handshake has nothing to flush.
         if connection.local_ip.is_none() {
             connection.task.abort();
             return;
         }
+
+        // Closing the queue makes the task flush it and end, unless the peer has stopped reading.
         drop(connection.queue);
         tokio::spawn(async move {
             tokio::time::sleep(CLOSE_TIMEOUT * 2).await;
@@ -433,55 +454,63 @@ impl Shell {
     /// Recomputes this host's membership. If it is in a swarm but cannot prove it, all peers are
     /// rejected.
     fn renew_membership(&mut self) {
-        let (peer, time) = (self.credentials.identity.id(), UnixTime::now());
-        let stored = self.persistent.borrow().membership.clone();
-        let removed = Arc::new(stored.removed);
-        let build = |swarm| {
-            let shown = stored.shown.as_ref();
-            Membership::new(swarm, peer, &removed, shown, time)
-        };
-        let membership = build(self.config.swarm.clone())
-            .or_else(|error| build(Swarm::Unproven(error.to_string())))
-            .unwrap_or_default();
+        let time = UnixTime::now();
+        let membership = self.prove_membership(time);
+
+        // A password replaces the swarm's certificates as the means of authentication.
         let has_password = !self.credentials.passwords.is_empty();
-        match membership.unproven().filter(|_| !has_password) {
-            Some(reason) => {
+        match membership.unproven() {
+            Some(reason) if !has_password => {
                 let what = format!(
                     "cannot prove this host's swarm membership, so all peers are rejected: {reason}"
                 );
                 self.warnings.set("swarm", Warning::new(what, ""));
             }
-            None => self.warnings.clear("swarm"),
+            _ => self.warnings.clear("swarm"),
         }
+
         let is_restricted = membership.is_in_swarm() && !has_password;
-        let now = Instant::now();
         self.state
-            .handle_membership(membership, is_restricted, time, now);
+            .handle_membership(membership, is_restricted, time, Instant::now());
+    }
+
+    /// Builds the membership from the swarm credentials. If they are unusable, it is unproven.
+    fn prove_membership(&self, time: UnixTime) -> Membership {
+        let peer = self.credentials.identity.id();
+        let StoredMembership { shown, removed } = self.persistent.borrow().membership.clone();
+        let removed = Arc::new(removed);
+
+        let swarm = self.config.swarm.clone();
+        match Membership::new(swarm, peer, &removed, shown.as_ref(), time) {
+            Ok(membership) => membership,
+            Err(error) => Membership::without_proof(Swarm::Unproven(error.to_string()), removed),
+        }
     }
 
     /// Uses `membership` for future handshakes and persists it.
     fn set_membership(&mut self, membership: Membership) {
         let before = self.persistent.borrow().membership.clone();
-        let nodes: Vec<_> = membership
-            .removed
-            .until
-            .keys()
-            .filter(|node| !before.removed.until.contains_key(*node))
-            .collect();
+        let mut nodes: Vec<_> = membership.removed.until.keys().collect();
+        nodes.retain(|node| !before.removed.until.contains_key(*node));
         if !nodes.is_empty() {
             tracing::warn!(?nodes, "excluding nodes that were removed from the swarm");
         }
+
+        // Keep the last proof even if there is none now. A locked manager cannot sign a new one.
         let stored = StoredMembership {
-            shown: membership.proof().cloned().or_else(|| before.shown.clone()),
+            shown: membership.proof().or(before.shown.as_ref()).cloned(),
             removed: Removed::clone(&membership.removed),
         };
+
+        // Handshakes in progress keep the credentials that they started with.
         self.credentials = Arc::new(Credentials {
             membership,
             ..Credentials::clone(&self.credentials)
         });
+
         if stored != before {
-            let change = |persistent: &mut PersistentState| persistent.membership = stored;
-            self.persistent.send_modify(change);
+            self.persistent
+                .send_modify(|persistent| persistent.membership = stored);
         }
     }
 
@@ -500,12 +529,9 @@ impl Shell {
 
     fn check_addresses(&mut self) {
         let port = self.credentials.details.port;
-        let local_ip = self
-            .connections
-            .values()
-            .filter_map(|c| c.local_ip)
-            .collect();
-        let addresses = own_addresses(&self.config, port, local_ip);
+        let connections = self.connections.values();
+        let session_ips = connections.filter_map(|connection| connection.local_ip);
+        let addresses = own_addresses(&self.config, port, session_ips.collect());
         self.state.handle_addresses(addresses, Instant::now());
     }
 
@@ -516,30 +542,69 @@ impl Shell {
         self.advance(handler);
         self.state.shutdown(Instant::now());
         self.execute_queued(handler);
-        for conn in self.connections.keys().copied().collect::<Vec<_>>() {
+
+        // The state machine knows only established sessions, so pending handshakes remain.
+        let pending: Vec<_> = self.connections.keys().copied().collect();
+        for conn in pending {
             self.close(conn, "shutting down");
         }
+
+        // Dropping the senders ends the subscriptions, and makes the writer store the last value
+        // and exit.
         self.subscribers.clear();
         self.datagrams = None;
-        // Dropping the sender makes the writer store the last value and exit.
         self.persistent = watch::Sender::default();
+
         (std::mem::take(&mut self.tasks), self.writer.take())
     }
 }
 
+/// Returns the configuration of the state machine for a daemon that listens on `port`.
+fn state_config(
+    config: &MeshConfig,
+    identity: &Identity,
+    persistent: &PersistentState,
+    port: u16,
+) -> MeshStateConfig {
+    MeshStateConfig {
+        id: identity.id(),
+        epoch: identity.epoch(),
+        instance: identity.instance(),
+        nickname: config.nickname.clone(),
+        version: config.version.clone(),
+        addresses: own_addresses(config, port, BTreeSet::new()),
+        data_path: config.data_path,
+        discovery: config.discovery,
+        conn_limit: config.conn_limit,
+        forget_after: FORGET_AFTER,
+        known: persistent.peers.clone(),
+        renewed: identity.renewed(),
+        signer: Some(identity.signer().clone()),
+    }
+}
+
 /// Stretches the current and the old password. Takes tens of milliseconds.
-fn passwords(config: &MeshConfig, warnings: &Warnings) -> Vec<StretchedPassword> {
-    let old = config.old_password.as_ref();
-    let passwords = config.password.iter().flat_map(|new| [Some(new), old]);
-    let stretch = |password: &Secret| {
-        StretchedPassword::stretch(password).unwrap_or_else(|error| {
-            let what =
-                format!("failed to derive a key from the password: {error}; rejecting all peers");
-            warnings.set("password", Warning::new(what, ""));
-            StretchedPassword::unknown()
-        })
-    };
-    passwords.flatten().map(stretch).collect()
+fn stretch_passwords(config: &MeshConfig, warnings: &Warnings) -> Vec<StretchedPassword> {
+    // An old password counts only beside a current one.
+    if config.password.is_none() {
+        return Vec::new();
+    }
+
+    let mut keys = Vec::new();
+    for password in config.password.iter().chain(&config.old_password) {
+        match StretchedPassword::stretch(password) {
+            Ok(key) => keys.push(key),
+            Err(error) => {
+                let what = format!(
+                    "failed to derive a key from the password: {error}; rejecting all peers"
+                );
+                warnings.set("password", Warning::new(what, ""));
+                // Leaving the key out could turn authentication off.
+                keys.push(StretchedPassword::unknown());
+            }
+        }
+    }
+    keys
 }
 
 /// Returns the addresses to advertise.
@@ -547,18 +612,21 @@ fn passwords(config: &MeshConfig, warnings: &Warnings) -> Vec<StretchedPassword>
 /// These are the configured addresses if there are any, otherwise the bind address, otherwise the
 /// local addresses of the default routes and the sessions. The data path address is appended.
 /// Loopback addresses are included only if they are configured explicitly.
-fn own_addresses(config: &MeshConfig, port: u16, local_ip: BTreeSet<IpAddr>) -> Vec<SocketAddr> {
-    let found = || {
-        let mut found = listener::default_sources();
-        found.extend(local_ip);
-        found.retain(|ip| !ip.is_loopback() && !ip.is_unspecified());
-        found
+fn own_addresses(config: &MeshConfig, port: u16, session_ips: BTreeSet<IpAddr>) -> Vec<SocketAddr> {
+    let ips = if !config.advertise.is_empty() {
+        config.advertise.clone()
+    } else if let Some(bind) = config.bind
+        && !bind.is_unspecified()
+    {
+        vec![bind]
+    } else {
+        let mut detected = listener::default_sources();
+        detected.extend(session_ips);
+        detected.retain(|ip| !ip.is_loopback() && !ip.is_unspecified());
+        detected
     };
-    let ips = match config.bind {
-        _ if !config.advertise.is_empty() => config.advertise.clone(),
-        Some(bind) if !bind.is_unspecified() => vec![bind],
-        _ => found(),
-    };
+
+    // Remove duplicates without sorting, because the order is one of preference.
     let mut addresses = Vec::new();
     for ip in ips.into_iter().chain(config.data_path) {
         let address = SocketAddr::new(ip, port);

@@ -29,6 +29,8 @@ impl Signer {
     pub fn sign(&self, message: &[u8]) -> Signature {
         let mut key = [0; 32];
         key.copy_from_slice(self.0.public_key().as_ref());
+
+        // Serde supports arrays of at most 32 elements, so the signature is stored in two halves.
         let signature = self.0.sign(message);
         let (halves, _) = signature.as_ref().as_chunks::<32>();
         let mut value = [[0; 32]; 2];

@@ -13,6 +13,7 @@ use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use rustls_pki_types::UnixTime;
 use thiserror::Error;
+use tracing::{debug, trace};
 
 pub use super::action::Action;
 use super::action::Actions;
@@ -27,11 +28,11 @@ use super::gossip::broadcast::{self, Broadcast};
 use super::gossip::epoch::Epoch;
 use super::gossip::link_advertiser::LinkAdvertiser;
 use super::gossip::message::{
-    Delta, Digest, Goodbye, MAX_KEY_ID, MAX_PAYLOAD, MAX_VALUE, Message, Position,
+    Delta, Digest, Goodbye, MAX_KEY_ID, MAX_PAYLOAD, MAX_VALUE, Message, Position, Routed,
 };
 use super::gossip::records::{LinkInfo, PeerInfo};
 use super::gossip::replica::{Applied, Replica};
-use super::members::{Members, Verdict};
+use super::members::{Authorisation, Members};
 use super::peers::Peers;
 use super::problems::Problems;
 use super::relay_auth::RelayAuth;
@@ -111,21 +112,10 @@ pub struct MeshState {
 impl MeshState {
     /// Creates a state machine that knows only the peers in `config.known`.
     pub fn new(config: MeshStateConfig, mut rng: ChaCha8Rng, now: Instant) -> Self {
+        let dialer = new_dialer(&config, &mut rng, now);
         let epoch = Epoch::new(config.epoch, config.instance);
-        let mut dialer_rng = ChaCha8Rng::seed_from_u64(rng.random());
-        let mut dialer = Dialer::new(
-            config.id,
-            config.discovery,
-            config.conn_limit,
-            ChaCha8Rng::from_rng(&mut dialer_rng),
-        );
-        dialer.set_own_addresses(&config.addresses, now);
-        for known in &config.known {
-            for address in &known.addresses {
-                dialer.learn(known.id, *address, AddressSource::Advertised, now);
-            }
-        }
         let relay_auth = RelayAuth::new(config.signer.clone(), epoch.get());
+
         let mut state = Self {
             rng,
             actions: Actions::default(),
@@ -148,6 +138,8 @@ impl MeshState {
             housekeeping_rounds: 0,
             config,
         };
+
+        // This peer's metadata is its first record, so the first delta to any neighbour has it.
         state.publish_info(now);
         state
     }
@@ -161,34 +153,41 @@ impl MeshState {
     /// Handles a completed handshake, in which both sides have authenticated each other.
     pub fn handle_session(&mut self, conn: ConnId, session: Session, now: Instant) {
         let peer = session.peer;
-        self.problems.authenticated(session.remote.ip());
-        let dialled = self.dialer.handshake_succeeded(conn, peer, now);
+        self.problems.clear_refusal(session.remote.ip());
+        let dialled = self.dialer.handle_handshake(conn, peer, now);
+
+        // The handshake refuses a connection to this very daemon, so this is another host with the
+        // same key.
         if peer == self.config.id {
-            let (problems, actions) = (&mut self.problems, &mut self.actions);
-            let conflict = self
-                .duplicates
-                .handle_session(&session, problems, actions, now);
+            let conflict = self.duplicates.handle_session(
+                &session,
+                &mut self.problems,
+                &mut self.actions,
+                now,
+            );
             self.actions.close(conn, duplicate_identity::CLOSE_REASON);
-            return self.retry_dial(dialled, conflict, now);
+            self.retry_dial(dialled, conflict, now);
+            return;
         }
-        if let Err(refusal) = self.members.authorize_session(&session) {
+
+        // The swarm membership may have changed since the handshake started.
+        if let Err(refusal) = self.members.authorise_session(&session) {
             let reason = refusal.to_string();
             self.actions.close(conn, &reason);
-            return self.retry_dial(dialled, reason, now);
+            self.retry_dial(dialled, reason, now);
+            return;
         }
+
+        // The limit is on neighbours, so a second session with one of them needs no room.
         let link = Link::new(session, dialled, now);
         if !self.sessions.is_neighbour(peer) && !self.make_room(&link, now) {
             self.refuse(conn, &link);
             let reason = "this host reached its connection limit".to_owned();
-            return self.retry_dial(dialled, reason, now);
+            self.retry_dial(dialled, reason, now);
+            return;
         }
-        let was_reachable = self.router.topology().reaches(peer);
-        self.broadcast.add_session(conn, &link, was_reachable);
-        self.sessions
-            .insert(conn, link, &mut self.rng, &mut self.actions, now);
-        self.select_active(peer, Some(conn), now);
-        let (broadcast, mut cx) = self.gossip(now);
-        broadcast.start_sync(conn, &mut cx);
+
+        self.add_link(conn, link, now);
     }
 
     /// Handles a received message. Messages on sessions that were already closed are ignored.
@@ -196,23 +195,17 @@ impl MeshState {
         if !self.sessions.handle_received(conn, now) {
             return;
         }
+
         match message {
             Message::Ping(nonce) => self.actions.send(conn, Message::Pong(nonce)),
             Message::Pong(nonce) => self.handle_pong(conn, nonce, now),
             Message::Digest(digest) => self.handle_digest(conn, &digest, now),
             Message::Delta(delta) => self.handle_delta(conn, delta, now),
             Message::Prune(owners) => self.broadcast.handle_prune(conn, &owners),
-            Message::Routed(routed) => {
-                let (sessions, members) = (&self.sessions, &self.members);
-                self.router
-                    .handle_routed(conn, routed, sessions, members, &mut self.actions);
-            }
+            Message::Routed(routed) => self.handle_routed(conn, routed),
             Message::Goodbye(goodbye) => self.handle_goodbye(conn, &goodbye, now),
             Message::DuplicateAt(addresses) => self.verify_duplicate(&addresses, now),
-            Message::Summary(summary) => {
-                let (broadcast, mut cx) = self.gossip(now);
-                broadcast.handle_summary(conn, &summary, &mut cx);
-            }
+            Message::Summary(summary) => self.handle_summary(conn, &summary, now),
             Message::Redirect(others) => self.handle_redirect(conn, &others, now),
         }
     }
@@ -242,9 +235,9 @@ impl MeshState {
         refusal: &Refusal,
         now: Instant,
     ) {
-        let was_outbound = self.dialer.failed(conn, refusal, now);
+        let was_outbound = self.dialer.handle_failure(conn, refusal, now);
         if !was_outbound && refusal.is_auth_failure() {
-            self.problems.refused(remote.ip(), refusal, now);
+            self.problems.record_refusal(remote.ip(), refusal, now);
         }
     }
 
@@ -280,18 +273,17 @@ impl MeshState {
         now: Instant,
     ) {
         self.handle_time(time, now);
-        self.members.set(membership, is_restricted);
+        self.members.set_membership(membership, is_restricted);
         self.publish_info(now);
+
+        // Peers that refused this host, or that it refused, may be admitted now.
         self.dialer.reset_backoff(now);
+
         // Reprocess removals that arrived before this host could verify the manager's certificate.
-        let removals: Vec<_> = self
-            .replica
-            .records()
-            .filter(|(_, key, _)| key.kind == Kind::REMOVED)
-            .map(|(owner, key, value)| (owner, key, value.to_vec()))
-            .collect();
-        for (owner, key, value) in removals {
-            self.members.apply_removal(owner, &key, &value, now);
+        for (owner, key, value) in self.replica.records() {
+            if key.kind == Kind::REMOVED {
+                self.members.apply_removal(owner, &key, value, now);
+            }
         }
     }
 
@@ -319,7 +311,8 @@ impl MeshState {
         if owner == self.config.id {
             return;
         }
-        if self.authorize_delta(&delta, false, now) || self.members.is_pending_join(owner) {
+
+        if self.authorise_delta(&delta, false, now) || self.members.is_pending_join(owner) {
             self.apply_delta(delta, owner, now);
         }
     }
@@ -328,20 +321,25 @@ impl MeshState {
     /// [`poll_timeout`](Self::poll_timeout).
     pub fn handle_timeout(&mut self, now: Instant) {
         for conn in self.sessions.due(now) {
-            let (rng, actions) = (&mut self.rng, &mut self.actions);
-            if let Err(reason) = self.sessions.handle_timeout(conn, rng, actions, now) {
-                self.disconnect(conn, reason, CloseCause::Failure, now);
+            let heartbeat =
+                self.sessions
+                    .handle_timeout(conn, &mut self.rng, &mut self.actions, now);
+            if let Err(timeout) = heartbeat {
+                self.disconnect(conn, &timeout.to_string(), CloseCause::Failure, now);
             }
         }
+
         self.publish_due_links(now);
         let (broadcast, mut cx) = self.gossip(now);
         broadcast.announce_if_due(&mut cx);
+
         if self.persist_at.take_if(|at| *at <= now).is_some() {
             self.persist();
         }
         for write in self.cache.flush(&mut self.replica, now) {
             self.actions.push(Action::WriteCache(write));
         }
+
         if self.housekeeping_at <= now {
             self.housekeeping_at = now + HOUSEKEEPING_INTERVAL;
             self.run_housekeeping(now);
@@ -366,6 +364,7 @@ impl MeshState {
         if length > MAX_VALUE {
             return Err(PublishError::ValueTooLong(length));
         }
+
         self.publish_own(key, value, now);
         Ok(())
     }
@@ -385,19 +384,22 @@ impl MeshState {
         if payload.len() > MAX_PAYLOAD {
             return Err(SendError::TooLong(payload.len()));
         }
-        let from = self.config.id;
-        if to == from {
-            let event = MeshEvent::Message {
-                from,
+
+        // A message to this peer itself goes straight to the subscribers.
+        if to == self.config.id {
+            self.actions.event(MeshEvent::Message {
+                from: self.config.id,
                 kind,
                 payload,
-            };
-            self.actions.event(event);
+            });
             return Ok(());
         }
+
+        // The topology may still have a route to an excluded peer.
         if !self.members.admits(to) {
             return Err(SendError::Unreachable(to));
         }
+
         let (conn, routed) = self
             .router
             .originate(to, kind, payload, &self.sessions, now)?;
@@ -410,16 +412,21 @@ impl MeshState {
     /// The peer may rejoin later.
     pub fn forget(&mut self, peer: PeerId, now: Instant) {
         if self.router.reaches(peer, now) {
+            debug!(%peer, "not forgetting a reachable peer");
             return;
         }
+
         let before = self.replica.position(peer);
         let Some(keys) = self.replica.forget(peer) else {
+            // The peer is unknown or already forgotten, so housekeeping need not try again.
             self.peers.cancel_expiry(peer);
             return;
         };
-        let gone = keys.into_iter().map(|key| (key, None)).collect();
+
+        // The replica now holds a marker in place of the records, which spreads like any change.
         self.broadcast.mark_changed(peer, before);
-        self.handle_forgotten(peer, gone, now);
+        let deletions = keys.into_iter().map(|key| (key, None)).collect();
+        self.handle_forgotten(peer, deletions, now);
     }
 
     /// Closes all sessions gracefully before the daemon stops.
@@ -427,6 +434,7 @@ impl MeshState {
         if self.persist_at.take().is_some() {
             self.persist();
         }
+
         let all: Vec<_> = self.sessions.iter().map(|(conn, _)| conn).collect();
         for conn in all {
             self.actions.send(conn, Message::Goodbye(Goodbye::Shutdown));
@@ -449,7 +457,7 @@ impl MeshState {
         if self.actions.is_empty() {
             self.apply_members(now);
             self.router.refresh_if_due(now);
-            self.report(now);
+            self.report_reachability(now);
             self.push_changes(now);
             self.dial(now);
         }
@@ -459,7 +467,7 @@ impl MeshState {
     /// Returns the next deadline for `handle_timeout`, and the name of the timer.
     #[must_use]
     pub fn poll_timeout(&self) -> Option<(Instant, &'static str)> {
-        [
+        let timers = [
             (self.sessions.poll_timeout(), "heartbeat"),
             (self.dialer.poll_timeout(), "dial"),
             (self.link_advertiser.poll_timeout(), "advertise links"),
@@ -469,10 +477,12 @@ impl MeshState {
             (self.persist_at, "persist peers"),
             (self.cache.poll_timeout(), "flush cache"),
             (Some(self.housekeeping_at), "housekeeping"),
-        ]
-        .into_iter()
-        .filter_map(|(at, reason)| Some((at?, reason)))
-        .min()
+        ];
+
+        timers
+            .into_iter()
+            .filter_map(|(deadline, name)| Some((deadline?, name)))
+            .min()
     }
 
     /// Returns the records of all peers, including this one.
@@ -506,6 +516,7 @@ impl MeshState {
 
     // Sessions.
 
+    /// Starts all connection attempts that are due.
     fn dial(&mut self, now: Instant) {
         loop {
             let neighbourhood = Neighbourhood {
@@ -521,7 +532,7 @@ impl MeshState {
 
     fn begin_dial(&mut self, address: SocketAddr, now: Instant) {
         let conn = self.accept();
-        self.dialer.dialled(conn, address, now);
+        self.dialer.begin_attempt(conn, address, now);
         self.actions.push(Action::Dial { conn, address });
     }
 
@@ -532,16 +543,39 @@ impl MeshState {
         }
     }
 
+    /// Adds an admitted session, and starts to synchronise with its peer.
+    fn add_link(&mut self, conn: ConnId, link: Link, now: Instant) {
+        let peer = link.peer();
+        let was_reachable = self.router.topology().reaches(peer);
+        self.broadcast.add_session(conn, &link, was_reachable);
+        self.sessions
+            .insert(conn, link, &mut self.rng, &mut self.actions, now);
+        self.select_active(peer, Some(conn), now);
+
+        let (broadcast, mut cx) = self.gossip(now);
+        broadcast.start_sync(conn, &mut cx);
+    }
+
     /// Returns whether a session with a new neighbour can be kept, evicting another if necessary.
     fn make_room(&mut self, link: &Link, now: Instant) -> bool {
-        let (sessions, topology) = (&self.sessions, self.router.topology());
-        let admission =
-            self.session_limit
-                .admit(link, sessions, topology, &self.dialer, &mut self.rng, now);
-        if let Admission::Evict(victim) = admission {
-            self.evict(victim, now);
+        let admission = self.session_limit.admit(
+            link,
+            &self.sessions,
+            self.router.topology(),
+            &self.dialer,
+            &mut self.rng,
+            now,
+        );
+        debug!(peer = %link.peer(), ?admission, "checked the session limit");
+
+        match admission {
+            Admission::Accept => true,
+            Admission::Evict(victim) => {
+                self.evict(victim, now);
+                true
+            }
+            Admission::Refuse => false,
         }
-        admission != Admission::Refuse
     }
 
     fn evict(&mut self, conn: ConnId, now: Instant) {
@@ -552,6 +586,7 @@ impl MeshState {
 
     /// Closes a new session because the limit has been reached.
     fn refuse(&mut self, conn: ConnId, link: &Link) {
+        // A peer that is not in the mesh yet may know no address but this one.
         let peer = link.peer();
         if !link.is_outbound() && !self.router.topology().reaches(peer) {
             let others = self
@@ -559,6 +594,7 @@ impl MeshState {
                 .redirects(peer, &self.sessions, &mut self.rng);
             self.actions.send(conn, Message::Redirect(others));
         }
+
         self.send_limit_reached(conn);
         self.actions.close(conn, "connection limit reached");
     }
@@ -584,33 +620,54 @@ impl MeshState {
         for conn in selection.closed {
             self.broadcast.remove_session(conn);
         }
-        self.dialer.connected(peer);
+        self.dialer.handle_connected(peer);
+
+        // This peer can route over a new link at once. The others learn of it after a delay.
         if selection.previous.is_none() {
             self.router.advertise(self.config.id, peer);
             let reachable = self.peers.reachable().len();
             self.link_advertiser
-                .link_up(peer, &self.sessions, reachable, now);
+                .handle_link_up(peer, &self.sessions, reachable, now);
         }
+
+        // The peer's address is that of its active session, so it may have changed too.
         if selection.previous != Some(selection.active)
             && let Some(link) = self.sessions.get(selection.active)
         {
+            debug!(%peer, address = %link.address(), "selected the active session");
             self.peers.mark_dirty(peer);
             let source = AddressSource::of_session(link.is_outbound());
             self.dialer.learn(peer, link.address(), source, now);
             self.schedule_persist(now);
         }
+
         Some(selection.active)
+    }
+
+    fn handle_routed(&mut self, conn: ConnId, routed: Routed) {
+        self.router.handle_routed(
+            conn,
+            routed,
+            &self.sessions,
+            &self.members,
+            &mut self.actions,
+        );
     }
 
     fn handle_pong(&mut self, conn: ConnId, nonce: u64, now: Instant) {
         let Some(duplicate) = self.sessions.handle_pong(conn, nonce, now) else {
             return;
         };
-        let (problems, actions) = (&mut self.problems, &mut self.actions);
+
+        // Two instances of the peer are alive at once, so this is a clone and not a restart.
+        let losers = duplicate_identity::arbitrate(
+            [conn, duplicate],
+            &self.sessions,
+            &mut self.problems,
+            &mut self.actions,
+        );
         let reason = duplicate_identity::CLOSE_REASON;
-        for loser in
-            duplicate_identity::arbitrate([conn, duplicate], &self.sessions, problems, actions)
-        {
+        for loser in losers {
             self.disconnect(loser, reason, CloseCause::Deliberate, now);
         }
     }
@@ -619,14 +676,17 @@ impl MeshState {
     /// trusted: only a handshake proves a duplicate identity.
     fn verify_duplicate(&mut self, addresses: &[SocketAddr], now: Instant) {
         for address in addresses {
-            let known = self.config.addresses.contains(address);
-            if known || !self.dialer.may_try(*address) {
+            let is_own = self.config.addresses.contains(address);
+            if is_own || !self.dialer.may_try(*address) {
                 continue;
             }
+
+            // Any peer can send reports, and must not be able to use this host as a port scanner.
             if !self.duplicates.may_dial(now) {
                 return;
             }
-            tracing::debug!(%address, "verifying a report of a duplicate identity");
+
+            debug!(%address, "verifying a report of a duplicate identity");
             self.begin_dial(*address, now);
         }
     }
@@ -635,6 +695,7 @@ impl MeshState {
         let Some(peer) = self.sessions.get(conn).map(Link::peer) else {
             return;
         };
+
         let reason = match goodbye {
             Goodbye::ConnectionLimit { limit } => {
                 format!("the remote peer reached its limit of {limit} connections")
@@ -643,18 +704,20 @@ impl MeshState {
             Goodbye::DuplicateIdentity => duplicate_identity::CLOSE_REASON.to_owned(),
             Goodbye::Shutdown => "the remote peer is shutting down".to_owned(),
         };
-        let unwanted = matches!(
-            goodbye,
-            Goodbye::ConnectionLimit { .. } | Goodbye::DuplicateIdentity
-        );
         let cause = match goodbye {
             Goodbye::ConnectionLimit { .. } => CloseCause::SessionLimit,
             _ => CloseCause::Deliberate,
         };
         self.disconnect(conn, &reason, cause, now);
-        if unwanted {
+
+        // In these cases the peer would close the next session too, so redialling must wait.
+        let is_refusal = matches!(
+            goodbye,
+            Goodbye::ConnectionLimit { .. } | Goodbye::DuplicateIdentity
+        );
+        if is_refusal {
             let is_alone = self.sessions.active().is_empty();
-            self.dialer.refused(peer, is_alone, &reason, now);
+            self.dialer.handle_refused(peer, is_alone, &reason, now);
         }
     }
 
@@ -668,29 +731,46 @@ impl MeshState {
     fn drop_link(&mut self, conn: ConnId, reason: &str, cause: CloseCause, now: Instant) {
         self.broadcast.remove_session(conn);
         let Some(link) = self.sessions.remove(conn) else {
+            // The session was inactive or already closed, so no link depended on it.
             return;
         };
         let peer = link.peer();
-        if let Some(other) = self.select_active(peer, None, now) {
-            return self.gossip(now).1.send_full_digest(other);
+
+        // If another session takes over, the link stays up. Only the updates that were in flight
+        // are lost, and a full digest recovers them.
+        if let Some(successor) = self.select_active(peer, None, now) {
+            let (_, mut cx) = self.gossip(now);
+            cx.send_full_digest(successor);
+            return;
         }
+
+        debug!(%peer, ?cause, "lost the last session with a neighbour");
+        self.withdraw_link(peer, cause, now);
+
+        let was_stable = cause == CloseCause::Failure && link.age(now) >= STABLE_SESSION_AGE;
+        self.dialer
+            .handle_disconnected(peer, was_stable, reason, now);
+
+        let (broadcast, mut cx) = self.gossip(now);
+        broadcast.repair_trees(conn, &mut cx);
+    }
+
+    /// Removes the link to a former neighbour from the topology, and tells the other peers.
+    fn withdraw_link(&mut self, peer: PeerId, cause: CloseCause, now: Instant) {
         self.router.withdraw(self.config.id, peer);
         self.peers.mark_dirty(peer);
+
         match cause {
             // Both peers are still alive and reachable over other links, so this is not urgent.
             CloseCause::SessionLimit => {
                 let reachable = self.peers.reachable().len();
-                self.link_advertiser.link_shed(peer, reachable, now);
+                self.link_advertiser.handle_link_shed(peer, reachable, now);
             }
             CloseCause::Failure | CloseCause::Deliberate => {
-                self.link_advertiser.link_down(peer, now);
+                self.link_advertiser.handle_link_down(peer, now);
                 self.publish_due_links(now);
             }
         }
-        let was_stable = cause == CloseCause::Failure && link.age(now) >= STABLE_SESSION_AGE;
-        self.dialer.disconnected(peer, was_stable, reason, now);
-        let (broadcast, mut cx) = self.gossip(now);
-        broadcast.repair_trees(conn, &mut cx);
     }
 
     // This peer's own records.
@@ -728,18 +808,22 @@ impl MeshState {
     /// Starts a new record epoch if another peer's position `theirs` is ahead of this peer's own.
     fn bump_epoch(&mut self, theirs: Position, now: Instant) {
         let before = self.replica.position(self.config.id);
-        if self.epoch.bump(before, theirs, now) {
-            let epoch = self.epoch.get();
-            tracing::debug!(
-                epoch,
-                ?theirs,
-                "the mesh is ahead of this peer; starting a new epoch"
-            );
-            self.replica.begin_epoch(epoch);
-            self.router.begin_epoch(epoch);
-            self.broadcast.mark_changed(self.config.id, before);
-            self.persist();
+        if !self.epoch.bump(before, theirs, now) {
+            return;
         }
+
+        let epoch = self.epoch.get();
+        debug!(
+            epoch,
+            ?theirs,
+            "the mesh is ahead of this peer; starting a new epoch"
+        );
+        self.replica.begin_epoch(epoch);
+        self.router.begin_epoch(epoch);
+        self.broadcast.mark_changed(self.config.id, before);
+
+        // Skip the usual delay: if the daemon restarted first, it would be behind again.
+        self.persist();
     }
 
     // Gossip.
@@ -769,33 +853,50 @@ impl MeshState {
         let Some(comparison) = broadcast.compare_digest(conn, digest, &mut cx) else {
             return;
         };
+
+        // Bump the epoch first, so that the reply already has this peer's new position.
         self.bump_epoch(comparison.own_position(), now);
         let (broadcast, mut cx) = self.gossip(now);
         broadcast.reply_to_digest(digest, comparison, &mut cx);
     }
 
+    fn handle_summary(&mut self, conn: ConnId, summary: &[u32], now: Instant) {
+        let (broadcast, mut cx) = self.gossip(now);
+        broadcast.handle_summary(conn, summary, &mut cx);
+    }
+
     fn handle_delta(&mut self, conn: ConnId, delta: Delta, now: Instant) {
-        let Some(session) = self.sessions.get(conn).map(Link::session) else {
+        let Some(link) = self.sessions.get(conn) else {
             return;
         };
-        let (sender, remote) = (session.peer, session.remote);
-        let (owner, theirs) = (delta.owner, delta.position());
+        let sender = link.peer();
+        let remote = link.session().remote;
+        let owner = delta.owner;
+        let theirs = delta.position();
+
         if owner == self.config.id {
-            self.verify_duplicate(&self.duplicates.suspects(&delta), now);
-        } else if !self.authorize_delta(&delta, sender == owner, now) {
+            // These records come from an earlier instance, or from another host with this key.
+            let suspects = self.duplicates.suspects(&delta);
+            self.verify_duplicate(&suspects, now);
+        } else if !self.authorise_delta(&delta, sender == owner, now) {
+            trace!(%owner, %sender, "dropping a delta that is not authorised");
             return;
         }
+
         let (broadcast, mut cx) = self.gossip(now);
         if !broadcast.screen_delta(conn, &delta, &mut cx) {
             return;
         }
+
+        // Whether the delta was news decides whether the sender stays in the owner's tree.
         let applied = self.apply_delta(delta, sender, now);
         let (broadcast, mut cx) = self.gossip(now);
         broadcast.handle_applied(conn, owner, theirs, &applied, &mut cx);
+
         match applied {
             Applied::Own(theirs) => self.bump_epoch(theirs, now),
-            Applied::Refused(reason) => {
-                let warning = format!("rejected gossip update from {remote}: {reason}");
+            Applied::Refused(error) => {
+                let warning = format!("rejected gossip update from {remote}: {error}");
                 self.problems.warn(warning);
             }
             Applied::Updated { .. } | Applied::Known | Applied::Gap => {}
@@ -806,24 +907,29 @@ impl MeshState {
     fn apply_delta(&mut self, delta: Delta, sender: PeerId, now: Instant) -> Applied {
         let owner = delta.owner;
         let mut applied = self.replica.apply(delta, sender, now);
-        if let Applied::Updated {
+        let Applied::Updated {
             before,
             changes,
             forgotten,
         } = &mut applied
-        {
-            self.broadcast.mark_changed(owner, *before);
-            let changes = std::mem::take(changes);
-            if *forgotten {
-                self.handle_forgotten(owner, changes, now);
-                return applied;
-            }
-            for (key, value) in changes {
-                self.process_record(owner, key, value, now);
-            }
-            if *before == Position::default() || before.is_forgotten() {
-                self.peers.mark_dirty(owner);
-            }
+        else {
+            return applied;
+        };
+        self.broadcast.mark_changed(owner, *before);
+
+        // Callers need only the kind of outcome, so the changes can move into the events.
+        let changes = std::mem::take(changes);
+        if *forgotten {
+            self.handle_forgotten(owner, changes, now);
+            return applied;
+        }
+        for (key, value) in changes {
+            self.process_record(owner, key, value, now);
+        }
+
+        // A new or returning owner must be reported as reachable, or else start to expire.
+        if *before == Position::default() || before.is_forgotten() {
+            self.peers.mark_dirty(owner);
         }
         applied
     }
@@ -831,19 +937,26 @@ impl MeshState {
     /// Updates the mesh's own state for a changed record, and emits the corresponding event.
     fn process_record(&mut self, owner: PeerId, key: Key, value: Option<Bytes>, now: Instant) {
         match (key.kind, &value) {
-            (Kind::LINK, _) => return self.process_link_record(owner, &key, value.is_some(), now),
-            (Kind::PEER, _) => {
-                let info = value.as_deref().and_then(PeerInfo::decode);
-                if let Some(info) = &info {
-                    self.dialer.advertise(owner, &info.addresses, now);
-                    self.schedule_persist(now);
-                }
-                self.peers.set_info(owner, info);
+            (Kind::LINK, _) => {
+                // Subscribers see only the effect of links on reachability.
+                self.process_link_record(owner, &key, value.is_some(), now);
+                return;
             }
+            (Kind::PEER, _) => self.process_peer_record(owner, value.as_deref(), now),
             (Kind::REMOVED, Some(value)) => self.members.apply_removal(owner, &key, value, now),
             _ => {}
         }
+
         self.actions.event(MeshEvent::Record { owner, key, value });
+    }
+
+    fn process_peer_record(&mut self, owner: PeerId, value: Option<&[u8]>, now: Instant) {
+        let info = value.and_then(PeerInfo::decode);
+        if let Some(info) = &info {
+            self.dialer.set_advertised(owner, &info.addresses, now);
+            self.schedule_persist(now);
+        }
+        self.peers.set_info(owner, info);
     }
 
     fn process_link_record(&mut self, owner: PeerId, key: &Key, is_up: bool, now: Instant) {
@@ -851,8 +964,11 @@ impl MeshState {
             return;
         };
         self.broadcast.mark_urgent(owner);
+
         if is_up {
             self.router.advertise(owner, neighbour);
+
+            // This may be the second half of the link, which confirms the addresses of both ends.
             self.learn_address(owner, neighbour, now);
             self.learn_address(neighbour, owner, now);
         } else {
@@ -862,56 +978,67 @@ impl MeshState {
         }
     }
 
-    /// Learns the address of `of` from the link record of `from`, provided that both ends advertise
-    /// the link. This stops a peer from directing dials in the name of peers it never connected to.
-    fn learn_address(&mut self, from: PeerId, of: PeerId, now: Instant) {
-        let own = self.config.id;
-        if from == own || of == own || self.replica.get(of, &LinkInfo::key(from)).is_none() {
+    /// Learns the address of `peer` from the link record of `witness`, provided that both ends
+    /// advertise the link. This stops a peer from directing dials in the name of peers it never
+    /// connected to.
+    fn learn_address(&mut self, witness: PeerId, peer: PeerId, now: Instant) {
+        if witness == self.config.id || peer == self.config.id {
             return;
         }
-        let value = self.replica.get(from, &LinkInfo::key(of));
+        if self.replica.get(peer, &LinkInfo::key(witness)).is_none() {
+            return;
+        }
+
+        let value = self.replica.get(witness, &LinkInfo::key(peer));
         if let Some(info) = value.and_then(LinkInfo::decode) {
             let source = AddressSource::of_session(info.dialled);
-            self.dialer.learn(of, info.address, source, now);
+            self.dialer.learn(peer, info.address, source, now);
             self.schedule_persist(now);
         }
     }
 
-    // Authorization.
+    // Authorisation.
 
-    /// Applies pending changes to the table of members: publishes removals and reauthorizes peers.
+    /// Applies pending changes to the table of members: publishes removals and reauthorises peers.
     fn apply_members(&mut self, now: Instant) {
         let Some(membership) = self.members.take_change() else {
             return;
         };
+
         self.actions.push(Action::Membership(membership));
         for (key, value) in self.members.removal_records() {
             self.publish_own(key, value, now);
         }
+
         if !self.members.is_restricted() {
             return;
         }
+
+        // The change may affect any peer: those with records, with a verified node or with a
+        // session.
         let mut peers: BTreeSet<_> = self.peers.ids().chain(self.members.verified()).collect();
         peers.extend(self.sessions.active().keys());
         for peer in peers {
-            if let Err(refusal) = self.members.reauthorize(peer, self.peers.proof(peer), now) {
+            if let Err(refusal) = self.members.reauthorise(peer, self.peers.proof(peer), now) {
                 self.reject(peer, &refusal, now);
             }
         }
     }
 
     /// Returns whether to accept a delta of another peer, and rejects that peer if necessary.
-    fn authorize_delta(&mut self, delta: &Delta, is_from_owner: bool, now: Instant) -> bool {
+    fn authorise_delta(&mut self, delta: &Delta, is_from_owner: bool, now: Instant) -> bool {
         let owner = delta.owner;
-        let known = self.peers.proof(owner);
+        let known_proof = self.peers.proof(owner);
         let may_be_outdated = !is_from_owner && self.sessions.is_neighbour(owner);
-        match self
-            .members
-            .authorize_delta(delta, known, may_be_outdated, &self.replica, now)
-        {
-            Verdict::Accept => true,
-            Verdict::Ignore => false,
-            Verdict::Reject { refusal, has_proof } => {
+        let authorisation =
+            self.members
+                .authorise_delta(delta, known_proof, may_be_outdated, &self.replica, now);
+
+        match authorisation {
+            Authorisation::Accept => true,
+            Authorisation::Ignore => false,
+            Authorisation::Reject { refusal, has_proof } => {
+                // The delta is not applied, so the old proof would remain and readmit the peer.
                 if !has_proof {
                     self.peers.withdraw_proof(owner);
                 }
@@ -923,11 +1050,12 @@ impl MeshState {
 
     /// Closes a peer's sessions, and excludes it unless it may be about to join the swarm.
     fn reject(&mut self, peer: PeerId, refusal: &Refusal, now: Instant) {
-        tracing::debug!(%peer, %refusal, "peer is not authorized");
+        debug!(%peer, %refusal, "peer is not authorised");
         let reason = refusal.to_string();
         for conn in self.sessions.conns_of(peer) {
             self.disconnect(conn, &reason, CloseCause::Deliberate, now);
         }
+
         if self.members.reject(peer, refusal, now) {
             self.exclude(peer, now);
         }
@@ -945,34 +1073,40 @@ impl MeshState {
     // Reachability and housekeeping.
 
     /// Emits events for peers whose reachability or address changed.
-    fn report(&mut self, now: Instant) {
+    fn report_reachability(&mut self, now: Instant) {
         let mut dirty = self.peers.take_dirty();
         dirty.extend(self.router.take_changed());
         dirty.remove(&self.config.id);
+
         for peer in dirty {
-            let is_reachable = self.router.topology().reaches(peer) && self.members.admits(peer);
-            let has_changed = if is_reachable {
-                let own = &self.config.addresses;
-                let address = self
-                    .peers
-                    .address_of(peer, own, &self.sessions, &self.dialer);
-                self.peers.set_reachable(peer, address, &mut self.actions)
-            } else {
-                if self.replica.contains(peer) {
-                    self.peers.start_expiry(peer, now);
-                }
-                self.peers.set_unreachable(peer, &mut self.actions)
-            };
-            if has_changed {
+            // Which peers the dialer wants depends on which are reachable.
+            if self.update_reachability(peer, now) {
                 self.dialer.schedule_scan(now);
             }
         }
+    }
+
+    /// Reports `peer` as reachable or unreachable. Returns whether that differs from the last
+    /// report.
+    fn update_reachability(&mut self, peer: PeerId, now: Instant) -> bool {
+        if self.router.topology().reaches(peer) && self.members.admits(peer) {
+            let address =
+                self.peers
+                    .address_of(peer, &self.config.addresses, &self.sessions, &self.dialer);
+            return self.peers.set_reachable(peer, address, &mut self.actions);
+        }
+
+        if self.replica.contains(peer) {
+            self.peers.start_expiry(peer, now);
+        }
+        self.peers.set_unreachable(peer, &mut self.actions)
     }
 
     fn handle_forgotten(&mut self, peer: PeerId, gone: Vec<(Key, Option<Bytes>)>, now: Instant) {
         for (key, value) in gone {
             self.process_record(peer, key, value, now);
         }
+
         self.members.forget(peer);
         self.router.forget(peer);
         if !self.sessions.is_neighbour(peer) {
@@ -984,24 +1118,14 @@ impl MeshState {
 
     fn run_housekeeping(&mut self, now: Instant) {
         self.housekeeping_rounds += 1;
+
+        // Retry an epoch bump that the rate limit held back.
         let deferred = self.epoch.take_deferred();
         self.bump_epoch(deferred, now);
-        for peer in self.members.take_overdue(now) {
-            self.exclude(peer, now);
-        }
-        for key in self.members.expire_removal_records(now) {
-            self.publish_own(key, None, now);
-        }
-        for (owner, key) in self.replica.drop_stale(now) {
-            self.process_record(owner, key, None, now);
-        }
-        for peer in self.peers.expired(self.config.forget_after, now) {
-            self.forget(peer, now);
-        }
-        for peer in self.peers.take_old_tombstones(now) {
-            self.replica.drop_forgotten(peer);
-        }
-        self.router.optimize(now);
+
+        self.expire(now);
+        self.router.optimise(now);
+
         let has_neighbours = !self.sessions.active().is_empty();
         if self.housekeeping_rounds.is_multiple_of(ANTI_ENTROPY_ROUNDS) && has_neighbours {
             // The dialer may have discarded unreachable addresses since the last write.
@@ -1009,6 +1133,8 @@ impl MeshState {
             let (_, mut cx) = self.gossip(now);
             cx.send_summary();
         }
+
+        // Shed the sessions that were admitted beyond the limit for peers with no other link.
         while let Some(victim) = session_limit::excess(
             &self.sessions,
             self.router.topology(),
@@ -1019,17 +1145,56 @@ impl MeshState {
         }
     }
 
+    /// Drops the peers and records whose grace period or retention has ended.
+    fn expire(&mut self, now: Instant) {
+        for peer in self.members.take_overdue(now) {
+            debug!(%peer, "peer did not join the swarm in time");
+            self.exclude(peer, now);
+        }
+        for key in self.members.expire_removal_records(now) {
+            self.publish_own(key, None, now);
+        }
+
+        for (owner, key) in self.replica.drop_stale(now) {
+            self.process_record(owner, key, None, now);
+        }
+
+        for peer in self.peers.expired(self.config.forget_after, now) {
+            self.forget(peer, now);
+        }
+        for peer in self.peers.take_old_tombstones(now) {
+            self.replica.drop_forgotten(peer);
+        }
+    }
+
     /// Schedules a write of the peer addresses to disk.
     fn schedule_persist(&mut self, now: Instant) {
         self.persist_at.get_or_insert(now + PERSIST_DELAY);
     }
 
     fn persist(&mut self) {
+        // Keep the peers of the previous instance too, whose records may not have arrived yet.
         let mut peers = self.dialer.known();
         peers.retain(|known| {
             self.replica.contains(known.id) || self.config.known.iter().any(|k| k.id == known.id)
         });
+
         let epoch = self.epoch.counter();
         self.actions.push(Action::Persist { peers, epoch });
     }
+}
+
+/// Creates a dialer that knows the addresses persisted by the previous instance.
+fn new_dialer(config: &MeshStateConfig, rng: &mut ChaCha8Rng, now: Instant) -> Dialer {
+    let mut seeder = ChaCha8Rng::seed_from_u64(rng.random());
+    let dialer_rng = ChaCha8Rng::from_rng(&mut seeder);
+    let mut dialer = Dialer::new(config.id, config.discovery, config.conn_limit, dialer_rng);
+    dialer.set_own_addresses(&config.addresses, now);
+
+    for known in &config.known {
+        for address in &known.addresses {
+            dialer.learn(known.id, *address, AddressSource::Advertised, now);
+        }
+    }
+    dialer
 }

@@ -12,7 +12,9 @@ use super::peers::Peers;
 use super::problems::Problems;
 use super::session::ConnId;
 use super::session::table::{Link, Sessions};
-use super::{ConnectionState, ConnectionStatus, MeshCounters, MeshStatus, PeerStatus};
+use super::{
+    ConnectionState, ConnectionStatus, MeshCounters, MeshStatus, PeerStatus, TargetStatus,
+};
 use crate::common::types::PeerId;
 
 /// A read-only view of the parts of the state machine that the status covers.
@@ -29,41 +31,53 @@ pub(super) struct StatusView<'a> {
 
 impl StatusView<'_> {
     pub(super) fn status(&self, now: Instant) -> MeshStatus {
-        let mut connections: Vec<_> = self
-            .sessions
-            .iter()
-            .map(|(conn, link)| self.established(conn, link))
-            .collect();
-        connections.extend(self.attempts(now));
-        let mut warnings: Vec<_> = self.problems.list(now).collect();
-        let targets = self.dialer.targets();
-        let unresolved = targets.iter().filter_map(|target| {
-            let error = target.error.as_ref()?;
-            Some(format!(
-                "{} (from {}): {error}",
-                target.target, target.source
-            ))
-        });
-        warnings.extend(unresolved);
-        let peers = self
-            .replica
-            .positions()
-            .map(|(peer, _)| peer)
-            .filter(|peer| self.replica.contains(*peer));
         MeshStatus {
             id: self.config.id,
             nickname: self.config.nickname.clone(),
+            swarm: self.members.is_restricted(),
+            targets: self.dialer.targets().to_vec(),
+            dial_outcomes: self.dialer.outcomes(|peer| self.topology.reaches(peer)),
+            connections: self.connections(now),
+            peers: self.peers(),
+            tombstones: self.replica.tombstones(),
+            warnings: self.warnings(now),
+            // Only the shell knows these, and overwrites them.
             listening: Err("the listener has not started".to_owned()),
             password: false,
-            swarm: self.members.is_restricted(),
-            dial_outcomes: self.dialer.outcomes(|peer| self.topology.reaches(peer)),
-            connections,
-            peers: peers.map(|peer| self.peer(peer)).collect(),
             counters: MeshCounters::default(),
-            tombstones: self.replica.tombstones(),
-            warnings,
-            targets: targets.to_vec(),
         }
+    }
+
+    /// Returns the established sessions, followed by the connection attempts.
+    fn connections(&self, now: Instant) -> Vec<ConnectionStatus> {
+        let sessions = self.sessions.iter();
+        let established = sessions.map(|(conn, link)| self.established(conn, link));
+        established.chain(self.attempts(now)).collect()
+    }
+
+    /// Returns all peers that have not been forgotten.
+    fn peers(&self) -> Vec<PeerStatus> {
+        self.replica
+            .positions()
+            .filter(|(_, position)| !position.is_forgotten())
+            .map(|(peer, _)| self.peer(peer))
+            .collect()
+    }
+
+    fn warnings(&self, now: Instant) -> Vec<String> {
+        let mut warnings: Vec<_> = self.problems.list(now).collect();
+        for TargetStatus {
+            target,
+            source,
+            error,
+            ..
+        } in self.dialer.targets()
+        {
+            if let Some(error) = error {
+                warnings.push(format!("{target} (from {source}): {error}"));
+            }
+        }
+        warnings
     }
 
     fn established(&self, conn: ConnId, link: &Link) -> ConnectionStatus {
@@ -73,6 +87,7 @@ impl StatusView<'_> {
         } else {
             "inactive: another session with this peer is in use".to_owned()
         };
+
         ConnectionStatus {
             address: link.session().remote,
             outbound: link.is_outbound(),
@@ -98,14 +113,14 @@ impl StatusView<'_> {
     }
 
     fn peer(&self, id: PeerId) -> PeerStatus {
-        let own = id == self.config.id;
-        let info = self.peers.info(id);
-        let (addresses, version) = if own {
+        let (addresses, version) = if id == self.config.id {
             (self.config.addresses.clone(), self.config.version.clone())
         } else {
+            let info = self.peers.info(id);
             let version = info.map(|info| info.version.clone()).unwrap_or_default();
             (self.dialer.addresses(id), version)
         };
+
         PeerStatus {
             id,
             nickname: self.nickname(id).unwrap_or_default(),

@@ -12,14 +12,15 @@
 //! exponential backoff with jitter.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
+use tracing::debug;
 
 use super::view::ActiveView;
-use super::{AddressSource, KnownPeer, Neighbourhood};
+use super::{AddressSource, Addresses, KnownPeer, Neighbourhood};
 use crate::common::backoff::Backoff;
 use crate::common::types::PeerId;
 use crate::mesh::session::ConnId;
@@ -58,6 +59,13 @@ const MAX_TARGET_DEFERRAL: Duration = Duration::from_secs(300);
 /// Retry delay for a peer that has reached its session limit.
 const FULL_PEER_BACKOFF: Duration = Duration::from_secs(300);
 
+/// Minimum failure count of a peer that has reached its session limit. For a target, this makes
+/// the backoff start at several seconds.
+const FULL_PEER_FAILURES: u32 = FAST_RETRIES + 5;
+
+/// Maximum random delay before a newly learned address is dialled, in milliseconds.
+const MAX_SPREAD_MS: u64 = 50;
+
 /// Maximum number of concurrent connection attempts.
 const MAX_DIALS: usize = 64;
 
@@ -73,19 +81,24 @@ const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(20);
 #[derive(Debug)]
 struct Candidate {
     /// Whether the address is a configured target.
-    targeted: bool,
+    is_target: bool,
     /// How long to defer this target if a reachable peer claims its address.
     deferred_until: Instant,
     /// The peers that may be listening at this address.
     peers: BTreeSet<PeerId>,
     /// The peer that last completed a handshake at this address.
     found: Option<PeerId>,
+    /// The attempt in progress.
     attempt: Option<ConnId>,
+    /// The number of failures that the backoff is based on.
     failures: u32,
     /// The earliest time of the next attempt.
     due: Instant,
-    own: bool,
-    refused: bool,
+    /// Whether the address leads back to this daemon.
+    is_own: bool,
+    /// Whether one host turned the other away, as opposed to a network failure.
+    is_refused: bool,
+    /// Why the latest attempt or session ended, for the status.
     failure: Option<String>,
     /// Why the latest attempt failed, if it failed before a session was established.
     refusal: Option<Refusal>,
@@ -94,17 +107,53 @@ struct Candidate {
 impl Candidate {
     fn new(due: Instant) -> Self {
         Self {
-            targeted: false,
+            is_target: false,
             deferred_until: due,
             peers: BTreeSet::new(),
             found: None,
             attempt: None,
             failures: 0,
             due,
-            own: false,
-            refused: false,
+            is_own: false,
+            is_refused: false,
             failure: None,
             refusal: None,
+        }
+    }
+
+    /// Returns whether there is a reason to keep this candidate.
+    fn is_in_use(&self) -> bool {
+        self.is_target || !self.peers.is_empty() || self.attempt.is_some() || self.is_own
+    }
+
+    /// Returns whether this address leads to a neighbour, or can only lead to one.
+    fn leads_to_neighbour(&self, neighbourhood: Neighbourhood<'_>) -> bool {
+        let is_neighbour = |peer: &PeerId| neighbourhood.neighbours.contains_key(peer);
+        self.found.as_ref().is_some_and(is_neighbour)
+            || (!self.peers.is_empty() && self.peers.iter().all(is_neighbour))
+    }
+
+    /// Returns the outcome of the latest attempt, if there is one.
+    fn outcome(&self, is_reachable: impl Fn(PeerId) -> bool) -> Option<DialOutcome> {
+        if self.refusal == Some(Refusal::SelfConnection) {
+            return Some(DialOutcome::Local);
+        }
+
+        // A peer that connected to this host first is not dialled; it advertises the address.
+        let mut peers = self.found.iter().chain(&self.peers).copied();
+        if let Some(peer) = peers.find(|peer| is_reachable(*peer)) {
+            return Some(DialOutcome::Reachable(peer));
+        }
+
+        match &self.refusal {
+            Some(Refusal::Unreachable(cause)) => Some(DialOutcome::Unreachable(cause.clone())),
+            Some(refusal) if refusal.is_about_password() => {
+                Some(DialOutcome::PasswordRejected(refusal.to_string()))
+            }
+            Some(refusal) => Some(DialOutcome::Rejected(refusal.to_string())),
+            // The handshake succeeded, but the peer then closed the session.
+            None if self.is_refused => self.failure.clone().map(DialOutcome::Rejected),
+            None => None,
         }
     }
 }
@@ -152,17 +201,16 @@ impl Dialer {
     /// Sets this peer's own addresses. Candidates that used to lead back to this daemon are
     /// retried, because they may now belong to another peer.
     pub(crate) fn set_own_addresses(&mut self, addresses: &[SocketAddr], now: Instant) {
-        let addresses: Vec<IpAddr> = addresses.iter().map(SocketAddr::ip).collect();
-        self.view.set_own(addresses);
-        for candidate in self
-            .candidates
-            .values_mut()
-            .filter(|candidate| candidate.own)
-        {
-            candidate.own = false;
-            candidate.failures = 0;
-            candidate.failure = None;
-            candidate.due = now;
+        let ips = addresses.iter().map(SocketAddr::ip).collect();
+        self.view.set_own(ips);
+
+        for candidate in self.candidates.values_mut() {
+            if candidate.is_own {
+                candidate.is_own = false;
+                candidate.failures = 0;
+                candidate.failure = None;
+                candidate.due = now;
+            }
         }
         self.schedule_scan(now);
     }
@@ -185,32 +233,47 @@ impl Dialer {
             .copied()
             .collect();
         self.targets = targets;
-        let mut new = Vec::new();
+
+        // A former target stays a candidate if a peer may listen there. The next scan drops the
+        // others.
         for (address, candidate) in &mut self.candidates {
-            candidate.targeted &= configured.contains(address);
+            if !configured.contains(address) {
+                candidate.is_target = false;
+            }
         }
+
+        let mut added = Vec::new();
         for address in configured {
             let candidate = self
                 .candidates
                 .entry(address)
                 .or_insert_with(|| Candidate::new(now));
-            if !std::mem::replace(&mut candidate.targeted, true) {
-                new.push(address);
+            if !candidate.is_target {
+                candidate.is_target = true;
+                added.push(address);
             }
         }
-        let mut at = now;
-        for number in 1..=new.len() {
-            let address = new.swap_remove(self.rng.random_range(0..new.len()));
+
+        self.schedule_targets(added, now);
+        self.schedule_scan(now);
+    }
+
+    /// Schedules the first attempts at new targets. The order is random, so that hosts with the
+    /// same list do not all dial the same target first.
+    fn schedule_targets(&mut self, mut addresses: Vec<SocketAddr>, now: Instant) {
+        let mut due = now;
+        for scheduled in 1..=addresses.len() {
+            let address = addresses.swap_remove(self.rng.random_range(0..addresses.len()));
             if let Some(candidate) = self.candidates.get_mut(&address) {
                 candidate.failures = 0;
-                candidate.due = at;
+                candidate.due = due;
                 candidate.deferred_until = now + MAX_TARGET_DEFERRAL.mul_f64(self.rng.random());
             }
-            if number >= TARGET_BURST {
-                at += TARGET_INTERVAL;
+
+            if scheduled >= TARGET_BURST {
+                due += TARGET_INTERVAL;
             }
         }
-        self.schedule_scan(now);
     }
 
     /// Adds an address at which `peer` may be listening.
@@ -221,31 +284,32 @@ impl Dialer {
         source: AddressSource,
         now: Instant,
     ) {
-        if peer == self.own || address.port() == 0 || address.ip().is_unspecified() {
+        if peer == self.own || !is_dialable(address) {
             return;
         }
+
+        // A known address keeps its most reliable source, which is the lowest.
         let addresses = self.view.known.entry(peer).or_default();
         if let Some(known) = addresses.get_mut(&address) {
             *known = source.min(*known);
             return;
         }
-        if addresses.len() >= MAX_ADDRESSES {
-            let worst = addresses.iter().max_by_key(|(_, source)| **source);
-            match worst.map(|(address, source)| (*address, *source)) {
-                Some((worst, known)) if known > source => self.remove_address(peer, worst),
-                _ => return,
-            }
+        if addresses.len() >= MAX_ADDRESSES && !self.evict_address(peer, source) {
+            return;
         }
+
         let addresses = self.view.known.entry(peer).or_default();
+        let earlier_addresses = addresses.len() as u32;
         addresses.insert(address, source);
-        let tie_break = if self.own > peer {
-            TIE_BREAK_DELAY
-        } else {
-            Duration::ZERO
-        };
-        let spread = Duration::from_millis(self.rng.random_range(0..50));
-        let due =
-            now + tie_break + CONNECTION_ATTEMPT_DELAY * (addresses.len() as u32 - 1) + spread;
+
+        // Stagger the peer's addresses, and avoid dialling at the same moment as the peer itself or
+        // as the other hosts that have just learned of it.
+        let mut due = now + CONNECTION_ATTEMPT_DELAY * earlier_addresses;
+        if self.own > peer {
+            due += TIE_BREAK_DELAY;
+        }
+        due += Duration::from_millis(self.rng.random_range(0..MAX_SPREAD_MS));
+
         let candidate = self
             .candidates
             .entry(address)
@@ -254,18 +318,34 @@ impl Dialer {
         self.schedule_scan(now);
     }
 
-    /// Replaces the addresses that `peer` advertises.
-    pub(crate) fn advertise(&mut self, peer: PeerId, addresses: &[SocketAddr], now: Instant) {
-        let known = self.view.known.get(&peer).into_iter().flatten();
-        let gone: Vec<_> = known
-            .filter(|(address, source)| {
-                **source == AddressSource::Advertised && !addresses.contains(address)
-            })
-            .map(|(address, _)| *address)
-            .collect();
-        for address in gone {
-            self.remove_address(peer, address);
+    /// Drops the least reliable address of `peer` if it is less reliable than `source`. Returns
+    /// whether it did.
+    fn evict_address(&mut self, peer: PeerId, source: AddressSource) -> bool {
+        let addresses = self.view.known.get(&peer).into_iter().flatten();
+        match addresses.max_by_key(|(_, source)| **source) {
+            Some((&worst, &worst_source)) if worst_source > source => {
+                self.remove_address(peer, worst);
+                true
+            }
+            _ => false,
         }
+    }
+
+    /// Returns how this peer learned that `peer` listens at `address`, if it did.
+    fn source_of(&self, peer: PeerId, address: SocketAddr) -> Option<AddressSource> {
+        self.view.known.get(&peer)?.get(&address).copied()
+    }
+
+    /// Replaces the addresses that `peer` advertises.
+    pub(crate) fn set_advertised(&mut self, peer: PeerId, addresses: &[SocketAddr], now: Instant) {
+        // Addresses from other sources stay, because a peer does not know its address behind a NAT.
+        for address in self.addresses(peer) {
+            let was_advertised = self.source_of(peer, address) == Some(AddressSource::Advertised);
+            if was_advertised && !addresses.contains(&address) {
+                self.remove_address(peer, address);
+            }
+        }
+
         for address in addresses.iter().take(MAX_ADDRESSES) {
             self.learn(peer, *address, AddressSource::Advertised, now);
         }
@@ -282,10 +362,14 @@ impl Dialer {
 
     /// Drops the addresses of a forgotten peer.
     pub(crate) fn forget(&mut self, peer: PeerId) {
-        for (address, _) in self.view.known.remove(&peer).into_iter().flatten() {
-            if let Some(candidate) = self.candidates.get_mut(&address) {
+        let Some(addresses) = self.view.known.remove(&peer) else {
+            return;
+        };
+
+        for address in addresses.keys() {
+            if let Some(candidate) = self.candidates.get_mut(address) {
                 candidate.peers.remove(&peer);
-                candidate.found = candidate.found.filter(|found| *found != peer);
+                candidate.found.take_if(|found| *found == peer);
             }
         }
     }
@@ -296,38 +380,52 @@ impl Dialer {
         neighbourhood: Neighbourhood<'_>,
         now: Instant,
     ) -> Option<SocketAddr> {
-        self.scan_at.filter(|at| *at <= now)?;
+        if self.scan_at.is_none_or(|at| at > now) {
+            return None;
+        }
+
         self.last_scan = Some(now);
         self.is_alone = neighbourhood.reachable.is_empty();
-        self.candidates.retain(|_, candidate| {
-            let is_known = candidate.targeted || !candidate.peers.is_empty();
-            is_known || candidate.attempt.is_some() || candidate.own
-        });
+        self.candidates.retain(|_, candidate| candidate.is_in_use());
         self.choose(neighbourhood, now);
-        let first = self
-            .candidates
+
+        // `scan_at` stays in the past when an address is returned, so the next call scans again.
+        let mut next_due = None;
+        if let Some((due, address)) = self.earliest(neighbourhood) {
+            if due > now {
+                next_due = Some(due);
+            } else if self.attempts() < MAX_DIALS {
+                return Some(address);
+            }
+            // An overdue candidate needs no timer: it is waiting for another attempt to finish.
+        }
+
+        let next_choice = if self.discovery {
+            self.view.poll_timeout(neighbourhood)
+        } else {
+            None
+        };
+        self.scan_at = [next_due, next_choice].into_iter().flatten().min();
+        None
+    }
+
+    /// Returns the candidate that is due first, and when.
+    fn earliest(&self, neighbourhood: Neighbourhood<'_>) -> Option<(Instant, SocketAddr)> {
+        self.candidates
             .iter()
             .filter_map(|(address, candidate)| {
-                Some((self.due(*address, candidate, neighbourhood)?, *address))
+                let due = self.due(*address, candidate, neighbourhood)?;
+                Some((due, *address))
             })
-            .min();
-        let attempts = self
-            .candidates
+            .min()
+    }
+
+    /// Returns the number of attempts in progress.
+    fn attempts(&self) -> usize {
+        self.candidates
             .values()
-            .filter(|candidate| candidate.attempt.is_some());
-        if let Some((_, address)) = first.filter(|(due, _)| *due <= now)
-            && attempts.count() < MAX_DIALS
-        {
-            return Some(address);
-        }
-        let choice = self
-            .view
-            .poll_timeout(neighbourhood)
-            .filter(|_| self.discovery);
-        // An overdue candidate needs no timer: it is waiting for another attempt to finish.
-        let due = first.map(|(due, _)| due).filter(|due| *due > now);
-        self.scan_at = due.into_iter().chain(choice).min();
-        None
+            .filter(|candidate| candidate.attempt.is_some())
+            .count()
     }
 
     /// Schedules dials to the peers that the active view selects.
@@ -335,6 +433,7 @@ impl Dialer {
         if !self.discovery {
             return;
         }
+
         while let Some(peer) = self.view.poll_choice(neighbourhood, now) {
             for (order, address) in (0..).zip(self.addresses(peer)) {
                 if let Some(candidate) = self.candidates.get_mut(&address) {
@@ -354,10 +453,17 @@ impl Dialer {
         if !self.wants(address, candidate, neighbourhood) {
             return None;
         }
-        if !candidate.targeted {
-            return (!self.is_dialling_other_address(address, candidate)).then_some(candidate.due);
+
+        // The addresses of a discovered peer are tried one at a time.
+        if !candidate.is_target {
+            if self.is_dialling_other_address(address, candidate) {
+                return None;
+            }
+            return Some(candidate.due);
         }
-        // The address appears to belong to a peer that is already reachable.
+
+        // In a large mesh, a target can wait if it appears to belong to a peer that is already
+        // reachable.
         let is_claimed = !candidate.peers.is_empty()
             && candidate.found.is_none()
             && candidate
@@ -371,30 +477,34 @@ impl Dialer {
         }
     }
 
+    /// Returns whether a candidate should be dialled, now or later.
     fn wants(
         &self,
         address: SocketAddr,
         candidate: &Candidate,
         neighbourhood: Neighbourhood<'_>,
     ) -> bool {
-        if candidate.own || candidate.attempt.is_some() {
+        if candidate.is_own || candidate.attempt.is_some() {
             return false;
         }
+
         // At the session limit, a new session is closed at once unless the peer is unreachable.
         let has_room = self.has_room(neighbourhood.neighbours.len());
-        let wants = |peer: &PeerId| {
-            self.discovery
-                && self.view.wants(*peer, neighbourhood)
-                && (has_room || !neighbourhood.reaches(*peer))
+        let wants_peer = |peer: &PeerId| {
+            self.view.wants(*peer, neighbourhood) && (has_room || !neighbourhood.reaches(*peer))
         };
-        // Check this first, because it rules out most candidates in a large mesh.
-        let is_wanted = candidate.peers.iter().any(wants)
-            || candidate.targeted
-                && !(self.discovery && self.is_reached(address, candidate, neighbourhood));
-        let is_neighbour = |peer: &PeerId| neighbourhood.neighbours.contains_key(peer);
-        is_wanted
-            && !candidate.found.as_ref().is_some_and(is_neighbour)
-            && (candidate.peers.is_empty() || !candidate.peers.iter().all(is_neighbour))
+
+        // With discovery, a target is only a way into the mesh. Without it, targets are the only
+        // neighbours.
+        let is_wanted = if self.discovery {
+            candidate.peers.iter().any(wants_peer)
+                || (candidate.is_target && !self.is_reached(address, candidate, neighbourhood))
+        } else {
+            candidate.is_target
+        };
+
+        // `is_wanted` comes first, because it rules out most candidates in a large mesh.
+        is_wanted && !candidate.leads_to_neighbour(neighbourhood)
     }
 
     /// Returns whether the peer behind a candidate is reachable. That peer must have been verified
@@ -408,40 +518,45 @@ impl Dialer {
         if let Some(found) = candidate.found {
             return neighbourhood.reaches(found);
         }
-        candidate.peers.iter().any(|peer| {
-            let source = self
-                .view
-                .known
-                .get(peer)
-                .and_then(|known| known.get(&address));
-            source == Some(&AddressSource::Reached) && neighbourhood.reaches(*peer)
+
+        candidate.peers.iter().any(|&peer| {
+            self.source_of(peer, address) == Some(AddressSource::Reached)
+                && neighbourhood.reaches(peer)
         })
     }
 
     /// Returns whether an attempt is in progress on another address of one of the candidate's
     /// peers.
     fn is_dialling_other_address(&self, address: SocketAddr, candidate: &Candidate) -> bool {
-        let peers = candidate
+        let is_dialling = |other: &SocketAddr| {
+            let candidate = self.candidates.get(other);
+            candidate.is_some_and(|candidate| candidate.attempt.is_some())
+        };
+
+        candidate
             .peers
             .iter()
-            .filter_map(|peer| self.view.known.get(peer));
-        peers.flatten().any(|(other, _)| {
-            let candidate = self.candidates.get(other);
-            *other != address && candidate.is_some_and(|candidate| candidate.attempt.is_some())
-        })
+            .filter_map(|peer| self.view.known.get(peer))
+            .flat_map(Addresses::keys)
+            .any(|other| *other != address && is_dialling(other))
     }
 
     /// Returns whether an address may be dialled outside the regular schedule.
     pub(crate) fn may_try(&self, address: SocketAddr) -> bool {
         let candidate = self.candidates.get(&address);
-        let free = candidate.is_none_or(|candidate| !candidate.own && candidate.attempt.is_none());
-        free && address.port() != 0 && !address.ip().is_unspecified()
+        let is_free =
+            candidate.is_none_or(|candidate| !candidate.is_own && candidate.attempt.is_none());
+        is_free && is_dialable(address)
     }
 
     /// Records the start of an attempt.
-    pub(crate) fn dialled(&mut self, conn: ConnId, address: SocketAddr, now: Instant) {
-        let candidate = self.candidates.entry(address);
-        candidate.or_insert_with(|| Candidate::new(now)).attempt = Some(conn);
+    pub(crate) fn begin_attempt(&mut self, conn: ConnId, address: SocketAddr, now: Instant) {
+        let candidate = self
+            .candidates
+            .entry(address)
+            .or_insert_with(|| Candidate::new(now));
+        debug_assert!(candidate.attempt.is_none(), "{address} is being dialled");
+        candidate.attempt = Some(conn);
     }
 
     /// Ends an attempt. Returns the dialled address, or `None` for an inbound connection.
@@ -455,7 +570,7 @@ impl Dialer {
 
     /// Records a successful handshake with `peer`. Returns the dialled address, or `None` for an
     /// inbound connection.
-    pub(crate) fn handshake_succeeded(
+    pub(crate) fn handle_handshake(
         &mut self,
         conn: ConnId,
         peer: PeerId,
@@ -463,21 +578,18 @@ impl Dialer {
     ) -> Option<SocketAddr> {
         let address = self.end_attempt(conn)?;
         self.schedule_scan(now);
+
         let candidate = self.candidates.get_mut(&address)?;
         candidate.found = Some(peer);
-        candidate.refused = false;
+        candidate.is_refused = false;
         candidate.refusal = None;
         candidate.failure = None;
-        let others: Vec<_> = candidate
-            .peers
-            .iter()
-            .copied()
-            .filter(|p| *p != peer)
-            .collect();
-        for other in others {
-            let sources = self.view.known.get(&other);
-            if sources.and_then(|sources| sources.get(&address)) != Some(&AddressSource::Advertised)
-            {
+
+        // Other peers are evidently not at this address. Keep it for those that advertise it, since
+        // hosts in different private networks can have the same address.
+        for other in candidate.peers.clone() {
+            let is_advertised = self.source_of(other, address) == Some(AddressSource::Advertised);
+            if other != peer && !is_advertised {
                 self.remove_address(other, address);
             }
         }
@@ -485,43 +597,59 @@ impl Dialer {
     }
 
     /// Records a failed attempt. Returns false for an inbound connection.
-    pub(crate) fn failed(&mut self, conn: ConnId, refusal: &Refusal, now: Instant) -> bool {
+    pub(crate) fn handle_failure(&mut self, conn: ConnId, refusal: &Refusal, now: Instant) -> bool {
         let Some(address) = self.end_attempt(conn) else {
             return false;
         };
+
         if let Some(candidate) = self.candidates.get_mut(&address) {
-            candidate.refused = refusal.is_auth_failure();
+            candidate.is_refused = refusal.is_auth_failure();
             candidate.refusal = Some(refusal.clone());
-            candidate.own = *refusal == Refusal::SelfConnection;
-            candidate.found = candidate.found.filter(|_| !candidate.own);
+            candidate.is_own = *refusal == Refusal::SelfConnection;
+            if candidate.is_own {
+                candidate.found = None;
+            }
             for peer in &candidate.peers {
-                self.view.address_failed(*peer, now);
+                self.view.handle_address_failed(*peer, now);
             }
         }
+
         self.retry(address, refusal.to_string(), now);
         true
     }
 
     /// Records that `peer` has reached its session limit, and backs off for [`FULL_PEER_BACKOFF`]
     /// unless it is a target. `is_alone` is true if this peer has no other neighbour.
-    pub(crate) fn refused(&mut self, peer: PeerId, is_alone: bool, reason: &str, now: Instant) {
+    pub(crate) fn handle_refused(
+        &mut self,
+        peer: PeerId,
+        is_alone: bool,
+        reason: &str,
+        now: Instant,
+    ) {
+        debug!(%peer, is_alone, reason, "backing off from a peer that refused the session");
         self.is_alone = is_alone;
-        self.view.refused(peer, now);
+        self.view.handle_refused(peer, now);
+
         for address in self.candidates_of(peer) {
-            let wait = FULL_PEER_BACKOFF.mul_f64(self.jitter());
+            let backoff = FULL_PEER_BACKOFF.mul_f64(self.jitter());
             let Some(candidate) = self.candidates.get_mut(&address) else {
                 continue;
             };
-            candidate.refused = true;
-            if !self.is_alone {
-                candidate.failures = candidate.failures.max(FAST_RETRIES + 5);
+            candidate.is_refused = true;
+
+            // An isolated peer keeps its fast retries, because a full peer makes room for it on the
+            // second attempt.
+            if !is_alone {
+                candidate.failures = candidate.failures.max(FULL_PEER_FAILURES);
             }
-            if candidate.targeted {
+
+            if candidate.is_target {
                 self.retry(address, reason.to_owned(), now);
-                continue;
+            } else {
+                candidate.failure = Some(reason.to_owned());
+                candidate.due = now + backoff;
             }
-            candidate.failure = Some(reason.to_owned());
-            candidate.due = now + wait;
         }
         self.schedule_scan(now);
     }
@@ -533,19 +661,23 @@ impl Dialer {
             return;
         };
         candidate.failures = candidate.failures.saturating_add(1);
-        candidate.failure = Some(reason);
-        let retries = candidate.failures.saturating_sub(FAST_RETRIES);
-        let longest = if self.is_alone {
+
+        let max_backoff = if self.is_alone {
             MAX_BACKOFF_ISOLATED
         } else {
             MAX_BACKOFF
         };
-        let delay = Backoff::exponential(INITIAL_BACKOFF, longest).delay(retries);
-        candidate.due = now + delay.mul_f64(jitter);
+        let backoff = Backoff::exponential(INITIAL_BACKOFF, max_backoff);
+        let doublings = candidate.failures.saturating_sub(FAST_RETRIES);
+        let delay = backoff.delay(doublings).mul_f64(jitter);
+        debug!(%address, ?delay, reason, "scheduling another attempt");
+        candidate.due = now + delay;
+        candidate.failure = Some(reason);
+
+        // The source of an inbound connection may be a NAT at which nothing will ever listen.
         if candidate.failures > MAX_SEEN_FAILURES {
             for peer in candidate.peers.clone() {
-                let source = self.view.known.get(&peer).and_then(|a| a.get(&address));
-                if source == Some(&AddressSource::Seen) {
+                if self.source_of(peer, address) == Some(AddressSource::Seen) {
                     self.remove_address(peer, address);
                 }
             }
@@ -563,13 +695,13 @@ impl Dialer {
     }
 
     /// Records that a session with `peer` was established.
-    pub(crate) fn connected(&mut self, peer: PeerId) {
-        self.view.connected(peer);
+    pub(crate) fn handle_connected(&mut self, peer: PeerId) {
+        self.view.handle_connected(peer);
     }
 
     /// Records that the last session with `peer` ended. The peer is redialled immediately if the
     /// session was stable, and with backoff otherwise.
-    pub(crate) fn disconnected(
+    pub(crate) fn handle_disconnected(
         &mut self,
         peer: PeerId,
         was_stable: bool,
@@ -590,17 +722,14 @@ impl Dialer {
 
     /// Returns the known addresses of `peer`, followed by any other targets at which it was found.
     fn candidates_of(&self, peer: PeerId) -> Vec<SocketAddr> {
-        let mut candidates = self.addresses(peer);
-        let found = self
-            .candidates
-            .iter()
-            .filter(|(_, candidate)| candidate.targeted && candidate.found == Some(peer));
-        for (address, _) in found {
-            if !candidates.contains(address) {
-                candidates.push(*address);
+        let mut addresses = self.addresses(peer);
+        for (address, candidate) in &self.candidates {
+            if candidate.is_target && candidate.found == Some(peer) && !addresses.contains(address)
+            {
+                addresses.push(*address);
             }
         }
-        candidates
+        addresses
     }
 
     /// Returns the known addresses of `peer`, most reliable first.
@@ -612,13 +741,14 @@ impl Dialer {
 
     /// Returns all peers that have at least one known address.
     pub(crate) fn known(&self) -> Vec<KnownPeer> {
-        let ids = self.view.known.keys().copied();
-        ids.map(|id| KnownPeer {
-            id,
-            addresses: self.addresses(id),
-        })
-        .filter(|known| !known.addresses.is_empty())
-        .collect()
+        let mut peers = Vec::new();
+        for &id in self.view.known.keys() {
+            let addresses = self.addresses(id);
+            if !addresses.is_empty() {
+                peers.push(KnownPeer { id, addresses });
+            }
+        }
+        peers
     }
 
     /// Returns the time of the next scan.
@@ -636,34 +766,15 @@ impl Dialer {
         &self,
         is_reachable: impl Fn(PeerId) -> bool,
     ) -> BTreeMap<SocketAddr, DialOutcome> {
-        let outcome = |candidate: &Candidate| {
-            // A peer that connected to this host first is not dialled; it advertises the address.
-            let mut peers = candidate.found.iter().chain(&candidate.peers).copied();
-            let reachable = peers.find(|peer| is_reachable(*peer));
-            Some(match (&candidate.refusal, reachable) {
-                (Some(Refusal::SelfConnection), _) => DialOutcome::Local,
-                (_, Some(peer)) => DialOutcome::Reachable(peer),
-                (Some(Refusal::Unreachable(cause)), _) => DialOutcome::Unreachable(cause.clone()),
-                (
-                    Some(
-                        refusal @ (Refusal::PasswordMismatch
-                        | Refusal::PasswordMissingHere
-                        | Refusal::PasswordMissingThere),
-                    ),
-                    _,
-                ) => DialOutcome::PasswordRejected(refusal.to_string()),
-                (Some(refusal), _) => DialOutcome::Rejected(refusal.to_string()),
-                (None, None) if candidate.refused => {
-                    DialOutcome::Rejected(candidate.failure.clone()?)
-                }
-                (None, None) => return None,
-            })
-        };
-        self.candidates
-            .iter()
-            .filter(|(_, candidate)| candidate.targeted)
-            .filter_map(|(address, candidate)| Some((*address, outcome(candidate)?)))
-            .collect()
+        let mut outcomes = BTreeMap::new();
+        for (address, candidate) in &self.candidates {
+            if candidate.is_target
+                && let Some(outcome) = candidate.outcome(&is_reachable)
+            {
+                outcomes.insert(*address, outcome);
+            }
+        }
+        outcomes
     }
 
     /// Returns the status of all pending and scheduled attempts.
@@ -675,36 +786,48 @@ impl Dialer {
         neighbourhood: Neighbourhood<'_>,
         now: Instant,
     ) -> Vec<ConnectionStatus> {
-        let open = self.candidates.iter().filter(|(address, candidate)| {
-            candidate.attempt.is_some() || self.wants(**address, candidate, neighbourhood)
-        });
-        let status = |(address, candidate): (&SocketAddr, &Candidate)| {
-            let (state, retry_in) = match candidate.attempt {
-                Some(_) => (ConnectionState::Connecting, None),
-                None => {
-                    let state = if candidate.refused {
-                        ConnectionState::Refused
-                    } else {
-                        ConnectionState::Retrying
-                    };
-                    let due = self
-                        .due(*address, candidate, neighbourhood)
-                        .unwrap_or(candidate.due);
-                    (state, Some(due.saturating_duration_since(now)))
-                }
-            };
-            ConnectionStatus {
-                address: *address,
-                outbound: true,
-                state,
-                reason: candidate.failure.clone().unwrap_or_default(),
-                peer: candidate.found.or(candidate.peers.first().copied()),
-                nickname: None,
-                rtt: None,
-                retry_in,
+        let mut statuses = Vec::new();
+        for (&address, candidate) in &self.candidates {
+            if candidate.attempt.is_some() || self.wants(address, candidate, neighbourhood) {
+                statuses.push(self.status(address, candidate, neighbourhood, now));
             }
+        }
+        statuses
+    }
+
+    fn status(
+        &self,
+        address: SocketAddr,
+        candidate: &Candidate,
+        neighbourhood: Neighbourhood<'_>,
+        now: Instant,
+    ) -> ConnectionStatus {
+        let state = if candidate.attempt.is_some() {
+            ConnectionState::Connecting
+        } else if candidate.is_refused {
+            ConnectionState::Refused
+        } else {
+            ConnectionState::Retrying
         };
-        open.map(status).collect()
+
+        let retry_in = if candidate.attempt.is_some() {
+            None
+        } else {
+            // A candidate is not due at all while another address of its peer is being dialled.
+            let due = self.due(address, candidate, neighbourhood);
+            Some(due.unwrap_or(candidate.due).saturating_duration_since(now))
+        };
+
+        ConnectionStatus {
+            address,
+            outbound: true,
+            state,
+            reason: candidate.failure.clone().unwrap_or_default(),
+            peer: candidate.found.or(candidate.peers.first().copied()),
+            nickname: None,
+            rtt: None,
+            retry_in,
+        }
     }
 
     /// Returns a random factor for retry delays, so that hosts do not retry in lockstep.
@@ -713,8 +836,15 @@ impl Dialer {
     }
 }
 
+/// Returns whether a peer could listen at `address`. One that does not listen reports port 0.
+fn is_dialable(address: SocketAddr) -> bool {
+    address.port() != 0 && !address.ip().is_unspecified()
+}
+
 #[cfg(test)]
 mod tests {
+    use std::net::IpAddr;
+
     use rand::SeedableRng;
 
     use super::*;
@@ -758,7 +888,7 @@ mod tests {
             }
             if directly {
                 self.neighbours.insert(peer, ConnId(0));
-                self.dialer.connected(peer);
+                self.dialer.handle_connected(peer);
             }
             self.dialer.schedule_scan(now);
         }
@@ -772,7 +902,7 @@ mod tests {
             let address = self.dialer.poll_dial(neighbourhood, now)?;
             self.dials += 1;
             let conn = ConnId(self.dials);
-            self.dialer.dialled(conn, address, now);
+            self.dialer.begin_attempt(conn, address, now);
             Some((conn, address))
         }
 
@@ -788,7 +918,7 @@ mod tests {
 
         fn fail(&mut self, conn: ConnId, now: Instant) {
             let refusal = Refusal::Unreachable("connection refused".to_owned());
-            assert!(self.dialer.failed(conn, &refusal, now));
+            assert!(self.dialer.handle_failure(conn, &refusal, now));
         }
     }
 
@@ -831,7 +961,8 @@ mod tests {
         let mut now = Instant::now();
         let mut host = Host::targeted(now);
         let (conn, address) = host.next_dial(&mut now);
-        host.dialer.failed(conn, &Refusal::SelfConnection, now);
+        host.dialer
+            .handle_failure(conn, &Refusal::SelfConnection, now);
         let dialer = &mut host.dialer;
         dialer.set_targets(targets(&["settings", "swarm"]), now);
         now += MAX_BACKOFF;
@@ -858,7 +989,7 @@ mod tests {
         let mut now = Instant::now();
         let mut host = Host::targeted(now);
         let (conn, address) = host.next_dial(&mut now);
-        host.dialer.handshake_succeeded(conn, OTHER, now);
+        host.dialer.handle_handshake(conn, OTHER, now);
         for number in 20..60 {
             let (peer, address) = numbered(number);
             host.dialer
@@ -918,13 +1049,13 @@ mod tests {
             let mut now = Instant::now();
             let mut host = Host::targeted(now);
             let (conn, _) = host.next_dial(&mut now);
-            host.dialer.handshake_succeeded(conn, OTHER, now);
+            host.dialer.handle_handshake(conn, OTHER, now);
             host.reach(OTHER, true, true, now);
             now += SECOND;
             assert_eq!(host.dial(now), None);
             host.reach(OTHER, false, false, now);
-            host.dialer.disconnected(OTHER, false, "full", now);
-            host.dialer.refused(OTHER, is_alone, "full", now);
+            host.dialer.handle_disconnected(OTHER, false, "full", now);
+            host.dialer.handle_refused(OTHER, is_alone, "full", now);
             let refused = now;
             host.next_dial(&mut now);
             assert_eq!(now - refused < SECOND, is_alone);
@@ -944,7 +1075,7 @@ mod tests {
     fn all_addresses_of_a_peer_are_tried() {
         let (mut host, mut now) = (Host::new(true), Instant::now());
         let addresses = ["192.0.2.1:6783", "[2001:db8::1]:6783"].map(|a| a.parse().unwrap());
-        host.dialer.advertise(OTHER, &addresses, now);
+        host.dialer.set_advertised(OTHER, &addresses, now);
         let mut dialled = BTreeSet::new();
         for _ in 0..4 {
             let (conn, address) = host.next_dial(&mut now);
@@ -968,7 +1099,7 @@ mod tests {
             .map(|_| host.next_dial(&mut now))
             .collect();
         for (conn, address) in dials {
-            host.dialer.handshake_succeeded(conn, OTHER, now);
+            host.dialer.handle_handshake(conn, OTHER, now);
             host.dialer
                 .learn(OTHER, address, AddressSource::Reached, now);
         }
@@ -981,12 +1112,12 @@ mod tests {
         let mut now = Instant::now();
         let mut host = Host::targeted(now);
         let (conn, address) = host.next_dial(&mut now);
-        host.dialer.handshake_succeeded(conn, OTHER, now);
+        host.dialer.handle_handshake(conn, OTHER, now);
         host.reach(OTHER, true, true, now);
         now += MAX_BACKOFF;
         assert_eq!(host.dial(now), None);
         host.reach(OTHER, false, false, now);
-        host.dialer.disconnected(OTHER, true, "reset", now);
+        host.dialer.handle_disconnected(OTHER, true, "reset", now);
         assert_eq!(host.dial(now + SECOND).unwrap().1, address);
     }
 }

@@ -1,9 +1,9 @@
 //! Outbound connections: target resolution, neighbour selection, retries and the session limit.
 
-pub(crate) mod dialer;
-pub(crate) mod session_limit;
-pub(crate) mod targets;
-pub(crate) mod view;
+pub(super) mod dialer;
+pub(super) mod session_limit;
+pub(super) mod targets;
+pub(super) mod view;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};

@@ -9,7 +9,6 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use rand::RngExt;
-
 use rand_chacha::ChaCha8Rng;
 
 use super::dialer::Dialer;
@@ -68,11 +67,21 @@ impl SessionLimit {
         if dialer.has_room(neighbours) {
             return Admission::Accept;
         }
-        if topology.reaches(link.peer())
-            || !link.is_outbound() && !self.record_rejection(link.peer(), link.address(), now)
-        {
+
+        // A reachable peer is in the mesh even without this session.
+        if topology.reaches(link.peer()) {
             return Admission::Refuse;
         }
+
+        // A peer that dials in is first redirected. Room is made only if it comes back.
+        if !link.is_outbound() {
+            let has_returned = self.record_rejection(link.peer(), link.address(), now);
+            if !has_returned {
+                return Admission::Refuse;
+            }
+        }
+
+        // Never evict a neighbour whose only link this is.
         match choose_victim(1, sessions, topology, rng) {
             Some(victim) => Admission::Evict(victim),
             None if neighbours < self.hard_limit => Admission::Accept,
@@ -87,40 +96,46 @@ impl SessionLimit {
         sessions: &Sessions,
         rng: &mut ChaCha8Rng,
     ) -> Vec<(PeerId, SocketAddr)> {
-        let neighbours = sessions
-            .active()
-            .values()
-            .filter_map(|conn| sessions.get(*conn))
-            .map(|link| (link.peer(), link.address()));
-        let rejected = self.rejected.iter();
-        let mut all: Vec<_> = neighbours
-            .chain(rejected.map(|(_, peer, address)| (*peer, *address)))
-            .filter(|(other, _)| *other != peer)
-            .collect();
         let mut others = Vec::new();
-        while others.len() < MAX_REDIRECTS && !all.is_empty() {
-            others.push(all.swap_remove(rng.random_range(0..all.len())));
+        for conn in sessions.active().values() {
+            if let Some(link) = sessions.get(*conn) {
+                others.push((link.peer(), link.address()));
+            }
         }
-        others
+
+        // Rejected peers were looking for neighbours too, so they probably have room.
+        for (_, rejected, address) in &self.rejected {
+            others.push((*rejected, *address));
+        }
+        others.retain(|(other, _)| *other != peer);
+
+        let mut sample = Vec::new();
+        while sample.len() < MAX_REDIRECTS && !others.is_empty() {
+            sample.push(others.swap_remove(rng.random_range(0..others.len())));
+        }
+        sample
     }
 
     /// Records a rejection. Returns whether the peer had already been rejected recently.
     fn record_rejection(&mut self, peer: PeerId, address: SocketAddr, now: Instant) -> bool {
-        let old = |at: Instant| now.duration_since(at) > REJECTION_RETENTION;
-        while self.rejected.len() >= MAX_REJECTED
-            || self.rejected.front().is_some_and(|(at, ..)| old(*at))
-        {
+        // The queue is ordered by time, so the oldest rejections are at the front.
+        while let Some(&(at, ..)) = self.rejected.front() {
+            let has_expired = now.duration_since(at) > REJECTION_RETENTION;
+            if !has_expired && self.rejected.len() < MAX_REJECTED {
+                break;
+            }
             self.rejected.pop_front();
         }
-        let before = self
+
+        let previous = self
             .rejected
             .iter()
             .position(|(_, rejected, _)| *rejected == peer);
-        if let Some(before) = before {
-            self.rejected.remove(before);
+        if let Some(index) = previous {
+            self.rejected.remove(index);
         }
         self.rejected.push_back((now, peer, address));
-        before.is_some()
+        previous.is_some()
     }
 }
 
@@ -150,5 +165,9 @@ fn choose_victim(
         .filter(|(peer, _)| topology.degree(**peer) > min_links)
         .map(|(_, conn)| *conn)
         .collect();
-    (!spare.is_empty()).then(|| spare[rng.random_range(0..spare.len())])
+    if spare.is_empty() {
+        return None;
+    }
+
+    Some(spare[rng.random_range(0..spare.len())])
 }

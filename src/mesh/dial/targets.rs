@@ -12,7 +12,7 @@ use tokio::time::sleep;
 use crate::common::backoff::Backoff;
 use crate::config::{Host, PeerAddress};
 use crate::mesh::TargetStatus;
-use crate::resolver::Resolver;
+use crate::resolver::{ResolveError, Resolver};
 
 /// Interval at which resolved names are looked up again.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(30);
@@ -24,7 +24,7 @@ const BACKOFF: Backoff = Backoff::exponential(Duration::from_secs(1), Duration::
 pub(crate) type TargetsBySource = BTreeMap<String, Vec<PeerAddress>>;
 
 /// The result of the latest completed lookup of each name.
-type Lookups = BTreeMap<String, Result<Vec<IpAddr>, String>>;
+type Lookups = BTreeMap<String, Result<BTreeSet<IpAddr>, ResolveError>>;
 
 /// Resolves the targets periodically and whenever they change, and calls `on_change` with each new
 /// result. A slow lookup does not delay the other targets.
@@ -34,55 +34,58 @@ pub(crate) async fn run(
     default_port: u16,
     on_change: impl Fn(Vec<TargetStatus>),
 ) {
-    let mut before = Vec::new();
+    let mut reported = Vec::new();
+    let mut report = |sources: &TargetsBySource, found: &Lookups| {
+        let current = targets(sources, found, default_port);
+        if current != reported {
+            reported.clone_from(&current);
+            on_change(current);
+        }
+    };
+
     let mut found = Lookups::new();
     let mut failures = 0;
     loop {
+        // Report at once what needs no lookup: IP addresses, and names from the last round.
         let sources = configured.borrow_and_update().clone();
         let names = names(&sources);
         found.retain(|name, _| names.contains(name));
-        let mut lookups: FuturesUnordered<_> = names
-            .iter()
-            .map(|name| async { (name.clone(), resolver.look_up(name).await) })
-            .collect();
-        let changed = loop {
-            let now = targets(&sources, &found, default_port);
-            if now != before {
-                before.clone_from(&now);
-                on_change(now);
+        report(&sources, &found);
+
+        let round = async {
+            let mut lookups: FuturesUnordered<_> = names
+                .iter()
+                .map(|name| async { (name.clone(), resolver.look_up(name).await) })
+                .collect();
+            while let Some((name, result)) = lookups.next().await {
+                found.insert(name, result);
+                report(&sources, &found);
             }
-            tokio::select! {
-                looked_up = lookups.next() => match looked_up {
-                    Some((name, addresses)) => {
-                        let addresses = addresses.map(|found| found.into_iter().collect());
-                        found.insert(name, addresses.map_err(|error| error.to_string()));
-                    }
-                    None => break None,
-                },
-                changed = configured.changed() => break Some(changed),
-            }
+            sleep(next_delay(&found, &mut failures)).await;
         };
-        let changed = match changed {
-            Some(changed) => changed,
-            None => {
-                let pause = if found.values().all(Result::is_ok) {
-                    failures = 0;
-                    REFRESH_INTERVAL
-                } else {
-                    failures += 1;
-                    BACKOFF.delay(failures - 1)
-                };
-                tokio::select! {
-                    changed = configured.changed() => changed,
-                    () = sleep(pause) => continue,
-                }
-            }
-        };
-        if changed.is_err() {
-            return;
+
+        // New targets interrupt both the lookups and the delay after them.
+        tokio::select! {
+            () = round => {}
+            changed = configured.changed() => match changed {
+                Ok(()) => failures = 0,
+                Err(_) => return,
+            },
         }
-        failures = 0;
     }
+}
+
+/// Returns the delay until the next round of lookups, and counts consecutive rounds with
+/// `failures`.
+fn next_delay(found: &Lookups, failures: &mut u32) -> Duration {
+    if found.values().all(Result::is_ok) {
+        *failures = 0;
+        return REFRESH_INTERVAL;
+    }
+
+    let delay = BACKOFF.delay(*failures);
+    *failures += 1;
+    delay
 }
 
 /// Returns the distinct host names among the targets.
@@ -99,30 +102,34 @@ fn names(sources: &TargetsBySource) -> BTreeSet<String> {
 
 /// Combines the targets with the lookup results that are available so far.
 fn targets(sources: &TargetsBySource, found: &Lookups, default_port: u16) -> Vec<TargetStatus> {
-    let all = sources
-        .iter()
-        .flat_map(|(source, peers)| peers.iter().map(move |peer| (source, peer)));
-    let target = |(source, peer): (&String, &PeerAddress)| {
-        let port = peer.port().unwrap_or(default_port);
-        let ips = match peer.host() {
-            Host::Ip(ip) => Ok(vec![*ip]),
-            Host::Name(name) => match found.get(name) {
-                Some(found) => found.clone(),
-                None => Err(TargetStatus::RESOLVING.to_owned()),
-            },
-        };
-        let (ips, error) = ips.map_or_else(|error| (Vec::new(), Some(error)), |ips| (ips, None));
-        TargetStatus {
-            target: peer.to_string(),
-            source: source.clone(),
-            addresses: ips
-                .into_iter()
-                .map(|ip| SocketAddr::new(ip, port))
-                .collect(),
-            error,
+    let mut targets = Vec::new();
+    for (source, peers) in sources {
+        for peer in peers {
+            targets.push(target(source, peer, found, default_port));
         }
+    }
+    targets
+}
+
+fn target(source: &str, peer: &PeerAddress, found: &Lookups, default_port: u16) -> TargetStatus {
+    let port = peer.port().unwrap_or(default_port);
+    let with_port = |ip: &IpAddr| SocketAddr::new(*ip, port);
+
+    let (addresses, error) = match peer.host() {
+        Host::Ip(ip) => (vec![with_port(ip)], None),
+        Host::Name(name) => match found.get(name) {
+            Some(Ok(ips)) => (ips.iter().map(with_port).collect(), None),
+            Some(Err(error)) => (Vec::new(), Some(error.to_string())),
+            None => (Vec::new(), Some(TargetStatus::RESOLVING.to_owned())),
+        },
     };
-    all.map(target).collect()
+
+    TargetStatus {
+        target: peer.to_string(),
+        source: source.to_owned(),
+        addresses,
+        error,
+    }
 }
 
 #[cfg(test)]

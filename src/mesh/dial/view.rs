@@ -16,7 +16,7 @@ use super::{Addresses, Neighbourhood};
 use crate::common::types::PeerId;
 
 /// Maximum number of other peers for which the mesh is fully connected.
-pub(crate) const MAX_FULL_MESH: usize = 12;
+const MAX_FULL_MESH: usize = 12;
 
 /// Number of sessions that a peer aims for in a larger mesh.
 const TARGET_SESSIONS: usize = 8;
@@ -55,14 +55,23 @@ pub(crate) struct ActiveView {
     max_sessions: usize,
     /// The addresses of this peer.
     own: Vec<IpAddr>,
-    /// Selected peers that are not connected yet, each with its deadline and the number of its
-    /// addresses that have not failed.
-    chosen: BTreeMap<PeerId, (Instant, usize)>,
+    /// Selected peers that are not connected yet.
+    chosen: BTreeMap<PeerId, Choice>,
     /// Peers that could not be connected to, and until when to skip them.
     avoided: BTreeMap<PeerId, Instant>,
+    /// The earliest time at which to select another neighbour.
     choose_at: Option<Instant>,
+    /// When to next contact an unreachable peer.
     heal_at: Option<Instant>,
     rng: ChaCha8Rng,
+}
+
+/// A selected peer that is being dialled.
+#[derive(Debug)]
+struct Choice {
+    deadline: Instant,
+    /// The number of its addresses that have not failed.
+    addresses_left: usize,
 }
 
 impl ActiveView {
@@ -110,9 +119,12 @@ impl ActiveView {
 
     /// Returns whether a session with `peer` is wanted.
     pub(crate) fn wants(&self, peer: PeerId, neighbourhood: Neighbourhood<'_>) -> bool {
-        let few = self.known.len() <= self.limit.min(MAX_FULL_MESH);
-        let with_all = self.is_small(neighbourhood) && (few || neighbourhood.reaches(peer));
-        with_all || self.chosen.contains_key(&peer)
+        // A small mesh is fully connected. If it is small only because most peers are unreachable,
+        // those are not all dialled, but selected one at a time.
+        let knows_few = self.known.len() <= self.limit.min(MAX_FULL_MESH);
+        let is_in_full_mesh =
+            self.is_small(neighbourhood) && (knows_few || neighbourhood.reaches(peer));
+        is_in_full_mesh || self.chosen.contains_key(&peer)
     }
 
     /// Selects the next peer to connect to. It stays selected until it connects, all its addresses
@@ -122,45 +134,56 @@ impl ActiveView {
         neighbourhood: Neighbourhood<'_>,
         now: Instant,
     ) -> Option<PeerId> {
-        self.chosen.retain(|peer, (until, _)| {
-            let waits = *until > now;
-            if !waits {
-                self.avoided.insert(*peer, now + FAILED_PEER_COOLDOWN);
-            }
-            waits
-        });
+        for (peer, _) in self
+            .chosen
+            .extract_if(.., |_, choice| choice.deadline <= now)
+        {
+            tracing::debug!(%peer, "selected peer did not connect in time");
+            self.avoided.insert(peer, now + FAILED_PEER_COOLDOWN);
+        }
         self.avoided.retain(|_, until| *until > now);
+
         let peer = self
             .poll_neighbour(neighbourhood, now)
             .or_else(|| self.poll_unreachable(neighbourhood, now))?;
-        let addresses = self.known.get(&peer).map_or(0, Addresses::len);
-        self.chosen.insert(peer, (now + CONNECT_TIMEOUT, addresses));
+        let is_reachable = neighbourhood.reaches(peer);
+        tracing::debug!(%peer, is_reachable, "selected a peer to dial");
+
+        let choice = Choice {
+            deadline: now + CONNECT_TIMEOUT,
+            addresses_left: self.known.get(&peer).map_or(0, Addresses::len),
+        };
+        self.chosen.insert(peer, choice);
         Some(peer)
     }
 
+    /// Selects a random peer as a further neighbour, if one is needed.
     fn poll_neighbour(&mut self, neighbourhood: Neighbourhood<'_>, now: Instant) -> Option<PeerId> {
         if !self.needs_neighbours(neighbourhood) || self.choose_at.is_some_and(|at| at > now) {
             return None;
         }
-        let alone = neighbourhood.reachable.is_empty();
-        let candidates =
-            self.candidates(neighbourhood, |peer| alone || neighbourhood.reaches(peer));
-        let is_near = |peer: &PeerId| self.is_near(*peer);
-        let has_near = neighbourhood
-            .neighbours
-            .keys()
-            .filter(|p| is_near(p))
-            .count()
-            >= NEAR_SESSIONS;
-        let near: Vec<_> = if has_near {
-            Vec::new()
+
+        // Reachable peers are known to be up. An isolated peer has to try any.
+        let is_alone = neighbourhood.reachable.is_empty();
+        let mut candidates = self.candidates(neighbourhood, |peer| {
+            is_alone || neighbourhood.reaches(peer)
+        });
+
+        // Prefer this host's own subnet at first, so that a site stays connected if its uplink
+        // fails.
+        let neighbours = neighbourhood.neighbours.keys();
+        let near_neighbours = neighbours.filter(|peer| self.is_near(**peer)).count();
+        if near_neighbours < NEAR_SESSIONS && candidates.iter().any(|peer| self.is_near(*peer)) {
+            candidates.retain(|peer| self.is_near(*peer));
+        }
+        let choice = self.pick(&candidates);
+
+        let selected = neighbourhood.neighbours.len() + self.chosen.len();
+        self.choose_at = if choice.is_some() && selected < SELECTION_BURST {
+            None
         } else {
-            candidates.iter().copied().filter(is_near).collect()
+            Some(now + SELECTION_INTERVAL)
         };
-        let choice = self.pick(if near.is_empty() { &candidates } else { &near });
-        let several = choice.is_some()
-            && neighbourhood.neighbours.len() + self.chosen.len() < SELECTION_BURST;
-        self.choose_at = (!several).then(|| now + SELECTION_INTERVAL);
         choice
     }
 
@@ -170,30 +193,38 @@ impl ActiveView {
         neighbourhood: Neighbourhood<'_>,
         now: Instant,
     ) -> Option<PeerId> {
-        if !self.has_unreachable(neighbourhood)
-            || *self.heal_at.get_or_insert(now + HEAL_INTERVAL) > now
-        {
+        if !self.has_unreachable(neighbourhood) {
             return None;
         }
-        self.heal_at = Some(now + HEAL_INTERVAL.mul_f64(self.rng.random_range(0.75..1.25)));
-        let lost = self.candidates(neighbourhood, |peer| !neighbourhood.reaches(peer));
-        self.pick(&lost)
+        let heal_at = *self.heal_at.get_or_insert(now + HEAL_INTERVAL);
+        if heal_at > now {
+            return None;
+        }
+
+        let jitter = self.rng.random_range(0.75..1.25);
+        self.heal_at = Some(now + HEAL_INTERVAL.mul_f64(jitter));
+
+        let unreachable = self.candidates(neighbourhood, |peer| !neighbourhood.reaches(peer));
+        self.pick(&unreachable)
     }
 
+    /// Returns the peers that can be selected and for which `is_eligible` returns true.
     fn candidates(
         &self,
         neighbourhood: Neighbourhood<'_>,
-        counts: impl Fn(PeerId) -> bool,
+        is_eligible: impl Fn(PeerId) -> bool,
     ) -> Vec<PeerId> {
-        let known = self
-            .known
-            .iter()
-            .filter(|(_, addresses)| !addresses.is_empty());
-        let others = known.map(|(peer, _)| *peer).filter(|peer| {
-            let skip = self.chosen.contains_key(peer) || self.avoided.contains_key(peer);
-            !skip && !neighbourhood.neighbours.contains_key(peer) && counts(*peer)
-        });
-        others.collect()
+        let mut candidates = Vec::new();
+        for (peer, addresses) in &self.known {
+            let is_available = !addresses.is_empty()
+                && !self.chosen.contains_key(peer)
+                && !self.avoided.contains_key(peer)
+                && !neighbourhood.neighbours.contains_key(peer);
+            if is_available && is_eligible(*peer) {
+                candidates.push(*peer);
+            }
+        }
+        candidates
     }
 
     fn pick(&mut self, peers: &[PeerId]) -> Option<PeerId> {
@@ -217,42 +248,56 @@ impl ActiveView {
 
     /// Returns whether `peer` appears to share a subnet with this peer.
     fn is_near(&self, peer: PeerId) -> bool {
-        let addresses = self.known.get(&peer).into_iter().flatten();
-        let mut addresses = addresses.map(|(address, _)| address.ip());
-        addresses.any(|address| self.own.iter().any(|own| is_same_network(*own, address)))
+        let Some(addresses) = self.known.get(&peer) else {
+            return false;
+        };
+        addresses.keys().any(|address| {
+            self.own
+                .iter()
+                .any(|own| is_same_network(*own, address.ip()))
+        })
     }
 
     /// Records that one of a selected peer's addresses failed.
-    pub(crate) fn address_failed(&mut self, peer: PeerId, now: Instant) {
-        if let Some((_, left)) = self.chosen.get_mut(&peer) {
-            *left = left.saturating_sub(1);
-            if *left == 0 {
-                self.chosen.remove(&peer);
-                self.avoided.insert(peer, now + FAILED_PEER_COOLDOWN);
-            }
+    pub(crate) fn handle_address_failed(&mut self, peer: PeerId, now: Instant) {
+        let Some(choice) = self.chosen.get_mut(&peer) else {
+            return;
+        };
+
+        choice.addresses_left = choice.addresses_left.saturating_sub(1);
+        if choice.addresses_left == 0 {
+            self.chosen.remove(&peer);
+            self.avoided.insert(peer, now + FAILED_PEER_COOLDOWN);
         }
     }
 
     /// Records that a session with `peer` was established.
-    pub(crate) fn connected(&mut self, peer: PeerId) {
+    pub(crate) fn handle_connected(&mut self, peer: PeerId) {
         self.chosen.remove(&peer);
         self.avoided.remove(&peer);
     }
 
     /// Records that `peer` has reached its session limit.
-    pub(crate) fn refused(&mut self, peer: PeerId, now: Instant) {
+    pub(crate) fn handle_refused(&mut self, peer: PeerId, now: Instant) {
         self.chosen.remove(&peer);
         self.avoided.insert(peer, now + FULL_PEER_COOLDOWN);
     }
 
     /// Returns when [`poll_choice`](Self::poll_choice) may next select a peer.
     pub(crate) fn poll_timeout(&self, neighbourhood: Neighbourhood<'_>) -> Option<Instant> {
-        let choose = self
-            .choose_at
-            .filter(|_| self.needs_neighbours(neighbourhood));
-        let heal = self.heal_at.filter(|_| self.has_unreachable(neighbourhood));
-        let deadlines = self.chosen.iter().map(|(_, (until, _))| *until);
-        deadlines.chain(choose).chain(heal).min()
+        let connect_at = self.chosen.values().map(|choice| choice.deadline).min();
+        let choose_at = if self.needs_neighbours(neighbourhood) {
+            self.choose_at
+        } else {
+            None
+        };
+        let heal_at = if self.has_unreachable(neighbourhood) {
+            self.heal_at
+        } else {
+            None
+        };
+
+        [connect_at, choose_at, heal_at].into_iter().flatten().min()
     }
 }
 
@@ -322,7 +367,7 @@ mod tests {
             let mut chosen = Vec::new();
             loop {
                 while let Some(peer) = view.poll_choice(self.neighbourhood(), *now) {
-                    view.connected(peer);
+                    view.handle_connected(peer);
                     self.neighbours.insert(peer, ConnId(0));
                     self.reachable.insert(peer, None);
                     chosen.push(peer);

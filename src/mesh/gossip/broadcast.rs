@@ -16,12 +16,14 @@
 //! peer was forgotten, which other peers create. It is ignored while that peer is reachable, and
 //! the peer is notified so that it can refute it.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
+use tracing::{debug, trace};
 
 use super::message::{Delta, Digest, Message, Position};
 use super::replica::{Applied, Replica};
@@ -63,7 +65,8 @@ pub(crate) struct Context<'a> {
 }
 
 impl Context<'_> {
-    /// Sends a digest of all owners, to which the neighbour replies with everything that is missing.
+    /// Sends a digest of all owners, to which the neighbour replies with everything that is
+    /// missing.
     pub(crate) fn send_full_digest(&mut self, conn: ConnId) {
         self.send_digest(conn, self.replica.digest());
     }
@@ -71,7 +74,7 @@ impl Context<'_> {
     /// Starts an anti-entropy round with a random neighbour.
     pub(crate) fn send_summary(&mut self) {
         if let Some(conn) = self.sessions.choose(self.rng) {
-            self.actions.send(conn, summary::summarize(self.replica));
+            self.actions.send(conn, summary::summarise(self.replica));
         }
     }
 
@@ -125,6 +128,7 @@ struct Neighbour {
 /// A neighbour's replication state for one owner.
 #[derive(Debug, Clone, Copy, Default)]
 struct OwnerView {
+    /// The position that the neighbour is believed to have.
     known: Position,
     /// Whether the neighbour is an eager-push peer for this owner.
     eager: bool,
@@ -190,12 +194,18 @@ impl Broadcast {
 
     /// Starts anti-entropy on a new session, if this peer initiated it.
     pub(crate) fn start_sync(&self, conn: ConnId, cx: &mut Context<'_>) {
-        match self.neighbours.get(&conn).filter(|n| n.is_outbound) {
-            Some(neighbour) if neighbour.was_reachable => {
-                cx.request(conn, [self.own, neighbour.peer]);
-            }
-            Some(_) => cx.send_full_digest(conn),
-            None => {}
+        let Some(neighbour) = self.neighbours.get(&conn) else {
+            return;
+        };
+        if !neighbour.is_outbound {
+            return;
+        }
+
+        // A peer that was already in the mesh gets the updates of all other owners elsewhere.
+        if neighbour.was_reachable {
+            cx.request(conn, [self.own, neighbour.peer]);
+        } else {
+            cx.send_full_digest(conn);
         }
     }
 
@@ -222,12 +232,18 @@ impl Broadcast {
     ) -> Option<Comparison> {
         let neighbour = self.neighbours.get_mut(&conn)?;
         let peer = neighbour.peer;
-        let is_first = !std::mem::replace(&mut neighbour.is_synced, true);
-        let must_reply = is_first && !neighbour.is_outbound;
-        let lists_all = must_reply && digest.covers.is_none() && !neighbour.was_reachable;
+
+        // The responder of a session answers the first digest with its own. If only the initiator
+        // took the other to be up to date, the answer lists all owners.
+        let must_reply = !neighbour.is_synced && !neighbour.is_outbound;
+        let must_list_all = must_reply && digest.covers.is_none() && !neighbour.was_reachable;
+        neighbour.is_synced = true;
+
+        // Announcements are held back until a neighbour's first digest.
         if !neighbour.lazy.is_empty() {
             self.schedule_announce(cx);
         }
+
         let mut wanted = Vec::new();
         let mut own_position = Position::default();
         for &(owner, theirs) in &digest.positions {
@@ -238,14 +254,17 @@ impl Broadcast {
                 wanted.push(owner);
             }
         }
+
         if must_reply {
             wanted.extend([peer, self.own]);
         }
         wanted.sort();
         wanted.dedup();
+
+        let reply = if must_list_all { None } else { Some(wanted) };
         Some(Comparison {
             conn,
-            reply: (!lists_all).then_some(wanted),
+            reply,
             own_position,
         })
     }
@@ -257,12 +276,14 @@ impl Broadcast {
         Comparison { conn, reply, .. }: Comparison,
         cx: &mut Context<'_>,
     ) {
+        // The neighbour has never heard of these owners, so this peer becomes its parent for them.
         for owner in cx.replica.missing_in(digest) {
             if let Some(neighbour) = self.neighbours.get_mut(&conn) {
                 neighbour.views.entry(owner).or_default().eager = owner != self.own;
             }
             self.push(conn, owner, Position::default(), cx);
         }
+
         match reply {
             Some(owners) => cx.request(conn, owners),
             None => cx.send_full_digest(conn),
@@ -286,19 +307,27 @@ impl Broadcast {
         delta: &Delta,
         cx: &mut Context<'_>,
     ) -> bool {
-        let (owner, theirs) = (delta.owner, delta.position());
+        let owner = delta.owner;
+        let theirs = delta.position();
         let Some(neighbour) = self.neighbours.get_mut(&conn) else {
             return false;
         };
         let view = neighbour.views.entry(owner).or_default();
         view.known = view.known.max(theirs);
+
+        // The replica never applies these, but reports whether they are ahead of this peer.
         if owner == self.own {
             return true;
         }
+
+        // Anyone can create the marker of a forgotten peer, so it is ignored while that peer is
+        // reachable.
         if theirs.is_forgotten() && cx.router.reaches(owner, cx.now) {
             self.notify_forgotten(owner, theirs, conn, cx);
             return false;
         }
+
+        // Only the owner itself is believed if its epoch jumps implausibly far.
         owner == neighbour.peer || !theirs.is_far_ahead_of(cx.replica.position(owner))
     }
 
@@ -312,18 +341,25 @@ impl Broadcast {
         cx: &mut Context<'_>,
     ) {
         match applied {
+            // The first neighbour to deliver an update becomes the parent.
             Applied::Updated { .. } => {
                 self.parents.insert(owner, conn);
                 self.requests.remove(&owner);
             }
+            // A duplicate reveals a redundant edge, unless it comes from the root or the parent.
             Applied::Known => {
-                let is_from_owner = self.neighbours.get(&conn).is_some_and(|n| n.peer == owner);
+                let neighbour = self.neighbours.get(&conn);
+                let is_from_owner = neighbour.is_some_and(|neighbour| neighbour.peer == owner);
                 let is_parent = self.parents.get(&owner) == Some(&conn);
                 if !is_from_owner && !is_parent && theirs <= cx.replica.position(owner) {
+                    trace!(%owner, ?conn, "pruning a neighbour that delivered a duplicate");
                     self.prunes.entry(conn).or_default().insert(owner);
                 }
             }
-            Applied::Gap => cx.request(conn, [owner]),
+            Applied::Gap => {
+                trace!(%owner, ?conn, "requesting the updates that precede a delta");
+                cx.request(conn, [owner]);
+            }
             Applied::Own(_) | Applied::Refused(_) => {}
         }
     }
@@ -357,16 +393,28 @@ impl Broadcast {
 
     /// Repairs the broadcast trees that used the lost session, by grafting onto a random neighbour.
     pub(crate) fn repair_trees(&mut self, lost: ConnId, cx: &mut Context<'_>) {
-        let parents = self.parents.extract_if(.., |_, conn| *conn == lost);
-        let requests = self.requests.extract_if(.., |_, sent| sent.conn == lost);
-        let orphans: BTreeSet<_> = parents
-            .map(|(owner, _)| owner)
-            .chain(requests.map(|(owner, _)| owner))
-            .filter(|owner| !cx.sessions.is_neighbour(*owner))
-            .collect();
+        let mut orphans = BTreeSet::new();
+        for (owner, _) in self.parents.extract_if(.., |_, parent| *parent == lost) {
+            orphans.insert(owner);
+        }
+        for (owner, _) in self
+            .requests
+            .extract_if(.., |_, request| request.conn == lost)
+        {
+            orphans.insert(owner);
+        }
+
+        // An owner pushes to all of its neighbours, so they need no other parent.
+        orphans.retain(|owner| !cx.sessions.is_neighbour(*owner));
+
         if !orphans.is_empty()
             && let Some(conn) = cx.sessions.choose(cx.rng)
         {
+            debug!(
+                owners = orphans.len(),
+                ?conn,
+                "grafting broadcast trees onto another neighbour"
+            );
             cx.request(conn, orphans);
         }
     }
@@ -378,18 +426,8 @@ impl Broadcast {
         if self.changed.remove(&self.own).is_some() {
             self.push_own(cx);
         }
-        let mut forwarded = Vec::new();
-        self.forward_at = None;
-        if self.next_forward > cx.now && !self.changed.is_empty() {
-            self.forward_at = Some(self.next_forward);
-        } else if !self.changed.is_empty() {
-            let wait = FORWARD_DELAY_PER_OWNER * self.changed.len() as u32;
-            self.next_forward = cx.now + wait.min(MAX_FORWARD_DELAY);
-            for (owner, before) in std::mem::take(&mut self.changed) {
-                self.forward(owner, before, cx);
-                forwarded.push(owner);
-            }
-        }
+        let forwarded = self.forward_if_due(cx);
+
         for (conn, owners) in std::mem::take(&mut self.prunes) {
             let owners = owners.into_iter().collect();
             cx.actions.send(conn, Message::Prune(owners));
@@ -402,17 +440,24 @@ impl Broadcast {
         if self.announce_at.take_if(|at| *at <= cx.now).is_none() {
             return;
         }
+
         for (peer, conn) in cx.sessions.active() {
-            let Some(neighbour) = self.neighbours.get_mut(conn).filter(|n| n.is_synced) else {
+            let Some(neighbour) = self.neighbours.get_mut(conn) else {
                 continue;
             };
-            let lazy = std::mem::take(&mut neighbour.lazy);
-            let unknown = lazy.into_iter().filter(|owner| {
-                let known = neighbour.views.get(owner).map(|view| view.known);
-                let has_more = known.unwrap_or_default() < cx.replica.position(*owner);
-                has_more && !cx.router.topology().covered(*owner, *peer)
+            if !neighbour.is_synced {
+                continue;
+            }
+
+            // During the delay, the neighbour may have caught up or connected to the owner.
+            let mut owners = std::mem::take(&mut neighbour.lazy);
+            owners.retain(|owner| {
+                let view = neighbour.views.get(owner).copied().unwrap_or_default();
+                let is_behind = view.known < cx.replica.position(*owner);
+                is_behind && !cx.router.topology().covered(*owner, *peer)
             });
-            let digest = cx.replica.digest_of(unknown, false);
+
+            let digest = cx.replica.digest_of(owners, false);
             cx.send_digest(*conn, digest);
         }
     }
@@ -437,57 +482,83 @@ impl Broadcast {
         digest: &Digest,
         cx: &mut Context<'_>,
     ) -> bool {
-        let own = self.own;
-        let mine = cx.replica.position(owner);
         let Some(neighbour) = self.neighbours.get_mut(&conn) else {
             return false;
         };
-        let peer = neighbour.peer;
-        let view = neighbour.views.entry(owner).or_default();
+        let mine = cx.replica.position(owner);
+        let is_own = owner == self.own;
+        let is_from_owner = owner == neighbour.peer;
+
         // A neighbour cannot be ahead on this peer's own records. If it is, resend all of them.
-        let is_impossible = owner == own && theirs > mine;
-        view.known = if is_impossible {
+        let view = neighbour.views.entry(owner).or_default();
+        view.known = if is_own && theirs > mine {
             Position::default()
         } else {
             theirs
         };
+
         // A range digest grafts only the owners for which its sender is behind.
-        let subscribes = digest.is_request && (digest.covers.is_none() || theirs < mine);
-        view.eager |= subscribes && owner != own;
-        if owner == peer {
+        let is_graft = digest.is_request && (digest.covers.is_none() || theirs < mine);
+        if is_graft && !is_own {
+            view.eager = true;
+        }
+        if is_from_owner {
             self.parents.insert(owner, conn);
         }
-        if theirs < mine {
-            // An owner that is behind on its own records has lost its state or has a duplicate.
-            if digest.is_request || owner == own || owner == peer {
-                self.push(conn, owner, theirs, cx);
-            } else if !view.eager {
-                neighbour.lazy.insert(owner);
-                self.schedule_announce(cx);
+
+        match theirs.cmp(&mine) {
+            Ordering::Less => {
+                // An owner that is behind on its own records has lost its state or has a duplicate.
+                if digest.is_request || is_own || is_from_owner {
+                    self.push(conn, owner, theirs, cx);
+                } else if !view.eager {
+                    neighbour.lazy.insert(owner);
+                    self.schedule_announce(cx);
+                }
+                false
             }
-            return false;
-        }
-        if theirs == mine {
-            return false;
-        }
-        if owner == own {
+            Ordering::Equal => false,
             // Request the records, because they may come from another host with the same key.
-            return !theirs.is_forgotten();
+            Ordering::Greater if is_own => !theirs.is_forgotten(),
+            Ordering::Greater => self.begin_request(conn, owner, theirs, cx),
         }
-        if theirs.is_forgotten() && !cx.replica.contains(owner) || theirs.is_far_ahead_of(mine) {
+    }
+
+    /// Decides whether to request another owner's updates from a neighbour that is ahead, and
+    /// records the request if so.
+    fn begin_request(
+        &mut self,
+        conn: ConnId,
+        owner: PeerId,
+        theirs: Position,
+        cx: &mut Context<'_>,
+    ) -> bool {
+        if theirs.is_far_ahead_of(cx.replica.position(owner)) {
             return false;
         }
-        if theirs.is_forgotten() && cx.router.reaches(owner, cx.now) {
-            self.notify_forgotten(owner, theirs, conn, cx);
-            return false;
+
+        // The marker of a forgotten peer matters only if there are records to drop, and is not
+        // believed while that peer is reachable.
+        if theirs.is_forgotten() {
+            if !cx.replica.contains(owner) {
+                return false;
+            }
+            if cx.router.reaches(owner, cx.now) {
+                self.notify_forgotten(owner, theirs, conn, cx);
+                return false;
+            }
         }
-        if let Some(request) = self.requests.get(&owner)
-            && request.position >= theirs
-            && let Some(link) = cx.sessions.get(request.conn)
-            && cx.now < request.sent + GRAFT_TIMEOUT + 2 * link.rtt().unwrap_or_default()
+
+        // Several neighbours announce the same update. Give the one that was asked time to reply.
+        if let Some(pending) = self.requests.get(&owner)
+            && pending.position >= theirs
+            && let Some(link) = cx.sessions.get(pending.conn)
+            && cx.now < pending.sent + GRAFT_TIMEOUT + 2 * link.rtt().unwrap_or_default()
         {
             return false;
         }
+
+        trace!(%owner, ?conn, ?theirs, "requesting updates");
         let request = Request {
             position: theirs,
             conn,
@@ -506,26 +577,36 @@ impl Broadcast {
         from: ConnId,
         cx: &mut Context<'_>,
     ) {
-        let last = self.requests.get(&owner);
-        if let Some((conn, _)) = cx.router.route(owner, cx.sessions)
-            && conn != from
-            && last.is_none_or(|last| cx.now >= last.sent + GRAFT_TIMEOUT)
-        {
-            let request = Request {
-                position,
-                conn,
-                sent: cx.now,
-            };
-            self.requests.insert(owner, request);
-            let digest = Digest {
-                is_request: false,
-                covers: None,
-                positions: vec![(owner, position)],
-            };
-            cx.send_digest(conn, digest);
+        // The notice travels hop by hop towards the owner, and must not bounce back.
+        let Some((conn, _)) = cx.router.route(owner, cx.sessions) else {
+            return;
+        };
+        if conn == from {
+            return;
         }
+
+        // The notice is recorded like a request, which provides the rate limit.
+        let previous = self.requests.get(&owner);
+        if previous.is_some_and(|previous| cx.now < previous.sent + GRAFT_TIMEOUT) {
+            return;
+        }
+        let request = Request {
+            position,
+            conn,
+            sent: cx.now,
+        };
+        self.requests.insert(owner, request);
+
+        debug!(%owner, "notifying a reachable peer that it was marked as forgotten");
+        let digest = Digest {
+            is_request: false,
+            covers: None,
+            positions: vec![(owner, position)],
+        };
+        cx.send_digest(conn, digest);
     }
 
+    /// Sends a neighbour the changes of `owner` after the position `theirs`.
     fn push(&mut self, conn: ConnId, owner: PeerId, theirs: Position, cx: &mut Context<'_>) {
         let Some(neighbour) = self.neighbours.get_mut(&conn) else {
             return;
@@ -536,19 +617,47 @@ impl Broadcast {
         }
     }
 
+    /// Pushes this peer's own changes to every neighbour whose position is known.
     fn push_own(&mut self, cx: &mut Context<'_>) {
         for conn in cx.sessions.active().values() {
-            let neighbour = self.neighbours.get(conn).filter(|n| n.is_synced);
-            if let Some(view) = neighbour.and_then(|n| n.views.get(&self.own)) {
+            if let Some(neighbour) = self.neighbours.get(conn)
+                && neighbour.is_synced
+                && let Some(view) = neighbour.views.get(&self.own)
+            {
                 self.push(*conn, self.own, view.known, cx);
             }
         }
     }
 
+    /// Forwards the changes of other owners and returns those owners, unless the previous batch was
+    /// too recent.
+    fn forward_if_due(&mut self, cx: &mut Context<'_>) -> Vec<PeerId> {
+        self.forward_at = None;
+        if self.changed.is_empty() {
+            return Vec::new();
+        }
+        if self.next_forward > cx.now {
+            self.forward_at = Some(self.next_forward);
+            return Vec::new();
+        }
+
+        let batch = std::mem::take(&mut self.changed);
+        let delay = FORWARD_DELAY_PER_OWNER * batch.len() as u32;
+        self.next_forward = cx.now + delay.min(MAX_FORWARD_DELAY);
+
+        for (&owner, &before) in &batch {
+            self.forward(owner, before, cx);
+        }
+        batch.into_keys().collect()
+    }
+
+    /// Passes on the changes of `owner` since `before`: by eager push to this peer's children in
+    /// the owner's tree, and by lazy push to the other neighbours.
     fn forward(&mut self, owner: PeerId, before: Position, cx: &mut Context<'_>) {
         let mine = cx.replica.position(owner);
         let is_urgent = self.urgent.remove(&owner);
-        let mut announces = false;
+
+        let mut must_announce = false;
         for (peer, conn) in cx.sessions.active() {
             // This neighbour receives the updates directly from the owner.
             if cx.router.topology().covered(owner, *peer) {
@@ -561,19 +670,24 @@ impl Broadcast {
             if view.known >= mine {
                 continue;
             }
+
             if view.eager && neighbour.is_synced {
+                // Send only the new changes. A neighbour that lacks earlier ones requests them.
                 self.push(*conn, owner, view.known.max(before), cx);
             } else {
                 neighbour.lazy.insert(owner);
-                announces = true;
+                must_announce = true;
             }
         }
-        if announces {
+
+        if must_announce {
             self.schedule_announce(cx);
-        }
-        if announces && is_urgent {
-            let soon = cx.now + URGENT_LAZY_PUSH_DELAY + cx.sessions.mean_rtt();
-            self.announce_at = self.announce_at.map(|at| at.min(soon));
+
+            // A changed link may have broken the tree, so that no eager push will arrive.
+            if is_urgent {
+                let soon = cx.now + URGENT_LAZY_PUSH_DELAY + cx.sessions.mean_rtt();
+                self.announce_at = self.announce_at.map(|at| at.min(soon));
+            }
         }
     }
 

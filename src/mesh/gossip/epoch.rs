@@ -50,10 +50,13 @@ impl Epoch {
         if theirs <= mine || theirs.is_far_ahead_of(mine) {
             return false;
         }
+
         if !self.bumps.try_acquire(now) {
             self.deferred = self.deferred.max(theirs);
             return false;
         }
+
+        // Only the start counter, in the high half, can be raised.
         let next = u32::try_from((theirs.epoch >> 32) + 1).unwrap_or(u32::MAX);
         self.counter = self.counter.max(next);
         true

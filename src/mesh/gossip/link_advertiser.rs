@@ -34,7 +34,7 @@ pub(crate) struct LinkAdvertiser {
 
 impl LinkAdvertiser {
     /// Schedules the advertisement of the link to a new neighbour.
-    pub(crate) fn link_up(
+    pub(crate) fn handle_link_up(
         &mut self,
         peer: PeerId,
         sessions: &Sessions,
@@ -42,6 +42,7 @@ impl LinkAdvertiser {
         now: Instant,
     ) {
         self.pending.insert(peer);
+
         let neighbours = sessions.active().keys();
         let advertised = neighbours.filter(|peer| !self.pending.contains(peer));
         let delay = if advertised.count() >= WELL_CONNECTED_LINKS {
@@ -53,13 +54,13 @@ impl LinkAdvertiser {
     }
 
     /// Schedules the withdrawal of a link whose loss does not affect reachability.
-    pub(crate) fn link_shed(&mut self, peer: PeerId, reachable: usize, now: Instant) {
+    pub(crate) fn handle_link_shed(&mut self, peer: PeerId, reachable: usize, now: Instant) {
         self.pending.insert(peer);
         self.due.get_or_insert(now + extra_delay(reachable));
     }
 
     /// Makes the withdrawal of a link due immediately, along with all other pending changes.
-    pub(crate) fn link_down(&mut self, peer: PeerId, now: Instant) {
+    pub(crate) fn handle_link_down(&mut self, peer: PeerId, now: Instant) {
         self.pending.insert(peer);
         self.due = Some(now);
     }

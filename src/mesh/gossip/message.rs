@@ -231,10 +231,12 @@ impl Message {
         if length > MAX_MESSAGE {
             return Err(DecodeError::TooLong(length));
         }
+
         let kind = *bytes.first().ok_or(DecodeError::Empty)?;
         if kind >= KINDS {
             return Ok(None);
         }
+
         let message = postcard::from_bytes(bytes);
         message
             .map(Some)

@@ -1,11 +1,11 @@
 //! Record replication: the local replica, the gossip protocol and the topology derived from it.
 
-pub(crate) mod broadcast;
-pub(crate) mod epoch;
-pub(crate) mod link_advertiser;
+pub(super) mod broadcast;
+pub(super) mod epoch;
+pub(super) mod link_advertiser;
 pub mod message;
 mod record_set;
 pub mod records;
 pub mod replica;
 mod summary;
-pub(crate) mod topology;
+pub(super) mod topology;

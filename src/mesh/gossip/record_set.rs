@@ -1,7 +1,7 @@
 //! The replicated records of a single owner.
 //!
 //! Every peer stores the records of all other peers, and most records are small. The storage is
-//! therefore optimized for memory, at the cost of copying keys and values on the way out.
+//! therefore optimised for memory, at the cost of copying keys and values on the way out.
 //!
 //! When the owner starts a new epoch, its existing records become *stale*: they have version 0 and
 //! stay visible for a grace period, but are neither signed nor replicated.
@@ -11,6 +11,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use sha2::{Digest as _, Sha256};
+use thiserror::Error;
 
 use super::message::{Delta, Entry, Position};
 use crate::common::types::PeerId;
@@ -38,6 +39,15 @@ pub(super) const MAX_OWNER_BYTES: usize = 4 << 20;
 
 /// Maximum encoding overhead of an entry, in bytes: kind, lengths, version and option tag.
 pub(super) const ENTRY_OVERHEAD: usize = 1 + 2 + 10 + 1 + 3;
+
+/// The limit that an owner's records would exceed.
+#[derive(Debug, Error, PartialEq, Eq)]
+pub(crate) enum QuotaError {
+    #[error("peer exceeds the limit of {MAX_RECORDS} records")]
+    Records,
+    #[error("peer exceeds the limit of {MAX_OWNER_BYTES} bytes of records")]
+    Bytes,
+}
 
 /// A [`Key`] in a single allocation: the kind, followed by the identifier.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -89,6 +99,14 @@ impl PackedKey {
 }
 
 impl Record {
+    fn is_stale(&self) -> bool {
+        self.version == 0
+    }
+
+    fn is_tombstone(&self) -> bool {
+        self.value.is_none()
+    }
+
     /// Returns the combined size of the identifier and the value, in bytes.
     fn size(&self, name: &PackedKey) -> usize {
         name.id().len() + self.value.as_ref().map_or(0, |value| value.len())
@@ -111,13 +129,10 @@ impl RecordSet {
 
     /// Returns the current records in key order, followed by the stale ones.
     pub(super) fn visible(&self) -> impl Iterator<Item = (Key, &[u8])> {
-        let select = |is_stale| {
-            self.records
-                .iter()
-                .filter(move |(_, record)| (record.version == 0) == is_stale)
-        };
-        select(false)
-            .chain(select(true))
+        let current = self.records.iter().filter(|(_, record)| !record.is_stale());
+        let stale = self.records.iter().filter(|(_, record)| record.is_stale());
+        current
+            .chain(stale)
             .filter_map(|(name, record)| Some((name.key(), record.value.as_deref()?)))
     }
 
@@ -162,24 +177,30 @@ impl RecordSet {
     ///
     /// If the set is over its quota, the records that were already stale are dropped and returned.
     pub(super) fn begin(&mut self, epoch: u64, now: Instant) -> Vec<(Key, Option<Bytes>)> {
+        // Stale records do not count against the quota, so repeated epochs could pile them up.
         let is_full = self.records.len() > MAX_RECORDS || self.bytes > MAX_OWNER_BYTES;
         let gone = if is_full {
             self.drop_stale()
         } else {
             Vec::new()
         };
+
         self.renew(Position { epoch, version: 0 });
         if !self.records.is_empty() {
             let since = *self.stale_since.get_or_insert(now);
             self.stale_until = Some((now + STALE_GRACE_PERIOD).min(since + MAX_STALE_LIFETIME));
         }
+
         gone.into_iter().map(|key| (key, None)).collect()
     }
 
     /// Moves to `position`, drops all tombstones and marks all records as stale.
     fn renew(&mut self, position: Position) {
-        self.remove(|_, record| record.value.is_none());
-        self.records.values_mut().for_each(|r| r.version = 0);
+        self.remove(|_, record| record.is_tombstone());
+        for record in self.records.values_mut() {
+            record.version = 0;
+        }
+
         self.position = position;
         self.collected = 0;
         self.signature = None;
@@ -194,7 +215,7 @@ impl RecordSet {
     pub(super) fn drop_stale(&mut self) -> Vec<Key> {
         self.stale_since = None;
         self.stale_until = None;
-        self.remove(|_, record| record.version == 0)
+        self.remove(|_, record| record.is_stale())
     }
 
     /// Resets the position and drops all records except those for which `keep` returns true.
@@ -208,21 +229,23 @@ impl RecordSet {
 
     /// Checks that applying `delta` stays within the owner's quota. A snapshot replaces the
     /// existing records, so they are not counted.
-    pub(super) fn check_quota(&self, delta: &Delta, snapshot: bool) -> Result<(), String> {
-        let (records, bytes) = self
-            .records
-            .iter()
-            .filter(|(_, record)| record.version > 0 && !snapshot)
-            .map(|(name, record)| record.size(name))
-            .fold((0, 0), |(count, sum), size| (count + 1, sum + size));
-        let more: usize = delta.entries.iter().map(size).sum();
-        if records + delta.entries.len() > MAX_RECORDS {
-            return Err(format!("peer exceeds the limit of {MAX_RECORDS} records"));
+    pub(super) fn check_quota(&self, delta: &Delta, snapshot: bool) -> Result<(), QuotaError> {
+        let mut records = delta.entries.len();
+        let mut bytes: usize = delta.entries.iter().map(size).sum();
+        if !snapshot {
+            for (name, record) in &self.records {
+                if !record.is_stale() {
+                    records += 1;
+                    bytes += record.size(name);
+                }
+            }
         }
-        if bytes + more > MAX_OWNER_BYTES {
-            return Err(format!(
-                "peer exceeds the limit of {MAX_OWNER_BYTES} bytes of records"
-            ));
+
+        if records > MAX_RECORDS {
+            return Err(QuotaError::Records);
+        }
+        if bytes > MAX_OWNER_BYTES {
+            return Err(QuotaError::Bytes);
         }
         Ok(())
     }
@@ -230,64 +253,82 @@ impl RecordSet {
     /// Merges the entries of a delta, and returns the records whose value changed.
     pub(super) fn merge(&mut self, entries: Vec<Entry>) -> Vec<(Key, Option<Bytes>)> {
         let mut changes = Vec::new();
-        let mut complete = Vec::new();
+        let mut complete_kinds = Vec::new();
         for entry in entries {
+            // A delta may overlap with what has already been applied.
             let name = PackedKey::new(&entry.key);
             let known = self.records.get(&name);
             if known.is_some_and(|record| record.version >= entry.version) {
                 continue;
             }
-            let before = known.and_then(|record| record.value.as_deref());
-            let changed = before != entry.value.as_deref();
+
+            // A record that is republished after a restart has a new version but the same value.
+            let old_value = known.and_then(|record| record.value.as_deref());
+            let has_changed = old_value != entry.value.as_deref();
             self.insert(name, entry.version, entry.value.as_deref());
-            if entry.key.kind == Kind::COMPLETE && entry.value.is_some() {
-                complete.extend(entry.key.id.first().copied().map(Kind));
+
+            if entry.key.kind == Kind::COMPLETE
+                && entry.value.is_some()
+                && let Some(&kind) = entry.key.id.first()
+            {
+                complete_kinds.push(Kind(kind));
             }
-            if changed {
+            if has_changed {
                 changes.push((entry.key, entry.value));
             }
         }
-        if !complete.is_empty() {
-            let has_ended = |name: &PackedKey, record: &Record| {
-                record.version == 0 && complete.contains(&name.kind())
-            };
-            let ended = self.remove(has_ended).into_iter();
-            changes.extend(ended.map(|key| (key, None)));
+
+        // The owner has republished all records of these kinds, so those still stale are gone.
+        if !complete_kinds.is_empty() {
+            let gone = self
+                .remove(|name, record| record.is_stale() && complete_kinds.contains(&name.kind()));
+            changes.extend(gone.into_iter().map(|key| (key, None)));
         }
         changes
     }
 
+    /// Adds or replaces a record, and keeps the totals up to date.
     fn insert(&mut self, name: PackedKey, version: u64, value: Option<&[u8]>) {
         let tombstones = self.tombstones.entry(name.kind()).or_default();
-        *tombstones += usize::from(value.is_none());
-        if let Some(before) = self.records.remove(&name) {
-            *tombstones -= usize::from(before.value.is_none());
-            self.bytes -= before.size(&name);
+        if let Some(old) = self.records.remove(&name) {
+            self.bytes -= old.size(&name);
+            if old.is_tombstone() {
+                *tombstones -= 1;
+            }
         }
-        let value = value.map(Box::from);
-        let record = Record { version, value };
+
+        let record = Record {
+            version,
+            value: value.map(Box::from),
+        };
         self.bytes += record.size(&name);
+        if record.is_tombstone() {
+            *tombstones += 1;
+        }
         self.records.insert(name, record);
     }
 
     /// Removes the matching records without leaving tombstones, and returns their keys.
     fn remove(&mut self, is_gone: impl Fn(&PackedKey, &Record) -> bool) -> Vec<Key> {
-        self.records
+        let mut keys = Vec::new();
+        for (name, record) in self
+            .records
             .extract_if(.., |name, record| is_gone(name, record))
-            .map(|(name, record)| {
-                self.bytes -= record.size(&name);
-                *self.tombstones.entry(name.kind()).or_default() -=
-                    usize::from(record.value.is_none());
-                name.key()
-            })
-            .collect()
+        {
+            self.bytes -= record.size(&name);
+            if record.is_tombstone() {
+                *self.tombstones.entry(name.kind()).or_default() -= 1;
+            }
+            keys.push(name.key());
+        }
+        keys
     }
 
     /// Garbage collects the tombstones up to version `collected`.
     pub(super) fn collect(&mut self, collected: u64) {
         if collected > self.collected {
             self.collected = collected;
-            self.remove(|_, record| record.value.is_none() && record.version <= collected);
+            self.remove(|_, record| record.is_tombstone() && record.version <= collected);
         }
     }
 
@@ -313,6 +354,7 @@ impl RecordSet {
             })
             .collect();
         entries.sort_unstable_by_key(|entry| entry.version);
+
         Delta {
             owner: id,
             epoch: self.position.epoch,
@@ -337,15 +379,25 @@ pub(super) fn signed_hash(
         .iter()
         .map(|entry| (PackedKey::new(&entry.key), entry))
         .collect();
-    let unchanged = before
-        .into_iter()
-        .flat_map(|owner| &owner.records)
-        .filter(|(name, record)| record.version > 0 && !changed.contains_key(name))
-        .filter_map(|(name, record)| Some((name, record.version, record.value.as_deref()?)));
-    let new = changed
-        .iter()
-        .filter_map(|(name, entry)| Some((name, entry.version, entry.value.as_deref()?)));
-    let mut live: Vec<_> = unchanged.chain(new).collect();
+
+    // Tombstones and stale records are left out, because replicas differ in which they hold.
+    let mut live = Vec::new();
+    if let Some(before) = before {
+        for (name, record) in &before.records {
+            if !record.is_stale()
+                && !changed.contains_key(name)
+                && let Some(value) = record.value.as_deref()
+            {
+                live.push((name, record.version, value));
+            }
+        }
+    }
+    for (name, entry) in &changed {
+        if let Some(value) = entry.value.as_deref() {
+            live.push((name, entry.version, value));
+        }
+    }
+
     // Both halves are already sorted, and the stable sort exploits sorted runs.
     live.sort_by_key(|(name, ..)| *name);
 

@@ -12,9 +12,10 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use thiserror::Error;
 
 use super::message::{Delta, Digest, MAX_KEY_ID, MAX_VALUE, Position};
-use super::record_set::{OWNER_COST, RECORD_COST, RecordSet, signed_hash, size};
+use super::record_set::{OWNER_COST, QuotaError, RECORD_COST, RecordSet, signed_hash, size};
 use crate::common::types::PeerId;
 use crate::mesh::Key;
 use crate::mesh::signature::Signer;
@@ -51,7 +52,36 @@ pub(crate) enum Applied {
     /// The delta is for this peer's own records and is ahead of them.
     Own(Position),
     /// The delta is invalid or exceeds a quota.
-    Refused(String),
+    Refused(DeltaError),
+}
+
+/// The reason why a delta was refused.
+#[derive(Debug, Error, PartialEq, Eq)]
+pub(crate) enum DeltaError {
+    #[error("invalid version range from {from} to {to}")]
+    EmptyRange { from: u64, to: u64 },
+    #[error("tombstone collection version {collected} exceeds delta version {to}")]
+    CollectedAhead { collected: u64, to: u64 },
+    #[error("entry version {version} must be greater than {previous} and at most {to}")]
+    EntryOutOfOrder {
+        version: u64,
+        previous: u64,
+        to: u64,
+    },
+    #[error("record name of {0} bytes exceeds the limit of {MAX_KEY_ID} bytes")]
+    NameTooLong(usize),
+    #[error("record value of {0} bytes exceeds the limit of {MAX_VALUE} bytes")]
+    ValueTooLong(usize),
+    #[error("delta for a forgotten peer contains records")]
+    ForgottenWithRecords,
+    #[error("cannot add peer {0}: limit of {MAX_OWNERS} peers reached")]
+    TooManyOwners(PeerId),
+    #[error("neighbour exceeds its memory quota of {MAX_BYTES_PER_NEIGHBOUR} bytes")]
+    NeighbourQuota,
+    #[error(transparent)]
+    OwnerQuota(#[from] QuotaError),
+    #[error("invalid signature on the records of peer {0}")]
+    Signature(PeerId),
 }
 
 /// The local copy of the records of all peers, including this one.
@@ -59,6 +89,7 @@ pub(crate) enum Applied {
 pub struct Replica {
     own: PeerId,
     owners: BTreeMap<PeerId, RecordSet>,
+    /// The time and the version of each of this peer's own deletions, oldest first.
     tombstones: VecDeque<(Instant, u64)>,
     /// The memory charged to each neighbour, in bytes.
     charged: BTreeMap<PeerId, usize>,
@@ -130,6 +161,7 @@ impl Replica {
         if owner.get(key) == value {
             return false;
         }
+
         let version = owner.change(key, value);
         if value.is_none() {
             self.tombstones.push_back((now, version));
@@ -138,21 +170,23 @@ impl Replica {
         true
     }
 
+    /// Garbage collects this peer's own tombstones that are too old or too many.
     fn collect_tombstones(&mut self, now: Instant) {
-        let owner = self.owners.entry(self.own).or_default();
-        let mut collected = owner.collected();
-        // Collection scans all records, so drop half of the tombstones at once to amortize it.
+        // Collection scans all records, so drop half of the tombstones at once to amortise it.
         let limit = if self.tombstones.len() > MAX_TOMBSTONES {
             MAX_TOMBSTONES / 2
         } else {
             MAX_TOMBSTONES
         };
-        while let Some((since, version)) = self.tombstones.front() {
-            let old = now.duration_since(*since) > TOMBSTONE_RETENTION;
-            if !old && self.tombstones.len() <= limit {
+
+        let owner = self.owners.entry(self.own).or_default();
+        let mut collected = owner.collected();
+        while let Some(&(deleted_at, version)) = self.tombstones.front() {
+            let has_expired = now.duration_since(deleted_at) > TOMBSTONE_RETENTION;
+            if !has_expired && self.tombstones.len() <= limit {
                 break;
             }
-            collected = *version;
+            collected = version;
             self.tombstones.pop_front();
         }
         owner.collect(collected);
@@ -168,9 +202,9 @@ impl Replica {
     pub(crate) fn apply(&mut self, delta: Delta, from: PeerId, now: Instant) -> Applied {
         let id = delta.owner;
         let before = self.charge(id);
-        let applied = self.apply_delta(delta, from, now);
+        let applied = self.try_apply(delta, from, now);
         self.update_charge(id, before);
-        applied
+        applied.unwrap_or_else(Applied::Refused)
     }
 
     /// Returns the neighbour that is charged for an owner's records, and their size.
@@ -189,72 +223,49 @@ impl Replica {
                 self.charged.remove(&sender);
             }
         }
+
         if let Some((sender, cost)) = self.charge(id) {
             *self.charged.entry(sender).or_default() += cost;
         }
     }
 
-    fn apply_delta(&mut self, delta: Delta, from: PeerId, now: Instant) -> Applied {
-        let theirs = delta.position();
-        if delta.owner == self.own {
-            return if theirs > self.position(self.own) {
-                Applied::Own(theirs)
-            } else {
-                Applied::Known
-            };
-        }
+    fn try_apply(
+        &mut self,
+        delta: Delta,
+        from: PeerId,
+        now: Instant,
+    ) -> Result<Applied, DeltaError> {
         let before = self.position(delta.owner);
+        let theirs = delta.position();
         if theirs <= before {
-            return Applied::Known;
+            return Ok(Applied::Known);
         }
-        let collected = self
-            .owners
-            .get(&delta.owner)
-            .map_or(0, RecordSet::collected);
-        let same_epoch = before.epoch == delta.epoch && !before.is_forgotten();
-        let snapshot = self.is_snapshot(&delta);
-        if let Err(reason) = validate(&delta) {
-            return Applied::Refused(reason);
+        if delta.owner == self.own {
+            return Ok(Applied::Own(theirs));
         }
+
+        validate(&delta)?;
         if theirs.is_forgotten() {
-            return self.apply_forgotten(delta.owner, theirs);
+            return Ok(self.apply_forgotten(delta.owner, theirs));
         }
-        let known = self.owners.contains_key(&delta.owner);
-        if from != delta.owner && !known && self.owners.len() >= MAX_OWNERS {
-            return Applied::Refused(format!(
-                "cannot add peer {}: limit of {MAX_OWNERS} peers reached",
-                delta.owner
-            ));
+
+        // Verifying the signature is by far the most expensive check, so others precede it.
+        self.check_owner_limit(delta.owner, from)?;
+        if self.has_gap(&delta) {
+            return Ok(Applied::Gap);
         }
-        let skips_tombstones = collected < delta.collected && delta.from < delta.collected;
-        if delta.from > 0 && (!same_epoch || delta.from > before.version || skips_tombstones) {
-            return Applied::Gap;
-        }
-        let sender = self
-            .owners
-            .get(&delta.owner)
-            .and_then(|owner| owner.charged_to)
-            .filter(|_| !snapshot)
-            .unwrap_or(from);
-        let charged = self.charged.get(&sender).copied().unwrap_or(0);
-        let more: usize = delta.entries.iter().map(|e| size(e) + RECORD_COST).sum();
-        if charged + more + OWNER_COST > MAX_BYTES_PER_NEIGHBOUR {
-            return Applied::Refused(format!(
-                "neighbour exceeds its memory quota of {MAX_BYTES_PER_NEIGHBOUR} bytes"
-            ));
-        }
-        if !self.verify(&delta, snapshot) {
-            return Applied::Refused(format!(
-                "invalid signature on the records of peer {}",
-                delta.owner
-            ));
+        let is_snapshot = self.is_snapshot(&delta);
+        self.check_neighbour_quota(&delta, from, is_snapshot)?;
+        if !self.verify(&delta, is_snapshot) {
+            return Err(DeltaError::Signature(delta.owner));
         }
         let owner = self.owners.entry(delta.owner).or_default();
-        if let Err(reason) = owner.check_quota(&delta, snapshot) {
-            return Applied::Refused(reason);
-        }
+        owner.check_quota(&delta, is_snapshot)?;
+
+        // A snapshot makes the existing records stale, and its entries then revive those that still
+        // exist.
         let mut changes = Vec::new();
-        if snapshot {
+        if is_snapshot {
             changes = owner.begin(delta.epoch, now);
             owner.charged_to = Some(from);
         }
@@ -262,11 +273,60 @@ impl Replica {
         owner.collect(delta.collected);
         owner.position = theirs;
         owner.signature = delta.signature;
-        Applied::Updated {
+
+        Ok(Applied::Updated {
             before,
             changes,
             forgotten: false,
+        })
+    }
+
+    /// Checks that there is room for `owner`. A neighbour's own records are exempt, so that
+    /// invented owners cannot lock it out.
+    fn check_owner_limit(&self, owner: PeerId, from: PeerId) -> Result<(), DeltaError> {
+        let is_new = !self.owners.contains_key(&owner);
+        if is_new && from != owner && self.owners.len() >= MAX_OWNERS {
+            return Err(DeltaError::TooManyOwners(owner));
         }
+        Ok(())
+    }
+
+    /// Checks that the neighbour to be charged for `delta` stays within its memory quota.
+    fn check_neighbour_quota(
+        &self,
+        delta: &Delta,
+        from: PeerId,
+        is_snapshot: bool,
+    ) -> Result<(), DeltaError> {
+        // Records stay charged to the neighbour that delivered their snapshot.
+        let payer = match self.charge(delta.owner) {
+            Some((payer, _)) if !is_snapshot => payer,
+            _ => from,
+        };
+
+        let charged = self.charged.get(&payer).copied().unwrap_or(0);
+        let added: usize = delta
+            .entries
+            .iter()
+            .map(|entry| size(entry) + RECORD_COST)
+            .sum();
+        if charged + added + OWNER_COST > MAX_BYTES_PER_NEIGHBOUR {
+            return Err(DeltaError::NeighbourQuota);
+        }
+        Ok(())
+    }
+
+    /// Returns whether `delta` builds on changes that the replica is missing.
+    fn has_gap(&self, delta: &Delta) -> bool {
+        if delta.from == 0 {
+            return false;
+        }
+
+        // The owner may have discarded tombstones within the delta's range, which it then lacks.
+        let skips_tombstones =
+            self.collected(delta.owner) < delta.collected && delta.from < delta.collected;
+        let skips_versions = delta.from > self.position(delta.owner).version;
+        !self.is_same_epoch(delta) || skips_versions || skips_tombstones
     }
 
     /// Returns whether the owner's signature matches the record set that `delta` would produce.
@@ -277,18 +337,21 @@ impl Replica {
         let Some(signature) = &delta.signature else {
             return false;
         };
+
         let owner = self.owners.get(&delta.owner);
-        let known = owner.and_then(|owner| owner.signature.as_ref());
-        let before = owner.filter(|_| !snapshot);
-        let position = delta.position();
-        let hash = signed_hash(position, delta.collected, before, &delta.entries);
-        signature.verify(delta.owner, &hash, known)
+        let base = if snapshot { None } else { owner };
+        let hash = signed_hash(delta.position(), delta.collected, base, &delta.entries);
+
+        let previous = owner.and_then(|owner| owner.signature.as_ref());
+        signature.verify(delta.owner, &hash, previous)
     }
 
+    /// Replaces an owner's records with the marker at `position`.
     fn apply_forgotten(&mut self, id: PeerId, position: Position) -> Applied {
         let Some(owner) = self.owners.get_mut(&id) else {
             return Applied::Known;
         };
+
         let before = owner.position;
         let changes = owner.visible().map(|(key, _)| (key, None)).collect();
         *owner = RecordSet::at(position);
@@ -305,6 +368,8 @@ impl Replica {
         if id == self.own || !self.contains(id) {
             return None;
         }
+
+        // The marker outranks every version of the current epoch, but not the owner's next epoch.
         let position = Position {
             epoch: self.position(id).epoch,
             version: Position::FORGOTTEN,
@@ -312,6 +377,7 @@ impl Replica {
         let before = self.charge(id);
         let applied = self.apply_forgotten(id, position);
         self.update_charge(id, before);
+
         match applied {
             Applied::Updated { changes, .. } => {
                 Some(changes.into_iter().map(|(key, _)| key).collect())
@@ -323,9 +389,15 @@ impl Replica {
     /// Resets another peer's position and drops its records, except those for which `keep` returns
     /// true. Returns the dropped keys.
     pub(crate) fn suspend(&mut self, id: PeerId, keep: impl Fn(&Key) -> bool) -> Vec<Key> {
+        if id == self.own {
+            return Vec::new();
+        }
+
         let before = self.charge(id);
-        let owner = self.owners.get_mut(&id).filter(|_| id != self.own);
-        let gone = owner.map_or_else(Vec::new, |owner| owner.suspend(keep));
+        let Some(owner) = self.owners.get_mut(&id) else {
+            return Vec::new();
+        };
+        let gone = owner.suspend(keep);
         self.update_charge(id, before);
         gone
     }
@@ -339,14 +411,20 @@ impl Replica {
 
     /// Returns whether a delta replaces all of its owner's records instead of extending them.
     fn is_snapshot(&self, delta: &Delta) -> bool {
-        let before = self.position(delta.owner);
-        let collected = self
-            .owners
-            .get(&delta.owner)
-            .map_or(0, RecordSet::collected);
-        let same_epoch = before.epoch == delta.epoch && !before.is_forgotten();
-        let missed_tombstones = collected < delta.collected && before.version < delta.collected;
-        !same_epoch || (delta.from == 0 && missed_tombstones)
+        let missed_tombstones = self.collected(delta.owner) < delta.collected
+            && self.position(delta.owner).version < delta.collected;
+        !self.is_same_epoch(delta) || (delta.from == 0 && missed_tombstones)
+    }
+
+    /// Returns whether `delta` belongs to the epoch of the records that the replica holds.
+    fn is_same_epoch(&self, delta: &Delta) -> bool {
+        let position = self.position(delta.owner);
+        position.epoch == delta.epoch && !position.is_forgotten()
+    }
+
+    /// Returns the version up to which an owner's tombstones have been garbage collected.
+    fn collected(&self, owner: PeerId) -> u64 {
+        self.owners.get(&owner).map_or(0, RecordSet::collected)
     }
 
     /// Drops the marker of a forgotten peer.
@@ -363,19 +441,28 @@ impl Replica {
         if theirs >= owner.position {
             return None;
         }
-        if let Some(signer) = self.signer.as_ref().filter(|_| id == self.own) {
+
+        // Signing on demand lets one signature cover a burst of changes.
+        if id == self.own
+            && let Some(signer) = &self.signer
+        {
             owner.sign(signer);
         }
-        let known = theirs.epoch == owner.position.epoch && theirs.version >= owner.collected();
-        Some(owner.since(id, if known { theirs.version } else { 0 }))
+
+        // A replica in another epoch, or one that missed discarded tombstones, needs a snapshot.
+        let can_continue =
+            theirs.epoch == owner.position.epoch && theirs.version >= owner.collected();
+        let from = if can_continue { theirs.version } else { 0 };
+        Some(owner.since(id, from))
     }
 
     /// Returns an exhaustive digest of all owners.
     pub(crate) fn digest(&self) -> Digest {
-        let (first, last) = ([0; 16], [0xff; 16]);
+        let first = PeerId::from_bytes([0; 16]);
+        let last = PeerId::from_bytes([0xff; 16]);
         Digest {
             is_request: true,
-            covers: Some((PeerId::from_bytes(first), PeerId::from_bytes(last))),
+            covers: Some((first, last)),
             positions: self.positions().collect(),
         }
     }
@@ -399,9 +486,12 @@ impl Replica {
         let Some((first, last)) = digest.covers else {
             return Vec::new();
         };
+
+        // The range comes from the network, and `BTreeMap::range` panics if it is inverted.
         if first > last {
             return Vec::new();
         }
+
         let listed: BTreeMap<_, _> = digest.positions.iter().copied().collect();
         self.owners
             .range(first..=last)
@@ -418,6 +508,7 @@ impl Replica {
             .filter(|(_, owner)| owner.has_expired_stale(now))
             .map(|(id, _)| *id)
             .collect();
+
         let mut gone = Vec::new();
         for id in due {
             let before = self.charge(id);
@@ -430,49 +521,52 @@ impl Replica {
     }
 }
 
-fn validate(delta: &Delta) -> Result<(), String> {
-    if delta.from >= delta.to {
-        return Err(format!(
-            "invalid version range from {} to {}",
-            delta.from, delta.to
-        ));
+/// Checks that a delta is well formed, regardless of the state of the replica.
+fn validate(delta: &Delta) -> Result<(), DeltaError> {
+    let Delta {
+        from,
+        to,
+        collected,
+        ..
+    } = *delta;
+    if from >= to {
+        return Err(DeltaError::EmptyRange { from, to });
     }
-    if delta.collected > delta.to {
-        return Err(format!(
-            "tombstone collection version {} exceeds delta version {}",
-            delta.collected, delta.to
-        ));
+    if collected > to {
+        return Err(DeltaError::CollectedAhead { collected, to });
     }
-    let mut last = delta.from;
+
+    // Versions must ascend strictly within `from + 1 ..= to`.
+    let mut previous = from;
     for entry in &delta.entries {
-        if entry.version <= last || entry.version > delta.to {
-            return Err(format!(
-                "entry version {} must be greater than {last} and at most {}",
-                entry.version, delta.to
-            ));
+        let version = entry.version;
+        if version <= previous || version > to {
+            return Err(DeltaError::EntryOutOfOrder {
+                version,
+                previous,
+                to,
+            });
         }
-        last = entry.version;
         check_size(&entry.key, entry.value.as_ref())?;
+        previous = version;
     }
-    if delta.to == Position::FORGOTTEN && !delta.entries.is_empty() {
-        return Err("delta for a forgotten peer contains records".to_owned());
+
+    // The marker is unsigned, so it must not be able to carry records.
+    if to == Position::FORGOTTEN && !delta.entries.is_empty() {
+        return Err(DeltaError::ForgottenWithRecords);
     }
     Ok(())
 }
 
-fn check_size(key: &Key, value: Option<&Bytes>) -> Result<(), String> {
+fn check_size(key: &Key, value: Option<&Bytes>) -> Result<(), DeltaError> {
     if key.id.len() > MAX_KEY_ID {
-        return Err(format!(
-            "record name of {} bytes exceeds the limit of {MAX_KEY_ID} bytes",
-            key.id.len()
-        ));
+        return Err(DeltaError::NameTooLong(key.id.len()));
     }
-    match value.map_or(0, Bytes::len) {
-        length if length > MAX_VALUE => Err(format!(
-            "record value of {length} bytes exceeds the limit of {MAX_VALUE} bytes"
-        )),
-        _ => Ok(()),
+    let length = value.map_or(0, Bytes::len);
+    if length > MAX_VALUE {
+        return Err(DeltaError::ValueTooLong(length));
     }
+    Ok(())
 }
 
 #[cfg(test)]

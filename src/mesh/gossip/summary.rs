@@ -13,7 +13,7 @@ const RANGES: usize = 32;
 const RANGE_WIDTH: usize = 256 / RANGES;
 
 /// Returns the message that starts an anti-entropy round.
-pub(super) fn summarize(replica: &Replica) -> Message {
+pub(super) fn summarise(replica: &Replica) -> Message {
     Message::Summary(summary(replica.positions()))
 }
 
@@ -22,6 +22,7 @@ pub(super) fn differences(replica: &Replica, theirs: &[u32]) -> Vec<Digest> {
     if theirs.len() != RANGES {
         return Vec::new();
     }
+
     let mine = summary(replica.positions());
     (0..RANGES)
         .filter(|range| mine[*range] != theirs[*range])
@@ -44,20 +45,25 @@ fn summary(positions: impl Iterator<Item = (PeerId, Position)>) -> Vec<u32> {
 
 /// Hashes an owner and its position with FNV-1a, folded to 32 bits.
 fn checksum(owner: PeerId, position: Position) -> u32 {
+    const FNV_OFFSET_BASIS: u64 = 0xcbf2_9ce4_8422_2325;
+    const FNV_PRIME: u64 = 0x0100_0000_01b3;
+
     let numbers = [position.epoch, position.version].map(u64::to_be_bytes);
-    let bytes = owner.as_bytes().iter().chain(numbers.as_flattened());
-    let hash = bytes.fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
-        (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3)
-    });
+    let mut hash = FNV_OFFSET_BASIS;
+    for byte in owner.as_bytes().iter().chain(numbers.as_flattened()) {
+        hash = (hash ^ u64::from(*byte)).wrapping_mul(FNV_PRIME);
+    }
     (hash >> 32) as u32 ^ hash as u32
 }
 
 /// Returns an exhaustive digest of one range.
 fn digest(range: usize, positions: impl Iterator<Item = (PeerId, Position)>) -> Digest {
     // The casts cannot truncate: the last range ends at 255.
-    let (mut first, mut last) = ([0; 16], [0xff; 16]);
+    let mut first = [0; 16];
+    let mut last = [0xff; 16];
     first[0] = (range * RANGE_WIDTH) as u8;
     last[0] = (range * RANGE_WIDTH + RANGE_WIDTH - 1) as u8;
+
     Digest {
         is_request: true,
         covers: Some((PeerId::from_bytes(first), PeerId::from_bytes(last))),

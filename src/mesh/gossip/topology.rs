@@ -53,28 +53,45 @@ impl Topology {
 
     /// Records that `from` advertises a link to `to`.
     pub(crate) fn advertise(&mut self, from: PeerId, to: PeerId) {
-        if from != to && self.advertised.entry(from).or_default().insert(to) {
-            self.size += 1;
-            self.withdrawn.remove(&(from, to));
-            let counts = self.connected(from, to);
-            self.is_stale |= counts && self.reaches(from) != self.reaches(to);
-            self.is_improvable |= counts;
+        if from == to {
+            return;
+        }
+        let is_new = self.advertised.entry(from).or_default().insert(to);
+        if !is_new {
+            return;
+        }
+        self.size += 1;
+        self.withdrawn.remove(&(from, to));
+
+        // The link changes reachability only if it joins a reachable peer to an unreachable one.
+        if self.is_usable(from, to) {
+            self.is_improvable = true;
+            if self.reaches(from) != self.reaches(to) {
+                self.is_stale = true;
+            }
         }
     }
 
     /// Records that `from` has withdrawn its link to `to`.
     pub(crate) fn withdraw(&mut self, from: PeerId, to: PeerId) {
-        let counted = self.connected(from, to);
-        let advertised = self.advertised.get_mut(&from);
-        if !advertised.is_some_and(|advertised| advertised.remove(&to)) {
+        let was_usable = self.is_usable(from, to);
+        let Some(neighbours) = self.advertised.get_mut(&from) else {
+            return;
+        };
+        if !neighbours.remove(&to) {
             return;
         }
         self.size -= 1;
+
+        // Remember the withdrawal for as long as the other end still advertises the link.
         self.withdrawn.remove(&(to, from));
         if self.advertises(to, from) {
             self.withdrawn.insert((from, to));
         }
-        self.is_stale |= counted && self.reaches(from);
+
+        if was_usable && self.reaches(from) {
+            self.is_stale = true;
+        }
     }
 
     /// Removes a forgotten peer and its links.
@@ -116,35 +133,48 @@ impl Topology {
         self.is_improvable
     }
 
-    /// Recomputes the routes by breadth-first search, and returns the peers whose reachability
-    /// changed.
+    /// Recomputes the routes, and returns the peers whose reachability changed.
     pub(crate) fn refresh(&mut self) -> Vec<PeerId> {
         self.is_stale = false;
         self.is_improvable = false;
-        let mut routes = BTreeMap::new();
-        let (next, hops) = (self.own, 0);
-        let mut queue = VecDeque::from([(self.own, Route { next, hops })]);
-        while let Some((peer, route)) = queue.pop_front() {
-            for neighbour in self.advertised.get(&peer).into_iter().flatten().copied() {
-                // Most peers have been visited already, so check that before the reverse link.
-                if let Entry::Vacant(unknown) = routes.entry(neighbour)
-                    && neighbour != self.own
-                    && (peer == self.own || self.advertises(neighbour, peer))
-                {
-                    let next = if peer == self.own {
-                        neighbour
-                    } else {
-                        route.next
-                    };
-                    let hops = route.hops + 1;
-                    queue.push_back((neighbour, *unknown.insert(Route { next, hops })));
-                }
-            }
-        }
+        let routes = self.shortest_paths();
         let before = std::mem::replace(&mut self.routes, routes);
+
         let lost = before.keys().filter(|peer| !self.routes.contains_key(peer));
         let added = self.routes.keys().filter(|peer| !before.contains_key(peer));
         lost.chain(added).copied().collect()
+    }
+
+    /// Finds the route to every reachable peer by breadth-first search.
+    fn shortest_paths(&self) -> BTreeMap<PeerId, Route> {
+        let neighbours_of = |peer| self.advertised.get(&peer).into_iter().flatten().copied();
+        let mut routes = BTreeMap::new();
+        let mut queue = VecDeque::new();
+
+        // This peer's own links are usable without the other end's advertisement.
+        for next in neighbours_of(self.own) {
+            let route = Route { next, hops: 1 };
+            routes.insert(next, route);
+            queue.push_back((next, route));
+        }
+
+        while let Some((peer, Route { next, hops })) = queue.pop_front() {
+            for neighbour in neighbours_of(peer) {
+                // Most peers have been visited already, so check that before the reverse link.
+                if let Entry::Vacant(unvisited) = routes.entry(neighbour)
+                    && neighbour != self.own
+                    && self.advertises(neighbour, peer)
+                {
+                    let route = Route {
+                        next,
+                        hops: hops + 1,
+                    };
+                    unvisited.insert(route);
+                    queue.push_back((neighbour, route));
+                }
+            }
+        }
+        routes
     }
 
     /// Returns whether `peer` is reachable.
@@ -163,9 +193,10 @@ impl Topology {
             .is_some_and(|neighbours| neighbours.contains(&to))
     }
 
-    fn connected(&self, one: PeerId, two: PeerId) -> bool {
-        let counts = |from, to| self.advertises(from, to) || to == self.own;
-        counts(one, two) && counts(two, one)
+    /// Returns whether both ends advertise the link. This peer's own links need only its own end.
+    fn is_usable(&self, one: PeerId, two: PeerId) -> bool {
+        let vouches = |from, to| self.advertises(from, to) || to == self.own;
+        vouches(one, two) && vouches(two, one)
     }
 }
 
@@ -251,7 +282,7 @@ mod tests {
                     prop_assert_eq!(&incremental.routes, &recomputed.routes);
                 }
                 for route in incremental.routes.values() {
-                    prop_assert!(incremental.connected(incremental.own, route.next));
+                    prop_assert!(incremental.is_usable(incremental.own, route.next));
                 }
             }
         }

@@ -45,20 +45,29 @@ impl HandshakeLimiter {
     /// the handshake finishes.
     pub(crate) fn begin(&mut self, conn: ConnId, source: IpAddr, now: Instant) -> bool {
         let source = source_key(source);
-        let from_source = self.half_open.values().filter(|other| **other == source);
-        let level = self.level(source, now) + AUTH_FAILURE_COST * (from_source.count() as u32 + 1);
-        let may_begin = level <= BUCKET_CAPACITY;
-        if may_begin {
-            self.half_open.insert(conn, source);
+
+        // Assume that this handshake and all pending ones from the same source will fail.
+        let pending = self
+            .half_open
+            .values()
+            .filter(|other| **other == source)
+            .count();
+        let level = self.level(source, now) + AUTH_FAILURE_COST * (pending as u32 + 1);
+        if level > BUCKET_CAPACITY {
+            return false;
         }
-        may_begin
+
+        self.half_open.insert(conn, source);
+        true
     }
 
     /// Returns the oldest handshake if too many are in progress; the caller must abort it. Real
     /// peers finish within milliseconds, so idle connections cannot lock them out.
     pub(crate) fn excess(&self) -> Option<ConnId> {
-        let (oldest, _) = self.half_open.first_key_value()?;
-        (self.half_open.len() > MAX_HALF_OPEN).then_some(*oldest)
+        if self.half_open.len() <= MAX_HALF_OPEN {
+            return None;
+        }
+        self.half_open.keys().next().copied()
     }
 
     /// Ends a handshake and charges its penalty. Returns whether it was an admitted inbound one.
@@ -80,12 +89,12 @@ impl HandshakeLimiter {
     }
 
     fn charge(&mut self, source: IpAddr, cost: Duration, now: Instant) {
-        if self.empty_at.len() >= MAX_SOURCES && !self.empty_at.contains_key(&source) {
-            let least = self.empty_at.iter().min_by_key(|(_, until)| **until);
-            if let Some(least) = least.map(|(source, _)| *source) {
-                self.empty_at.remove(&least);
-            }
+        let needs_room = self.empty_at.len() >= MAX_SOURCES && !self.empty_at.contains_key(&source);
+        if needs_room && let Some((&emptiest, _)) = self.empty_at.iter().min_by_key(|(_, at)| **at)
+        {
+            self.empty_at.remove(&emptiest);
         }
+
         let level = (self.level(source, now) + cost).min(BUCKET_CAPACITY);
         self.empty_at.insert(source, now + level);
     }

@@ -10,6 +10,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use rustls_pki_types::UnixTime;
+use thiserror::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
@@ -17,12 +18,12 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 
 use super::credentials::Credentials;
-use super::framing::{self, Opener, Sealer};
+use super::framing::{self, FrameError, Opener, Sealer};
 use super::handshake::{Established, Handshake, Role};
 use super::keepalive;
 use super::refusal::{Penalty, Refusal};
 use super::{ConnId, Session};
-use crate::mesh::gossip::message::Message;
+use crate::mesh::gossip::message::{DecodeError, Message};
 use crate::mesh::{MeshCounters, datagrams};
 
 const DIAL_TIMEOUT: Duration = Duration::from_secs(3);
@@ -72,7 +73,31 @@ pub(crate) enum ConnectionEvent {
     /// The send queue has drained after deltas were dropped.
     CaughtUp,
     /// The session was closed by the remote peer or by a transport failure.
-    Closed(String),
+    Closed(SessionError),
+}
+
+/// The reason why a session ended, unless this side closed it.
+#[derive(Debug, Error)]
+pub(crate) enum SessionError {
+    #[error("connection closed by the remote host")]
+    Closed,
+    #[error("write timed out: the remote peer is not reading")]
+    WriteTimeout,
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    #[error(transparent)]
+    Decode(#[from] DecodeError),
+}
+
+/// How the exchange at the start of a connection ended.
+enum Opening {
+    /// The handshake completed on a socket with this local address.
+    Completed(SocketAddr),
+    Refused(Refusal),
+    /// The connection carries tunnel datagrams, and has no handshake.
+    Datagrams,
 }
 
 /// The send queue of a connection. Dropping it closes the connection once it has been flushed.
@@ -105,6 +130,7 @@ pub(crate) struct Overflow;
 pub(crate) fn queue(counters: &Arc<Mutex<MeshCounters>>) -> (SendQueue, SendQueueReceiver) {
     let (sender, receiver) = mpsc::unbounded_channel();
     let level = Arc::new(QueueLevel::default());
+
     let queue = SendQueue {
         messages: sender,
         level: Arc::clone(&level),
@@ -126,6 +152,7 @@ impl SendQueue {
     pub(crate) fn push(&self, message: &Message) -> Result<(), Overflow> {
         let queued = self.level.bytes.load(Ordering::Relaxed);
         if matches!(message, Message::Delta(_)) {
+            // Once a delta is dropped, later ones may build on it, so they are dropped too.
             let dropped_deltas = self.level.dropped_deltas.load(Ordering::Relaxed);
             if dropped_deltas || queued > HIGH_WATERMARK {
                 self.level.dropped_deltas.store(true, Ordering::Relaxed);
@@ -134,10 +161,12 @@ impl SendQueue {
         } else if queued > 2 * HIGH_WATERMARK {
             return Err(Overflow);
         }
-        let message = Bytes::from(message.encode());
-        self.level.bytes.fetch_add(message.len(), Ordering::Relaxed);
+
+        let encoded = Bytes::from(message.encode());
+        self.level.bytes.fetch_add(encoded.len(), Ordering::Relaxed);
+
         // If the connection task has ended, it reports that itself.
-        let _ = self.messages.send(message);
+        let _ = self.messages.send(encoded);
         Ok(())
     }
 }
@@ -170,17 +199,27 @@ pub(crate) async fn dial(
     outbox: SendQueueReceiver,
     handler: impl Handler,
 ) {
-    let error = match timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await {
+    let cause = match timeout(DIAL_TIMEOUT, TcpStream::connect(address)).await {
         Ok(Ok(stream)) => {
-            let role = Role::Initiator;
-            return run(conn, stream, address, role, local, outbox, handler).await;
+            run(
+                conn,
+                stream,
+                address,
+                Role::Initiator,
+                local,
+                outbox,
+                handler,
+            )
+            .await;
+            return;
         }
         Ok(Err(error)) => error.to_string(),
         Err(_) => format!("timed out after {} s", DIAL_TIMEOUT.as_secs()),
     };
+
     let failed = ConnectionEvent::Failed {
         remote: address,
-        refusal: Refusal::Unreachable(error),
+        refusal: Refusal::Unreachable(cause),
         penalty: Penalty::None,
     };
     handler.handle_event(conn, failed);
@@ -197,9 +236,10 @@ pub(crate) async fn run(
     handler: impl Handler,
 ) {
     let (local_address, established) = match authenticate(&mut stream, role, &local).await {
-        Ok(Some(session)) => session,
+        Ok(Some(authenticated)) => authenticated,
         Ok(None) => {
-            return handler.handle_event(conn, ConnectionEvent::Datagrams(stream));
+            handler.handle_event(conn, ConnectionEvent::Datagrams(stream));
+            return;
         }
         Err((penalty, refusal)) => {
             let failed = ConnectionEvent::Failed {
@@ -208,9 +248,14 @@ pub(crate) async fn run(
                 penalty,
             };
             handler.handle_event(conn, failed);
-            return linger(stream).await;
+
+            // Let the refusal reach the other side, so that it can report the reason too.
+            linger(stream).await;
+            return;
         }
     };
+
+    // The mesh must know the session before its first message arrives.
     let session = Session {
         peer: established.peer,
         nickname: established.details.nickname.clone(),
@@ -221,6 +266,7 @@ pub(crate) async fn run(
         listen_port: established.details.port,
     };
     handler.handle_event(conn, ConnectionEvent::Established(session));
+
     run_session(conn, stream, established, outbox, handler).await;
 }
 
@@ -234,33 +280,47 @@ async fn authenticate(
     local: &Arc<Credentials>,
 ) -> Result<Option<(SocketAddr, Established)>, (Penalty, Refusal)> {
     let mut handshake = Handshake::new(role, Arc::clone(local), UnixTime::now());
-    let exchange = async {
-        let start = match role {
-            Role::Initiator => Vec::new(),
-            Role::Responder => datagrams::read_prefix(stream).await?,
-        };
-        if datagrams::is_datagram_prefix(&start) {
-            return Ok(None);
-        }
-        // Send small messages without delay.
-        stream.set_nodelay(true)?;
-        keepalive::enable(stream)?;
-        let local_address = stream.local_addr()?;
-        let outcome = run_handshake(stream, &mut handshake, &start).await?;
-        Ok::<_, io::Error>(Some((local_address, outcome)))
+
+    // A stalled handshake occupies a slot, so it costs as much as a wrong password.
+    let Ok(opening) = timeout(HANDSHAKE_TIMEOUT, open(stream, role, &mut handshake)).await else {
+        let refusal = Refusal::abandoned("timed out after 5 s");
+        return Err((Penalty::AuthFailure, refusal));
     };
-    match timeout(HANDSHAKE_TIMEOUT, exchange).await {
-        Ok(Ok(None)) => Ok(None),
-        Ok(Ok(Some((local_address, Ok(()))))) => match handshake.into_established() {
+
+    match opening {
+        Ok(Opening::Completed(local_address)) => match handshake.into_established() {
             Some(established) => Ok(Some((local_address, established))),
             None => Err((Penalty::None, Refusal::abandoned("incomplete exchange"))),
         },
-        Ok(Ok(Some((_, Err(refusal))))) => Err((refusal.penalty(), refusal)),
-        Ok(Err(error)) => Err((handshake.disconnect_penalty(), Refusal::abandoned(error))),
-        Err(_) => Err((
-            Penalty::AuthFailure,
-            Refusal::abandoned("timed out after 5 s"),
-        )),
+        Ok(Opening::Datagrams) => Ok(None),
+        Ok(Opening::Refused(refusal)) => Err((refusal.penalty(), refusal)),
+        Err(error) => Err((handshake.disconnect_penalty(), Refusal::abandoned(error))),
+    }
+}
+
+/// Finds out what a new connection carries, and runs the handshake if it is a session.
+async fn open(
+    stream: &mut TcpStream,
+    role: Role,
+    handshake: &mut Handshake,
+) -> io::Result<Opening> {
+    // Sessions and tunnel datagrams share the port, and differ in their first bytes.
+    let prefix = match role {
+        Role::Initiator => Vec::new(),
+        Role::Responder => datagrams::read_prefix(stream).await?,
+    };
+    if datagrams::is_datagram_prefix(&prefix) {
+        return Ok(Opening::Datagrams);
+    }
+
+    // Send small messages without delay.
+    stream.set_nodelay(true)?;
+    keepalive::enable(stream)?;
+    let local_address = stream.local_addr()?;
+
+    match run_handshake(stream, handshake, &prefix).await? {
+        Ok(()) => Ok(Opening::Completed(local_address)),
+        Err(refusal) => Ok(Opening::Refused(refusal)),
     }
 }
 
@@ -273,12 +333,14 @@ async fn run_handshake(
     let mut result = handshake.handle_bytes(start);
     let mut buffer = [0; 2048];
     loop {
+        // Send before checking the result, because a refusal has output too.
         if let Some(bytes) = handshake.poll_transmit() {
             stream.write_all(&bytes).await?;
         }
         if result.is_err() || handshake.is_done() {
             return Ok(result);
         }
+
         let len = stream.read(&mut buffer).await?;
         if len == 0 {
             return Err(io::Error::new(
@@ -312,62 +374,66 @@ async fn run_session(
 ) {
     let (sealer, opener) = framing::split(established.transport, &established.trailing);
     let counters = Arc::clone(&outbox.counters);
-    let ping = || handler.handle_event(conn, ConnectionEvent::Silent);
-    let watched = stream.as_fd().try_clone_to_owned();
+
+    // The two loops borrow the halves of the stream, so the watchdog needs its own descriptor.
+    let socket = stream.as_fd().try_clone_to_owned();
     let (mut reader, mut writer) = stream.into_split();
-    let watch = async {
-        match watched {
-            Ok(connection) => keepalive::wait_until_dead(connection, ping).await,
-            Err(error) => error.to_string(),
+    let send_probe = || handler.handle_event(conn, ConnectionEvent::Silent);
+    let watchdog = async {
+        match socket {
+            Ok(socket) => keepalive::wait_until_dead(socket, send_probe).await,
+            Err(error) => error,
         }
     };
-    let reason = tokio::select! {
-        reason = read_loop(conn, &mut reader, opener, &counters, &handler) => Some(reason),
-        written = write_loop(conn, &mut writer, sealer, outbox, &handler) => written.err(),
-        reason = watch => Some(reason),
+
+    let result = tokio::select! {
+        result = read_loop(conn, &mut reader, opener, &counters, &handler) => result,
+        result = write_loop(conn, &mut writer, sealer, outbox, &handler) => result,
+        error = watchdog => Err(error.into()),
     };
-    match reason {
-        Some(reason) => handler.handle_event(conn, ConnectionEvent::Closed(reason)),
-        None => {
+
+    match result {
+        // The mesh closed the send queue, so it needs no event. Its goodbye must still arrive.
+        Ok(()) => {
             if let Ok(stream) = reader.reunite(writer) {
                 linger(stream).await;
             }
         }
+        Err(error) => handler.handle_event(conn, ConnectionEvent::Closed(error)),
     }
 }
 
-/// Passes received messages to the mesh until the connection ends, and returns the reason.
+/// Passes received messages to the mesh. Returns only with an error, when the connection ends.
 async fn read_loop(
     conn: ConnId,
     reader: &mut OwnedReadHalf,
     mut opener: Opener,
     counters: &Mutex<MeshCounters>,
     handler: &impl Handler,
-) -> String {
+) -> Result<(), SessionError> {
     loop {
-        loop {
-            let message = match opener.next_message() {
-                Ok(Some(bytes)) => Message::decode(&bytes),
-                Ok(None) => break,
-                Err(error) => return error.to_string(),
-            };
+        // Drain the buffer first, because the handshake may have read beyond its own end.
+        while let Some(bytes) = opener.next_message()? {
+            let message = Message::decode(&bytes)?;
+            // The handler may wait for a long time, and a message can be megabytes long.
+            drop(bytes);
             match message {
-                Ok(Some(message)) => handler.handle_message(conn, message).await,
-                Ok(None) => tracing::debug!("skipping an unknown message type from a newer peer"),
-                Err(error) => return error.to_string(),
+                Some(message) => handler.handle_message(conn, message).await,
+                None => tracing::debug!("skipping an unknown message type from a newer peer"),
             }
         }
+
+        // Allocate only once there is something to read, so that idle sessions hold no buffers.
         opener.release();
-        if let Err(error) = reader.readable().await {
-            return error.to_string();
-        }
+        reader.readable().await?;
         let buffer = opener.buffer();
         buffer.reserve(READ_BUFFER_SIZE);
+
         match reader.try_read_buf(buffer) {
-            Ok(0) => return "connection closed by the remote host".to_owned(),
-            Ok(bytes) => counters.lock().received_bytes += bytes as u64,
+            Ok(0) => return Err(SessionError::Closed),
+            Ok(len) => counters.lock().received_bytes += len as u64,
             Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
-            Err(error) => return error.to_string(),
+            Err(error) => return Err(error.into()),
         }
     }
 }
@@ -379,22 +445,25 @@ async fn write_loop(
     mut sealer: Sealer,
     mut outbox: SendQueueReceiver,
     handler: &impl Handler,
-) -> Result<(), String> {
-    while let Some(message) = outbox.next().await {
+) -> Result<(), SessionError> {
+    while let Some(first) = outbox.next().await {
+        // Batch the messages that are already queued, so that they share frames and a write.
+        sealer.push(&first)?;
+        while sealer.pending() < WRITE_BATCH_SIZE
+            && let Some(message) = outbox.try_next()
+        {
+            sealer.push(&message)?;
+        }
         let mut wire = Vec::new();
-        sealer.push(&message).map_err(|e| e.to_string())?;
-        while sealer.pending() < WRITE_BATCH_SIZE {
-            let Some(message) = outbox.try_next() else {
-                break;
-            };
-            sealer.push(&message).map_err(|e| e.to_string())?;
-        }
-        sealer.seal(&mut wire).map_err(|e| e.to_string())?;
+        sealer.seal(&mut wire)?;
+
         match timeout(WRITE_TIMEOUT, writer.write_all(&wire)).await {
-            Ok(Ok(())) => outbox.counters.lock().sent_bytes += wire.len() as u64,
-            Ok(Err(error)) => return Err(error.to_string()),
-            Err(_) => return Err("write timed out: the remote peer is not reading".to_owned()),
+            Ok(written) => written?,
+            Err(_) => return Err(SessionError::WriteTimeout),
         }
+        outbox.counters.lock().sent_bytes += wire.len() as u64;
+
+        // The peer does not know that deltas were dropped, so the mesh must tell it.
         if outbox.has_caught_up() {
             handler.handle_event(conn, ConnectionEvent::CaughtUp);
         }

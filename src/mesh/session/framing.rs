@@ -8,7 +8,7 @@
 use std::fmt;
 use std::sync::Arc;
 
-use bytes::{Bytes, BytesMut};
+use bytes::{Buf, Bytes, BytesMut};
 use parking_lot::Mutex;
 use snow::TransportState;
 use thiserror::Error;
@@ -20,6 +20,10 @@ const MAX_NOISE: usize = 65535;
 
 /// Length of the authentication tag of a Noise message.
 const TAG_LEN: usize = 16;
+
+/// Lengths of the prefixes that hold the length of a message and of a frame.
+const MESSAGE_PREFIX_LEN: usize = size_of::<u32>();
+const FRAME_PREFIX_LEN: usize = size_of::<u16>();
 
 /// Number of frames after which each direction is rekeyed. This is far below the cipher's limit; it
 /// bounds how much traffic a compromised key exposes.
@@ -72,10 +76,11 @@ impl Sealer {
     ///
     /// Fails if the message exceeds [`MAX_MESSAGE`].
     pub fn push(&mut self, message: &[u8]) -> Result<(), FrameError> {
-        let len = match u32::try_from(message.len()) {
-            Ok(len) if message.len() <= MAX_MESSAGE => len,
-            _ => return Err(FrameError::TooLarge(message.len())),
-        };
+        if message.len() > MAX_MESSAGE {
+            return Err(FrameError::TooLarge(message.len()));
+        }
+
+        let len = message.len() as u32;
         self.plain.extend_from_slice(&len.to_be_bytes());
         self.plain.extend_from_slice(message);
         Ok(())
@@ -93,18 +98,23 @@ impl Sealer {
     /// Fails if the session has exhausted its nonces.
     pub fn seal(&mut self, out: &mut Vec<u8>) -> Result<(), FrameError> {
         let mut transport = self.transport.lock();
-        for piece in self.plain.chunks(MAX_NOISE - TAG_LEN) {
-            let len = piece.len() + TAG_LEN;
+        for chunk in self.plain.chunks(MAX_NOISE - TAG_LEN) {
             // Cannot truncate: `len` is at most `MAX_NOISE`.
+            let len = chunk.len() + TAG_LEN;
             out.extend_from_slice(&(len as u16).to_be_bytes());
+
             let start = out.len();
             out.resize(start + len, 0);
-            transport.write_message(piece, &mut out[start..])?;
+            let written = transport.write_message(chunk, &mut out[start..])?;
+            debug_assert_eq!(written, len);
+
+            // The receiver counts frames too, so rekeying needs no message.
             self.sealed += 1;
             if self.sealed.is_multiple_of(REKEY_INTERVAL) {
                 transport.rekey_outgoing();
             }
         }
+
         self.plain.clear();
         Ok(())
     }
@@ -149,44 +159,54 @@ impl Opener {
         }
     }
 
+    /// Takes the next message from the decrypted bytes, if it is complete.
     fn take_message(&mut self) -> Result<Option<Bytes>, FrameError> {
-        let Some(&len) = self.plain.first_chunk::<4>() else {
+        let Some(&prefix) = self.plain.first_chunk::<MESSAGE_PREFIX_LEN>() else {
             return Ok(None);
         };
-        let len = u32::from_be_bytes(len) as usize;
+        let len = u32::from_be_bytes(prefix) as usize;
         if len > MAX_MESSAGE {
             return Err(FrameError::TooLarge(len));
         }
-        if self.plain.len() < 4 + len {
+
+        let end = MESSAGE_PREFIX_LEN + len;
+        let Some(body) = self.plain.get(MESSAGE_PREFIX_LEN..end) else {
             return Ok(None);
-        }
+        };
+
         // Copy, so that a retained slice of the message does not pin the whole buffer.
-        let message = Bytes::copy_from_slice(&self.plain[4..4 + len]);
-        bytes::Buf::advance(&mut self.plain, 4 + len);
+        let message = Bytes::copy_from_slice(body);
+        self.plain.advance(end);
         Ok(Some(message))
     }
 
+    /// Decrypts the next frame. Returns false if it is incomplete.
     fn open_frame(&mut self) -> Result<bool, FrameError> {
-        let Some(&len) = self.cipher.first_chunk::<2>() else {
+        let Some(&prefix) = self.cipher.first_chunk::<FRAME_PREFIX_LEN>() else {
             return Ok(false);
         };
-        let len = usize::from(u16::from_be_bytes(len));
+        let len = usize::from(u16::from_be_bytes(prefix));
         if len < TAG_LEN {
             return Err(FrameError::TooShort(len));
         }
-        if self.cipher.len() < 2 + len {
+        let end = FRAME_PREFIX_LEN + len;
+        let Some(frame) = self.cipher.get(FRAME_PREFIX_LEN..end) else {
             return Ok(false);
-        }
+        };
+
+        // Decrypt onto the end of the plaintext, which may hold the start of a message.
         let start = self.plain.len();
         self.plain.resize(start + len, 0);
         let mut transport = self.transport.lock();
-        let plain = transport.read_message(&self.cipher[2..2 + len], &mut self.plain[start..])?;
-        self.plain.truncate(start + plain);
+        let plain_len = transport.read_message(frame, &mut self.plain[start..])?;
+        self.plain.truncate(start + plain_len);
+        self.cipher.advance(end);
+
+        // The sender has rekeyed after the same number of frames.
         self.opened += 1;
         if self.opened.is_multiple_of(REKEY_INTERVAL) {
             transport.rekey_incoming();
         }
-        bytes::Buf::advance(&mut self.cipher, 2 + len);
         Ok(true)
     }
 }

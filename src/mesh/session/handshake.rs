@@ -52,6 +52,7 @@
 //! With neither a password nor a swarm, the channel is protected against eavesdropping, but anyone
 //! who can reach the port may join.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::sync::Arc;
 
@@ -76,7 +77,8 @@ const WEAVE_NET_MAGIC: &[u8] = b"weave";
 /// Length of the preamble: the magic number, then the lowest and highest protocol version.
 const PREAMBLE_LEN: usize = MAGIC.len() + 2;
 
-/// The supported protocol versions. The maximum changes only if a format changes in a way that older
+/// The supported protocol versions. The maximum changes only if a format changes in a way that
+/// older
 /// peers cannot ignore; see `docs/protocol.md`.
 pub(crate) const PROTOCOL: VersionRange = VersionRange { min: 3, max: 3 };
 
@@ -94,6 +96,9 @@ const PAKE_LEN: usize = 33;
 
 /// Maximum number of passwords per side: the current one and the old one.
 const MAX_PASSWORDS: usize = 2;
+
+/// Length of the prefix that holds the length of a message.
+const PREFIX_LEN: usize = size_of::<u16>();
 
 /// The local side's role in a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -146,9 +151,11 @@ pub struct Handshake {
     /// The start time of the handshake, for validating certificates.
     now: UnixTime,
     phase: Phase,
+    /// The encrypted channel, once the Noise handshake has finished.
     channel: Option<TransportState>,
     remote_key: [u8; 32],
     member: Option<Member>,
+    /// The Noise handshake hash, which ties the password confirmations to this channel.
     binding: Vec<u8>,
     input: Vec<u8>,
     output: Vec<u8>,
@@ -192,6 +199,7 @@ impl Handshake {
             input: Vec::new(),
             output: Vec::new(),
         };
+
         // The responder sends nothing until it has received a valid preamble.
         if role == Role::Initiator {
             handshake.output.extend_from_slice(&own_preamble());
@@ -209,18 +217,25 @@ impl Handshake {
         if let Phase::Refused(refusal) = &self.phase {
             return Err(refusal.clone());
         }
+
         self.input.extend_from_slice(bytes);
-        self.advance().inspect_err(|refusal| {
+        let result = self.advance();
+
+        if let Err(refusal) = &result {
             // Notifying the other side is best effort.
             let _ = self.send(&HandshakeMessage::Refuse(refusal.code()));
             self.phase = Phase::Refused(refusal.clone());
             self.input = Vec::new();
-        })
+        }
+        result
     }
 
     /// Returns the bytes to send, if any.
     pub fn poll_transmit(&mut self) -> Option<Vec<u8>> {
-        (!self.output.is_empty()).then(|| std::mem::take(&mut self.output))
+        if self.output.is_empty() {
+            return None;
+        }
+        Some(std::mem::take(&mut self.output))
     }
 
     /// Returns the penalty for a remote host that disconnects in the current phase.
@@ -253,48 +268,45 @@ impl Handshake {
         })
     }
 
+    /// Processes as much of the buffered input as possible.
     fn advance(&mut self) -> Result<(), Refusal> {
-        loop {
-            // This placeholder stays in place if the step below returns an error.
-            let interrupted = Phase::Refused(Refusal::protocol("handshake aborted"));
-            self.phase = match std::mem::replace(&mut self.phase, interrupted) {
-                Phase::Preamble => match self.take_preamble()? {
-                    Some(theirs) => self.on_preamble(theirs)?,
-                    None => return self.wait(Phase::Preamble),
-                },
-                Phase::Noise(noise) => match self.take_message()? {
-                    Some(message) => self.on_noise(noise, &message)?,
-                    None => return self.wait(Phase::Noise(noise)),
-                },
-                phase @ (Phase::Done(_) | Phase::Refused(_)) => return self.wait(phase),
-                phase => match self.take_message()? {
-                    Some(message) => {
-                        let decoded = self.open(&message)?;
-                        self.on_message(phase, decoded)?
-                    }
-                    None => return self.wait(phase),
-                },
+        if matches!(self.phase, Phase::Preamble) {
+            let Some(theirs) = self.take_preamble()? else {
+                return Ok(());
+            };
+            self.phase = self.on_preamble(theirs)?;
+        }
+
+        // Whatever follows the last message belongs to the session, and stays in the buffer.
+        while !self.is_done()
+            && let Some(message) = self.take_message()?
+        {
+            // Each step consumes the phase. The placeholder stays in place if the step fails.
+            let aborted = Phase::Refused(Refusal::protocol("handshake aborted"));
+            self.phase = match std::mem::replace(&mut self.phase, aborted) {
+                Phase::Noise(noise) => self.on_noise(noise, &message)?,
+                phase => {
+                    let decrypted = self.open(&message)?;
+                    self.on_message(phase, decrypted)?
+                }
             };
         }
-    }
-
-    fn wait(&mut self, phase: Phase) -> Result<(), Refusal> {
-        self.phase = phase;
         Ok(())
     }
 
     /// Consumes the remote preamble once it is complete. A wrong magic number is rejected at the
     /// first differing byte, because a client of another protocol may never send a full preamble.
     fn take_preamble(&mut self) -> Result<Option<[u8; PREAMBLE_LEN]>, Refusal> {
-        let known = self.input.len().min(MAGIC.len());
-        if self.input[..known] != MAGIC[..known] {
-            let weave_net = self.input.starts_with(WEAVE_NET_MAGIC);
-            return Err(Refusal::protocol(if weave_net {
+        let received = self.input.len().min(MAGIC.len());
+        if self.input[..received] != MAGIC[..received] {
+            let cause = if self.input.starts_with(WEAVE_NET_MAGIC) {
                 "the remote host runs Weave Net 1 or 2, which is incompatible with this version"
             } else {
                 "invalid magic number; the remote host is not a weave peer"
-            }));
+            };
+            return Err(Refusal::protocol(cause));
         }
+
         let Some(preamble) = self.input.first_chunk().copied() else {
             return Ok(None);
         };
@@ -303,20 +315,27 @@ impl Handshake {
     }
 
     fn on_preamble(&mut self, theirs: [u8; PREAMBLE_LEN]) -> Result<Phase, Refusal> {
+        // Reply before checking the versions, so that both sides can report a mismatch.
         let ours = own_preamble();
+        if self.role == Role::Responder {
+            self.output.extend_from_slice(&ours);
+        }
+
         let [.., min, max] = theirs;
+        let versions = VersionRange { min, max };
+        if !PROTOCOL.overlaps(versions) {
+            return Err(Refusal::VersionMismatch {
+                ours: PROTOCOL,
+                theirs: versions,
+            });
+        }
+
+        // The preambles are sent in the clear. As the prologue they are authenticated, which
+        // prevents a downgrade.
         let prologue = match self.role {
             Role::Initiator => [ours, theirs].concat(),
-            Role::Responder => {
-                self.output.extend_from_slice(&ours);
-                [theirs, ours].concat()
-            }
+            Role::Responder => [theirs, ours].concat(),
         };
-        let theirs = VersionRange { min, max };
-        if !PROTOCOL.overlaps(theirs) {
-            let ours = PROTOCOL;
-            return Err(Refusal::VersionMismatch { ours, theirs });
-        }
         let mut noise = self.noise(&prologue).map_err(noise_refusal)?;
         if noise.is_my_turn() {
             self.write_noise(&mut noise)?;
@@ -343,12 +362,18 @@ impl Handshake {
         noise
             .read_message(message, &mut payload)
             .map_err(noise_refusal)?;
+
+        // The last Noise message is the initiator's, so the responder finishes by reading it and
+        // the initiator by writing it.
         if !noise.is_handshake_finished() {
             self.write_noise(&mut noise)?;
         }
         if !noise.is_handshake_finished() {
             return Ok(Phase::Noise(noise));
         }
+
+        // The channel is encrypted now, but anyone can have a key. `Hello` starts the
+        // authentication.
         self.remote_key = noise
             .get_remote_static()
             .and_then(|key| key.try_into().ok())
@@ -370,6 +395,8 @@ impl Handshake {
     /// Sends `Hello`. PAKE elements reveal nothing to a peer without the password, so they can be
     /// sent right away.
     fn send_hello(&mut self) -> Result<Phase, Refusal> {
+        // The other side may have two passwords, and an exchange can be finished only once. Each
+        // local password therefore gets one exchange per possible remote password.
         let mut hello = Hello::default();
         let mut exchanges = Vec::new();
         for StretchedPassword(password) in &self.local.passwords {
@@ -379,25 +406,24 @@ impl Handshake {
                 hello.elements.push(element);
             }
         }
+
         if exchanges.is_empty() {
             hello.proof = self.local.membership.proof().cloned();
         }
+
         self.send(&HandshakeMessage::Hello(hello))?;
         Ok(Phase::Hello(exchanges))
     }
 
+    /// Starts a SPAKE2 exchange between the two static keys. Returns it with the element to send.
     fn begin_exchange(&self, password: &[u8; 32]) -> (Spake2<Ed25519Group>, Vec<u8>) {
         let password = PakePassword::new(password);
-        let (ours, theirs) = (self.local.identity.public_key(), &self.remote_key);
+        let ours = PakeIdentity::new(self.local.identity.public_key());
+        let theirs = PakeIdentity::new(&self.remote_key);
+
         match self.role {
-            Role::Initiator => {
-                let (a, b) = (PakeIdentity::new(ours), PakeIdentity::new(theirs));
-                Spake2::start_a(&password, &a, &b)
-            }
-            Role::Responder => {
-                let (a, b) = (PakeIdentity::new(theirs), PakeIdentity::new(ours));
-                Spake2::start_b(&password, &a, &b)
-            }
+            Role::Initiator => Spake2::start_a(&password, &ours, &theirs),
+            Role::Responder => Spake2::start_b(&password, &theirs, &ours),
         }
     }
 
@@ -407,15 +433,11 @@ impl Handshake {
             (Phase::Hello(exchanges), HandshakeMessage::Hello(hello)) => {
                 self.on_hello(exchanges, &hello)
             }
-            (Phase::Confirm(expected), HandshakeMessage::Confirm(confirmed)) => {
-                let mut pairs = expected.iter().zip(&confirmed);
-                if pairs.any(|(expected, received)| bool::from(expected.ct_eq(received))) {
-                    self.send_details()
-                } else {
-                    Err(Refusal::PasswordMismatch)
-                }
+            (Phase::Confirm(expected), HandshakeMessage::Confirm(received)) => {
+                self.on_confirm(&expected, &received)
             }
             (Phase::Details, HandshakeMessage::Details(details)) => {
+                // The key cannot tell this daemon from a clone of its host, but the instance can.
                 if details.instance == self.local.details.instance {
                     return Err(Refusal::SelfConnection);
                 }
@@ -430,44 +452,73 @@ impl Handshake {
         exchanges: Vec<Spake2<Ed25519Group>>,
         hello: &Hello,
     ) -> Result<Phase, Refusal> {
-        match (exchanges.is_empty(), hello.elements.is_empty()) {
-            (true, true) => {
+        let has_password_here = !exchanges.is_empty();
+        let has_password_there = !hello.elements.is_empty();
+
+        match (has_password_here, has_password_there) {
+            (true, true) => self.send_confirm(exchanges, &hello.elements),
+            (true, false) => Err(Refusal::PasswordMissingThere),
+            (false, true) => Err(Refusal::PasswordMissingHere),
+            (false, false) => {
                 let peer = PeerId::of_public_key(&self.remote_key);
                 let membership = &self.local.membership;
-                self.member = membership.authorize(peer, hello.proof.as_ref(), self.now)?;
-                return self.send_details();
+                self.member = membership.authorise(peer, hello.proof.as_ref(), self.now)?;
+                tracing::debug!(%peer, member = ?self.member, "admitted a peer without a password");
+                self.send_details()
             }
-            (true, false) => return Err(Refusal::PasswordMissingHere),
-            (false, true) => return Err(Refusal::PasswordMissingThere),
-            (false, false) => {}
         }
-        let theirs = hello.elements.chunks(MAX_PASSWORDS);
-        let whole = theirs.clone().all(|of_one| of_one.len() == MAX_PASSWORDS);
-        if theirs.len() > MAX_PASSWORDS || !whole {
+    }
+
+    /// Finishes one exchange for each pair of a local and a remote password, and sends `Confirm`.
+    fn send_confirm(
+        &mut self,
+        exchanges: Vec<Spake2<Ed25519Group>>,
+        elements: &[Vec<u8>],
+    ) -> Result<Phase, Refusal> {
+        let count = elements.len();
+        if count > MAX_PASSWORDS * MAX_PASSWORDS || !count.is_multiple_of(MAX_PASSWORDS) {
             return Err(Refusal::protocol(format!(
                 "expected {MAX_PASSWORDS} PAKE elements for each of at most {MAX_PASSWORDS} \
-                 passwords, got {}",
-                hello.elements.len()
+                 passwords, got {count}"
             )));
         }
-        // Finish one exchange per pair of passwords, and sort them in an order both sides agree on.
-        let mut confirmations = Vec::new();
+
+        // Element `2i + j` pairs its sender's password `i` with the receiver's password `j`, so its
+        // counterpart is `2j + i`. That is absent if the other side has no password `j`.
+        let mut confirmations = BTreeMap::new();
         for (index, exchange) in exchanges.into_iter().enumerate() {
-            let (own, other) = (index / MAX_PASSWORDS, index % MAX_PASSWORDS);
-            let Some(element) = hello.elements.get(other * MAX_PASSWORDS + own) else {
+            let local = index / MAX_PASSWORDS;
+            let remote = index % MAX_PASSWORDS;
+            let Some(element) = elements.get(remote * MAX_PASSWORDS + local) else {
                 continue;
             };
+
+            // Both sides order the confirmations by the initiator's password first.
             let order = match self.role {
-                Role::Initiator => (own, other),
-                Role::Responder => (other, own),
+                Role::Initiator => (local, remote),
+                Role::Responder => (remote, local),
             };
-            confirmations.push((order, self.end_exchange(exchange, element)?));
+            confirmations.insert(order, self.end_exchange(exchange, element)?);
         }
-        confirmations.sort_by_key(|(order, _)| *order);
-        let (ours, theirs): (Vec<_>, Vec<_>) =
-            confirmations.into_iter().map(|(_, both)| both).unzip();
+
+        let (ours, expected) = confirmations.into_values().unzip();
         self.send(&HandshakeMessage::Confirm(ours))?;
-        Ok(Phase::Confirm(theirs))
+        Ok(Phase::Confirm(expected))
+    }
+
+    /// Checks the other side's confirmations. One password in common is enough.
+    fn on_confirm(
+        &mut self,
+        expected: &[[u8; 32]],
+        received: &[[u8; 32]],
+    ) -> Result<Phase, Refusal> {
+        let mut pairs = expected.iter().zip(received);
+        if !pairs.any(|(expected, received)| bool::from(expected.ct_eq(received))) {
+            return Err(Refusal::PasswordMismatch);
+        }
+
+        tracing::debug!("the remote host confirmed the password");
+        self.send_details()
     }
 
     /// Finishes a SPAKE2 exchange. Returns the confirmation to send and the one to expect.
@@ -482,11 +533,15 @@ impl Handshake {
                 element.len()
             )));
         }
+
+        // Salting with the handshake hash makes a confirmation useless on any other connection.
         let mut shared = exchange
             .finish(element)
             .map_err(|error| Refusal::protocol(format!("invalid PAKE element ({error:?})")))?;
         let schedule = Hkdf::<Sha256>::new(Some(&self.binding), &shared);
         shared.zeroize();
+
+        // Each role has its own confirmation, so that neither side can echo the other's.
         let initiator = confirmation(&schedule, Role::Initiator)?;
         let responder = confirmation(&schedule, Role::Responder)?;
         Ok(match self.role {
@@ -502,29 +557,32 @@ impl Handshake {
 
     /// Consumes the next length-prefixed message, or returns `None` if it is incomplete.
     fn take_message(&mut self) -> Result<Option<Vec<u8>>, Refusal> {
-        let Some(&len) = self.input.first_chunk::<2>() else {
+        let Some(&prefix) = self.input.first_chunk::<PREFIX_LEN>() else {
             return Ok(None);
         };
-        let len = usize::from(u16::from_be_bytes(len));
+        let len = usize::from(u16::from_be_bytes(prefix));
         if len > MAX_MESSAGE {
             return Err(Refusal::protocol(format!(
                 "handshake message of {len} bytes exceeds the limit of {MAX_MESSAGE} bytes"
             )));
         }
-        if self.input.len() < 2 + len {
+
+        let end = PREFIX_LEN + len;
+        if self.input.len() < end {
             return Ok(None);
         }
-        let message = self.input[2..2 + len].to_vec();
-        self.input.drain(..2 + len);
+        let message = self.input[PREFIX_LEN..end].to_vec();
+        self.input.drain(..end);
         Ok(Some(message))
     }
 
+    /// Decrypts and decodes a message of the encrypted channel.
     fn open(&mut self, message: &[u8]) -> Result<HandshakeMessage, Refusal> {
+        let Some(channel) = &mut self.channel else {
+            return Err(Refusal::protocol("unexpected handshake message"));
+        };
+
         let mut plain = [0; MAX_MESSAGE];
-        let channel = self
-            .channel
-            .as_mut()
-            .ok_or_else(|| Refusal::protocol("unexpected handshake message"))?;
         let len = channel
             .read_message(message, &mut plain)
             .map_err(noise_refusal)?;
@@ -537,13 +595,14 @@ impl Handshake {
         let Some(channel) = &mut self.channel else {
             return Ok(());
         };
+
         let plain =
             postcard::to_stdvec(message).map_err(|error| Refusal::protocol(error.to_string()))?;
-        let mut message = vec![0; plain.len() + TAG_LEN];
+        let mut sealed = vec![0; plain.len() + TAG_LEN];
         let len = channel
-            .write_message(&plain, &mut message)
+            .write_message(&plain, &mut sealed)
             .map_err(noise_refusal)?;
-        self.queue(&message[..len]);
+        self.queue(&sealed[..len]);
         Ok(())
     }
 

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use serde::{Deserialize, Serialize};
+use thiserror::Error;
 use x25519_dalek::{PublicKey, StaticSecret};
 use zeroize::{Zeroize, ZeroizeOnDrop};
 
@@ -51,6 +52,15 @@ struct Document {
     renewed: Option<u64>,
 }
 
+/// An error loading the stored identity.
+#[derive(Debug, Error)]
+enum LoadError {
+    #[error(transparent)]
+    Store(#[from] StoreError),
+    #[error(transparent)]
+    Key(#[from] ParseError),
+}
+
 impl Identity {
     /// Loads the stored identity and increments its start counter, or generates and stores a new
     /// one.
@@ -61,13 +71,10 @@ impl Identity {
         let Some(store) = store else {
             return Self::generate();
         };
-        let stored = match store.load::<Document>(DOCUMENT) {
-            Ok(None) => Ok(Self::generate()),
-            Ok(Some(document)) => Self::from_document(&document).map_err(|error| error.to_string()),
-            Err(error) => Err(error.to_string()),
-        };
-        let identity = match stored {
-            Ok(identity) => identity,
+
+        let identity = match Self::read(store) {
+            Ok(Some(identity)) => identity,
+            Ok(None) => Self::generate(),
             Err(error) => {
                 warnings.set("identity", unreadable(store, &error));
                 return Self {
@@ -76,15 +83,26 @@ impl Identity {
                 };
             }
         };
+
         if identity.renewed().is_some() {
             let what = "generated a new identity because another host had the same identity, \
                         probably a clone";
             warnings.set("clone", Warning::new(what, ""));
         }
+
+        // Store the start counter before it is used, so that a crash cannot make it repeat.
         if let Err(error) = identity.save(identity.epoch, store) {
             warnings.set("disk", unwritable(store, &error));
         }
         identity
+    }
+
+    /// Returns the stored identity, if there is one, with its start counter incremented.
+    fn read(store: &Store) -> Result<Option<Self>, LoadError> {
+        match store.load::<Document>(DOCUMENT)? {
+            Some(document) => Ok(Some(Self::from_document(&document)?)),
+            None => Ok(None),
+        }
     }
 
     /// Replaces the stored key with a new one. This resolves a duplicate identity, which typically
@@ -165,9 +183,11 @@ impl Identity {
     }
 
     fn renewed_within(&self, time: Duration) -> Option<Instant> {
-        let age = unix_time().checked_sub(self.renewed?)?;
-        let age = Duration::from_secs(age);
-        Instant::now().checked_sub(age).filter(|_| age < time)
+        let age = Duration::from_secs(unix_time().checked_sub(self.renewed?)?);
+        if age >= time {
+            return None;
+        }
+        Instant::now().checked_sub(age)
     }
 
     fn new(seed: [u8; 32], epoch: u64, renewed: Option<u64>) -> Self {
@@ -185,15 +205,21 @@ impl Identity {
     }
 
     fn from_document(document: &Document) -> Result<Self, ParseError> {
-        let mut seed = BASE64_STANDARD
+        // Invalid base64 yields no bytes, and so fails like a key of the wrong length.
+        let mut decoded = BASE64_STANDARD
             .decode(&document.secret_key)
             .unwrap_or_default();
-        let key = seed.as_slice().try_into();
-        seed.zeroize();
-        let key =
-            key.map_err(|_| ParseError::new("a base64-encoded 32-byte key", "an invalid key"))?;
+        let seed = decoded.as_slice().try_into();
+        decoded.zeroize();
+        let Ok(seed) = seed else {
+            return Err(ParseError::new(
+                "a base64-encoded 32-byte key",
+                "an invalid key",
+            ));
+        };
+
         let epoch = document.epoch.saturating_add(1);
-        Ok(Self::new(key, epoch, document.renewed))
+        Ok(Self::new(seed, epoch, document.renewed))
     }
 }
 
@@ -212,7 +238,7 @@ fn unix_time() -> u64 {
     now.map_or(0, |since| since.as_secs())
 }
 
-fn unreadable(store: &Store, error: &str) -> Warning {
+fn unreadable(store: &Store, error: &LoadError) -> Warning {
     let what = format!(
         "failed to load the peer identity ({error}); using a temporary one until the next restart"
     );

@@ -24,7 +24,7 @@ use crate::linux::tcp;
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(2);
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Granularity of the polling timer. All connections share one schedule to minimize wakeups.
+/// Granularity of the polling timer. All connections share one schedule to minimise wakeups.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Silence after which a keepalive reply is overdue. Data is then sent, which the kernel
@@ -45,24 +45,28 @@ pub(super) fn enable(stream: &TcpStream) -> io::Result<()> {
 /// Waits until the remote host is dead, and returns the reason for closing the session.
 ///
 /// Calls `send_probe`, which must write to the connection, whenever a keepalive reply is overdue.
-pub(super) async fn wait_until_dead(connection: OwnedFd, send_probe: impl Fn()) -> String {
-    // There is nothing to check until the silence can have reached the first threshold.
+pub(super) async fn wait_until_dead(connection: OwnedFd, send_probe: impl Fn()) -> io::Error {
+    // There is nothing to check until the silence can have reached the next threshold.
     let mut remaining = PROBE_AFTER;
     loop {
         sleep_until(tick::after(remaining, POLL_INTERVAL)).await;
-        match tcp::silence(connection.as_fd()) {
-            Ok(silence) if silence >= DEAD_AFTER => {
-                return format!(
-                    "TCP keepalive timed out after {:.1} s",
-                    silence.as_secs_f32()
-                );
-            }
-            Ok(silence) if silence >= PROBE_AFTER => {
-                send_probe();
-                remaining = DEAD_AFTER - silence;
-            }
-            Ok(silence) => remaining = PROBE_AFTER - silence,
-            Err(error) => return error.to_string(),
+        let silence = match tcp::silence(connection.as_fd()) {
+            Ok(silence) => silence,
+            Err(error) => return error,
+        };
+
+        if silence >= DEAD_AFTER {
+            let seconds = silence.as_secs_f32();
+            let message = format!("TCP keepalive timed out after {seconds:.1} s");
+            return io::Error::new(io::ErrorKind::TimedOut, message);
+        }
+
+        if silence >= PROBE_AFTER {
+            tracing::debug!(?silence, "keepalive reply is overdue; sending a probe");
+            send_probe();
+            remaining = DEAD_AFTER - silence;
+        } else {
+            remaining = PROBE_AFTER - silence;
         }
     }
 }

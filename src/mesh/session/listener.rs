@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use socket2::{Domain, Protocol, Socket, Type};
+use thiserror::Error;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::sleep;
 
@@ -18,26 +19,31 @@ const REBIND_DELAY: Duration = Duration::from_secs(2);
 /// Delay after a failed `accept`. The cause, such as running out of file descriptors, may persist.
 const ACCEPT_DELAY: Duration = Duration::from_millis(100);
 
+/// The listening address or the text of the error, as the mesh's status reports them.
+pub(crate) type Status = Result<SocketAddr, String>;
+
+/// An error binding the listener.
+#[derive(Debug, Error)]
+#[error("cannot listen on TCP {address}: {cause}")]
+pub(crate) struct BindError {
+    address: SocketAddr,
+    cause: io::Error,
+}
+
 /// Binds a listener to `host`, or to all IPv4 and IPv6 addresses if it is `None`.
-///
-/// # Errors
-///
-/// Returns a message with the address and the OS error.
-pub(crate) fn bind(host: Option<IpAddr>, port: u16) -> Result<TcpListener, String> {
-    let everywhere = [
-        IpAddr::from(Ipv6Addr::UNSPECIFIED),
-        Ipv4Addr::UNSPECIFIED.into(),
-    ];
-    let candidates = host.map_or(everywhere.to_vec(), |host| vec![host]);
-    let mut failure = String::new();
-    for host in candidates {
-        let address = SocketAddr::new(host, port);
-        match bind_to(address) {
-            Ok(listener) => return Ok(listener),
-            Err(error) => failure = format!("cannot listen on TCP {address}: {error}"),
+pub(crate) fn bind(host: Option<IpAddr>, port: u16) -> Result<TcpListener, BindError> {
+    let bind_ip = |ip: IpAddr| {
+        let address = SocketAddr::new(ip, port);
+        bind_to(address).map_err(|cause| BindError { address, cause })
+    };
+
+    match host {
+        Some(host) => bind_ip(host),
+        // A dual-stack socket serves both families, but the host may have IPv6 disabled.
+        None => {
+            bind_ip(Ipv6Addr::UNSPECIFIED.into()).or_else(|_| bind_ip(Ipv4Addr::UNSPECIFIED.into()))
         }
     }
-    Err(failure)
 }
 
 fn bind_to(address: SocketAddr) -> io::Result<TcpListener> {
@@ -49,9 +55,11 @@ fn bind_to(address: SocketAddr) -> io::Result<TcpListener> {
     if address.is_ipv6() {
         socket.set_only_v6(!address.ip().is_unspecified())?;
     }
+
     // Allow a restarted daemon to bind while connections of the previous instance still linger.
     socket.set_reuse_address(true)?;
     socket.set_nonblocking(true)?;
+
     socket.bind(&address.into())?;
     socket.listen(BACKLOG)?;
     TcpListener::from_std(socket.into())
@@ -60,22 +68,19 @@ fn bind_to(address: SocketAddr) -> io::Result<TcpListener> {
 /// Accepts connections until the task is cancelled. If there is no listener, retries binding first,
 /// and passes the outcome of each attempt to `on_bound`.
 pub(crate) async fn run(
-    mut listener: Option<TcpListener>,
+    bound: Option<TcpListener>,
     host: Option<IpAddr>,
     port: u16,
-    on_bound: impl Fn(Result<SocketAddr, String>),
+    on_bound: impl Fn(Status),
     on_accepted: impl Fn(TcpStream, SocketAddr),
 ) {
+    let listener = match bound {
+        Some(listener) => listener,
+        None => rebind(host, port, on_bound).await,
+    };
+
     loop {
-        let Some(bound) = &listener else {
-            sleep(REBIND_DELAY).await;
-            let bound = bind(host, port);
-            let address = bound.as_ref().map_err(Clone::clone).and_then(local_address);
-            on_bound(address);
-            listener = bound.ok();
-            continue;
-        };
-        match bound.accept().await {
+        match listener.accept().await {
             Ok((stream, remote)) => on_accepted(stream, canonical(remote)),
             Err(error) => {
                 tracing::debug!(%error, "failed to accept a connection");
@@ -85,29 +90,47 @@ pub(crate) async fn run(
     }
 }
 
-/// Returns the address that a listener is bound to.
-pub(crate) fn local_address(listener: &TcpListener) -> Result<SocketAddr, String> {
-    listener.local_addr().map_err(|error| error.to_string())
+/// Retries binding until it succeeds, and passes the outcome of each attempt to `on_bound`.
+async fn rebind(host: Option<IpAddr>, port: u16, on_bound: impl Fn(Status)) -> TcpListener {
+    loop {
+        sleep(REBIND_DELAY).await;
+        let bound = bind(host, port);
+        on_bound(status(&bound));
+        if let Ok(listener) = bound {
+            return listener;
+        }
+    }
+}
+
+/// Describes the outcome of [`bind`] for the mesh's status.
+pub(crate) fn status(bound: &Result<TcpListener, BindError>) -> Status {
+    match bound {
+        Ok(listener) => listener.local_addr().map_err(|error| error.to_string()),
+        Err(error) => Err(error.to_string()),
+    }
 }
 
 /// Returns the source addresses of this host's IPv4 and IPv6 default routes.
 pub(crate) fn default_sources() -> Vec<IpAddr> {
-    // Connecting a UDP socket performs a route lookup without sending anything. The destinations
-    // are documentation addresses (RFC 5737, RFC 3849).
-    let probes: [(IpAddr, IpAddr); 2] = [
-        (
-            Ipv4Addr::UNSPECIFIED.into(),
-            Ipv4Addr::new(192, 0, 2, 1).into(),
-        ),
-        (
-            Ipv6Addr::UNSPECIFIED.into(),
-            Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into(),
-        ),
-    ];
-    let source = |(any, probe): (IpAddr, IpAddr)| {
-        let socket = UdpSocket::bind((any, 0)).ok()?;
-        socket.connect((probe, 9)).ok()?;
-        Some(socket.local_addr().ok()?.ip())
+    // These are documentation addresses (RFC 5737, RFC 3849), which only a default route covers.
+    let ipv4 = Ipv4Addr::new(192, 0, 2, 1);
+    let ipv6 = Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1);
+
+    [source_towards(ipv4.into()), source_towards(ipv6.into())]
+        .into_iter()
+        .flatten()
+        .collect()
+}
+
+/// Returns the source address of packets to `destination`, if there is a route to it.
+fn source_towards(destination: IpAddr) -> Option<IpAddr> {
+    let unspecified: IpAddr = match destination {
+        IpAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
+        IpAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    probes.into_iter().filter_map(source).collect()
+
+    // Connecting a UDP socket performs a route lookup without sending anything.
+    let socket = UdpSocket::bind((unspecified, 0)).ok()?;
+    socket.connect((destination, 9)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }

@@ -113,7 +113,7 @@ pub enum ProofError {
     Locked,
 }
 
-/// This host's swarm membership, and the policy for admitting other nodes.
+/// This host's swarm membership, which determines the nodes that it admits.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Membership {
     swarm: Swarm,
@@ -138,28 +138,40 @@ impl Membership {
         now: UnixTime,
     ) -> Result<Self, ProofError> {
         let mut removed = Arc::clone(removed);
-        let own = match &swarm {
-            Swarm::Node(node) => {
-                let proof = match node.sign(&peer_statement(peer)) {
-                    Err(ProofError::Locked) => stored.cloned().ok_or(ProofError::Locked)?,
-                    signed => signed?,
-                };
-                let member = node.check(&proof, &peer_statement(peer), now)?;
-                if member.swarm != removed.swarm {
-                    removed = Arc::new(Removed {
-                        swarm: member.swarm.clone(),
-                        until: BTreeMap::new(),
-                    });
-                }
-                Some((member, proof))
-            }
-            Swarm::None | Swarm::Unproven(_) => None,
+        let Swarm::Node(node) = &swarm else {
+            return Ok(Self::without_proof(swarm, removed));
         };
+
+        let statement = peer_statement(peer);
+        let proof = match node.sign(&statement) {
+            Err(ProofError::Locked) => stored.cloned().ok_or(ProofError::Locked)?,
+            signed => signed?,
+        };
+
+        // Verify the proof as other peers will. This also yields this host's own node.
+        let member = node.check(&proof, &statement, now)?;
+
+        if member.swarm != removed.swarm {
+            removed = Arc::new(Removed {
+                swarm: member.swarm.clone(),
+                until: BTreeMap::new(),
+            });
+        }
         Ok(Self {
             swarm,
-            own,
+            own: Some((member, proof)),
             removed,
         })
+    }
+
+    /// Creates the membership of a host that is not in a swarm, or cannot prove that it is.
+    pub(crate) fn without_proof(swarm: Swarm, removed: Arc<Removed>) -> Self {
+        debug_assert!(!matches!(swarm, Swarm::Node(_)));
+        Self {
+            swarm,
+            own: None,
+            removed,
+        }
     }
 
     /// Returns the membership proof that this host publishes.
@@ -191,14 +203,16 @@ impl Membership {
     /// # Errors
     ///
     /// Fails if the peer must be refused.
-    pub(crate) fn authorize(
+    pub(crate) fn authorise(
         &self,
         peer: PeerId,
         proof: Option<&Proof>,
         now: UnixTime,
     ) -> Result<Option<Member>, Refusal> {
         let member = self.identify(peer, proof, now)?;
-        member.as_ref().map_or(Ok(()), |node| self.admit(node))?;
+        if let Some(member) = &member {
+            self.admit(member)?;
+        }
         Ok(member)
     }
 
@@ -242,6 +256,7 @@ impl Membership {
     }
 }
 
+/// Returns the bytes that a node signs to vouch for `peer`.
 fn peer_statement(peer: PeerId) -> Vec<u8> {
     [b"weave member 1".as_slice(), peer.as_bytes()].concat()
 }
@@ -266,6 +281,7 @@ impl SwarmNode {
         let key = self.key.as_ref().ok_or(ProofError::Locked)?;
         let key_pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_ASN1_SIGNING, key, &random)
             .map_err(|error| ProofError::Key(error.to_string()))?;
+
         let signature = key_pair
             .sign(&random, statement)
             .map_err(|error| ProofError::Key(error.to_string()))?;
@@ -277,43 +293,71 @@ impl SwarmNode {
 
     /// Verifies that a node of this swarm signed `statement`, and returns it. Takes about 0.5 ms.
     fn check(&self, proof: &Proof, statement: &[u8], now: UnixTime) -> Result<Member, ProofError> {
-        let der = |bytes: &Bytes| CertificateDer::from(bytes.to_vec());
-        let (first, others) = proof.chain.split_first().ok_or(ProofError::Empty)?;
-        let first = der(first);
-        let others: Vec<_> = others.iter().map(der).collect();
-        let certificate = EndEntityCert::try_from(&first)?;
-        let roots: Vec<_> = self.roots.iter().map(der).collect();
+        let (leaf, intermediates) = proof.chain.split_first().ok_or(ProofError::Empty)?;
+        let leaf = CertificateDer::from(leaf.as_ref());
+        let certificate = EndEntityCert::try_from(&leaf)?;
+
+        self.verify_chain(&certificate, intermediates, now)?;
+        certificate.verify_signature(ECDSA_P256_SHA256, statement, &proof.signature)?;
+
+        let mut member = Member::from_subject(certificate.subject()).ok_or(ProofError::Subject)?;
+        member.lifetime = lifetime(&leaf).unwrap_or_default();
+        Ok(member)
+    }
+
+    /// Verifies that `certificate` is valid at `now` and leads to one of the swarm's roots.
+    fn verify_chain(
+        &self,
+        certificate: &EndEntityCert<'_>,
+        intermediates: &[Bytes],
+        now: UnixTime,
+    ) -> Result<(), webpki::Error> {
+        let intermediates = certificates(intermediates);
+        let roots = certificates(&self.roots);
         let anchors = roots
             .iter()
             .map(webpki::anchor_from_trusted_cert)
             .collect::<Result<Vec<_>, _>>()?;
+
+        // Swarm has no revocation lists. Removed nodes are refused by `Membership::admit`.
         let usage = KeyUsage::client_auth();
         certificate.verify_for_usage(
             ALL_VERIFICATION_ALGS,
             &anchors,
-            &others,
+            &intermediates,
             now,
             usage,
             None,
             None,
         )?;
-        certificate.verify_signature(ECDSA_P256_SHA256, statement, &proof.signature)?;
-        let mut member = Member::from_subject(certificate.subject()).ok_or(ProofError::Subject)?;
-        if let Ok(whole) = Certificate::from_der(&first) {
-            let validity = whole.tbs_certificate().validity();
-            let (from, until) = (validity.not_before, validity.not_after);
-            let (from, until) = (from.to_unix_duration(), until.to_unix_duration());
-            member.lifetime = until.saturating_sub(from);
-        }
-        Ok(member)
+        Ok(())
     }
+}
+
+fn certificates(ders: &[Bytes]) -> Vec<CertificateDer<'_>> {
+    ders.iter()
+        .map(|der| CertificateDer::from(der.as_ref()))
+        .collect()
+}
+
+/// Returns the validity period of a certificate, which webpki does not expose.
+fn lifetime(der: &[u8]) -> Option<Duration> {
+    let certificate = Certificate::from_der(der).ok()?;
+    let validity = certificate.tbs_certificate().validity();
+    let not_before = validity.not_before.to_unix_duration();
+    let not_after = validity.not_after.to_unix_duration();
+    Some(not_after.saturating_sub(not_before))
 }
 
 impl Member {
     /// Parses a certificate subject without its outer tag (RFC 5280, section 4.1.2.4).
     fn from_subject(subject: &[u8]) -> Option<Self> {
         let mut reader = SliceReader::new(subject).ok()?;
-        let (mut swarm, mut node, mut role) = (None, None, None);
+        let mut swarm = None;
+        let mut node = None;
+        let mut role = None;
+
+        // A subject is a sequence of sets of attributes.
         while !reader.is_finished() {
             let names = SetOfVec::<AttributeTypeAndValue>::decode(&mut reader).ok()?;
             for name in names.iter() {
@@ -326,6 +370,7 @@ impl Member {
                 *field = Some(String::from_utf8(name.value.value().to_vec()).ok()?);
             }
         }
+
         Some(Self {
             swarm: swarm?,
             node: node?,
@@ -374,15 +419,15 @@ pub(crate) mod tests {
         })
     }
 
-    fn authorize(here: &Membership, there: &Membership) -> Result<Option<Member>, Refusal> {
-        here.authorize(PeerId::from_bytes([2; 16]), there.proof(), at())
+    fn authorise(here: &Membership, there: &Membership) -> Result<Option<Member>, Refusal> {
+        here.authorise(PeerId::from_bytes([2; 16]), there.proof(), at())
     }
 
     #[test]
     fn only_nodes_of_the_same_swarm_are_admitted() {
         let manager = member(node("one-manager"), 1, &[]);
         let worker = member(node("one-worker"), 2, &[]);
-        let seen = authorize(&manager, &worker).unwrap().unwrap();
+        let seen = authorise(&manager, &worker).unwrap().unwrap();
         assert_eq!(
             (seen.node.as_str(), seen.is_manager),
             ("worker-node", false)
@@ -391,22 +436,22 @@ pub(crate) mod tests {
         assert!(manager.own().unwrap().is_manager);
         let stranger = member(node("two-worker"), 2, &[]);
         assert!(matches!(
-            authorize(&manager, &stranger),
+            authorise(&manager, &stranger),
             Err(Refusal::SwarmProof(_))
         ));
         let standalone = Membership::default();
         assert_eq!(
-            authorize(&manager, &standalone),
+            authorise(&manager, &standalone),
             Err(Refusal::OutsideSwarmThere)
         );
         assert_eq!(
-            authorize(&standalone, &worker),
+            authorise(&standalone, &worker),
             Err(Refusal::OutsideSwarmHere)
         );
-        assert_eq!(authorize(&standalone, &standalone), Ok(None));
+        assert_eq!(authorise(&standalone, &standalone), Ok(None));
         // A proof cannot be reused by another peer.
         let other = PeerId::from_bytes([3; 16]);
-        let used = manager.authorize(other, worker.proof(), at());
+        let used = manager.authorise(other, worker.proof(), at());
         assert!(matches!(used, Err(Refusal::SwarmProof(_))));
     }
 
@@ -415,7 +460,7 @@ pub(crate) mod tests {
         let manager = member(node("one-manager"), 1, &[]);
         let worker = member(node("one-worker"), 2, &[]);
         let late = UnixTime::since_unix_epoch(Duration::from_secs(at().as_secs() + 40_000 * DAY));
-        let late = manager.authorize(PeerId::from_bytes([2; 16]), worker.proof(), late);
+        let late = manager.authorise(PeerId::from_bytes([2; 16]), worker.proof(), late);
         assert!(matches!(late, Err(Refusal::SwarmProof(_))));
     }
 
@@ -423,7 +468,7 @@ pub(crate) mod tests {
     fn a_removal_applies_only_within_its_swarm() {
         let worker = member(node("one-worker"), 2, &[]);
         let manager = member(node("one-manager"), 1, &["worker-node"]);
-        assert_eq!(authorize(&manager, &worker), Err(Refusal::RemovedThere));
+        assert_eq!(authorise(&manager, &worker), Err(Refusal::RemovedThere));
         let (of_one, peer) = (manager.removed, PeerId::from_bytes([1; 16]));
         let moved = Membership::new(node("two-worker"), peer, &of_one, None, at()).unwrap();
         assert!(moved.removed.until.is_empty());

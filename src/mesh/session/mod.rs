@@ -1,16 +1,16 @@
 //! Sessions: authenticated, encrypted TCP connections between two peers.
 
-pub(crate) mod admission;
-pub(crate) mod connection;
+pub(super) mod admission;
+pub(super) mod connection;
 pub mod credentials;
 pub mod framing;
 pub mod handshake;
 pub mod identity;
 mod keepalive;
-pub(crate) mod listener;
-pub(crate) mod membership;
-pub(crate) mod refusal;
-pub(crate) mod table;
+pub(super) mod listener;
+pub(super) mod membership;
+pub(super) mod refusal;
+pub(super) mod table;
 
 use std::net::SocketAddr;
 

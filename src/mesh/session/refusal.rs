@@ -103,7 +103,15 @@ impl Refusal {
         )
     }
 
-    /// Returns whether the refusal is an authentication or authorization failure, as opposed to a
+    /// Returns whether the hosts have different passwords, or only one of them has a password.
+    pub(crate) fn is_about_password(&self) -> bool {
+        matches!(
+            self,
+            Self::PasswordMismatch | Self::PasswordMissingHere | Self::PasswordMissingThere
+        )
+    }
+
+    /// Returns whether the refusal is an authentication or authorisation failure, as opposed to a
     /// transport or protocol error.
     pub(crate) fn is_auth_failure(&self) -> bool {
         !matches!(

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt;
 use rand_chacha::ChaCha8Rng;
+use thiserror::Error;
 
 use super::{ConnId, Session};
 use crate::common::types::PeerId;
@@ -35,6 +36,15 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Time that a session has to reply to a ping after a second session with the same peer appears.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The reason why a session timed out.
+#[derive(Debug, Error)]
+pub(crate) enum Timeout {
+    #[error("heartbeat timed out after {} s", IDLE_TIMEOUT.as_secs())]
+    Idle,
+    #[error("ping timed out; superseded by another session with the same peer")]
+    Superseded,
+}
 
 /// All established sessions.
 #[derive(Debug)]
@@ -106,10 +116,12 @@ impl Sessions {
 
     /// Returns the mean round-trip time of all sessions.
     pub(crate) fn mean_rtt(&self) -> Duration {
-        let known = self.links.values().filter_map(|link| link.rtt);
-        let (sum, count) = known.fold((Duration::ZERO, 0), |(sum, count), rtt| {
-            (sum + rtt, count + 1)
-        });
+        let mut sum = Duration::ZERO;
+        let mut count = 0;
+        for rtt in self.links.values().filter_map(Link::rtt) {
+            sum += rtt;
+            count += 1;
+        }
         sum / count.max(1)
     }
 
@@ -125,16 +137,23 @@ impl Sessions {
         actions: &mut Actions,
         now: Instant,
     ) {
-        let others = self.links.iter_mut();
-        for (conn, other) in others.filter(|(_, other)| other.session.peer == link.session.peer) {
+        // An older session may be dead, for example because the peer has rebooted.
+        for (other_conn, other) in &mut self.links {
+            if other.peer() != link.peer() {
+                continue;
+            }
+
             let nonce = rng.random();
             if other.probe.is_none() {
-                other.probe = Some((nonce, now + PROBE_TIMEOUT));
-                other.wake_at = other.wake_at.min(now + PROBE_TIMEOUT);
-                actions.send(*conn, Message::Ping(nonce));
+                let deadline = now + PROBE_TIMEOUT;
+                other.probe = Some((nonce, deadline));
+                other.wake_at = other.wake_at.min(deadline);
+                actions.send(*other_conn, Message::Ping(nonce));
             }
         }
-        self.links.insert(conn, link);
+
+        let replaced = self.links.insert(conn, link);
+        debug_assert!(replaced.is_none(), "connection IDs are never reused");
     }
 
     /// Removes a session, and returns it if it was active.
@@ -160,32 +179,50 @@ impl Sessions {
         new: Option<ConnId>,
         actions: &mut Actions,
     ) -> Option<Selection> {
+        // Sessions with another instance are left alone. They time out if the peer has restarted,
+        // and reveal a duplicate identity if they stay alive.
         let mut conns = self.conns_of(peer);
         let newest = new
             .or(self.active.get(&peer).copied())
             .or(conns.first().copied())?;
         let instance = self.get(newest)?.session.instance;
         conns.retain(|conn| self.links[conn].session.instance == instance);
-        let initiator = |link: &Link| if link.is_outbound { self.own } else { peer };
-        let rank = |conn: &ConnId| (initiator(&self.links[conn]), *conn);
-        let active = conns.iter().copied().min_by_key(rank)?;
-        conns.retain(|conn| *conn != active && self.links[conn].is_outbound);
-        for conn in &conns {
-            actions.send(*conn, Message::Goodbye(Goodbye::DuplicateSession));
-            actions.close(*conn, "duplicate session");
-            self.links.remove(conn);
+
+        // Both sides see the same initiators, so they agree on the direction that wins.
+        let active = conns.iter().copied().min_by_key(|conn| {
+            let initiator = if self.links[conn].is_outbound {
+                self.own
+            } else {
+                peer
+            };
+            (initiator, *conn)
+        })?;
+
+        let mut closed = Vec::new();
+        for conn in conns {
+            if conn != active && self.links[&conn].is_outbound {
+                actions.send(conn, Message::Goodbye(Goodbye::DuplicateSession));
+                actions.close(conn, "duplicate session");
+                self.links.remove(&conn);
+                closed.push(conn);
+            }
         }
+
+        let previous = self.active.insert(peer, active);
         Some(Selection {
-            previous: self.active.insert(peer, active),
+            previous,
             active,
-            closed: conns,
+            closed,
         })
     }
 
     /// Records that a message was received. Returns false if the session has been closed.
     pub(crate) fn handle_received(&mut self, conn: ConnId, now: Instant) -> bool {
-        let link = self.links.get_mut(&conn);
-        link.map(|link| link.last_received = now).is_some()
+        let Some(link) = self.links.get_mut(&conn) else {
+            return false;
+        };
+        link.last_received = now;
+        true
     }
 
     /// Handles the reply to a ping.
@@ -193,14 +230,17 @@ impl Sessions {
     /// If it shows that two instances of the peer are alive, returns a session with the other one.
     pub(crate) fn handle_pong(&mut self, conn: ConnId, nonce: u64, now: Instant) -> Option<ConnId> {
         let link = self.links.get_mut(&conn)?;
-        if let Some((_, sent)) = link.ping.take_if(|(sent, _)| *sent == nonce) {
-            link.rtt = Some(now.duration_since(sent));
+        if let Some((_, sent_at)) = link.ping.take_if(|(expected, _)| *expected == nonce) {
+            link.rtt = Some(now.duration_since(sent_at));
         }
-        link.probe.take_if(|(sent, _)| *sent == nonce)?;
-        let (peer, instance) = (link.session.peer, link.session.instance);
+
+        // Only the reply to a probe shows that this session outlived the start of a newer one.
+        link.probe.take_if(|(expected, _)| *expected == nonce)?;
+
+        let Session { peer, instance, .. } = link.session;
         self.iter()
-            .find(|(_, other)| other.session.peer == peer && other.session.instance != instance)
-            .map(|(other, _)| other)
+            .find(|(_, other)| other.peer() == peer && other.session.instance != instance)
+            .map(|(other_conn, _)| other_conn)
     }
 
     /// Returns the sessions for which [`handle_timeout`](Self::handle_timeout) is due.
@@ -220,28 +260,30 @@ impl Sessions {
         rng: &mut ChaCha8Rng,
         actions: &mut Actions,
         now: Instant,
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), Timeout> {
         let Some(link) = self.links.get_mut(&conn) else {
             return Ok(());
         };
+
+        // If this host is overloaded, the silence may be its own fault.
         if now > link.wake_at + MAX_TIMER_LAG {
-            link.last_received = link.last_received.max(now - KEEPALIVE_AFTER);
-            if let Some((_, until)) = &mut link.probe {
-                *until = (*until).max(now + PROBE_TIMEOUT);
-            }
+            link.extend_deadlines(now);
         }
-        if link.last_received + IDLE_TIMEOUT <= now {
-            return Err("heartbeat timed out after 30 s");
+
+        let idle_deadline = link.last_received + IDLE_TIMEOUT;
+        if idle_deadline <= now {
+            return Err(Timeout::Idle);
         }
-        if link.probe.is_some_and(|(_, until)| until <= now) {
-            return Err("ping timed out; superseded by another session with the same peer");
+        if link.probe.is_some_and(|(_, deadline)| deadline <= now) {
+            return Err(Timeout::Superseded);
         }
-        link.wake_at = next_heartbeat(self.started, now).min(link.last_received + IDLE_TIMEOUT);
-        if let Some((_, until)) = link.probe {
-            link.wake_at = link.wake_at.min(until);
+
+        link.wake_at = next_heartbeat(self.started, now).min(idle_deadline);
+        if let Some((_, probe_deadline)) = link.probe {
+            link.wake_at = link.wake_at.min(probe_deadline);
         }
-        let needs_ping = link.rtt.is_none() || now >= link.last_received + KEEPALIVE_AFTER;
-        if link.is_outbound || needs_ping || now >= link.last_ping + RTT_INTERVAL {
+
+        if link.needs_ping(now) {
             let nonce = rng.random();
             link.ping = Some((nonce, now));
             link.last_ping = now;
@@ -315,9 +357,25 @@ impl Link {
     pub(crate) fn rtt(&self) -> Option<Duration> {
         self.rtt
     }
+
+    /// Gives the neighbour enough time to answer one more ping.
+    fn extend_deadlines(&mut self, now: Instant) {
+        self.last_received = self.last_received.max(now - KEEPALIVE_AFTER);
+        if let Some((_, deadline)) = &mut self.probe {
+            *deadline = (*deadline).max(now + PROBE_TIMEOUT);
+        }
+    }
+
+    /// Returns whether to ping at this heartbeat. The initiator always does. The responder does so
+    /// only if the session is silent, or to measure the round-trip time.
+    fn needs_ping(&self, now: Instant) -> bool {
+        let is_silent = now >= self.last_received + KEEPALIVE_AFTER;
+        let needs_rtt = self.rtt.is_none() || now >= self.last_ping + RTT_INTERVAL;
+        self.is_outbound || is_silent || needs_rtt
+    }
 }
 
-/// Returns the time of the next heartbeat. All sessions share one schedule to minimize wakeups.
+/// Returns the time of the next heartbeat. All sessions share one schedule to minimise wakeups.
 fn next_heartbeat(started: Instant, now: Instant) -> Instant {
     let beats = now.duration_since(started).as_millis() / HEARTBEAT_INTERVAL.as_millis();
     started + HEARTBEAT_INTERVAL * (beats as u32 + 1)
