@@ -2,8 +2,7 @@
 //!
 //! Requires root and the `ip` command.
 
-mod stopwatch;
-
+use std::fs;
 use std::net::{IpAddr, Ipv4Addr};
 use std::process::Command;
 use std::sync::mpsc;
@@ -11,7 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use nix::sched::{CloneFlags, unshare};
-use stopwatch::Stopwatch;
+use tempfile::NamedTempFile;
 use tokio::runtime;
 use tokio::sync::oneshot;
 use tokio::time::timeout;
@@ -21,6 +20,9 @@ use weave_net::mesh::{Key, Kind, Mesh, MeshConfig, MeshEvent, MeshEvents};
 /// Small enough for the mesh to be fully connected (see `mesh::dial::view`).
 const HOSTS: usize = 12;
 const LAUNCHES: usize = 10;
+
+/// Ends a test that would otherwise hang. Nothing here checks how fast the mesh is.
+const HANG_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A closure to run on a host's thread.
 type Job = Box<dyn FnOnce() + Send>;
@@ -146,7 +148,7 @@ fn address(number: usize) -> Ipv4Addr {
 }
 
 /// Returns the number of peers with which `mesh` has a session.
-async fn neighbours(mesh: &Mesh) -> usize {
+fn neighbours(mesh: &Mesh) -> usize {
     let status = mesh.status();
     status
         .peers
@@ -155,97 +157,81 @@ async fn neighbours(mesh: &Mesh) -> usize {
         .count()
 }
 
-async fn fully_connected(meshes: &[Launched], begin: Stopwatch) -> Duration {
+async fn wait_until_fully_connected(meshes: &[Launched]) {
     for launched in meshes {
-        loop {
-            let count = neighbours(&launched.mesh).await;
-            if count == HOSTS - 1 {
-                break;
+        let connected = async {
+            while neighbours(&launched.mesh) < HOSTS - 1 {
+                tokio::time::sleep(Duration::from_millis(10)).await;
             }
-            let elapsed = begin.elapsed();
-            assert!(
-                elapsed < Duration::from_secs(60),
-                "{count} neighbours after {elapsed:?}"
-            );
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
+        };
+        let result = timeout(HANG_TIMEOUT, connected).await;
+        assert!(result.is_ok(), "{} neighbours", neighbours(&launched.mesh));
     }
-    begin.elapsed()
 }
 
-async fn lost_by_all(events: Vec<MeshEvents>, peer: PeerId, begin: Stopwatch) -> Duration {
+async fn wait_until_lost_by_all(subscriptions: Vec<MeshEvents>, peer: PeerId) {
     let lost = MeshEvent::Unreachable { peer };
-    for mut events in events {
+    for mut events in subscriptions {
         let search = async { while events.recv().await.unwrap() != lost {} };
-        timeout(Duration::from_secs(60), search).await.unwrap();
+        timeout(HANG_TIMEOUT, search).await.unwrap();
     }
-    begin.elapsed()
+}
+
+fn star(number: usize) -> usize {
+    if number == 0 { 1 } else { 0 }
+}
+
+fn chain(number: usize) -> usize {
+    if number == 0 { 1 } else { number - 1 }
 }
 
 #[tokio::test]
 #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
-async fn twelve_hosts_form_a_mesh_and_detect_failures() {
+async fn twelve_hosts_form_a_full_mesh_and_notice_a_killed_peer() {
     let network = Network::new();
-    let star = |number: usize| if number == 0 { 1 } else { 0 };
-    let chain = |number: usize| if number == 0 { 1 } else { number - 1 };
-    let mut times = Vec::new();
-    for launch in 0..LAUNCHES {
-        let begin = Stopwatch::start();
-        let meshes = if launch % 2 == 0 {
-            network.launch(star)
-        } else {
-            network.launch(chain)
-        };
-        times.push(fully_connected(&meshes, begin).await);
-        if launch + 1 < LAUNCHES {
-            meshes.into_iter().for_each(Launched::kill);
-            continue;
-        }
-        let killed = notice_a_killed_peer(meshes).await;
-        let meshes = relaunch(&network, star).await;
-        let cut = notice_a_cut_link(&network, &meshes).await;
-        println!("fully connected: {times:?}; killed: {killed:?}; cut: {cut:?}");
+    for target_of in [star, chain].into_iter().cycle().take(LAUNCHES) {
+        let mut meshes = network.launch(target_of);
+        wait_until_fully_connected(&meshes).await;
+
+        let victim = meshes.pop().unwrap();
+        let peer = victim.mesh.id();
+        let subscriptions = meshes.iter().map(|other| other.mesh.subscribe()).collect();
+        victim.kill();
+        wait_until_lost_by_all(subscriptions, peer).await;
+
         meshes.into_iter().for_each(Launched::kill);
     }
 }
 
-async fn relaunch(network: &Network, target_of: impl Fn(usize) -> usize) -> Vec<Launched> {
-    let meshes = network.launch(target_of);
-    fully_connected(&meshes, Stopwatch::start()).await;
-    meshes
-}
+/// The heartbeat would notice too, but takes eight times as long. The log tells the two apart.
+#[tokio::test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+async fn a_cut_link_is_detected_by_keepalives_before_the_heartbeat_times_out() {
+    let log = NamedTempFile::new().unwrap();
+    tracing_subscriber::fmt()
+        .with_writer(log.reopen().unwrap())
+        .init();
 
-async fn notice_a_killed_peer(mut meshes: Vec<Launched>) -> Duration {
+    let network = Network::new();
+    let mut meshes = network.launch(star);
+    wait_until_fully_connected(&meshes).await;
+
     let victim = meshes.pop().unwrap();
-    let events = meshes
-        .iter()
-        .map(|launched| launched.mesh.subscribe())
-        .collect();
-    let peer = victim.mesh.id();
-    let begin = Stopwatch::start();
-    victim.kill();
-    let time = lost_by_all(events, peer, begin).await;
-    meshes.into_iter().for_each(Launched::kill);
-    time
-}
+    let subscriptions = meshes.iter().map(|other| other.mesh.subscribe()).collect();
+    network
+        .switch
+        .ip(&format!("link set v{} nomaster", HOSTS - 1));
 
-async fn notice_a_cut_link(network: &Network, meshes: &[Launched]) -> Duration {
-    let victim = HOSTS / 2;
-    let others = meshes
-        .iter()
-        .enumerate()
-        .filter(|(number, _)| *number != victim);
-    let events = others
-        .map(|(_, launched)| launched.mesh.subscribe())
-        .collect();
-    let begin = Stopwatch::start();
-    network.switch.ip(&format!("link set v{victim} nomaster"));
-    // Put data in flight to the victim, which suspends TCP keepalive probes.
-    tokio::time::sleep(Duration::from_millis(1500)).await;
-    for (number, launched) in meshes.iter().enumerate() {
+    // Put data in flight in both directions, which suspends the kernel's keepalive probes.
+    for launched in meshes.iter().chain([&victim]) {
         let key = Key::new(Kind::NAME, "published meanwhile");
-        let value = Some(number.to_string().into());
-        launched.mesh.publish(key, value).unwrap();
+        launched.mesh.publish(key, Some("value".into())).unwrap();
     }
-    lost_by_all(events, meshes[victim].mesh.id(), begin).await
+    wait_until_lost_by_all(subscriptions, victim.mesh.id()).await;
+
+    let log = fs::read_to_string(log.path()).unwrap();
+    assert!(log.contains("TCP keepalive timed out"), "{log}");
+
+    victim.kill();
+    meshes.into_iter().for_each(Launched::kill);
 }

@@ -936,13 +936,16 @@ fn a_killed_peer_is_gone_everywhere_within_a_second() {
     }
 }
 
+/// The simulator closes cut connections itself. `mesh_netns.rs` checks that real ones are closed.
 #[test]
-fn a_peer_whose_link_is_cut_is_gone_everywhere_within_five_seconds() {
+fn a_cut_off_peer_is_gone_within_a_second_of_its_sessions_and_later_rejoins() {
     for seed in 0..10 {
         let mut sim = full_mesh(seed, 12);
         sim.run(ms(1000 + 100 * seed));
         sim.partition(|index| u32::from(index == 3));
-        sim.run_until("noticing a cut link", ms(5000), Sim::converged);
+        sim.run(DEAD_AFTER);
+        sim.run_until("dropping a cut-off peer", ms(1000), Sim::converged);
+
         sim.run(ms(60_000));
         sim.partition(|_| 0);
         sim.run_until("joining again", ms(10_000), Sim::converged);
