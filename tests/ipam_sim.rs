@@ -757,8 +757,8 @@ impl World {
                 .sum();
             self.lost = 32 - owned;
         }
-        // If founders died before publishing their slots, the survivors may lack a majority and
-        // must fence themselves.
+        // If initial peers died before publishing their slots, the survivors may lack a majority
+        // and must fence themselves.
         let ring_info = live
             .iter()
             .filter_map(|at| self.peers[*at].durable.ring_info.as_ref());

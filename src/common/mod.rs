@@ -11,6 +11,7 @@ pub(crate) mod nicknames;
 pub(crate) mod socket_file;
 pub(crate) mod spans;
 pub mod store;
+pub(crate) mod subnet;
 pub mod task;
 pub(crate) mod tick;
 pub mod types;

@@ -42,7 +42,7 @@ pub(super) enum UpstreamError {
     Loop,
     /// No server responded.
     #[error("no upstream DNS server responded: {0}")]
-    NoResponse(String),
+    NoResponse(client::QueryError),
 }
 
 /// The host's DNS servers.

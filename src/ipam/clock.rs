@@ -28,7 +28,7 @@ pub struct Reading {
 
 /// Reads the host's clocks.
 #[derive(Debug)]
-pub struct Clock {
+pub(super) struct Clock {
     boot: u128,
     /// The wall-clock time of boot when the RTC was last read, and whether the two clocks agreed.
     compared: Option<(Duration, bool)>,
@@ -37,19 +37,25 @@ pub struct Clock {
 impl Reading {
     /// Returns the time elapsed since `earlier`, or `None` if it cannot be determined.
     pub fn since(&self, earlier: &Self) -> Option<Duration> {
-        let both_trusted = self.is_trusted && earlier.is_trusted;
-        let by_time = self.time.checked_sub(earlier.time).filter(|_| both_trusted);
+        let by_wall_clock = if self.is_trusted && earlier.is_trusted {
+            self.time.checked_sub(earlier.time)
+        } else {
+            None
+        };
+
+        // Only the wall clock covers the time for which the host was off.
         if self.boot != earlier.boot {
-            return Some(by_time?.max(self.uptime));
+            return Some(by_wall_clock?.max(self.uptime));
         }
+
         // The uptime of a virtual machine does not advance while it is paused.
         let by_uptime = self.uptime.saturating_sub(earlier.uptime);
-        Some(by_uptime.max(by_time.unwrap_or_default()))
+        Some(by_uptime.max(by_wall_clock.unwrap_or_default()))
     }
 
     /// Returns this reading advanced by `passed`.
     #[must_use]
-    pub fn later(self, passed: Duration) -> Self {
+    pub(super) fn later(self, passed: Duration) -> Self {
         Self {
             time: self.time + passed,
             uptime: self.uptime + passed,
@@ -69,9 +75,10 @@ impl Default for Clock {
 }
 
 impl Clock {
-    /// Reads all clocks.
-    pub fn read(&mut self) -> Reading {
-        let (time, uptime) = (unix_time(), clock::uptime());
+    pub(super) fn read(&mut self) -> Reading {
+        let time = unix_time();
+        let uptime = clock::uptime();
+
         Reading {
             time,
             is_trusted: clock::is_synchronized() || self.agrees_with_hardware(time, uptime),
@@ -83,21 +90,22 @@ impl Clock {
     /// Compares the wall clock with the RTC. Reading the RTC is slow, so the result is cached until
     /// the wall clock is stepped.
     fn agrees_with_hardware(&mut self, time: Duration, uptime: Duration) -> bool {
-        let start = time.saturating_sub(uptime);
-        match self.compared {
-            Some((before, agreed)) if before.abs_diff(start) < TOLERANCE => agreed,
-            _ => {
-                let hardware = clock::hardware_time();
-                let agrees = hardware.is_some_and(|hardware| hardware.abs_diff(time) < TOLERANCE);
-                self.compared = Some((start, agrees));
-                agrees
-            }
+        // Stepping the wall clock moves the apparent time of boot.
+        let boot_time = time.saturating_sub(uptime);
+        if let Some((cached_boot_time, agreed)) = self.compared
+            && cached_boot_time.abs_diff(boot_time) < TOLERANCE
+        {
+            return agreed;
         }
+
+        let agrees = clock::hardware_time().is_some_and(|rtc| rtc.abs_diff(time) < TOLERANCE);
+        self.compared = Some((boot_time, agrees));
+        agrees
     }
 }
 
 /// Returns the wall-clock time since the Unix epoch.
-pub fn unix_time() -> Duration {
+pub(super) fn unix_time() -> Duration {
     let since = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
     since.unwrap_or_default()
 }

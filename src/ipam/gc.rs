@@ -46,7 +46,7 @@ pub struct InUse {
     pub unlisted: BTreeSet<(IpNet, AddressSpace)>,
     /// Addresses of the network driver's own endpoints. An address that Docker has forgotten stays
     /// allocated until its endpoint has been removed as well.
-    pub plugged: BTreeSet<IpAddr>,
+    pub driver_endpoints: BTreeSet<IpAddr>,
     /// The subnets of all networks.
     pub pools: BTreeSet<IpNet>,
     /// The subnets of local networks that have the same name on all hosts.

@@ -54,7 +54,7 @@ fn paxos_record() {
     let record = PaxosRecord {
         generation: 1,
         range: subnet(),
-        elector: true,
+        is_voter: true,
         expected: 3,
         wanted: false,
         promised: ballot(5),
@@ -129,8 +129,8 @@ fn messages() {
             "unavailable",
             refusal(Refusal::Unavailable("no".to_owned())),
         ),
-        ("am-i-alive", Message::AmIAlive),
-        ("alive", Message::Alive(incarnation(2))),
+        ("eviction-check", Message::EvictionCheck),
+        ("not-evicted", Message::NotEvicted(incarnation(2))),
         ("agreed", Message::Agreed(consent)),
     ] {
         assert_value::<Envelope>(&format!("ipam/{name}"), &(300, message));

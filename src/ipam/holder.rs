@@ -17,17 +17,17 @@ pub enum Holder {
 
 impl Holder {
     /// Returns whether the address is managed by the swarm leader.
-    pub fn is_global(&self) -> bool {
+    pub(super) fn is_global(&self) -> bool {
         *self == Self::Docker(AddressSpace::Global)
     }
 
     /// Returns whether this is a gateway or auxiliary address.
-    pub fn is_gateway(&self) -> bool {
+    pub(super) fn is_gateway(&self) -> bool {
         matches!(self, Self::Gateway(_))
     }
 
     /// Returns the address space of the holder's network.
-    pub fn space(&self) -> AddressSpace {
+    pub(super) fn space(&self) -> AddressSpace {
         match self {
             Self::Docker(space) | Self::Gateway(space) => *space,
             Self::Container(..) => AddressSpace::Local,

@@ -14,6 +14,7 @@ use std::os::unix::fs::{DirBuilderExt, FileExt};
 use std::path::{Path, PathBuf};
 
 use sha2::{Digest, Sha256};
+use tracing::{debug, warn};
 
 use super::state::{Entry, State};
 use super::wire;
@@ -27,60 +28,57 @@ const MAX_ENTRY_SIZE: usize = 256 << 20;
 
 const FILE_NAME: &str = "ipam.journal";
 
-/// An open journal file.
 #[derive(Debug)]
-pub struct Journal {
+pub(super) struct Journal {
     dir: PathBuf,
     file: File,
     length: u64,
-    /// The length in bytes of the first entry, the snapshot.
-    first: u64,
+    /// The length in bytes of the first entry.
+    snapshot_length: u64,
 }
 
 impl Journal {
     /// Opens and replays the journal in `dir`. If there is none, creates it with the state returned
-    /// by `begin`.
+    /// by `initial_state`.
     ///
     /// # Errors
     ///
     /// Returns [`io::ErrorKind::InvalidData`] if the journal is corrupt or was written by an
     /// incompatible version, and any error from the file system.
-    pub fn open(dir: &Path, begin: impl FnOnce() -> State) -> io::Result<(Self, State)> {
+    pub(super) fn open(
+        dir: &Path,
+        initial_state: impl FnOnce() -> State,
+    ) -> io::Result<(Self, State)> {
         fs::DirBuilder::new()
             .recursive(true)
             .mode(0o700)
             .create(dir)?;
-        let bytes = match fs::read(dir.join(FILE_NAME)) {
+
+        let path = dir.join(FILE_NAME);
+        let bytes = match fs::read(&path) {
+            Ok(bytes) => bytes,
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
-                let state = begin();
-                let journal = Self::begin(dir, &state)?;
+                let state = initial_state();
+                let journal = Self::create(dir, &state)?;
+                // A new file survives a power failure only once its directory has been synced.
                 File::open(dir)?.sync_all()?;
                 return Ok((journal, state));
             }
-            read => read?,
+            Err(error) => return Err(error),
         };
 
-        let Replayed { state, first, rest } = replay(&bytes)?;
-        let valid = bytes.len() - rest.len();
+        let replayed = replay(&bytes)?;
         let journal = Self {
             dir: dir.to_owned(),
-            file: OpenOptions::new().write(true).open(dir.join(FILE_NAME))?,
-            length: valid as u64,
-            first,
+            file: OpenOptions::new().write(true).open(&path)?,
+            length: (bytes.len() - replayed.torn_entry.len()) as u64,
+            snapshot_length: replayed.snapshot_length,
         };
-        if !rest.is_empty() {
-            // Corruption of the very last entry looks the same, so keep the evidence. A full disk
-            // must not prevent the start.
-            let copy = dir.join("ipam.truncated");
-            let saved = store::replace(&copy, rest).is_ok();
-            tracing::warn!(
-                bytes = rest.len(),
-                copy = saved.then(|| tracing::field::display(copy.display())),
-                "discarding an incomplete entry at the end of the IPAM journal"
-            );
-            journal.file.set_len(journal.length)?;
+        if !replayed.torn_entry.is_empty() {
+            journal.discard_torn_entry(replayed.torn_entry)?;
         }
-        Ok((journal, state))
+
+        Ok((journal, replayed.state))
     }
 
     /// Returns the state in the journal in `dir`, or `None` if there is no journal.
@@ -88,7 +86,7 @@ impl Journal {
     /// # Errors
     ///
     /// The same as for [`Journal::open`].
-    pub fn read(dir: &Path) -> io::Result<Option<State>> {
+    pub(super) fn read(dir: &Path) -> io::Result<Option<State>> {
         match fs::read(dir.join(FILE_NAME)) {
             Ok(bytes) => Ok(Some(replay(&bytes)?.state)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
@@ -97,98 +95,121 @@ impl Journal {
     }
 
     /// Deletes the journal in `dir`, which must not be open.
-    pub fn delete(dir: &Path) -> io::Result<()> {
+    pub(super) fn delete(dir: &Path) -> io::Result<()> {
         fs::remove_file(dir.join(FILE_NAME))
     }
 
     /// Appends entries produced by [`encode`] and syncs them to disk.
     ///
     /// After an error, the next operation must be [`Journal::compact`].
-    pub fn append(&mut self, entries: &[u8]) -> io::Result<()> {
+    pub(super) fn append(&mut self, entries: &[u8]) -> io::Result<()> {
         let written = self
             .file
             .write_all_at(entries, self.length)
             .and_then(|()| self.file.sync_data());
-        if written.is_ok() {
-            self.length += entries.len() as u64;
-        } else {
+
+        if let Err(error) = written {
             // A nearly full disk may have accepted some entries. They were never acknowledged, so
             // they must not be replayed. If truncation also fails, the next compaction removes
             // them.
-            let cut = self.file.set_len(self.length);
-            let _ = cut.and_then(|()| self.file.sync_data());
+            if self.file.set_len(self.length).is_ok() {
+                let _ = self.file.sync_data();
+            }
+            return Err(error);
         }
-        written
+
+        self.length += entries.len() as u64;
+        Ok(())
     }
 
     /// Returns whether the journal should be compacted with [`Journal::compact`].
-    pub fn needs_compaction(&self) -> bool {
-        self.length > COMPACTION_THRESHOLD.max(5 * self.first)
+    pub(super) fn needs_compaction(&self) -> bool {
+        self.length > COMPACTION_THRESHOLD.max(5 * self.snapshot_length)
     }
 
     /// Replaces the journal with a snapshot of `state`, which must reflect all appended entries.
-    pub fn compact(&mut self, state: &State) -> io::Result<()> {
-        *self = Self::begin(&self.dir, state)?;
+    pub(super) fn compact(&mut self, state: &State) -> io::Result<()> {
+        *self = Self::create(&self.dir, state)?;
+        debug!(bytes = self.length, "compacted the IPAM journal");
         File::open(&self.dir)?.sync_all()
     }
 
     /// Atomically creates or replaces the journal file.
-    fn begin(dir: &Path, state: &State) -> io::Result<Self> {
+    fn create(dir: &Path, state: &State) -> io::Result<Self> {
         let mut bytes = Vec::new();
         encode(&Entry::Snapshot(Box::new(state.clone())), &mut bytes);
         for pools in state.networks.iter() {
             encode(&Entry::Network(pools.clone(), true), &mut bytes);
         }
+
         let file = store::replace(&dir.join(FILE_NAME), &bytes)?;
         let length = bytes.len() as u64;
         Ok(Self {
             dir: dir.to_owned(),
             file,
             length,
-            first: length,
+            snapshot_length: length,
         })
+    }
+
+    /// Truncates the file after its last valid entry.
+    fn discard_torn_entry(&self, torn_entry: &[u8]) -> io::Result<()> {
+        // Corruption of the very last entry looks the same, so keep the evidence. A full disk must
+        // not prevent the start.
+        let copy = self.dir.join("ipam.truncated");
+        let is_saved = store::replace(&copy, torn_entry).is_ok();
+        warn!(
+            bytes = torn_entry.len(),
+            copy = is_saved.then(|| tracing::field::display(copy.display())),
+            "discarding an incomplete entry at the end of the IPAM journal"
+        );
+
+        self.file.set_len(self.length)
     }
 }
 
 /// The result of replaying a journal.
 struct Replayed<'a> {
     state: State,
-    /// The length in bytes of the first entry, the snapshot.
-    first: u64,
+    snapshot_length: u64,
     /// The incomplete entry at the end, if any.
-    rest: &'a [u8],
+    torn_entry: &'a [u8],
 }
 
 fn replay(bytes: &[u8]) -> io::Result<Replayed<'_>> {
-    let (first, mut rest) =
-        read_entry(bytes)?.ok_or_else(|| malformed("is corrupt: invalid snapshot"))?;
-    let Entry::Snapshot(mut state) = first else {
+    let Some((first_entry, mut rest)) = read_entry(bytes)? else {
+        return Err(malformed("is corrupt: invalid snapshot"));
+    };
+    let Entry::Snapshot(mut state) = first_entry else {
         return Err(malformed("is corrupt: the first entry is not a snapshot"));
     };
-    let first = (bytes.len() - rest.len()) as u64;
+    let snapshot_length = (bytes.len() - rest.len()) as u64;
 
     while let Some((entry, after)) = read_entry(rest)? {
         state.apply(&entry);
         rest = after;
     }
 
-    let valid = bytes.len() - rest.len();
-    if (1..rest.len()).any(|skip| split_entry(&rest[skip..]).is_some()) {
+    // An invalid entry is a torn write only if no valid one follows it. Its length cannot be
+    // trusted, so try every offset.
+    let is_corrupt = (1..rest.len()).any(|offset| split_entry(&rest[offset..]).is_some());
+    if is_corrupt {
+        let total = bytes.len();
+        let offset = total - rest.len();
         return Err(malformed(&format!(
-            "is corrupt at byte {valid} of {}",
-            bytes.len()
+            "is corrupt at byte {offset} of {total}"
         )));
     }
 
     Ok(Replayed {
         state: *state,
-        first,
-        rest,
+        snapshot_length,
+        torn_entry: rest,
     })
 }
 
 /// Appends a framed entry to `to`: length, checksum and body.
-pub fn encode(entry: &Entry, to: &mut Vec<u8>) {
+pub(super) fn encode(entry: &Entry, to: &mut Vec<u8>) {
     let body = wire::encode(entry);
     to.extend_from_slice(&(body.len() as u32).to_be_bytes());
     to.extend_from_slice(&checksum(&body));
@@ -203,20 +224,27 @@ fn read_entry(bytes: &[u8]) -> io::Result<Option<(Entry, &[u8])>> {
     let Some((body, rest)) = split_entry(bytes) else {
         return Ok(None);
     };
-    let entry = wire::decode_exact(body);
-    let entry = entry.ok_or_else(|| malformed("was written by another version of this plugin"))?;
-    Ok(Some((entry, rest)))
+
+    match wire::decode_exact(body) {
+        Some(entry) => Ok(Some((entry, rest))),
+        None => Err(malformed("was written by another version of this plugin")),
+    }
 }
 
+/// Returns the body of the first entry and the bytes after it, if that entry is intact.
 fn split_entry(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first_chunk::<4>()?;
-    let (sum, rest) = rest.split_first_chunk::<4>()?;
+    let (expected_checksum, rest) = rest.split_first_chunk::<4>()?;
     let length = u32::from_be_bytes(*length) as usize;
     if length > MAX_ENTRY_SIZE {
         return None;
     }
+
     let (body, rest) = rest.split_at_checked(length)?;
-    (checksum(body) == *sum).then_some((body, rest))
+    if checksum(body) != *expected_checksum {
+        return None;
+    }
+    Some((body, rest))
 }
 
 fn malformed(what: &str) -> io::Error {
@@ -290,7 +318,10 @@ mod tests {
             let dir = tempfile::tempdir().unwrap();
             let (mut journal, _) = Journal::open(dir.path(), begin).unwrap();
             journal.append(&bytes).unwrap();
-            journal.file.set_len(journal.first + cut as u64).unwrap();
+            journal
+                .file
+                .set_len(journal.snapshot_length + cut as u64)
+                .unwrap();
             let (mut journal, found) = Journal::open(dir.path(), begin).unwrap();
             let whole = ends.iter().filter(|end| **end <= cut).count() - 1;
             assert_eq!(found, states[whole]);
@@ -312,7 +343,7 @@ mod tests {
             journal.append(&bytes).unwrap();
         }
         journal.compact(&state).unwrap();
-        assert_eq!(journal.length, journal.first);
+        assert_eq!(journal.length, journal.snapshot_length);
         let (_, found) = Journal::open(dir.path(), begin).unwrap();
         assert_eq!(found, state);
     }

@@ -6,10 +6,10 @@
 //! Addresses come from *ring subnets*: the main range, and each user-supplied subnet outside it.
 //! Every address has at most one owner at any time, and only the owner allocates it.
 //!
-//! - **Bootstrap.** The founders of the ring are chosen once, either by Paxos among the expected
-//!   peers ([`paxos`]) or from a seed list in the settings. Founder *i* of *n* owns
+//! - **Bootstrap.** The initial peers of the ring are chosen once, either by Paxos among the
+//!   expected peers (`paxos.rs`) or from a seed list in the settings. Initial peer *i* of *n* owns
 //!   slot *i* of every ring subnet, including future ones. A new subnet therefore needs no
-//!   consensus, and every founder can allocate from it immediately.
+//!   consensus, and every initial peer can allocate from it immediately.
 //! - **Transfers.** Only the owner can transfer a range (`allocator/transfer.rs`). In one durable
 //!   step, the donor gives up the range and records the recipient. In another, the recipient
 //!   accepts it. Transfers are accepted in the order of the donor's sequence numbers, so none is
@@ -18,13 +18,13 @@
 //!   taken over. Transfers, slots and votes are bound to an incarnation, so a new one cannot
 //!   inherit them by mistake. The ranges of an ended incarnation are taken over
 //!   (`allocator/takeover.rs`).
-//! - **Takeover** requires the consent of every member that is not itself presumed dead. Consenting
-//!   members suspend all transfers until the takeover ends, so ranges in flight are counted exactly
+//! - **Takeover** requires the consent of every peer that is not itself presumed dead. Consenting
+//!   peers suspend all transfers until the takeover ends, so ranges in flight are counted exactly
 //!   once. An automatic takeover also requires a majority, and a peer fences itself (stops
 //!   allocating) after three quarters of the takeover timeout without one. An evicted peer that
 //!   returns starts a new incarnation and claims the addresses that its containers still use.
 //! - **Durability.** Each step is one journal entry, which is synced before any of its effects
-//!   leave the host ([`state`], [`journal`]). Before a peer drops its own record of a range, it
+//!   leave the host ([`state`], `journal.rs`). Before a peer drops its own record of a range, it
 //!   persists the ring state of the new owner, in case that owner loses its disk.
 //!
 //! # Limitations
@@ -33,7 +33,7 @@
 //!   same addresses until they reconnect. They are then in different epochs ([`ring::Epoch`]) and
 //!   the greater one wins. Peers from the other epoch start new incarnations, and the status lists
 //!   the addresses that are in use on both sides.
-//! - Rings or ring states can diverge if a partitioned network has more electors than expected, or
+//! - Rings or ring states can diverge if a partitioned network has more voters than expected, or
 //!   if a peer loses its state while no peer that knew it is reachable. This is detected as soon as
 //!   the peers connect. Both sides keep running, nothing is overwritten, and the status explains
 //!   how to recover.
@@ -61,23 +61,23 @@ pub mod clock;
 pub mod gc;
 #[cfg(test)]
 mod golden;
-pub mod holder;
-pub mod journal;
-pub mod network_pools;
-pub mod paxos;
-pub mod pools;
+mod holder;
+mod journal;
+mod network_pools;
+pub(crate) mod paxos;
+pub(crate) mod pools;
 mod quorum;
 pub mod range;
 pub mod ring;
-pub mod shell;
+mod shell;
 pub mod state;
 mod status;
-pub mod table;
+mod table;
 #[cfg(test)]
 mod tests;
 mod unused;
-pub mod watermark;
-pub mod wire;
+pub(crate) mod watermark;
+pub(crate) mod wire;
 
 pub use allocator::MeshCommand;
 pub use gc::{InUse, Reconciled, SwarmUsage};
@@ -87,12 +87,12 @@ pub use status::{IpamState, IpamStatus, PeerShare, SpaceStatus};
 /// How the ring is bootstrapped.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Init {
-    /// By Paxos, as soon as a majority of the electors is reachable.
+    /// By Paxos, as soon as a majority of the voters is reachable.
     Consensus {
-        /// Number of electors, including this peer.
+        /// Number of voters, including this peer.
         expected: u16,
     },
-    /// From a list of founders (nicknames or peer IDs), which must be identical on all hosts.
+    /// From a list of initial peers (nicknames or peer IDs), which must be identical on all hosts.
     Seed(Vec<String>),
     /// By other peers. This peer does not vote.
     Observer,
@@ -130,7 +130,7 @@ impl Config {
     }
 
     /// Returns the subnets for networks that are created without `--subnet`.
-    pub fn subnet_pool(&self) -> SubnetPool {
+    pub(crate) fn subnet_pool(&self) -> SubnetPool {
         SubnetPool::new(self.range, self.default_subnet)
     }
 }
@@ -251,7 +251,7 @@ pub struct Ipam {
 impl Ipam {
     /// Creates a handle whose operations all fail with `reason`, so that the daemon can run without
     /// an allocator.
-    pub fn unavailable(reason: String) -> Self {
+    pub(crate) fn unavailable(reason: String) -> Self {
         Self {
             shared: Err(IpamError::Store(reason)),
             networks: None,
@@ -260,7 +260,7 @@ impl Ipam {
     }
 
     /// Returns whether the allocator has started. Requests can still fail if the disk is full.
-    pub fn is_available(&self) -> bool {
+    pub(crate) fn is_available(&self) -> bool {
         self.shared.is_ok()
     }
 
@@ -278,16 +278,20 @@ impl Ipam {
 
     /// Allocates an address and returns it with the subnet's prefix length.
     pub async fn request_address(&self, request: AddressRequest) -> Result<IpNet, IpamError> {
+        // A container with a fixed address may have stopped while the daemon was down, so that its
+        // release was lost.
         if let Some(address) = request.address
             && request.pool.space == AddressSpace::Local
             && let Ok(net) = IpNet::new(address, request.pool.subnet.prefix_len())
-            && !self.networks.as_ref().is_some_and(|n| n.is_used(net))
+            && !self.is_used_by_endpoint(net)
         {
             self.with(|allocator| allocator.release_abandoned(request.pool, address))?;
         }
+
         let submit = |allocator: &mut Allocator, id| allocator.request_address(id, &request);
         if request.address.is_some() || request.gateway {
-            return Ok(self.request_allocation(submit).await?.net);
+            let granted = self.request_allocation(submit).await?;
+            return Ok(granted.net);
         }
         self.allocate_unused(submit).await
     }
@@ -322,7 +326,8 @@ impl Ipam {
     ) -> Result<(), IpamError> {
         let claim =
             |allocator: &mut Allocator, id| allocator.claim(id, container, address, running);
-        self.request(claim).await.map(drop)
+        self.request(claim).await?;
+        Ok(())
     }
 
     /// Returns the addresses of a container.
@@ -345,7 +350,7 @@ impl Ipam {
     }
 
     /// Waits until all earlier changes are on disk.
-    pub async fn flush(&self) -> Result<(), IpamError> {
+    pub(crate) async fn flush(&self) -> Result<(), IpamError> {
         self.change(|_| ()).await
     }
 
@@ -362,24 +367,26 @@ impl Ipam {
     }
 
     /// Returns the subnets for networks that are created without `--subnet`.
-    pub fn subnet_pool(&self) -> Result<SubnetPool, IpamError> {
+    pub(crate) fn subnet_pool(&self) -> Result<SubnetPool, IpamError> {
         self.with(|allocator| allocator.config().subnet_pool())
     }
 
     /// Changes the bootstrap mode. Has no effect once the ring exists.
-    pub fn init(&self, init: Init) -> Result<(), IpamError> {
-        self.with(|allocator| allocator.init(init))
+    pub(crate) fn set_init(&self, init: Init) -> Result<(), IpamError> {
+        self.with(|allocator| allocator.set_init(init))
     }
 
     /// Evicts a permanently removed peer and takes over its ranges.
     pub async fn remove_peer(&self, peer: PeerId) -> Result<(), IpamError> {
         let remove = |allocator: &mut Allocator, id| allocator.remove_peer(id, peer);
-        self.request(remove).await.map(drop)
+        self.request(remove).await?;
+        Ok(())
     }
 
     /// Leaves the ring and transfers all of this host's ranges to another peer.
     pub async fn reset(&self) -> Result<(), IpamError> {
-        self.request(Allocator::reset).await.map(drop)
+        self.request(Allocator::reset).await?;
+        Ok(())
     }
 
     /// Waits up to eight seconds for the ring to be bootstrapped.
@@ -388,7 +395,8 @@ impl Ipam {
     ///
     /// Returns [`IpamError::NoQuorum`] on timeout, with a description of what is missing.
     pub async fn prime(&self) -> Result<(), IpamError> {
-        self.request(Allocator::prime).await.map(drop)
+        self.request(Allocator::prime).await?;
+        Ok(())
     }
 
     /// Returns the allocator's state.

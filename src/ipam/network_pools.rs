@@ -23,27 +23,27 @@ pub struct NetworkPools {
 
 impl NetworkPools {
     /// Records a network with all of its pools.
-    pub fn add_network(&mut self, pools: BTreeSet<Pool>) {
+    pub(super) fn add_network(&mut self, pools: BTreeSet<Pool>) {
         self.networks.insert(pools);
     }
 
     /// Removes the network that has exactly these pools.
-    pub fn remove_network(&mut self, pools: &BTreeSet<Pool>) {
+    pub(super) fn remove_network(&mut self, pools: &BTreeSet<Pool>) {
         self.networks.remove(pools);
     }
 
     /// Returns whether a network has exactly these pools.
-    pub fn contains(&self, pools: &BTreeSet<Pool>) -> bool {
+    pub(super) fn contains(&self, pools: &BTreeSet<Pool>) -> bool {
         self.networks.contains(pools)
     }
 
     /// Returns the pools of each network.
-    pub fn iter(&self) -> impl Iterator<Item = &BTreeSet<Pool>> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = &BTreeSet<Pool>> {
         self.networks.iter()
     }
 
     /// Returns the pool that contains `address`, among those in the same network as `pool`.
-    pub fn pool_of(&self, pool: &Pool, address: IpAddr) -> Option<Pool> {
+    pub(super) fn pool_of(&self, pool: &Pool, address: IpAddr) -> Option<Pool> {
         self.pools_with(pool)
             .find(|pool| pool.subnet.contains(&address))
     }
@@ -54,21 +54,23 @@ impl NetworkPools {
     /// An Engine expects an address of the same family as `pool`. A swarm accepts either family and
     /// is given IPv4 if the network has it, because Docker resolves service names only to IPv4
     /// addresses.
-    pub fn pools_for_any(&self, pool: &Pool) -> Vec<Pool> {
+    pub(super) fn pools_for_any(&self, pool: &Pool) -> Vec<Pool> {
         let is_v4 = |pool: &Pool| pool.subnet.addr().is_ipv4();
         let wants_v4 = match pool.space {
             AddressSpace::Local => is_v4(pool),
             AddressSpace::Global => self.pools_with(pool).any(|pool| is_v4(&pool)),
         };
+
         self.pools_with(pool)
             .filter(|pool| is_v4(pool) == wants_v4)
             .collect()
     }
 
+    /// Iterates over `pool`, followed by the other pools of its network.
     fn pools_with(&self, pool: &Pool) -> impl Iterator<Item = Pool> {
-        let networks = self.networks.iter().filter(|n| n.contains(pool));
+        let networks = self.networks.iter().filter(|pools| pools.contains(pool));
         let others = networks.flatten().filter(move |other| *other != pool);
-        [*pool].into_iter().chain(others.copied())
+        std::iter::once(*pool).chain(others.copied())
     }
 }
 

@@ -1,10 +1,11 @@
 //! Ring bootstrap: single-decree Paxos over replicated records.
 //!
-//! Each elector publishes one record with its highest promised ballot and its last accepted value.
+//! Each voter publishes one record with its highest promised ballot and its last accepted value.
 //! Both are monotonic, so any conclusion drawn from a mix of stale records was true at some point,
 //! which is all that Paxos requires. Records are persisted before they are published.
 //!
-//! The value is the list of founders. Each founder receives one slot of every ring subnet.
+//! The value is the list of initial peers. Each initial peer receives one slot of every ring
+//! subnet.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,8 +15,8 @@ use serde::{Deserialize, Serialize};
 use crate::common::types::PeerId;
 use crate::ipam::ring::Incarnation;
 
-/// Maximum number of founders. Other peers obtain their ranges by transfer.
-pub const MAX_FOUNDERS: usize = 32;
+/// Maximum number of initial peers. Other peers obtain their ranges by transfer.
+const MAX_INITIAL_PEERS: usize = 32;
 
 /// A Paxos ballot number. The proposer's ID makes it unique.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -29,14 +30,14 @@ pub struct Ballot {
 
 /// The Paxos state that one peer publishes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PaxosRecord {
-    /// The generation number of the peer's incarnation. A founder that loses its state also loses
-    /// its slot.
+pub(crate) struct PaxosRecord {
+    /// The generation number of the peer's incarnation. A initial peer that loses its state also
+    /// loses its slot.
     pub generation: u64,
     /// The peer's main range. Votes for a different range are ignored.
     pub range: IpNet,
     /// Whether the peer votes; observers do not.
-    pub elector: bool,
+    pub is_voter: bool,
     /// The number of voting peers that this peer expects.
     pub expected: u16,
     /// Whether a request on the peer is waiting for the ring.
@@ -49,7 +50,7 @@ pub struct PaxosRecord {
 
 /// This peer's view of the Paxos round.
 #[derive(Debug)]
-pub struct PaxosState {
+pub(super) struct PaxosState {
     me: PeerId,
     /// This peer's own record. Its votes have been persisted.
     pub own: PaxosRecord,
@@ -58,7 +59,7 @@ pub struct PaxosState {
 
 impl PaxosState {
     /// Creates a view that contains only this peer's record.
-    pub fn new(me: PeerId, own: PaxosRecord) -> Self {
+    pub(super) fn new(me: PeerId, own: PaxosRecord) -> Self {
         Self {
             me,
             own,
@@ -66,129 +67,128 @@ impl PaxosState {
         }
     }
 
-    /// Updates another peer's record, or removes it if `paxos_record` is `None`.
-    pub fn observe(&mut self, peer: PeerId, paxos_record: Option<PaxosRecord>) {
-        match paxos_record {
-            // An observer's record only matters while it is waiting for the ring.
-            Some(paxos_record)
-                if peer != self.me && (paxos_record.elector || paxos_record.wanted) =>
-            {
-                self.others.insert(peer, paxos_record)
-            }
-            _ => self.others.remove(&peer),
-        };
+    /// Updates another peer's record, or removes it if `record` is `None`.
+    pub(super) fn observe(&mut self, peer: PeerId, record: Option<PaxosRecord>) {
+        // An observer's record only matters while it is waiting for the ring.
+        if let Some(record) = record
+            && peer != self.me
+            && (record.is_voter || record.wanted)
+        {
+            self.others.insert(peer, record);
+        } else {
+            self.others.remove(&peer);
+        }
     }
 
-    /// Returns the electors known so far.
-    pub fn electors(&self) -> BTreeSet<PeerId> {
-        let others = self.relevant().map(|(peer, _)| peer);
-        others.chain(self.own.elector.then_some(self.me)).collect()
+    /// Returns the voters known so far.
+    pub(super) fn voters(&self) -> BTreeSet<PeerId> {
+        self.votes().map(|(peer, _)| peer).collect()
     }
 
     /// Returns the peers whose votes do not count because they are configured with another range.
-    pub fn electors_with_other_range(&self) -> impl Iterator<Item = (PeerId, IpNet)> {
+    pub(super) fn voters_with_other_range(&self) -> impl Iterator<Item = (PeerId, IpNet)> {
         self.others
             .iter()
-            .filter(|(_, paxos_record)| {
-                paxos_record.elector && paxos_record.range != self.own.range
-            })
-            .map(|(peer, paxos_record)| (*peer, paxos_record.range))
+            .filter(|(_, record)| record.is_voter && record.range != self.own.range)
+            .map(|(peer, record)| (*peer, record.range))
     }
 
-    /// Returns the first list of founders that any elector has accepted and that matches `fits`.
-    pub fn founders_where(
-        &self,
-        fits: impl Fn(&[Incarnation]) -> bool,
-    ) -> Option<Vec<Incarnation>> {
-        self.voters()
-            .filter_map(|(_, paxos_record)| paxos_record.accepted.as_ref())
-            .find(|(_, value)| fits(value))
-            .map(|(_, value)| value.clone())
+    /// Iterates over the lists of initial peers that the voters have accepted.
+    pub(super) fn accepted_values(&self) -> impl Iterator<Item = &[Incarnation]> {
+        self.votes()
+            .filter_map(|(_, record)| record.accepted.as_ref())
+            .map(|(_, value)| value.as_slice())
     }
 
-    /// Returns the quorum size: a majority of the expected or the known electors, whichever is
+    /// Returns the quorum size: a majority of the expected or the known voters, whichever is
     /// larger.
-    pub fn quorum(&self) -> usize {
-        let expected = usize::from(self.own.expected).max(self.electors().len());
+    pub(super) fn quorum(&self) -> usize {
+        let expected = usize::from(self.own.expected).max(self.voters().len());
         expected / 2 + 1
     }
 
-    /// Returns whether any elector has made a proposal.
-    pub fn has_proposal(&self) -> bool {
-        let mut voters = self.voters();
-        voters.any(|(_, paxos_record)| paxos_record.promised != Ballot::default())
+    /// Returns whether any voter has made a proposal.
+    pub(super) fn has_proposal(&self) -> bool {
+        self.votes()
+            .any(|(_, record)| record.promised != Ballot::default())
     }
 
     /// Returns whether a request on any peer is waiting for the ring.
-    pub fn wanted(&self) -> bool {
-        self.own.wanted || self.others.values().any(|paxos_record| paxos_record.wanted)
+    pub(super) fn is_wanted(&self) -> bool {
+        self.own.wanted || self.others.values().any(|record| record.wanted)
     }
 
-    /// Returns the founders, once a quorum has accepted them in the same ballot.
-    pub fn decided(&self) -> Option<Vec<Incarnation>> {
-        let mut votes: BTreeMap<&(Ballot, Vec<Incarnation>), usize> = BTreeMap::new();
-        for (_, paxos_record) in self.voters() {
-            if let Some(accepted) = &paxos_record.accepted {
-                *votes.entry(accepted).or_default() += 1;
+    /// Returns the initial peers, once a quorum has accepted them in the same ballot.
+    pub(super) fn decided(&self) -> Option<Vec<Incarnation>> {
+        let mut counts: BTreeMap<&(Ballot, Vec<Incarnation>), usize> = BTreeMap::new();
+        for (_, record) in self.votes() {
+            if let Some(accepted) = &record.accepted {
+                *counts.entry(accepted).or_default() += 1;
             }
         }
-        votes
+
+        counts
             .into_iter()
             .find(|(_, count)| *count >= self.quorum())
             .map(|((_, value), _)| value.clone())
     }
 
-    /// Returns this elector's next record in response to the others' votes, or `None` if it is
+    /// Returns this voter's next record in response to the others' votes, or `None` if it is
     /// unchanged.
-    pub fn respond(&self) -> Option<PaxosRecord> {
-        if !self.own.elector {
+    ///
+    /// Records take the place of Paxos's messages: a promise also acts as the `prepare` request for
+    /// its ballot, and an accepted value as the `accept` request.
+    pub(super) fn respond(&self) -> Option<PaxosRecord> {
+        if !self.own.is_voter {
             return None;
         }
+        let last_accepted = self.own.accepted.as_ref().map(|(ballot, _)| *ballot);
+
+        // Phase 1b: promise the highest ballot that any voter has seen.
         let mut next = self.own.clone();
-        if let Some(highest) = self.relevant().map(|(_, b)| b.promised).max() {
-            next.promised = next.promised.max(highest);
+        for (_, record) in self.other_votes() {
+            next.promised = next.promised.max(record.promised);
         }
-        let ours = self.own.accepted.as_ref().map(|(ballot, _)| *ballot);
-        let newest = self
-            .relevant()
-            .filter_map(|(_, b)| b.accepted.as_ref())
-            .filter(|(ballot, _)| *ballot >= next.promised && Some(*ballot) > ours)
+
+        // Phase 2b: accept a newer value, unless that would break the promise.
+        let acceptable = self
+            .other_votes()
+            .filter_map(|(_, record)| record.accepted.as_ref())
+            .filter(|(ballot, _)| *ballot >= next.promised && Some(*ballot) > last_accepted)
             .max_by_key(|(ballot, _)| *ballot);
-        if let Some((ballot, value)) = newest {
+        if let Some((ballot, value)) = acceptable {
             next.promised = *ballot;
             next.accepted = Some((*ballot, value.clone()));
-        } else if self.is_own(&next.promised)
-            && ours != Some(next.promised)
-            && next.promised == self.own.promised
-        {
-            let promised = |paxos_record: &PaxosRecord| paxos_record.promised == next.promised;
-            let voters: Vec<_> = self.voters().filter(|(_, b)| promised(b)).collect();
-            if voters.len() >= self.quorum() {
-                let value = voters
-                    .iter()
-                    .filter_map(|(_, paxos_record)| paxos_record.accepted.as_ref())
-                    .max_by_key(|(ballot, _)| *ballot)
-                    .map_or_else(|| self.founders(), |(_, value)| value.clone());
-                next.accepted = Some((next.promised, value));
-            }
+            return Some(next);
         }
-        (next != self.own).then_some(next)
+        if next.promised != self.own.promised {
+            return Some(next);
+        }
+
+        // Phase 2a: this peer's own ballot is still the highest, so choose its value, but only
+        // once.
+        if self.is_own(&next.promised) && last_accepted != Some(next.promised) {
+            let value = self.choose_value(next.promised)?;
+            next.accepted = Some((next.promised, value));
+            return Some(next);
+        }
+        None
     }
 
     /// Starts a proposal with a ballot above all known ones. Returns `None` if this peer is not an
-    /// elector or knows too few electors for a quorum.
-    pub fn propose(&self) -> Option<PaxosRecord> {
-        if !self.own.elector || self.electors().len() < self.quorum() {
+    /// voter or knows too few voters for a quorum.
+    pub(super) fn propose(&self) -> Option<PaxosRecord> {
+        if !self.own.is_voter || self.voters().len() < self.quorum() {
             return None;
         }
-        let highest = self
-            .voters()
-            .map(|(_, paxos_record)| paxos_record.promised.round)
-            .max()
-            .unwrap_or_default();
+
+        let rounds = self.votes().map(|(_, record)| record.promised.round);
+        let next_round = rounds.max().unwrap_or_default().checked_add(1)?;
+
         let mut next = self.own.clone();
         next.promised = Ballot {
-            round: highest.checked_add(1)?.max(self.own.generation),
+            // The lower bound tells this incarnation's ballots from those of earlier ones.
+            round: next_round.max(self.own.generation),
             proposer: *self.me.as_bytes(),
         };
         Some(next)
@@ -202,30 +202,54 @@ impl PaxosState {
         ballot.proposer == *self.me.as_bytes() && ballot.round >= self.own.generation
     }
 
-    fn founders(&self) -> Vec<Incarnation> {
-        let others = self.relevant().take(MAX_FOUNDERS - 1);
-        let founders: BTreeSet<Incarnation> = others
+    /// Returns the value to propose in `ballot`, or `None` until a quorum has promised that ballot.
+    fn choose_value(&self, ballot: Ballot) -> Option<Vec<Incarnation>> {
+        let promises: Vec<&PaxosRecord> = self
+            .votes()
+            .map(|(_, record)| record)
+            .filter(|record| record.promised == ballot)
+            .collect();
+        if promises.len() < self.quorum() {
+            return None;
+        }
+
+        // A value that was accepted earlier may have been decided, so the latest one must be kept.
+        let latest = promises
+            .iter()
+            .filter_map(|record| record.accepted.as_ref())
+            .max_by_key(|(ballot, _)| *ballot);
+        match latest {
+            Some((_, value)) => Some(value.clone()),
+            None => Some(self.fresh_value()),
+        }
+    }
+
+    /// Lists this peer and as many other voters as may be initial peers, in ascending order.
+    fn fresh_value(&self) -> Vec<Incarnation> {
+        let others = self.other_votes().take(MAX_INITIAL_PEERS - 1);
+        let mut initial_peers: Vec<Incarnation> = others
             .chain([(self.me, &self.own)])
-            .map(|(peer, paxos_record)| Incarnation {
+            .map(|(peer, record)| Incarnation {
                 peer,
-                generation: paxos_record.generation,
+                generation: record.generation,
             })
             .collect();
-        founders.into_iter().collect()
+
+        initial_peers.sort();
+        initial_peers
     }
 
-    fn relevant(&self) -> impl Iterator<Item = (PeerId, &PaxosRecord)> {
-        let fits = |paxos_record: &PaxosRecord| {
-            paxos_record.elector && paxos_record.range == self.own.range
-        };
+    /// Iterates over the records of the other voters that have the same main range.
+    fn other_votes(&self) -> impl Iterator<Item = (PeerId, &PaxosRecord)> {
         self.others
             .iter()
-            .filter(move |(_, paxos_record)| fits(paxos_record))
-            .map(|(&peer, paxos_record)| (peer, paxos_record))
+            .filter(|(_, record)| record.is_voter && record.range == self.own.range)
+            .map(|(&peer, record)| (peer, record))
     }
 
-    fn voters(&self) -> impl Iterator<Item = (PeerId, &PaxosRecord)> {
-        self.relevant()
-            .chain(self.own.elector.then_some((self.me, &self.own)))
+    /// Iterates over the records that count, including this peer's own unless it is an observer.
+    fn votes(&self) -> impl Iterator<Item = (PeerId, &PaxosRecord)> {
+        let own = self.own.is_voter.then_some((self.me, &self.own));
+        self.other_votes().chain(own)
     }
 }

@@ -8,14 +8,15 @@ use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 
-use super::range::Range;
+use super::range::{Range, address, number};
 use super::{AddressSpace, IpamError};
+use crate::common::subnet::overlap;
 
 /// The IPAM option that gives a network its cluster-wide name.
-pub const NAME_OPTION: &str = "works.weave.network";
+pub(crate) const NAME_OPTION: &str = "works.weave.network";
 
 /// The name of the default network, whose subnet comes from the settings.
-pub const DEFAULT_NETWORK: &str = "weave";
+pub(crate) const DEFAULT_NETWORK: &str = "weave";
 
 /// The ranges for automatic subnets if the network `weave` occupies the entire main range. The
 /// first one follows the default main range, and the second one precedes Docker's address pools.
@@ -49,7 +50,7 @@ pub struct Pool {
 
 impl Pool {
     /// Returns the allocatable addresses.
-    pub fn hosts(&self) -> Range {
+    pub(crate) fn hosts(&self) -> Range {
         let hosts = Range::of_hosts(&self.subnet);
         let allowed = self.range.map_or(hosts, |range| Range::of_net(&range));
         // `Pool::new` has checked that the sub-range lies within the subnet.
@@ -61,7 +62,7 @@ impl Pool {
     /// # Errors
     ///
     /// Returns [`IpamError::Invalid`] if `range` is not within `subnet`.
-    pub fn new(
+    pub(crate) fn new(
         space: AddressSpace,
         subnet: IpNet,
         range: Option<IpNet>,
@@ -73,6 +74,7 @@ impl Pool {
                 "--ip-range {range} is not within --subnet {subnet}"
             )));
         }
+
         Ok(Self {
             space,
             subnet: subnet.trunc(),
@@ -87,8 +89,12 @@ impl fmt::Display for Pool {
             AddressSpace::Local => "local",
             AddressSpace::Global => "global",
         };
+
         write!(f, "weave-{space}-{}", self.subnet)?;
-        self.range.map_or(Ok(()), |range| write!(f, "-{range}"))
+        if let Some(range) = self.range {
+            write!(f, "-{range}")?;
+        }
+        Ok(())
     }
 }
 
@@ -97,18 +103,21 @@ impl FromStr for Pool {
 
     fn from_str(text: &str) -> Result<Self, IpamError> {
         let unknown = || IpamError::UnknownPool(text.to_owned());
-        let mut words = text.split('-');
-        let space = match (words.next(), words.next()) {
-            (Some("weave"), Some("local")) => AddressSpace::Local,
-            (Some("weave"), Some("global")) => AddressSpace::Global,
-            _ => return Err(unknown()),
+        let parse_net = |net: &str| net.parse::<IpNet>().map_err(|_| unknown());
+
+        let (space, nets) = if let Some(nets) = text.strip_prefix("weave-local-") {
+            (AddressSpace::Local, nets)
+        } else if let Some(nets) = text.strip_prefix("weave-global-") {
+            (AddressSpace::Global, nets)
+        } else {
+            return Err(unknown());
         };
-        let subnet = words.next().ok_or_else(unknown)?;
-        let range = words.next().map(str::parse).transpose();
-        match (subnet.parse(), range, words.next()) {
-            (Ok(subnet), Ok(range), None) => Self::new(space, subnet, range).map_err(|_| unknown()),
-            _ => Err(unknown()),
-        }
+
+        let (subnet, range) = match nets.split_once('-') {
+            Some((subnet, range)) => (parse_net(subnet)?, Some(parse_net(range)?)),
+            None => (parse_net(nets)?, None),
+        };
+        Self::new(space, subnet, range).map_err(|_| unknown())
     }
 }
 
@@ -119,7 +128,7 @@ pub enum SubnetOrigin {
     Given,
     /// The allocator chose any free subnet.
     Chosen,
-    /// The user named the network with [`NAME_OPTION`], with or without a subnet.
+    /// The user named the network with the option `works.weave.network`, with or without a subnet.
     Named(String),
 }
 
@@ -135,7 +144,7 @@ pub struct SubnetPool {
 impl SubnetPool {
     /// Returns the pool for a main range: the part that `default_subnet` leaves, or else a spare
     /// range.
-    pub fn new(range: IpNet, default_subnet: IpNet) -> Self {
+    pub(crate) fn new(range: IpNet, default_subnet: IpNet) -> Self {
         let within = Self::of(range, default_subnet);
         if within.subnets_from(0).next().is_some() {
             return within;
@@ -152,12 +161,12 @@ impl SubnetPool {
     }
 
     /// Returns the range that is divided.
-    pub fn range(&self) -> IpNet {
+    pub(crate) fn range(&self) -> IpNet {
         self.range
     }
 
     /// Iterates once over all subnets outside the default subnet, beginning at index `start`.
-    pub fn subnets_from(self, start: u32) -> impl Iterator<Item = IpNet> {
+    pub(crate) fn subnets_from(self, start: u32) -> impl Iterator<Item = IpNet> {
         (0..self.count())
             .map(move |step| self.get(start.wrapping_add(step)))
             .filter(move |subnet| !overlap(subnet, &self.default_subnet))
@@ -165,15 +174,14 @@ impl SubnetPool {
 
     /// Iterates over the subnets in the order in which a named network tries them. It depends only
     /// on the name, so all hosts agree on it.
-    pub fn subnets_for(self, name: &str) -> impl Iterator<Item = IpNet> + use<> {
+    pub(crate) fn subnets_for(self, name: &str) -> impl Iterator<Item = IpNet> + use<> {
         let digest = Sha256::digest(name.as_bytes());
-        self.subnets_from(u32::from_be_bytes([
-            digest[0], digest[1], digest[2], digest[3],
-        ]))
+        let start = u32::from_be_bytes([digest[0], digest[1], digest[2], digest[3]]);
+        self.subnets_from(start)
     }
 
     /// Returns whether `subnet` is one of the pool's subnets.
-    pub fn offers(&self, subnet: &IpNet) -> bool {
+    pub(crate) fn offers(&self, subnet: &IpNet) -> bool {
         self.has(subnet) && subnet.prefix_len() == self.prefix
     }
 
@@ -188,58 +196,45 @@ impl SubnetPool {
     }
 
     /// Changes the subnets' prefix length. Returns `None` if that size does not fit the range.
-    pub fn sized(self, prefix: u8) -> Option<Self> {
+    pub(crate) fn sized(self, prefix: u8) -> Option<Self> {
         // The smallest subnet has room for two hosts.
         let sizes = self.range.prefix_len() + 1..=self.range.max_prefix_len() - 2;
         sizes.contains(&prefix).then_some(Self { prefix, ..self })
     }
 
     /// Returns the number of subnets.
-    pub fn count(&self) -> u32 {
+    pub(crate) fn count(&self) -> u32 {
         1 << (self.prefix - self.range.prefix_len()).min(SUBNET_BITS)
     }
 
     /// Returns the subnet at `index`, which wraps around.
     fn get(&self, index: u32) -> IpNet {
-        let index = index % self.count();
-        match self.range {
-            IpNet::V4(net) => {
-                let base = u32::from(net.network());
-                let step = index << (32 - self.prefix).min(31);
-                let address = base.wrapping_add(step).into();
-                Ipv4Net::new(address, self.prefix).map_or(self.range, IpNet::V4)
-            }
-            IpNet::V6(net) => {
-                let base = u128::from(net.network());
-                let step = u128::from(index) << (128 - self.prefix).min(127);
-                let address = base.wrapping_add(step).into();
-                Ipv6Net::new(address, self.prefix).map_or(self.range, IpNet::V6)
-            }
-        }
+        let index = u128::from(index % self.count());
+        let host_bits = self.range.max_prefix_len() - self.prefix;
+
+        let first = number(self.range.network()) + (index << host_bits);
+        IpNet::new(address(&self.range, first), self.prefix).unwrap_or(self.range)
     }
 
     /// Returns whether a network with this subnet takes up part of the range, which must then not
     /// be assigned to another network.
-    pub fn has(&self, subnet: &IpNet) -> bool {
+    pub(crate) fn has(&self, subnet: &IpNet) -> bool {
         self.range.contains(subnet) && !overlap(subnet, &self.default_subnet)
     }
-}
-
-/// Returns whether two subnets have an address in common.
-pub fn overlap(one: &IpNet, other: &IpNet) -> bool {
-    one.contains(other) || other.contains(one)
 }
 
 /// Derives a network's IPv6 subnet from its name.
 ///
 /// The result is a unique local prefix (RFC 4193, section 3.2.2), which all hosts compute without
 /// coordination.
-pub fn subnet_v6(name: &str) -> IpNet {
+pub(crate) fn subnet_v6(name: &str) -> IpNet {
+    // After the prefix fd00::/8, the hash supplies the global ID and the subnet ID.
     let digest = Sha256::digest(name.as_bytes());
-    let mut bytes = [0; 16];
-    bytes[0] = 0xfd;
-    bytes[1..8].copy_from_slice(&digest[..7]);
-    Ipv6Net::new(bytes.into(), 64).map_or_else(|_| Ipv6Net::default().into(), IpNet::V6)
+    let mut octets = [0; 16];
+    octets[0] = 0xfd;
+    octets[1..8].copy_from_slice(&digest[..7]);
+
+    IpNet::V6(Ipv6Net::new_assert(octets.into(), 64))
 }
 
 #[cfg(test)]

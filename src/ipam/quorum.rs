@@ -14,7 +14,7 @@ const MAX_LISTED: usize = 5;
 impl Ipam {
     /// Makes quorum errors name the peers that are missing from this mesh.
     #[must_use]
-    pub fn with_mesh(mut self, mesh: Mesh) -> Self {
+    pub(crate) fn with_mesh(mut self, mesh: Mesh) -> Self {
         self.mesh = Some(mesh);
         self
     }
@@ -37,15 +37,15 @@ fn explain(mesh: &MeshStatus) -> String {
                 --ipalloc-init matches the hosts that vote"
             .to_owned();
     }
+
     if missing.len() > MAX_LISTED {
-        let more = format!("and {} more", missing.len() - MAX_LISTED);
+        let omitted = missing.len() - MAX_LISTED;
         missing.truncate(MAX_LISTED);
-        missing.push(more);
+        missing.push(format!("and {omitted} more"));
     }
-    format!(
-        "missing: {}. See `weave status connections`",
-        missing.join("; ")
-    )
+
+    let list = missing.join("; ");
+    format!("missing: {list}. See `weave status connections`")
 }
 
 /// Lists each unreachable peer or target as `name (reason)`.
@@ -57,15 +57,20 @@ fn missing_peers(mesh: &MeshStatus) -> Vec<String> {
         }
     }
 
-    let (reachable, unreachable): (Vec<_>, Vec<_>) =
-        mesh.peers.iter().partition(|peer| peer.reachable);
-    let mut covered: BTreeSet<_> = reachable.iter().map(|peer| peer.id).collect();
+    // A peer is listed at most once, and not at all if it is reachable through another one.
+    let reachable = mesh.peers.iter().filter(|peer| peer.reachable);
+    let mut accounted_for: BTreeSet<_> = reachable.map(|peer| peer.id).collect();
+
     for connection in &mesh.connections {
-        if connection.state == ConnectionState::Established
-            || connection.peer.is_some_and(|peer| !covered.insert(peer))
+        if connection.state == ConnectionState::Established {
+            continue;
+        }
+        if let Some(peer) = connection.peer
+            && !accounted_for.insert(peer)
         {
             continue;
         }
+
         let reason = match connection.reason.as_str() {
             "" => "no response yet",
             reason => reason,
@@ -76,8 +81,9 @@ fn missing_peers(mesh: &MeshStatus) -> Vec<String> {
         });
     }
 
-    for peer in unreachable {
-        if !covered.contains(&peer.id) {
+    // For the remaining peers, there is no connection attempt that could give a reason.
+    for peer in &mesh.peers {
+        if !accounted_for.contains(&peer.id) {
             missing.push(format!("{} (unreachable)", peer.nickname));
         }
     }

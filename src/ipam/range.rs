@@ -21,6 +21,11 @@ impl Range {
         Self { first, last }
     }
 
+    /// Creates a range of one address.
+    pub(super) const fn single(address: u128) -> Self {
+        Self::new(address, address)
+    }
+
     /// Returns all addresses of a subnet.
     pub fn of_net(net: &IpNet) -> Self {
         Self::new(number(net.network()), number(net.broadcast()))
@@ -30,7 +35,7 @@ impl Range {
     ///
     /// This excludes the IPv4 network and broadcast addresses, except in a /31 or /32 (RFC 3021),
     /// and the first IPv6 address, except in a /127 or /128 (RFC 4291, section 2.6.1).
-    pub fn of_hosts(net: &IpNet) -> Self {
+    pub(super) fn of_hosts(net: &IpNet) -> Self {
         let all = Self::of_net(net);
         match net {
             IpNet::V4(net) if net.prefix_len() < 31 => Self::new(all.first + 1, all.last - 1),
@@ -40,12 +45,20 @@ impl Range {
     }
 
     /// Splits the range into `total` equal slots and returns one, or `None` if that slot is empty.
-    pub fn slot(self, slot: u16, total: u16) -> Option<Self> {
-        let (slot, total) = (u128::from(slot), u128::from(total.max(1)));
-        let (whole, rest) = (self.len() / total, self.len() % total);
-        let first = self.first + slot * whole + slot.min(rest);
-        let len = whole + u128::from(slot < rest);
-        (slot < total && len > 0).then(|| Self::new(first, first + (len - 1)))
+    pub(super) fn slot(self, slot: u16, total: u16) -> Option<Self> {
+        let slot = u128::from(slot);
+        let total = u128::from(total.max(1));
+
+        // The first `remainder` slots have one more address than the others.
+        let base_len = self.len() / total;
+        let remainder = self.len() % total;
+        let len = base_len + u128::from(slot < remainder);
+        if slot >= total || len == 0 {
+            return None;
+        }
+
+        let first = self.first + slot * base_len + slot.min(remainder);
+        Some(Self::new(first, first + (len - 1)))
     }
 
     /// Returns the number of addresses, which is at least 1. Saturates for `::/0`.
@@ -60,24 +73,29 @@ impl Range {
     }
 
     /// Returns whether the range contains all of `other`.
-    pub const fn covers(self, other: Self) -> bool {
+    pub(super) const fn covers(self, other: Self) -> bool {
         self.first <= other.first && other.last <= self.last
     }
 
     /// Returns the overlap of two ranges, if any.
-    pub fn intersection(self, other: Self) -> Option<Self> {
+    pub(super) fn intersection(self, other: Self) -> Option<Self> {
         let both = Self::new(self.first.max(other.first), self.last.min(other.last));
         both.is_valid().then_some(both)
     }
 
+    /// Returns whether the range is valid and lies within `net`.
+    pub(super) fn is_within(self, net: &IpNet) -> bool {
+        self.is_valid() && Self::of_net(net).covers(self)
+    }
+
     /// Returns whether `first <= last`. Ranges received from peers must be checked.
-    pub const fn is_valid(self) -> bool {
+    pub(super) const fn is_valid(self) -> bool {
         self.first <= self.last
     }
 }
 
 /// Converts an address to an integer.
-pub fn number(address: IpAddr) -> u128 {
+pub(super) fn number(address: IpAddr) -> u128 {
     match address {
         IpAddr::V4(address) => u128::from(u32::from(address)),
         IpAddr::V6(address) => u128::from(address),
@@ -95,26 +113,25 @@ pub fn address(net: &IpNet, number: u128) -> IpAddr {
 
 /// Formats ranges for the log, as in `10.32.0.0-10.39.255.255,10.40.0.7`. Each range is paired with
 /// its subnet. Lists at most eight ranges, and counts the rest.
-pub fn describe(ranges: impl IntoIterator<Item = (IpNet, Range)>) -> String {
+pub(super) fn describe(ranges: impl IntoIterator<Item = (IpNet, Range)>) -> String {
+    const MAX_LISTED: usize = 8;
+
     let mut ranges = ranges.into_iter().fuse();
-    let format = |(net, range): (IpNet, Range)| {
-        let (first, last) = (address(&net, range.first), address(&net, range.last));
+    let mut listed = Vec::new();
+    for (net, range) in ranges.by_ref().take(MAX_LISTED) {
+        let first = address(&net, range.first);
+        let last = address(&net, range.last);
         if first == last {
-            first.to_string()
+            listed.push(first.to_string());
         } else {
-            format!("{first}-{last}")
+            listed.push(format!("{first}-{last}"));
         }
-    };
-    let listed = ranges
-        .by_ref()
-        .take(8)
-        .map(format)
-        .collect::<Vec<_>>()
-        .join(",");
+    }
+
     match ranges.count() {
         0 if listed.is_empty() => "none".to_owned(),
-        0 => listed,
-        more => format!("{listed} and {more} more"),
+        0 => listed.join(","),
+        more => format!("{} and {more} more", listed.join(",")),
     }
 }
 
@@ -130,6 +147,7 @@ impl RangeSet {
 
     /// Iterates over the intersection of the set with `range`, in ascending order.
     pub fn within(&self, range: Range) -> impl Iterator<Item = Range> + '_ {
+        // The last range that starts before `range` may reach into it.
         let before = self.0.range(..range.first).next_back();
         before
             .into_iter()
@@ -146,7 +164,7 @@ impl RangeSet {
     }
 
     /// Returns whether the set contains all of `range`.
-    pub fn covers(&self, range: Range) -> bool {
+    pub(super) fn covers(&self, range: Range) -> bool {
         self.0
             .range(..=range.first)
             .next_back()
@@ -166,39 +184,44 @@ impl RangeSet {
 
     /// Adds a range, merging it with overlapping and adjacent ones.
     pub fn insert(&mut self, range: Range) {
-        let Range {
-            mut first,
-            mut last,
-        } = range;
-        if let Some((&before, &end)) = self.0.range(..=first).next_back()
-            && end.saturating_add(1) >= first
+        let mut merged = range;
+
+        // Extend a preceding range that touches the new one.
+        if let Some((&first, &last)) = self.0.range(..=merged.first).next_back()
+            && last.saturating_add(1) >= merged.first
         {
-            first = before;
-            last = last.max(end);
+            merged.first = first;
+            merged.last = merged.last.max(last);
         }
-        while let Some((&next, &end)) = self.0.range(first..).next()
-            && next <= last.saturating_add(1)
+
+        // Absorb the ranges that start within it or directly after it.
+        while let Some((&first, &last)) = self.0.range(merged.first..).next()
+            && first <= merged.last.saturating_add(1)
         {
-            self.0.remove(&next);
-            last = last.max(end);
+            self.0.remove(&first);
+            merged.last = merged.last.max(last);
         }
-        self.0.insert(first, last);
+
+        self.0.insert(merged.first, merged.last);
     }
 
     /// Removes all addresses in `range`.
     pub fn remove(&mut self, range: Range) {
-        if let Some((&before, &end)) = self.0.range(..range.first).next_back()
-            && end >= range.first
+        // Shorten a preceding range that reaches into `range`, or split it if it reaches beyond.
+        if let Some((&first, &last)) = self.0.range(..range.first).next_back()
+            && last >= range.first
         {
-            self.0.insert(before, range.first - 1);
-            if end > range.last {
-                self.0.insert(range.last + 1, end);
+            self.0.insert(first, range.first - 1);
+            if last > range.last {
+                self.0.insert(range.last + 1, last);
             }
         }
-        while let Some((&next, &end)) = self.0.range(range.first..=range.last).next() {
-            self.0.remove(&next);
-            if end > range.last {
-                self.0.insert(range.last + 1, end);
+
+        // Of the ranges that start within `range`, only the tail of the last one can remain.
+        while let Some((&first, &last)) = self.0.range(range.first..=range.last).next() {
+            self.0.remove(&first);
+            if last > range.last {
+                self.0.insert(range.last + 1, last);
             }
         }
     }

@@ -15,15 +15,15 @@ use super::range::{Range, RangeSet};
 use super::table::Table;
 use crate::common::types::PeerId;
 
-/// Identifies a ring. Derived from the range and the founders, so that independently bootstrapped
-/// rings have different IDs.
+/// Identifies a ring. Derived from the range and the initial peers, so that independently
+/// bootstrapped rings have different IDs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct RingId(pub u64);
 
 impl RingId {
-    /// Computes the ID from the main range and the ordered list of founders.
-    pub fn of(range: &IpNet, founders: &[String]) -> Self {
-        let text = format!("{} {}", range.trunc(), founders.join(" "));
+    /// Computes the ID from the main range and the ordered list of initial peers.
+    pub(super) fn of(range: &IpNet, initial_peers: &[String]) -> Self {
+        let text = format!("{} {}", range.trunc(), initial_peers.join(" "));
         let digest = Sha256::digest(text.as_bytes());
         let mut bytes = [0; 8];
         bytes.copy_from_slice(&digest[..8]);
@@ -37,7 +37,7 @@ impl std::fmt::Display for RingId {
     }
 }
 
-/// A peer's membership in the ring. It ends when the peer loses its state or is evicted.
+/// A peer's participation in the ring. It ends when the peer loses its state or is evicted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Incarnation {
     /// The peer.
@@ -49,7 +49,7 @@ pub struct Incarnation {
 /// A generation of the ring. A takeover starts a new epoch unless every peer that might be alive
 /// has consented.
 ///
-/// Members of the same epoch own disjoint ranges. Ranges from different epochs may overlap, for
+/// Peers of the same epoch own disjoint ranges. Ranges from different epochs may overlap, for
 /// example after both sides of a partition have evicted each other.
 ///
 /// The greatest epoch wins. A peer that did not consent to the takeover owns nothing in the new
@@ -64,7 +64,7 @@ pub struct Epoch {
     pub taker: Option<(Incarnation, u64)>,
 }
 
-/// A proposed takeover, to which the members must consent.
+/// A proposed takeover, to which the peers must consent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct TakeoverProposal {
     /// The incarnation being evicted.
@@ -74,7 +74,7 @@ pub struct TakeoverProposal {
     /// The revision of the taker's ring state that first carries this proposal.
     pub number: u64,
     /// Whether the peer is known to be gone: an operator or the swarm removed it, or it has a newer
-    /// incarnation. Otherwise the takeover timeout must have expired on every member.
+    /// incarnation. Otherwise the takeover timeout must have expired on every peer.
     pub known_gone: bool,
     /// The epoch in which the takeover is proposed.
     pub epoch: Epoch,
@@ -179,40 +179,48 @@ impl PeerRingState {
         }
     }
 
+    /// Iterates over the peer's unacknowledged transfers in a ring subnet.
+    pub(super) fn transfers_in(&self, ring_subnet: &IpNet) -> impl Iterator<Item = &Transfer> {
+        self.transfers
+            .iter()
+            .filter(move |transfer| transfer.ring_subnet == *ring_subnet)
+    }
+
     /// Returns a copy without the volatile fields, which are meaningless once the peer is gone.
     ///
     /// Any later publication from the peer supersedes the copy.
     #[must_use]
-    pub fn without_volatile(&self) -> Self {
+    pub(super) fn without_volatile(&self) -> Self {
         Self {
             sequence: 0,
             borrowed: [].into(),
-            used: Table::from_iter([]),
+            used: Table::default(),
             ..self.clone()
         }
     }
 
     /// Returns whether all ranges and addresses are valid and lie within their subnets.
-    pub fn is_valid(&self) -> bool {
-        let is_contained = |ring_subnet: &IpNet, range: &Range| {
-            range.is_valid() && Range::of_net(ring_subnet).covers(*range)
-        };
-        self.owned_ranges.iter().all(|(ring_subnet, ranges)| {
-            ranges.iter().all(|range| is_contained(ring_subnet, range))
-        }) && self
+    pub(crate) fn is_valid(&self) -> bool {
+        let are_ranges_valid = self
+            .owned_ranges
+            .iter()
+            .all(|(ring_subnet, ranges)| ranges.iter().all(|range| range.is_within(ring_subnet)));
+        let are_transfers_valid = self
             .transfers
             .iter()
-            .all(|g| is_contained(&g.ring_subnet, &g.range))
-            && self
-                .held
-                .iter()
-                .all(|h| Range::of_net(&h.ring_subnet).contains(h.address))
-            && self.slots.len() <= usize::from(self.slots_total)
+            .all(|transfer| transfer.range.is_within(&transfer.ring_subnet));
+        let are_claims_valid = self
+            .held
+            .iter()
+            .all(|held| Range::of_net(&held.ring_subnet).contains(held.address));
+        let are_slots_valid = self.slots.len() <= usize::from(self.slots_total);
+
+        are_ranges_valid && are_transfers_valid && are_claims_valid && are_slots_valid
     }
 }
 
 /// Returns the addresses that `slots` cover in a ring subnet.
-pub fn slots_of(ring_subnet: &IpNet, slots: &BTreeSet<u16>, total: u16) -> RangeSet {
+pub(super) fn slots_of(ring_subnet: &IpNet, slots: &BTreeSet<u16>, total: u16) -> RangeSet {
     slots
         .iter()
         .filter_map(|&slot| Range::of_net(ring_subnet).slot(slot, total))
@@ -220,13 +228,14 @@ pub fn slots_of(ring_subnet: &IpNet, slots: &BTreeSet<u16>, total: u16) -> Range
 }
 
 /// Counts the distinct slots below `total` in `sets`.
-pub fn count_slots<'a>(total: u16, sets: impl Iterator<Item = &'a BTreeSet<u16>>) -> usize {
+pub(super) fn count_slots<'a>(total: u16, sets: impl Iterator<Item = &'a BTreeSet<u16>>) -> usize {
     let mut present = vec![false; usize::from(total)];
     for slot in sets.flatten() {
         if let Some(present) = present.get_mut(usize::from(*slot)) {
             *present = true;
         }
     }
+
     present.into_iter().filter(|present| *present).count()
 }
 
@@ -238,41 +247,48 @@ fn incarnations(peer: PeerId) -> RangeInclusive<Incarnation> {
 
 /// The ring states that this peer has received, by incarnation. Excludes its own current state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct View {
+pub(super) struct View {
     peer_states: BTreeMap<Incarnation, Arc<PeerRingState>>,
 }
 
 impl View {
     /// Stores a ring state unless a newer one is known for that incarnation. Returns whether the
     /// view changed.
-    pub fn merge(&mut self, peer: PeerId, peer_state: PeerRingState) -> bool {
+    pub(super) fn merge(&mut self, peer: PeerId, peer_state: PeerRingState) -> bool {
         let incarnation = peer_state.incarnation(peer);
-        match self.peer_states.get(&incarnation) {
-            Some(known) if **known >= peer_state => false,
-            _ => {
-                self.peer_states.insert(incarnation, Arc::new(peer_state));
-                true
-            }
+
+        // States are ordered by revision and then by sequence number. The remaining fields break
+        // ties, so that the result never depends on the order of arrival.
+        if let Some(known) = self.peer_states.get(&incarnation)
+            && **known >= peer_state
+        {
+            return false;
         }
+
+        self.peer_states.insert(incarnation, Arc::new(peer_state));
+        true
     }
 
-    /// Retains only the ring states that match the predicate.
-    pub fn retain(&mut self, keeps: impl Fn(&PeerRingState) -> bool) {
+    pub(super) fn retain(&mut self, keeps: impl Fn(&PeerRingState) -> bool) {
         self.peer_states.retain(|_, peer_state| keeps(peer_state));
     }
 
-    /// Removes the ring state of an incarnation. Returns whether it was present.
-    pub fn remove(&mut self, incarnation: &Incarnation) -> bool {
-        self.peer_states.remove(incarnation).is_some()
+    pub(super) fn remove(&mut self, incarnation: &Incarnation) {
+        self.peer_states.remove(incarnation);
     }
 
-    /// Returns the ring state of an incarnation.
-    pub fn get(&self, incarnation: &Incarnation) -> Option<&PeerRingState> {
+    /// Returns the revision of an incarnation's ring state, or 0 if none has been received.
+    pub(super) fn revision(&self, incarnation: &Incarnation) -> u64 {
+        self.get(incarnation)
+            .map_or(0, |peer_state| peer_state.revision)
+    }
+
+    pub(super) fn get(&self, incarnation: &Incarnation) -> Option<&PeerRingState> {
         self.peer_states.get(incarnation).map(Arc::as_ref)
     }
 
     /// Returns the ring state of a peer's latest incarnation.
-    pub fn of(&self, peer: PeerId) -> Option<&Arc<PeerRingState>> {
+    pub(super) fn of(&self, peer: PeerId) -> Option<&Arc<PeerRingState>> {
         self.peer_states
             .range(incarnations(peer))
             .next_back()
@@ -280,7 +296,7 @@ impl View {
     }
 
     /// Iterates over a peer's incarnations, oldest first.
-    pub fn incarnations(
+    pub(super) fn incarnations(
         &self,
         peer: PeerId,
     ) -> impl DoubleEndedIterator<Item = (&Incarnation, &PeerRingState)> {
@@ -290,45 +306,48 @@ impl View {
     }
 
     /// Iterates over all incarnations and their ring states.
-    pub fn iter(&self) -> impl Iterator<Item = (&Incarnation, &PeerRingState)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&Incarnation, &PeerRingState)> {
         self.peer_states
             .iter()
             .map(|(incarnation, peer_state)| (incarnation, peer_state.as_ref()))
     }
 
     /// Iterates over all peers and the ring states of their latest incarnations.
-    pub fn latest(&self) -> impl Iterator<Item = (PeerId, &PeerRingState)> {
-        let mut peer_states = self.peer_states.iter().peekable();
+    pub(super) fn latest(&self) -> impl Iterator<Item = (PeerId, &PeerRingState)> {
+        let mut entries = self.peer_states.iter().peekable();
         std::iter::from_fn(move || {
-            loop {
-                let (incarnation, peer_state) = peer_states.next()?;
-                if peer_states
-                    .peek()
-                    .is_none_or(|(next, _)| next.peer != incarnation.peer)
-                {
-                    return Some((incarnation.peer, peer_state.as_ref()));
-                }
+            let (incarnation, mut latest) = entries.next()?;
+
+            // A peer's incarnations are adjacent, oldest first.
+            while let Some((_, later)) = entries.next_if(|(next, _)| next.peer == incarnation.peer)
+            {
+                latest = later;
             }
+            Some((incarnation.peer, latest.as_ref()))
         })
     }
 
     /// Returns the peers that own addresses in `range` and how many each owns, largest first.
-    pub fn owners(
+    pub(super) fn owners(
         &self,
         ring_id: RingId,
         ring_subnet: &IpNet,
         range: Range,
     ) -> Vec<(PeerId, u128)> {
-        let mut owners: Vec<(PeerId, u128)> = self
-            .latest()
-            .filter(|(_, peer_state)| peer_state.ring_id == ring_id)
-            .map(|(peer, peer_state)| {
-                let owned = peer_state.owned(ring_subnet);
-                (peer, owned.within(range).map(Range::len).sum())
-            })
-            .filter(|(_, amount)| *amount > 0)
-            .collect();
-        owners.sort_by_key(|(_, amount)| std::cmp::Reverse(*amount));
+        let mut owners = Vec::new();
+        for (peer, peer_state) in self.latest() {
+            if peer_state.ring_id != ring_id {
+                continue;
+            }
+
+            let owned = peer_state.owned(ring_subnet);
+            let count: u128 = owned.within(range).map(Range::len).sum();
+            if count > 0 {
+                owners.push((peer, count));
+            }
+        }
+
+        owners.sort_by_key(|(_, count)| std::cmp::Reverse(*count));
         owners
     }
 }

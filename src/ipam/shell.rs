@@ -4,6 +4,7 @@
 //! Responses and mesh commands are released only after the preceding journal entries are on disk.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::path::Path;
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender, sync_channel};
 use std::sync::{Arc, Weak};
@@ -13,7 +14,7 @@ use parking_lot::{Mutex, MutexGuard};
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use tokio::sync::oneshot;
-use tracing::{info, warn};
+use tracing::{debug, info, warn};
 
 use super::allocator::{Action, Allocator, MeshCommand};
 use super::clock::{Clock, unix_time};
@@ -33,8 +34,7 @@ const WRITE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug)]
 pub(super) struct Shared {
     shell: Mutex<Shell>,
-    /// Wakes the writer thread.
-    work: SyncSender<()>,
+    wake_writer: SyncSender<()>,
 }
 
 #[derive(Debug)]
@@ -75,12 +75,17 @@ impl Ipam {
         config: Config,
         dir: &Path,
         mesh: impl Fn(MeshCommand) + Send + 'static,
-        mut events: MeshEvents,
+        events: MeshEvents,
     ) -> Result<Self, IpamError> {
-        let store = |error: std::io::Error| IpamError::Store(format!("{}: {error}", dir.display()));
-        let begin = || State::new(config.me, config.range, unix_time().as_millis() as u64);
-        let (journal, state) = Journal::open(dir, begin).map_err(store)?;
-        let (shared, woken) = Shared::new(config, state);
+        let store_error =
+            |error: io::Error| IpamError::Store(format!("{}: {error}", dir.display()));
+
+        // The time exceeds the generation number of any incarnation whose journal was lost.
+        let initial_state = || State::new(config.me, config.range, unix_time().as_millis() as u64);
+        let (journal, state) = Journal::open(dir, initial_state).map_err(store_error)?;
+        let (shared, wake_ups) = Shared::new(config, state);
+
+        // The thread and the task hold weak references, so that neither keeps the allocator alive.
         let writer = JournalWriter {
             shared: Arc::downgrade(&shared),
             journal,
@@ -89,18 +94,10 @@ impl Ipam {
         };
         std::thread::Builder::new()
             .name("ipam".to_owned())
-            .spawn(move || writer.run(&woken))
-            .map_err(store)?;
-        let listener = Arc::downgrade(&shared);
-        tokio::spawn(async move {
-            let mut new = Vec::new();
-            while events.recv_many(&mut new, MAX_EVENT_BATCH).await > 0 {
-                let Some(shared) = listener.upgrade() else {
-                    return;
-                };
-                shared.with(|shell| new.drain(..).for_each(|event| shell.event(event)));
-            }
-        });
+            .spawn(move || writer.run(&wake_ups))
+            .map_err(store_error)?;
+        tokio::spawn(forward_events(events, Arc::downgrade(&shared)));
+
         Ok(Self {
             shared: Ok(shared),
             networks: None,
@@ -109,9 +106,12 @@ impl Ipam {
     }
 
     /// Runs an operation that waits for neither the disk nor other peers.
-    pub(super) fn with<T>(&self, what: impl FnOnce(&mut Allocator) -> T) -> Result<T, IpamError> {
+    pub(super) fn with<T>(
+        &self,
+        operation: impl FnOnce(&mut Allocator) -> T,
+    ) -> Result<T, IpamError> {
         let shared = self.shared.as_ref().map_err(Clone::clone)?;
-        Ok(shared.with(|shell| what(shell.now())))
+        Ok(shared.with(|shell| operation(shell.allocator_now())))
     }
 
     /// Applies a change and waits until it is on disk.
@@ -119,13 +119,15 @@ impl Ipam {
         &self,
         change: impl FnOnce(&mut Allocator) -> T,
     ) -> Result<T, IpamError> {
-        let mut changed = None;
+        let mut output = None;
         let submit = |allocator: &mut Allocator, id| {
-            changed = Some(change(allocator));
+            output = Some(change(allocator));
+            // The reply is queued behind the journal entries of the change.
             allocator.reply(id, Ok(None));
         };
+
         self.request(submit).await?;
-        changed.ok_or(IpamError::Stopped)
+        output.ok_or(IpamError::Stopped)
     }
 
     /// Applies a release and waits until it is on disk.
@@ -151,20 +153,17 @@ impl Ipam {
         let shared = self.shared.as_ref().map_err(Clone::clone)?;
         let (caller, response) = oneshot::channel();
         let mut guard = ResponseGuard { shared, response };
+
         shared.with(|shell| {
-            if let Some(error) = shell.allocator.store_error() {
-                return Err(IpamError::Store(error.to_owned()));
-            }
-            shell.last_request += 1;
-            let id = shell.last_request;
-            shell.callers.insert(id, caller);
-            submit(shell.now(), id);
-            Ok(())
+            let id = shell.register(caller)?;
+            submit(shell.allocator_now(), id);
+            Ok::<_, IpamError>(())
         })?;
-        let response = (&mut guard.response).await;
-        response
-            .map_err(|_| IpamError::Stopped)?
-            .map_err(|error| self.with_missing_peers(error))
+
+        match (&mut guard.response).await {
+            Ok(response) => response.map_err(|error| self.with_missing_peers(error)),
+            Err(_) => Err(IpamError::Stopped),
+        }
     }
 
     /// Like [`Self::request`], for a request that returns an address.
@@ -176,7 +175,24 @@ impl Ipam {
     }
 }
 
+/// Feeds mesh events to the allocator until either of them is gone.
+async fn forward_events(mut events: MeshEvents, shared: Weak<Shared>) {
+    let mut batch = Vec::new();
+    while events.recv_many(&mut batch, MAX_EVENT_BATCH).await > 0 {
+        let Some(shared) = shared.upgrade() else {
+            return;
+        };
+
+        shared.with(|shell| {
+            for event in batch.drain(..) {
+                shell.handle_event(event);
+            }
+        });
+    }
+}
+
 impl Shared {
+    /// Returns the shared state, and the channel on which the writer thread is woken.
     fn new(config: Config, state: State) -> (Arc<Self>, Receiver<()>) {
         let rng = ChaCha8Rng::from_rng(&mut rand::rng());
         let mut clock = Clock::default();
@@ -186,20 +202,25 @@ impl Shared {
             callers: BTreeMap::new(),
             last_request: 0,
         };
-        let (work, woken) = sync_channel(1);
-        let shell = Mutex::new(shell);
-        (Arc::new(Self { shell, work }), woken)
+
+        let (wake_writer, wake_ups) = sync_channel(1);
+        let shared = Self {
+            shell: Mutex::new(shell),
+            wake_writer,
+        };
+        (Arc::new(shared), wake_ups)
     }
 
     fn lock(&self) -> MutexGuard<'_, Shell> {
         self.shell.lock()
     }
 
-    /// Runs `what` under the lock, and wakes the writer thread to perform the resulting actions.
-    fn with<T>(&self, what: impl FnOnce(&mut Shell) -> T) -> T {
-        let result = what(&mut self.lock());
+    /// Runs `operation` under the lock, and wakes the writer thread to perform the resulting
+    /// actions.
+    fn with<T>(&self, operation: impl FnOnce(&mut Shell) -> T) -> T {
+        let result = operation(&mut self.lock());
         // A full channel means that a wake-up is already pending.
-        let _ = self.work.try_send(());
+        let _ = self.wake_writer.try_send(());
         result
     }
 }
@@ -213,13 +234,26 @@ impl Shell {
         now
     }
 
-    fn now(&mut self) -> &mut Allocator {
+    /// Returns the allocator with its clock up to date, ready for a request.
+    fn allocator_now(&mut self) -> &mut Allocator {
         let now = self.update_clock();
         self.allocator.at(now)
     }
 
-    fn event(&mut self, event: MeshEvent) {
+    /// Assigns a request ID to a caller. Fails while the journal is unwritable.
+    fn register(&mut self, caller: oneshot::Sender<Response>) -> Result<u64, IpamError> {
+        if let Some(error) = self.allocator.store_error() {
+            return Err(IpamError::Store(error.to_owned()));
+        }
+
+        self.last_request += 1;
+        self.callers.insert(self.last_request, caller);
+        Ok(self.last_request)
+    }
+
+    fn handle_event(&mut self, event: MeshEvent) {
         let now = self.update_clock();
+
         match event {
             MeshEvent::Record { owner, key, value } if key.kind == Kind::RING => {
                 self.allocator
@@ -251,6 +285,7 @@ impl Shell {
                 Action::Reply { request, result } => batch.responses.push((request, result)),
             }
         }
+
         batch.before_reset = self.allocator.take_before_reset();
         batch
     }
@@ -259,6 +294,7 @@ impl Shell {
         let Some(caller) = self.callers.remove(&request) else {
             return;
         };
+
         // The caller may have been cancelled.
         if let Err(Ok(Some(undelivered))) = caller.send(response) {
             self.roll_back(undelivered);
@@ -271,7 +307,8 @@ impl Shell {
     /// address and receives it when it retries.
     fn roll_back(&mut self, undelivered: Granted) {
         if !undelivered.is_for_container() {
-            self.now().roll_back(undelivered);
+            debug!(address = %undelivered.net, "rolling back an undelivered allocation");
+            self.allocator_now().roll_back(undelivered);
         }
     }
 
@@ -280,7 +317,9 @@ impl Shell {
     /// New allocations and `weave reset` are rolled back. Other changes stay in memory and are
     /// written later.
     fn refuse_all(&mut self, error: &str, unwritten: Batch) {
+        // Requests that arrived during the write may depend on the unwritten entries.
         let later = self.collect();
+
         if let Some(before) = unwritten.before_reset.or(later.before_reset) {
             self.allocator.undo_reset(*before);
         }
@@ -290,6 +329,7 @@ impl Shell {
             }
         }
         self.allocator.store_failed(error.to_owned());
+
         for caller in std::mem::take(&mut self.callers).into_values() {
             // The caller may have been cancelled.
             let _ = caller.send(Err(IpamError::Store(error.to_owned())));
@@ -318,13 +358,14 @@ struct JournalWriter {
 }
 
 impl JournalWriter {
-    fn run(mut self, woken: &Receiver<()>) {
-        let mut pause = Duration::ZERO;
-        while woken.recv_timeout(pause) != Err(RecvTimeoutError::Disconnected) {
+    fn run(mut self, wake_ups: &Receiver<()>) {
+        let mut until_timer = Duration::ZERO;
+        while wake_ups.recv_timeout(until_timer) != Err(RecvTimeoutError::Disconnected) {
             let Some(shared) = self.shared.upgrade() else {
                 return;
             };
-            pause = self.run_once(&shared);
+
+            until_timer = self.run_once(&shared);
             if self.is_failing {
                 std::thread::sleep(WRITE_RETRY_INTERVAL);
             }
@@ -333,52 +374,78 @@ impl JournalWriter {
 
     /// Handles timers and performs one batch of actions. Returns the time until the next timer.
     fn run_once(&mut self, shared: &Shared) -> Duration {
-        let (batch, state) = {
-            let mut shell = shared.lock();
-            let now = shell.update_clock();
-            if shell.allocator.poll_timeout().0 <= now {
-                shell.allocator.handle_timeout(now);
-            }
-            let batch = shell.collect();
-            // Retry a failed compaction only when there is something new to write.
-            let should_compact =
-                self.is_failing || self.journal.needs_compaction() && !batch.entries.is_empty();
-            (
-                batch,
-                should_compact.then(|| shell.allocator.state().clone()),
-            )
-        };
-        if let Err(error) = self.write(&batch.entries, state) {
-            if !std::mem::replace(&mut self.is_failing, true) {
+        let (batch, snapshot) = self.next_batch(shared);
+
+        // The lock is not held during the write, so that the next batch can accumulate.
+        if let Err(error) = self.write(&batch.entries, snapshot) {
+            if !self.is_failing {
                 warn!("failed to write the IPAM journal, suspending address allocation: {error}");
+                self.is_failing = true;
             }
             shared.lock().refuse_all(&error.to_string(), batch);
             return Duration::ZERO;
         }
-        batch.commands.into_iter().for_each(&self.mesh);
-        if std::mem::take(&mut self.is_failing) {
+
+        // The entries are on disk, so their effects may now leave this host.
+        for command in batch.commands {
+            (self.mesh)(command);
+        }
+        if self.is_failing {
             info!("the IPAM journal is writable again, resuming address allocation");
+            self.is_failing = false;
             shared.with(|shell| shell.allocator.store_recovered());
         }
         if !batch.responses.is_empty() {
-            let responses = batch.responses.into_iter();
-            shared.with(|shell| responses.for_each(|(id, response)| shell.respond(id, response)));
+            shared.with(|shell| {
+                for (id, response) in batch.responses {
+                    shell.respond(id, response);
+                }
+            });
         }
-        let (due, _) = shared.lock().allocator.poll_timeout();
-        due.saturating_duration_since(Instant::now())
+
+        let (next_timer, _) = shared.lock().allocator.poll_timeout();
+        next_timer.saturating_duration_since(Instant::now())
     }
 
-    /// Appends `entries`, or compacts the journal to `state` if that is given.
-    fn write(&mut self, entries: &[u8], state: Option<State>) -> std::io::Result<()> {
-        match state.map(|state| self.journal.compact(&state)) {
-            None if entries.is_empty() => Ok(()),
-            None => self.journal.append(entries),
+    /// Handles expired timers and drains the allocator's actions. If the journal is to be
+    /// compacted, also returns a snapshot of the state that includes the batch.
+    fn next_batch(&self, shared: &Shared) -> (Batch, Option<State>) {
+        let mut shell = shared.lock();
+
+        let now = shell.update_clock();
+        let (next_timer, _) = shell.allocator.poll_timeout();
+        if next_timer <= now {
+            shell.allocator.handle_timeout(now);
+        }
+        let batch = shell.collect();
+
+        // After a failed write, only a snapshot can restore the missing entries. A compaction that
+        // merely saves space waits for something new to write, so that a failed one is not retried
+        // in a loop.
+        let is_compaction_due = self.journal.needs_compaction() && !batch.entries.is_empty();
+        if self.is_failing || is_compaction_due {
+            (batch, Some(shell.allocator.state().clone()))
+        } else {
+            (batch, None)
+        }
+    }
+
+    /// Appends `entries`, or replaces the journal with `snapshot` if there is one.
+    fn write(&mut self, entries: &[u8], snapshot: Option<State>) -> io::Result<()> {
+        let Some(snapshot) = snapshot else {
+            if entries.is_empty() {
+                return Ok(());
+            }
+            return self.journal.append(entries);
+        };
+
+        match self.journal.compact(&snapshot) {
             // The old journal is still valid, so keep appending to it.
-            Some(Err(error)) if !self.is_failing => {
+            Err(error) if !self.is_failing => {
                 warn!("failed to compact the IPAM journal: {error}");
                 self.journal.append(entries)
             }
-            Some(compacted) => compacted,
+            result => result,
         }
     }
 }

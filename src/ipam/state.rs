@@ -37,12 +37,12 @@ pub struct RingInfo {
     pub total: u16,
     /// The slots of the ring that this peer owns.
     pub slots: BTreeSet<u16>,
-    /// Whether this peer knows if it is a founder. It may learn of the ring before it learns the
-    /// list of founders.
+    /// Whether this peer knows if it is an initial peer. It may learn of the ring before it learns
+    /// the list of initial peers.
     pub settled: bool,
 }
 
-/// The persisted copy of another member's ring state, without the volatile fields.
+/// The persisted copy of another peer's ring state, without the volatile fields.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredPeerState {
     /// The revision of the ring state.
@@ -53,7 +53,7 @@ pub struct StoredPeerState {
 
 impl StoredPeerState {
     /// Encodes the durable fields of a ring state.
-    pub fn of(peer_state: &PeerRingState) -> Self {
+    pub(super) fn of(peer_state: &PeerRingState) -> Self {
         Self {
             revision: peer_state.revision,
             peer_state: Vec::from(wire::encode(&peer_state.without_volatile())).into(),
@@ -61,7 +61,7 @@ impl StoredPeerState {
     }
 
     /// Decodes the ring state. Returns `None` if it is malformed.
-    pub fn peer_state(&self) -> Option<PeerRingState> {
+    pub(super) fn peer_state(&self) -> Option<PeerRingState> {
         wire::decode(&self.peer_state)
     }
 }
@@ -79,7 +79,7 @@ pub struct State {
     pub revision: u64,
     /// When a majority was last reachable. May be somewhat earlier than the true time.
     pub contact: Option<Reading>,
-    /// The other members' ring states, so that a dead peer's ranges are still known after all
+    /// The other peers' ring states, so that a dead peer's ranges are still known after all
     /// remaining peers restart.
     pub seen: Table<Incarnation, StoredPeerState>,
     /// The ring, once it has been bootstrapped.
@@ -178,7 +178,7 @@ pub enum Entry {
     /// Replaces the entire state. Written at the start of a journal and when the main range
     /// changes.
     Snapshot(Box<State>),
-    /// The ring states of other members changed.
+    /// The ring states of other peers changed.
     StoredPeerState(Vec<(Incarnation, StoredPeerState)>),
     /// A majority was reachable at this time.
     Contact(Reading),
@@ -200,7 +200,7 @@ impl State {
             generation,
             revision: 0,
             contact: None,
-            seen: Table::from_iter([]),
+            seen: Table::default(),
             ring_info: None,
             promised: Ballot::default(),
             accepted: None,
@@ -224,7 +224,7 @@ impl State {
 
     /// Keeps this state's ring ownership, but copies the addresses and subnets in use from `other`.
     #[must_use]
-    pub fn with_uses_of(self, other: &Self) -> Self {
+    pub(super) fn with_uses_of(self, other: &Self) -> Self {
         let other = other.clone();
         Self {
             used: other.used,
@@ -238,48 +238,38 @@ impl State {
 
     /// Applies a change.
     pub fn apply(&mut self, entry: &Entry) {
+        // This depends on the state before the change.
         let is_public = self.is_public(entry);
+
         match entry {
+            // The ring and this peer's place in it.
             Entry::Vote(promised, accepted) => {
                 self.promised = *promised;
                 self.accepted = accepted.clone();
             }
-            Entry::JoinRing(ring_info) => {
-                let before = self.ring_info.replace(ring_info.clone());
-                let had = before.map(|ring_info| ring_info.slots).unwrap_or_default();
-                // Only add new slots: parts of the existing ones may have been transferred already.
-                let new = ring_info.slots.difference(&had).copied().collect();
-                for (ring_subnet, owned) in &mut self.owned_ranges {
-                    owned.extend(slots_of(ring_subnet, &new, ring_info.total).iter());
-                }
-            }
-            Entry::Hold(key, holder) => {
-                self.leaves &= holder.is_gateway();
-                self.hold(*key, holder.clone());
-            }
-            Entry::Allocate(key, pool, holder) => {
-                self.leaves = false;
-                self.hold(*key, holder.clone());
-                self.cursors.insert((key.0, *pool), key.1.saturating_add(1));
-            }
+            Entry::JoinRing(ring_info) => self.join_ring(ring_info),
+            Entry::NewIncarnation(generation) => self.start_incarnation(*generation),
+            Entry::Leave => self.leaves = true,
+            Entry::StoredPeerState(updates) => self.seen.extend(updates.clone()),
+            Entry::Contact(at) => self.contact = Some(*at),
+
+            // Addresses and networks.
+            Entry::Hold(key, holder) => self.hold(*key, holder),
+            Entry::Allocate(key, pool, holder) => self.allocate(*key, *pool, holder),
             Entry::Release(key, holder) => self.release(*key, holder),
             Entry::Borrow(key, present) => put(&mut self.borrowed, *key, *present),
-            Entry::Leave => self.leaves = true,
-            Entry::Donate(transfer) => {
-                self.open(&transfer.ring_subnet).remove(transfer.range);
-                if transfer.in_use {
-                    self.used_in(&transfer.ring_subnet)
-                        .remove(&transfer.range.first);
-                }
-                self.next_transfer = self.next_transfer.max(transfer.number + 1);
-                self.transfers.push(transfer.clone());
-            }
-            Entry::Acknowledged(incarnation, number) => {
-                self.transfers
-                    .retain(|transfer| transfer.to != *incarnation || transfer.number > *number);
-            }
-            Entry::Accept(peer, transfers) => self.take(*peer, transfers),
-            Entry::Agree(agreement) => self.agreed = Some(*agreement),
+            Entry::SwarmPool(pool, present) => put(&mut self.swarm_pools, *pool, *present),
+            Entry::Subnet(named, present) => put(&mut self.subnets, named.clone(), *present),
+            Entry::Network(pools, true) => self.networks.add_network(pools.clone()),
+            Entry::Network(pools, false) => self.networks.remove_network(pools),
+
+            // Transfers.
+            Entry::Donate(transfer) => self.donate(transfer),
+            Entry::Accept(donor, transfers) => self.accept(*donor, transfers),
+            Entry::Acknowledged(recipient, number) => self.acknowledge(*recipient, *number),
+
+            // Takeovers.
+            Entry::Agree(proposal) => self.agreed = Some(*proposal),
             Entry::AbortTakeover => self.agreed = None,
             Entry::TakeOver {
                 incarnation,
@@ -288,50 +278,20 @@ impl State {
                 owned_ranges,
             } => {
                 self.take_over(slots, owned_ranges);
-                if let (Some(ring_info), Some(agreed)) = (&mut self.ring_info, &self.agreed) {
-                    ring_info.epoch = agreed.next;
-                }
-                self.announced.extend(announced.iter().copied());
-                self.announced.insert(*incarnation);
-                announced
-                    .iter()
-                    .for_each(|incarnation| self.forget(*incarnation));
-                self.forget(*incarnation);
+                self.announce_eviction(*incarnation, announced);
             }
             Entry::Removed(incarnation) => self.forget(*incarnation),
-            Entry::EnterEpoch(epoch) => {
-                if let Some(ring_info) = &mut self.ring_info {
-                    ring_info.epoch = *epoch;
-                }
-                if !self.has_agreed_to(*epoch) {
-                    self.agreed = None;
-                    // The members of the new epoch will advertise which evictions apply in it.
-                    self.unconfirmed_removals
-                        .extend(std::mem::take(&mut self.removed));
-                    self.announced.clear();
-                    self.seen = Table::from_iter([]);
-                }
-            }
-            Entry::NewIncarnation(generation) => {
-                self.generation = *generation;
-                self.next_transfer = self.next_transfer.max(*generation);
-                self.leaves = false;
-                self.clear_ownership();
-            }
-            Entry::SwarmPool(pool, present) => put(&mut self.swarm_pools, *pool, *present),
-            Entry::Subnet(named, present) => put(&mut self.subnets, named.clone(), *present),
-            Entry::Network(pools, true) => self.networks.add_network(pools.clone()),
-            Entry::Network(pools, false) => self.networks.remove_network(pools),
+            Entry::EnterEpoch(epoch) => self.enter_epoch(*epoch),
+
             Entry::Snapshot(state) => {
                 *self = Self {
                     networks: std::mem::take(&mut self.networks),
                     ..(**state).clone()
                 };
             }
-            Entry::StoredPeerState(updates) => self.seen.extend(updates.clone()),
-            Entry::Contact(at) => self.contact = Some(*at),
             Entry::Started => {}
         }
+
         if is_public {
             self.revision += 1;
         }
@@ -374,12 +334,12 @@ impl State {
     }
 
     /// Returns the key for an address in `subnet`.
-    pub fn address_key(&self, subnet: &IpNet, address: IpAddr) -> AddressKey {
+    pub(super) fn address_key(&self, subnet: &IpNet, address: IpAddr) -> AddressKey {
         (self.ring_subnet(subnet), number(address))
     }
 
     /// Returns the key of a container's address, given with its prefix length.
-    pub fn container_key(&self, net: &IpNet) -> AddressKey {
+    pub(super) fn container_key(&self, net: &IpNet) -> AddressKey {
         let is_inside = self.range.contains(&net.addr());
         let ring_subnet = if is_inside { self.range } else { net.trunc() };
         (ring_subnet, number(net.addr()))
@@ -414,18 +374,25 @@ impl State {
 
     /// Returns whether this incarnation has ever owned or taken over any ranges. If so, other peers
     /// may depend on it.
-    pub fn has_owned_ranges(&self) -> bool {
+    pub(super) fn has_owned_ranges(&self) -> bool {
         let has_slots = self
             .ring_info
-            .iter()
-            .any(|ring_info| !ring_info.slots.is_empty());
+            .as_ref()
+            .is_some_and(|ring_info| !ring_info.slots.is_empty());
         has_slots || !self.owned_ranges.is_empty() || !self.announced.is_empty()
     }
 
-    /// Returns whether this peer has ever known another member of the ring.
-    pub fn has_met_others(&self) -> bool {
-        let are_gone = !self.removed.is_empty() || !self.unconfirmed_removals.is_empty();
-        are_gone || self.seen.iter().next().is_some()
+    /// Returns whether this peer has ever known another peer of the ring.
+    pub(super) fn has_met_others(&self) -> bool {
+        !self.seen.is_empty() || !self.removed.is_empty() || !self.unconfirmed_removals.is_empty()
+    }
+
+    /// Returns whether an incarnation has been evicted, or this peer has consented to its eviction.
+    pub(super) fn has_agreed_to_evict(&self, incarnation: Incarnation) -> bool {
+        self.removed.contains(&incarnation)
+            || self
+                .agreed
+                .is_some_and(|agreed| agreed.incarnation == incarnation)
     }
 
     /// Returns the takeover that this peer is proposing.
@@ -434,52 +401,52 @@ impl State {
     }
 
     /// Returns whether this peer consented to the takeover that started `epoch`.
-    pub fn has_agreed_to(&self, epoch: Epoch) -> bool {
+    pub(super) fn has_agreed_to(&self, epoch: Epoch) -> bool {
         self.agreed.is_some_and(|agreed| agreed.next == epoch)
     }
 
     /// Returns whether this peer owns an address.
-    pub fn owns(&self, key: &AddressKey) -> bool {
+    pub(super) fn owns(&self, key: &AddressKey) -> bool {
         self.owned(&key.0).contains(key.1)
     }
 
     /// Iterates over the runs of addresses in `range` that are owned and unused.
-    pub fn free(&self, ring_subnet: &IpNet, range: Range) -> impl Iterator<Item = Range> {
+    pub(super) fn free(&self, ring_subnet: &IpNet, range: Range) -> impl Iterator<Item = Range> {
         let used = self.used.get(ring_subnet);
         let owned: Vec<Range> = self.owned(ring_subnet).within(range).collect();
+
         owned.into_iter().flat_map(move |owned| {
-            let ends = used
+            let used_here = used
                 .into_iter()
-                .flat_map(move |used| used.range(owned.first..=owned.last))
-                .map(|(&address, _)| Some(address))
-                .chain([None]);
-            let mut next = Some(owned.first);
-            ends.filter_map(move |used| {
-                let first = next?;
-                next = used.and_then(|used| used.checked_add(1));
-                let last = used.map_or(Some(owned.last), |used| used.checked_sub(1))?;
-                Some(Range::new(first, last)).filter(|run| run.is_valid())
-            })
+                .flat_map(move |used| used.range(owned.first..=owned.last));
+            gaps(owned, used_here.map(|(&address, _)| address))
         })
     }
 
     /// Returns the first free address in `range` at or after `cursor`, wrapping around at the end.
-    pub fn next_free(&self, ring_subnet: &IpNet, range: Range, cursor: u128) -> Option<u128> {
-        let after = Range::new(cursor.max(range.first), range.last);
-        [after, range]
-            .into_iter()
-            .filter(|range| range.is_valid())
-            .flat_map(|range| self.free(ring_subnet, range))
-            .map(|run| run.first)
-            .next()
+    pub(super) fn next_free(
+        &self,
+        ring_subnet: &IpNet,
+        range: Range,
+        cursor: u128,
+    ) -> Option<u128> {
+        let first_free = |range: Range| {
+            if !range.is_valid() {
+                return None;
+            }
+            self.free(ring_subnet, range).next().map(|run| run.first)
+        };
+
+        let from_cursor = Range::new(cursor.max(range.first), range.last);
+        first_free(from_cursor).or_else(|| first_free(range))
     }
 
     /// Selects addresses in `range` to transfer: the upper half of the longest free run, limited to
-    /// `most` addresses but at least one.
-    pub fn spare(&self, ring_subnet: &IpNet, range: Range, most: u128) -> Option<Range> {
+    /// `max_len` addresses but at least one.
+    pub(super) fn spare(&self, ring_subnet: &IpNet, range: Range, max_len: u128) -> Option<Range> {
         let run = self.free(ring_subnet, range).max_by_key(|run| run.len())?;
-        let more = ((run.len() - 1) / 2).min(most.saturating_sub(1));
-        Some(Range::new(run.last - more, run.last))
+        let len = run.len().div_ceil(2).min(max_len).max(1);
+        Some(Range::new(run.last - (len - 1), run.last))
     }
 
     /// Returns the local holders of an address, whether or not this peer owns it.
@@ -491,7 +458,7 @@ impl State {
     }
 
     /// Iterates over all addresses in use on this host and their holders.
-    pub fn in_use(&self) -> impl Iterator<Item = (AddressKey, &[Holder])> {
+    pub(super) fn in_use(&self) -> impl Iterator<Item = (AddressKey, &[Holder])> {
         self.used.iter().flat_map(|(ring_subnet, used)| {
             used.iter()
                 .map(|(&address, holders)| ((*ring_subnet, address), holders.as_slice()))
@@ -501,32 +468,31 @@ impl State {
     /// Iterates over the addresses that this peer uses but does not own, and therefore claims.
     /// Empty if the peer is leaving.
     pub fn held(&self) -> impl Iterator<Item = Held> {
-        let used = self.used.iter().filter(|_| !self.leaves);
-        used.flat_map(|(&ring_subnet, used)| {
-            let mut others = RangeSet::from_iter([Range::of_net(&ring_subnet)]);
-            let owned = self.owned(&ring_subnet);
-            owned.iter().for_each(|range| others.remove(range));
-            let others: Vec<Range> = others.iter().collect();
-            let held = others
-                .into_iter()
-                .flat_map(move |range| used.range(range.first..=range.last));
-            held.filter_map(move |(&address, holders)| {
-                let mut users = holders
-                    .iter()
-                    .filter(|holder| !holder.is_gateway())
-                    .peekable();
-                users.peek()?;
-                Some(Held {
-                    ring_subnet,
-                    address,
-                    global: users.all(Holder::is_global),
-                })
-            })
-        })
+        let mut held = Vec::new();
+        if !self.leaves {
+            for (ring_subnet, used) in &self.used {
+                // Visit only the ranges of other peers: nearly all used addresses are owned.
+                for range in self.unowned(ring_subnet).iter() {
+                    for (&address, holders) in used.range(range.first..=range.last) {
+                        held.extend(claim_for(*ring_subnet, address, holders));
+                    }
+                }
+            }
+        }
+        held.into_iter()
+    }
+
+    /// Returns the addresses of a ring subnet that this peer does not own.
+    fn unowned(&self, ring_subnet: &IpNet) -> RangeSet {
+        let mut unowned = RangeSet::from_iter([Range::of_net(ring_subnet)]);
+        for range in self.owned(ring_subnet).iter() {
+            unowned.remove(range);
+        }
+        unowned
     }
 
     /// Counts the owned addresses that are in use in a ring subnet.
-    pub fn count_used(&self, ring_subnet: &IpNet) -> u64 {
+    pub(super) fn count_used(&self, ring_subnet: &IpNet) -> u64 {
         let Some(used) = self.used.get(ring_subnet) else {
             return 0;
         };
@@ -552,12 +518,11 @@ impl State {
     }
 
     /// Returns whether transfers are suspended for a takeover.
-    pub fn is_frozen(&self) -> bool {
+    pub(super) fn is_frozen(&self) -> bool {
         self.agreed.is_some()
     }
 
-    /// Returns the ID of this peer's ring.
-    pub fn ring_id(&self) -> Option<RingId> {
+    pub(super) fn ring_id(&self) -> Option<RingId> {
         self.ring_info.as_ref().map(|ring_info| ring_info.ring_id)
     }
 
@@ -567,93 +532,151 @@ impl State {
     }
 
     /// Returns the latest ring epoch known to this peer.
-    pub fn epoch(&self) -> Epoch {
-        let ring_info = self.ring_info.as_ref();
-        ring_info
-            .map(|ring_info| ring_info.epoch)
-            .unwrap_or_default()
+    pub(super) fn epoch(&self) -> Epoch {
+        match &self.ring_info {
+            Some(ring_info) => ring_info.epoch,
+            None => Epoch::default(),
+        }
     }
 
     /// Builds the ring state to publish. Returns `None` before the ring is bootstrapped.
-    pub fn to_peer_state(&self, nickname: &str) -> Option<PeerRingState> {
+    pub(super) fn to_peer_state(&self, nickname: &str) -> Option<PeerRingState> {
         let ring_info = self.ring_info.as_ref()?;
-        let ranges = |owned: &RangeSet| owned.iter().collect();
+
+        let owned_ranges = self
+            .owned_ranges
+            .iter()
+            .map(|(ring_subnet, owned)| (*ring_subnet, owned.iter().collect()));
+        let used_counts = self
+            .owned_ranges
+            .keys()
+            .map(|ring_subnet| (*ring_subnet, self.count_used(ring_subnet)))
+            .filter(|(_, count)| *count > 0);
         let gateways = self
             .in_use()
-            .filter(|(_, holders)| holders.iter().any(Holder::is_gateway));
+            .filter(|(_, holders)| holders.iter().any(Holder::is_gateway))
+            .map(|(key, _)| key);
+
         Some(PeerRingState {
             nickname: nickname.into(),
             generation: self.generation,
             revision: self.revision,
+            // The publisher numbers the publications.
             sequence: 0,
             ring_id: ring_info.ring_id,
             epoch: ring_info.epoch,
             range: self.range,
             slots_total: ring_info.total,
             slots: ring_info.slots.clone(),
-            owned_ranges: self
-                .owned_ranges
-                .iter()
-                .map(|(u, s)| (*u, ranges(s)))
-                .collect(),
+            owned_ranges: owned_ranges.collect(),
             transfers: self.transfers.clone().into(),
             next_transfer: self.next_transfer,
             taken: self.taken.iter().map(|(peer, n)| (*peer, *n)).collect(),
+            // Evictions that were learned from other peers are advertised by those peers.
             removed: self.announced.clone(),
             takeover: self.own_proposal().map(Box::new),
             leaves: self.leaves,
             held: self.held().collect(),
-            gateways: gateways.map(|(key, _)| key).collect(),
+            gateways: gateways.collect(),
             borrowed: self.borrowed.iter().copied().collect(),
             swarm_pools: self.swarm_pools.clone(),
             subnets: self.subnets.iter().cloned().collect(),
-            used: self
-                .owned_ranges
-                .keys()
-                .map(|ring_subnet| (*ring_subnet, self.count_used(ring_subnet)))
-                .filter(|(_, used)| *used > 0)
-                .collect(),
+            used: used_counts.collect(),
         })
     }
 
+    /// Returns this peer's ranges in a ring subnet for changing. On first use, they are its slots.
     fn open(&mut self, ring_subnet: &IpNet) -> &mut RangeSet {
-        let ring_info = self.ring_info.as_ref();
-        let slots =
-            || ring_info.map(|ring_info| slots_of(ring_subnet, &ring_info.slots, ring_info.total));
-        let owned = self.owned_ranges.entry(*ring_subnet);
-        owned.or_insert_with(|| slots().unwrap_or_default())
+        let initial_ranges = || match &self.ring_info {
+            Some(ring_info) => slots_of(ring_subnet, &ring_info.slots, ring_info.total),
+            None => RangeSet::default(),
+        };
+        self.owned_ranges
+            .entry(*ring_subnet)
+            .or_insert_with(initial_ranges)
     }
 
     fn used_in(&mut self, ring_subnet: &IpNet) -> &mut BTreeMap<u128, Vec<Holder>> {
         self.used.entry(*ring_subnet).or_default()
     }
 
-    fn hold(&mut self, key: AddressKey, holder: Holder) {
+    fn join_ring(&mut self, ring_info: &RingInfo) {
+        // Only add new slots: parts of the existing ones may have been transferred already.
+        let new_slots = match &self.ring_info {
+            Some(previous) => &ring_info.slots - &previous.slots,
+            None => ring_info.slots.clone(),
+        };
+        for (ring_subnet, owned) in &mut self.owned_ranges {
+            owned.extend(slots_of(ring_subnet, &new_slots, ring_info.total).iter());
+        }
+
+        self.ring_info = Some(ring_info.clone());
+    }
+
+    fn hold(&mut self, key: AddressKey, holder: &Holder) {
+        // A host that attaches containers again is no longer leaving.
+        if !holder.is_gateway() {
+            self.leaves = false;
+        }
+
+        let (ring_subnet, address) = key;
         if self.owns(&key) {
-            self.open(&key.0);
+            self.open(&ring_subnet);
         }
-        let holders = self.used_in(&key.0).entry(key.1).or_default();
-        if !holders.contains(&holder) {
-            holders.push(holder);
+
+        let holders = self.used_in(&ring_subnet).entry(address).or_default();
+        if !holders.contains(holder) {
+            holders.push(holder.clone());
         }
     }
 
-    fn release(&mut self, key: AddressKey, holder: &Holder) {
-        let used = self.used_in(&key.0);
-        if let Some(holders) = used.get_mut(&key.1) {
-            holders.retain(|other| other != holder);
-            if holders.is_empty() {
-                used.remove(&key.1);
-            }
+    fn allocate(&mut self, key: AddressKey, pool: Range, holder: &Holder) {
+        self.leaves = false;
+        self.hold(key, holder);
+
+        // Allocation is round-robin, so that a released address is reused as late as possible.
+        let (ring_subnet, address) = key;
+        self.cursors
+            .insert((ring_subnet, pool), address.saturating_add(1));
+    }
+
+    fn release(&mut self, (ring_subnet, address): AddressKey, holder: &Holder) {
+        let used = self.used_in(&ring_subnet);
+        let Some(holders) = used.get_mut(&address) else {
+            return;
+        };
+
+        holders.retain(|other| other != holder);
+        if holders.is_empty() {
+            used.remove(&address);
         }
     }
 
-    fn take(&mut self, peer: PeerId, transfers: &[Transfer]) {
+    fn donate(&mut self, transfer: &Transfer) {
+        self.open(&transfer.ring_subnet).remove(transfer.range);
+
+        // The recipient becomes responsible for the swarm service that uses the address.
+        if transfer.in_use {
+            self.used_in(&transfer.ring_subnet)
+                .remove(&transfer.range.first);
+        }
+
+        self.next_transfer = self.next_transfer.max(transfer.number + 1);
+        self.transfers.push(transfer.clone());
+    }
+
+    fn accept(&mut self, donor: PeerId, transfers: &[Transfer]) {
         for transfer in transfers {
             self.open(&transfer.ring_subnet).insert(transfer.range);
-            let last = self.taken.entry(peer).or_default();
-            *last = (*last).max(transfer.number);
+
+            let last_accepted = self.taken.entry(donor).or_default();
+            *last_accepted = transfer.number.max(*last_accepted);
         }
+    }
+
+    fn acknowledge(&mut self, recipient: Incarnation, number: u64) {
+        self.transfers
+            .retain(|transfer| transfer.to != recipient || transfer.number > number);
     }
 
     fn take_over(&mut self, slots: &BTreeSet<u16>, owned_ranges: &BTreeMap<IpNet, RangeSet>) {
@@ -662,21 +685,57 @@ impl State {
         for (ring_subnet, ranges) in owned_ranges {
             self.open(ring_subnet).extend(ranges.iter());
         }
+
         if let Some(ring_info) = &mut self.ring_info {
             ring_info.slots.extend(slots);
+            if let Some(proposal) = &self.agreed {
+                ring_info.epoch = proposal.next;
+            }
         }
     }
 
+    /// Starts to advertise an eviction, along with those that the evicted incarnation advertised.
+    fn announce_eviction(&mut self, evicted: Incarnation, inherited: &BTreeSet<Incarnation>) {
+        for &incarnation in inherited.iter().chain([&evicted]) {
+            self.announced.insert(incarnation);
+            self.forget(incarnation);
+        }
+    }
+
+    fn enter_epoch(&mut self, epoch: Epoch) {
+        if let Some(ring_info) = &mut self.ring_info {
+            ring_info.epoch = epoch;
+        }
+        if self.has_agreed_to(epoch) {
+            return;
+        }
+
+        // What this peer knew about the others may not hold in the new epoch. Its peers will
+        // advertise which evictions apply in it.
+        self.agreed = None;
+        self.unconfirmed_removals.append(&mut self.removed);
+        self.announced.clear();
+        self.seen = Table::default();
+    }
+
+    /// Records an eviction, and drops everything that refers to the evicted incarnation.
     fn forget(&mut self, incarnation: Incarnation) {
         self.removed.insert(incarnation);
         self.unconfirmed_removals.remove(&incarnation);
         self.seen.remove(&incarnation);
         self.agreed
             .take_if(|agreed| agreed.incarnation == incarnation);
+
+        // The taker has counted these ranges among those of the evicted incarnation.
         self.transfers.retain(|transfer| transfer.to != incarnation);
     }
 
-    fn clear_ownership(&mut self) {
+    fn start_incarnation(&mut self, generation: u64) {
+        self.generation = generation;
+        self.next_transfer = self.next_transfer.max(generation);
+        self.leaves = false;
+
+        // The new incarnation owns nothing. It keeps the addresses in use, and so claims them.
         self.owned_ranges.clear();
         self.transfers.clear();
         self.agreed = None;
@@ -686,6 +745,42 @@ impl State {
             ring_info.settled = true;
         }
     }
+}
+
+/// Iterates over the runs of addresses in `range` that lie between the `used` ones, which must be
+/// within `range` and in ascending order.
+fn gaps(range: Range, mut used: impl Iterator<Item = u128>) -> impl Iterator<Item = Range> {
+    let mut remaining = Some(range);
+    std::iter::from_fn(move || {
+        loop {
+            let rest = remaining.take()?;
+            let Some(address) = used.next() else {
+                return Some(rest);
+            };
+            debug_assert!(rest.contains(address));
+
+            if address < rest.last {
+                remaining = Some(Range::new(address + 1, rest.last));
+            }
+            if address > rest.first {
+                return Some(Range::new(rest.first, address - 1));
+            }
+        }
+    })
+}
+
+/// Returns the claim for an address that another peer owns. Gateways are shared, so they need none.
+fn claim_for(ring_subnet: IpNet, address: u128, holders: &[Holder]) -> Option<Held> {
+    if holders.iter().all(Holder::is_gateway) {
+        return None;
+    }
+
+    let mut users = holders.iter().filter(|holder| !holder.is_gateway());
+    Some(Held {
+        ring_subnet,
+        address,
+        global: users.all(Holder::is_global),
+    })
 }
 
 /// Inserts `item` if `present` is set, and removes it otherwise.

@@ -9,40 +9,47 @@ use serde::{Deserialize, Serialize};
 pub struct Table<K, V>(Box<[(K, V)]>);
 
 impl<K: Ord, V> Table<K, V> {
-    /// Returns the value for `key`.
-    pub fn get(&self, key: &K) -> Option<&V> {
-        let found = self.0.binary_search_by(|(other, _)| other.cmp(key));
-        found.ok().map(|at| &self.0[at].1)
+    pub(super) fn get(&self, key: &K) -> Option<&V> {
+        let index = self.0.binary_search_by(|(other, _)| other.cmp(key)).ok()?;
+        Some(&self.0[index].1)
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
     }
 
     /// Iterates over the entries in key order.
-    pub fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
+    pub(super) fn iter(&self) -> impl Iterator<Item = (&K, &V)> {
         self.0.iter().map(|(key, value)| (key, value))
     }
 
-    /// Iterates over the keys in ascending order.
-    pub fn keys(&self) -> impl Iterator<Item = &K> {
+    pub(super) fn keys(&self) -> impl Iterator<Item = &K> {
         self.0.iter().map(|(key, _)| key)
     }
 
     /// Iterates over the values in key order.
-    pub fn values(&self) -> impl Iterator<Item = &V> {
+    pub(super) fn values(&self) -> impl Iterator<Item = &V> {
         self.0.iter().map(|(_, value)| value)
     }
 
     /// Inserts entries, replacing existing ones with the same keys.
-    pub fn extend(&mut self, mut new: Vec<(K, V)>) {
+    pub(super) fn extend(&mut self, mut new: Vec<(K, V)>) {
         // Deduplication keeps the first entry for each key.
         new.extend(std::mem::take(&mut self.0));
         *self = new.into();
     }
 
-    /// Removes the entry for `key`, if any.
-    pub fn remove(&mut self, key: &K) {
+    pub(super) fn remove(&mut self, key: &K) {
         if self.get(key).is_some() {
             let entries = std::mem::take(&mut self.0).into_iter();
             self.0 = entries.filter(|(other, _)| other != key).collect();
         }
+    }
+}
+
+impl<K, V> Default for Table<K, V> {
+    fn default() -> Self {
+        Self(Box::default())
     }
 }
 

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use tokio::time::Instant;
+use tracing::debug;
 
 use super::allocator::Allocator;
 use super::{Ipam, IpamError};
@@ -21,7 +22,7 @@ impl Ipam {
     /// Makes the allocator skip addresses that are in use on `networks`, unless a specific address
     /// is requested.
     #[must_use]
-    pub fn with_networks(mut self, networks: Networks) -> Self {
+    pub(crate) fn with_networks(mut self, networks: Networks) -> Self {
         self.networks = Some(networks);
         self
     }
@@ -37,20 +38,33 @@ impl Ipam {
         submit: impl Fn(&mut Allocator, u64),
     ) -> Result<IpNet, IpamError> {
         let deadline = Instant::now() + SEARCH_TIMEOUT;
-        let mut passed = BTreeSet::new();
+        let mut skipped = BTreeSet::new();
+
         loop {
             let granted = self.request_allocation(&submit).await?;
             let net = granted.net;
-            let is_used = |networks: &Networks| granted.undo.is_some() && networks.is_used(net);
-            // Allocation is round-robin, so a repeated address means that all have been tried.
-            if !self.networks.as_ref().is_some_and(is_used)
-                || Instant::now() >= deadline
-                || !passed.insert(net)
-            {
+            let is_new = granted.undo.is_some();
+            if !is_new || !self.is_used_by_endpoint(net) {
                 return Ok(net);
             }
+
+            // Allocation is round-robin, so a repeated address means that all have been tried.
+            if Instant::now() >= deadline || skipped.contains(&net) {
+                debug!(address = %net, "found no address that is not in use");
+                return Ok(net);
+            }
+
+            debug!(address = %net, "skipping an address that a container already uses");
+            skipped.insert(net);
             self.with(|allocator| allocator.roll_back(granted))?;
         }
+    }
+
+    /// Returns whether the network driver knows an endpoint with this address.
+    pub(super) fn is_used_by_endpoint(&self, address: IpNet) -> bool {
+        self.networks
+            .as_ref()
+            .is_some_and(|networks| networks.is_used(address))
     }
 }
 

@@ -22,7 +22,7 @@ const DOCUMENT: &str = "ipam-revision";
 
 /// The latest revision of its ring state that this peer has published since the host booted.
 #[derive(Debug, Clone)]
-pub struct Watermark {
+pub(crate) struct Watermark {
     store: Store,
 }
 
@@ -34,12 +34,12 @@ struct Revision {
 
 impl Watermark {
     /// Keeps the watermark in `store`, which must be separate from the journal.
-    pub fn new(store: Store) -> Self {
+    pub(crate) fn new(store: Store) -> Self {
         Self { store }
     }
 
     /// Advances the watermark if `command` publishes the ring state, which is on disk by then.
-    pub fn observe(&self, command: &MeshCommand) {
+    pub(crate) fn observe(&self, command: &MeshCommand) {
         if let MeshCommand::Publish {
             key,
             value: Some(value),
@@ -55,7 +55,7 @@ impl Watermark {
     ///
     /// # Errors
     /// Fails if the journal cannot be read or deleted.
-    pub fn discard_outdated_journal(&self, dir: &Path) -> io::Result<()> {
+    pub(crate) fn discard_outdated_journal(&self, dir: &Path) -> io::Result<()> {
         let published: Revision = self.store.load_or_default(DOCUMENT);
         let Some(state) = Journal::read(dir)? else {
             return Ok(());

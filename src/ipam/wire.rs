@@ -14,28 +14,27 @@ use super::ring::{Epoch, Incarnation, RingId, TakeoverProposal};
 const VERSION: u8 = 3;
 
 /// The addresses that would satisfy a request: ring subnet, range and address space.
-pub type RangeQuery = (IpNet, Range, AddressSpace);
+pub(crate) type RangeQuery = (IpNet, Range, AddressSpace);
 
 /// A unicast message, preceded by the generation number of the sender's incarnation.
-pub type Envelope = (u64, Message);
+pub(crate) type Envelope = (u64, Message);
 
 /// A message between two allocators.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Message {
+pub(crate) enum Message {
     /// Requests a transfer. On success, the transfer appears in the donor's ring state.
     RangeRequest(RangeRequest),
     /// Rejects a transfer request.
     Refusal {
         /// The ID of the rejected request.
         id: u64,
-        /// The reason for the rejection.
         reason: Refusal,
     },
     /// Sent by a fenced peer to check whether it has been evicted.
-    AmIAlive,
+    EvictionCheck,
     /// Confirms that the incarnation has not been evicted, and that the sender has not consented to
     /// its eviction.
-    Alive(Incarnation),
+    NotEvicted(Incarnation),
     /// Consents to a takeover. The sender suspends its transfers and accepts no more from the
     /// evicted incarnation.
     Agreed(Consent),
@@ -43,7 +42,7 @@ pub enum Message {
 
 /// A request to transfer a single address, or any part of a larger range.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RangeRequest {
+pub(crate) struct RangeRequest {
     /// The request ID, chosen by the requester.
     pub id: u64,
     /// The requester's ring and epoch.
@@ -54,9 +53,9 @@ pub struct RangeRequest {
     pub taken: Option<u64>,
 }
 
-/// A member's consent to a takeover.
+/// A peer's consent to a takeover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Consent {
+pub(crate) struct Consent {
     /// The proposal that the sender consents to.
     pub agreement: TakeoverProposal,
     /// The revision of the sender's ring state at the time of consent.
@@ -67,7 +66,7 @@ pub struct Consent {
 
 /// The reason for rejecting a transfer request. Displayed after the name of the rejecting peer.
 #[derive(Debug, Clone, PartialEq, Eq, Error, Serialize, Deserialize)]
-pub enum Refusal {
+pub(crate) enum Refusal {
     /// The address is in use by this holder.
     #[error("has allocated the address to {0}")]
     InUse(String),
@@ -80,7 +79,7 @@ pub enum Refusal {
 }
 
 /// Encodes a value with the version prefix.
-pub fn encode<T: Serialize>(value: &T) -> Bytes {
+pub(crate) fn encode<T: Serialize>(value: &T) -> Bytes {
     // Writing into memory cannot fail, and every type here has a known length.
     postcard::to_extend(value, vec![VERSION])
         .unwrap_or_default()
@@ -89,13 +88,16 @@ pub fn encode<T: Serialize>(value: &T) -> Bytes {
 
 /// Decodes a record or message, ignoring any fields that a later version has appended. Returns
 /// `None` if it is malformed or has a different version.
-pub fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
     decode_prefix(bytes).map(|(value, _)| value)
 }
 
 /// Like [`decode`], but rejects unknown fields. Compacting the journal would silently drop them.
-pub fn decode_exact<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
-    decode_prefix(bytes).and_then(|(value, rest)| rest.is_empty().then_some(value))
+pub(crate) fn decode_exact<T: DeserializeOwned>(bytes: &[u8]) -> Option<T> {
+    match decode_prefix(bytes)? {
+        (value, []) => Some(value),
+        _ => None,
+    }
 }
 
 fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
@@ -107,10 +109,10 @@ fn decode_prefix<T: DeserializeOwned>(bytes: &[u8]) -> Option<(T, &[u8])> {
 }
 
 /// Key of the record that holds a peer's Paxos votes.
-pub const PAXOS_KEY: &[u8] = b"birth";
+pub(crate) const PAXOS_KEY: &[u8] = b"birth";
 
 /// Key of the record that holds a peer's ring state.
-pub const RING_STATE_KEY: &[u8] = b"part";
+pub(crate) const RING_STATE_KEY: &[u8] = b"part";
 
 #[cfg(test)]
 mod tests {

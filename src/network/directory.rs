@@ -11,6 +11,7 @@ use ipnet::IpNet;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 
+use crate::common::subnet::overlap;
 use crate::common::types::{PeerId, SegmentId};
 use crate::mesh::{MeshEvent, codec};
 
@@ -76,12 +77,10 @@ impl NetworkDirectory {
 
     /// Returns the networks on other hosts whose subnets overlap `subnet`, with their names.
     pub fn overlapping(&self, subnet: &IpNet) -> Vec<(String, NetworkRecord)> {
-        let overlaps = |other: &IpNet| other.contains(subnet) || subnet.contains(other);
-
         let mut found = Vec::new();
         for (name, records) in self.by_name.lock().iter() {
             for record in records.values() {
-                if record.subnets.iter().any(overlaps) {
+                if record.subnets.iter().any(|other| overlap(other, subnet)) {
                     found.push((String::from_utf8_lossy(name).into_owned(), record.clone()));
                 }
             }

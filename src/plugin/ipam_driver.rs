@@ -9,10 +9,10 @@ use super::calls::Drivers;
 use super::error::{CallError, invalid};
 use super::network_spec::string_options;
 use super::wire;
+use crate::common::subnet::overlap;
 use crate::docker::address_pools::UNSPECIFIED_SUBNET_SINCE;
 use crate::docker::engine::parse_version;
 use crate::docker::keys::{self, Place};
-use crate::ipam::pools::overlap;
 use crate::ipam::{AddressRequest, AddressSpace, Pool, PoolRequest};
 use crate::linux::interfaces::{self, InterfaceAddress};
 

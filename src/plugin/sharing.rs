@@ -14,10 +14,11 @@ use ipnet::IpNet;
 
 use super::error::CallError;
 use super::{network_spec, wire};
+use crate::common::subnet::overlap;
 use crate::common::types::{NetworkId, SegmentId};
 use crate::docker::address_pools::{self, BUILTIN_IPAM_DRIVER};
 use crate::docker::engine::{Engine, Network};
-use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION, overlap, subnet_v6};
+use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION, subnet_v6};
 use crate::ipam::{Ipam, SubnetOrigin};
 use crate::network::{NetworkError, NetworkSpec, Networks, Sharing};
 

@@ -74,6 +74,6 @@ async fn snapshot(context: &Context, drivers: &BTreeSet<String>) -> Result<InUse
         addresses_in_use::snapshot(&context.engine, &containers, &swarm, drivers).await?;
     in_use.containers.extend(context.attachments.holders());
     let endpoints = context.networks.status().endpoints.into_iter();
-    in_use.plugged = endpoints.flat_map(|endpoint| endpoint.addresses).collect();
+    in_use.driver_endpoints = endpoints.flat_map(|endpoint| endpoint.addresses).collect();
     Ok(in_use)
 }

@@ -49,7 +49,7 @@ pub(super) async fn sync_quorum(context: Arc<Context>) {
             (Scope::Global, _) => Init::Observer,
             _ => Init::Consensus { expected: 1 },
         };
-        if context.ipam.init(init).is_err() || swarm.changed().await.is_err() {
+        if context.ipam.set_init(init).is_err() || swarm.changed().await.is_err() {
             return;
         }
     }
@@ -70,7 +70,7 @@ pub fn init(settings: &Settings) -> Option<Init> {
                 &Resolved::new(),
             ),
         },
-        AllocationInit::Seed(founders) => Init::Seed(founders.clone()),
+        AllocationInit::Seed(names) => Init::Seed(names.clone()),
         AllocationInit::Observer => Init::Observer,
     })
 }
@@ -103,7 +103,7 @@ async fn recount_peers(context: &Context) {
             &resolved,
         );
         tracing::debug!(expected, "counted the configured peers");
-        if context.ipam.init(Init::Consensus { expected }).is_err() {
+        if context.ipam.set_init(Init::Consensus { expected }).is_err() {
             return;
         }
         sleep(RESOLVE_RETRY_DELAY).await;

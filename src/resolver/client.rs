@@ -7,9 +7,11 @@ use std::time::Duration;
 use hickory_proto::op::{Header, Query, ResponseCode};
 use hickory_proto::rr::Name;
 use hickory_proto::serialize::binary::{BinDecodable, BinDecoder};
+use thiserror::Error;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
+use tracing::trace;
 
 /// Length of a DNS message header in bytes (RFC 1035, section 4.1.1).
 pub(crate) const HEADER: usize = 12;
@@ -20,75 +22,109 @@ const MAX_MESSAGE_LEN: usize = u16::MAX as usize;
 /// The transport of a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Transport {
-    /// DNS over UDP.
     Udp,
-    /// DNS over TCP.
     Tcp,
+}
+
+/// The reason why a query got no response.
+#[derive(Debug, Error)]
+pub(crate) enum QueryError {
+    #[error("no DNS server to query")]
+    NoServers,
+    #[error("{server}: {error}")]
+    Io {
+        server: SocketAddr,
+        error: io::Error,
+    },
+    #[error("{server}: timed out after {} ms", after.as_millis())]
+    TimedOut { server: SocketAddr, after: Duration },
 }
 
 /// Sends `query` to each server in order, making one pass for each entry of `timeouts`.
 ///
 /// Returns the first conclusive response (see [`is_conclusive`]) and the server that sent it. The
 /// response is unmodified, except that it carries the ID of `query`. If a pass yields only error
-/// responses, the last of them is returned. `failed` is called for every unsuccessful attempt.
+/// responses, the last of them is returned. `on_failure` is called for every unsuccessful attempt.
 ///
 /// # Errors
-/// If no server responds, returns a description of the last failure.
+/// If no server responds, returns the last failure.
 pub(crate) async fn send_query(
     servers: &[SocketAddr],
     query: &[u8],
     transport: Transport,
     timeouts: &[Duration],
-    mut failed: impl FnMut(SocketAddr),
-) -> Result<(SocketAddr, Vec<u8>), String> {
+    mut on_failure: impl FnMut(SocketAddr),
+) -> Result<(SocketAddr, Vec<u8>), QueryError> {
     let question = question_of(query).unwrap_or_default();
-    let mut refusal = None;
-    let mut reason = String::new();
-    for server_timeout in timeouts {
-        for server in servers {
-            let exchange = async {
-                match transport {
-                    Transport::Udp => over_udp(*server, query, question).await,
-                    Transport::Tcp => over_tcp(*server, query, question).await,
-                }
-            };
-            match timeout(*server_timeout, exchange).await {
-                Ok(Ok(response)) if is_conclusive(&response) => return Ok((*server, response)),
+    let mut last_error = QueryError::NoServers;
+
+    for &time_limit in timeouts {
+        let mut error_response = None;
+        for &server in servers {
+            match exchange(server, query, question, transport, time_limit).await {
+                Ok(response) if is_conclusive(&response) => return Ok((server, response)),
                 // Try the other servers, but keep this response in case they all fail.
-                Ok(Ok(response)) => refusal = Some((*server, response)),
-                Ok(Err(error)) => reason = format!("{server}: {error}"),
-                Err(_) => {
-                    reason = format!(
-                        "{server}: timed out after {} ms",
-                        server_timeout.as_millis()
-                    )
+                Ok(response) => error_response = Some((server, response)),
+                Err(error) => {
+                    trace!(%error, "DNS query failed");
+                    last_error = error;
                 }
             }
-            failed(*server);
+            on_failure(server);
         }
-        if refusal.is_some() {
-            break;
+
+        // Further passes are only for the case that no server has responded at all.
+        if let Some(response) = error_response {
+            return Ok(response);
         }
     }
-    refusal.ok_or(reason)
+
+    Err(last_error)
+}
+
+/// Sends a query to one server and waits for its response.
+async fn exchange(
+    server: SocketAddr,
+    query: &[u8],
+    question: &[u8],
+    transport: Transport,
+    time_limit: Duration,
+) -> Result<Vec<u8>, QueryError> {
+    let response = async {
+        match transport {
+            Transport::Udp => over_udp(server, query, question).await,
+            Transport::Tcp => over_tcp(server, query, question).await,
+        }
+    };
+
+    match timeout(time_limit, response).await {
+        Ok(result) => result.map_err(|error| QueryError::Io { server, error }),
+        Err(_) => Err(QueryError::TimedOut {
+            server,
+            after: time_limit,
+        }),
+    }
 }
 
 async fn over_udp(server: SocketAddr, query: &[u8], question: &[u8]) -> io::Result<Vec<u8>> {
-    let any: IpAddr = match server {
+    let unspecified: IpAddr = match server {
         SocketAddr::V4(_) => Ipv4Addr::UNSPECIFIED.into(),
         SocketAddr::V6(_) => Ipv6Addr::UNSPECIFIED.into(),
     };
-    // A new source port for each query protects against spoofed responses.
-    let socket = UdpSocket::bind((any, 0)).await?;
+
+    // A new source port and ID for each query protect against spoofed responses (RFC 5452).
+    let socket = UdpSocket::bind((unspecified, 0)).await?;
     socket.connect(server).await?;
-    let (with_random_id, id) = with_random_id(query);
-    socket.send(&with_random_id).await?;
+    let (outgoing, id) = with_random_id(query);
+    socket.send(&outgoing).await?;
+
+    // A datagram that does not match may be spoofed, so keep waiting for the real response.
     let mut buffer = vec![0; MAX_MESSAGE_LEN];
     loop {
         let length = socket.recv(&mut buffer).await?;
         if matches_query(&buffer[..length], id, question) {
             buffer.truncate(length);
-            buffer[..2].copy_from_slice(&query[..2]);
+            restore_id(&mut buffer, query);
             return Ok(buffer);
         }
     }
@@ -96,14 +132,16 @@ async fn over_udp(server: SocketAddr, query: &[u8], question: &[u8]) -> io::Resu
 
 async fn over_tcp(server: SocketAddr, query: &[u8], question: &[u8]) -> io::Result<Vec<u8>> {
     let mut stream = TcpStream::connect(server).await?;
-    let (with_random_id, id) = with_random_id(query);
-    write_message(&mut stream, &with_random_id).await?;
+    let (outgoing, id) = with_random_id(query);
+    write_message(&mut stream, &outgoing).await?;
+
     let mut response = read_message(&mut stream).await?;
     if !matches_query(&response, id, question) {
         let text = "the response does not match the query";
         return Err(io::Error::new(io::ErrorKind::InvalidData, text));
     }
-    response[..2].copy_from_slice(&query[..2]);
+
+    restore_id(&mut response, query);
     Ok(response)
 }
 
@@ -130,16 +168,18 @@ fn with_random_id(query: &[u8]) -> (Vec<u8>, [u8; 2]) {
     (query, id)
 }
 
+/// Gives a response the ID that the query had before [`with_random_id`].
+fn restore_id(response: &mut [u8], query: &[u8]) {
+    response[..2].copy_from_slice(&query[..2]);
+}
+
 /// Returns whether the response code is anything other than SERVFAIL, REFUSED or NOTIMP.
 pub(crate) fn is_conclusive(message: &[u8]) -> bool {
-    let code = message[3] & 0x0f;
-    ![
-        ResponseCode::ServFail,
-        ResponseCode::Refused,
-        ResponseCode::NotImp,
-    ]
-    .iter()
-    .any(|refusal| refusal.low() == code)
+    let code = ResponseCode::from_low(message[3] & 0x0f);
+    !matches!(
+        code,
+        ResponseCode::ServFail | ResponseCode::Refused | ResponseCode::NotImp
+    )
 }
 
 /// Returns whether the TC (truncated) bit is set.
@@ -149,11 +189,17 @@ pub(crate) fn is_truncated(response: &[u8]) -> bool {
 
 /// Returns whether a message is the response to the query with this ID and question.
 fn matches_query(response: &[u8], id: [u8; 2], question: &[u8]) -> bool {
-    response.len() >= HEADER
-        && response[..2] == id
-        && response[2] & 0x80 != 0
-        // A server that cannot parse a query omits the question from its response.
-        && question_of(response).is_none_or(|theirs| theirs.eq_ignore_ascii_case(question))
+    if response.len() < HEADER {
+        return false;
+    }
+
+    let is_response = response[2] & 0x80 != 0;
+    if !is_response || response[..2] != id {
+        return false;
+    }
+
+    // A server that cannot parse a query omits the question from its response.
+    question_of(response).is_none_or(|echoed| echoed.eq_ignore_ascii_case(question))
 }
 
 /// Returns the raw question section, if it holds exactly one valid, uncompressed question.
@@ -163,6 +209,7 @@ pub(crate) fn question_of(message: &[u8]) -> Option<&[u8]> {
     if header.counts.queries != 1 {
         return None;
     }
+
     let question = Query::read(&mut decoder).ok()?;
     let written = message.get(HEADER..decoder.index())?;
     is_uncompressed(written, &question.name).then_some(written)

@@ -6,46 +6,55 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV6};
 use nix::net::if_::if_nametoindex;
 
 /// The standard DNS port.
-pub const DNS_PORT: u16 = 53;
+pub(crate) const DNS_PORT: u16 = 53;
 
 /// Maximum number of name servers to use (glibc's `MAXNS`).
-pub const MAX_SERVERS: usize = 3;
+pub(crate) const MAX_SERVERS: usize = 3;
 
 /// Upper limit of the `ndots` option (glibc's `RES_MAXNDOTS`).
 const MAX_NDOTS: usize = 15;
 
 /// Returns all addresses that a hosts file lists for `name`, ignoring case.
 pub(super) fn addresses_in(hosts: &str, name: &str) -> BTreeSet<IpAddr> {
-    let lines = hosts.lines().filter_map(|line| {
-        let line = line.split('#').next()?;
-        let mut words = line.split_whitespace();
-        let address = words.next()?.parse().ok()?;
-        words
-            .any(|word| word.eq_ignore_ascii_case(name))
-            .then_some(address)
-    });
-    lines.collect()
+    let mut addresses = BTreeSet::new();
+    for line in hosts.lines() {
+        let entry = line.split_once('#').map_or(line, |(entry, _comment)| entry);
+        let mut words = entry.split_whitespace();
+
+        if let Some(Ok(address)) = words.next().map(str::parse::<IpAddr>)
+            && words.any(|word| word.eq_ignore_ascii_case(name))
+        {
+            addresses.insert(address);
+        }
+    }
+    addresses
 }
 
 /// Returns the name servers listed in a `resolv.conf`, in order.
-pub fn name_servers(resolv_conf: &str) -> impl Iterator<Item = SocketAddr> {
-    let lines = resolv_conf.lines().filter_map(|line| {
+pub(crate) fn name_servers(resolv_conf: &str) -> impl Iterator<Item = SocketAddr> {
+    resolv_conf.lines().filter_map(|line| {
         let mut words = line.split_whitespace();
-        (words.next() == Some("nameserver")).then(|| words.next())?
-    });
-    // Skip invalid addresses, as glibc does.
-    lines.filter_map(name_server)
+        if words.next() != Some("nameserver") {
+            return None;
+        }
+
+        // Skip invalid addresses, as glibc does.
+        name_server(words.next()?)
+    })
 }
 
 /// Parses a name server address. A link-local address can have a zone, which is an interface name
 /// or index, as in `fe80::1%eth0` (RFC 4007, section 11).
 fn name_server(text: &str) -> Option<SocketAddr> {
-    let Some((address, interface)) = text.split_once('%') else {
+    let Some((address, zone)) = text.split_once('%') else {
         return Some(SocketAddr::new(text.parse().ok()?, DNS_PORT));
     };
-    let index = if_nametoindex(interface).ok();
-    let index = index.or_else(|| interface.parse().ok())?;
-    Some(SocketAddrV6::new(address.parse().ok()?, DNS_PORT, 0, index).into())
+
+    let scope_id = match if_nametoindex(zone) {
+        Ok(index) => index,
+        Err(_) => zone.parse().ok()?,
+    };
+    Some(SocketAddrV6::new(address.parse().ok()?, DNS_PORT, 0, scope_id).into())
 }
 
 /// The resolver configuration of the host.
@@ -53,7 +62,6 @@ fn name_server(text: &str) -> Option<SocketAddr> {
 pub(super) struct Configuration {
     /// The name servers, in query order.
     pub(super) servers: Vec<SocketAddr>,
-    /// The search domains.
     pub(super) search: Vec<String>,
     /// Names with at least this many dots are tried as absolute names before the search domains.
     pub(super) ndots: usize,
@@ -64,25 +72,27 @@ impl Configuration {
     pub(super) fn parse(resolv_conf: &str, hostname: &str) -> Self {
         let mut servers: Vec<_> = name_servers(resolv_conf).take(MAX_SERVERS).collect();
         if servers.is_empty() {
+            // This is the default of resolv.conf(5).
             servers.push((Ipv4Addr::LOCALHOST, DNS_PORT).into());
         }
-        let domain = hostname.split_once('.').map(|(_, domain)| domain);
-        let mut search: Vec<String> = domain.into_iter().map(str::to_owned).collect();
+
+        let mut search = match hostname.split_once('.') {
+            Some((_, domain)) => vec![domain.to_owned()],
+            None => Vec::new(),
+        };
         let mut ndots = 1;
+
+        // Later settings override earlier ones, and `search` and `domain` override each other.
         for line in resolv_conf.lines() {
             let mut words = line.split_whitespace();
             match words.next() {
-                // The last line of either kind wins.
                 Some("search") => search = words.map(str::to_owned).collect(),
                 Some("domain") => search = words.take(1).map(str::to_owned).collect(),
-                Some("options") => {
-                    let mut values =
-                        words.filter_map(|word| word.strip_prefix("ndots:")?.parse().ok());
-                    ndots = values.next_back().unwrap_or(ndots);
-                }
+                Some("options") => ndots = words.rev().find_map(ndots_option).unwrap_or(ndots),
                 _ => {}
             }
         }
+
         Self {
             servers,
             search,
@@ -95,20 +105,29 @@ impl Configuration {
         if name.ends_with('.') {
             return vec![name.to_owned()];
         }
+
         let absolute = format!("{name}.");
-        let searched = self.search.iter().map(|domain| {
-            let domain = domain.trim_matches('.');
-            match domain {
-                "" => absolute.clone(),
-                _ => format!("{name}.{domain}."),
+        let mut names = Vec::new();
+        for domain in &self.search {
+            match domain.trim_matches('.') {
+                "" => names.push(absolute.clone()),
+                domain => names.push(format!("{name}.{domain}.")),
             }
-        });
-        let mut names: Vec<String> = searched.collect();
-        let is_first = name.matches('.').count() >= self.ndots;
-        let position = if is_first { 0 } else { names.len() };
-        names.insert(position, absolute);
+        }
+
+        // A name with enough dots is probably complete already.
+        if name.matches('.').count() >= self.ndots {
+            names.insert(0, absolute);
+        } else {
+            names.push(absolute);
+        }
         names
     }
+}
+
+/// Returns the value of an option of the form `ndots:N`.
+fn ndots_option(option: &str) -> Option<usize> {
+    option.strip_prefix("ndots:")?.parse().ok()
 }
 
 #[cfg(test)]

@@ -13,9 +13,10 @@ use std::net::IpAddr;
 use std::path::Path;
 
 use thiserror::Error;
+use tracing::debug;
 
 use self::files::Configuration;
-pub use self::files::{DNS_PORT, MAX_SERVERS, name_servers};
+pub(crate) use self::files::{DNS_PORT, MAX_SERVERS, name_servers};
 use self::servers::Lookup;
 use crate::config::Paths;
 
@@ -27,15 +28,13 @@ const HOSTS: &str = "/etc/hosts";
 
 /// An error from resolving a host name.
 #[derive(Debug, Error)]
-#[non_exhaustive]
-pub enum ResolveError {
+pub(crate) enum ResolveError {
     /// The name does not exist or has no addresses.
     #[error("cannot resolve {0}: not found in /etc/hosts or DNS")]
     Unknown(String),
     /// A DNS server refused the query or could not determine whether the name exists.
     #[error("cannot resolve {name}: DNS query failed: {reason}")]
     Refused {
-        /// The name being resolved.
         name: String,
         /// The server and its error.
         reason: String,
@@ -43,7 +42,6 @@ pub enum ResolveError {
     /// No DNS server responded.
     #[error("cannot resolve {name}: not in /etc/hosts, and no DNS server responded: {servers}")]
     NoResponse {
-        /// The name being resolved.
         name: String,
         /// The servers that were queried, separated by commas.
         servers: String,
@@ -64,7 +62,7 @@ impl Resolver {
 
     /// Returns the current contents of the host's `resolv.conf`, or an empty string if it is
     /// unreadable.
-    pub fn resolv_conf(&self) -> String {
+    pub(crate) fn resolv_conf(&self) -> String {
         self.read(RESOLV_CONF)
     }
 
@@ -72,44 +70,57 @@ impl Resolver {
     ///
     /// # Errors
     /// Fails if the name has no addresses, or if the DNS servers fail or do not respond.
-    pub async fn look_up(&self, name: &str) -> Result<BTreeSet<IpAddr>, ResolveError> {
+    pub(crate) async fn look_up(&self, name: &str) -> Result<BTreeSet<IpAddr>, ResolveError> {
         // An entry in the hosts file overrides DNS for both address families.
         let from_hosts = files::addresses_in(&self.read(HOSTS), name);
         if !from_hosts.is_empty() {
             return Ok(from_hosts);
         }
+
         let hostname = nix::unistd::gethostname().unwrap_or_default();
         let configuration = Configuration::parse(&self.resolv_conf(), &hostname.to_string_lossy());
-        let mut refusal = None;
-        for full_name in configuration.full_names(name) {
-            match servers::look_up(&configuration.servers, &full_name).await {
-                Lookup::Found(addresses) => return Ok(addresses),
-                Lookup::NotFound => {}
-                Lookup::Refused(reason) => refusal = Some(reason),
-                // Trying the remaining search domains would only time out again.
-                Lookup::NoResponse => {
-                    let servers = configuration.servers.iter().map(|s| s.ip().to_string());
-                    return Err(ResolveError::NoResponse {
-                        name: name.to_owned(),
-                        servers: servers.collect::<Vec<_>>().join(", "),
-                    });
-                }
-            }
-        }
-        Err(match refusal {
-            None => ResolveError::Unknown(name.to_owned()),
-            Some(reason) => ResolveError::Refused {
-                name: name.to_owned(),
-                reason,
-            },
-        })
+        look_up_in_dns(&configuration, name).await
     }
 
     /// Reads a file on the host. Returns an empty string if it cannot be read.
-    pub fn read(&self, file: &str) -> String {
+    pub(crate) fn read(&self, file: &str) -> String {
         let bytes = fs::read(self.paths.resolve(Path::new(file)));
         String::from_utf8_lossy(&bytes.unwrap_or_default()).into_owned()
     }
+}
+
+/// Tries `name` with each search domain until one of them has addresses.
+async fn look_up_in_dns(
+    configuration: &Configuration,
+    name: &str,
+) -> Result<BTreeSet<IpAddr>, ResolveError> {
+    let mut error = ResolveError::Unknown(name.to_owned());
+
+    for full_name in configuration.full_names(name) {
+        let lookup = servers::look_up(&configuration.servers, &full_name).await;
+        debug!(name = full_name, outcome = ?lookup, "looked up a host name");
+
+        match lookup {
+            Lookup::Found(addresses) => return Ok(addresses),
+            Lookup::NotFound => {}
+            // The name may exist in this domain, so it must not be reported as unknown.
+            Lookup::Refused(reason) => {
+                let name = name.to_owned();
+                error = ResolveError::Refused { name, reason };
+            }
+            // Trying the remaining search domains would only time out again.
+            Lookup::NoResponse => {
+                let servers = configuration.servers.iter();
+                let addresses: Vec<_> = servers.map(|server| server.ip().to_string()).collect();
+                return Err(ResolveError::NoResponse {
+                    name: name.to_owned(),
+                    servers: addresses.join(", "),
+                });
+            }
+        }
+    }
+
+    Err(error)
 }
 
 #[cfg(test)]

@@ -35,21 +35,27 @@ pub(super) async fn look_up(servers: &[SocketAddr], name: &str) -> Lookup {
     let Ok(name) = Name::from_ascii(name) else {
         return Lookup::NotFound;
     };
+
     let Some((server, ipv4)) = query_records(RecordType::A, servers, &name, &TIMEOUTS).await else {
         return Lookup::NoResponse;
     };
-    let waits = match ipv4 {
-        Lookup::Found(_) => &[AAAA_TIMEOUT][..],
+
+    // Use the same server, because another one might map the name to a different host.
+    let timeouts: &[Duration] = match ipv4 {
+        Lookup::Found(_) => &[AAAA_TIMEOUT],
         _ => &TIMEOUTS,
     };
-    // Use the same server, because another one might map the name to a different host.
-    let ipv6 = query_records(RecordType::AAAA, &[server], &name, waits).await;
+    let ipv6 = query_records(RecordType::AAAA, &[server], &name, timeouts)
+        .await
+        .map(|(_, lookup)| lookup);
+
     match (ipv4, ipv6) {
-        (Lookup::Found(mut addresses), Some((_, Lookup::Found(more)))) => {
-            addresses.extend(more);
+        (Lookup::Found(mut addresses), Some(Lookup::Found(ipv6_addresses))) => {
+            addresses.extend(ipv6_addresses);
             Lookup::Found(addresses)
         }
-        (_, Some((_, found @ Lookup::Found(_)))) => found,
+        (_, Some(Lookup::Found(addresses))) => Lookup::Found(addresses),
+        // The name may have IPv6 addresses only, so this does not show that it is unknown.
         (Lookup::NotFound, None) => Lookup::Refused(format!("{server}: no response to AAAA query")),
         (ipv4, _) => ipv4,
     }
@@ -58,41 +64,51 @@ pub(super) async fn look_up(servers: &[SocketAddr], name: &str) -> Lookup {
 /// Queries one record type. Returns the server and the outcome, or `None` if no usable response
 /// arrived.
 async fn query_records(
-    family: RecordType,
+    record_type: RecordType,
     servers: &[SocketAddr],
     name: &Name,
     timeouts: &[Duration],
 ) -> Option<(SocketAddr, Lookup)> {
-    let mut query = Message::query();
-    query.metadata.recursion_desired = true;
-    query.add_query(Query::query(name.clone(), family));
-    let query = query.to_vec().ok()?;
-    let result = client::send_query(servers, &query, Transport::Udp, timeouts, |_| ()).await;
-    let (server, mut response) = result.ok()?;
+    let mut message = Message::query();
+    message.metadata.recursion_desired = true;
+    message.add_query(Query::query(name.clone(), record_type));
+    let query = message.to_vec().ok()?;
+
+    let over_udp = client::send_query(servers, &query, Transport::Udp, timeouts, |_| ()).await;
+    let (server, mut response) = over_udp.ok()?;
+
     if client::is_truncated(&response) {
-        let result = client::send_query(&[server], &query, Transport::Tcp, timeouts, |_| ()).await;
+        let over_tcp =
+            client::send_query(&[server], &query, Transport::Tcp, timeouts, |_| ()).await;
         // If the TCP query fails, use the addresses in the truncated response.
-        let whole = result
-            .ok()
-            .filter(|(_, whole)| client::is_conclusive(whole));
-        response = whole.map_or(response, |(_, whole)| whole);
+        if let Ok((_, complete)) = over_tcp
+            && client::is_conclusive(&complete)
+        {
+            response = complete;
+        }
     }
-    let refused = |reason: String| Lookup::Refused(format!("{server}: {reason}"));
-    let response = match Message::from_vec(&response) {
-        Ok(response) => response,
-        Err(error) => return Some((server, refused(error.to_string()))),
+
+    Some((server, parse_response(server, &response)?))
+}
+
+/// Returns the outcome that a response conveys, or `None` if it is too truncated to tell.
+fn parse_response(server: SocketAddr, response: &[u8]) -> Option<Lookup> {
+    let message = match Message::from_vec(response) {
+        Ok(message) => message,
+        Err(error) => return Some(Lookup::Refused(format!("{server}: {error}"))),
     };
-    let addresses: BTreeSet<_> = response
+
+    let addresses: BTreeSet<IpAddr> = message
         .answers
         .iter()
-        .filter_map(|r| r.data.ip_addr())
+        .filter_map(|record| record.data.ip_addr())
         .collect();
-    let response = match response.metadata.response_code {
-        ResponseCode::NoError if !addresses.is_empty() => Lookup::Found(addresses),
+
+    match message.metadata.response_code {
+        ResponseCode::NoError if !addresses.is_empty() => Some(Lookup::Found(addresses)),
         // Truncation may have removed all addresses.
-        _ if response.metadata.truncation => return None,
-        ResponseCode::NoError | ResponseCode::NXDomain => Lookup::NotFound,
-        code => refused(code.to_string()),
-    };
-    Some((server, response))
+        _ if message.metadata.truncation => None,
+        ResponseCode::NoError | ResponseCode::NXDomain => Some(Lookup::NotFound),
+        code => Some(Lookup::Refused(format!("{server}: {code}"))),
+    }
 }

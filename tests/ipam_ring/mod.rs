@@ -57,7 +57,7 @@ fn resident_bytes() -> usize {
     pages * 4096
 }
 
-/// Runs `count` peers, nine of them electors, until each has allocated `each` addresses from a /12.
+/// Runs `count` peers, nine of them voters, until each has allocated `each` addresses from a /12.
 pub fn converge(count: usize, each: usize) -> Ring {
     let range: IpNet = "10.32.0.0/12".parse().unwrap();
     let id = |n: usize| PeerId::from_bytes((n as u128 + 1).to_be_bytes());

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
+use tracing::debug;
 
 use super::context::Context;
 use super::subnets::{adopt_subnets, forget_network, record_network};
@@ -31,6 +32,8 @@ impl Collector {
     /// Applies a snapshot of Docker's state.
     pub(super) fn reconcile(&mut self, cx: &mut Context, in_use: &InUse) -> Reconciled {
         self.adopt_addresses(cx, in_use);
+        self.adopt_task_addresses(cx, in_use);
+
         // The next snapshot makes up for one that may predate the removal of a network.
         if self.released_pools.is_disjoint(&in_use.pools) {
             for pools in &in_use.networks {
@@ -38,22 +41,12 @@ impl Collector {
             }
             adopt_subnets(cx, in_use);
         }
+
+        // The next snapshot starts after these releases.
         self.released.clear();
         self.released_pools.clear();
 
-        let missing = missing_from(cx, in_use);
-        let mut freed = 0;
-        for (resource, misses) in cx.ledger.suspects_mut().count_misses(missing) {
-            let is_plugged = resource
-                .address()
-                .is_some_and(|address| in_use.plugged.contains(&address));
-            let is_due = misses >= MISSES_TO_COLLECT || is_copied(cx, &resource);
-            if is_due && !is_plugged {
-                cx.ledger.suspects_mut().remove(&resource);
-                free(cx, resource);
-                freed += 1;
-            }
-        }
+        let freed = collect_garbage(cx, in_use);
         Reconciled {
             freed,
             suspected: cx.ledger.suspects().count(),
@@ -72,49 +65,61 @@ impl Collector {
 
     /// Records the addresses that Docker uses, as after a loss of state or a missed leader change.
     fn adopt_addresses(&self, cx: &mut Context, in_use: &InUse) {
-        let (local, global) = (
-            Holder::Docker(AddressSpace::Local),
-            Holder::Docker(AddressSpace::Global),
-        );
-        let leader_addresses = match &in_use.swarm {
+        // Only the leader is responsible for the swarm's allocations.
+        let swarm_addresses = match &in_use.swarm {
             SwarmUsage::Listed {
                 addresses,
                 is_leader: true,
             } if !cx.state().leaves => Some(addresses),
             _ => None,
         };
-        for key in self.unreleased(cx, leader_addresses.into_iter().flatten()) {
-            cx.ledger.hold(key, &global);
-        }
-        for (subnet, address, space) in &in_use.reserved {
-            let key = cx.state().address_key(subnet, *address);
-            let is_responsible = *space == AddressSpace::Local || leader_addresses.is_some();
-            if is_responsible && !self.released.contains(&key) {
-                cx.ledger.hold(key, &Holder::Gateway(*space));
-            }
-        }
-        for key in self.unreleased(cx, &in_use.local) {
-            if cx.state().holders(&key).is_empty() {
-                cx.ledger.hold(key, &local);
+        if let Some(addresses) = swarm_addresses {
+            for key in self.unreleased(cx, addresses) {
+                adopt(cx, key, &Holder::Docker(AddressSpace::Global));
             }
         }
 
-        // A task's address must be free to move to the current leader, which a local holder would
-        // prevent.
+        for (subnet, address, space) in &in_use.reserved {
+            let key = cx.state().address_key(subnet, *address);
+            let is_responsible = *space == AddressSpace::Local || swarm_addresses.is_some();
+            if is_responsible && !self.released.contains(&key) {
+                adopt(cx, key, &Holder::Gateway(*space));
+            }
+        }
+
+        for key in self.unreleased(cx, &in_use.local) {
+            if cx.state().holders(&key).is_empty() {
+                adopt(cx, key, &Holder::Docker(AddressSpace::Local));
+            }
+        }
+    }
+
+    /// Records the addresses of this host's swarm tasks as borrowed.
+    ///
+    /// A task's address must be free to move to the current leader, which a local holder would
+    /// prevent.
+    fn adopt_task_addresses(&self, cx: &mut Context, in_use: &InUse) {
         let claimed_by_swarm: BTreeSet<AddressKey> = cx
-            .members()
+            .ring_peers()
             .flat_map(|(_, peer_state)| &peer_state.held)
             .filter(|held| held.global)
             .map(|held| (held.ring_subnet, held.address))
             .collect();
+
         for key in self.unreleased(cx, &in_use.global) {
+            // An address that only this host has allocated keeps its holder.
             let holders = cx.state().holders(&key);
-            if holders.is_empty() || holders.contains(&global) || claimed_by_swarm.contains(&key) {
-                if !cx.state().borrowed.contains(&key) {
-                    cx.ledger.persist(Entry::Borrow(key, true));
-                }
-                cx.ledger.release_holder(key, &local);
+            let is_of_swarm =
+                holders.iter().any(Holder::is_global) || claimed_by_swarm.contains(&key);
+            if !holders.is_empty() && !is_of_swarm {
+                continue;
             }
+
+            if !cx.state().borrowed.contains(&key) {
+                cx.ledger.persist(Entry::Borrow(key, true));
+            }
+            cx.ledger
+                .release_holder(key, &Holder::Docker(AddressSpace::Local));
         }
     }
 
@@ -140,6 +145,43 @@ pub(super) fn release_abandoned(cx: &mut Context, key: AddressKey) {
     }
 }
 
+fn adopt(cx: &mut Context, key: AddressKey, holder: &Holder) {
+    if cx.ledger.hold(key, holder).is_some() {
+        let (ring_subnet, number) = key;
+        debug!(address = %address(&ring_subnet, number), %holder, "adopted an address in use");
+    }
+}
+
+/// Counts a miss for everything that the snapshot does not list, and frees what is due. Returns the
+/// number of resources freed.
+fn collect_garbage(cx: &mut Context, in_use: &InUse) -> usize {
+    let missing = missing_from(cx, in_use);
+
+    let mut freed = 0;
+    for (resource, misses) in cx.ledger.suspects_mut().count_misses(missing) {
+        if misses < MISSES_TO_COLLECT && !is_copied(cx, &resource) {
+            continue;
+        }
+
+        // An interface that Docker has forgotten may still be using the address.
+        let address = resource.address();
+        if address.is_some_and(|address| in_use.driver_endpoints.contains(&address)) {
+            continue;
+        }
+
+        debug!(
+            ?address,
+            ?resource,
+            misses,
+            "freeing what Docker no longer uses"
+        );
+        cx.ledger.suspects_mut().remove(&resource);
+        free(cx, resource);
+        freed += 1;
+    }
+    freed
+}
+
 /// Returns whether this is a container's address that was loaded from disk but lies in a range
 /// that this host does not own, as on a clone.
 ///
@@ -155,79 +197,134 @@ fn is_copied(cx: &Context, resource: &Resource) -> bool {
 
 /// Returns everything that the allocator has recorded and the snapshot shows to be unused.
 fn missing_from(cx: &Context, in_use: &InUse) -> Vec<Resource> {
-    let (swarm_addresses, is_swarm_known) = match &in_use.swarm {
-        SwarmUsage::Unknown => (None, false),
-        // A former leader. The current one claims every address that is still in use, and
-        // these are transferred to it as soon as it is reachable.
-        SwarmUsage::Worker => {
-            let mut members = cx.members();
-            let all_reachable = members.all(|(peer, _)| cx.peers.is_reachable(peer));
-            (None, all_reachable)
-        }
-        SwarmUsage::Listed { addresses, .. } => (Some(addresses), true),
-    };
-    let endpoints = address_keys(cx, in_use.local.iter().chain(&in_use.global));
-    let of_swarm = address_keys(cx, swarm_addresses.into_iter().flatten());
-    let reserved: BTreeSet<AddressKey> = in_use
-        .reserved
-        .iter()
-        .map(|(subnet, address, _)| cx.state().address_key(subnet, *address))
-        .collect();
-    let is_known = |space| space == AddressSpace::Local || is_swarm_known;
-    let is_missing = |key: &AddressKey, space| {
-        let is_unlisted = in_use.unlisted.iter().any(|(subnet, unlisted)| {
-            *unlisted == space && subnet.contains(&address(&key.0, key.1))
-        });
-        is_known(space) && !is_unlisted && !endpoints.contains(key)
-    };
-    let is_pool_missing = |subnet: &IpNet, space| {
-        is_known(space)
-            && !in_use.pools.contains(subnet)
-            && !in_use.unlisted.contains(&(*subnet, space))
-    };
-
+    let snapshot = Snapshot::new(cx, in_use);
+    let state = cx.state();
     let mut missing = Vec::new();
-    for (key, holders) in cx.state().in_use() {
-        let unused = holders.iter().filter(|holder| match holder {
-            Holder::Docker(AddressSpace::Global) if of_swarm.contains(&key) => false,
-            Holder::Docker(space) => is_missing(&key, *space),
-            Holder::Gateway(space) => is_missing(&key, *space) && !reserved.contains(&key),
-            // Scripts may allocate under any name, and release the address themselves. Only a
-            // release during the daemon's downtime can have been lost.
-            Holder::Container(name, _) => {
-                cx.ledger.suspects().is_inherited(&key)
-                    && !in_use.containers.contains(name)
-                    && !name.starts_with(OWN_NAMES)
+
+    for (key, holders) in state.in_use() {
+        for holder in holders {
+            if snapshot.lacks_holder(cx, &key, holder) {
+                missing.push(Resource::Address(key, holder.clone()));
             }
-        });
-        missing.extend(unused.map(|holder| Resource::Address(key, holder.clone())));
+        }
     }
-    for key in &cx.state().borrowed {
-        if is_missing(key, AddressSpace::Local) {
+    // This host's Engine lists the containers that borrow addresses, whatever the swarm's state.
+    for key in &state.borrowed {
+        if snapshot.lacks_address(key, AddressSpace::Local) {
             missing.push(Resource::Borrowed(*key));
         }
     }
-    for subnet in &cx.state().swarm_pools {
-        if is_pool_missing(subnet, AddressSpace::Global) {
+
+    for subnet in &state.swarm_pools {
+        if snapshot.lacks_pool(subnet, AddressSpace::Global) {
             missing.push(Resource::SwarmPool(*subnet));
         }
     }
-    for (name, subnet) in &cx.state().subnets {
-        let space = if cx.state().swarm_pools.contains(subnet) {
+    for (name, subnet) in &state.subnets {
+        let space = if state.swarm_pools.contains(subnet) {
             AddressSpace::Global
         } else {
             AddressSpace::Local
         };
-        if is_pool_missing(subnet, space) {
+        if snapshot.lacks_pool(subnet, space) {
             missing.push(Resource::Subnet(name.clone(), *subnet));
         }
     }
-    for pools in cx.state().networks.iter() {
-        if pools.iter().any(|p| is_pool_missing(&p.subnet, p.space)) {
+
+    // Docker releases all pools of a network together.
+    for pools in state.networks.iter() {
+        if pools
+            .iter()
+            .any(|pool| snapshot.lacks_pool(&pool.subnet, pool.space))
+        {
             missing.push(Resource::Network(pools.clone()));
         }
     }
+
     missing
+}
+
+/// A snapshot of Docker's state, indexed by address key.
+///
+/// It "lacks" something only if it would list it were it in use.
+struct Snapshot<'a> {
+    in_use: &'a InUse,
+    /// The addresses of this host's endpoints.
+    endpoints: BTreeSet<AddressKey>,
+    /// Gateways and auxiliary addresses.
+    reserved: BTreeSet<AddressKey>,
+    /// The addresses of the swarm's tasks and services.
+    swarm: BTreeSet<AddressKey>,
+    /// Whether anything can be concluded about the global address space.
+    covers_swarm: bool,
+}
+
+impl<'a> Snapshot<'a> {
+    fn new(cx: &Context, in_use: &'a InUse) -> Self {
+        let (swarm, covers_swarm) = match &in_use.swarm {
+            SwarmUsage::Unknown => (BTreeSet::new(), false),
+            // A former leader. The current one claims every address that is still in use, and
+            // these are transferred to it as soon as it is reachable.
+            SwarmUsage::Worker => {
+                let all_reachable = cx.ring_peers().all(|(peer, _)| cx.peers.is_reachable(peer));
+                (BTreeSet::new(), all_reachable)
+            }
+            SwarmUsage::Listed { addresses, .. } => (address_keys(cx, addresses), true),
+        };
+
+        let reserved = in_use
+            .reserved
+            .iter()
+            .map(|(subnet, address, _)| cx.state().address_key(subnet, *address))
+            .collect();
+
+        Self {
+            in_use,
+            endpoints: address_keys(cx, in_use.local.iter().chain(&in_use.global)),
+            reserved,
+            swarm,
+            covers_swarm,
+        }
+    }
+
+    fn lacks_holder(&self, cx: &Context, key: &AddressKey, holder: &Holder) -> bool {
+        match holder {
+            Holder::Docker(AddressSpace::Global) if self.swarm.contains(key) => false,
+            Holder::Docker(space) => self.lacks_address(key, *space),
+            Holder::Gateway(space) => {
+                self.lacks_address(key, *space) && !self.reserved.contains(key)
+            }
+            // Scripts may allocate under any name, and release the address themselves. Only a
+            // release during the daemon's downtime can have been lost.
+            Holder::Container(name, _) => {
+                cx.ledger.suspects().is_inherited(key)
+                    && !self.in_use.containers.contains(name)
+                    && !name.starts_with(OWN_NAMES)
+            }
+        }
+    }
+
+    fn lacks_address(&self, key: &AddressKey, space: AddressSpace) -> bool {
+        let (ring_subnet, number) = key;
+        let address = address(ring_subnet, *number);
+        let is_unlisted = self
+            .in_use
+            .unlisted
+            .iter()
+            .any(|(subnet, unlisted)| *unlisted == space && subnet.contains(&address));
+
+        self.covers(space) && !is_unlisted && !self.endpoints.contains(key)
+    }
+
+    fn lacks_pool(&self, subnet: &IpNet, space: AddressSpace) -> bool {
+        self.covers(space)
+            && !self.in_use.unlisted.contains(&(*subnet, space))
+            && !self.in_use.pools.contains(subnet)
+    }
+
+    fn covers(&self, space: AddressSpace) -> bool {
+        space == AddressSpace::Local || self.covers_swarm
+    }
 }
 
 fn free(cx: &mut Context, resource: Resource) {

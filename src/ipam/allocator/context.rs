@@ -71,9 +71,9 @@ impl Context {
         self.ledger.state()
     }
 
-    /// Iterates over the other members of this ring and their latest ring states.
-    pub(super) fn members(&self) -> impl Iterator<Item = (PeerId, &PeerRingState)> {
-        self.peers.members(self.state())
+    /// Iterates over the other peers of this ring and their latest ring states.
+    pub(super) fn ring_peers(&self) -> impl Iterator<Item = (PeerId, &PeerRingState)> {
+        self.peers.ring_peers(self.state())
     }
 
     /// Returns whether this peer is fenced and must not allocate.
@@ -83,21 +83,17 @@ impl Context {
 
     /// Returns the ring subnets that any peer has opened.
     pub(super) fn ring_subnets(&self) -> BTreeSet<IpNet> {
-        let theirs = self
-            .peers
-            .view()
-            .iter()
-            .flat_map(|(_, peer_state)| peer_state.owned_ranges.keys());
-        theirs
-            .chain(self.state().owned_ranges.keys())
-            .copied()
-            .collect()
+        let mut ring_subnets: BTreeSet<IpNet> = self.state().owned_ranges.keys().copied().collect();
+        for (_, peer_state) in self.peers.view().iter() {
+            ring_subnets.extend(peer_state.owned_ranges.keys());
+        }
+        ring_subnets
     }
 
     /// Returns whether the address is in the subnet of a swarm network.
     pub(super) fn is_swarm_address(&self, address: IpAddr) -> bool {
         let theirs = self
-            .members()
+            .ring_peers()
             .flat_map(|(_, peer_state)| &peer_state.swarm_pools);
         let mut pools = self.state().swarm_pools.iter().chain(theirs);
         pools.any(|pool| pool.contains(&address))

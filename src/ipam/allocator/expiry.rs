@@ -6,11 +6,11 @@ use ipnet::IpNet;
 
 use super::bootstrap::Bootstrap;
 use super::context::Context;
-use super::request::{RequestKind, Source, allocated, borrow};
+use super::request::{Claim, RequestKind, Source, allocated, borrow};
 use super::search::Searches;
-use super::takeover::required;
+use super::takeover::required_consents;
 use crate::common::types::PeerId;
-use crate::ipam::range::{Range, address};
+use crate::ipam::range::Range;
 use crate::ipam::wire::RangeQuery;
 use crate::ipam::{AddressSpace, IpamError, Response};
 
@@ -21,140 +21,151 @@ pub(super) fn expire(
     bootstrap: &Bootstrap,
     kind: &RequestKind,
 ) -> Response {
-    match kind {
+    let wanted = match kind {
+        RequestKind::Ready => return Err(IpamError::NoQuorum(bootstrap.reason(cx))),
+        RequestKind::Removal(peer) => {
+            return Err(IpamError::Waiting(takeover_delay_reason(cx, *peer)));
+        }
+        RequestKind::Departure => return expire_departure(cx),
         RequestKind::Exact(claim) => {
-            let wanted = address(&claim.key.0, claim.key.1);
-            if claim.running {
-                cx.ledger.hold(claim.key, &claim.holder);
-                return allocated(wanted, claim.prefix, None);
+            if let Some(response) = grant_without_owner(cx, claim) {
+                return response;
             }
-            if cx.is_swarm_address(wanted) && claim.holder.space() == AddressSpace::Local {
-                return borrow(cx, claim.key, claim.prefix);
-            }
-            Err(allocation_error(
-                cx,
-                searches,
-                bootstrap,
-                kind,
-                &wanted.to_string(),
-            ))
+            claim.address().to_string()
         }
         RequestKind::Any { sources, .. } => {
-            let ends: Vec<_> = sources.iter().map(Source::describe).collect();
-            Err(allocation_error(
-                cx,
-                searches,
-                bootstrap,
-                kind,
-                &ends.join(" or "),
-            ))
+            let ranges: Vec<_> = sources.iter().map(Source::describe).collect();
+            ranges.join(" or ")
         }
-        RequestKind::Ready => Err(IpamError::NoQuorum(bootstrap.reason(cx))),
-        RequestKind::Removal(peer) => Err(IpamError::Waiting(takeover_delay_reason(cx, *peer))),
-        // No member of the ring is reachable.
-        RequestKind::Departure if cx.state().transfers.is_empty() && !cx.state().is_frozen() => {
-            Ok(None)
-        }
-        RequestKind::Departure if cx.state().transfers.is_empty() => Err(IpamError::Waiting(
-            "cannot transfer this host's IP ranges while another peer's ranges are being \
-                 taken over: try again"
-                .to_owned(),
-        )),
-        RequestKind::Departure => Err(IpamError::Waiting(
-            "this host's IP ranges were transferred, but the recipient has not acknowledged \
-                 them yet"
-                .to_owned(),
-        )),
-    }
-}
+    };
 
-fn allocation_error(
-    cx: &Context,
-    searches: &Searches,
-    bootstrap: &Bootstrap,
-    kind: &RequestKind,
-    pool: &str,
-) -> IpamError {
+    // No address could be allocated. Name the most fundamental cause.
     if cx.state().ring_info.is_none() {
-        return IpamError::NoQuorum(bootstrap.reason(cx));
+        return Err(IpamError::NoQuorum(bootstrap.reason(cx)));
     }
     if cx.is_fenced() {
-        return IpamError::NoQuorum(cx.fence.reason(cx.now()));
+        return Err(IpamError::NoQuorum(cx.fence.reason(cx.now())));
     }
-    let needs = kind.needs();
-    let mut reasons = searches.responses(cx, &needs);
-    if let Some(ring_id) = cx.state().ring_id() {
-        let owners = |(ring_subnet, range, _): &RangeQuery| {
-            cx.peers.view().owners(ring_id, ring_subnet, *range)
-        };
-        for (peer, _) in needs.iter().flat_map(owners) {
-            if !cx.peers.is_reachable(peer) && peer != cx.config().me {
-                let name = cx.peers.name(peer);
-                reasons.push(format!(
-                    "{name} cannot be reached (if it was removed permanently, run \
-                         `weave rmpeer {peer}`)"
-                ));
-            }
-        }
+    Err(IpamError::Exhausted {
+        pool: wanted,
+        reason: exhaustion_reason(cx, searches, &kind.needs()),
+    })
+}
+
+/// Grants a claim although the owner has not transferred the address, if it is assigned anyway.
+fn grant_without_owner(cx: &mut Context, claim: &Claim) -> Option<Response> {
+    // The claim stays in this peer's ring state until the owner serves it.
+    if claim.running {
+        cx.ledger.hold(claim.key, &claim.holder);
+        return Some(allocated(claim.address(), claim.prefix, None));
     }
+
+    // A task must be able to start while the manager that owns its address is unreachable.
+    if cx.is_swarm_address(claim.address()) && claim.holder.space() == AddressSpace::Local {
+        return Some(borrow(cx, claim));
+    }
+    None
+}
+
+fn expire_departure(cx: &Context) -> Response {
+    let reason = if !cx.state().transfers.is_empty() {
+        "this host's IP ranges were transferred, but the recipient has not acknowledged them yet"
+    } else if cx.state().is_frozen() {
+        "cannot transfer this host's IP ranges while another peer's ranges are being taken over: \
+         try again"
+    } else {
+        // No other peer of the ring is reachable.
+        return Ok(None);
+    };
+
+    Err(IpamError::Waiting(reason.to_owned()))
+}
+
+/// Explains why no other peer has provided an address for any of `needs`.
+fn exhaustion_reason(cx: &Context, searches: &Searches, needs: &[RangeQuery]) -> String {
+    let mut reasons = searches.responses(cx, needs);
+    for peer in unreachable_owners(cx, needs) {
+        let name = cx.peers.name(peer);
+        reasons.push(format!(
+            "{name} cannot be reached (if it was removed permanently, run `weave rmpeer {peer}`)"
+        ));
+    }
+
     // A peer may give the same reason for several subnets.
     let mut seen = BTreeSet::new();
     reasons.retain(|reason| seen.insert(reason.clone()));
-    if reasons.is_empty() {
-        let known = |(ring_subnet, range, _): &RangeQuery| owners_known(cx, ring_subnet, *range);
-        reasons.push(if needs.iter().all(known) {
-            "this host has no free addresses, and no other peer is known to have any".to_owned()
-        } else {
-            owners_missing(cx)
-        });
+    if !reasons.is_empty() {
+        return reasons.join(", ");
     }
-    IpamError::Exhausted {
-        pool: pool.to_owned(),
-        reason: reasons.join(", "),
+
+    // There was no peer to ask.
+    let are_owners_known = needs
+        .iter()
+        .all(|(ring_subnet, range, _)| owners_known(cx, ring_subnet, *range));
+    if are_owners_known {
+        "this host has no free addresses, and no other peer is known to have any".to_owned()
+    } else {
+        owners_missing(cx)
     }
 }
 
-/// Explains why the owner of the requested addresses is unknown. Lists all unreachable members,
+fn unreachable_owners(cx: &Context, needs: &[RangeQuery]) -> Vec<PeerId> {
+    let Some(ring_id) = cx.state().ring_id() else {
+        return Vec::new();
+    };
+
+    needs
+        .iter()
+        .flat_map(|(ring_subnet, range, _)| cx.peers.view().owners(ring_id, ring_subnet, *range))
+        .map(|(peer, _)| peer)
+        .filter(|peer| *peer != cx.config().me && !cx.peers.is_reachable(*peer))
+        .collect()
+}
+
+/// Explains why the owner of the requested addresses is unknown. Lists all unreachable peers,
 /// since any of them may know the owner if this host has lost its state.
 fn owners_missing(cx: &Context) -> String {
-    let missing = "this host has no free addresses, and the owners of the remaining ranges \
-                       are not known yet";
-    let unreachable: Vec<_> = cx
-        .members()
+    let reason = "this host has no free addresses, and the owners of the remaining ranges are not \
+                  known yet";
+    let unreachable: Vec<&str> = cx
+        .ring_peers()
         .filter(|(peer, _)| !cx.peers.is_reachable(*peer))
         .map(|(_, peer_state)| peer_state.nickname.as_ref())
         .collect();
+
     if unreachable.is_empty() {
-        missing.to_owned()
+        reason.to_owned()
     } else {
-        format!("{missing}: {} cannot be reached", unreachable.join(", "))
+        format!("{reason}: {} cannot be reached", unreachable.join(", "))
     }
 }
 
 fn owners_known(cx: &Context, ring_subnet: &IpNet, range: Range) -> bool {
     let mut owned = cx.state().owned(ring_subnet).into_owned();
-    for (_, peer_state) in cx.members() {
+    for (_, peer_state) in cx.ring_peers() {
         owned.extend(peer_state.owned(ring_subnet).iter());
     }
     owned.covers(range)
 }
 
+/// Explains why the ranges of a removed peer have not been taken over yet.
 fn takeover_delay_reason(cx: &Context, peer: PeerId) -> String {
-    let unreachable: Vec<String> = cx
-        .peers
-        .view()
-        .incarnations(peer)
-        .flat_map(|(incarnation, _)| required(cx, *incarnation))
-        .filter(|peer| !cx.peers.is_reachable(*peer))
-        .map(|peer| format!("{} ({peer})", cx.peers.name(peer)))
-        .collect();
+    let mut blockers = Vec::new();
+    for (incarnation, _) in cx.peers.view().incarnations(peer) {
+        for other in required_consents(cx, *incarnation) {
+            if !cx.peers.is_reachable(other) {
+                blockers.push(format!("{} ({other})", cx.peers.name(other)));
+            }
+        }
+    }
+
     let name = cx.peers.name(peer);
-    if unreachable.is_empty() {
+    if blockers.is_empty() {
         return format!("the takeover of the IP ranges of {name} continues in the background");
     }
     format!(
-        "cannot take over the IP ranges of {name} while other peers that may have received \
-             some of them are unreachable: {}; reconnect those peers, or remove them too",
-        unreachable.join(", ")
+        "cannot take over the IP ranges of {name} while other peers that may have received some \
+         of them are unreachable: {}; reconnect those peers, or remove them too",
+        blockers.join(", ")
     )
 }

@@ -4,6 +4,8 @@
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
+use tracing::debug;
+
 use super::ledger::Ledger;
 use super::peers::Peers;
 use crate::common::types::PeerId;
@@ -12,7 +14,7 @@ use crate::ipam::clock::Reading;
 use crate::ipam::state::{Entry, State};
 use crate::ipam::wire::Message;
 
-/// Minimum interval between two counts of the reachable members. Counting visits every member.
+/// Minimum interval between two counts of the reachable peers. Counting visits every peer.
 const COUNT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Tracks this peer's contact with a majority.
@@ -22,7 +24,7 @@ pub(super) struct Fence {
     /// When this host last reached a majority of the peers.
     majority_seen: Option<Reading>,
     /// Peers that have confirmed that this incarnation has not been evicted.
-    alive_confirmations: BTreeSet<PeerId>,
+    confirmations: BTreeSet<PeerId>,
     /// The latest clock reading, and when it was taken.
     clock: (Reading, Instant),
 }
@@ -34,10 +36,16 @@ impl Fence {
         clock: Reading,
         now: Instant,
     ) -> Self {
+        let majority_seen = match state.contact {
+            // A peer that has never been in a ring has no ranges to lose.
+            None if state.ring_info.is_none() => Some(clock),
+            contact => contact,
+        };
+
         Self {
             takeover_after,
-            majority_seen: state.contact.or(state.ring_info.is_none().then_some(clock)),
-            alive_confirmations: BTreeSet::new(),
+            majority_seen,
+            confirmations: BTreeSet::new(),
             clock: (clock, now),
         }
     }
@@ -48,15 +56,17 @@ impl Fence {
 
     /// Returns whether this peer must not allocate.
     pub(super) fn is_fenced(&self, state: &State, now: Instant) -> bool {
-        let Some(after) = self.takeover_after else {
+        let Some(takeover_after) = self.takeover_after else {
             return false;
         };
         // A peer that has never met another cannot have been evicted.
         if !state.has_met_others() || !can_be_outvoted(state) {
             return false;
         }
+
+        // If the time cannot be determined, it may have been too long.
         self.since_majority(now)
-            .is_none_or(|passed| passed >= fence_after(after))
+            .is_none_or(|elapsed| elapsed >= fence_after(takeover_after))
     }
 
     /// Explains to the operator why this peer is fenced.
@@ -68,13 +78,14 @@ impl Fence {
                  long it was down, because its clock may be wrong"
             }
         };
+
         format!(
             "{cause}, so its IP ranges may have been taken over. Reconnect it, or run \
              `weave rmpeer` for peers that were removed permanently"
         )
     }
 
-    /// Records contact if a majority is reachable. A fenced peer first asks the members whether it
+    /// Records contact if a majority is reachable. A fenced peer first asks the peers whether it
     /// has been evicted, and repeats the question if `retransmit` is set.
     pub(super) fn check_majority(
         &mut self,
@@ -86,34 +97,44 @@ impl Fence {
         let state = ledger.state();
         let is_recent = self
             .since_majority(now)
-            .is_some_and(|passed| passed < COUNT_INTERVAL);
+            .is_some_and(|elapsed| elapsed < COUNT_INTERVAL);
         if is_recent || !peers.is_majority(state, |peer| peers.is_reachable(peer)) {
             return;
         }
+
         if !self.is_fenced(state, now) {
-            return self.record_contact(ledger, now);
+            self.record_contact(ledger, now);
+            return;
         }
+
         // Reachability is not enough to lift the fence: the update that announces this peer's
         // eviction may still be in flight.
-        if peers.is_majority(state, |peer| self.alive_confirmations.contains(&peer)) {
-            self.alive_confirmations.clear();
-            return self.record_contact(ledger, now);
+        if peers.is_majority(state, |peer| self.confirmations.contains(&peer)) {
+            debug!("a majority has confirmed that this host was not evicted, resuming allocation");
+            self.confirmations.clear();
+            self.record_contact(ledger, now);
+            return;
         }
-        if retransmit || self.alive_confirmations.is_empty() {
-            let members: Vec<PeerId> = peers.members(state).map(|(peer, _)| peer).collect();
-            for peer in members {
-                ledger.send(peer, &Message::AmIAlive);
+
+        if retransmit || self.confirmations.is_empty() {
+            let recipients: Vec<PeerId> = peers.ring_peers(state).map(|(peer, _)| peer).collect();
+            debug!(
+                peers = recipients.len(),
+                "asking whether this host was evicted"
+            );
+            for peer in recipients {
+                ledger.send(peer, &Message::EvictionCheck);
             }
         }
     }
 
     /// Handles a peer's confirmation that this incarnation has not been evicted.
-    pub(super) fn handle_alive(&mut self, from: PeerId) {
-        self.alive_confirmations.insert(from);
+    pub(super) fn handle_not_evicted(&mut self, from: PeerId) {
+        self.confirmations.insert(from);
     }
 
     pub(super) fn handle_unreachable(&mut self, peer: PeerId) {
-        self.alive_confirmations.remove(&peer);
+        self.confirmations.remove(&peer);
     }
 
     /// Records that a majority is reachable. The time is persisted periodically, because the
@@ -121,17 +142,27 @@ impl Fence {
     pub(super) fn record_contact(&mut self, ledger: &mut Ledger, now: Instant) {
         let clock = self.clock(now);
         self.majority_seen = Some(clock);
-        let (noted, contact_interval) = (ledger.state().contact, self.contact_interval());
-        let is_recent = noted.is_some_and(|noted| {
-            let passed = clock.since(&noted);
-            // Replace an untrusted reading as soon as the clock is trusted, since it would be
-            // useless after a power failure.
-            passed.is_some_and(|passed| passed < contact_interval)
-                && noted.is_trusted >= clock.is_trusted
-        });
-        if !is_recent {
+
+        if self.should_persist(ledger.state(), clock) {
             ledger.persist(Entry::Contact(clock));
         }
+    }
+
+    /// Returns whether `clock` should replace the persisted contact time.
+    fn should_persist(&self, state: &State, clock: Reading) -> bool {
+        let Some(persisted) = state.contact else {
+            return true;
+        };
+
+        // Replace an untrusted reading as soon as the clock is trusted, since it would be useless
+        // after a power failure.
+        if clock.is_trusted && !persisted.is_trusted {
+            return true;
+        }
+
+        clock
+            .since(&persisted)
+            .is_none_or(|age| age >= self.contact_interval())
     }
 
     /// Returns the maximum age of the persisted contact time, a small fraction of the takeover

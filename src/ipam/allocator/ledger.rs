@@ -88,12 +88,15 @@ impl Ledger {
 
     /// Applies an entry and queues it for the journal.
     pub(super) fn persist(&mut self, entry: Entry) {
-        let revision = self.state.revision;
+        let old_revision = self.state.revision;
         self.state.apply(&entry);
         self.suspects.observe(&entry);
-        // A new revision must be published, and may unblock pending work.
-        self.dirty |= self.state.revision != revision;
         self.actions.push_back(Action::Persist(entry));
+
+        // A new revision must be published, and may unblock pending work.
+        if self.state.revision != old_revision {
+            self.dirty = true;
+        }
     }
 
     /// Records a holder of an address. Returns the entry that undoes this, or `None` if the holder
@@ -102,6 +105,7 @@ impl Ledger {
         if self.state.holders(&key).contains(holder) {
             return None;
         }
+
         self.persist(Entry::Hold(key, holder.clone()));
         Some(Entry::Release(key, holder.clone()))
     }

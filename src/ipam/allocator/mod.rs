@@ -44,7 +44,7 @@ use std::time::{Duration, Instant};
 use ipnet::IpNet;
 use rand::RngExt as _;
 use rand_chacha::ChaCha8Rng;
-use tracing::info;
+use tracing::{debug, info};
 
 use self::bootstrap::Bootstrap;
 use self::collector::Collector;
@@ -74,6 +74,9 @@ const TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum interval of periodic maintenance while the allocator is idle.
 const IDLE_TICK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Maximum number of rounds in which the protocols react to each other before actions are returned.
+const MAX_ROUNDS: usize = 4;
+
 /// The allocator's state machine. It performs no I/O.
 #[derive(Debug)]
 pub struct Allocator {
@@ -87,7 +90,7 @@ pub struct Allocator {
     publisher: Publisher,
     tick_at: Instant,
     /// Whether periodic maintenance is due.
-    ticked: bool,
+    is_tick_due: bool,
 }
 
 /// Events and actions.
@@ -95,34 +98,32 @@ impl Allocator {
     /// Creates an allocator from its persisted state.
     pub fn new(
         config: Config,
-        mut state: State,
+        state: State,
         clock: Reading,
         mut rng: ChaCha8Rng,
         now: Instant,
     ) -> Self {
-        let is_clone = state.owner != config.me;
-        if is_clone {
-            // The machine was cloned. The original keeps its ranges, and the clone must claim its
-            // containers' addresses.
-            let other = State::new(config.me, state.range, state.generation + 1);
-            state = other.with_uses_of(&state);
-        }
-        let is_unused = state.leaves || state.active() == 0;
-        let has_other_range = state.range != config.range.trunc() && is_unused;
-        if has_other_range {
-            state = State::new(config.me, config.range, state.generation + 1);
-        }
+        let replacement = replacement_state(&config, &state);
+        let is_replaced = replacement.is_some();
+        let state = replacement.unwrap_or(state);
+
         let searches = Searches::new(rng.random::<u32>().into());
         let mut cx = Context::new(config, state, clock, rng, now);
-        let (bootstrap, mut takeovers) = (Bootstrap::new(&cx), Takeovers::default());
-        if is_clone || has_other_range {
-            let state = Box::new(cx.state().clone());
-            cx.ledger.persist(Entry::Snapshot(state));
+        let bootstrap = Bootstrap::new(&cx);
+
+        if is_replaced {
+            let snapshot = Box::new(cx.state().clone());
+            cx.ledger.persist(Entry::Snapshot(snapshot));
         }
         cx.ledger.persist(Entry::Started);
+
+        // The daemon may have stopped between recording its eviction and starting a new
+        // incarnation.
+        let mut takeovers = Takeovers::default();
         if cx.state().removed.contains(&cx.state().incarnation()) {
             takeovers.start_incarnation(&mut cx, 0);
         }
+
         Self {
             cx,
             bootstrap,
@@ -133,7 +134,7 @@ impl Allocator {
             collector: Collector::default(),
             publisher: Publisher::default(),
             tick_at: now + TICK_INTERVAL,
-            ticked: false,
+            is_tick_due: false,
         }
     }
 
@@ -178,22 +179,23 @@ impl Allocator {
     pub fn handle_record(&mut self, owner: PeerId, key: &[u8], value: Option<&[u8]>, now: Instant) {
         let cx = &mut self.cx;
         cx.set_now(now);
-        if key == wire::PAXOS_KEY {
-            if owner != cx.config().me {
-                self.bootstrap
-                    .handle_record(owner, value.and_then(wire::decode));
+
+        match key {
+            wire::PAXOS_KEY if owner != cx.config().me => {
+                let record = value.and_then(wire::decode);
+                self.bootstrap.handle_record(owner, record);
                 cx.ledger.mark_dirty();
             }
-            return;
-        }
-        let peer_state = value
-            .filter(|_| key == wire::RING_STATE_KEY)
-            .and_then(wire::decode::<PeerRingState>)
-            .filter(PeerRingState::is_valid);
-        if let Some(peer_state) = peer_state
-            && cx.peers.merge(cx.ledger.state(), owner, peer_state, now)
-        {
-            cx.ledger.mark_dirty();
+            // Records under this peer's own ID are merged too: they reveal its other incarnations.
+            wire::RING_STATE_KEY => {
+                if let Some(peer_state) = value.and_then(wire::decode::<PeerRingState>)
+                    && peer_state.is_valid()
+                    && cx.peers.merge(cx.ledger.state(), owner, peer_state, now)
+                {
+                    cx.ledger.mark_dirty();
+                }
+            }
+            _ => {}
         }
     }
 
@@ -216,12 +218,19 @@ impl Allocator {
     pub fn handle_message(&mut self, from: PeerId, payload: &[u8], now: Instant) {
         let cx = &mut self.cx;
         cx.set_now(now);
+
         let Some((generation, message)) = wire::decode::<Envelope>(payload) else {
+            debug!(
+                peer = cx.peers.label(from),
+                "ignoring an undecodable IPAM message"
+            );
             return;
         };
+        // No response may be sent while the journal is unwritable. Senders retransmit.
         if cx.ledger.store_error().is_some() {
             return;
         }
+
         cx.ledger.mark_dirty();
         let sender = Incarnation {
             peer: from,
@@ -230,36 +239,45 @@ impl Allocator {
         match message {
             Message::RangeRequest(request) => transfer::handle_range_request(cx, sender, &request),
             Message::Refusal { id, reason } => self.searches.handle_refusal(from, id, reason),
-            Message::AmIAlive => takeover::handle_am_i_alive(cx, sender),
-            Message::Alive(confirmed) if confirmed == cx.state().incarnation() => {
-                cx.fence.handle_alive(from)
+            Message::EvictionCheck => takeover::handle_eviction_check(cx, sender),
+            Message::NotEvicted(incarnation) => {
+                // A confirmation for an earlier incarnation says nothing about this one.
+                if incarnation == cx.state().incarnation() {
+                    cx.fence.handle_not_evicted(from);
+                }
             }
-            Message::Alive(_) => {}
-            Message::Agreed(consent) => self.takeovers.handle_agreed(cx, sender, &consent),
+            Message::Agreed(consent) => self.takeovers.handle_consent(cx, sender, &consent),
         }
     }
 
     /// Handles expired timers. Call this at the time returned by [`Allocator::poll_timeout`].
     pub fn handle_timeout(&mut self, now: Instant) {
+        // The components check their own deadlines in the next round.
         self.cx.set_now(now);
         self.cx.ledger.mark_dirty();
+
         if now >= self.tick_at {
             self.tick_at = now + TICK_INTERVAL;
-            self.ticked = true;
+            self.is_tick_due = true;
             self.cx.peers.reprocess_unfinished(self.cx.ledger.state());
         }
     }
 
     /// Returns when [`Allocator::handle_timeout`] is next due, and the name of that timer.
     pub fn poll_timeout(&self) -> (Instant, &'static str) {
-        [
+        let timers = [
             (self.searches.poll_timeout(), "range request retry"),
             (self.pending.poll_timeout(), "request deadline"),
             (self.bootstrap.poll_timeout(), "Paxos proposal"),
-        ]
-        .into_iter()
-        .filter_map(|(at, timer)| Some((at?, timer)))
-        .fold((self.tick_at, "maintenance"), Ord::min)
+        ];
+
+        let mut earliest = (self.tick_at, "maintenance");
+        for (deadline, name) in timers {
+            if let Some(deadline) = deadline {
+                earliest = earliest.min((deadline, name));
+            }
+        }
+        earliest
     }
 
     /// Returns the next action to perform.
@@ -271,12 +289,12 @@ impl Allocator {
     }
 
     /// Returns the last write error while the journal is unwritable.
-    pub fn store_error(&self) -> Option<&str> {
+    pub(super) fn store_error(&self) -> Option<&str> {
         self.cx.ledger.store_error()
     }
 
     /// Takes the state before `weave reset`, if the actions just polled include a reset.
-    pub fn take_before_reset(&mut self) -> Option<Box<State>> {
+    pub(super) fn take_before_reset(&mut self) -> Option<Box<State>> {
         self.cx.ledger.take_before_reset()
     }
 
@@ -284,7 +302,7 @@ impl Allocator {
     ///
     /// This is safe because nothing has been published since the reset. Updates received in the
     /// meantime are processed again.
-    pub fn undo_reset(&mut self, before: State) {
+    pub(super) fn undo_reset(&mut self, before: State) {
         self.cx.ledger.undo_reset(before);
         self.cx.peers.invalidate();
     }
@@ -293,34 +311,41 @@ impl Allocator {
     ///
     /// No other peer has seen the unwritten changes. Nothing is published or allocated until
     /// [`Allocator::store_recovered`] is called.
-    pub fn store_failed(&mut self, error: String) {
+    pub(super) fn store_failed(&mut self, error: String) {
         self.cx.ledger.store_failed(error);
         self.pending.clear();
         self.searches.clear();
         self.takeovers.cancel_attempt();
         self.bootstrap.cancel_proposal();
+
+        // The latest publications were dropped with the other actions, so they must be repeated.
         self.publisher = Publisher::default();
     }
 
     /// Resumes after the complete state has been written to disk, and republishes it with a higher
     /// revision.
-    pub fn store_recovered(&mut self) {
+    pub(super) fn store_recovered(&mut self) {
         self.cx.ledger.store_recovered();
     }
 
     /// Processes all input, repeating for a bounded number of rounds until the state is stable.
     fn settle(&mut self) {
-        for _ in 0..4 {
+        for _ in 0..MAX_ROUNDS {
             self.cx.ledger.mark_clean();
             self.run_round();
             if !self.cx.ledger.is_dirty() {
                 break;
             }
         }
+        let is_tick = std::mem::take(&mut self.is_tick_due);
+
+        // Publishing only now spares the other peers the intermediate states.
         let votes = self.bootstrap.votes_to_publish(&self.cx);
         self.publisher.publish_votes(&mut self.cx, votes);
-        self.publisher.publish_ring_state(&mut self.cx, self.ticked);
-        self.tick_at = if std::mem::take(&mut self.ticked) && self.is_idle() {
+        self.publisher.publish_ring_state(&mut self.cx, is_tick);
+
+        self.tick_at = if is_tick && self.is_idle() {
+            // Only the time of the last contact with a majority needs to be kept fresh.
             let interval = self.cx.fence.contact_interval();
             self.cx.now() + interval.clamp(TICK_INTERVAL, IDLE_TICK_INTERVAL)
         } else {
@@ -331,44 +356,75 @@ impl Allocator {
 
     /// Advances each protocol once.
     fn run_round(&mut self) {
-        let (now, cx) = (self.cx.now(), &mut self.cx);
+        let cx = &mut self.cx;
+        let now = cx.now();
+
         let had_ring = cx.state().ring_info.is_some();
         self.bootstrap.advance(cx, !self.pending.is_empty());
         if !had_ring && cx.state().ring_info.is_some() {
             self.pending.restart_transfer_timeouts(now);
         }
+
+        // Fencing applies once another peer is on record, so the first one cannot wait for a tick.
         if !cx.state().has_met_others() {
             cx.peers.persist(&mut cx.ledger);
         }
         cx.fence
-            .check_majority(&mut cx.ledger, &cx.peers, self.ticked, now);
+            .check_majority(&mut cx.ledger, &cx.peers, self.is_tick_due, now);
+
         for peer in cx.peers.take_changed() {
-            if peer == cx.config().me {
-                self.takeovers.check_own_history(cx);
-            } else if let Some(peer_state) = cx.peers.view().of(peer).cloned()
-                && Some(peer_state.ring_id) == cx.state().ring_id()
-                && self.takeovers.handle_peer_state(cx, peer, &peer_state)
-            {
-                transfer::process_transfers(cx, &mut self.searches, peer, &peer_state);
-            }
+            self.process_ring_state(peer);
         }
-        if self.ticked {
+
+        let cx = &mut self.cx;
+        if self.is_tick_due {
             cx.peers.persist(&mut cx.ledger);
         }
-        self.takeovers.advance(cx, self.ticked);
+
+        // Requests come last, so that they can use the ranges that this round has gained.
+        self.takeovers.advance(cx, self.is_tick_due);
         self.pending
             .advance(cx, &mut self.searches, &self.bootstrap);
+    }
+
+    /// Acts on the latest ring state of a peer.
+    fn process_ring_state(&mut self, peer: PeerId) {
+        let cx = &mut self.cx;
+        if peer == cx.config().me {
+            self.takeovers.check_own_history(cx);
+            return;
+        }
+
+        let Some(peer_state) = cx.peers.view().of(peer).cloned() else {
+            return;
+        };
+        if Some(peer_state.ring_id) != cx.state().ring_id() {
+            return;
+        }
+
+        // Evictions come first, because they decide which transfers are still valid.
+        let is_current = self.takeovers.handle_peer_state(cx, peer, &peer_state);
+        if is_current {
+            transfer::process_transfers(cx, &mut self.searches, peer, &peer_state);
+        }
     }
 
     /// Returns whether no timer-driven work is in progress.
     fn is_idle(&self) -> bool {
         let state = self.state();
-        let is_settled = state.ring_info.as_ref().map(|ring_info| ring_info.settled);
-        let is_bootstrapped = is_settled.unwrap_or(matches!(self.config().init, Init::Observer));
-        let waits = !self.pending.is_empty() || !self.searches.is_empty();
-        let gives = !state.transfers.is_empty();
-        let takes_over = self.takeovers.is_attempting() || state.is_frozen() || self.cx.is_fenced();
-        is_bootstrapped && !(waits || gives || takes_over) && self.cx.peers.is_idle()
+        let is_bootstrapping = match &state.ring_info {
+            Some(ring_info) => !ring_info.settled,
+            None => self.config().init != Init::Observer,
+        };
+        let has_requests = !self.pending.is_empty() || !self.searches.is_empty();
+        let is_in_takeover = self.takeovers.is_attempting() || state.is_frozen();
+
+        !is_bootstrapping
+            && !has_requests
+            && !is_in_takeover
+            && state.transfers.is_empty()
+            && !self.cx.is_fenced()
+            && self.cx.peers.is_idle()
     }
 }
 
@@ -393,52 +449,48 @@ impl Allocator {
 
     /// Allocates an address.
     pub fn request_address(&mut self, id: u64, request: &AddressRequest) {
-        let (cx, pool) = (&mut self.cx, request.pool);
-        let holder = Holder::Docker(pool.space);
+        let cx = &mut self.cx;
+        let pool = request.pool;
+
+        // A manager only repeats its pool requests when it starts, so this pool may be unknown
+        // here.
         if pool.space == AddressSpace::Global {
-            // A manager only repeats its pool requests when it starts, so this pool may be unknown
-            // here.
             subnets::record_swarm_pool(cx, pool.subnet);
         }
+
+        // The address may be on record already, and about to be collected.
         if let Some(address) = request.address {
             let key = self.subnets.address_key(cx, pool, address);
             let suspects = cx.ledger.suspects_mut();
-            suspects.address_requested(key, &holder);
+            suspects.address_requested(key, &Holder::Docker(pool.space));
             suspects.address_requested(key, &Holder::Gateway(pool.space));
         }
+
         if self.subnets.is_reservation(cx, request) {
             let response = request::request_gateway(cx, pool, request.address);
-            return self.reply(id, response);
+            self.reply(id, response);
+            return;
         }
-        let networks = &cx.state().networks;
-        let Some(address) = request.address else {
-            let pools = networks.pools_for_any(&pool).into_iter();
-            let sources = pools
-                .map(|pool| Source::new(cx, &pool.subnet, pool.hosts()))
-                .collect();
-            return self.submit(id, RequestKind::Any { sources, holder });
-        };
-        let Some(containing) = networks.pool_of(&pool, address) else {
-            let error = format!("address {address} is not in subnet {}", pool.subnet);
-            return self.reply(id, Err(IpamError::Invalid(error)));
-        };
-        let claim = Claim {
-            key: cx.state().address_key(&containing.subnet, address),
-            holder,
-            prefix: containing.subnet.prefix_len(),
-            running: pool.space == AddressSpace::Global,
-        };
-        self.submit(id, RequestKind::Exact(claim));
+
+        match RequestKind::for_endpoint(cx, pool, request.address) {
+            Ok(kind) => self.submit(id, kind),
+            Err(error) => self.reply(id, Err(error)),
+        }
     }
 
     /// Releases an address.
     pub fn release_address(&mut self, pool: Pool, address: IpAddr) {
         let key = self.subnets.address_key(&self.cx, pool, address);
         self.collector.address_released(key);
-        let (ledger, gateway) = (&mut self.cx.ledger, Holder::Gateway(pool.space));
+
+        // Docker does not say what the address was used for.
+        let ledger = &mut self.cx.ledger;
+        let gateway = Holder::Gateway(pool.space);
         if ledger.state().holders(&key).contains(&gateway) {
-            return ledger.persist(Entry::Release(key, gateway));
+            ledger.persist(Entry::Release(key, gateway));
+            return;
         }
+
         if pool.space == AddressSpace::Local && ledger.state().borrowed.contains(&key) {
             ledger.persist(Entry::Borrow(key, false));
         }
@@ -447,7 +499,7 @@ impl Allocator {
     }
 
     /// Rolls back an allocation whose response was not delivered.
-    pub fn roll_back(&mut self, granted: Granted) {
+    pub(super) fn roll_back(&mut self, granted: Granted) {
         if let Some(undo) = granted.undo {
             self.cx.ledger.persist(undo);
             self.retry_pending();
@@ -459,56 +511,57 @@ impl Allocator {
     /// `container` is a container ID, or a name that starts with `weave:`.
     pub fn allocate(&mut self, id: u64, container: String, subnet: Option<IpNet>) {
         let subnet = subnet.unwrap_or(self.config().default_subnet).trunc();
-        let has = self.state().lookup(&container);
-        if let Some(address) = has.iter().find(|address| subnet.contains(&address.addr())) {
-            let holder = Holder::Container(container, address.prefix_len());
-            let key = self.state().container_key(address);
-            self.cx
-                .ledger
-                .suspects_mut()
-                .address_requested(key, &holder);
-            let (net, undo) = (*address, None);
-            return self.reply(id, Ok(Some(Granted { net, undo })));
+
+        let addresses = self.state().lookup(&container);
+        if let Some(&net) = addresses.iter().find(|net| subnet.contains(&net.addr())) {
+            // The request shows that the address is still in use, so it must not be collected.
+            let key = self.state().container_key(&net);
+            let holder = Holder::Container(container, net.prefix_len());
+            let suspects = self.cx.ledger.suspects_mut();
+            suspects.address_requested(key, &holder);
+
+            self.reply(id, Ok(Some(Granted { net, undo: None })));
+            return;
         }
+
         if let Err(error) = subnets::given_subnet(&self.cx, subnet) {
-            return self.reply(id, Err(error));
+            self.reply(id, Err(error));
+            return;
         }
-        let prefix = subnet.prefix_len();
-        self.submit(
-            id,
-            RequestKind::Any {
-                sources: vec![Source::new(&self.cx, &subnet, Range::of_hosts(&subnet))],
-                holder: Holder::Container(container, prefix),
-            },
-        );
+
+        let kind = RequestKind::Any {
+            sources: vec![Source::new(&self.cx, &subnet, Range::of_hosts(&subnet))],
+            holder: Holder::Container(container, subnet.prefix_len()),
+        };
+        self.submit(id, kind);
     }
 
     /// Claims a specific address for a container. If the container is already `running` with it,
     /// the claim succeeds even if the owner does not respond.
-    pub fn claim(&mut self, id: u64, container: String, address: IpNet, running: bool) {
-        let prefix = address.prefix_len();
+    pub fn claim(&mut self, id: u64, container: String, net: IpNet, running: bool) {
+        let prefix = net.prefix_len();
         let holder = Holder::Container(container, prefix);
-        let key = self.state().container_key(&address);
-        self.cx
-            .ledger
-            .suspects_mut()
-            .address_requested(key, &holder);
-        if key.0 != self.state().range && !self.state().owned_ranges.contains_key(&key.0) {
-            // This host does not allocate from the subnet, so there is no need to wait. Peers that
-            // do will see the claim in its ring state.
+        let key = self.state().container_key(&net);
+        let suspects = self.cx.ledger.suspects_mut();
+        suspects.address_requested(key, &holder);
+
+        // If this host does not allocate from the subnet, there is no need to wait. Peers that do
+        // will see the claim in its ring state.
+        let (ring_subnet, _) = key;
+        let state = self.state();
+        if ring_subnet != state.range && !state.owned_ranges.contains_key(&ring_subnet) {
             let undo = self.cx.ledger.hold(key, &holder);
-            let net = address;
-            return self.reply(id, Ok(Some(Granted { net, undo })));
+            self.reply(id, Ok(Some(Granted { net, undo })));
+            return;
         }
-        self.submit(
-            id,
-            RequestKind::Exact(Claim {
-                key,
-                holder,
-                prefix,
-                running,
-            }),
-        );
+
+        let claim = Claim {
+            key,
+            holder,
+            prefix,
+            running,
+        };
+        self.submit(id, RequestKind::Exact(claim));
     }
 
     /// Returns the addresses of a container.
@@ -549,7 +602,7 @@ impl Allocator {
     }
 
     /// Changes the bootstrap mode, once the swarm's managers are known.
-    pub fn init(&mut self, init: Init) {
+    pub(super) fn set_init(&mut self, init: Init) {
         self.cx.set_init(init);
     }
 
@@ -560,21 +613,17 @@ impl Allocator {
 
     /// Evicts a permanently removed peer and takes over its ranges.
     pub fn remove_peer(&mut self, id: u64, peer: PeerId) {
-        if peer == self.config().me {
-            let error = "a host cannot remove itself: run `weave reset` to leave the network";
-            return self.reply(id, Err(IpamError::Invalid(error.to_owned())));
+        if let Err(error) = self.check_removable(peer) {
+            self.reply(id, Err(error));
+            return;
         }
-        if self.cx.peers.is_reachable(peer) {
-            let error = format!(
-                "cannot remove peer {}: it is still reachable; stop it first, or run \
-                 `weave reset` on it",
-                peer.short()
-            );
-            return self.reply(id, Err(IpamError::Invalid(error)));
-        }
+
+        // The peer never joined the ring, or its ranges have already been taken over.
         if self.cx.peers.view().of(peer).is_none() {
-            return self.reply(id, Ok(None));
+            self.reply(id, Ok(None));
+            return;
         }
+
         if self.cx.peers.evict(peer) {
             info!(
                 peer = self.cx.peers.label(peer),
@@ -597,6 +646,23 @@ impl Allocator {
         self.cx.ledger.reply(id, response);
     }
 
+    /// Fails if the peer is evidently alive, and so still allocates from its ranges.
+    fn check_removable(&self, peer: PeerId) -> Result<(), IpamError> {
+        if peer == self.config().me {
+            let error = "a host cannot remove itself: run `weave reset` to leave the network";
+            return Err(IpamError::Invalid(error.to_owned()));
+        }
+
+        if self.cx.peers.is_reachable(peer) {
+            return Err(IpamError::Invalid(format!(
+                "cannot remove peer {}: it is still reachable; stop it first, or run \
+                 `weave reset` on it",
+                peer.short()
+            )));
+        }
+        Ok(())
+    }
+
     fn submit(&mut self, id: u64, kind: RequestKind) {
         self.pending
             .submit(&mut self.cx, &mut self.searches, id, kind);
@@ -608,4 +674,27 @@ impl Allocator {
             self.cx.ledger.mark_dirty();
         }
     }
+}
+
+/// Returns the state to start with if the stored one does not fit the configuration.
+fn replacement_state(config: &Config, stored: &State) -> Option<State> {
+    let mut replacement = None;
+
+    // The machine was cloned. The original keeps its ranges, and the clone must claim its
+    // containers' addresses.
+    if stored.owner != config.me {
+        debug!(owner = %stored.owner, "the IPAM journal belongs to another peer");
+        let empty = State::new(config.me, stored.range, stored.generation + 1);
+        replacement = Some(empty.with_uses_of(stored));
+    }
+
+    // A new main range only takes effect if no container depends on the old one.
+    let state = replacement.as_ref().unwrap_or(stored);
+    let is_unused = state.leaves || state.active() == 0;
+    if state.range != config.range.trunc() && is_unused {
+        debug!(old = %state.range, new = %config.range, "switching to a new IPAM range");
+        return Some(State::new(config.me, config.range, state.generation + 1));
+    }
+
+    replacement
 }

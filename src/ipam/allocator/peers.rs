@@ -35,6 +35,7 @@ impl Peers {
                 view.merge(incarnation.peer, peer_state);
             }
         }
+
         Self {
             changed: view.latest().map(|(peer, _)| peer).collect(),
             silent: view.latest().map(|(peer, _)| peer).collect(),
@@ -50,9 +51,13 @@ impl Peers {
         &self.view
     }
 
-    /// Iterates over the other members of the ring of `state` and their latest ring states.
-    pub(super) fn members(&self, state: &State) -> impl Iterator<Item = (PeerId, &PeerRingState)> {
-        let (me, ring_id) = (state.owner, state.ring_id());
+    /// Iterates over the other peers of the ring of `state` and their latest ring states.
+    pub(super) fn ring_peers(
+        &self,
+        state: &State,
+    ) -> impl Iterator<Item = (PeerId, &PeerRingState)> {
+        let me = state.owner;
+        let ring_id = state.ring_id();
         self.view
             .latest()
             .filter(move |(peer, peer_state)| *peer != me && Some(peer_state.ring_id) == ring_id)
@@ -74,21 +79,23 @@ impl Peers {
         }
     }
 
-    /// Returns whether this peer and the members that match `includes` own a majority of the slots.
+    /// Returns whether this peer and the peers that match `includes` own a majority of the slots.
     ///
     /// Slots serve as votes because all peers know their total, and each has exactly one owner.
     pub(super) fn is_majority(&self, state: &State, includes: impl Fn(PeerId) -> bool) -> bool {
         let Some(ring_info) = &state.ring_info else {
             return false;
         };
+
         // A reachable peer may have started a new incarnation since its state was persisted.
-        let known = |peer| !(self.reachable.contains(&peer) && self.silent.contains(&peer));
-        let slots = self
-            .members(state)
-            .filter(|(peer, _)| includes(*peer) && known(*peer))
+        let may_be_outdated = |peer| self.reachable.contains(&peer) && self.silent.contains(&peer);
+        let slots_of_others = self
+            .ring_peers(state)
+            .filter(|(peer, _)| includes(*peer) && !may_be_outdated(*peer))
             .map(|(_, peer_state)| &peer_state.slots);
-        count_slots(ring_info.total, slots.chain([&ring_info.slots])) * 2
-            > usize::from(ring_info.total)
+
+        let votes = count_slots(ring_info.total, slots_of_others.chain([&ring_info.slots]));
+        votes * 2 > usize::from(ring_info.total)
     }
 
     /// Handles a received ring state. Returns whether the view changed.
@@ -100,23 +107,26 @@ impl Peers {
         now: Instant,
     ) -> bool {
         self.silent.remove(&owner);
+
         let incarnation = peer_state.incarnation(owner);
         if incarnation == state.incarnation()
             || !self.should_merge(state, &incarnation, &peer_state)
         {
             return false;
         }
+
+        // The peer may have only just joined, and the takeover timeout must not include the time
+        // before that.
         if self.view.get(&incarnation).is_none() {
-            // The peer may have only just joined, and the takeover timeout must not include the
-            // time before that.
             self.restart_timeout(owner, now);
         }
-        let is_new = self.view.merge(owner, peer_state);
-        if is_new {
+
+        let has_changed = self.view.merge(owner, peer_state);
+        if has_changed {
             self.view_dirty = true;
             self.changed.insert(owner);
         }
-        is_new
+        has_changed
     }
 
     /// Returns whether a received ring state should be merged into the view.
@@ -127,15 +137,19 @@ impl Peers {
         peer_state: &PeerRingState,
     ) -> bool {
         let is_removed = state.removed.contains(incarnation);
+
+        // Epochs of different rings are not comparable.
         if state.ring_id() != Some(peer_state.ring_id) {
             return !is_removed;
         }
+
         match peer_state.epoch.cmp(&state.epoch()) {
+            // A later epoch overrides this peer's evictions.
             Ordering::Greater => true,
             Ordering::Equal => !is_removed,
             // The peer has yet to enter this epoch, and others may own whatever it has acquired
-            // since the epoch began. Its earlier ranges are already known, unless it is a founder
-            // whose state was never received.
+            // since the epoch began. Its earlier ranges are already known, unless it is an initial
+            // peer whose state was never received.
             Ordering::Less => {
                 let is_new = self.view.get(incarnation).is_none()
                     && !state.unconfirmed_removals.contains(incarnation);
@@ -144,24 +158,32 @@ impl Peers {
         }
     }
 
-    /// Persists the ring states of the other members.
+    /// Persists the ring states of the other peers.
     ///
     /// The copy is only needed if every peer that knows a state restarts, so it may lag slightly.
     /// It must be written before this peer drops its own record of the same ranges.
     pub(super) fn persist(&mut self, ledger: &mut Ledger) {
         let state = ledger.state();
-        if state.ring_id().is_none() || !std::mem::take(&mut self.view_dirty) {
+        let Some(ring_id) = state.ring_id() else {
+            return;
+        };
+        if !self.view_dirty {
             return;
         }
-        let new = self.view.iter().filter(|(incarnation, peer_state)| {
-            let ours =
-                incarnation.peer != state.owner && Some(peer_state.ring_id) == state.ring_id();
-            let written = state.seen.get(incarnation);
-            ours && written.is_none_or(|written| written.revision < peer_state.revision)
-        });
-        let updates: Vec<_> = new
-            .map(|(incarnation, peer_state)| (*incarnation, StoredPeerState::of(peer_state)))
-            .collect();
+        self.view_dirty = false;
+
+        let mut updates = Vec::new();
+        for (incarnation, peer_state) in self.view.iter() {
+            if incarnation.peer == state.owner || peer_state.ring_id != ring_id {
+                continue;
+            }
+
+            let stored = state.seen.get(incarnation);
+            if stored.is_none_or(|stored| stored.revision < peer_state.revision) {
+                updates.push((*incarnation, StoredPeerState::of(peer_state)));
+            }
+        }
+
         if !updates.is_empty() {
             ledger.persist(Entry::StoredPeerState(updates));
         }
@@ -181,13 +203,15 @@ impl Peers {
     /// Marks the peers with unfinished transfers or claims for reprocessing. These can become
     /// unblocked without an update from that peer.
     pub(super) fn reprocess_unfinished(&mut self, state: &State) {
-        let receivers = state.transfers.iter().map(|transfer| transfer.to.peer);
-        let open = self
-            .view
-            .latest()
-            .filter(|(peer, peer_state)| *peer == state.owner || is_unfinished(peer_state));
-        self.changed
-            .extend(receivers.chain(open.map(|(peer, _)| peer)));
+        for transfer in &state.transfers {
+            self.changed.insert(transfer.to.peer);
+        }
+
+        for (peer, peer_state) in self.view.latest() {
+            if peer == state.owner || is_unfinished(peer_state) {
+                self.changed.insert(peer);
+            }
+        }
     }
 
     /// Marks all ring states for processing and persisting again, after the durable state has lost
@@ -233,10 +257,12 @@ impl Peers {
         self.unreachable_since.entry(peer).or_insert(now);
     }
 
-    /// Starts the takeover timeout of the members that have never been reachable.
+    /// Starts the takeover timeout of the peers that have never been reachable.
     pub(super) fn start_timeouts(&mut self, state: &State, now: Instant) {
-        let members = self.members(state).map(|(peer, _)| peer);
-        let missing: Vec<PeerId> = members.filter(|peer| !self.is_reachable(*peer)).collect();
+        let ring_peers = self.ring_peers(state).map(|(peer, _)| peer);
+        let missing: Vec<PeerId> = ring_peers
+            .filter(|peer| !self.is_reachable(*peer))
+            .collect();
         for peer in missing {
             self.set_unreachable(peer, now);
         }
@@ -276,9 +302,15 @@ impl Peers {
 
     /// Returns whether no peer is missing or has unfinished work, and the view is persisted.
     pub(super) fn is_idle(&self) -> bool {
-        let misses = !self.unreachable_since.is_empty() || !self.evicted.is_empty();
-        let mut peer_states = self.view.latest().map(|(_, peer_state)| peer_state);
-        !(self.view_dirty || misses || peer_states.any(is_unfinished))
+        let is_peer_missing = !self.unreachable_since.is_empty() || !self.evicted.is_empty();
+        if self.view_dirty || is_peer_missing {
+            return false;
+        }
+
+        !self
+            .view
+            .latest()
+            .any(|(_, peer_state)| is_unfinished(peer_state))
     }
 }
 

@@ -3,6 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use tracing::debug;
+
 use super::bootstrap::Bootstrap;
 use super::context::Context;
 use super::expiry::expire;
@@ -59,25 +61,37 @@ impl PendingRequests {
         kind: RequestKind,
     ) {
         if let Some(response) = grant(cx, searches, &kind) {
-            return cx.ledger.reply(id, response);
+            cx.ledger.reply(id, response);
+            return;
         }
         if self.requests.len() >= MAX_PENDING {
             let error = format!("too many pending IPAM requests (limit {MAX_PENDING}): try again");
-            return cx.ledger.reply(id, Err(IpamError::Waiting(error)));
+            cx.ledger.reply(id, Err(IpamError::Waiting(error)));
+            return;
         }
-        let time_limit = match kind {
+
+        let timeout = match kind {
             RequestKind::Ready | RequestKind::Removal(_) | RequestKind::Departure => {
                 OPERATOR_TIMEOUT
             }
             _ if cx.state().ring_info.is_none() => BOOTSTRAP_TIMEOUT,
             _ => TRANSFER_TIMEOUT,
         };
+        debug!(
+            id,
+            kind = kind.name(),
+            ?timeout,
+            "an IPAM request has to wait"
+        );
+
         let pending = PendingRequest {
             kind,
-            deadline: cx.now() + time_limit,
+            deadline: cx.now() + timeout,
             arrived: cx.now(),
         };
         self.requests.insert(id, pending);
+
+        // The next round starts whatever the request is waiting for.
         cx.ledger.mark_dirty();
     }
 
@@ -90,54 +104,65 @@ impl PendingRequests {
         bootstrap: &Bootstrap,
     ) {
         let is_fenced = cx.is_fenced();
+
         let mut needs: BTreeSet<RangeQuery> = BTreeSet::new();
-        let waiting: Vec<(u64, RequestKind)> = self
-            .requests
-            .iter()
-            .map(|(id, pending)| (*id, pending.kind.clone()))
-            .collect();
-        for (id, kind) in waiting {
-            if let Some(response) = grant(cx, searches, &kind) {
-                self.requests.remove(&id);
+        self.requests.retain(|&id, pending| {
+            if let Some(response) = grant(cx, searches, &pending.kind) {
                 cx.ledger.reply(id, response);
-                continue;
+                return false;
             }
-            // A transfer would not help a fenced peer.
-            if !(is_fenced && matches!(kind, RequestKind::Any { .. })) {
-                needs.extend(kind.needs());
+
+            // A transfer would not help a fenced peer to allocate.
+            let is_allocation = matches!(pending.kind, RequestKind::Any { .. });
+            if !(is_fenced && is_allocation) {
+                needs.extend(pending.kind.needs());
             }
-        }
+            true
+        });
         searches.advance(cx, needs);
+
+        self.expire_overdue(cx, searches, bootstrap, is_fenced);
+    }
+
+    /// Responds to the requests that are past their deadline, or extends it if that may help.
+    fn expire_overdue(
+        &mut self,
+        cx: &mut Context,
+        searches: &Searches,
+        bootstrap: &Bootstrap,
+        is_fenced: bool,
+    ) {
         let now = cx.now();
-        let late: Vec<u64> = self
-            .requests
-            .iter()
-            .filter(|(_, pending)| pending.deadline <= now)
-            .map(|(id, _)| *id)
-            .collect();
-        for id in late {
-            let Some(mut pending) = self.requests.remove(&id) else {
-                continue;
-            };
-            let response = expire(cx, searches, bootstrap, &pending.kind);
-            let is_patient = now < pending.arrived + SLOW_PEER_TIMEOUT;
-            // After a power failure, the other peers may be about to start as well.
-            let may_help = is_fenced || searches.waits_for_slow_peer(cx, &pending.kind.needs());
-            if response.is_err() && is_patient && may_help {
-                pending.deadline = now + SLOW_PEER_POLL_INTERVAL;
-                self.requests.insert(id, pending);
-            } else {
-                cx.ledger.reply(id, response);
+        self.requests.retain(|&id, pending| {
+            if now < pending.deadline {
+                return true;
             }
-        }
+            let response = expire(cx, searches, bootstrap, &pending.kind);
+
+            // A fenced peer waits too: after a power failure, the others may be about to start.
+            let may_succeed = is_fenced || searches.waits_for_slow_peer(cx, &pending.kind.needs());
+            if response.is_err() && may_succeed && now < pending.arrived + SLOW_PEER_TIMEOUT {
+                pending.deadline = now + SLOW_PEER_POLL_INTERVAL;
+                return true;
+            }
+
+            debug!(
+                id,
+                kind = pending.kind.name(),
+                ?response,
+                "an IPAM request timed out"
+            );
+            cx.ledger.reply(id, response);
+            false
+        });
     }
 
     /// Gives requests that were waiting for the bootstrap the full timeout for a transfer.
     pub(super) fn restart_transfer_timeouts(&mut self, now: Instant) {
-        let deadline = now + TRANSFER_TIMEOUT;
-        let waiting = self.requests.values_mut();
-        for pending in waiting.filter(|pending| !pending.kind.needs().is_empty()) {
-            pending.deadline = deadline;
+        for pending in self.requests.values_mut() {
+            if !pending.kind.needs().is_empty() {
+                pending.deadline = now + TRANSFER_TIMEOUT;
+            }
         }
     }
 
@@ -145,14 +170,7 @@ impl PendingRequests {
     pub(super) fn counts(&self) -> BTreeMap<String, usize> {
         let mut counts = BTreeMap::new();
         for pending in self.requests.values() {
-            let kind = match pending.kind {
-                RequestKind::Any { .. } => "allocate",
-                RequestKind::Exact(_) => "claim",
-                RequestKind::Ready => "prime",
-                RequestKind::Removal(_) => "rmpeer",
-                RequestKind::Departure => "reset",
-            };
-            *counts.entry(kind.to_owned()).or_default() += 1;
+            *counts.entry(pending.kind.name().to_owned()).or_default() += 1;
         }
         counts
     }

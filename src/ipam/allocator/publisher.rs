@@ -23,19 +23,27 @@ impl Publisher {
     /// Publishes a new revision of the ring state. With `refresh`, also publishes changes to the
     /// fields that may lag behind.
     pub(super) fn publish_ring_state(&mut self, cx: &mut Context, refresh: bool) {
-        let (state, published) = (cx.state(), self.ring_state.as_ref());
-        let revision = published.map(|published| (published.generation, published.revision));
-        if !refresh && revision == Some((state.generation, state.revision)) {
+        let state = cx.state();
+        let published = self.ring_state.as_ref();
+
+        // Building the ring state visits every address in use, so avoid it where possible.
+        let is_revision_published = published.is_some_and(|published| {
+            published.generation == state.generation && published.revision == state.revision
+        });
+        if is_revision_published && !refresh {
             return;
         }
         let Some(mut peer_state) = state.to_peer_state(&cx.config().nickname) else {
             return;
         };
+
+        // The sequence number advances only if some other field has changed.
         peer_state.sequence = published.map_or(0, |published| published.sequence);
         if published == Some(&peer_state) {
             return;
         }
         peer_state.sequence += 1;
+
         cx.ledger
             .publish(wire::RING_STATE_KEY, wire::encode(&peer_state));
         self.ring_state = Some(peer_state);

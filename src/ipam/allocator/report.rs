@@ -10,7 +10,7 @@ use super::pending::PendingRequests;
 use super::takeover::Takeovers;
 use crate::common::types::PeerId;
 use crate::ipam::range::{Range, address};
-use crate::ipam::ring::PeerRingState;
+use crate::ipam::ring::{Held, PeerRingState};
 use crate::ipam::{IpamState, IpamStatus, PeerShare, SpaceStatus};
 
 /// Returns the allocator's status.
@@ -20,38 +20,50 @@ pub(super) fn status(
     takeovers: &Takeovers,
     pending: &PendingRequests,
 ) -> IpamStatus {
+    // Users who see containers on the network but no allocations need an explanation.
     let (state, mut reason) = summary(cx, bootstrap, pending);
     if matches!(state, IpamState::Idle | IpamState::Ready) && pending.is_empty() && !is_used(cx) {
         reason += "; no addresses in use (only networks created with --ipam-driver use them)";
     }
-    let mut spaces: Vec<IpNet> = vec![cx.state().range];
-    if cx.state().ring_info.is_some() {
-        let known = cx.state().owned_ranges.keys().copied();
-        let others = cx
-            .members()
-            .flat_map(|(_, peer_state)| peer_state.owned_ranges.keys().copied());
-        let all: BTreeSet<IpNet> = known.chain(others).collect();
-        spaces.extend(all.into_iter().filter(|net| *net != cx.state().range));
+
+    let mut spaces = vec![space_status(cx, &cx.state().range)];
+    for subnet in other_subnets(cx) {
+        spaces.push(space_status(cx, &subnet));
     }
+
     IpamStatus {
         state,
         reason,
         range: cx.state().range,
         default_subnet: cx.config().default_subnet,
         ring: cx.state().ring_id().map(|ring_id| ring_id.to_string()),
-        spaces: spaces.iter().map(|net| space_status(cx, net)).collect(),
+        spaces,
         pending: pending.counts(),
         conflicts: conflicts(cx, takeovers),
     }
 }
 
+/// Returns the subnets besides the main range that any peer of this ring has opened.
+fn other_subnets(cx: &Context) -> BTreeSet<IpNet> {
+    if cx.state().ring_info.is_none() {
+        return BTreeSet::new();
+    }
+
+    let mut subnets: BTreeSet<IpNet> = cx.state().owned_ranges.keys().copied().collect();
+    for (_, peer_state) in cx.ring_peers() {
+        subnets.extend(peer_state.owned_ranges.keys());
+    }
+    subnets.remove(&cx.state().range);
+    subnets
+}
+
+/// Returns whether this host can allocate, and why.
 fn summary(cx: &Context, bootstrap: &Bootstrap, pending: &PendingRequests) -> (IpamState, String) {
     if let Some(error) = cx.ledger.store_error() {
-        return (
-            IpamState::DiskFull,
-            format!("failed to write the IPAM journal: {error}"),
-        );
+        let reason = format!("failed to write the IPAM journal: {error}");
+        return (IpamState::DiskFull, reason);
     }
+
     if cx.state().ring_info.is_none() {
         let state = if pending.is_empty() {
             IpamState::Idle
@@ -60,177 +72,192 @@ fn summary(cx: &Context, bootstrap: &Bootstrap, pending: &PendingRequests) -> (I
         };
         return (state, bootstrap.reason(cx));
     }
+
     if cx.is_fenced() {
         return (IpamState::Fenced, cx.fence.reason(cx.now()));
     }
-    let owned = cx.state().owned(&cx.state().range).len();
-    (
-        IpamState::Ready,
-        format!("this host owns {owned} addresses of {}", cx.state().range),
-    )
+
+    let range = cx.state().range;
+    let owned = cx.state().owned(&range).len();
+    let reason = format!("this host owns {owned} addresses of {range}");
+    (IpamState::Ready, reason)
 }
 
 /// Returns whether any host has allocated an address.
 fn is_used(cx: &Context) -> bool {
-    let mut peer_states = cx.members().map(|(_, peer_state)| peer_state);
+    let mut peer_states = cx.ring_peers().map(|(_, peer_state)| peer_state);
     let is_used_here = cx.state().active() > 0;
     is_used_here || peer_states.any(|peer_state| peer_state.used.values().any(|used| *used > 0))
 }
 
 fn conflicts(cx: &Context, takeovers: &Takeovers) -> Vec<String> {
-    let own = [
-        other_range(cx),
-        takeovers.eviction_notice().map(str::to_owned),
-    ];
-    let with_others = cx
-        .peers
-        .view()
-        .latest()
-        .filter(|(peer, _)| *peer != cx.config().me)
-        .flat_map(|(peer, peer_state)| conflicts_with(cx, peer, peer_state));
-    own.into_iter()
-        .flatten()
-        .chain(with_others)
-        .chain(unserved_claims(cx))
-        .collect()
+    let mut conflicts = Vec::new();
+    conflicts.extend(other_range(cx));
+    if let Some(notice) = takeovers.eviction_notice() {
+        conflicts.push(notice.to_owned());
+    }
+
+    let Some((ring_id, epoch)) = cx.state().ring() else {
+        return conflicts;
+    };
+
+    for (peer, peer_state) in cx.peers.view().latest() {
+        if peer == cx.config().me {
+            continue;
+        }
+
+        // Ranges from different epochs may overlap, but the protocol resolves that by itself.
+        if peer_state.ring_id != ring_id {
+            conflicts.push(other_ring(cx, peer_state));
+        } else if peer_state.epoch == epoch {
+            conflicts.extend(shared_ownership(cx, peer, peer_state));
+            for claim in &peer_state.held {
+                conflicts.extend(duplicate_use(cx, peer_state, claim));
+            }
+        }
+    }
+
+    for claim in cx.state().held().filter(|claim| !claim.global) {
+        conflicts.extend(unserved_claim(cx, &claim));
+    }
+    conflicts
 }
 
 fn other_range(cx: &Context) -> Option<String> {
-    let (range, wanted) = (cx.state().range, cx.config().range.trunc());
-    (range != wanted).then(|| {
-        format!(
-            "IPALLOC_RANGE was changed from {range} to {wanted} while addresses were in use, \
-                 so the old range still applies: remove the containers or run `weave reset`, \
-                 then restart the daemon"
-        )
-    })
-}
-
-fn conflicts_with(cx: &Context, peer: PeerId, peer_state: &PeerRingState) -> Vec<String> {
-    match cx.state().ring() {
-        Some((ring_id, _)) if ring_id != peer_state.ring_id => {
-            vec![other_ring(cx, peer_state)]
-        }
-        Some((_, epoch)) if epoch == peer_state.epoch => {
-            let overlap = overlap(cx, peer, peer_state).into_iter();
-            overlap.chain(duplicate_uses(cx, peer_state)).collect()
-        }
-        _ => Vec::new(),
-    }
-}
-
-fn other_ring(cx: &Context, peer_state: &PeerRingState) -> String {
-    if peer_state.range == cx.state().range {
-        format!(
-            "{} belongs to a different ring for {}: the two rings were bootstrapped \
-                 separately; run `weave reset` on all hosts of one of them",
-            peer_state.nickname, peer_state.range
-        )
-    } else {
-        format!(
-            "{} allocates from {}, but this host allocates from {}: give all hosts the same \
-                 IPALLOC_RANGE",
-            peer_state.nickname,
-            peer_state.range,
-            cx.state().range
-        )
-    }
-}
-
-fn overlap(cx: &Context, peer: PeerId, peer_state: &PeerRingState) -> Option<String> {
-    // The peer's last ring state predates a transfer to this host, so it still lists that
-    // range.
-    if cx.state().taken.get(&peer) >= Some(&peer_state.next_transfer) {
+    let range = cx.state().range;
+    let configured = cx.config().range.trunc();
+    if range == configured {
         return None;
     }
-    let (ring_subnet, range) =
-        peer_state
-            .owned_ranges
-            .iter()
-            .find_map(|(ring_subnet, ranges)| {
-                let mine = cx.state().owned(ring_subnet);
-                let range = ranges.iter().find_map(|range| mine.within(*range).next())?;
-                Some((ring_subnet, range))
-            })?;
+
     Some(format!(
-        "{} and this host both own {} to {}: run `weave reset` on one of them",
-        peer_state.nickname,
-        address(ring_subnet, range.first),
-        address(ring_subnet, range.last),
+        "IPALLOC_RANGE was changed from {range} to {configured} while addresses were in use, so \
+         the old range still applies: remove the containers or run `weave reset`, then restart \
+         the daemon"
     ))
 }
 
-/// Describes owned addresses that are in use both here and on the given peer.
-fn duplicate_uses(cx: &Context, peer_state: &PeerRingState) -> impl Iterator<Item = String> {
-    peer_state.held.iter().filter_map(|held| {
-        let key = (held.ring_subnet, held.address);
-        let mut holders = cx.state().holders(&key).iter();
-        let holder = holders.find(|holder| !(held.global && holder.is_global()))?;
-        cx.state().owns(&key).then(|| {
-            format!(
-                "{} is used by {holder} on this host and by a container on {}: restart one \
-                     of them",
-                address(&held.ring_subnet, held.address),
-                peer_state.nickname
-            )
-        })
-    })
+fn other_ring(cx: &Context, peer_state: &PeerRingState) -> String {
+    let PeerRingState {
+        nickname, range, ..
+    } = peer_state;
+    let own_range = cx.state().range;
+
+    if *range == own_range {
+        format!(
+            "{nickname} belongs to a different ring for {range}: the two rings were bootstrapped \
+             separately; run `weave reset` on all hosts of one of them"
+        )
+    } else {
+        format!(
+            "{nickname} allocates from {range}, but this host allocates from {own_range}: give \
+             all hosts the same IPALLOC_RANGE"
+        )
+    }
 }
 
-/// Describes addresses that local containers use but other peers own. The owners may have
-/// allocated them as well.
-fn unserved_claims(cx: &Context) -> impl Iterator<Item = String> {
-    let by_container = cx.state().held().filter(|held| !held.global);
-    by_container.filter_map(|held| {
-        let ring_id = cx.state().ring_id()?;
-        let range = Range::new(held.address, held.address);
-        let owners = cx.peers.view().owners(ring_id, &held.ring_subnet, range);
-        let &(owner, _) = owners.first()?;
-        Some(format!(
-            "{} is used by a container on this host but is owned by {}, which has not \
-                 transferred it: run `weave status` there, and restart one of the two containers \
-                 if the address is in use on both hosts",
-            address(&held.ring_subnet, held.address),
-            cx.peers.name(owner)
-        ))
-    })
+/// Describes the first range that both this host and the given peer own.
+fn shared_ownership(cx: &Context, peer: PeerId, peer_state: &PeerRingState) -> Option<String> {
+    // The peer's last ring state predates a transfer to this host, so it still lists that range.
+    let last_accepted = cx.state().taken.get(&peer);
+    if last_accepted.is_some_and(|number| *number >= peer_state.next_transfer) {
+        return None;
+    }
+
+    for (ring_subnet, ranges) in peer_state.owned_ranges.iter() {
+        let owned = cx.state().owned(ring_subnet);
+        let Some(shared) = ranges.iter().find_map(|range| owned.within(*range).next()) else {
+            continue;
+        };
+
+        return Some(format!(
+            "{} and this host both own {} to {}: run `weave reset` on one of them",
+            peer_state.nickname,
+            address(ring_subnet, shared.first),
+            address(ring_subnet, shared.last),
+        ));
+    }
+    None
 }
 
-fn space_status(cx: &Context, net: &IpNet) -> SpaceStatus {
-    let all = Range::of_net(net).len();
-    let share = |addresses| per_mille(addresses, all);
-    let own = cx.state().owned(net);
-    let mut total = own.clone().into_owned();
+/// Describes a peer's claim if this host owns the address and uses it as well.
+fn duplicate_use(cx: &Context, peer_state: &PeerRingState, claim: &Held) -> Option<String> {
+    // Two managers may well record the same swarm service.
+    let key = (claim.ring_subnet, claim.address);
+    let mut holders = cx.state().holders(&key).iter();
+    let holder = holders.find(|holder| !(claim.global && holder.is_global()))?;
+    if !cx.state().owns(&key) {
+        return None;
+    }
+
+    Some(format!(
+        "{} is used by {holder} on this host and by a container on {}: restart one of them",
+        address(&claim.ring_subnet, claim.address),
+        peer_state.nickname
+    ))
+}
+
+/// Describes an address that a local container uses but another peer owns. The owner may have
+/// allocated it as well.
+fn unserved_claim(cx: &Context, claim: &Held) -> Option<String> {
+    let ring_id = cx.state().ring_id()?;
+    let range = Range::single(claim.address);
+    let owners = cx.peers.view().owners(ring_id, &claim.ring_subnet, range);
+    let &(owner, _) = owners.first()?;
+
+    Some(format!(
+        "{} is used by a container on this host but is owned by {}, which has not transferred it: \
+         run `weave status` there, and restart one of the two containers if the address is in use \
+         on both hosts",
+        address(&claim.ring_subnet, claim.address),
+        cx.peers.name(owner)
+    ))
+}
+
+fn space_status(cx: &Context, subnet: &IpNet) -> SpaceStatus {
+    let size = Range::of_net(subnet).len();
+    let own = cx.state().owned(subnet);
     let mut peers = vec![PeerShare {
         peer: cx.config().me,
         nickname: cx.config().nickname.clone(),
         reachable: true,
         addresses: own.len(),
-        share: share(own.len()),
-        active: cx.state().count_used(net),
+        share: per_mille(own.len(), size),
+        active: cx.state().count_used(subnet),
     }];
-    for (peer, peer_state) in cx.members() {
-        let owned = peer_state.owned(net);
-        total.extend(owned.iter());
+
+    // Outdated ring states may overlap, so the shares cannot simply be added up.
+    let mut accounted_for = own.into_owned();
+    for (peer, peer_state) in cx.ring_peers() {
+        let owned = peer_state.owned(subnet);
+        accounted_for.extend(owned.iter());
         peers.push(PeerShare {
             peer,
             nickname: peer_state.nickname.to_string(),
             reachable: cx.peers.is_reachable(peer),
             addresses: owned.len(),
-            share: share(owned.len()),
-            active: peer_state.used.get(net).copied().unwrap_or_default(),
+            share: per_mille(owned.len(), size),
+            active: peer_state.used.get(subnet).copied().unwrap_or_default(),
         });
     }
     peers.sort_by_key(|peer| std::cmp::Reverse(peer.addresses));
-    let unreachable = peers.iter().filter(|peer| !peer.reachable);
+
+    let unreachable = peers
+        .iter()
+        .filter(|peer| !peer.reachable)
+        .map(|peer| peer.addresses)
+        .sum();
+    // Before the bootstrap, no address is supposed to have an owner.
+    let unaccounted = match cx.state().ring_info {
+        Some(_) => size.saturating_sub(accounted_for.len()),
+        None => 0,
+    };
+
     SpaceStatus {
-        subnet: *net,
-        unreachable: unreachable.map(|peer| peer.addresses).sum(),
-        unaccounted: match cx.state().ring_info {
-            Some(_) => all.saturating_sub(total.len()),
-            None => 0,
-        },
+        subnet: *subnet,
         peers,
+        unreachable,
+        unaccounted,
     }
 }
 

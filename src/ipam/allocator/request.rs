@@ -10,7 +10,6 @@ use super::transfer::transfer_all;
 use crate::common::types::PeerId;
 use crate::ipam::holder::Holder;
 use crate::ipam::range::{Range, address, number};
-use crate::ipam::ring::PeerRingState;
 use crate::ipam::state::{AddressKey, Entry};
 use crate::ipam::wire::{RangeQuery, Refusal};
 use crate::ipam::{AddressSpace, Granted, IpamError, Pool, Response};
@@ -67,14 +66,54 @@ impl Source {
         format!("{} to {}", end(self.hosts.first), end(self.hosts.last))
     }
 
-    fn has(&self, address: IpAddr) -> bool {
-        let number = number(address);
-        self.ring_subnet.contains(&address)
-            && (self.hosts.first..=self.hosts.last).contains(&number)
+    fn contains(&self, address: IpAddr) -> bool {
+        // The first check rules out the other address family.
+        self.ring_subnet.contains(&address) && self.hosts.contains(number(address))
     }
 }
 
 impl RequestKind {
+    /// Builds Docker's request for an endpoint's address, from any pool in the network of `pool`.
+    pub(super) fn for_endpoint(
+        cx: &Context,
+        pool: Pool,
+        address: Option<IpAddr>,
+    ) -> Result<Self, IpamError> {
+        let networks = &cx.state().networks;
+        let holder = Holder::Docker(pool.space);
+
+        let Some(address) = address else {
+            let sources = networks
+                .pools_for_any(&pool)
+                .iter()
+                .map(|pool| Source::new(cx, &pool.subnet, pool.hosts()))
+                .collect();
+            return Ok(Self::Any { sources, holder });
+        };
+
+        let Some(Pool { subnet, .. }) = networks.pool_of(&pool, address) else {
+            return Err(not_in_subnet(address, pool.subnet));
+        };
+        Ok(Self::Exact(Claim {
+            key: cx.state().address_key(&subnet, address),
+            holder,
+            prefix: subnet.prefix_len(),
+            // A swarm manager names addresses that the swarm has already assigned.
+            running: pool.space == AddressSpace::Global,
+        }))
+    }
+
+    /// Returns the name under which the status counts requests of this kind.
+    pub(super) fn name(&self) -> &'static str {
+        match self {
+            Self::Any { .. } => "allocate",
+            Self::Exact(_) => "claim",
+            Self::Ready => "prime",
+            Self::Removal(_) => "rmpeer",
+            Self::Departure => "reset",
+        }
+    }
+
     /// Returns the ranges from which a transfer would satisfy the request.
     pub(super) fn needs(&self) -> Vec<RangeQuery> {
         match self {
@@ -92,9 +131,14 @@ impl RequestKind {
 }
 
 impl Claim {
+    pub(super) fn address(&self) -> IpAddr {
+        let (ring_subnet, number) = self.key;
+        address(&ring_subnet, number)
+    }
+
     fn need(&self) -> RangeQuery {
         let (ring_subnet, number) = self.key;
-        (ring_subnet, Range::new(number, number), self.holder.space())
+        (ring_subnet, Range::single(number), self.holder.space())
     }
 }
 
@@ -104,68 +148,54 @@ pub(super) fn grant(
     searches: &mut Searches,
     kind: &RequestKind,
 ) -> Option<Response> {
-    match kind {
-        RequestKind::Any { sources, holder } => {
-            // An earlier request for the same container may have been abandoned by its caller.
-            if let Holder::Container(container, _) = holder
-                && let Some(net) = cx
-                    .state()
-                    .lookup(container)
-                    .into_iter()
-                    .find(|net| sources.iter().any(|source| source.has(net.addr())))
-            {
-                return Some(Ok(Some(Granted { net, undo: None })));
-            }
-            sources
-                .iter()
-                .find_map(|source| grant_any(cx, *source, holder))
-        }
-        RequestKind::Exact(claim) => grant_exact(cx, searches, claim),
-        RequestKind::Ready => cx.state().ring_info.is_some().then_some(Ok(None)),
-        RequestKind::Removal(peer) => {
-            let done = cx.peers.view().of(*peer).is_none();
-            done.then_some(Ok(None))
-        }
+    let is_done = match kind {
+        RequestKind::Any { sources, holder } => return grant_any(cx, sources, holder),
+        RequestKind::Exact(claim) => return grant_exact(cx, searches, claim),
+        RequestKind::Ready => cx.state().ring_info.is_some(),
+        RequestKind::Removal(peer) => cx.peers.view().of(*peer).is_none(),
         RequestKind::Departure => {
             // Retry: a takeover may have been in progress, or not yet known to the other peers.
             if has_ranges_to_transfer(cx) {
                 transfer_all(cx);
             }
-            let done = cx.state().transfers.is_empty() && !has_ranges_to_transfer(cx);
-            done.then_some(Ok(None))
+            cx.state().transfers.is_empty() && !has_ranges_to_transfer(cx)
         }
-    }
+    };
+
+    if is_done { Some(Ok(None)) } else { None }
 }
 
 /// Reserves a gateway or auxiliary address. These are shared by all hosts and never allocated
 /// to a container.
 pub(super) fn request_gateway(cx: &mut Context, pool: Pool, address: Option<IpAddr>) -> Response {
     let subnet = pool.subnet;
-    let is_placeholder = address.is_none_or(|a| a.is_unspecified() || a == subnet.network());
     let address = address.unwrap_or(subnet.network());
-    if !is_placeholder {
-        if !subnet.contains(&address) {
-            return Err(IpamError::Invalid(format!(
-                "address {address} is not in subnet {subnet}"
-            )));
-        }
-        let key = cx.state().address_key(&subnet, address);
-        let mut holders = cx.state().holders(&key).iter();
-        if let Some(holder) = holders.find(|holder| !holder.is_gateway()) {
-            let holder = format!("{holder} on this host");
-            return Err(IpamError::InUse { address, holder });
-        }
-        cx.ledger.hold(key, &Holder::Gateway(pool.space));
+
+    // Docker needs a gateway address even if the network has no gateway. A placeholder takes up no
+    // host address, so there is nothing to reserve.
+    if address.is_unspecified() || address == subnet.network() {
+        return allocated(address, subnet.prefix_len(), None);
     }
+    if !subnet.contains(&address) {
+        return Err(not_in_subnet(address, subnet));
+    }
+
+    let key = cx.state().address_key(&subnet, address);
+    let holders = cx.state().holders(&key);
+    if let Some(holder) = holders.iter().find(|holder| !holder.is_gateway()) {
+        return Err(in_use_here(address, holder));
+    }
+
     // Several callers share the address, so one cancelled request must not roll it back.
+    cx.ledger.hold(key, &Holder::Gateway(pool.space));
     allocated(address, subnet.prefix_len(), None)
 }
 
 /// Records that a local container uses the address of a swarm service.
-pub(super) fn borrow(cx: &mut Context, key: AddressKey, prefix: u8) -> Response {
-    cx.ledger.persist(Entry::Borrow(key, true));
-    let undo = Entry::Borrow(key, false);
-    allocated(address(&key.0, key.1), prefix, Some(undo))
+pub(super) fn borrow(cx: &mut Context, claim: &Claim) -> Response {
+    cx.ledger.persist(Entry::Borrow(claim.key, true));
+    let undo = Entry::Borrow(claim.key, false);
+    allocated(claim.address(), claim.prefix, Some(undo))
 }
 
 pub(super) fn allocated(address: IpAddr, prefix: u8, undo: Option<Entry>) -> Response {
@@ -176,110 +206,145 @@ pub(super) fn allocated(address: IpAddr, prefix: u8, undo: Option<Entry>) -> Res
 
 /// Returns whether this departing peer still owns ranges that another peer could accept.
 fn has_ranges_to_transfer(cx: &Context) -> bool {
-    let owns = !cx.state().owned(&cx.state().range).is_empty();
-    let is_recipient = |peer: &PeerId| {
-        let peer_state = cx.peers.view().of(*peer);
-        peer_state.is_none_or(|peer_state| Some(peer_state.ring_id) == cx.state().ring_id())
-    };
-    owns && !cx.is_fenced() && cx.peers.reachable().any(is_recipient)
+    let state = cx.state();
+    if state.owned(&state.range).is_empty() || cx.is_fenced() {
+        return false;
+    }
+
+    cx.peers
+        .reachable()
+        .any(|peer| match cx.peers.view().of(*peer) {
+            Some(peer_state) => Some(peer_state.ring_id) == state.ring_id(),
+            // The peer may be about to join.
+            None => true,
+        })
 }
 
-fn grant_any(cx: &mut Context, source: Source, holder: &Holder) -> Option<Response> {
-    let Source {
-        ring_subnet,
-        hosts,
-        prefix,
-    } = source;
-    cx.state().ring_info.as_ref()?;
-    if cx.is_fenced() {
+fn grant_any(cx: &mut Context, sources: &[Source], holder: &Holder) -> Option<Response> {
+    // An earlier request for the same container may have been abandoned by its caller.
+    if let Holder::Container(container, _) = holder {
+        for net in cx.state().lookup(container) {
+            if sources.iter().any(|source| source.contains(net.addr())) {
+                return Some(Ok(Some(Granted { net, undo: None })));
+            }
+        }
+    }
+
+    if cx.state().ring_info.is_none() || cx.is_fenced() {
         return None;
     }
-    let cursor = cx.state().cursors.get(&(ring_subnet, hosts)).copied();
-    let cursor = cursor.unwrap_or(hosts.first);
-    let free = next_free(cx, ring_subnet, hosts, cursor, holder.space())?;
-    let key = (ring_subnet, free);
-    cx.ledger
-        .persist(Entry::Allocate(key, hosts, holder.clone()));
-    let undo = Entry::Release(key, holder.clone());
-    Some(allocated(address(&ring_subnet, free), prefix, Some(undo)))
+
+    for source in sources {
+        let Some(number) = next_free(cx, source, holder.space()) else {
+            continue;
+        };
+
+        let key = (source.ring_subnet, number);
+        cx.ledger
+            .persist(Entry::Allocate(key, source.hosts, holder.clone()));
+
+        let address = address(&source.ring_subnet, number);
+        let undo = Entry::Release(key, holder.clone());
+        return Some(allocated(address, source.prefix, Some(undo)));
+    }
+    None
 }
 
-/// Returns the next free address that is neither reserved by a network on another host nor used
-/// by a swarm task. The latter matters if the swarm manager has lost its state.
-fn next_free(
-    cx: &Context,
-    ring_subnet: IpNet,
-    hosts: Range,
-    cursor: u128,
-    space: AddressSpace,
-) -> Option<u128> {
-    let first = cx.state().next_free(&ring_subnet, hosts, cursor)?;
-    let mut next = first;
-    loop {
-        let key = (ring_subnet, next);
-        let is_taken = |peer_state: &PeerRingState| {
-            // Only swarm managers allocate from the pools that tasks use.
-            let of_task = || peer_state.borrowed.binary_search(&key).is_ok();
-            peer_state.gateways.contains(&key) || space != AddressSpace::Local && of_task()
-        };
-        let mut peer_states = cx.members().map(|(_, peer_state)| peer_state);
-        if !cx.state().borrowed.contains(&key) && !peer_states.any(is_taken) {
-            return Some(next);
-        }
-        next = cx
-            .state()
-            .next_free(&ring_subnet, hosts, next.saturating_add(1))?;
-        if next == first {
+/// Returns the next free address of a source that is not reserved.
+fn next_free(cx: &Context, source: &Source, space: AddressSpace) -> Option<u128> {
+    let state = cx.state();
+    let Source {
+        ring_subnet, hosts, ..
+    } = *source;
+
+    let cursor = state.cursors.get(&(ring_subnet, hosts)).copied();
+    let first = state.next_free(&ring_subnet, hosts, cursor.unwrap_or(hosts.first))?;
+
+    let mut candidate = first;
+    while is_reserved(cx, (ring_subnet, candidate), space) {
+        candidate = state.next_free(&ring_subnet, hosts, candidate.saturating_add(1))?;
+        // The search has wrapped around.
+        if candidate == first {
             return None;
         }
     }
+    Some(candidate)
+}
+
+/// Returns whether a free address is reserved by a network on another host, or used by a swarm
+/// task. The latter happens if the swarm manager has lost its state.
+fn is_reserved(cx: &Context, key: AddressKey, space: AddressSpace) -> bool {
+    if cx.state().borrowed.contains(&key) {
+        return true;
+    }
+
+    // Only swarm managers allocate from the pools that tasks use.
+    let is_for_swarm = space == AddressSpace::Global;
+    cx.ring_peers().any(|(_, peer_state)| {
+        peer_state.gateways.contains(&key)
+            || (is_for_swarm && peer_state.borrowed.binary_search(&key).is_ok())
+    })
 }
 
 fn grant_exact(cx: &mut Context, searches: &mut Searches, claim: &Claim) -> Option<Response> {
-    let Claim {
-        key,
-        ref holder,
-        prefix,
-        running,
-    } = *claim;
-    let wanted = address(&key.0, key.1);
-    let holders = cx.state().holders(&key);
-    let (is_repeat, global) = (holders.contains(holder), holder.is_global());
-    let idle = holders.is_empty();
-    let by_swarm = !idle && holders.iter().any(Holder::is_global);
-    let named = matches!(holder, Holder::Container(..));
-    if is_repeat && (global || named || by_swarm) || cx.state().borrowed.contains(&key) {
-        return Some(allocated(wanted, prefix, None));
+    let Claim { key, holder, .. } = claim;
+    let address = claim.address();
+    let holders = cx.state().holders(key);
+    let is_swarm_held = holders.iter().any(Holder::is_global);
+
+    // Docker's local endpoints are anonymous, so a second request for one of their addresses is a
+    // conflict. For the other holders, and for swarm addresses, it is a repetition.
+    let may_repeat = is_swarm_held || matches!(holder, Holder::Container(..));
+    if (may_repeat && holders.contains(holder)) || cx.state().borrowed.contains(key) {
+        return Some(allocated(address, claim.prefix, None));
     }
-    if !(idle || by_swarm || global && holders.iter().all(Holder::is_gateway)) {
-        let holder = holders.first().map(ToString::to_string);
-        return Some(Err(IpamError::InUse {
-            address: wanted,
-            holder: format!(
-                "{} on this host",
-                holder.unwrap_or_else(|| "an unknown holder".to_owned())
-            ),
-        }));
+
+    // A task's address is requested by both the manager and the Engine that runs the task.
+    let may_share = is_swarm_held || (holder.is_global() && holders.iter().all(Holder::is_gateway));
+    if let Some(other) = holders.first()
+        && !may_share
+    {
+        return Some(Err(in_use_here(address, other)));
     }
-    if cx.state().owns(&key) || !idle {
-        // A fenced peer must not allocate, but running containers keep their addresses.
-        if cx.is_fenced() && idle && !running {
-            return None;
-        }
-        let undo = cx.ledger.hold(key, holder).filter(|_| !running);
-        return Some(allocated(wanted, prefix, undo));
+
+    let is_unused = holders.is_empty();
+    if is_unused && !cx.state().owns(key) {
+        return grant_unowned(cx, searches, claim);
     }
-    if global {
-        // The swarm managers have already agreed on this address. Its owner transfers it on
-        // seeing the claim.
-        cx.ledger.hold(key, holder);
-        return Some(allocated(wanted, prefix, None));
+
+    // A fenced peer must not allocate, but running containers keep their addresses.
+    if is_unused && !claim.running && cx.is_fenced() {
+        return None;
     }
-    Some(match searches.take_final_refusal(&claim.need())? {
-        Refusal::InUse(holder) => Err(IpamError::InUse {
-            address: wanted,
-            holder,
-        }),
-        Refusal::SwarmOwned | Refusal::Unavailable(_) => borrow(cx, key, prefix),
-    })
+
+    // For the same reason, their claims are never rolled back.
+    let release = cx.ledger.hold(*key, holder);
+    let undo = if claim.running { None } else { release };
+    Some(allocated(address, claim.prefix, undo))
+}
+
+/// Responds to a claim for another peer's address, unless it must wait for that peer.
+fn grant_unowned(cx: &mut Context, searches: &mut Searches, claim: &Claim) -> Option<Response> {
+    let address = claim.address();
+
+    // The swarm managers have already agreed on this address. Its owner transfers it on seeing the
+    // claim.
+    if claim.holder.is_global() {
+        cx.ledger.hold(claim.key, &claim.holder);
+        return Some(allocated(address, claim.prefix, None));
+    }
+
+    match searches.take_final_refusal(&claim.need())? {
+        Refusal::InUse(holder) => Some(Err(IpamError::InUse { address, holder })),
+        Refusal::SwarmOwned | Refusal::Unavailable(_) => Some(borrow(cx, claim)),
+    }
+}
+
+fn in_use_here(address: IpAddr, holder: &Holder) -> IpamError {
+    let holder = format!("{holder} on this host");
+    IpamError::InUse { address, holder }
+}
+
+fn not_in_subnet(address: IpAddr, subnet: IpNet) -> IpamError {
+    IpamError::Invalid(format!("address {address} is not in subnet {subnet}"))
 }

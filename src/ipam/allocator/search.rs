@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
+use tracing::debug;
+
 use super::context::Context;
 use crate::common::types::PeerId;
-use crate::ipam::ring::Transfer;
+use crate::ipam::ring::{Epoch, RingId, Transfer};
 use crate::ipam::wire::{Message, RangeQuery, RangeRequest, Refusal};
 
 /// How long to wait for one peer's response before trying the next peer.
@@ -48,39 +50,55 @@ impl Searches {
     /// Starts or advances a search for each of `needs`, and ends all others.
     pub(super) fn advance(&mut self, cx: &mut Context, needs: BTreeSet<RangeQuery>) {
         self.searches.retain(|need, _| needs.contains(need));
+        let Some(ring) = cx.state().ring() else {
+            return;
+        };
+
         for need in needs {
-            self.advance_search(cx, need);
+            let search = self.searches.entry(need).or_insert_with(|| {
+                self.last_id += 1;
+                RangeSearch {
+                    id: self.last_id,
+                    ..RangeSearch::default()
+                }
+            });
+            search.advance(cx, ring, need);
         }
     }
 
     /// Returns when the next peer is due to be asked.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        let searches = self.searches.values();
-        searches
-            .filter_map(|search| match search.outstanding {
-                Some((_, at)) => Some(at + RESPONSE_TIMEOUT),
-                None => search.retry_at,
-            })
+        self.searches
+            .values()
+            .filter_map(RangeSearch::deadline)
             .min()
     }
 
     pub(super) fn handle_refusal(&mut self, from: PeerId, id: u64, reason: Refusal) {
-        let search = self.searches.values_mut().find(|search| search.id == id);
-        let Some(search) = search.filter(|search| search.responses.contains_key(&from)) else {
+        let Some(search) = self.searches.values_mut().find(|search| search.id == id) else {
             return;
         };
-        search.responses.insert(from, Some(reason));
+        // Ignore peers that were never asked.
+        let Some(response) = search.responses.get_mut(&from) else {
+            return;
+        };
+
+        debug!(peer = from.short(), %reason, "a peer refused to transfer addresses");
+        *response = Some(reason);
         search.tried.insert(from);
         search.outstanding.take_if(|(peer, _)| *peer == from);
     }
 
     /// Handles an accepted transfer, which is the donor's positive response.
     pub(super) fn handle_transfer(&mut self, donor: PeerId, transfer: &Transfer) {
+        // A transfer carries no request ID, so it counts as the response in every search.
         for search in self.searches.values_mut() {
             search.outstanding.take_if(|(peer, _)| *peer == donor);
         }
-        let received = (transfer.ring_subnet, transfer.range);
-        self.searches.retain(|need, _| (need.0, need.1) != received);
+
+        self.searches.retain(|(ring_subnet, range, _), _| {
+            *ring_subnet != transfer.ring_subnet || *range != transfer.range
+        });
     }
 
     /// Ends a search if the owner has refused it for a reason that a retry will not change, and
@@ -103,24 +121,26 @@ impl Searches {
 
     /// Describes the response of each peer that has been asked for one of `needs`.
     pub(super) fn responses(&self, cx: &Context, needs: &[RangeQuery]) -> Vec<String> {
-        let mut reasons = Vec::new();
+        let mut descriptions = Vec::new();
         for search in needs.iter().filter_map(|need| self.searches.get(need)) {
-            let outstanding = search.outstanding.map(|(peer, _)| peer);
-            let responses = search
-                .responses
-                .iter()
-                .filter(|(peer, _)| Some(**peer) != outstanding);
-            reasons.extend(responses.map(|(peer, response)| {
-                let response = response
-                    .as_ref()
-                    .map_or_else(|| "did not respond".to_owned(), ToString::to_string);
-                format!("{} {response}", cx.peers.name(*peer))
-            }));
-            reasons.extend(
-                outstanding.map(|peer| format!("{} has not responded yet", cx.peers.name(peer))),
-            );
+            let awaited = search.outstanding.map(|(peer, _)| peer);
+
+            for (&peer, response) in &search.responses {
+                if Some(peer) == awaited {
+                    continue;
+                }
+                let name = cx.peers.name(peer);
+                descriptions.push(match response {
+                    Some(refusal) => format!("{name} {refusal}"),
+                    None => format!("{name} did not respond"),
+                });
+            }
+
+            if let Some(peer) = awaited {
+                descriptions.push(format!("{} has not responded yet", cx.peers.name(peer)));
+            }
         }
-        reasons
+        descriptions
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -130,49 +150,67 @@ impl Searches {
     pub(super) fn clear(&mut self) {
         self.searches.clear();
     }
+}
 
-    /// Starts or advances the search for the given addresses.
-    fn advance_search(&mut self, cx: &mut Context, need: RangeQuery) {
-        let Some(ring) = cx.state().ring() else {
-            return;
-        };
-        let mut search = self.searches.remove(&need).unwrap_or_else(|| {
-            self.last_id += 1;
-            RangeSearch {
-                id: self.last_id,
-                ..RangeSearch::default()
-            }
-        });
-        if let Some((peer, at)) = search.outstanding {
-            if cx.now() < at + RESPONSE_TIMEOUT && cx.peers.is_reachable(peer) {
-                self.searches.insert(need, search);
+impl RangeSearch {
+    /// Asks the next peer, unless a response is still awaited.
+    fn advance(&mut self, cx: &mut Context, ring: (RingId, Epoch), need: RangeQuery) {
+        let now = cx.now();
+        if let Some((peer, sent_at)) = self.outstanding {
+            if now < sent_at + RESPONSE_TIMEOUT && cx.peers.is_reachable(peer) {
                 return;
             }
-            search.outstanding = None;
+            debug!(
+                peer = cx.peers.label(peer),
+                "no response to a range request"
+            );
+            self.outstanding = None;
         }
-        if search.retry_at.is_some_and(|at| at <= cx.now()) {
-            search.retry_at = None;
-            search.tried.clear();
+
+        // In a new round, the peers that have refused are asked again.
+        if self.retry_at.is_some_and(|at| at <= now) {
+            self.retry_at = None;
+            self.tried.clear();
         }
+
+        let (ring_id, _) = ring;
+        let Some(donor) = self.next_donor(cx, ring_id, need) else {
+            self.retry_at.get_or_insert(now + RETRY_DELAY);
+            return;
+        };
+
+        debug!(
+            peer = cx.peers.label(donor),
+            id = self.id,
+            "requesting addresses from a peer"
+        );
+        self.outstanding = Some((donor, now));
+        self.tried.insert(donor);
+        self.responses.entry(donor).or_default();
+
+        let request = RangeRequest {
+            id: self.id,
+            ring,
+            need,
+            taken: cx.state().taken.get(&donor).copied(),
+        };
+        cx.ledger.send(donor, &Message::RangeRequest(request));
+    }
+
+    /// Returns the reachable, untried peer that owns most of the wanted addresses.
+    fn next_donor(&self, cx: &Context, ring_id: RingId, need: RangeQuery) -> Option<PeerId> {
         let (ring_subnet, range, _) = need;
-        let owners = cx.peers.view().owners(ring.0, &ring_subnet, range);
-        let next = owners.into_iter().map(|(peer, _)| peer).find(|peer| {
-            *peer != cx.config().me && cx.peers.is_reachable(*peer) && !search.tried.contains(peer)
-        });
-        if let Some(peer) = next {
-            search.outstanding = Some((peer, cx.now()));
-            search.tried.insert(peer);
-            search.responses.entry(peer).or_default();
-            let request = RangeRequest {
-                id: search.id,
-                ring,
-                need,
-                taken: cx.state().taken.get(&peer).copied(),
-            };
-            cx.ledger.send(peer, &Message::RangeRequest(request));
-        } else if search.retry_at.is_none() {
-            search.retry_at = Some(cx.now() + RETRY_DELAY);
+        let owners = cx.peers.view().owners(ring_id, &ring_subnet, range);
+
+        owners.into_iter().map(|(peer, _)| peer).find(|peer| {
+            *peer != cx.config().me && cx.peers.is_reachable(*peer) && !self.tried.contains(peer)
+        })
+    }
+
+    fn deadline(&self) -> Option<Instant> {
+        match self.outstanding {
+            Some((_, sent_at)) => Some(sent_at + RESPONSE_TIMEOUT),
+            None => self.retry_at,
         }
-        self.searches.insert(need, search);
     }
 }

@@ -6,11 +6,11 @@ use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use rand::RngExt;
+use tracing::debug;
 
 use super::context::Context;
-use crate::ipam::pools::{
-    DEFAULT_NETWORK, NAME_OPTION, SubnetOrigin, SubnetPool, overlap, subnet_v6,
-};
+use crate::common::subnet::overlap;
+use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION, SubnetOrigin, SubnetPool, subnet_v6};
 use crate::ipam::state::{AddressKey, Entry};
 use crate::ipam::{AddressRequest, AddressSpace, InUse, IpamError, Pool, PoolRequest};
 
@@ -45,67 +45,72 @@ struct NewPool {
 }
 
 impl Subnets {
-    /// Allocates a pool.
     pub(super) fn request_pool(
         &mut self,
         cx: &mut Context,
         request: &PoolRequest,
     ) -> Result<Pool, IpamError> {
+        if request.range.is_some() && request.subnet.is_none() {
+            return Err(IpamError::Invalid(
+                "--ip-range requires --subnet".to_owned(),
+            ));
+        }
+
         let subnet = match request.subnet {
             Some(subnet) => given_subnet(cx, subnet)?,
-            None if request.range.is_some() => {
-                return Err(IpamError::Invalid(
-                    "--ip-range requires --subnet".to_owned(),
-                ));
-            }
-            None => self.chosen_subnet(cx, request)?,
+            None => self.choose_subnet(cx, request)?,
         };
         let pool = Pool::new(request.space, subnet, request.range)?;
+        debug!(%pool, is_chosen = request.subnet.is_none(), "allocated a pool");
+
+        // The subnet may be on record already, and about to be collected.
         cx.ledger.suspects_mut().pool_requested(subnet);
+
         match request.space {
             AddressSpace::Local => {
-                let new = NewPool {
+                let new_pool = NewPool {
                     pool,
                     origin: origin(request),
                     requested_at: cx.now(),
                 };
-                self.creating.insert(subnet, new);
+                self.creating.insert(subnet, new_pool);
             }
-            AddressSpace::Global => {
-                record_swarm_pool(cx, subnet);
-                if request.continues {
-                    forget_network(cx, self.requested_pools.clone());
-                } else {
-                    self.requested_pools.clear();
-                }
-                self.requested_pools.insert(pool);
-                record_network(cx, self.requested_pools.clone());
-            }
+            AddressSpace::Global => self.add_swarm_pool(cx, pool, request.continues),
         }
+
         Ok(pool)
     }
 
-    /// Releases a pool.
     pub(super) fn release_pool(&mut self, cx: &mut Context, pool: Pool) {
         let subnet = pool.subnet;
+        self.creating.remove(&subnet);
 
         // Docker releases all pools of a network together.
-        let networks = cx.state().networks.iter().filter(|n| n.contains(&pool));
-        for pools in networks.cloned().collect::<Vec<_>>() {
+        let networks = cx.state().networks.iter();
+        let released: Vec<_> = networks
+            .filter(|pools| pools.contains(&pool))
+            .cloned()
+            .collect();
+        for pools in released {
             forget_network(cx, pools);
         }
-        self.creating.remove(&subnet);
-        if pool.space == AddressSpace::Global && cx.state().swarm_pools.contains(&subnet) {
-            cx.ledger.persist(Entry::SwarmPool(subnet, false));
+
+        if cx.state().swarm_pools.contains(&subnet) {
+            match pool.space {
+                AddressSpace::Global => cx.ledger.persist(Entry::SwarmPool(subnet, false)),
+                // The last task on this host has ended, but the swarm network still exists.
+                AddressSpace::Local => return,
+            }
         }
-        if pool.space == AddressSpace::Local && cx.state().swarm_pools.contains(&subnet) {
-            // The last task on this host has ended, but the swarm network still exists.
-            return;
-        }
-        let subnets = cx.state().subnets.iter();
-        let gone = subnets.filter(|(_, other)| *other == subnet);
-        for gone in gone.cloned().collect::<Vec<_>>() {
-            cx.ledger.persist(Entry::Subnet(gone, false));
+
+        // The subnet may be on record both with and without a name.
+        let records = cx.state().subnets.iter();
+        let obsolete: Vec<_> = records
+            .filter(|(_, other)| *other == subnet)
+            .cloned()
+            .collect();
+        for record in obsolete {
+            cx.ledger.persist(Entry::Subnet(record, false));
         }
     }
 
@@ -128,38 +133,60 @@ impl Subnets {
     /// Returns whether a request is for a gateway or an auxiliary address. Such a request extends
     /// the time for which its network counts as being created.
     pub(super) fn is_reservation(&mut self, cx: &Context, request: &AddressRequest) -> bool {
-        let (pool, subnet) = (request.pool, request.pool.subnet);
+        let subnet = request.pool.subnet;
+        let Some(new_pool) = self.creating.get_mut(&subnet) else {
+            return request.gateway;
+        };
+
         // Swarm managers reserve the auxiliary addresses of their networks themselves.
-        let is_swarm_address = cx.is_swarm_address(subnet.network());
-        let creating = self
-            .creating
-            .get_mut(&subnet)
-            .filter(|new| cx.now() < new.requested_at + CREATION_WINDOW && !is_swarm_address);
-        let auxiliary =
-            pool.space == AddressSpace::Local && request.address.is_some() && creating.is_some();
-        if let Some(new) = creating
-            && (request.gateway || auxiliary)
-        {
-            new.requested_at = cx.now();
+        let is_being_created = cx.now() < new_pool.requested_at + CREATION_WINDOW;
+        if !is_being_created || cx.is_swarm_address(subnet.network()) {
+            return request.gateway;
         }
-        request.gateway || auxiliary
+
+        // No container can attach yet, so a specific address must be an auxiliary one.
+        let is_auxiliary = request.pool.space == AddressSpace::Local && request.address.is_some();
+        let is_reservation = request.gateway || is_auxiliary;
+        if is_reservation {
+            new_pool.requested_at = cx.now();
+        }
+        is_reservation
     }
 
     /// Returns the key of an address that was allocated through `pool`.
     pub(super) fn address_key(&self, cx: &Context, pool: Pool, address: IpAddr) -> AddressKey {
-        let known = cx.state().networks.pool_of(&pool, address);
-        let mut others = cx.state().swarm_pools.iter();
+        let state = cx.state();
+        if let Some(containing) = state.networks.pool_of(&pool, address) {
+            return state.address_key(&containing.subnet, address);
+        }
+
         // Until Docker reveals which pools belong together, search all swarm pools.
-        let other = || others.find(|pool| pool.contains(&address)).copied();
-        let subnet = known.map(|known| known.subnet).or_else(other);
-        cx.state()
-            .address_key(&subnet.unwrap_or(pool.subnet), address)
+        let swarm_pool = state
+            .swarm_pools
+            .iter()
+            .find(|subnet| subnet.contains(&address));
+        state.address_key(swarm_pool.unwrap_or(&pool.subnet), address)
     }
 
-    fn chosen_subnet(&self, cx: &mut Context, request: &PoolRequest) -> Result<IpNet, IpamError> {
-        let name = request.options.get(NAME_OPTION).filter(|n| !n.is_empty());
-        let Some(name) = name else {
-            return self.fresh_subnet(cx, request.v6, request.size);
+    /// Records a swarm network's pool. If it `continues` a network, it joins the preceding pools.
+    fn add_swarm_pool(&mut self, cx: &mut Context, pool: Pool, continues: bool) {
+        record_swarm_pool(cx, pool.subnet);
+
+        // Any pool may be the network's last, so each one replaces the record of the network.
+        if continues {
+            forget_network(cx, self.requested_pools.clone());
+        } else {
+            self.requested_pools.clear();
+        }
+        self.requested_pools.insert(pool);
+        record_network(cx, self.requested_pools.clone());
+    }
+
+    /// Chooses the subnet for a network that is created without one.
+    fn choose_subnet(&self, cx: &mut Context, request: &PoolRequest) -> Result<IpNet, IpamError> {
+        let name = match request.options.get(NAME_OPTION) {
+            Some(name) if !name.is_empty() => name,
+            _ => return self.fresh_subnet(cx, request.v6, request.size),
         };
         if let Some(size) = request.size {
             return Err(IpamError::Invalid(format!(
@@ -169,34 +196,36 @@ impl Subnets {
         }
 
         let subnet = named_subnet(cx, name, request.v6)?;
-        let named = (name.clone(), subnet);
-        let is_recorded = !request.v6 && name != DEFAULT_NETWORK;
-        let is_new = is_recorded && !cx.state().subnets.contains(&named);
+
+        // All hosts compute the same IPv6 and default subnets, so these need no record.
+        let record = (name.clone(), subnet);
+        let needs_record = !request.v6 && name != DEFAULT_NETWORK;
+        let is_new = needs_record && !cx.state().subnets.contains(&record);
 
         if request.space == AddressSpace::Local {
-            let mut own = cx.state().subnets.iter();
-            if own.any(|(other, taken)| other != name && *taken == subnet) {
-                return Err(IpamError::Invalid(format!(
-                    "subnet {subnet} of network {name} belongs to another network on this host: \
-                     specify a different one with --subnet on all hosts"
-                )));
-            }
-
-            let previous = self.creating.get(&subnet);
-            if !is_new && previous.is_some_and(|new| cx.now() < new.requested_at + COLLISION_WINDOW)
-            {
-                return Err(IpamError::Invalid(format!(
-                    "Docker rejected subnet {subnet} of network {name}, because it overlaps a \
-                     route or name server of this host: specify a different one with --subnet on \
-                     all hosts"
-                )));
+            check_not_taken(cx, name, subnet)?;
+            if !is_new {
+                self.check_not_rejected(cx, name, subnet)?;
             }
         }
 
         if is_new {
-            cx.ledger.persist(Entry::Subnet(named, true));
+            cx.ledger.persist(Entry::Subnet(record, true));
         }
         Ok(subnet)
+    }
+
+    /// Fails if Docker has only just been given this subnet; see [`COLLISION_WINDOW`].
+    fn check_not_rejected(&self, cx: &Context, name: &str, subnet: IpNet) -> Result<(), IpamError> {
+        if let Some(previous) = self.creating.get(&subnet)
+            && cx.now() < previous.requested_at + COLLISION_WINDOW
+        {
+            return Err(IpamError::Invalid(format!(
+                "Docker rejected subnet {subnet} of network {name}, because it overlaps a route or \
+                 name server of this host: specify a different one with --subnet on all hosts"
+            )));
+        }
+        Ok(())
     }
 
     /// Chooses a subnet that no host uses. `size` is its prefix length.
@@ -232,6 +261,18 @@ impl Subnets {
     }
 }
 
+/// Fails if another network on this host has the subnet of a named network.
+fn check_not_taken(cx: &Context, name: &str, subnet: IpNet) -> Result<(), IpamError> {
+    let mut records = cx.state().subnets.iter();
+    if records.any(|(other, taken)| other != name && *taken == subnet) {
+        return Err(IpamError::Invalid(format!(
+            "subnet {subnet} of network {name} belongs to another network on this host: specify \
+             a different one with --subnet on all hosts"
+        )));
+    }
+    Ok(())
+}
+
 fn origin(request: &PoolRequest) -> SubnetOrigin {
     match request.options.get(NAME_OPTION).map(String::as_str) {
         // `weave attach` finds the default network by its subnet, which comes from the settings.
@@ -265,7 +306,9 @@ pub(super) fn record_swarm_pool(cx: &mut Context, subnet: IpNet) {
 
 /// Validates a subnet that the user has specified, and clears its host bits.
 pub(super) fn given_subnet(cx: &Context, subnet: IpNet) -> Result<IpNet, IpamError> {
-    let (subnet, range) = (subnet.trunc(), cx.state().range);
+    let subnet = subnet.trunc();
+    let range = cx.state().range;
+
     if subnet != range && subnet.contains(&range) {
         return Err(IpamError::Invalid(format!(
             "subnet {subnet} contains {range}, the range reserved for the network \
@@ -282,26 +325,34 @@ pub(super) fn given_subnet(cx: &Context, subnet: IpNet) -> Result<IpNet, IpamErr
 /// explicitly.
 pub(super) fn adopt_subnets(cx: &mut Context, in_use: &InUse) {
     let subnet_pool = cx.config().subnet_pool();
-    for (name, subnet) in in_use.names.iter().filter(|(name, _)| !name.is_empty()) {
-        let known = cx.state().subnets.iter().map(|(known, _)| known.as_str());
-        let is_known = known.chain([DEFAULT_NETWORK]).any(|known| known == name);
-        if !is_known && subnet_pool.has(subnet) {
+
+    for (name, subnet) in &in_use.names {
+        if name.is_empty() || name == DEFAULT_NETWORK || !subnet_pool.has(subnet) {
+            continue;
+        }
+        if !cx.state().subnets.iter().any(|(known, _)| known == name) {
+            debug!(name, %subnet, "adopted the subnet of a named network");
             cx.ledger
                 .persist(Entry::Subnet((name.clone(), *subnet), true));
         }
     }
+
+    // The remaining subnets are recorded without a name, unless some host has one for them.
     let named: BTreeSet<IpNet> = subnets(cx)
         .filter(|(name, _)| !name.is_empty())
         .map(|(_, subnet)| *subnet)
         .collect();
     for subnet in in_use.pools.difference(&named) {
-        let nameless = (String::new(), *subnet);
-        if subnet_pool.has(subnet) && !cx.state().subnets.contains(&nameless) {
-            cx.ledger.persist(Entry::Subnet(nameless, true));
+        let record = (String::new(), *subnet);
+        if subnet_pool.has(subnet) && !cx.state().subnets.contains(&record) {
+            debug!(%subnet, "adopted the subnet of an unnamed network");
+            cx.ledger.persist(Entry::Subnet(record, true));
         }
     }
 }
 
+/// Returns the subnet that a named network has on any host, or else the first free one for its
+/// name.
 fn named_subnet(cx: &Context, name: &str, v6: bool) -> Result<IpNet, IpamError> {
     if v6 {
         return Ok(subnet_v6(name));
@@ -321,7 +372,9 @@ fn named_subnet(cx: &Context, name: &str, v6: bool) -> Result<IpNet, IpamError> 
 
 /// Iterates over the subnets of networks on all hosts, starting with this host's.
 fn subnets(cx: &Context) -> impl Iterator<Item = &(String, IpNet)> {
-    let others = cx.members().flat_map(|(_, peer_state)| &peer_state.subnets);
+    let others = cx
+        .ring_peers()
+        .flat_map(|(_, peer_state)| &peer_state.subnets);
     cx.state().subnets.iter().chain(others)
 }
 

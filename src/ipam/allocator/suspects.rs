@@ -58,14 +58,12 @@ impl Suspects {
 
     /// Counts a miss for each of `missing`, and clears all other suspects. Returns the new counts.
     pub(super) fn count_misses(&mut self, missing: Vec<Resource>) -> Vec<(Resource, u8)> {
-        let count = |resource| {
-            let misses = self
-                .misses
-                .get(&resource)
-                .map_or(1, |n| n.saturating_add(1));
-            (resource, misses)
-        };
-        let counts: Vec<_> = missing.into_iter().map(count).collect();
+        let mut counts = Vec::new();
+        for resource in missing {
+            let previous = self.misses.get(&resource).copied().unwrap_or(0);
+            counts.push((resource, previous.saturating_add(1)));
+        }
+
         self.misses = counts.iter().cloned().collect();
         counts
     }

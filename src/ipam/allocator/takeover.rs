@@ -1,17 +1,17 @@
 //! Evicts a dead peer and takes over its ranges.
 //!
 //! A range may only be taken over if no other peer owns it. The dead peer's last transfers may be
-//! known only to their recipients, so the taker needs the consent of every other member:
+//! known only to their recipients, so the taker needs the consent of every other peer:
 //!
 //! 1. The taker publishes a proposal in its ring state.
-//! 2. Each member consents. It promises to accept nothing more from the evicted incarnation and to
+//! 2. Each peer consents. It promises to accept nothing more from the evicted incarnation and to
 //!    suspend its transfers until the takeover completes or is aborted. It also reports the
 //!    revision of its ring state that lists everything it owns.
-//! 3. Once the taker has every member's ring state at that revision, it takes the dead peer's
-//!    ranges that no member owns.
+//! 3. Once the taker has every peer's ring state at that revision, it takes the dead peer's
+//!    ranges that no peer owns.
 //!
-//! Members consent to one takeover at a time. If two takers compete, the lower peer ID wins. An
-//! unreachable member blocks the takeover unless it is also presumed dead.
+//! Peers consent to one takeover at a time. If two takers compete, the lower peer ID wins. An
+//! unreachable peer blocks the takeover unless it is also presumed dead.
 //!
 //! A peer that is presumed dead may be alive, after an operator's mistake or a long partition.
 //! Every takeover without unanimous consent therefore starts a new [`Epoch`]. A peer that learns of
@@ -19,6 +19,7 @@
 //! containers use.
 
 use std::cell::LazyCell;
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
@@ -28,16 +29,16 @@ use tracing::{debug, info, warn};
 use super::context::Context;
 use super::transfer::serve_claims;
 use crate::common::types::PeerId;
-use crate::ipam::range::{Range, RangeSet, describe};
+use crate::ipam::range::{RangeSet, describe};
 use crate::ipam::ring::{Epoch, Incarnation, PeerRingState, TakeoverProposal};
 use crate::ipam::state::Entry;
 use crate::ipam::wire::{Consent, Message};
 
-/// Time after which an attempt is aborted, so that the other members can resume transfers.
+/// Time after which an attempt is aborted, so that the other peers can resume transfers.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long an attempt waits for a newer ring state of the dead peer that another member has. It is
-/// then aborted, so that the better-informed member can take over.
+/// How long an attempt waits for a newer ring state of the dead peer that another peer has. It is
+/// then aborted, so that the better-informed peer can take over.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Delay between a timed-out attempt and the next one.
@@ -46,11 +47,18 @@ const RETRY_DELAY: Duration = Duration::from_secs(10);
 /// Start delay per reachable peer with a lower ID, so that usually only one peer makes an attempt.
 const STAGGER_DELAY: Duration = Duration::from_secs(3);
 
-/// This peer's part in takeovers: as the taker, as a consenting member, or as the evicted peer.
+/// Limits the start delay in large rings to this many times [`STAGGER_DELAY`].
+const MAX_STAGGER_STEPS: usize = 20;
+
+/// Allowance for the transfers that a lost incarnation made after its last known ring state.
+const LOST_TRANSFERS_MARGIN: u64 = 1 << 32;
+
+/// This peer's part in takeovers: as the taker, as a consenting peer, or as the evicted peer.
 #[derive(Debug, Default)]
 pub(super) struct Takeovers {
     attempt: Option<Attempt>,
-    last_attempt: Option<Incarnation>,
+    /// The target of the latest attempt.
+    last_target: Option<Incarnation>,
     /// A notice for the operator if this peer's previous incarnation was evicted.
     eviction_notice: Option<String>,
 }
@@ -58,60 +66,78 @@ pub(super) struct Takeovers {
 /// This peer's attempt to take over the ranges of an incarnation.
 #[derive(Debug)]
 struct Attempt {
-    incarnation: Incarnation,
-    since: Instant,
+    target: Incarnation,
+    /// When the takeover is first proposed.
+    starts_at: Instant,
     /// For each consenting peer, its incarnation and the revision that lists everything it owns.
-    agreed: BTreeMap<PeerId, (Incarnation, u64)>,
-    /// The latest revision of the dead peer's ring state that any consenting peer knows.
-    known: u64,
+    consents: BTreeMap<PeerId, (Incarnation, u64)>,
+    /// The latest revision of the target's ring state that any consenting peer knows.
+    target_revision: u64,
+}
+
+impl Attempt {
+    /// Returns whether a consenting peer has a newer ring state of the target than this one.
+    fn is_behind(&self, cx: &Context) -> bool {
+        cx.peers.view().revision(&self.target) < self.target_revision
+    }
+
+    fn has_timed_out(&self, cx: &Context) -> bool {
+        let timeout = if self.is_behind(cx) {
+            CATCH_UP_TIMEOUT
+        } else {
+            ATTEMPT_TIMEOUT
+        };
+        cx.now() > self.starts_at + timeout
+    }
+
+    /// Returns whether all `required` peers have consented, and every ring state that they referred
+    /// to has arrived.
+    fn is_complete(&self, cx: &Context, required: &BTreeSet<PeerId>) -> bool {
+        let has_consented = |peer| match self.consents.get(peer) {
+            Some((incarnation, revision)) => cx.peers.view().revision(incarnation) >= *revision,
+            None => false,
+        };
+        required.iter().all(has_consented) && !self.is_behind(cx)
+    }
 }
 
 impl Takeovers {
     /// Updates this peer's consent, and starts or advances its own attempt.
     pub(super) fn advance(&mut self, cx: &mut Context, retransmit: bool) {
+        // Every reachable peer must consent, even one that has not joined the ring yet.
         self.update_consent(cx, retransmit);
         if cx.state().ring_id().is_none() {
             return;
         }
+
         let now = cx.now();
         cx.peers.start_timeouts(cx.ledger.state(), now);
-        if self.attempt.is_none() {
-            let due = due(cx);
-            let taker = cx.state().agreed.map(|agreed| agreed.taker);
-            // Rotate through the candidates, since one takeover may depend on another.
-            let next = due
-                .iter()
-                .find(|incarnation| Some(**incarnation) == taker)
-                .or_else(|| {
-                    due.iter()
-                        .find(|incarnation| Some(**incarnation) > self.last_attempt)
-                })
-                .or(due.first());
-            if let Some(&incarnation) = next {
-                self.last_attempt = Some(incarnation);
-                self.attempt(cx, incarnation);
-            }
+
+        if self.attempt.is_none()
+            && let Some(target) = self.next_target(cx)
+        {
+            self.start_attempt(cx, target);
         }
-        if self.attempt.is_some() {
-            self.advance_attempt(cx);
-        }
+        self.advance_attempt(cx);
     }
 
-    /// Handles a member's consent to this peer's proposal.
-    pub(super) fn handle_agreed(&mut self, cx: &Context, from: Incarnation, consent: &Consent) {
-        let agreement = consent.agreement;
-        if cx.state().agreed == Some(agreement) {
-            let attempt = self.attempt.as_mut();
-            if let Some(attempt) =
-                attempt.filter(|attempt| attempt.incarnation == agreement.incarnation)
-            {
-                attempt.agreed.insert(from.peer, (from, consent.revision));
-                attempt.known = attempt.known.max(consent.known);
-            }
+    /// Handles a peer's consent to this peer's proposal.
+    pub(super) fn handle_consent(&mut self, cx: &Context, from: Incarnation, consent: &Consent) {
+        let Some(attempt) = &mut self.attempt else {
+            return;
+        };
+
+        // The consent may refer to a proposal that has since been aborted.
+        let proposal = consent.agreement;
+        if cx.state().agreed != Some(proposal) || attempt.target != proposal.incarnation {
+            return;
         }
+
+        attempt.consents.insert(from.peer, (from, consent.revision));
+        attempt.target_revision = attempt.target_revision.max(consent.known);
     }
 
-    /// Applies the epoch and the evictions in a member's ring state. Returns `false` if the state
+    /// Applies the epoch and the evictions in a peer's ring state. Returns `false` if the state
     /// is from an earlier epoch and must be ignored.
     pub(super) fn handle_peer_state(
         &mut self,
@@ -119,47 +145,52 @@ impl Takeovers {
         peer: PeerId,
         peer_state: &PeerRingState,
     ) -> bool {
-        if peer_state.epoch > cx.state().epoch() {
-            let is_removed = cx.state().removed.contains(&peer_state.incarnation(peer));
-            self.enter(
-                cx,
-                peer_state.epoch,
-                is_removed.then_some(&*peer_state.nickname),
-            );
-        } else if peer_state.epoch < cx.state().epoch() {
-            return false;
+        match peer_state.epoch.cmp(&cx.state().epoch()) {
+            Ordering::Less => return false,
+            Ordering::Equal => {}
+            Ordering::Greater => {
+                let was_evicted = cx.state().removed.contains(&peer_state.incarnation(peer));
+                let evicted_by_us = was_evicted.then_some(&*peer_state.nickname);
+                self.enter_epoch(cx, peer_state.epoch, evicted_by_us);
+            }
         }
-        let removed: Vec<Incarnation> = peer_state
-            .removed
-            .difference(&cx.state().removed)
-            .copied()
-            .collect();
-        if !removed.is_empty() {
+
+        let newly_evicted = &peer_state.removed - &cx.state().removed;
+        if !newly_evicted.is_empty() {
+            // The taker's ring state must be on disk before that of the previous owner is dropped.
             cx.peers.persist(&mut cx.ledger);
         }
-        for incarnation in removed {
-            self.learn_removed(cx, incarnation, peer);
+        for incarnation in newly_evicted {
+            self.handle_eviction(cx, incarnation, peer);
         }
+
         true
     }
 
     /// Starts a new incarnation if other peers know a later one of this peer, which means that its
     /// state was lost or restored from an older copy.
     pub(super) fn check_own_history(&mut self, cx: &mut Context) {
-        let last = cx.peers.view().incarnations(cx.config().me).next_back();
-        let Some((incarnation, peer_state)) = last else {
+        let Some(latest) = cx.peers.view().of(cx.config().me) else {
             return;
         };
-        if incarnation.generation > cx.state().generation {
-            let next_transfer = peer_state.next_transfer.saturating_add(1 << 32);
-            warn!("the IPAM state on this host was lost or is outdated; rejoining the ring");
-            self.start_incarnation(cx, incarnation.generation.max(next_transfer));
+        if latest.generation <= cx.state().generation {
+            return;
         }
+
+        warn!("the IPAM state on this host was lost or is outdated; rejoining the ring");
+
+        // The generation number is also a lower bound for transfer numbers. Recipients ignore any
+        // number that does not exceed those which they have accepted from this peer.
+        let unused_number = latest.next_transfer.saturating_add(LOST_TRANSFERS_MARGIN);
+        let at_least = latest.generation.max(unused_number);
+        self.start_incarnation(cx, at_least);
     }
 
     /// Starts an incarnation whose generation number is above `at_least` and the current one.
     pub(super) fn start_incarnation(&mut self, cx: &mut Context, at_least: u64) {
         let generation = cx.state().generation.max(at_least) + 1;
+        debug!(generation, "starting a new incarnation");
+
         self.attempt = None;
         cx.ledger.persist(Entry::NewIncarnation(generation));
     }
@@ -177,23 +208,45 @@ impl Takeovers {
         self.eviction_notice.as_deref()
     }
 
-    fn attempt(&mut self, cx: &Context, incarnation: Incarnation) {
-        let rank = cx
-            .peers
-            .reachable()
-            .filter(|peer| **peer < cx.config().me)
-            .count();
+    /// Chooses the incarnation whose ranges to take over next.
+    fn next_target(&self, cx: &Context) -> Option<Incarnation> {
+        let candidates = due_for_takeover(cx);
+
+        // A dead taker keeps the transfers of all consenting peers suspended, so it goes first.
+        if let Some(agreed) = cx.state().agreed
+            && candidates.contains(&agreed.taker)
+        {
+            return Some(agreed.taker);
+        }
+
+        // Rotate through the candidates, since one takeover may depend on another.
+        let after_last = candidates
+            .iter()
+            .find(|candidate| Some(**candidate) > self.last_target);
+        after_last.or(candidates.first()).copied()
+    }
+
+    fn start_attempt(&mut self, cx: &Context, target: Incarnation) {
         // Start immediately if an operator is waiting.
-        let wait = if cx.peers.is_evicted_here(incarnation.peer) {
+        let delay = if cx.peers.is_evicted_here(target.peer) {
             Duration::ZERO
         } else {
-            STAGGER_DELAY * rank.min(20) as u32
+            let me = cx.config().me;
+            let rank = cx.peers.reachable().filter(|peer| **peer < me).count();
+            STAGGER_DELAY * rank.min(MAX_STAGGER_STEPS) as u32
         };
+        debug!(
+            peer = cx.peers.label(target.peer),
+            ?delay,
+            "scheduling a takeover"
+        );
+
+        self.last_target = Some(target);
         self.attempt = Some(Attempt {
-            incarnation,
-            since: cx.now() + wait,
-            agreed: BTreeMap::new(),
-            known: 0,
+            target,
+            starts_at: cx.now() + delay,
+            consents: BTreeMap::new(),
+            target_revision: 0,
         });
     }
 
@@ -201,146 +254,130 @@ impl Takeovers {
         let Some(attempt) = &self.attempt else {
             return;
         };
-        let (incarnation, since) = (attempt.incarnation, attempt.since);
-        if !due(cx).contains(&incarnation) || cx.now() > since + ATTEMPT_TIMEOUT + RETRY_DELAY {
-            self.abort(cx);
+        let target = attempt.target;
+
+        // An attempt that has timed out is kept for a while, which delays the next one.
+        let is_retry_due = cx.now() > attempt.starts_at + ATTEMPT_TIMEOUT + RETRY_DELAY;
+        if is_retry_due || !due_for_takeover(cx).contains(&target) {
+            self.withdraw_proposal(cx, "the attempt has ended");
             self.attempt = None;
             return;
         }
-        if cx.now() < since {
+        if cx.now() < attempt.starts_at {
             return;
         }
-        let known = cx
-            .peers
-            .view()
-            .get(&incarnation)
-            .map_or(0, |peer_state| peer_state.revision);
-        let behind = self.attempt.as_ref().is_some_and(|a| a.known > known);
-        if cx.now() > since + ATTEMPT_TIMEOUT || behind && cx.now() > since + CATCH_UP_TIMEOUT {
-            return self.abort(cx);
+        if attempt.has_timed_out(cx) {
+            self.withdraw_proposal(cx, "timed out");
+            return;
         }
+
+        // Wait for another peer's takeover to end, unless that peer is the one being evicted.
         let me = cx.state().incarnation();
-        // Do not wait for a takeover whose taker is the peer being evicted.
-        let busy = |agreed: &TakeoverProposal| agreed.taker != me && agreed.taker != incarnation;
-        if cx.state().agreed.as_ref().is_some_and(busy) {
+        let in_progress = cx.state().agreed.filter(|agreed| agreed.taker != target);
+        if in_progress.is_some_and(|proposal| proposal.taker != me) {
             return;
         }
-        let required = required(cx, incarnation);
+
+        let required = required_consents(cx, target);
         if required.iter().any(|peer| !cx.peers.is_reachable(*peer)) {
-            return self.abort(cx);
+            self.withdraw_proposal(cx, "a peer that must consent is unreachable");
+            return;
         }
-        let next = epoch_after(cx, &required);
-        let begins_epoch = |agreed: &TakeoverProposal| agreed.next != agreed.epoch;
-        if cx
-            .state()
-            .agreed
-            .is_none_or(|agreed| agreed.taker == incarnation)
-        {
-            debug!(
-                peer = cx.peers.label(incarnation.peer),
-                "proposing a takeover"
-            );
-            cx.ledger.persist(Entry::Agree(TakeoverProposal {
-                incarnation,
-                taker: me,
-                number: cx.state().revision + 1,
-                known_gone: is_known_gone(cx, &incarnation),
-                epoch: cx.state().epoch(),
-                next,
-            }));
-        } else if next != cx.state().epoch()
-            && !cx.state().agreed.as_ref().is_some_and(begins_epoch)
-        {
-            // Another peer has been presumed dead since the proposal was published.
-            return self.abort(cx);
+
+        let next_epoch = epoch_after(cx, &required);
+        match in_progress {
+            None => propose(cx, target, next_epoch),
+            // The proposal promised unanimous consent, so it must be replaced by one with a new
+            // epoch.
+            Some(own) if own.next == own.epoch && next_epoch != cx.state().epoch() => {
+                self.withdraw_proposal(cx, "another peer is now presumed dead");
+                return;
+            }
+            Some(_) => {}
         }
-        if self.is_agreed(cx, &required) {
-            self.take_over(cx, incarnation);
+
+        if attempt.is_complete(cx, &required) {
+            self.take_over(cx, target);
         }
     }
 
-    fn is_agreed(&self, cx: &Context, required: &BTreeSet<PeerId>) -> bool {
-        let Some(attempt) = &self.attempt else {
-            return false;
-        };
-        let revision = |peer_state: Option<&PeerRingState>| {
-            peer_state.map_or(0, |peer_state| peer_state.revision)
-        };
-        let seen = required.iter().all(|peer| {
-            let agreed = attempt.agreed.get(peer);
-            agreed.is_some_and(|(incarnation, agreed)| {
-                revision(cx.peers.view().get(incarnation)) >= *agreed
-            })
-        });
-        seen && revision(cx.peers.view().get(&attempt.incarnation)) >= attempt.known
-    }
-
-    fn take_over(&mut self, cx: &mut Context, incarnation: Incarnation) {
-        let dead = cx.peers.view().get(&incarnation).cloned();
-        let (Some(dead), Some(mine)) = (dead, cx.state().to_peer_state("")) else {
+    /// Completes a takeover to which all required peers have consented.
+    fn take_over(&mut self, cx: &mut Context, target: Incarnation) {
+        let Some(dead) = cx.peers.view().get(&target).cloned() else {
             return;
         };
-        let left = |ring_subnet| {
-            (
-                ring_subnet,
-                left_by(cx, incarnation, &dead, &mine, &ring_subnet),
-            )
+        let Some(own) = cx.state().to_peer_state(&cx.config().nickname) else {
+            return;
         };
-        let owned_ranges: BTreeMap<_, _> = cx.ring_subnets().into_iter().map(left).collect();
+
+        let mut owned_ranges = BTreeMap::new();
+        for ring_subnet in cx.ring_subnets() {
+            let ranges = ranges_left_by(cx, target, &dead, &own, &ring_subnet);
+            owned_ranges.insert(ring_subnet, ranges);
+        }
+
         // The main range is missing from `owned_ranges` until a peer has opened it.
-        let mut ranges = owned_ranges.clone();
-        ranges
+        let mut logged_ranges = owned_ranges.clone();
+        logged_ranges
             .entry(dead.range)
             .or_insert_with(|| dead.owned(&dead.range));
         info!(
-            peer = incarnation.peer.called(&dead.nickname),
-            ranges = %describe_all(&ranges),
-            reason = eviction_reason(cx, incarnation),
+            peer = target.peer.called(&dead.nickname),
+            ranges = %describe_all(&logged_ranges),
+            reason = eviction_reason(cx, target),
             "took over the IP ranges of a peer"
         );
+
         cx.ledger.persist(Entry::TakeOver {
-            incarnation,
-            announced: dead.removed.clone(),
+            incarnation: target,
+            announced: dead.removed,
             slots: dead.slots,
             owned_ranges,
         });
-        self.after_removal(cx, incarnation);
+        self.forget(cx, target);
+
         // Serve claims before allocating: containers on other hosts may already use some of these
         // addresses.
-        let members: Vec<(PeerId, PeerRingState)> = cx
-            .members()
-            .map(|(p, peer_state)| (p, peer_state.clone()))
+        let claimants: Vec<(Incarnation, PeerRingState)> = cx
+            .ring_peers()
+            .map(|(peer, peer_state)| (peer_state.incarnation(peer), peer_state.clone()))
             .collect();
-        for (peer, peer_state) in members {
-            serve_claims(cx, peer_state.incarnation(peer), &peer_state);
+        for (claimant, peer_state) in claimants {
+            serve_claims(cx, claimant, &peer_state);
         }
     }
 
-    fn learn_removed(&mut self, cx: &mut Context, incarnation: Incarnation, taker: PeerId) {
-        if let Some(dead) = cx.peers.view().get(&incarnation) {
+    /// Handles the news that `taker` has taken over the ranges of an incarnation.
+    fn handle_eviction(&mut self, cx: &mut Context, evicted: Incarnation, taker: PeerId) {
+        if let Some(dead) = cx.peers.view().get(&evicted) {
             let subnets = dead.owned_ranges.keys().chain([&dead.range]);
             let ranges = subnets
                 .map(|subnet| (*subnet, dead.owned(subnet)))
                 .collect();
             info!(
-                peer = incarnation.peer.called(&dead.nickname),
+                peer = evicted.peer.called(&dead.nickname),
                 ranges = %describe_all(&ranges),
                 taker = cx.peers.label(taker),
                 "a peer was evicted and its IP ranges were taken over"
             );
         }
-        cx.ledger.persist(Entry::Removed(incarnation));
-        if incarnation == cx.state().incarnation() {
+
+        cx.ledger.persist(Entry::Removed(evicted));
+
+        // This peer was wrongly presumed dead, and must give up its ranges.
+        if evicted == cx.state().incarnation() {
             if cx.state().has_owned_ranges() {
                 self.report_eviction(cx, None);
             }
             self.start_incarnation(cx, 0);
         }
-        self.after_removal(cx, incarnation);
+
+        self.forget(cx, evicted);
     }
 
-    fn report_eviction(&mut self, cx: &Context, removed: Option<&str>) {
-        let text = match removed {
+    /// Tells the operator that this peer has lost its ranges.
+    fn report_eviction(&mut self, cx: &Context, evicted_by_us: Option<&str>) {
+        let notice = match evicted_by_us {
             Some(other) => format!(
                 "this host and {other} evicted each other and took over each other's IP ranges; \
                  this host has rejoined the other side's ring"
@@ -349,9 +386,10 @@ impl Takeovers {
                      rejoined the ring"
                 .to_owned(),
         };
+
         let ranges = describe_all(&cx.state().owned_ranges);
-        warn!(%ranges, "{text}");
-        self.eviction_notice = Some(text);
+        warn!(%ranges, "{notice}");
+        self.eviction_notice = Some(notice);
     }
 
     /// Enters a later epoch.
@@ -360,46 +398,66 @@ impl Takeovers {
     /// ranges, so it starts a new incarnation. A peer that has just joined skips that: it owns
     /// nothing, and may simply have received a state from before the takeover first.
     ///
-    /// `removed` is the nickname of the peer that advertised the epoch, if this side had evicted
-    /// that peer in turn.
-    fn enter(&mut self, cx: &mut Context, epoch: Epoch, removed: Option<&str>) {
-        if cx.state().has_agreed_to(epoch) {
-            return cx.ledger.persist(Entry::EnterEpoch(epoch));
+    /// `evicted_by_us` is the nickname of the peer that advertised the epoch, if this side had
+    /// evicted that peer in turn.
+    fn enter_epoch(&mut self, cx: &mut Context, epoch: Epoch, evicted_by_us: Option<&str>) {
+        let has_consented = cx.state().has_agreed_to(epoch);
+        debug!(
+            weight = epoch.weight,
+            has_consented, "entering a new ring epoch"
+        );
+        if has_consented {
+            cx.ledger.persist(Entry::EnterEpoch(epoch));
+            return;
         }
+
+        // The ranges must be given up first, so that a crash cannot carry them into the new epoch.
         if cx.state().has_owned_ranges() {
-            self.report_eviction(cx, removed);
+            self.report_eviction(cx, evicted_by_us);
             self.start_incarnation(cx, 0);
         }
+
         cx.ledger.persist(Entry::EnterEpoch(epoch));
         self.attempt = None;
         cx.peers.enter_epoch(epoch);
     }
 
-    fn after_removal(&mut self, cx: &mut Context, incarnation: Incarnation) {
-        cx.peers.remove(incarnation);
-        self.attempt
-            .take_if(|attempt| attempt.incarnation == incarnation);
+    /// Drops the volatile state about an incarnation whose ranges have been taken over.
+    fn forget(&mut self, cx: &mut Context, evicted: Incarnation) {
+        cx.peers.remove(evicted);
+        self.attempt.take_if(|attempt| attempt.target == evicted);
     }
 
-    fn abort(&mut self, cx: &mut Context) {
-        let me = cx.state().incarnation();
-        if cx.state().agreed.is_some_and(|agreed| agreed.taker == me) {
+    /// Aborts this peer's own proposal, if it has one. The attempt may make another one later.
+    fn withdraw_proposal(&mut self, cx: &mut Context, reason: &str) {
+        if let Some(proposal) = cx.state().agreed
+            && proposal.taker == cx.state().incarnation()
+        {
+            debug!(
+                peer = cx.peers.label(proposal.incarnation.peer),
+                reason, "aborting a takeover"
+            );
             cx.ledger.persist(Entry::AbortTakeover);
         }
+
         if let Some(attempt) = &mut self.attempt {
-            attempt.agreed.clear();
+            attempt.consents.clear();
         }
     }
 
     /// Consents to other peers' proposals one at a time, and withdraws consent from aborted ones.
     fn update_consent(&mut self, cx: &mut Context, retransmit: bool) {
-        if cx
-            .state()
-            .agreed
-            .is_some_and(|agreed| self.is_aborted(cx, &agreed))
+        if let Some(agreed) = cx.state().agreed
+            && self.is_aborted(cx, &agreed)
         {
+            debug!(
+                peer = cx.peers.label(agreed.incarnation.peer),
+                taker = cx.peers.label(agreed.taker.peer),
+                "a takeover was aborted, resuming transfers"
+            );
             cx.ledger.persist(Entry::AbortTakeover);
         }
+
         let proposals: Vec<TakeoverProposal> = cx
             .peers
             .view()
@@ -408,50 +466,46 @@ impl Takeovers {
             .filter_map(|(_, peer_state)| peer_state.takeover.as_deref().copied())
             .collect();
         for proposal in proposals {
-            self.consider(cx, proposal, retransmit);
+            if is_acceptable(cx, &proposal) {
+                self.consent(cx, proposal, retransmit);
+            }
         }
     }
 
+    /// Returns whether the takeover to which this peer has consented can no longer complete.
     fn is_aborted(&self, cx: &Context, agreed: &TakeoverProposal) -> bool {
+        let state = cx.state();
         let taker = agreed.taker;
-        if taker == cx.state().incarnation() {
+
+        // Unlike the proposal, this peer's own attempt does not survive a restart.
+        if taker == state.incarnation() {
             return self.attempt.is_none();
         }
-        let is_withdrawn = cx.peers.view().of(taker.peer).is_some_and(|peer_state| {
-            let is_newer =
-                peer_state.incarnation(taker.peer) != taker || peer_state.revision >= agreed.number;
-            // A peer without a ring will learn of the completed takeover when it joins.
-            let is_same_ring = cx
-                .state()
-                .ring_id()
-                .is_none_or(|ring_id| ring_id == peer_state.ring_id);
-            let is_done = is_same_ring && peer_state.removed.contains(&agreed.incarnation);
-            is_newer && peer_state.takeover.as_deref() != Some(agreed) && !is_done
-        });
-        is_withdrawn || cx.state().removed.contains(&taker)
+        if state.removed.contains(&taker) {
+            return true;
+        }
+
+        // Otherwise, only a ring state from after the proposal can show that it was withdrawn.
+        let Some(latest) = cx.peers.view().of(taker.peer) else {
+            return false;
+        };
+        let is_outdated = latest.generation == taker.generation && latest.revision < agreed.number;
+        if is_outdated || latest.takeover.as_deref() == Some(agreed) {
+            return false;
+        }
+
+        // The proposal also disappears on success. A peer without a ring will process that when it
+        // joins.
+        let is_same_ring = state.ring_id().is_none_or(|id| id == latest.ring_id);
+        let has_succeeded = is_same_ring && latest.removed.contains(&agreed.incarnation);
+        !has_succeeded
     }
 
-    fn consider(&mut self, cx: &mut Context, proposal: TakeoverProposal, retransmit: bool) {
-        let (incarnation, me) = (proposal.incarnation, cx.state().incarnation());
-        let stale = |incarnation: &Incarnation| cx.state().removed.contains(incarnation);
-        if stale(&incarnation)
-            || stale(&proposal.taker)
-            || incarnation == me
-            || proposal.taker.peer == me.peer
-        {
-            return;
-        }
-        if cx.state().ring_id().is_some() && proposal.epoch != cx.state().epoch() {
-            // One of the two peers has not yet learned of an earlier takeover.
-            return;
-        }
-        if !proposal.known_gone
-            && !is_timed_out(cx, incarnation.peer)
-            && !is_known_gone(cx, &incarnation)
-        {
-            return;
-        }
+    /// Consents to an acceptable proposal, unless this peer is committed to another one.
+    fn consent(&mut self, cx: &mut Context, proposal: TakeoverProposal, retransmit: bool) {
+        let me = cx.state().incarnation();
         match cx.state().agreed {
+            None => {}
             Some(agreed) if agreed == proposal => {
                 // Retransmit in case the consent was lost.
                 if retransmit {
@@ -459,12 +513,16 @@ impl Takeovers {
                 }
                 return;
             }
-            Some(agreed) if agreed.taker == me && proposal.taker.peer < me.peer => self.abort(cx),
-            Some(agreed) if agreed.taker != incarnation => return,
-            _ => {}
+            Some(agreed) if agreed.taker == me && proposal.taker.peer < me.peer => {
+                self.withdraw_proposal(cx, "a peer with a lower ID has precedence");
+            }
+            // The earlier takeover will never end if its taker is dead.
+            Some(agreed) if agreed.taker == proposal.incarnation => {}
+            Some(_) => return,
         }
+
         debug!(
-            peer = cx.peers.label(incarnation.peer),
+            peer = cx.peers.label(proposal.incarnation.peer),
             taker = cx.peers.label(proposal.taker.peer),
             "consenting to a takeover"
         );
@@ -477,75 +535,122 @@ impl Takeovers {
 ///
 /// This excludes unreachable peers that an operator or the swarm has removed, or that a
 /// majority considers timed out.
-pub(super) fn required(cx: &Context, incarnation: Incarnation) -> BTreeSet<PeerId> {
-    let latest = |peer| {
-        cx.peers
-            .view()
-            .incarnations(peer)
-            .next_back()
-            .map(|(incarnation, _)| *incarnation)
+pub(super) fn required_consents(cx: &Context, target: Incarnation) -> BTreeSet<PeerId> {
+    let has_majority = has_majority(cx);
+    let is_presumed_dead = |peer| {
+        let is_gone = cx.peers.is_evicted(peer) || (has_majority && is_timed_out(cx, peer));
+        is_gone && !cx.peers.is_reachable(peer)
     };
-    let majority = has_majority(cx);
-    let gone = |peer: &PeerId| {
-        let dead = cx.peers.is_evicted(*peer) || majority && is_timed_out(cx, *peer);
-        dead && !cx.peers.is_reachable(*peer)
-    };
-    let members = cx.members().map(|(peer, _)| peer);
-    members
-        .chain(cx.peers.reachable().copied())
-        .filter(|peer| *peer != cx.config().me && !gone(peer))
-        .filter(|peer| *peer != incarnation.peer || latest(*peer) != Some(incarnation))
-        .collect()
+
+    // A reachable peer may have received a transfer before its first ring state has arrived here.
+    let mut required: BTreeSet<PeerId> = cx.ring_peers().map(|(peer, _)| peer).collect();
+    required.extend(cx.peers.reachable());
+    required.retain(|&peer| peer != cx.config().me && !is_presumed_dead(peer));
+
+    // The target's peer has a say only if it has a later incarnation, which may own ranges.
+    let latest = cx.peers.view().of(target.peer);
+    if latest.is_some_and(|latest| latest.generation == target.generation) {
+        required.remove(&target.peer);
+    }
+
+    required
 }
 
 /// Confirms to a fenced peer that it has not been evicted, if that is so.
-pub(super) fn handle_am_i_alive(cx: &mut Context, incarnation: Incarnation) {
-    let from = incarnation.peer;
-    let is_removed = cx.state().removed.contains(&incarnation);
+pub(super) fn handle_eviction_check(cx: &mut Context, sender: Incarnation) {
     // The sender will learn of the takeover from the taker's ring state.
-    if is_removed
-        || cx
-            .state()
-            .agreed
-            .is_some_and(|agreed| agreed.incarnation == incarnation)
-    {
+    if cx.state().has_agreed_to_evict(sender) {
+        debug!(
+            peer = cx.peers.label(sender.peer),
+            "ignoring the eviction check of an evicted peer"
+        );
         return;
     }
-    // Restart the takeover timeout, even if the mesh has not yet reported the peer as
-    // reachable.
+
+    // Restart the takeover timeout, even if the mesh has not yet reported the peer as reachable.
     let now = cx.now();
-    cx.peers.restart_timeout(from, now);
-    cx.ledger.send(from, &Message::Alive(incarnation));
+    cx.peers.restart_timeout(sender.peer, now);
+    cx.ledger.send(sender.peer, &Message::NotEvicted(sender));
 }
 
+/// Proposes to take over the ranges of `target`. The proposal is published in the ring state.
+fn propose(cx: &mut Context, target: Incarnation, next_epoch: Epoch) {
+    let state = cx.state();
+    let proposal = TakeoverProposal {
+        incarnation: target,
+        taker: state.incarnation(),
+        // Persisting the proposal creates this revision.
+        number: state.revision + 1,
+        known_gone: is_known_gone(cx, &target),
+        epoch: state.epoch(),
+        next: next_epoch,
+    };
+
+    debug!(
+        peer = cx.peers.label(target.peer),
+        starts_epoch = proposal.next != proposal.epoch,
+        "proposing a takeover"
+    );
+    cx.ledger.persist(Entry::Agree(proposal));
+}
+
+/// Returns whether another peer's proposal is current, and its target is dead as far as this peer
+/// can tell.
+fn is_acceptable(cx: &Context, proposal: &TakeoverProposal) -> bool {
+    let state = cx.state();
+    let target = proposal.incarnation;
+
+    if target == state.incarnation() || proposal.taker.peer == state.owner {
+        return false;
+    }
+    if state.removed.contains(&target) || state.removed.contains(&proposal.taker) {
+        return false;
+    }
+    // One of the two peers has not yet learned of an earlier takeover.
+    if state.ring_id().is_some() && proposal.epoch != state.epoch() {
+        return false;
+    }
+
+    proposal.known_gone || is_timed_out(cx, target.peer) || is_known_gone(cx, &target)
+}
+
+/// Returns whether a peer has been unreachable for the takeover timeout.
 fn is_timed_out(cx: &Context, peer: PeerId) -> bool {
-    let passed = cx.peers.unreachable_for(peer, cx.now());
-    passed
-        .zip(cx.config().takeover_after)
-        .is_some_and(|(passed, after)| passed >= after)
+    let Some(timeout) = cx.config().takeover_after else {
+        return false;
+    };
+    cx.peers
+        .unreachable_for(peer, cx.now())
+        .is_some_and(|elapsed| elapsed >= timeout)
 }
 
 /// Returns the incarnations whose ranges are due for takeover.
-fn due(cx: &Context) -> Vec<Incarnation> {
-    let ring_id = cx.state().ring_id();
-    let majority = LazyCell::new(|| has_majority(cx));
-    let incarnations = cx.peers.view().iter().filter(|(incarnation, peer_state)| {
-        Some(peer_state.ring_id) == ring_id && !cx.state().removed.contains(incarnation)
-    });
-    incarnations
-        .map(|(incarnation, _)| *incarnation)
-        .filter(|incarnation| {
-            is_known_gone(cx, incarnation) || is_timed_out(cx, incarnation.peer) && *majority
-        })
-        .collect()
+fn due_for_takeover(cx: &Context) -> Vec<Incarnation> {
+    let state = cx.state();
+    // Counting visits every peer, and is only needed once one of them has timed out.
+    let has_majority = LazyCell::new(|| has_majority(cx));
+
+    let mut due = Vec::new();
+    for (incarnation, peer_state) in cx.peers.view().iter() {
+        if Some(peer_state.ring_id) != state.ring_id() || state.removed.contains(incarnation) {
+            continue;
+        }
+        if is_known_gone(cx, incarnation) || (is_timed_out(cx, incarnation.peer) && *has_majority) {
+            due.push(*incarnation);
+        }
+    }
+    due
 }
 
+/// Returns whether an incarnation has been superseded, or its peer was removed and is unreachable.
 fn is_known_gone(cx: &Context, incarnation: &Incarnation) -> bool {
-    let last = cx.peers.view().of(incarnation.peer);
-    let past = incarnation.peer == cx.config().me
-        || last.is_some_and(|last| last.generation != incarnation.generation);
-    let silent = !cx.peers.is_reachable(incarnation.peer);
-    past || silent && cx.peers.is_evicted(incarnation.peer)
+    let peer = incarnation.peer;
+    let latest = cx.peers.view().of(peer);
+
+    // The view never contains this peer's current incarnation.
+    let is_superseded = peer == cx.config().me
+        || latest.is_some_and(|latest| latest.generation != incarnation.generation);
+    is_superseded || (cx.peers.is_evicted(peer) && !cx.peers.is_reachable(peer))
 }
 
 /// Returns whether the peers not presumed dead form a majority, which rules out a competing
@@ -557,14 +662,17 @@ fn has_majority(cx: &Context) -> bool {
 
 /// Returns the epoch that follows a takeover with the consent of `required`.
 fn epoch_after(cx: &Context, required: &BTreeSet<PeerId>) -> Epoch {
-    let epoch = cx.state().epoch();
-    if cx.members().all(|(peer, _)| required.contains(&peer)) {
-        return epoch;
+    let state = cx.state();
+    let is_unanimous = cx.ring_peers().all(|(peer, _)| required.contains(&peer));
+    if is_unanimous {
+        return state.epoch();
     }
-    let agreeing = required.len() as u64 + 1;
+
+    // The taker counts as well.
+    let consenting = required.len() as u64 + 1;
     Epoch {
-        weight: epoch.weight.saturating_add(agreeing * agreeing),
-        taker: Some((cx.state().incarnation(), cx.state().revision + 1)),
+        weight: state.epoch().weight.saturating_add(consenting * consenting),
+        taker: Some((state.incarnation(), state.revision + 1)),
     }
 }
 
@@ -572,56 +680,62 @@ fn epoch_after(cx: &Context, required: &BTreeSet<PeerId>) -> Epoch {
 ///
 /// These are its own ranges and its incoming and outgoing transfers, minus everything that
 /// belongs to this or another peer.
-fn left_by(
+fn ranges_left_by(
     cx: &Context,
-    incarnation: Incarnation,
+    target: Incarnation,
     dead: &PeerRingState,
-    mine: &PeerRingState,
+    own: &PeerRingState,
     ring_subnet: &IpNet,
 ) -> RangeSet {
-    let transfers = |peer_state: &PeerRingState, to_dead: bool| -> Vec<Range> {
-        peer_state
-            .transfers
-            .iter()
-            .filter(|transfer| {
-                transfer.ring_subnet == *ring_subnet && (transfer.to == incarnation) == to_dead
-            })
-            .map(|transfer| transfer.range)
-            .collect()
-    };
+    let view = cx.peers.view();
+
+    // An outgoing transfer may never have reached its recipient.
     let mut left = dead.owned(ring_subnet);
-    left.extend(transfers(dead, false));
-    for peer_state in cx
-        .peers
-        .view()
-        .iter()
-        .map(|(_, peer_state)| peer_state)
-        .chain([mine])
-    {
-        left.extend(transfers(peer_state, true));
+    for transfer in dead.transfers_in(ring_subnet) {
+        left.insert(transfer.range);
     }
-    let others = cx.peers.view().iter().filter(|(other, peer_state)| {
-        let is_mine = other.peer == cx.config().me;
-        **other != incarnation && !is_mine && peer_state.ring_id == mine.ring_id
+
+    // An incoming transfer is irrevocable, even if the dead peer never accepted it.
+    for donor in view.iter().map(|(_, peer_state)| peer_state).chain([own]) {
+        for transfer in donor.transfers_in(ring_subnet) {
+            if transfer.to == target {
+                left.insert(transfer.range);
+            }
+        }
+    }
+
+    // The dead peer's last known state may be outdated, so the others' ring states take precedence.
+    let others = view.iter().filter(|(other, peer_state)| {
+        **other != target && other.peer != cx.config().me && peer_state.ring_id == own.ring_id
     });
-    for peer_state in others.map(|(_, peer_state)| peer_state).chain([mine]) {
-        let owned = peer_state.owned(ring_subnet);
-        let taken = owned.iter().chain(transfers(peer_state, false));
-        taken.for_each(|range| left.remove(range));
+    for survivor in others.map(|(_, peer_state)| peer_state).chain([own]) {
+        for range in survivor.owned(ring_subnet).iter() {
+            left.remove(range);
+        }
+        for transfer in survivor.transfers_in(ring_subnet) {
+            if transfer.to != target {
+                left.remove(transfer.range);
+            }
+        }
     }
+
     left
 }
 
-fn send_consent(cx: &mut Context, agreement: TakeoverProposal) {
-    let known = cx.peers.view().get(&agreement.incarnation);
-    let ring_info = cx.state().ring_id().is_some();
+fn send_consent(cx: &mut Context, proposal: TakeoverProposal) {
+    // A peer without a ring publishes no ring state, so the taker must not wait for one.
+    let revision = match cx.state().ring_info {
+        Some(_) => cx.state().revision,
+        None => 0,
+    };
+
     let consent = Consent {
-        agreement,
-        revision: if ring_info { cx.state().revision } else { 0 },
-        known: known.map_or(0, |peer_state| peer_state.revision),
+        agreement: proposal,
+        revision,
+        known: cx.peers.view().revision(&proposal.incarnation),
     };
     cx.ledger
-        .send(agreement.taker.peer, &Message::Agreed(consent));
+        .send(proposal.taker.peer, &Message::Agreed(consent));
 }
 
 fn eviction_reason(cx: &Context, incarnation: Incarnation) -> &'static str {

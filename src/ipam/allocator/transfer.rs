@@ -4,7 +4,7 @@
 //! advertises the transfer in its ring state until the recipient's ring state acknowledges it.
 
 use ipnet::IpNet;
-use tracing::info;
+use tracing::{debug, info};
 
 use super::context::Context;
 use super::search::Searches;
@@ -13,12 +13,14 @@ use crate::ipam::AddressSpace;
 use crate::ipam::holder::Holder;
 use crate::ipam::range::{Range, describe};
 use crate::ipam::ring::{Incarnation, PeerRingState, Transfer};
-use crate::ipam::state::Entry;
+use crate::ipam::state::{AddressKey, Entry};
 use crate::ipam::wire::{Message, RangeRequest, Refusal};
 
 /// Minimum ring size assumed when sizing a transfer, which is limited to half of an equal share.
 /// With halving alone, the tenth requester would receive almost nothing.
-const MIN_ASSUMED_MEMBERS: u128 = 4;
+const MIN_ASSUMED_PEERS: u128 = 4;
+
+const NO_FREE_ADDRESSES: &str = "has no free addresses";
 
 /// Maximum number of unacknowledged transfers to one peer. Only an unresponsive peer reaches it.
 const MAX_UNACKNOWLEDGED: usize = 256;
@@ -30,6 +32,7 @@ pub(super) fn handle_range_request(
     request: &RangeRequest,
 ) {
     if let Err(reason) = donate(cx, requester, request) {
+        debug!(peer = cx.peers.label(requester.peer), %reason, "refusing a range request");
         let id = request.id;
         cx.ledger
             .send(requester.peer, &Message::Refusal { id, reason });
@@ -44,126 +47,187 @@ pub(super) fn process_transfers(
     peer: PeerId,
     peer_state: &PeerRingState,
 ) {
-    let donor = peer_state.incarnation(peer);
-    if let Some(&number) = peer_state.taken.get(&cx.config().me)
-        && !cx.state().is_frozen()
-        && cx
-            .state()
-            .transfers
-            .iter()
-            .any(|transfer| transfer.to == donor && transfer.number <= number)
-    {
-        cx.peers.persist(&mut cx.ledger);
-        cx.ledger.persist(Entry::Acknowledged(donor, number));
+    let incarnation = peer_state.incarnation(peer);
+
+    if let Some(&number) = peer_state.taken.get(&cx.config().me) {
+        handle_acknowledgement(cx, incarnation, number);
     }
-    accept_transfers(cx, searches, donor, &peer_state.transfers);
-    serve_claims(cx, donor, peer_state);
+    accept_transfers(cx, searches, incarnation, &peer_state.transfers);
+    serve_claims(cx, incarnation, peer_state);
 }
 
 /// Transfers the owned addresses that a peer claims, unless they are in use here.
-pub(super) fn serve_claims(cx: &mut Context, incarnation: Incarnation, peer_state: &PeerRingState) {
-    for held in &peer_state.held {
-        let key = (held.ring_subnet, held.address);
+pub(super) fn serve_claims(cx: &mut Context, claimant: Incarnation, peer_state: &PeerRingState) {
+    for claim in &peer_state.held {
+        let key = (claim.ring_subnet, claim.address);
         if !cx.state().owns(&key) {
             continue;
         }
+
+        // A swarm service's address moves to the manager that claims it. If a local container uses
+        // the address, it stays, and the status reports the conflict.
         let holders = cx.state().holders(&key);
-        let (in_use, for_swarm) = (!holders.is_empty(), holders.iter().all(Holder::is_global));
-        // If a local container also uses the address, the status reports the conflict.
-        if (!in_use || held.global && for_swarm) && check_can_donate(cx, incarnation).is_ok() {
-            let range = Range::new(held.address, held.address);
-            start_transfer(cx, incarnation, held.ring_subnet, range, in_use);
+        let in_use = !holders.is_empty();
+        let moves_with_swarm = claim.global && holders.iter().all(Holder::is_global);
+        if in_use && !moves_with_swarm {
+            continue;
+        }
+
+        if check_can_donate(cx, claimant).is_ok() {
+            let range = Range::single(claim.address);
+            start_transfer(cx, claimant, claim.ring_subnet, range, in_use);
         }
     }
 }
 
-/// Transfers this peer's ranges in all opened ring subnets to the reachable member with the
+/// Transfers this peer's ranges in all opened ring subnets to the reachable peer with the
 /// fewest ranges, if there is one.
 ///
 /// Its slots in unopened subnets are taken over after it has left.
 pub(super) fn transfer_all(cx: &mut Context) {
-    let epoch = cx.state().epoch();
-    let recipients = cx
-        .members()
-        .filter(|(peer, peer_state)| cx.peers.is_reachable(*peer) && peer_state.epoch == epoch);
-    let ranges = |peer_state: &PeerRingState| {
-        peer_state
-            .owned_ranges
-            .values()
-            .map(|ranges| ranges.len())
-            .sum::<usize>()
-    };
-    let recipient = recipients.min_by_key(|(_, peer_state)| ranges(peer_state));
-    let Some(to) = recipient.map(|(peer, peer_state)| peer_state.incarnation(peer)) else {
+    let Some(recipient) = choose_successor(cx) else {
         return;
     };
-    if check_can_donate(cx, to).is_err() {
+    if check_can_donate(cx, recipient).is_err() {
         return;
     }
+
+    // The main range is included even if no peer has opened it.
     let mut ring_subnets = cx.ring_subnets();
     ring_subnets.insert(cx.state().range);
+
     for ring_subnet in ring_subnets {
         let owned = cx.state().owned(&ring_subnet).into_owned();
         for range in owned.iter() {
-            start_transfer(cx, to, ring_subnet, range, false);
+            start_transfer(cx, recipient, ring_subnet, range, false);
         }
     }
 }
 
+/// Returns the reachable peer in this epoch that has the fewest ranges.
+fn choose_successor(cx: &Context) -> Option<Incarnation> {
+    let range_count = |peer_state: &PeerRingState| -> usize {
+        peer_state
+            .owned_ranges
+            .values()
+            .map(|ranges| ranges.len())
+            .sum()
+    };
+
+    let epoch = cx.state().epoch();
+    cx.ring_peers()
+        .filter(|(peer, peer_state)| cx.peers.is_reachable(*peer) && peer_state.epoch == epoch)
+        .min_by_key(|(_, peer_state)| range_count(peer_state))
+        .map(|(peer, peer_state)| peer_state.incarnation(peer))
+}
+
+/// Stops advertising the transfers up to `number`, which the recipient has accepted.
+fn handle_acknowledgement(cx: &mut Context, recipient: Incarnation, number: u64) {
+    // A taker may rely on the transfers that were listed when this peer consented.
+    if cx.state().is_frozen() {
+        return;
+    }
+
+    let mut transfers = cx.state().transfers.iter();
+    if transfers.any(|transfer| transfer.to == recipient && transfer.number <= number) {
+        // Keep a record of the new owner before dropping the transfers, in case it loses its disk.
+        cx.peers.persist(&mut cx.ledger);
+        cx.ledger.persist(Entry::Acknowledged(recipient, number));
+    }
+}
+
+/// Starts a transfer that satisfies a request, unless one is already in flight.
 fn donate(cx: &mut Context, requester: Incarnation, request: &RangeRequest) -> Result<(), Refusal> {
-    let (ring_id, epoch) = request.ring;
-    let (ring_subnet, range, space) = request.need;
-    let refuse = |why: &str| Err(Refusal::Unavailable(why.to_owned()));
-    if cx.state().ring_id() != Some(ring_id) {
-        return refuse("belongs to a different ring");
-    }
-    if cx.state().epoch() != epoch {
-        return refuse("cannot transfer addresses until both hosts have seen the last takeover");
-    }
-    if !range.is_valid() || !Range::of_net(&ring_subnet).covers(range) {
-        return refuse("has no free addresses");
-    }
-    let unacknowledged = cx
-        .state()
-        .transfers
-        .iter()
-        .filter(|transfer| transfer.to == requester);
-    if unacknowledged.clone().count() >= MAX_UNACKNOWLEDGED {
-        return refuse("has too many unacknowledged transfers");
-    }
-    // A retransmitted request is satisfied by the transfer already in flight. Transfers that
-    // the requester has accepted were evidently not enough, even if its ring state does not
-    // acknowledge them yet.
-    let is_in_flight =
-        |transfer: &Transfer| request.taken.is_none_or(|taken| transfer.number > taken);
-    if unacknowledged.clone().any(|transfer| {
-        let helps =
-            transfer.ring_subnet == ring_subnet && transfer.range.intersection(range).is_some();
-        helps && is_in_flight(transfer)
-    }) {
+    check_request(cx, requester, request)?;
+    if is_in_flight(cx, requester, request) {
         return Ok(());
     }
     check_can_donate(cx, requester)?;
-    let members = (cx.members().count() as u128 + 1).max(MIN_ASSUMED_MEMBERS);
-    let mut in_use = false;
-    let given = if range.len() > 1 {
-        let most = range.len() / (2 * members);
-        cx.state().spare(&ring_subnet, range, most)
-    } else {
-        let key = (ring_subnet, range.first);
-        let holders = cx.state().holders(&key);
-        in_use = !holders.is_empty();
-        let is_owned = cx.state().owns(&key);
-        let for_swarm = space == AddressSpace::Global && holders.iter().all(Holder::is_global);
-        if is_owned && in_use && !for_swarm {
-            return Err(refuse_used(cx, holders, space));
-        }
-        is_owned.then_some(range)
+
+    let (ring_subnet, wanted, space) = request.need;
+    if wanted.len() == 1 {
+        return donate_address(cx, requester, (ring_subnet, wanted.first), space);
+    }
+
+    // Give at most half of an equal share, so that enough remains for later requesters.
+    let peer_count = (cx.ring_peers().count() as u128 + 1).max(MIN_ASSUMED_PEERS);
+    let max_len = wanted.len() / (2 * peer_count);
+    let Some(range) = cx.state().spare(&ring_subnet, wanted, max_len) else {
+        return Err(unavailable(NO_FREE_ADDRESSES));
     };
-    let Some(given) = given else {
-        return refuse("has no free addresses");
-    };
-    start_transfer(cx, requester, ring_subnet, given, in_use);
+
+    start_transfer(cx, requester, ring_subnet, range, false);
+    Ok(())
+}
+
+/// Checks that a request is well-formed, and that its sender is in step with this peer.
+fn check_request(
+    cx: &Context,
+    requester: Incarnation,
+    request: &RangeRequest,
+) -> Result<(), Refusal> {
+    let state = cx.state();
+
+    let (ring_id, epoch) = request.ring;
+    if state.ring_id() != Some(ring_id) {
+        return Err(unavailable("belongs to a different ring"));
+    }
+    if state.epoch() != epoch {
+        return Err(unavailable(
+            "cannot transfer addresses until both hosts have seen the last takeover",
+        ));
+    }
+
+    let (ring_subnet, wanted, _) = request.need;
+    if !wanted.is_within(&ring_subnet) {
+        return Err(unavailable(NO_FREE_ADDRESSES));
+    }
+
+    let unacknowledged = state
+        .transfers
+        .iter()
+        .filter(|transfer| transfer.to == requester);
+    if unacknowledged.count() >= MAX_UNACKNOWLEDGED {
+        return Err(unavailable("has too many unacknowledged transfers"));
+    }
+    Ok(())
+}
+
+/// Returns whether a transfer in flight satisfies the request, which is then a retransmission.
+fn is_in_flight(cx: &Context, requester: Incarnation, request: &RangeRequest) -> bool {
+    let (ring_subnet, wanted, _) = request.need;
+
+    cx.state().transfers.iter().any(|transfer| {
+        // Transfers that the requester has accepted were evidently not enough, even if its ring
+        // state does not acknowledge them yet.
+        let is_accepted = request.taken.is_some_and(|taken| transfer.number <= taken);
+        let has_wanted_address =
+            transfer.ring_subnet == ring_subnet && transfer.range.intersection(wanted).is_some();
+        transfer.to == requester && has_wanted_address && !is_accepted
+    })
+}
+
+/// Transfers one specific address.
+fn donate_address(
+    cx: &mut Context,
+    requester: Incarnation,
+    key: AddressKey,
+    space: AddressSpace,
+) -> Result<(), Refusal> {
+    if !cx.state().owns(&key) {
+        return Err(unavailable(NO_FREE_ADDRESSES));
+    }
+
+    // The only address that moves while in use is a swarm service's, to another manager.
+    let holders = cx.state().holders(&key);
+    let in_use = !holders.is_empty();
+    let moves_with_swarm = space == AddressSpace::Global && holders.iter().all(Holder::is_global);
+    if in_use && !moves_with_swarm {
+        return Err(refuse_used(cx, holders, space));
+    }
+
+    let (ring_subnet, address) = key;
+    start_transfer(cx, requester, ring_subnet, Range::single(address), in_use);
     Ok(())
 }
 
@@ -171,21 +235,30 @@ fn refuse_used(cx: &Context, holders: &[Holder], space: AddressSpace) -> Refusal
     if space == AddressSpace::Local && holders.iter().any(Holder::is_global) {
         return Refusal::SwarmOwned;
     }
+
     let holder = holders.first().map(ToString::to_string).unwrap_or_default();
     Refusal::InUse(format!("{holder} on host {}", cx.config().nickname))
 }
 
 fn check_can_donate(cx: &Context, to: Incarnation) -> Result<(), Refusal> {
-    let why = if cx.is_fenced() {
-        "has been cut off from the majority of its peers for too long"
-    } else if cx.state().is_frozen() {
-        "is waiting for the takeover of a dead peer's ranges"
-    } else if cx.state().removed.contains(&to) {
-        "has evicted this host"
-    } else {
-        return Ok(());
-    };
-    Err(Refusal::Unavailable(why.to_owned()))
+    if cx.is_fenced() {
+        return Err(unavailable(
+            "has been cut off from the majority of its peers for too long",
+        ));
+    }
+    if cx.state().is_frozen() {
+        return Err(unavailable(
+            "is waiting for the takeover of a dead peer's ranges",
+        ));
+    }
+    if cx.state().removed.contains(&to) {
+        return Err(unavailable("has evicted this host"));
+    }
+    Ok(())
+}
+
+fn unavailable(reason: &str) -> Refusal {
+    Refusal::Unavailable(reason.to_owned())
 }
 
 fn start_transfer(
@@ -195,6 +268,9 @@ fn start_transfer(
     range: Range,
     in_use: bool,
 ) {
+    debug_assert!(!cx.state().is_frozen(), "transfer during a takeover");
+    debug_assert!(cx.state().owned(&ring_subnet).covers(range));
+
     info!(
         peer = cx.peers.label(to.peer),
         range = %describe([(ring_subnet, range)]),
@@ -209,36 +285,33 @@ fn start_transfer(
     }));
 }
 
+/// Accepts the transfers in a donor's ring state that are new and addressed to this incarnation.
 fn accept_transfers(
     cx: &mut Context,
     searches: &mut Searches,
     donor: Incarnation,
     transfers: &[Transfer],
 ) {
-    let is_gone = cx.state().removed.contains(&donor);
-    if is_gone
-        || cx
-            .state()
-            .agreed
-            .is_some_and(|agreed| agreed.incarnation == donor)
-    {
+    // The taker gets whatever this peer had not accepted when it consented.
+    if cx.state().has_agreed_to_evict(donor) {
         return;
     }
-    let last = cx.state().taken.get(&donor.peer).copied();
+
     let me = cx.state().incarnation();
-    let mut new: Vec<Transfer> = transfers
-        .iter()
-        .filter(|transfer| transfer.to == me && last.is_none_or(|last| transfer.number > last))
-        .filter(|transfer| {
-            transfer.range.is_valid() && Range::of_net(&transfer.ring_subnet).covers(transfer.range)
-        })
-        .cloned()
-        .collect();
-    if new.is_empty() {
+    let last_accepted = cx.state().taken.get(&donor.peer).copied();
+    let mut accepted = Vec::new();
+    for transfer in transfers {
+        let is_new = last_accepted.is_none_or(|last| transfer.number > last);
+        if transfer.to == me && is_new && transfer.range.is_within(&transfer.ring_subnet) {
+            accepted.push(transfer.clone());
+        }
+    }
+    if accepted.is_empty() {
         return;
     }
-    new.sort_by_key(|transfer| transfer.number);
-    for transfer in &new {
+
+    accepted.sort_by_key(|transfer| transfer.number);
+    for transfer in &accepted {
         info!(
             peer = cx.peers.label(donor.peer),
             range = %describe([(transfer.ring_subnet, transfer.range)]),
@@ -246,5 +319,5 @@ fn accept_transfers(
         );
         searches.handle_transfer(donor.peer, transfer);
     }
-    cx.ledger.persist(Entry::Accept(donor.peer, new));
+    cx.ledger.persist(Entry::Accept(donor.peer, accepted));
 }

@@ -144,7 +144,7 @@ fn address_outlives_its_endpoint() {
     let mut host = Host::new(SUBNETS[0]);
     let (_, address) = host.allocate(AddressSpace::Local);
     let plugged = InUse {
-        plugged: [address].into(),
+        driver_endpoints: [address].into(),
         ..InUse::default()
     };
     assert_eq!(host.collect(&plugged), [address]);
@@ -195,7 +195,7 @@ fn swarm_addresses_stay_while_they_cannot_be_listed() {
 #[test]
 fn demoted_leader_frees_addresses_once_every_peer_is_reachable() {
     let begin = Instant::now();
-    let peer = founders(2, begin).remove(0);
+    let peer = initial_peers(2, begin).remove(0);
     let mut host = Host::of(peer, "10.32.0.0/12", begin + Duration::from_secs(5));
     let (_, task) = host.allocate(AddressSpace::Global);
     let worker = InUse {

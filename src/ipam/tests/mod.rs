@@ -109,31 +109,31 @@ fn id(n: u8) -> PeerId {
     PeerId::from_bytes([n; 16])
 }
 
-/// Returns a founder that owns the whole range, and an observer that discovers the ring just before
-/// its pending request would time out.
+/// Returns an initial peer that owns the whole range, and an observer that discovers the ring just
+/// before its pending request would time out.
 fn late_bootstrap(begin: Instant) -> (Peer, Peer, Instant) {
-    let mut founder = Peer::start(1, Init::Consensus { expected: 1 }, begin);
+    let mut initial_peer = Peer::start(1, Init::Consensus { expected: 1 }, begin);
     let mut late = Peer::start(2, Init::Observer, begin);
-    founder.allocate(1, begin);
-    assert!(matches!(founder.response(1), Some(Ok(_))));
+    initial_peer.allocate(1, begin);
+    assert!(matches!(initial_peer.response(1), Some(Ok(_))));
     late.allocate(1, begin);
     let now = begin + Duration::from_millis(4900);
     late.wait_until(now);
     late.allocator.handle_reachable(id(1), now);
-    founder.allocator.handle_reachable(id(2), now);
-    founder.deliver_to(&mut late, now);
+    initial_peer.allocator.handle_reachable(id(2), now);
+    initial_peer.deliver_to(&mut late, now);
     assert!(late.allocator.state().ring_info.is_some());
-    (founder, late, now)
+    (initial_peer, late, now)
 }
 
 #[test]
 fn transfer_timeout_starts_after_bootstrap() {
-    let (mut founder, mut late, now) = late_bootstrap(Instant::now());
+    let (mut initial_peer, mut late, now) = late_bootstrap(Instant::now());
     let later = now + Duration::from_millis(1500);
     late.wait_until(later);
     assert_eq!(late.response(1), None);
-    late.deliver_to(&mut founder, later);
-    founder.deliver_to(&mut late, later);
+    late.deliver_to(&mut initial_peer, later);
+    initial_peer.deliver_to(&mut late, later);
     assert!(
         matches!(late.response(1), Some(Ok(_))),
         "{:?}",
@@ -155,10 +155,10 @@ fn timeout_after_bootstrap_names_the_unresponsive_peer() {
 }
 
 #[test]
-fn late_founder_processes_earlier_ring_states() {
+fn late_initial_peer_processes_earlier_ring_states() {
     let begin = Instant::now();
     let [now, later] = [20, 40].map(|seconds| begin + Duration::from_secs(seconds));
-    let founders = || Init::Seed(vec!["host1".to_owned(), "host2".to_owned()]);
+    let initial_peers = || Init::Seed(vec!["host1".to_owned(), "host2".to_owned()]);
     let gone = Incarnation {
         peer: id(3),
         generation: 1,
@@ -166,9 +166,9 @@ fn late_founder_processes_earlier_ring_states() {
     let mut state = State::new(id(1), range(), 1);
     state.removed.insert(gone);
     state.announced.insert(gone);
-    let mut first = Peer::with(state, 1, founders(), begin);
+    let mut first = Peer::with(state, 1, initial_peers(), begin);
     first.wait_until(now);
-    let mut late = Peer::start(2, founders(), now);
+    let mut late = Peer::start(2, initial_peers(), now);
     first.deliver_to(&mut late, now);
     run_timers(&mut late, now, later);
     assert!(late.allocator.state().removed.contains(&gone));
@@ -198,13 +198,13 @@ fn claim(peer: &mut Peer, request: u64, address: IpAddr, now: Instant) {
 
 #[test]
 fn request_waits_for_a_slow_reachable_peer() {
-    let (mut founder, mut late, now) = late_bootstrap(Instant::now());
+    let (mut initial_peer, mut late, now) = late_bootstrap(Instant::now());
     claim(&mut late, 2, IpAddr::from([10, 47, 0, 1]), now);
     let later = now + Duration::from_secs(4);
     run_timers(&mut late, now, later);
     assert_eq!(late.response(2), None);
-    late.deliver_to(&mut founder, later);
-    founder.deliver_to(&mut late, later);
+    late.deliver_to(&mut initial_peer, later);
+    initial_peer.deliver_to(&mut late, later);
     assert!(
         matches!(late.response(2), Some(Ok(_))),
         "{:?}",
@@ -234,8 +234,8 @@ fn request_does_not_wait_for_an_unreachable_peer() {
 #[test]
 fn error_names_unreachable_peers_after_state_loss() {
     let mut now = Instant::now();
-    let founders = || Init::Seed(vec!["host1".to_owned(), "host2".to_owned()]);
-    let mut other = Peer::start(2, founders(), now);
+    let initial_peers = || Init::Seed(vec!["host1".to_owned(), "host2".to_owned()]);
+    let mut other = Peer::start(2, initial_peers(), now);
     now += Duration::from_secs(3);
     other.wait_until(now);
     let mut lost = Peer::start(1, Init::Observer, now);
@@ -258,7 +258,7 @@ fn error_names_unreachable_peers_after_state_loss() {
 /// The owner reconnects just before the request would time out.
 #[test]
 fn request_waits_for_a_recently_queried_peer() {
-    let (mut founder, mut late, now) = late_bootstrap(Instant::now());
+    let (mut initial_peer, mut late, now) = late_bootstrap(Instant::now());
     late.allocator.handle_unreachable(id(1), now);
     claim(&mut late, 2, IpAddr::from([10, 47, 0, 1]), now);
     let back = now + Duration::from_millis(1800);
@@ -267,8 +267,8 @@ fn request_waits_for_a_recently_queried_peer() {
     let later = back + Duration::from_millis(300);
     run_timers(&mut late, back, later);
     assert_eq!(late.response(2), None);
-    late.deliver_to(&mut founder, later);
-    founder.deliver_to(&mut late, later);
+    late.deliver_to(&mut initial_peer, later);
+    initial_peer.deliver_to(&mut late, later);
     let response = late.response(2);
     assert!(matches!(response, Some(Ok(_))), "{response:?}");
 }
@@ -290,15 +290,15 @@ fn request_times_out() {
 /// On a satellite link, the round trip exceeds the timeout after which the next peer is tried.
 #[test]
 fn late_refusal_is_accepted() {
-    let (mut founder, mut late, now) = late_bootstrap(Instant::now());
-    let Some(Ok(Some(used))) = founder.response(1).cloned() else {
-        panic!("{:?}", founder.response(1));
+    let (mut initial_peer, mut late, now) = late_bootstrap(Instant::now());
+    let Some(Ok(Some(used))) = initial_peer.response(1).cloned() else {
+        panic!("{:?}", initial_peer.response(1));
     };
     claim(&mut late, 2, used.net.addr(), now);
-    late.deliver_to(&mut founder, now + Duration::from_millis(300));
+    late.deliver_to(&mut initial_peer, now + Duration::from_millis(300));
     let later = now + Duration::from_millis(600);
     run_timers(&mut late, now, later);
-    founder.deliver_to(&mut late, later);
+    initial_peer.deliver_to(&mut late, later);
     let Some(Err(error)) = late.response(2) else {
         panic!("{:?}", late.response(2));
     };
@@ -308,7 +308,7 @@ fn late_refusal_is_accepted() {
 
 #[test]
 fn requests_wait_for_successive_slow_transfers() {
-    let (mut founder, mut late, mut now) = late_bootstrap(Instant::now());
+    let (mut initial_peer, mut late, mut now) = late_bootstrap(Instant::now());
     // In a subnet this small, each transfer is a single address.
     let subnet: IpNet = "10.40.0.0/29".parse().unwrap();
     for request in 2..5 {
@@ -321,8 +321,8 @@ fn requests_wait_for_successive_slow_transfers() {
         let later = now + Duration::from_millis(500);
         run_timers(&mut late, now, later);
         now = later;
-        late.deliver_to(&mut founder, now);
-        founder.deliver_to(&mut late, now);
+        late.deliver_to(&mut initial_peer, now);
+        initial_peer.deliver_to(&mut late, now);
     }
     for request in 2..5 {
         let response = late.response(request);
@@ -347,7 +347,7 @@ fn refusal_for_a_previous_process_is_ignored() {
 }
 
 #[test]
-fn an_elector_whose_disk_is_full_waits() {
+fn a_voter_whose_disk_is_full_waits() {
     let now = Instant::now();
     let [mut one, mut two] = [1, 2].map(|n| Peer::start(n, Init::Consensus { expected: 3 }, now));
     one.allocator.handle_reachable(id(2), now);
@@ -384,7 +384,7 @@ fn rolled_back_address_is_adopted_if_in_use() {
     assert_eq!(peer.allocator.state().in_use().count(), 1);
 }
 
-/// The other electors still advertise their promises to the previous incarnation.
+/// The other voters still advertise their promises to the previous incarnation.
 #[test]
 fn new_incarnation_does_not_resume_an_old_proposal() {
     let now = Instant::now();
@@ -397,7 +397,7 @@ fn new_incarnation_does_not_resume_an_old_proposal() {
     let vote = wire::encode(&PaxosRecord {
         generation: 7,
         range: range(),
-        elector: true,
+        is_voter: true,
         expected: 3,
         wanted: false,
         promised: former,
@@ -412,12 +412,12 @@ fn new_incarnation_does_not_resume_an_old_proposal() {
     assert!(peer.allocator.state().ring_info.is_none());
 }
 
-/// A value accepted by one of three electors may differ from the one that the majority chooses.
+/// A value accepted by one of three voters may differ from the one that the majority chooses.
 #[test]
 fn observer_does_not_decide_on_a_single_vote() {
     let now = Instant::now();
     let mut observer = Peer::start(2, Init::Observer, now);
-    let founder = Incarnation {
+    let initial_peer = Incarnation {
         peer: id(1),
         generation: 1,
     };
@@ -428,11 +428,11 @@ fn observer_does_not_decide_on_a_single_vote() {
     let vote = wire::encode(&PaxosRecord {
         generation: 1,
         range: range(),
-        elector: true,
+        is_voter: true,
         expected: 3,
         wanted: true,
         promised: ballot,
-        accepted: Some((ballot, vec![founder])),
+        accepted: Some((ballot, vec![initial_peer])),
     });
     let key = wire::PAXOS_KEY;
     observer
@@ -442,28 +442,29 @@ fn observer_does_not_decide_on_a_single_vote() {
     assert_eq!(observer.allocator.state().ring_info, None);
 }
 
-/// A founder that has not met the other founders owns only its own slot, and its errors say so.
+/// An initial peer that has not met the other initial peers owns only its own slot, and its errors
+/// say so.
 #[test]
-fn lone_founder_reports_unknown_owners() {
+fn lone_initial_peer_reports_unknown_owners() {
     let begin = Instant::now();
     let init = Init::Seed(vec!["host1".to_owned(), "host2".to_owned()]);
-    let mut founder = Peer::start(1, init, begin);
+    let mut initial_peer = Peer::start(1, init, begin);
     let subnet = Some("10.40.0.0/16".parse().unwrap());
-    let allocator = founder.allocator.at(begin);
+    let allocator = initial_peer.allocator.at(begin);
     allocator.allocate(1, "web".to_owned(), subnet);
     let mut now = begin;
-    while founder.response(1).is_none() {
+    while initial_peer.response(1).is_none() {
         now += STEP;
-        founder.wait_until(now);
+        initial_peer.wait_until(now);
         assert!(now < begin + Duration::from_secs(5), "no response");
     }
-    let Some(Err(error)) = founder.response(1) else {
-        panic!("{:?}", founder.response(1));
+    let Some(Err(error)) = initial_peer.response(1) else {
+        panic!("{:?}", initial_peer.response(1));
     };
     let missing = "the owners of the remaining ranges are not known yet";
     assert!(error.to_string().contains(missing), "{error}");
-    founder.allocate(2, now);
-    assert!(matches!(founder.response(2), Some(Ok(_))));
+    initial_peer.allocate(2, now);
+    assert!(matches!(initial_peer.response(2), Some(Ok(_))));
 }
 
 /// A swarm manager that has lost its state learns task addresses from the other hosts and service
@@ -545,7 +546,7 @@ fn request_pool(peer: &mut Peer, name: Option<&str>, now: Instant) -> Result<IpN
 #[test]
 fn unnamed_network_gets_a_unique_subnet() {
     let begin = Instant::now();
-    let [mut one, mut two] = <[Peer; 2]>::try_from(founders(2, begin)).ok().unwrap();
+    let [mut one, mut two] = <[Peer; 2]>::try_from(initial_peers(2, begin)).ok().unwrap();
     let now = begin + Duration::from_secs(5);
     let first = request_pool(&mut one, None, now).unwrap();
     one.deliver_to(&mut two, now);
@@ -566,7 +567,7 @@ fn unnamed_network_gets_a_unique_subnet() {
 #[test]
 fn named_network_never_shares_an_unnamed_subnet() {
     let begin = Instant::now();
-    let [mut one, mut two] = <[Peer; 2]>::try_from(founders(2, begin)).ok().unwrap();
+    let [mut one, mut two] = <[Peer; 2]>::try_from(initial_peers(2, begin)).ok().unwrap();
     let now = begin + Duration::from_secs(5);
     let subnets = std::iter::from_fn(|| request_pool(&mut one, None, now).ok());
     assert_eq!(subnets.count(), 256);
@@ -633,8 +634,8 @@ fn existing_named_network_is_adopted() {
     assert_eq!(request_pool(&mut peer, Some("app"), now), Ok(subnet));
 }
 
-/// Returns `count` connected founders of a ring, each with one slot.
-fn founders(count: u8, now: Instant) -> Vec<Peer> {
+/// Returns `count` connected initial peers of a ring, each with one slot.
+fn initial_peers(count: u8, now: Instant) -> Vec<Peer> {
     let names = (1..=count).map(|n| format!("host{n}"));
     let init = Init::Seed(names.collect());
     let mut peers: Vec<_> = (1..=count)
@@ -676,7 +677,7 @@ fn rebooted(peer: &Peer, clock: Reading, now: Instant) -> Peer {
 #[test]
 fn untrusted_clock_fences_a_peer_after_reboot() {
     let now = Instant::now();
-    let [one, two, three] = founders(3, now).try_into().ok().unwrap();
+    let [one, two, three] = initial_peers(3, now).try_into().ok().unwrap();
     let hour = Duration::from_secs(3600);
     let noted = one.allocator.state().contact.unwrap().time;
     let wrong = |time| Reading {
@@ -718,7 +719,7 @@ fn untrusted_clock_fences_a_peer_after_reboot() {
 #[test]
 fn first_peer_up_after_an_outage_waits_for_a_majority() {
     let now = Instant::now();
-    let [one, two, three] = founders(3, now).try_into().ok().unwrap();
+    let [one, two, three] = initial_peers(3, now).try_into().ok().unwrap();
     let noted = one.allocator.state().contact.unwrap().time;
     let off = Duration::from_secs(60 * 3600);
     let mut back = rebooted(&one, clock(99, noted + off), now);
@@ -741,7 +742,7 @@ fn first_peer_up_after_an_outage_waits_for_a_majority() {
 #[test]
 fn peer_keeps_its_ranges_when_its_records_expire() {
     let now = Instant::now();
-    let [mut one, two] = <[Peer; 2]>::try_from(founders(2, now)).ok().unwrap();
+    let [mut one, two] = <[Peer; 2]>::try_from(initial_peers(2, now)).ok().unwrap();
     let half = one.allocator.state().owned(&range()).len();
     let lost = two.allocator.incarnation();
     one.allocator.handle_unreachable(lost.peer, now);
@@ -756,22 +757,22 @@ fn peer_keeps_its_ranges_when_its_records_expire() {
     assert_eq!(one.allocator.state().owned(&range()).len(), half);
 }
 
-/// The founders withdraw their votes once all have taken their slots. A peer that kept waiting for
-/// the votes would wake up every second.
+/// The initial peers withdraw their votes once all have taken their slots. A peer that kept waiting
+/// for the votes would wake up every second.
 #[test]
-fn late_joiner_knows_it_is_not_a_founder() {
+fn late_joiner_knows_it_is_not_an_initial_peer() {
     let now = Instant::now();
-    let [mut founder, mut late] =
+    let [mut initial_peer, mut late] =
         [1, 2].map(|n| Peer::start(n, Init::Consensus { expected: 1 }, now));
-    founder.allocate(1, now);
+    initial_peer.allocate(1, now);
     late.allocator.handle_reachable(id(1), now);
-    founder.deliver_to(&mut late, now);
+    initial_peer.deliver_to(&mut late, now);
     let ring_info = late.allocator.state().ring_info.clone().unwrap();
     assert!(ring_info.settled && ring_info.slots.is_empty());
 }
 
-/// A founder may learn of its own slot only after it has taken over another founder's ranges and
-/// transferred some of them.
+/// An initial peer may learn of its own slot only after it has taken over another initial peer's
+/// ranges and transferred some of them.
 #[test]
 fn late_slot_does_not_undo_transfers() {
     let ring_subnet: IpNet = "10.40.0.0/24".parse().unwrap();
@@ -811,7 +812,7 @@ fn late_slot_does_not_undo_transfers() {
 #[test]
 fn peer_with_half_of_the_slots_is_never_fenced() {
     let now = Instant::now();
-    let peers = founders(2, now);
+    let peers = initial_peers(2, now);
     let wrong = Reading {
         is_trusted: false,
         ..clock(99, Duration::ZERO)
@@ -829,7 +830,7 @@ fn peer_with_half_of_the_slots_is_never_fenced() {
 #[test]
 fn suspended_time_counts_towards_fencing() {
     let begin = Instant::now();
-    let [mut one, ..] = <[Peer; 3]>::try_from(founders(3, begin)).ok().unwrap();
+    let [mut one, ..] = <[Peer; 3]>::try_from(initial_peers(3, begin)).ok().unwrap();
     let now = begin + Duration::from_secs(5);
     for n in [2, 3] {
         one.allocator.handle_unreachable(id(n), now);
