@@ -138,9 +138,6 @@ impl Journal {
     fn create(dir: &Path, state: &State) -> io::Result<Self> {
         let mut bytes = Vec::new();
         encode(&Entry::Snapshot(Box::new(state.clone())), &mut bytes);
-        for pools in state.networks.iter() {
-            encode(&Entry::Network(pools.clone(), true), &mut bytes);
-        }
 
         let file = store::replace(&dir.join(FILE_NAME), &bytes)?;
         let length = bytes.len() as u64;

@@ -10,13 +10,15 @@
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use serde::{Deserialize, Serialize};
+
 use super::{AddressSpace, Pool};
 
 /// The networks that have several pools.
 ///
 /// This is durable state: Docker does not repeat its pool requests when the daemon restarts, and
 /// may request an address before the daemon has listed the networks.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NetworkPools {
     networks: BTreeSet<BTreeSet<Pool>>,
 }

@@ -119,9 +119,7 @@ pub struct State {
     pub swarm_pools: BTreeSet<IpNet>,
     /// The subnets of this host's networks, each with its cluster-wide name or an empty string.
     pub subnets: BTreeSet<(String, IpNet)>,
-    /// The networks that have several pools. They are journalled as [`Entry::Network`] and are not
-    /// part of a snapshot, whose encoding would otherwise differ from that of existing journals.
-    #[serde(skip)]
+    /// The networks that have several pools.
     pub networks: NetworkPools,
 }
 
@@ -283,12 +281,7 @@ impl State {
             Entry::Removed(incarnation) => self.forget(*incarnation),
             Entry::EnterEpoch(epoch) => self.enter_epoch(*epoch),
 
-            Entry::Snapshot(state) => {
-                *self = Self {
-                    networks: std::mem::take(&mut self.networks),
-                    ..(**state).clone()
-                };
-            }
+            Entry::Snapshot(state) => *self = State::clone(state),
             Entry::Started => {}
         }
 
