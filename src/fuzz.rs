@@ -100,7 +100,7 @@ pub fn tunnel_bodies(bytes: &[u8]) {
     assert!(sink.bytes <= bytes.len() + sink.frames * (MAX_HEADERS + 10));
 }
 
-/// Parses and segments a frame with a virtio-net header, as received from a container or a peer.
+/// Parses and splits a frame with a virtio-net header, as received from a container or a peer.
 pub fn tunnel_frame(bytes: &[u8]) {
     let Some((vnet, rest)) = bytes.split_first_chunk() else {
         return;
@@ -121,18 +121,18 @@ pub fn tunnel_frame(bytes: &[u8]) {
     complete_checksum(&mut frame.to_vec(), start, vnet.csum_offset.into());
     let _ = icmp::packet_too_big(frame, icmp::inner_mtu(capacity, frame));
     let plan = Plan::new(frame, &vnet, capacity);
-    if let Plan::Segments(segments) | Plan::DatagramsTooLarge(segments) = plan {
+    if let Plan::Chunks(chunks) | Plan::DatagramsTooLarge(chunks) = plan {
         let mut out = vec![0; frame.len()];
         let mut payload = 0;
-        // Limit the count: splitting 64 KiB into one-byte segments would take a second per input.
-        for index in 0..segments.count().min(200) {
-            let len = segments.len(index);
+        // Limit the count: splitting 64 KiB into one-byte chunks would take a second per input.
+        for index in 0..chunks.count().min(200) {
+            let len = chunks.len(index);
             assert!(len <= capacity || matches!(plan, Plan::DatagramsTooLarge(_)));
-            let _ = segments.header(index, 1);
-            segments.write_frame(frame, index, &mut out[..len]);
+            let _ = chunks.header(index, 1);
+            chunks.write_frame(frame, index, &mut out[..len]);
             payload += len;
         }
-        assert!(payload >= segments.count().min(200));
+        assert!(payload >= chunks.count().min(200));
     }
 }
 

@@ -18,9 +18,9 @@ use weave_net::common::forwarding::{Forwarding, Via};
 use weave_net::common::types::{PeerId, SegmentId, Vni};
 use weave_net::linux::netns::NetNs;
 use weave_net::linux::tap::{Tap, VNET_HEADER, VnetHeader};
-use weave_net::tunnel::io::stream::StreamAddresses;
-use weave_net::tunnel::packet::wire::OVERHEAD;
-use weave_net::tunnel::{Output, PeerRoute, Tunnel, TunnelConfig, TunnelError, TunnelStatus};
+use weave_net::tunnel::{
+    OVERHEAD, Output, PeerPaths, StreamAddresses, Tunnel, TunnelConfig, TunnelError, TunnelStatus,
+};
 use zeroize::Zeroizing;
 
 static LABS: AtomicU32 = AtomicU32::new(0);
@@ -233,7 +233,7 @@ impl Lab {
                 match output {
                     Output::Message(to, message) => mesh.clone().send(me, to, message),
                     Output::Path(peer, state) => eprintln!("{me:?}: {peer:?} {state:?}"),
-                    Output::Unrouted(peer) => eprintln!("{me:?}: no route to {peer:?}"),
+                    Output::RelayRequested(peer) => eprintln!("{me:?}: no route to {peer:?}"),
                     Output::ObservedAddress(..) => {}
                 }
             })
@@ -307,7 +307,7 @@ impl Lab {
         let address = Some(other.address);
         self.tunnel(at).set_peer(
             other.peer,
-            PeerRoute {
+            PeerPaths {
                 address,
                 relay: None,
             },
@@ -319,7 +319,7 @@ impl Lab {
         let other = self.hosts[usize::from(other)].peer;
         self.tunnel(at).set_peer(
             other,
-            PeerRoute {
+            PeerPaths {
                 address: None,
                 relay,
             },
@@ -821,7 +821,7 @@ fn traffic_continues_while_the_control_thread_is_blocked() {
     let lab = Lab::full(2, 1500, 1400);
     let gate = lab.mesh.gate.lock();
     let unknown_peer = PeerId::from_bytes([3; 16]);
-    lab.tunnel(0).set_peer(unknown_peer, PeerRoute::default());
+    lab.tunnel(0).set_peer(unknown_peer, PeerPaths::default());
     wait_until("the status request times out", || {
         matches!(lab.tunnel(0).status(), Err(TunnelError::Unresponsive))
     });
@@ -876,7 +876,7 @@ fn fails_over_to_a_relay_and_back() {
             let address = Some(lab.hosts[usize::from(other)].address);
             let relay = Some(lab.hosts[usize::from(3 - at - other)].peer);
             let other = lab.hosts[usize::from(other)].peer;
-            lab.tunnel(at).set_peer(other, PeerRoute { address, relay });
+            lab.tunnel(at).set_peer(other, PeerPaths { address, relay });
         }
     }
     lab.wait_for_paths();

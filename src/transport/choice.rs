@@ -1,13 +1,13 @@
-//! Selects the transport for a single peer from probe results and the encryption policy.
+//! Selects the transport for a single peer from probe results and the encryption settings.
 //!
-//! VXLAN is preferred if the policy allows plaintext and its probes succeed. Otherwise the tunnel
-//! is used. VXLAN is never selected against the policy, even if the tunnel is down.
+//! VXLAN is preferred if plaintext is permitted and its probes succeed. Otherwise the tunnel is
+//! used. Without that permission VXLAN is never selected, even if the tunnel is down.
 //!
 //! Both transports are probed continuously and in-band (see
 //! [`vxlan_probe`](crate::transport::vxlan_probe)). Probes therefore pass through the same ports,
 //! firewalls, NICs and MTU limits as container traffic.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use super::Config;
@@ -35,7 +35,7 @@ pub(super) const UNREACHABLE_AFTER: Duration = Duration::from_secs(10);
 
 /// Whether traffic to a peer may be unencrypted, given the settings of both hosts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum PlaintextPolicy {
+pub(super) enum PlaintextPermission {
     /// No password is set, so encryption is not required.
     NoPassword,
     /// A password is set, but both hosts trust the subnet between them.
@@ -48,8 +48,8 @@ pub(super) enum PlaintextPolicy {
     RemoteTrustOnly,
 }
 
-impl PlaintextPolicy {
-    /// Derives the policy from the settings of both hosts.
+impl PlaintextPermission {
+    /// Derives the permission from the settings of both hosts.
     pub(super) const fn of(password: bool, we_trust: bool, they_trust: bool) -> Self {
         match (password, we_trust, they_trust) {
             (false, ..) => Self::NoPassword,
@@ -75,7 +75,7 @@ pub(super) struct Evidence {
     /// probes, while its containers keep running.
     pub reached_since: Option<Instant>,
     /// Whether frames may be sent unencrypted.
-    pub plaintext: PlaintextPolicy,
+    pub plaintext: PlaintextPermission,
     /// The peer's underlay address, if it has a directly reachable one.
     pub address: Option<IpAddr>,
     /// Whether this host can send and probe VXLAN.
@@ -89,8 +89,20 @@ pub(super) struct Evidence {
 impl Evidence {
     /// Returns whether the tunnel reaches the peer at a NAT address rather than at its own.
     fn is_behind_nat(&self) -> bool {
-        let own = |to: SocketAddr| self.address.is_none_or(|address| address == to.ip());
-        matches!(self.tunnel, PathState::Direct(to) if !own(to))
+        match (self.tunnel, self.address) {
+            (PathState::Direct(to), Some(own)) => to.ip() != own,
+            _ => false,
+        }
+    }
+
+    /// Returns whether the peer has been reachable for at least `duration`.
+    fn is_reachable_for(&self, duration: Duration, now: Instant) -> bool {
+        self.reached_since
+            .is_some_and(|since| now.saturating_duration_since(since) >= duration)
+    }
+
+    fn vxlan_replies(&self) -> bool {
+        self.vxlan.alive_since.is_some()
     }
 }
 
@@ -102,7 +114,7 @@ pub(super) enum Reason {
     /// Both hosts trust the subnet, and VXLAN works.
     TrustedSubnet,
     /// A password is set.
-    Encrypted(PlaintextPolicy),
+    Encrypted(PlaintextPermission),
     /// This host cannot send VXLAN.
     NoVxlan,
     /// VXLAN probes get no response.
@@ -135,14 +147,17 @@ impl Reason {
         nic: Option<&str>,
         name: impl Fn(PeerId) -> String,
     ) -> String {
-        let (port, vxlan_port) = (config.port, config.vxlan_port);
+        let Config {
+            port, vxlan_port, ..
+        } = config;
+
         match self {
             Self::VxlanWorks => format!("no password is set and UDP {vxlan_port} is open"),
             Self::TrustedSubnet => "both hosts trust the subnet".to_owned(),
-            Self::Encrypted(PlaintextPolicy::LocalTrustOnly) => {
+            Self::Encrypted(PlaintextPermission::LocalTrustOnly) => {
                 "a password is set and the other host does not trust the subnet".to_owned()
             }
-            Self::Encrypted(PlaintextPolicy::RemoteTrustOnly) => {
+            Self::Encrypted(PlaintextPermission::RemoteTrustOnly) => {
                 "a password is set and only the other host trusts the subnet".to_owned()
             }
             Self::Encrypted(_) => "a password is set".to_owned(),
@@ -174,6 +189,22 @@ pub(super) struct Choice {
     pub reason: Reason,
 }
 
+impl Choice {
+    const fn vxlan(reason: Reason) -> Self {
+        Self {
+            transport: Transport::Vxlan,
+            reason,
+        }
+    }
+
+    const fn tunnel(reason: Reason) -> Self {
+        Self {
+            transport: Transport::Tunnel,
+            reason,
+        }
+    }
+}
+
 /// Selection state for one peer.
 #[derive(Debug, Default)]
 pub(super) struct Chooser {
@@ -185,16 +216,25 @@ pub(super) struct Chooser {
 impl Chooser {
     /// Re-evaluates the choice, and returns it if the transport or the reason changed.
     pub(super) fn handle_evidence(&mut self, evidence: &Evidence, now: Instant) -> Option<Choice> {
-        self.tunnel_only_since = match (evidence.tunnel, evidence.vxlan.alive_since) {
-            (PathState::Direct(_), None) if !evidence.is_behind_nat() => {
-                self.tunnel_only_since.or(Some(now))
-            }
-            _ => None,
+        // VXLAN cannot traverse a NAT, so there is no point in waiting for it to catch up there.
+        let tunnel_only = matches!(evidence.tunnel, PathState::Direct(_))
+            && !evidence.vxlan_replies()
+            && !evidence.is_behind_nat();
+        if tunnel_only {
+            self.tunnel_only_since.get_or_insert(now);
+        } else {
+            self.tunnel_only_since = None;
+        }
+
+        let choice = if evidence.plaintext.allows() {
+            self.choose(evidence, now)
+        } else {
+            self.choose_encrypted(evidence, now)
         };
-        let choice = self.choose(evidence, now);
         if choice == self.choice {
             return None;
         }
+
         self.choice = choice;
         choice
     }
@@ -205,127 +245,158 @@ impl Chooser {
             && let Some(answered) = evidence.vxlan.alive_since
             && let Some(intact) = evidence.vxlan.intact_since
         {
-            let at = answered.max(intact) + VXLAN_HOLD_DOWN;
+            let stable_at = answered.max(intact) + VXLAN_HOLD_DOWN;
             // The deadline can be in the past, because an unreachable peer keeps its choice.
-            return (at > now).then_some(at);
+            return (stable_at > now).then_some(stable_at);
         }
-        let since = evidence.reached_since?;
-        let alone = self.tunnel_only_since.unwrap_or(since);
-        let times = [
-            since + FIRST_PROBE_TIMEOUT,
-            alone + MAX_PROBE_SKEW,
-            since + UNREACHABLE_AFTER,
+
+        // These are the waits of `choose` and `choose_encrypted`.
+        let reached_since = evidence.reached_since?;
+        let tunnel_only_since = self.tunnel_only_since.unwrap_or(reached_since);
+        let deadlines = [
+            reached_since + FIRST_PROBE_TIMEOUT,
+            tunnel_only_since + MAX_PROBE_SKEW,
+            reached_since + UNREACHABLE_AFTER,
         ];
+
         // Expired deadlines have already been handled.
-        times.into_iter().find(|at| *at > now)
+        deadlines.into_iter().find(|at| *at > now)
     }
 
-    fn choose(&self, evidence: &Evidence, now: Instant) -> Option<Choice> {
-        let tunnel = |reason| {
-            Some(Choice {
-                transport: Transport::Tunnel,
-                reason,
-            })
-        };
-        let within = |time| {
-            let since = evidence.reached_since;
-            since.is_none_or(|since| now.saturating_duration_since(since) < time)
-        };
-        let (early, new) = (within(FIRST_PROBE_TIMEOUT), within(UNREACHABLE_AFTER));
-        let is_plaintext = |choice: Choice| choice.transport == Transport::Vxlan;
-        if !evidence.plaintext.allows() {
-            return match evidence.tunnel {
-                PathState::Down if self.choice.is_some_and(is_plaintext) => {
-                    tunnel(Reason::Unreachable)
+    /// Chooses for a peer that requires encryption. Only the reason is in question.
+    fn choose_encrypted(&self, evidence: &Evidence, now: Instant) -> Option<Choice> {
+        let reason = match evidence.tunnel {
+            PathState::Direct(_) => Reason::Encrypted(evidence.plaintext),
+            PathState::Relayed(via) => Reason::Relayed(via),
+            PathState::OverTcp => Reason::OverTcp,
+            PathState::Down => {
+                // Give the tunnel time to come up, unless that would prolong the use of plaintext.
+                let patience = match self.choice {
+                    Some(_) => FIRST_PROBE_TIMEOUT,
+                    None => UNREACHABLE_AFTER,
+                };
+                if !evidence.is_reachable_for(patience, now) && !self.uses(Transport::Vxlan) {
+                    return self.choice;
                 }
-                PathState::Down if early || (self.choice.is_none() && new) => self.choice,
-                PathState::Down => tunnel(Reason::Unreachable),
-                PathState::Direct(_) => tunnel(Reason::Encrypted(evidence.plaintext)),
-                PathState::Relayed(via) => tunnel(Reason::Relayed(via)),
-                PathState::OverTcp => tunnel(Reason::OverTcp),
-            };
-        }
-        let answered = evidence.vxlan.alive_since.is_some();
-        let unclear = self
-            .tunnel_only_since
-            .is_some_and(|since| now.saturating_duration_since(since) < MAX_PROBE_SKEW);
-        let may_be_answered = early || (unclear && self.choice.is_none_or(is_plaintext));
-        let waiting = may_be_answered && evidence.has_vxlan && !answered;
-        if evidence.reached_since.is_none() || waiting {
+                Reason::Unreachable
+            }
+        };
+        Some(Choice::tunnel(reason))
+    }
+
+    /// Chooses for a peer that may use either transport. Returns `None` if it is too early to say.
+    fn choose(&self, evidence: &Evidence, now: Instant) -> Option<Choice> {
+        if evidence.reached_since.is_none() || self.awaits_vxlan_reply(evidence, now) {
             return self.choice;
         }
+
         let Some(objection) = self.vxlan_objection(evidence, now) else {
-            return Some(Choice {
-                transport: Transport::Vxlan,
-                reason: match evidence.plaintext {
-                    PlaintextPolicy::Trusted => Reason::TrustedSubnet,
-                    _ => Reason::VxlanWorks,
-                },
-            });
+            let reason = match evidence.plaintext {
+                PlaintextPermission::Trusted => Reason::TrustedSubnet,
+                _ => Reason::VxlanWorks,
+            };
+            return Some(Choice::vxlan(reason));
         };
-        match evidence.tunnel {
+
+        // VXLAN has a fault, so use the tunnel if it works, and report the most telling reason.
+        let reason = match evidence.tunnel {
             PathState::Direct(_)
                 if objection == Reason::VxlanBlocked && evidence.is_behind_nat() =>
             {
-                tunnel(Reason::ThroughNat)
+                Reason::ThroughNat
             }
-            PathState::Direct(_) => tunnel(objection),
-            PathState::Relayed(via) => tunnel(Reason::Relayed(via)),
+            PathState::Direct(_) => objection,
+            PathState::Relayed(via) => Reason::Relayed(via),
             // The tunnel is slow over TCP, but still better than VXLAN that corrupts packets or
             // drops large ones.
-            PathState::OverTcp if !answered => tunnel(Reason::OverTcp),
-            PathState::OverTcp => tunnel(objection),
-            PathState::Down if !answered && self.choice.is_none() && new => None,
-            PathState::Down => Some(self.choose_without_tunnel(evidence, objection)),
+            PathState::OverTcp if evidence.vxlan_replies() => objection,
+            PathState::OverTcp => Reason::OverTcp,
+            PathState::Down => return self.choose_without_tunnel(evidence, objection, now),
+        };
+        Some(Choice::tunnel(reason))
+    }
+
+    /// Returns whether VXLAN has not replied, but it is too early to conclude that it is blocked.
+    fn awaits_vxlan_reply(&self, evidence: &Evidence, now: Instant) -> bool {
+        if !evidence.has_vxlan || evidence.vxlan_replies() {
+            return false;
         }
+        if !evidence.is_reachable_for(FIRST_PROBE_TIMEOUT, now) {
+            return true;
+        }
+
+        // The tunnel's probes may merely be ahead. That matters only if VXLAN could be given up.
+        let may_be_skew = self
+            .tunnel_only_since
+            .is_some_and(|since| now.saturating_duration_since(since) < MAX_PROBE_SKEW);
+        may_be_skew && !self.uses(Transport::Tunnel)
     }
 
     /// Selects a transport while the tunnel is down: VXLAN if it responds at all, even with faults,
     /// and otherwise the previous transport.
-    fn choose_without_tunnel(&self, evidence: &Evidence, objection: Reason) -> Choice {
-        if evidence.address.is_none() || evidence.vxlan.alive_since.is_none() {
-            let before = self.choice.map(|choice| choice.transport);
-            let first = match evidence.address {
-                Some(_) => Transport::Vxlan,
-                None => Transport::Tunnel,
-            };
-            return Choice {
-                transport: before.unwrap_or(first),
-                reason: Reason::Unreachable,
-            };
-        }
-        Choice {
-            transport: Transport::Vxlan,
-            reason: match objection {
+    fn choose_without_tunnel(
+        &self,
+        evidence: &Evidence,
+        objection: Reason,
+        now: Instant,
+    ) -> Option<Choice> {
+        if evidence.address.is_some() && evidence.vxlan_replies() {
+            // The hold-down is pointless without an alternative.
+            let reason = match objection {
                 Reason::VxlanUnstable => Reason::VxlanWorks,
-                objection => objection,
-            },
+                fault => fault,
+            };
+            return Some(Choice::vxlan(reason));
         }
+
+        // Do not call a new peer unreachable while the fallbacks are still being tried.
+        let is_new = self.choice.is_none() && !evidence.is_reachable_for(UNREACHABLE_AFTER, now);
+        if is_new && !evidence.vxlan_replies() {
+            return None;
+        }
+
+        let transport = match (self.choice, evidence.address) {
+            (Some(previous), _) => previous.transport,
+            (None, Some(_)) => Transport::Vxlan,
+            (None, None) => Transport::Tunnel,
+        };
+        Some(Choice {
+            transport,
+            reason: Reason::Unreachable,
+        })
     }
 
     /// Returns the reason not to use VXLAN, if there is one.
     fn vxlan_objection(&self, evidence: &Evidence, now: Instant) -> Option<Reason> {
-        let vxlan = &evidence.vxlan;
         if !evidence.has_vxlan {
             return Some(Reason::NoVxlan);
         }
         if evidence.address.is_none() {
             return Some(Reason::NoAddress);
         }
-        let Some(answered) = vxlan.alive_since else {
+
+        let vxlan = &evidence.vxlan;
+        let Some(alive_since) = vxlan.alive_since else {
             return Some(Reason::VxlanBlocked);
         };
         if !vxlan.full_size {
             return Some(Reason::VxlanTooSmall);
         }
-        let Some(intact) = vxlan.intact_since else {
+        let Some(intact_since) = vxlan.intact_since else {
             return Some(Reason::VxlanCorrupted);
         };
-        let in_use = self
-            .choice
-            .is_none_or(|choice| choice.transport == Transport::Vxlan);
-        let stable = now.saturating_duration_since(answered.max(intact)) >= VXLAN_HOLD_DOWN;
-        (!in_use && !stable).then_some(Reason::VxlanUnstable)
+
+        // The hold-down applies only to switching back, not to the first choice.
+        let healthy_for = now.saturating_duration_since(alive_since.max(intact_since));
+        if self.uses(Transport::Tunnel) && healthy_for < VXLAN_HOLD_DOWN {
+            return Some(Reason::VxlanUnstable);
+        }
+        None
+    }
+
+    fn uses(&self, transport: Transport) -> bool {
+        self.choice
+            .is_some_and(|choice| choice.transport == transport)
     }
 }
 
@@ -350,7 +421,7 @@ mod tests {
     fn evidence(since: Option<Instant>) -> Evidence {
         Evidence {
             reached_since: Some(Instant::now() - FIRST_PROBE_TIMEOUT * 2),
-            plaintext: PlaintextPolicy::NoPassword,
+            plaintext: PlaintextPermission::NoPassword,
             address: Some(address()),
             has_vxlan: true,
             vxlan: ProbeResult {
@@ -420,7 +491,7 @@ mod tests {
         for we_trust in [false, true] {
             for they_trust in [false, true] {
                 let mut evidence = evidence(Some(start));
-                evidence.plaintext = PlaintextPolicy::of(true, we_trust, they_trust);
+                evidence.plaintext = PlaintextPermission::of(true, we_trust, they_trust);
                 for tunnel in [PathState::Down, direct(), relayed()] {
                     evidence.tunnel = tunnel;
                     let mut chooser = Chooser::default();

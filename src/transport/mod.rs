@@ -5,47 +5,47 @@
 //!   reached directly: NAT traversal, relaying through a third peer, and TCP.
 //! - `choice` selects the transport for a single peer.
 //! - `probe_schedule` decides which peers are probed each second.
-//! - [`vxlan_probe`] and [`offload_probe`] test whether VXLAN works, and [`path_mtu`] tracks the
+//! - [`vxlan_probe`] and `offload_probe` test whether VXLAN works, and `path_mtu` tracks the
 //!   underlay's MTU.
 //!
 //! ```text
-//! mesh events -----\                        /--> tunnel routes
+//! mesh events -----\                        /--> tunnel peers
 //! tunnel paths -----+--> PathSelector: ----+---> VXLAN probe targets
 //! VXLAN probes -----+    one choice        +---> TCP fallback connections
 //! shared segments -/     per peer           \--> transport of each peer
 //! ```
 
 mod choice;
-pub mod offload_probe;
-pub mod path_mtu;
+mod offload_probe;
+pub(crate) mod path_mtu;
 mod probe_schedule;
 mod selector;
 mod shell;
 #[cfg(test)]
 mod tests;
 pub mod vxlan_probe;
-pub mod vxlan_senders;
+pub(crate) mod vxlan_senders;
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::num::NonZeroUsize;
 
-pub use self::shell::run;
+pub(crate) use self::shell::run;
 use crate::network::EncryptionSettings;
 
 /// Settings for transport selection.
 #[derive(Debug, Clone)]
-pub struct Config {
+pub(crate) struct Config {
     /// The address to listen on, or `None` for all addresses.
-    pub address: Option<IpAddr>,
+    pub(crate) address: Option<IpAddr>,
     /// The port that all peers use for TCP and for the tunnel's UDP.
-    pub port: u16,
+    pub(crate) port: u16,
     /// The VXLAN UDP port.
-    pub vxlan_port: u16,
+    pub(crate) vxlan_port: u16,
     /// Number of the tunnel's worker threads, or `None` for the default.
-    pub tunnel_workers: Option<NonZeroUsize>,
+    pub(crate) tunnel_workers: Option<NonZeroUsize>,
     /// Which transports may carry frames.
-    pub encryption: EncryptionSettings,
+    pub(crate) encryption: EncryptionSettings,
     /// The hosts that the VXLAN filter allowed when the daemon started.
-    pub former_senders: BTreeSet<IpAddr>,
+    pub(crate) former_senders: BTreeSet<IpAddr>,
 }

@@ -17,15 +17,17 @@ const LOSS_THRESHOLD: u32 = 4;
 
 /// Probes one path with packets that rely on NIC offloads.
 #[derive(Debug)]
-pub struct OffloadProber {
+pub(super) struct OffloadProber {
     first_seq: u64,
     next_seq: u64,
+    /// When the outstanding probe was sent. There is at most one.
     sent: Option<Instant>,
     /// Whether the outstanding probe has timed out and a plain probe must confirm the loss.
     unconfirmed: bool,
     timeout: Duration,
     /// Whether a probe is due.
     probe_due: bool,
+    /// Number of consecutive probes that were lost.
     lost: u32,
     settled: bool,
     intact_since: Option<Instant>,
@@ -34,7 +36,7 @@ pub struct OffloadProber {
 impl OffloadProber {
     /// Creates a prober whose first probe is due immediately. Sequence numbers start at
     /// `first_seq`.
-    pub fn new(first_seq: u64) -> Self {
+    pub(super) fn new(first_seq: u64) -> Self {
         Self {
             first_seq,
             next_seq: first_seq,
@@ -50,22 +52,22 @@ impl OffloadProber {
 
     /// Returns the time since which offloaded packets have arrived intact, or `None` if they do not
     /// or the result is still unknown.
-    pub fn intact_since(&self) -> Option<Instant> {
+    pub(super) fn intact_since(&self) -> Option<Instant> {
         self.intact_since
     }
 
     /// Returns `true` once it is known whether offloaded packets arrive intact.
-    pub fn settled(&self) -> bool {
+    pub(super) fn is_settled(&self) -> bool {
         self.settled
     }
 
     /// Schedules a probe to check that the current result still holds.
-    pub fn verify(&mut self) {
+    pub(super) fn verify(&mut self) {
         self.probe_due = true;
     }
 
     /// Handles a probe reply. Late replies are accepted.
-    pub fn handle_reply(&mut self, seq: u64, now: Instant) {
+    pub(super) fn handle_reply(&mut self, seq: u64, now: Instant) {
         if (self.first_seq..self.next_seq).contains(&seq) {
             self.handle_intact(now);
         }
@@ -73,7 +75,7 @@ impl OffloadProber {
 
     /// Records that this host cannot send offloaded probes. This counts as success, because
     /// containers cannot use the offloads either and the kernel falls back to software.
-    pub fn handle_unsupported(&mut self, now: Instant) {
+    pub(super) fn handle_unsupported(&mut self, now: Instant) {
         self.handle_intact(now);
     }
 
@@ -84,24 +86,32 @@ impl OffloadProber {
     /// round-trip time. Returns `true` if the caller must send a plain probe now to settle the
     /// question.
     #[must_use]
-    pub fn handle_timeout(
+    pub(super) fn handle_timeout(
         &mut self,
         last_acked: Option<Instant>,
         rtt: Option<Duration>,
         now: Instant,
     ) -> bool {
         self.timeout = MIN_TIMEOUT.max(rtt.unwrap_or_default() * 2);
-        let overdue = |sent: &Instant| now.saturating_duration_since(*sent) >= self.timeout;
-        let Some(sent) = self.sent.filter(overdue) else {
+        let Some(sent) = self.sent else {
             return false;
         };
-        if last_acked <= Some(sent) {
-            return !std::mem::replace(&mut self.unconfirmed, true);
+        if now.saturating_duration_since(sent) < self.timeout {
+            return false;
         }
+
+        // So far, the whole path could be down or slow. Ask for a plain probe, but only once.
+        if last_acked <= Some(sent) {
+            let already_asked = self.unconfirmed;
+            self.unconfirmed = true;
+            return !already_asked;
+        }
+
+        // A later plain probe got through, so this one is lost. Retry until chance is ruled out.
         self.sent = None;
         self.lost += 1;
         self.probe_due = self.lost < LOSS_THRESHOLD;
-        if !self.probe_due {
+        if self.lost >= LOSS_THRESHOLD {
             self.settled = true;
             self.intact_since = None;
         }
@@ -110,23 +120,28 @@ impl OffloadProber {
 
     /// Returns the sequence number of the next probe to send, if one is due.
     #[must_use]
-    pub fn poll_transmit(&mut self, now: Instant) -> Option<u64> {
+    pub(super) fn poll_transmit(&mut self, now: Instant) -> Option<u64> {
         if !self.probe_due || self.sent.is_some() {
             return None;
         }
+
         self.probe_due = false;
         self.sent = Some(now);
         self.unconfirmed = false;
+
+        let seq = self.next_seq;
         self.next_seq += 1;
-        Some(self.next_seq - 1)
+        Some(seq)
     }
 
     /// Returns the deadline for [`handle_timeout`](Self::handle_timeout), or `None` while the
     /// prober is idle or waiting for the reply to a plain probe.
     #[must_use]
-    pub fn poll_timeout(&self) -> Option<Instant> {
-        let sent = self.sent.filter(|_| !self.unconfirmed)?;
-        Some(sent + self.timeout)
+    pub(super) fn poll_timeout(&self) -> Option<Instant> {
+        if self.unconfirmed {
+            return None;
+        }
+        Some(self.sent? + self.timeout)
     }
 
     fn handle_intact(&mut self, now: Instant) {
@@ -175,7 +190,7 @@ mod tests {
         let mut now = Instant::now();
         let mut prober = OffloadProber::new(7);
         run(&mut prober, &mut now, 2, false, true);
-        assert!(prober.settled() && prober.intact_since().is_none());
+        assert!(prober.is_settled() && prober.intact_since().is_none());
         run(&mut prober, &mut now, 1, true, true);
         assert!(prober.intact_since().is_some());
         run(&mut prober, &mut now, 3, false, true);
@@ -187,7 +202,7 @@ mod tests {
         let mut now = Instant::now();
         let mut prober = OffloadProber::new(7);
         run(&mut prober, &mut now, 9, false, false);
-        assert!(!prober.settled());
+        assert!(!prober.is_settled());
         run(&mut prober, &mut now, 1, true, true);
         run(&mut prober, &mut now, 9, false, false);
         assert!(prober.intact_since().is_some());

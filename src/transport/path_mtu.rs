@@ -6,6 +6,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
+use tokio::time::{Instant, sleep_until};
+use tracing::debug;
 
 use super::probe_schedule::round_robin;
 use crate::common::types::PeerId;
@@ -27,7 +29,7 @@ type Mtus = BTreeMap<IpAddr, Option<u32>>;
 
 /// A cache of the kernel's path MTUs.
 #[derive(Debug, Default)]
-pub struct PathMtus {
+pub(crate) struct PathMtus {
     known: Mtus,
     /// Round-robin cursor: the last address of the previous sample.
     sampled: Option<IpAddr>,
@@ -39,7 +41,7 @@ impl PathMtus {
     ///
     /// Queries the new addresses and a sample of the cached ones. Most paths share a link, so a
     /// change in the sample triggers a query for all of `addresses`.
-    pub async fn update<F: Future<Output = Result<Vec<Option<u32>>, DatapathError>>>(
+    pub(crate) async fn update<F: Future<Output = Result<Vec<Option<u32>>, DatapathError>>>(
         &mut self,
         addresses: &BTreeSet<IpAddr>,
         kernel: impl Fn(Vec<IpAddr>) -> F,
@@ -47,19 +49,22 @@ impl PathMtus {
         let mut queried = round_robin(&self.known, &mut self.sampled, SAMPLE_SIZE, |_, _| true);
         queried.extend(addresses.iter().filter(|to| !self.known.contains_key(to)));
         let mut mtus = kernel(queried.clone()).await.ok()?;
+
         let has_changed = |(to, mtu)| self.known.get(to).is_some_and(|known| known != mtu);
         if queried.iter().zip(&mtus).any(has_changed) {
+            debug!("a path MTU has changed; checking the paths to all peers");
             self.known.clear();
             queried = addresses.iter().copied().collect();
             mtus = kernel(queried.clone()).await.ok()?;
         }
+
         self.known.extend(queried.into_iter().zip(mtus));
         Some(&self.known)
     }
 }
 
 /// Keeps the networks' underlay MTU up to date until shutdown.
-pub async fn watch(
+pub(crate) async fn watch(
     cache: Arc<Mutex<PathMtus>>,
     mesh: Mesh,
     datapath: Arc<HostDatapath>,
@@ -67,46 +72,63 @@ pub async fn watch(
 ) {
     let mut events = mesh.subscribe_to(&[]);
     let mut peers = BTreeMap::new();
+    let mut poll_at = Instant::now() + POLL_INTERVAL;
+
     loop {
-        let deadline = tokio::time::sleep(POLL_INTERVAL);
-        tokio::pin!(deadline);
-        loop {
-            tokio::select! {
-                () = &mut deadline => break,
-                event = events.recv() => match event {
-                    Some(event) => if update_address(&mut peers, event) {
-                        let soon = tokio::time::Instant::now() + DEBOUNCE_DELAY;
-                        deadline.as_mut().reset(soon);
-                    },
-                    None => return,
+        tokio::select! {
+            event = events.recv() => {
+                let Some(event) = event else { return };
+                // A new address may be on a narrower path, so do not wait for the regular poll.
+                if update_address(&mut peers, event) {
+                    poll_at = Instant::now() + DEBOUNCE_DELAY;
                 }
             }
+            () = sleep_until(poll_at) => {
+                let addresses = peers.values().copied().collect();
+                poll(&cache, &addresses, &datapath, &networks).await;
+                poll_at = Instant::now() + POLL_INTERVAL;
+            }
         }
-        let addresses: BTreeSet<_> = peers.values().copied().collect();
-        let mut paths = cache.lock().await;
-        paths.known.retain(|to, _| addresses.contains(to));
-        let kernel = |to| datapath.underlay_mtus(to);
-        let mtus = paths.update(&addresses, kernel).await;
-        if let Some(mtus) = mtus.map(|mtus| mtus.values().flatten().copied().collect())
-            && let Some(mtu) = underlay_mtu(&datapath, mtus).await
-        {
-            networks.set_underlay_mtu(mtu);
-        }
+    }
+}
+
+/// Refreshes the path MTUs to `addresses`, and passes the resulting underlay MTU to the networks.
+async fn poll(
+    cache: &Mutex<PathMtus>,
+    addresses: &BTreeSet<IpAddr>,
+    datapath: &HostDatapath,
+    networks: &Networks,
+) {
+    let mut cache = cache.lock().await;
+    cache.known.retain(|to, _| addresses.contains(to));
+    let Some(known) = cache
+        .update(addresses, |to| datapath.underlay_mtus(to))
+        .await
+    else {
+        return;
+    };
+
+    let mtus = known.values().flatten().copied().collect();
+    if let Some(mtu) = underlay_mtu(datapath, mtus).await {
+        networks.set_underlay_mtu(mtu);
     }
 }
 
 /// Combines path MTUs into one underlay MTU in bytes, using [`mtu::common`].
 ///
 /// If `mtus` is empty, uses the MTU of the default route, and returns `None` if that is unknown.
-pub async fn underlay_mtu(datapath: &HostDatapath, mut mtus: Vec<u32>) -> Option<u16> {
+pub(crate) async fn underlay_mtu(datapath: &HostDatapath, mut mtus: Vec<u32>) -> Option<u16> {
     if mtus.is_empty() {
-        mtus.extend(datapath.default_mtu().await.ok().flatten());
+        let default = datapath.default_mtu().await.ok()??;
+        mtus.push(default);
     }
+
     let mtus: Vec<_> = mtus
         .into_iter()
         .map(|mtu| u16::try_from(mtu).unwrap_or(u16::MAX))
         .collect();
-    Some(mtu::common(mtus.iter().copied().max()?, mtus))
+    let largest = mtus.iter().copied().max()?;
+    Some(mtu::common(largest, mtus))
 }
 
 /// Applies `event` to the peers' addresses. Returns whether they changed.

@@ -33,6 +33,16 @@ pub(super) struct ActivePeers {
     pub vxlan: Option<BTreeSet<IpAddr>>,
 }
 
+impl ActivePeers {
+    fn contains(&self, id: PeerId, peer: &Peer) -> bool {
+        // Without the kernel's report, any peer may be in use.
+        let Some(vxlan) = &self.vxlan else {
+            return true;
+        };
+        self.tunnel.contains(&id) || peer.address.is_some_and(|address| vxlan.contains(&address))
+    }
+}
+
 impl PathSelector {
     /// Returns the peers to probe in this round, on both transports. Call every [`PROBE_INTERVAL`].
     pub(super) fn next_probe_round(
@@ -40,27 +50,32 @@ impl PathSelector {
         used: &ActivePeers,
         now: Instant,
     ) -> BTreeSet<PeerId> {
-        let recent = |at: Instant| now.saturating_duration_since(at) < WATCH_PERIOD;
-        let by_vxlan = |peer: &Peer| match &used.vxlan {
-            Some(addresses) => peer.address.is_some_and(|at| addresses.contains(&at)),
-            None => true,
-        };
-        let routed = self.peers.iter().filter(|(_, peer)| peer.route.is_some());
-        let (mut probed, mut lost) = (BTreeSet::new(), 0);
-        for (id, peer) in routed {
-            let changed = recent(peer.changed_at);
-            lost += usize::from(changed && self.is_silent(*id, peer));
-            if changed || used.tunnel.contains(id) || by_vxlan(peer) {
+        let mut probed = BTreeSet::new();
+        let mut newly_silent = 0;
+        for (id, peer) in &self.peers {
+            if peer.paths.is_none() {
+                continue;
+            }
+
+            let is_watched = now.saturating_duration_since(peer.changed_at) < WATCH_PERIOD;
+            if is_watched && self.is_silent(*id, peer) {
+                newly_silent += 1;
+            }
+            if is_watched || used.contains(*id, peer) {
                 probed.insert(*id);
             }
         }
-        let count = match lost {
-            0 | 1 => IDLE_PROBES_PER_ROUND,
-            _ => IDLE_PROBES_AFTER_FAILURES,
+
+        // One silent peer is probably that peer's fault. Several suggest a fault on our side.
+        let idle_count = if newly_silent > 1 {
+            IDLE_PROBES_AFTER_FAILURES
+        } else {
+            IDLE_PROBES_PER_ROUND
         };
-        let is_other = |id: &PeerId, peer: &Peer| peer.route.is_some() && !probed.contains(id);
-        let others = round_robin(&self.peers, &mut self.probe_cursor, count, is_other);
-        probed.extend(others);
+        let is_idle = |id: &PeerId, peer: &Peer| peer.paths.is_some() && !probed.contains(id);
+        let idle = round_robin(&self.peers, &mut self.probe_cursor, idle_count, is_idle);
+
+        probed.extend(idle);
         probed
     }
 }
@@ -75,15 +90,21 @@ pub(super) fn round_robin<K: Ord + Copy, V>(
     count: usize,
     filter: impl Fn(&K, &V) -> bool,
 ) -> Vec<K> {
+    // One lap: the entries after the cursor, and then those from the start up to the cursor.
     let after = last.map_or(Bound::Unbounded, Bound::Excluded);
-    let keys: Vec<_> = all
+    let lap = all
         .range((after, Bound::Unbounded))
         .chain(all)
-        .take(all.len())
+        .take(all.len());
+
+    let keys: Vec<_> = lap
         .filter(|(key, value)| filter(key, value))
         .take(count)
         .map(|(key, _)| *key)
         .collect();
-    *last = keys.last().copied().or(*last);
+
+    if let Some(key) = keys.last() {
+        *last = Some(*key);
+    }
     keys
 }

@@ -11,11 +11,11 @@ use std::time::{Duration, Instant};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{AbortHandle, JoinSet, spawn_blocking};
-use tokio::time::timeout;
+use tokio::time::{sleep_until, timeout};
 use tracing::{debug, error, info};
 
 use super::Config;
-use super::choice::Reason;
+use super::choice::{Choice, Reason};
 use super::probe_schedule::{self, ActivePeers};
 use super::selector::{Action, PathSelector};
 use super::vxlan_probe::{ProbeResult, Target, VxlanProbes};
@@ -27,9 +27,9 @@ use crate::firewall::vxlan_filter;
 use crate::mesh::datagrams::{self, ConnectionLimiter};
 use crate::mesh::{Key, Kind, Mesh, MeshEvent, MeshEvents};
 use crate::network::record::Record;
-use crate::network::{Networks, SelectedTransport, SharedPeers};
-use crate::tunnel::io::stream::{DatagramStream, StreamAddresses};
-use crate::tunnel::{Output, TunnelConfig, TunnelError};
+use crate::network::{Networks, SharedPeers};
+use crate::tunnel::io::stream::DatagramStream;
+use crate::tunnel::{Output, StreamAddresses, TunnelConfig, TunnelError};
 
 /// Interval between attempts to start the tunnel while it is not running.
 const TUNNEL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
@@ -38,7 +38,7 @@ const TUNNEL_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs transport selection until shutdown. Returns immediately if there is no datapath.
-pub async fn run(
+pub(crate) async fn run(
     config: Config,
     mesh: Mesh,
     networks: Networks,
@@ -48,13 +48,23 @@ pub async fn run(
     if !datapath.is_available() {
         return;
     }
-    let trusted = Some(&config.encryption.trusted).filter(|subnets| !subnets.is_empty());
-    publish(&mesh, Key::new(Kind::TRUST, "subnets"), trusted);
-    let (updates_tx, updates) = mpsc::unbounded_channel();
+
+    // Peers send plaintext to this host only if it trusts their subnet too.
+    let trusted = &config.encryption.trusted;
+    let record = if trusted.is_empty() {
+        None
+    } else {
+        Some(trusted)
+    };
+    publish(&mesh, Key::new(Kind::TRUST, "subnets"), record);
+
+    // Segments may have been restored already, so treat the current value as news.
     let mut shared = networks.shared();
     shared.mark_changed();
     let events = mesh.subscribe_to(&[Kind::TRUST, Kind::MAPPING, Kind::TUNNEL]);
     let accepted = mesh.datagram_streams();
+    let (updates_tx, updates) = mpsc::unbounded_channel();
+
     let shell = Shell {
         selector: PathSelector::new(mesh.id(), config),
         mesh,
@@ -103,19 +113,17 @@ impl Shell {
         mut accepted: mpsc::Receiver<TcpStream>,
         mut updates: mpsc::UnboundedReceiver<Update>,
     ) {
-        let mut check = tick::interval(TUNNEL_RETRY_INTERVAL);
+        let mut tunnel_retry = tick::interval(TUNNEL_RETRY_INTERVAL);
         let mut probe_round = tick::interval(probe_schedule::PROBE_INTERVAL);
+
         // Start the tunnel first: container traffic is waiting for it, and probing takes time.
-        self.check_tunnel().await;
+        self.ensure_tunnel().await;
+
         loop {
             self.run_actions().await;
-            let timeout = self.selector.poll_timeout();
-            let wake = async {
-                match timeout {
-                    Some(at) => tokio::time::sleep_until(at.into()).await,
-                    None => std::future::pending().await,
-                }
-            };
+            let deadline = self.selector.poll_timeout();
+
+            // Both channels are drained, so that the selector recomputes once for each burst.
             tokio::select! {
                 event = events.recv() => {
                     let Some(event) = event else { return };
@@ -138,9 +146,9 @@ impl Shell {
                 }
                 Some(stream) = accepted.recv() => self.accept(stream),
                 Some(_) = self.accepted.join_next() => {}
-                _ = check.tick() => self.check_tunnel().await,
+                _ = tunnel_retry.tick() => self.ensure_tunnel().await,
                 _ = probe_round.tick() => self.send_probes().await,
-                () = wake => self.selector.handle_timeout(Instant::now()),
+                () = wait_for(deadline) => self.selector.handle_timeout(Instant::now()),
             }
         }
     }
@@ -161,20 +169,26 @@ impl Shell {
     fn handle_update(&mut self, update: Update) {
         let now = Instant::now();
         match update {
-            Update::Tunnel(Output::Message(to, payload)) => {
+            Update::Tunnel(output) => self.handle_tunnel_output(output, now),
+            Update::Vxlan(peer, result) => self.selector.handle_vxlan_result(peer, result, now),
+            Update::Disconnected(peer) => {
+                self.connected.remove(&peer);
+                self.selector.handle_disconnected(peer, now);
+            }
+        }
+    }
+
+    fn handle_tunnel_output(&mut self, output: Output, now: Instant) {
+        match output {
+            Output::Message(to, payload) => {
                 if let Err(error) = self.mesh.send(to, Kind::TUNNEL, payload) {
                     error!(%error, "failed to send a tunnel handshake message");
                 }
             }
-            Update::Tunnel(Output::Path(peer, path)) => self.selector.handle_path(peer, path, now),
-            Update::Tunnel(Output::Unrouted(peer)) => self.selector.handle_unrouted(peer),
-            Update::Tunnel(Output::ObservedAddress(peer, at)) => {
-                self.selector.handle_seen(peer, at)
-            }
-            Update::Vxlan(peer, finding) => self.selector.handle_finding(peer, finding, now),
-            Update::Disconnected(peer) => {
-                self.connected.remove(&peer);
-                self.selector.handle_disconnected(peer, now);
+            Output::Path(peer, path) => self.selector.handle_path(peer, path, now),
+            Output::RelayRequested(peer) => self.selector.handle_relay_request(peer),
+            Output::ObservedAddress(peer, address) => {
+                self.selector.handle_observed_address(peer, address);
             }
         }
     }
@@ -184,15 +198,15 @@ impl Shell {
         while let Some(action) = self.selector.poll_action(Instant::now()) {
             match action {
                 Action::QueryTopology => self.selector.handle_mesh_status(self.mesh.status()),
-                Action::Route(peer, route) => {
+                Action::SetPeer(peer, paths) => {
                     self.datapath
-                        .with_tunnel(|tunnel| tunnel.set_peer(peer, route));
+                        .with_tunnel(|tunnel| tunnel.set_peer(peer, paths));
                 }
-                Action::Unroute(peer) => {
+                Action::RemovePeer(peer) => {
                     self.datapath.with_tunnel(|tunnel| tunnel.remove_peer(peer));
                 }
                 Action::AllowSenders(senders) => self.allow_senders(senders).await,
-                Action::Probe(peers) => self.set_probed(peers).await,
+                Action::Probe(peers) => self.set_probe_targets(peers).await,
                 Action::Connect(peer, to) => self.connect(peer, to),
                 Action::Disconnect(peer) => {
                     if let Some(connection) = self.connected.remove(&peer) {
@@ -202,19 +216,27 @@ impl Shell {
                 Action::PublishMapping(mapping) => {
                     publish(&self.mesh, Key::new(Kind::MAPPING, "udp"), mapping.as_ref());
                 }
-                Action::SetTransport(peer, choice) => {
-                    let nic = match choice.reason {
-                        Reason::VxlanCorrupted => self.nic_to(peer).await,
-                        _ => None,
-                    };
-                    let selected = self.selector.describe(choice, nic.as_deref());
-                    let SelectedTransport { transport, reason } = &selected;
-                    let name = self.selector.name(peer);
-                    info!(peer = name, %transport, reason, "transport chosen");
-                    self.networks.set_transport(peer, selected);
-                }
+                Action::SetTransport(peer, choice) => self.set_transport(peer, choice).await,
             }
         }
+    }
+
+    /// Makes the networks use a newly chosen transport to a peer.
+    async fn set_transport(&self, peer: PeerId, choice: Choice) {
+        // Looking up the NIC takes a netlink request, and only this reason mentions it.
+        let nic = match choice.reason {
+            Reason::VxlanCorrupted => self.nic_to(peer).await,
+            _ => None,
+        };
+        let selected = self.selector.describe(choice, nic.as_deref());
+
+        info!(
+            peer = self.selector.name(peer),
+            transport = %selected.transport,
+            reason = selected.reason,
+            "transport chosen"
+        );
+        self.networks.set_transport(peer, selected);
     }
 
     /// Returns the name of the interface that leads to a peer, for use in messages.
@@ -226,14 +248,20 @@ impl Shell {
     /// Sends one round of probes.
     async fn send_probes(&mut self) {
         let vxlan = match self.probes {
-            Some(_) => spawn_blocking(vxlan_filter::used).await,
-            None => Ok(Ok(BTreeSet::new())),
+            Some(_) => spawn_blocking(vxlan_filter::used)
+                .await
+                .ok()
+                .and_then(Result::ok),
+            // Without VXLAN probes, it does not matter where VXLAN traffic goes.
+            None => Some(BTreeSet::new()),
         };
-        let tunnel = self.datapath.tunnel();
-        let used = ActivePeers {
-            tunnel: tunnel.map(|tunnel| tunnel.take_used()).unwrap_or_default(),
-            vxlan: vxlan.ok().and_then(Result::ok),
+        let tunnel = match self.datapath.tunnel() {
+            Some(tunnel) => tunnel.take_used(),
+            None => BTreeSet::new(),
         };
+        let used = ActivePeers { tunnel, vxlan };
+
+        // Both transports probe the same peers, so that their results can be compared.
         let peers = self.selector.next_probe_round(&used, Instant::now());
         if let Some(probes) = &self.probes {
             probes.verify(peers.clone());
@@ -242,10 +270,11 @@ impl Shell {
     }
 
     /// Starts the tunnel unless it is already running.
-    async fn check_tunnel(&mut self) {
+    async fn ensure_tunnel(&mut self) {
         if self.datapath.tunnel().is_some() {
             return;
         }
+
         let keys = self.mesh.tunnel_keys();
         let config = TunnelConfig {
             peer: keys.peer,
@@ -255,16 +284,21 @@ impl Shell {
             streams: self.streams.clone(),
             workers: self.selector.config.tunnel_workers,
         };
-        let (updates_tx, datapath) = (self.updates_tx.clone(), Arc::clone(&self.datapath));
+        let updates_tx = self.updates_tx.clone();
         let output = move |output| {
             // Sending fails only during shutdown.
             let _ = updates_tx.send(Update::Tunnel(output));
         };
-        let started = spawn_blocking(move || datapath.start_tunnel(config, output)).await;
-        match started.unwrap_or_else(|error| Err(TunnelError::Thread(error.into()))) {
+
+        let datapath = Arc::clone(&self.datapath);
+        let started = spawn_blocking(move || datapath.start_tunnel(config, output))
+            .await
+            .unwrap_or_else(|error| Err(TunnelError::Thread(error.into())));
+
+        match started {
             Ok(()) => {
                 self.warnings.clear("tunnel");
-                self.selector.handle_tunnel(Instant::now());
+                self.selector.handle_tunnel_started(Instant::now());
             }
             Err(error) => {
                 let warning = Warning::new(error.to_string(), error.remedy());
@@ -274,62 +308,76 @@ impl Shell {
     }
 
     /// Replaces the VXLAN probe targets, and raises a warning if that fails.
-    async fn set_probed(&mut self, wanted: BTreeMap<PeerId, Target>) {
-        let set = self.try_to_probe(wanted).await;
-        self.selector.handle_probed(set.is_ok(), Instant::now());
-        match set {
+    async fn set_probe_targets(&mut self, targets: BTreeMap<PeerId, Target>) {
+        let result = self.try_set_probe_targets(targets).await;
+        self.selector
+            .handle_probe_setup(result.is_ok(), Instant::now());
+
+        match result {
             Ok(()) => self.warnings.clear("vxlan"),
-            Err(problem) => {
+            Err(error) => {
                 let remedy = "all traffic uses the tunnel until a retry succeeds";
                 self.warnings
-                    .set("vxlan", Warning::new(problem.to_string(), remedy));
+                    .set("vxlan", Warning::new(error.to_string(), remedy));
             }
         }
     }
 
-    async fn try_to_probe(
+    async fn try_set_probe_targets(
         &mut self,
-        wanted: BTreeMap<PeerId, Target>,
+        targets: BTreeMap<PeerId, Target>,
     ) -> Result<(), DatapathError> {
-        let addresses = wanted.iter().map(|(id, target)| (*id, target.address));
+        // The kernel must know where to send the probes before the thread sends any.
+        let addresses = targets.iter().map(|(id, target)| (*id, target.address));
         self.datapath.set_probed(addresses.collect()).await?;
-        if self.probes.is_none() && !wanted.is_empty() {
-            let wire = self.datapath.probe_sockets(self.mesh.id())?;
-            let updates_tx = self.updates_tx.clone();
-            let output = move |peer, finding| {
-                let _ = updates_tx.send(Update::Vxlan(peer, finding));
-            };
-            let probes = VxlanProbes::start(wire, output);
-            self.probes = Some(probes.map_err(|error| DatapathError::Unsupported {
-                what: "the VXLAN probe thread",
-                reason: error.to_string(),
-            })?);
+
+        // A host that never uses VXLAN does not need the thread.
+        if self.probes.is_none() && !targets.is_empty() {
+            self.probes = Some(self.start_probes()?);
         }
         if let Some(probes) = &self.probes {
-            probes.set(wanted);
+            probes.set(targets);
         }
         Ok(())
+    }
+
+    fn start_probes(&self) -> Result<VxlanProbes, DatapathError> {
+        let sockets = self.datapath.probe_sockets(self.mesh.id())?;
+        let updates_tx = self.updates_tx.clone();
+        let output = move |peer, result| {
+            // Sending fails only during shutdown.
+            let _ = updates_tx.send(Update::Vxlan(peer, result));
+        };
+
+        VxlanProbes::start(sockets, output).map_err(|error| DatapathError::Unsupported {
+            what: "the VXLAN probe thread",
+            reason: error.to_string(),
+        })
     }
 
     /// Replaces the set of addresses that the VXLAN filter allows.
     async fn allow_senders(&mut self, wanted: BTreeSet<IpAddr>) {
         let port = self.selector.config.vxlan_port;
-        let set = spawn_blocking(move || vxlan_filter::allow(port, &wanted)).await;
-        if let Ok(Err(problem)) = set {
+        let result = spawn_blocking(move || vxlan_filter::allow(port, &wanted)).await;
+        if let Ok(Err(problem)) = result {
             error!(%problem, "failed to update the VXLAN filter; retrying every second");
         }
     }
 
     /// Opens a TCP connection to carry tunnel datagrams to a peer.
     fn connect(&mut self, peer: PeerId, to: SocketAddr) {
-        let (datapath, streams) = (Arc::clone(&self.datapath), self.streams.clone());
-        let (address, port) = (self.selector.config.address, self.selector.config.port);
+        let Config { address, port, .. } = self.selector.config;
+        let datapath = Arc::clone(&self.datapath);
+        let streams = self.streams.clone();
         let carry = async move {
             let stream = timeout(CONNECT_TIMEOUT, datagrams::connect(to)).await??;
             let datagrams = DatagramStream::new(stream, address, port, streams).await?;
             datapath.with_tunnel(|tunnel| tunnel.set_stream(peer, datagrams.address()));
+
+            // Only inbound connections are limited.
             datagrams.run(|| true).await
         };
+
         let updates_tx = self.updates_tx.clone();
         let connection = tokio::spawn(async move {
             if let Err(error) = carry.await {
@@ -340,6 +388,8 @@ impl Shell {
         self.connected.insert(peer, connection.abort_handle());
     }
 
+    /// Carries tunnel datagrams over a connection that a peer has opened. The tunnel learns which
+    /// peer it is from the first packet.
     fn accept(&mut self, stream: TcpStream) {
         let remote = stream.peer_addr().ok();
         let Some(mut permit) = remote.and_then(|remote| self.limiter.try_acquire(remote.ip()))
@@ -347,7 +397,8 @@ impl Shell {
             debug!("rejected a tunnel TCP connection: too many unauthenticated connections");
             return;
         };
-        let (address, port) = (self.selector.config.address, self.selector.config.port);
+
+        let Config { address, port, .. } = self.selector.config;
         let streams = self.streams.clone();
         self.accepted.spawn(async move {
             // The connecting side logs errors and reconnects if necessary.
@@ -355,6 +406,14 @@ impl Shell {
                 let _ = datagrams.run(|| permit.authenticate()).await;
             }
         });
+    }
+}
+
+/// Sleeps until `deadline`, or forever if there is none.
+async fn wait_for(deadline: Option<Instant>) {
+    match deadline {
+        Some(deadline) => sleep_until(deadline.into()).await,
+        None => std::future::pending().await,
     }
 }
 

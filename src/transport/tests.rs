@@ -16,7 +16,7 @@ use crate::common::types::PeerId;
 use crate::mesh::{Key, Kind, MeshEvent, MeshStatus, PeerStatus};
 use crate::network::record::Record;
 use crate::network::{EncryptionSettings, SelectedTransport, SharedPeers, Transport};
-use crate::tunnel::{PathState, PeerRoute};
+use crate::tunnel::{PathState, PeerPaths};
 
 const ME: PeerId = PeerId::from_bytes([1; 16]);
 const PEER: PeerId = PeerId::from_bytes([2; 16]);
@@ -29,7 +29,7 @@ const SECOND: Duration = Duration::from_secs(1);
 struct Host {
     selector: PathSelector,
     now: Instant,
-    route: BTreeMap<PeerId, PeerRoute>,
+    paths: BTreeMap<PeerId, PeerPaths>,
     probed: BTreeMap<PeerId, Target>,
     allowed: BTreeSet<IpAddr>,
     chosen: Vec<SelectedTransport>,
@@ -55,7 +55,7 @@ impl Host {
         let mut host = Self {
             selector: PathSelector::new(id, config),
             now,
-            route: BTreeMap::new(),
+            paths: BTreeMap::new(),
             probed: BTreeMap::new(),
             allowed: BTreeSet::from([FORMER]),
             chosen: Vec::new(),
@@ -105,12 +105,12 @@ impl Host {
     }
 
     fn find(&mut self, answered: bool, intact: bool) {
-        let finding = ProbeResult {
+        let result = ProbeResult {
             alive_since: answered.then_some(self.now),
             full_size: answered,
             intact_since: intact.then_some(self.now),
         };
-        self.selector.handle_finding(PEER, finding, self.now);
+        self.selector.handle_vxlan_result(PEER, result, self.now);
         self.run_actions();
     }
 
@@ -132,8 +132,12 @@ impl Host {
         while let Some(action) = self.selector.poll_action(self.now) {
             match action {
                 Action::QueryTopology => self.selector.handle_mesh_status(self.status()),
-                Action::Route(peer, route) => drop(self.route.insert(peer, route)),
-                Action::Unroute(peer) => drop(self.route.remove(&peer)),
+                Action::SetPeer(peer, paths) => {
+                    self.paths.insert(peer, paths);
+                }
+                Action::RemovePeer(peer) => {
+                    self.paths.remove(&peer);
+                }
                 Action::AllowSenders(senders) => self.allowed = senders,
                 Action::Probe(peers) => self.probed = peers,
                 Action::Connect(..) | Action::Disconnect(_) => self.connections.push(action),
@@ -183,8 +187,8 @@ impl Host {
     }
 
     fn last(&self) -> (Transport, &str) {
-        let route = self.chosen.last().unwrap();
-        (route.transport, &route.reason)
+        let selected = self.chosen.last().unwrap();
+        (selected.transport, &selected.reason)
     }
 }
 
@@ -230,7 +234,7 @@ fn vxlan_is_probed_on_shared_segments_and_selected_when_it_works() {
     assert_eq!(host.last(), (Transport::Vxlan, reason));
     host.selector.handle_shared(SharedPeers::new());
     host.run_actions();
-    assert!(host.probed.is_empty() && host.route.is_empty());
+    assert!(host.probed.is_empty() && host.paths.is_empty());
     // An unchanged choice is not reported again.
     host.share();
     host.path(PEER, direct_to_own_address());
@@ -279,12 +283,12 @@ impl LargeMesh {
         for (id, address) in &others {
             let path = direct(SocketAddr::new(*address, 7000));
             host.selector.handle_path(*id, path, host.now);
-            let finding = ProbeResult {
+            let result = ProbeResult {
                 alive_since: Some(host.now),
                 full_size: true,
                 intact_since: Some(host.now),
             };
-            host.selector.handle_finding(*id, finding, host.now);
+            host.selector.handle_vxlan_result(*id, result, host.now);
         }
         let mut mesh = Self { host, others };
         mesh.seconds(12, &ActivePeers::default());
@@ -404,7 +408,7 @@ fn expired_deadline_is_handled_when_another_event_comes_first() {
     assert_eq!(host.allowed, BTreeSet::from([ADDRESS, FORMER]));
     // The ten-minute grace period expires while the machine is busy.
     host.now += SECOND * 2;
-    host.selector.handle_unrouted(OTHER);
+    host.selector.handle_relay_request(OTHER);
     host.run_actions();
     host.wait(SECOND);
     assert_eq!(host.allowed, BTreeSet::from([ADDRESS]));
@@ -435,7 +439,7 @@ fn stalled_peer_keeps_vxlan_whichever_probe_fails_first() {
     assert!(
         host.chosen
             .iter()
-            .all(|route| route.transport == Transport::Vxlan)
+            .all(|selected| selected.transport == Transport::Vxlan)
     );
 }
 
@@ -535,7 +539,7 @@ fn another_peer_relays_before_tcp_is_tried() {
     host.path(OTHER, direct(SocketAddr::new(other, 7000)));
     host.links = vec![OTHER];
     host.wait(SECOND * 5);
-    assert_eq!(host.route[&PEER].relay, Some(OTHER));
+    assert_eq!(host.paths[&PEER].relay, Some(OTHER));
     assert!(host.connections.is_empty());
     let relayed = PathState::Relayed(OTHER);
     host.path(PEER, relayed);
@@ -550,12 +554,12 @@ fn peer_behind_a_nat_is_tried_at_its_mapping() {
     let mut host = Host::new(ME, false);
     let mapping: SocketAddr = "198.51.100.9:40001".parse().unwrap();
     host.receive_record(Kind::MAPPING, mapping.encode());
-    assert_eq!(host.route[&PEER].address, Some((ADDRESS, 7000).into()));
+    assert_eq!(host.paths[&PEER].address, Some((ADDRESS, 7000).into()));
     host.wait(SECOND * 5);
-    assert_eq!(host.route[&PEER].address, Some(mapping));
+    assert_eq!(host.paths[&PEER].address, Some(mapping));
     host.path(PEER, direct(mapping));
     host.wait(SECOND * 60);
-    assert_eq!(host.route[&PEER].address, Some(mapping));
+    assert_eq!(host.paths[&PEER].address, Some(mapping));
     assert_eq!(host.last(), (Transport::Tunnel, "the peer is behind a NAT"));
 }
 
@@ -564,11 +568,11 @@ fn mapping_is_advertised_only_behind_a_nat() {
     let mut host = Host::new(ME, false);
     host.wait(SECOND);
     host.selector
-        .handle_seen(PEER, "10.0.0.1:7000".parse().unwrap());
+        .handle_observed_address(PEER, "10.0.0.1:7000".parse().unwrap());
     host.run_actions();
     assert_eq!(host.mapping, None);
     let mapping = "198.51.100.7:7000".parse().unwrap();
-    host.selector.handle_seen(PEER, mapping);
+    host.selector.handle_observed_address(PEER, mapping);
     host.run_actions();
     assert_eq!(host.mapping, Some(mapping));
 }
@@ -577,7 +581,7 @@ fn mapping_is_advertised_only_behind_a_nat() {
 fn without_vxlan_the_tunnel_carries_the_traffic() {
     let mut host = Host::new(ME, false);
     host.path(PEER, direct_to_own_address());
-    host.selector.handle_probed(false, host.now);
+    host.selector.handle_probe_setup(false, host.now);
     host.wait(SECOND);
     assert_eq!(
         host.last(),

@@ -1,9 +1,9 @@
 //! Tests whether VXLAN works to each peer by sending probes on a reserved VNI
-//! ([`PROBE_VNI`](crate::datapath::probe_io::PROBE_VNI)).
+//! (`PROBE_VNI`).
 //!
 //! Probes follow the same path as container traffic, so anything that blocks that traffic also
 //! blocks them. Some probes rely on NIC offloads, as container packets do (see
-//! [`offload_probe`](super::offload_probe)).
+//! `offload_probe`).
 //!
 //! Probes are not authenticated. An attacker who forges them can only shift traffic between the
 //! transports, and no probes are sent where a password rules out VXLAN.
@@ -14,12 +14,15 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::mpsc::{Receiver, Sender, TryRecvError, channel};
 use std::time::{Duration, Instant};
-use std::{io, thread};
+use std::{io, mem, thread};
+
+use nix::libc;
+use tracing::debug;
 
 use super::offload_probe::OffloadProber;
 use crate::common::types::PeerId;
 use crate::datapath::probe_io::{MAX_PROBE_SIZE, Message, ProbeIo};
-use crate::tunnel::path::probe::Prober;
+use crate::tunnel::path::probe::{ProbeRequest, Prober};
 
 /// Minimum interval between scans for timed-out probes, of which a thousand may be in flight.
 const MIN_SCAN_INTERVAL: Duration = Duration::from_millis(20);
@@ -58,7 +61,7 @@ pub struct ProbeResult {
 }
 
 enum Command {
-    Set(BTreeMap<PeerId, Target>),
+    SetTargets(BTreeMap<PeerId, Target>),
     Verify(BTreeSet<PeerId>),
 }
 
@@ -86,6 +89,7 @@ impl VxlanProbes {
             started: 0,
             output: Box::new(output),
         };
+
         thread::Builder::new()
             .name("weave-vxlan".to_owned())
             .spawn(move || state.run(&queue))?;
@@ -94,7 +98,7 @@ impl VxlanProbes {
 
     /// Replaces the set of probed peers. Probing restarts for any peer whose target has changed.
     pub fn set(&self, peers: BTreeMap<PeerId, Target>) {
-        self.command(Command::Set(peers));
+        self.command(Command::SetTargets(peers));
     }
 
     /// Checks that VXLAN still reaches these peers. Peers that are not being probed are ignored.
@@ -109,11 +113,13 @@ impl VxlanProbes {
     }
 }
 
-struct ProbeThread<W> {
-    link: W,
+struct ProbeThread<L> {
+    link: L,
     peers: BTreeMap<PeerId, Peer>,
     /// Peers with a probe that is due or in flight.
     active: BTreeSet<PeerId>,
+    /// Number of times that probing has started. It forms the upper half of the sequence numbers,
+    /// so that replies from before a restart match no prober.
     started: u64,
     output: Box<dyn Fn(PeerId, ProbeResult) + Send>,
 }
@@ -129,32 +135,41 @@ struct Peer {
     hold_until: Instant,
 }
 
-impl<W: ProbeIo> ProbeThread<W> {
+impl<L: ProbeIo> ProbeThread<L> {
+    /// Handles commands, timers and incoming probes until the handle is dropped.
     fn run(mut self, commands: &Receiver<Command>) {
-        let mut due = Instant::now();
+        let mut scan_at = Instant::now();
         loop {
             let now = Instant::now();
+
+            // Take all queued commands first, so that one scan serves them all.
             match commands.try_recv() {
                 Ok(command) => {
                     self.handle_command(command, now);
-                    due = now;
+                    scan_at = now;
                     continue;
                 }
                 Err(TryRecvError::Empty) => {}
                 Err(TryRecvError::Disconnected) => return,
             }
-            if due <= now {
-                let active = std::mem::take(&mut self.active).into_iter();
-                let timeouts = active.filter_map(|id| self.drive_peer(id, now));
-                due = timeouts
-                    .fold(now + IDLE_TIMEOUT, Instant::min)
-                    .max(now + MIN_SCAN_INTERVAL);
+
+            if scan_at <= now {
+                scan_at = self.scan(now);
             }
-            match self.link.receive(due.saturating_duration_since(now)) {
-                Ok((probe, from)) => {
+
+            // A new command interrupts this wait through the waker.
+            match self.link.receive(scan_at.saturating_duration_since(now)) {
+                Ok((message, from)) => {
                     let now = Instant::now();
-                    self.handle_probe(probe, from, now);
-                    due = self.drive_peer(from, now).map_or(due, |at| at.min(due));
+                    if message.is_reply {
+                        self.handle_reply(message.seq, from, now);
+                    } else {
+                        self.handle_probe(message.seq, from, now);
+                    }
+
+                    if let Some(deadline) = self.drive_peer(from, now) {
+                        scan_at = scan_at.min(deadline);
+                    }
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 // The device may be down. Sleep to avoid a busy loop.
@@ -163,32 +178,23 @@ impl<W: ProbeIo> ProbeThread<W> {
         }
     }
 
+    /// Drives all active peers, and returns the time of the next scan.
+    fn scan(&mut self, now: Instant) -> Instant {
+        let mut next = now + IDLE_TIMEOUT;
+        for id in mem::take(&mut self.active) {
+            if let Some(deadline) = self.drive_peer(id, now) {
+                next = next.min(deadline);
+            }
+        }
+        next.max(now + MIN_SCAN_INTERVAL)
+    }
+
     fn handle_command(&mut self, command: Command, now: Instant) {
         match command {
-            Command::Set(targets) => {
+            Command::SetTargets(targets) => {
                 self.peers.retain(|id, _| targets.contains_key(id));
                 for (id, target) in targets {
-                    let before = self.peers.get(&id);
-                    if before.is_some_and(|before| before.target == target) {
-                        continue;
-                    }
-                    let reported =
-                        before.map_or_else(ProbeResult::default, |before| before.reported);
-                    self.started += 1;
-                    let state = Peer {
-                        target,
-                        prober: Prober::new(
-                            self.started << 32,
-                            target.size.min(MAX_PROBE_SIZE),
-                            now,
-                        ),
-                        offload: OffloadProber::new(self.started << 32 | OFFLOADED),
-                        last_reply: None,
-                        reported,
-                        hold_until: now + RESTART_HOLD_TIME,
-                    };
-                    self.peers.insert(id, state);
-                    self.active.insert(id);
+                    self.set_target(id, target, now);
                 }
             }
             Command::Verify(peers) => {
@@ -202,33 +208,63 @@ impl<W: ProbeIo> ProbeThread<W> {
         }
     }
 
-    fn handle_probe(&mut self, message: Message, from: PeerId, now: Instant) {
-        if !message.is_reply {
-            let reply = Message {
-                is_reply: true,
-                ..message
-            };
-            let _ = self.link.send(from, &reply, 0, false);
-        }
+    /// Starts probing a peer from scratch, unless its target is unchanged.
+    fn set_target(&mut self, id: PeerId, target: Target, now: Instant) {
+        let reported = match self.peers.get(&id) {
+            Some(previous) if previous.target == target => return,
+            Some(previous) => previous.reported,
+            None => ProbeResult::default(),
+        };
+        debug!(peer = %id.short(), address = %target.address, size = target.size, "probing VXLAN");
+
+        self.started += 1;
+        let first_seq = self.started << 32;
+        let peer = Peer {
+            target,
+            prober: Prober::new(first_seq, target.size.min(MAX_PROBE_SIZE), now),
+            offload: OffloadProber::new(first_seq | OFFLOADED),
+            last_reply: None,
+            reported,
+            hold_until: now + RESTART_HOLD_TIME,
+        };
+        self.peers.insert(id, peer);
+        self.active.insert(id);
+    }
+
+    fn handle_reply(&mut self, seq: u64, from: PeerId, now: Instant) {
         let Some(peer) = self.peers.get_mut(&from) else {
             return;
         };
-        let plain = message.seq & OFFLOADED == 0;
-        if message.is_reply {
-            if plain {
-                peer.prober.handle_reply(message.seq, now);
-            } else {
-                peer.offload.handle_reply(message.seq, now);
-            }
-            peer.last_reply = Some(now);
+
+        if is_offloaded(seq) {
+            peer.offload.handle_reply(seq, now);
         } else {
-            // A peer that receives replies sends only offloaded probes (see `Peer::verify`), so a
-            // plain probe suggests that our packets are being lost. Also probe again if the path
-            // looks down, because our earlier probes may have arrived before the peer was ready.
-            let is_recent = |at: Instant| now.saturating_duration_since(at) < REPLY_VALIDITY;
-            if (!plain && peer.prober.alive()) || peer.last_reply.is_some_and(is_recent) {
-                return;
-            }
+            peer.prober.handle_reply(seq, now);
+        }
+        peer.last_reply = Some(now);
+    }
+
+    /// Replies to a peer's probe, and probes back if it casts doubt on our own result.
+    fn handle_probe(&mut self, seq: u64, from: PeerId, now: Instant) {
+        // The peer treats a missing reply like any other loss.
+        let reply = Message {
+            seq,
+            is_reply: true,
+        };
+        let _ = self.link.send(from, &reply, 0, false);
+
+        let Some(peer) = self.peers.get_mut(&from) else {
+            return;
+        };
+
+        // A peer that receives replies sends only offloaded probes (see `Peer::verify`), so a plain
+        // probe suggests that our packets are being lost. Also probe again if the path looks down,
+        // because our earlier probes may have arrived before the peer was ready.
+        let is_in_doubt = !is_offloaded(seq) || !peer.prober.is_alive();
+        let has_recent_reply = peer
+            .last_reply
+            .is_some_and(|at| now.saturating_duration_since(at) < REPLY_VALIDITY);
+        if is_in_doubt && !has_recent_reply {
             peer.verify(now);
         }
     }
@@ -237,13 +273,22 @@ impl<W: ProbeIo> ProbeThread<W> {
     /// deadline.
     fn drive_peer(&mut self, id: PeerId, now: Instant) -> Option<Instant> {
         let peer = self.peers.get_mut(&id)?;
-        peer.probe(id, &mut self.link, now);
-        if let Some(result) = peer.result(now) {
+        peer.send_probes(id, &mut self.link, now);
+
+        if let Some(result) = peer.take_new_result(now) {
+            debug!(
+                peer = %id.short(),
+                alive = result.alive_since.is_some(),
+                full_size = result.full_size,
+                offloads_intact = result.intact_since.is_some(),
+                "VXLAN probe result changed"
+            );
             (self.output)(id, result);
         }
-        let timeout = peer.poll_timeout()?;
+
+        let deadline = peer.poll_timeout()?;
         self.active.insert(id);
-        Some(timeout)
+        Some(deadline)
     }
 }
 
@@ -251,77 +296,101 @@ impl Peer {
     /// Verifies the path with an offloaded probe. That is sufficient on a healthy path, so plain
     /// probes are added only if the path is not known to be fully working.
     fn verify(&mut self, now: Instant) {
-        let works = self.prober.alive() && self.prober.full_size() == Some(true);
-        if !(works && self.offload.intact_since().is_some()) {
+        let is_healthy = self.prober.is_alive()
+            && self.prober.full_size() == Some(true)
+            && self.offload.intact_since().is_some();
+        if !is_healthy {
             self.prober.verify(now);
         }
         self.offload.verify();
     }
 
-    fn probe(&mut self, id: PeerId, link: &mut impl ProbeIo, now: Instant) {
-        let (prober, offload) = (&mut self.prober, &mut self.offload);
+    /// Runs the timers of both probers, and sends the probes that are due.
+    fn send_probes(&mut self, id: PeerId, link: &mut impl ProbeIo, now: Instant) {
+        let Self {
+            prober, offload, ..
+        } = self;
+
+        // Only a plain probe can tell broken offloads from a broken path.
         prober.handle_timeout(now);
-        if offload.handle_timeout(prober.last_acked(), prober.rtt(), now) {
+        let needs_plain_probe = offload.handle_timeout(prober.last_acked(), prober.rtt(), now);
+        if needs_plain_probe {
             prober.handle_silence(now);
         }
-        if prober.alive()
+
+        // Offloads are tested only on a path that works, and at a size that is known to fit.
+        if prober.is_alive()
             && let Some(seq) = offload.poll_transmit(now)
         {
-            let message = Message {
+            let probe = Message {
                 seq,
                 is_reply: false,
             };
-            let sent = link.send(id, &message, prober.mtu(), true);
-            if sent.is_err_and(|error| error.kind() == io::ErrorKind::Unsupported) {
+            if let Err(error) = link.send(id, &probe, prober.mtu(), true)
+                && error.kind() == io::ErrorKind::Unsupported
+            {
+                // Nothing was sent, so a plain probe has to verify the path.
                 offload.handle_unsupported(now);
                 prober.verify(now);
             }
         }
-        while let Some(request) = prober.poll_transmit(now) {
-            let message = Message {
-                seq: request.seq,
+
+        while let Some(ProbeRequest { seq, size }) = prober.poll_transmit(now) {
+            let probe = Message {
+                seq,
                 is_reply: false,
             };
-            let sent = link.send(id, &message, request.size, false);
-            let too_large = Some(nix::libc::EMSGSIZE);
-            if sent.is_err_and(|error| error.raw_os_error() == too_large) {
-                prober.handle_too_large(request.seq, now);
+            if let Err(error) = link.send(id, &probe, size, false)
+                && error.raw_os_error() == Some(libc::EMSGSIZE)
+            {
+                prober.handle_too_large(seq, now);
             }
         }
     }
 
     /// Returns the current result if it differs from the last one reported.
-    fn result(&mut self, now: Instant) -> Option<ProbeResult> {
-        let (alive_since, full_size) = (self.prober.alive_since(), self.prober.full_size());
-        let settled = self.offload.settled();
+    fn take_new_result(&mut self, now: Instant) -> Option<ProbeResult> {
         // A CPU-starved host replies late. If the path replies at all, assume that it works fully
         // until a probe shows otherwise.
+        let alive_since = self.prober.alive_since();
+        let intact_since = if self.offload.is_settled() {
+            self.offload.intact_since()
+        } else {
+            alive_since
+        };
         let result = ProbeResult {
             alive_since,
-            full_size: full_size.unwrap_or(true),
-            intact_since: if settled {
-                self.offload.intact_since()
-            } else {
-                alive_since
-            },
+            full_size: self.prober.full_size().unwrap_or(true),
+            intact_since,
         };
-        if full_size == Some(true) && settled {
+
+        // After a restart of probing, the previous result stands until the new one is conclusive.
+        if self.prober.full_size() == Some(true) && self.offload.is_settled() {
             self.hold_until = now;
         }
         if result == self.reported || now < self.hold_until {
             return None;
         }
+
         self.reported = result;
         Some(result)
     }
 
     /// Returns the next deadline, assuming that no reply or verification request arrives first.
     fn poll_timeout(&self) -> Option<Instant> {
-        let differs = self.reported.alive_since != self.prober.alive_since();
-        let hold_until = differs.then_some(self.hold_until);
-        let probes = [self.prober.poll_timeout(), self.offload.poll_timeout()];
-        probes.into_iter().chain([hold_until]).flatten().min()
+        // A result that is being held back must be reported when the hold ends.
+        let is_held_back = self.reported.alive_since != self.prober.alive_since();
+        let deadlines = [
+            self.prober.poll_timeout(),
+            self.offload.poll_timeout(),
+            is_held_back.then_some(self.hold_until),
+        ];
+        deadlines.into_iter().flatten().min()
     }
+}
+
+const fn is_offloaded(seq: u64) -> bool {
+    seq & OFFLOADED != 0
 }
 
 #[cfg(test)]

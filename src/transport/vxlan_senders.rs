@@ -12,7 +12,7 @@ use crate::network::EncryptionSettings;
 /// known. Returns the allowed senders.
 ///
 /// If the filter cannot be installed, removes all trusted subnets from `encryption`.
-pub async fn restore_filter(
+pub(crate) async fn restore_filter(
     encryption: &mut EncryptionSettings,
     port: u16,
     known: BTreeSet<IpAddr>,
@@ -25,6 +25,8 @@ pub async fn restore_filter(
         Ok(senders) => return senders,
         Err(error) => error,
     };
+
+    // Without the filter, VXLAN cannot be limited to the trusted subnets, so none is trusted.
     let (message, remedy) = if encryption.encrypt {
         (
             format!("ignoring WEAVE_TRUSTED_SUBNETS: failed to filter VXLAN senders: {error}"),
@@ -36,9 +38,12 @@ pub async fn restore_filter(
             "enable NF_TABLES in the kernel, or set a password",
         )
     };
+
+    // A host that never uses VXLAN does not miss the filter.
     if encryption.allows_vxlan() {
         warnings.set("vxlan filter", Warning::new(message, remedy));
     }
+
     encryption.trusted.clear();
     BTreeSet::new()
 }

@@ -18,7 +18,7 @@ pub(crate) enum Event {
     /// A probe reply arrived.
     ProbeAcked(PeerId, Probe),
     /// A packet could not be relayed because there is no path to this peer.
-    Unrouted(PeerId),
+    RelayRequested(PeerId),
     /// The paths to this peer should be probed now: either a send failed with `EMSGSIZE`, or a
     /// probe arrived from a peer that is considered down.
     ProbeNeeded(PeerId),

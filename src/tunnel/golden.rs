@@ -5,16 +5,14 @@ use zeroize::Zeroizing;
 use super::crypto::cipher::Cipher;
 use super::crypto::handshake::{Handshake, Identity, Message, Step};
 use super::crypto::seal::SendKey;
-use super::packet::wire::{BodyHeader, BodyKind, HEADER, Probe, Record, RelayHeader, TAG};
+use super::packet::wire::{BodyHeader, BodyKind, Probe, Record, RelayHeader};
 use crate::common::golden::{LATER_FIELDS, assert_bytes, assert_format};
 use crate::common::types::PeerId;
 use crate::linux::tap::Gso;
 
 fn sealed(key: &SendKey) -> Vec<u8> {
-    let body = BodyHeader::new(BodyKind::Segment(Gso::None), 0x01_0203).encode();
-    let mut packet = [&[0; HEADER][..], &body, b"frame", &[0; TAG]].concat();
-    key.seal(300, &mut packet);
-    packet
+    let header = BodyHeader::new(BodyKind::Frame(Gso::None), 0x01_0203);
+    key.seal_to_vec(300, &header, b"frame")
 }
 
 #[test]
@@ -37,10 +35,10 @@ fn headers() {
     };
     assert_bytes("tunnel/relay-header", relay.encode());
     for (name, kind) in [
-        ("frame", BodyKind::Segment(Gso::None)),
-        ("tcp4", BodyKind::Segment(Gso::Tcp4)),
-        ("tcp6", BodyKind::Segment(Gso::Tcp6)),
-        ("udp", BodyKind::Segment(Gso::Udp)),
+        ("frame", BodyKind::Frame(Gso::None)),
+        ("tcp4", BodyKind::Frame(Gso::Tcp4)),
+        ("tcp6", BodyKind::Frame(Gso::Tcp6)),
+        ("udp", BodyKind::Frame(Gso::Udp)),
         ("packed", BodyKind::Packed),
         ("fragment", BodyKind::Fragment),
         ("probe", BodyKind::Probe),

@@ -1,32 +1,31 @@
 //! The tunnel: an encrypted, authenticated user-space transport for container traffic over UDP.
 //!
-//! Each segment's bridge has a TAP port. Frames on it may be GSO super-frames, which hold many
-//! segments behind one set of headers. There are two kinds of thread:
+//! Each segment's bridge has a TAP port. Frames on it may be GSO super-frames, which hold the
+//! payloads of many packets behind one set of headers. There are two kinds of thread:
 //!
-//! - Workers move frames from the TAPs and packets from the UDP socket into per-flow queues, and
-//!   serve those queues fairly. They segment, encrypt and send the frames, and they decrypt,
-//!   coalesce and deliver the packets.
+//! - Workers move frames from the TAPs and packets from the UDP socket into queues, and serve those
+//!   queues fairly. They split, encrypt and send the frames, and they decrypt, coalesce and deliver
+//!   the packets.
 //! - The control thread handles keys, probes and everything else that is not per-packet work.
 //!
 //! Keys are negotiated end to end over the mesh, so a relay cannot decrypt the packets that it
-//! forwards. [`packet::wire`] describes the wire format and what an eavesdropper can learn.
+//! forwards. `packet::wire` describes the wire format and what an eavesdropper can learn.
 //!
-//! [`crypto`], [`packet`], [`path`] and `fair_queue` are sans-IO. The threads are in [`io`] and
-//! `control`.
+//! `crypto`, `packet`, `path` and `fair_queue` are sans-IO. The threads are in `io` and `control`.
 
 mod control;
-pub mod crypto;
+pub(crate) mod crypto;
 mod events;
 mod fair_queue;
 #[cfg(test)]
 mod golden;
-pub mod io;
-pub mod packet;
-pub mod path;
-pub mod stats;
+pub(crate) mod io;
+pub(crate) mod packet;
+pub(crate) mod path;
+mod stats;
 mod status;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroUsize;
@@ -46,10 +45,10 @@ use self::crypto::handshake::Identity;
 use self::crypto::key_rotation::PeerKeys;
 use self::events::Events;
 use self::io::shared::Shared;
-use self::io::stream::StreamAddresses;
+pub use self::io::stream::StreamAddresses;
 use self::io::worker::{Readers, Worker};
-use self::packet::frame::ETHERNET;
-use self::path::table::{Path, Segment};
+pub use self::packet::wire::OVERHEAD;
+use self::path::table::Segment;
 pub use self::status::{TunnelPeerStatus, TunnelStatus};
 use crate::common::forwarding::Forwarding;
 use crate::common::types::{PeerId, SegmentId, Vni};
@@ -115,9 +114,9 @@ impl TunnelError {
     }
 }
 
-/// Routing information for a peer, as provided by the mesh.
+/// The UDP paths over which the tunnel may try to reach a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct PeerRoute {
+pub struct PeerPaths {
     /// The peer's underlay address. The source address of the peer's packets overrides it.
     pub address: Option<SocketAddr>,
     /// Next hop to use while the direct path is down. The relay must itself be registered with
@@ -143,14 +142,14 @@ pub enum PathState {
 /// Notifications are delivered on the control thread, so the handler must not block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Output {
-    /// A [`TUNNEL`](crate::mesh::Kind::TUNNEL) message to send to a peer over the mesh, on a
+    /// A `TUNNEL` message to send to a peer over the mesh, on a
     /// best-effort basis.
     Message(PeerId, Bytes),
     /// The path to a peer changed.
     Path(PeerId, PathState),
-    /// A packet could not be relayed because there is no route to this peer. May be reported
+    /// A packet could not be relayed because there is no entry for this peer. May be reported
     /// repeatedly.
-    Unrouted(PeerId),
+    RelayRequested(PeerId),
     /// A peer reported the source address from which it receives this host's packets.
     ObservedAddress(PeerId, SocketAddr),
 }
@@ -171,50 +170,44 @@ impl Tunnel {
         config: TunnelConfig,
         output: impl Fn(Output) + Send + 'static,
     ) -> Result<Self, TunnelError> {
-        let socket = UdpSocket::bind(config.address, config.port).map_err(|source| {
-            let port = config.port;
-            TunnelError::Listen { port, source }
-        })?;
+        let port = config.port;
+        let socket = UdpSocket::bind(config.address, port)
+            .map_err(|source| TunnelError::Listen { port, source })?;
+
+        // The control thread has a single queue for the daemon's commands and the workers' events.
         let (inputs, queue) = channel();
         let event_inputs = inputs.clone();
-        // Sending fails only during shutdown, when events no longer matter.
-        let events = Events::new(move |event| drop(event_inputs.send(Input::Event(event))));
+        let events = Events::new(move |event| {
+            // Sending fails only during shutdown, when events no longer matter.
+            let _ = event_inputs.send(Input::Event(event));
+        });
         let shared = Arc::new(Shared::new(socket, events).map_err(TunnelError::Thread)?);
+
+        // If a thread cannot be spawned, dropping this handle stops the earlier ones.
         let mut tunnel = Self {
             inputs,
             shared: shared.clone(),
             threads: Vec::new(),
         };
-        let me = config.peer;
+
         let identity = Identity {
             static_key: config.static_key,
-            peer: me,
+            peer: config.peer,
             cipher: Cipher::preferred(),
         };
-        let control = Control {
-            me,
-            keys: PeerKeys::new(identity, ChaCha20Rng::from_seed(rand::random())),
-            shared: shared.clone(),
-            output: Box::new(output),
-            peers: BTreeMap::new(),
-            segments: BTreeMap::new(),
-            receive: BTreeMap::new(),
-            streams: config.streams,
-            probers: 0,
-            active: BTreeSet::new(),
-            keys_deadline: None,
-            dirty: false,
-        };
+        let keys = PeerKeys::new(identity, ChaCha20Rng::from_seed(rand::random()));
+        let control = Control::new(config.peer, keys, shared, config.streams, Box::new(output));
         tunnel.spawn("weave-control", move || control.run(&queue))?;
-        let cpus = thread::available_parallelism().map_or(1, NonZeroUsize::get);
+
         let workers = config
             .workers
-            .map_or(cpus.min(MAX_DEFAULT_WORKERS), NonZeroUsize::get);
-        let readers = Arc::new(Readers::new(me));
+            .map_or_else(default_workers, NonZeroUsize::get);
+        let readers = Arc::new(Readers::new(config.peer));
         for number in 0..workers {
-            let worker = Worker::new(shared.clone(), readers.clone());
+            let worker = Worker::new(tunnel.shared.clone(), readers.clone());
             tunnel.spawn(&format!("weave-worker{number}"), move || worker.run())?;
         }
+
         Ok(tunnel)
     }
 
@@ -239,8 +232,8 @@ impl Tunnel {
     /// Adds or updates a peer, negotiating keys and probing paths as needed.
     ///
     /// Call this again whenever the mesh reports the peer as reachable.
-    pub fn set_peer(&self, peer: PeerId, route: PeerRoute) {
-        self.command(move |control, now| control.set_peer(peer, route, now));
+    pub fn set_peer(&self, peer: PeerId, paths: PeerPaths) {
+        self.command(move |control, now| control.set_peer(peer, paths, now));
     }
 
     /// Sets the local address through which `peer` is reached over TCP.
@@ -268,10 +261,10 @@ impl Tunnel {
 
     /// Removes a peer and discards its keys.
     pub fn remove_peer(&self, peer: PeerId) {
-        self.command(move |control, now| control.forget(peer, now));
+        self.command(move |control, now| control.remove_peer(peer, now));
     }
 
-    /// Handles a [`TUNNEL`](crate::mesh::Kind::TUNNEL) message received from a peer.
+    /// Handles a `TUNNEL` message received from a peer.
     pub fn handle_mesh_message(&self, from: PeerId, payload: Bytes) {
         self.command(move |control, now| control.handle_message(from, &payload, now));
     }
@@ -286,28 +279,40 @@ impl Tunnel {
             // The caller may have timed out.
             let _ = reply.try_send(control.peer_statuses(now));
         });
-        let peers = response.recv_timeout(STATUS_TIMEOUT);
-        let table = self.shared.table();
-        let all_taps = |has: fn(TapOffloads) -> bool| {
-            let mut taps = table.segments.iter().map(|segment| segment.tap.offloads());
-            !table.segments.is_empty() && taps.all(has)
-        };
-        let offloads = [
-            ("udp_segment", self.shared.socket.segmentation()),
-            ("udp_gro", self.shared.socket.aggregation()),
-            ("tap_checksum", all_taps(|tap| tap.checksum)),
-            ("tap_tcp", all_taps(|tap| tap.tcp)),
-            ("tap_udp", all_taps(|tap| tap.udp)),
-        ];
-        let in_use = offloads.into_iter().filter(|(_, in_use)| *in_use);
+        let peers = response
+            .recv_timeout(STATUS_TIMEOUT)
+            .map_err(|_| TunnelError::Unresponsive)?;
+
         Ok(TunnelStatus {
             listening: self.shared.socket.local_addr().ok(),
-            offloads: in_use.map(|(name, _)| name.to_owned()).collect(),
-            peers: peers.map_err(|_| TunnelError::Unresponsive)?,
+            offloads: self.offloads(),
+            peers,
             drops: self.shared.drops.snapshot(),
             congestion_drops: self.shared.scheduler.dropped(),
             problem: None,
         })
+    }
+
+    /// Returns the names of the offloads that the socket or all TAP devices use.
+    fn offloads(&self) -> Vec<String> {
+        let table = self.shared.table();
+        let all_taps_have = |has: fn(TapOffloads) -> bool| {
+            let segments = &table.segments;
+            !segments.is_empty() && segments.iter().all(|segment| has(segment.tap.offloads()))
+        };
+
+        let offloads = [
+            ("udp_segment", self.shared.socket.segmentation()),
+            ("udp_gro", self.shared.socket.aggregation()),
+            ("tap_checksum", all_taps_have(|tap| tap.checksum)),
+            ("tap_tcp", all_taps_have(|tap| tap.tcp)),
+            ("tap_udp", all_taps_have(|tap| tap.udp)),
+        ];
+        offloads
+            .into_iter()
+            .filter(|(_, in_use)| *in_use)
+            .map(|(name, _)| name.to_owned())
+            .collect()
     }
 
     fn command(&self, command: impl FnOnce(&mut Control, Instant) + Send + 'static) {
@@ -342,17 +347,7 @@ impl Drop for Tunnel {
     }
 }
 
-/// Returns the size of the largest untagged IP packet that fits into one datagram on `path`.
-fn inner_mtu(path: &Path) -> u16 {
-    let inner = path.capacity().saturating_sub(ETHERNET);
-    u16::try_from(inner).unwrap_or(u16::MAX)
-}
-
-/// Returns the number of fragments needed for `len` bytes, or `None` if it exceeds 255 or
-/// `capacity` is zero.
-fn fragment_count(len: usize, capacity: usize) -> Option<u8> {
-    if capacity == 0 {
-        return None;
-    }
-    u8::try_from(len.div_ceil(capacity)).ok()
+fn default_workers() -> usize {
+    let cpus = thread::available_parallelism().map_or(1, NonZeroUsize::get);
+    cpus.min(MAX_DEFAULT_WORKERS)
 }

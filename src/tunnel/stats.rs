@@ -9,7 +9,7 @@ use crate::linux::link::Traffic;
 /// Reason for dropping a packet or frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(usize)]
-pub enum DropReason {
+pub(crate) enum DropReason {
     /// No keys are established with the peer yet.
     NoSession,
     /// The peer's address is not known.
@@ -71,26 +71,25 @@ impl From<OpenError> for DropReason {
 
 /// Drop counters, one per [`DropReason`].
 #[derive(Debug, Default)]
-pub struct Drops([AtomicU64; DropReason::ALL.len()]);
+pub(crate) struct Drops([AtomicU64; DropReason::ALL.len()]);
 
 impl Drops {
     /// Counts a dropped packet or frame.
-    pub fn count(&self, reason: DropReason) {
+    pub(crate) fn count(&self, reason: DropReason) {
         self.add(reason, 1);
     }
 
     /// Counts several dropped packets or frames at once.
-    pub fn add(&self, reason: DropReason, count: u64) {
+    pub(crate) fn add(&self, reason: DropReason, count: u64) {
         self.0[reason as usize].fetch_add(count, Ordering::Relaxed);
     }
 
-    /// Returns the number of drops for `reason`.
-    pub fn get(&self, reason: DropReason) -> u64 {
+    fn get(&self, reason: DropReason) -> u64 {
         self.0[reason as usize].load(Ordering::Relaxed)
     }
 
     /// Returns the non-zero counters, keyed by metric label.
-    pub fn snapshot(&self) -> BTreeMap<String, u64> {
+    pub(crate) fn snapshot(&self) -> BTreeMap<String, u64> {
         DropReason::ALL
             .into_iter()
             .map(|(reason, label)| (label.to_owned(), self.get(reason)))
@@ -105,20 +104,18 @@ impl Drops {
 /// different workers.
 #[derive(Debug, Default)]
 #[repr(align(64))]
-pub struct TrafficCounter {
+pub(crate) struct TrafficCounter {
     packets: AtomicU64,
     bytes: AtomicU64,
 }
 
 impl TrafficCounter {
-    /// Adds traffic to the counters.
-    pub fn count(&self, packets: u64, bytes: u64) {
+    pub(crate) fn count(&self, packets: u64, bytes: u64) {
         self.packets.fetch_add(packets, Ordering::Relaxed);
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
-    /// Returns the current counter values.
-    pub fn snapshot(&self) -> Traffic {
+    pub(crate) fn snapshot(&self) -> Traffic {
         Traffic {
             packets: self.packets.load(Ordering::Relaxed),
             bytes: self.bytes.load(Ordering::Relaxed),
@@ -126,24 +123,23 @@ impl TrafficCounter {
     }
 }
 
-/// Per-peer counters.
 #[derive(Debug, Default)]
-pub struct PeerCounters {
+pub(crate) struct PeerCounters {
     /// Traffic to the peer. Includes failed sends, which are also counted in `drops`.
-    pub sent: TrafficCounter,
+    pub(crate) sent: TrafficCounter,
     /// Authenticated traffic from the peer.
-    pub received: TrafficCounter,
+    pub(crate) received: TrafficCounter,
     /// Traffic relayed to the peer. Includes failed sends, which are also counted in `drops`.
-    pub relayed: TrafficCounter,
+    pub(crate) relayed: TrafficCounter,
     /// Packets and frames to or from the peer that were dropped.
-    pub drops: Drops,
+    pub(crate) drops: Drops,
     /// Whether the path has been used since the last call to `take_used`.
     used: AtomicBool,
 }
 
 impl PeerCounters {
     /// Marks the path to this peer as used.
-    pub fn mark_used(&self) {
+    pub(crate) fn mark_used(&self) {
         // The flag is usually set already. Skipping the store keeps the cache line shared.
         if !self.used.load(Ordering::Relaxed) {
             self.used.store(true, Ordering::Relaxed);
@@ -151,7 +147,7 @@ impl PeerCounters {
     }
 
     /// Returns and clears the flag set by [`mark_used`](Self::mark_used).
-    pub fn take_used(&self) -> bool {
+    pub(crate) fn take_used(&self) -> bool {
         self.used.load(Ordering::Relaxed) && self.used.swap(false, Ordering::Relaxed)
     }
 }

@@ -1,11 +1,14 @@
 //! TCP fallback for the tunnel, used when a peer is reachable neither over UDP nor through a relay.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
+use tracing::debug;
+
 use super::relay::RELAY_TIMEOUT;
-use super::{Action, PathSelector};
+use super::{Action, PathSelector, Peer};
+use crate::common::types::PeerId;
 use crate::tunnel::PathState;
 
 /// How long UDP must be unresponsive before falling back to TCP, if there is no relay to try.
@@ -29,61 +32,92 @@ pub(super) enum TcpState {
     FailedAt(Instant),
 }
 
+impl TcpState {
+    fn may_connect(self, now: Instant) -> bool {
+        match self {
+            Self::None => true,
+            Self::Open => false,
+            Self::FailedAt(at) => now.saturating_duration_since(at) >= TCP_RETRY_DELAY,
+        }
+    }
+}
+
 impl PathSelector {
     /// Opens TCP connections to peers that do not respond over UDP, and closes them once there is a
     /// direct UDP path.
     pub(super) fn update_connections(&mut self, now: Instant) {
-        let mut wanted = BTreeMap::new();
-        // Relays still use UDP and are faster than TCP. If UDP works with any peer, allow time to
-        // try two relays first.
-        let mut paths = self.peers.values().map(|peer| peer.path);
-        let for_relays = if paths.any(|path| matches!(path, PathState::Direct(_))) {
-            RELAY_TIMEOUT * 2
-        } else {
-            (TCP_FALLBACK_DELAY_PER_PEER * self.peers.len() as u32).min(RELAY_TIMEOUT * 2)
-        };
-        for (id, peer) in &self.peers {
-            let Some(reached_since) = peer.reached_since else {
-                continue;
-            };
-            let silent = now.saturating_duration_since(peer.silent_since);
-            // Give UDP another chance when a peer has just become reachable again.
-            let awaited = now.saturating_duration_since(reached_since).min(silent);
-            let shares_segment = peer.shared_since.is_some();
-            if !shares_segment || peer.path != PathState::Down || awaited < TCP_FALLBACK_DELAY {
-                continue;
-            }
-            let relays = if self.relay_candidates(*id, peer).is_empty() {
-                Duration::ZERO
-            } else {
-                for_relays
-            };
-            let tie_break = if self.id < *id {
-                Duration::ZERO
-            } else {
-                TCP_TIE_BREAK_DELAY
-            };
-            if silent >= TCP_FALLBACK_DELAY + relays + tie_break
-                && awaited >= TCP_FALLBACK_DELAY + tie_break
-            {
-                wanted.extend(peer.address.map(|address| (*id, address)));
-            }
-        }
+        let wanted = self.peers_needing_tcp(now);
+
         for (id, peer) in &mut self.peers {
-            let needed = peer.shared_since.is_some() && !matches!(peer.path, PathState::Direct(_));
-            let ready = match peer.tcp {
-                TcpState::None => true,
-                TcpState::Open => false,
-                TcpState::FailedAt(at) => now.saturating_duration_since(at) >= TCP_RETRY_DELAY,
-            };
-            if !needed && peer.tcp != TcpState::None {
+            // A working relay does not close the connection, which is the fallback if it fails.
+            let is_needless =
+                peer.shared_since.is_none() || matches!(peer.path, PathState::Direct(_));
+            if is_needless && peer.tcp != TcpState::None {
+                debug!(peer = %id.short(), "the tunnel no longer needs its TCP connection");
                 peer.tcp = TcpState::None;
                 self.actions.push_back(Action::Disconnect(*id));
-            } else if ready && let Some(address) = wanted.get(id) {
-                peer.tcp = TcpState::Open;
+            } else if peer.tcp.may_connect(now)
+                && let Some(address) = wanted.get(id)
+            {
                 let to = SocketAddr::new(*address, self.config.port);
+                debug!(peer = %id.short(), %to, "no reply over UDP; trying the tunnel over TCP");
+                peer.tcp = TcpState::Open;
                 self.actions.push_back(Action::Connect(*id, to));
             }
         }
+    }
+
+    /// Returns the peers for which UDP has had its chance, and their addresses.
+    fn peers_needing_tcp(&self, now: Instant) -> BTreeMap<PeerId, IpAddr> {
+        let time_for_relays = self.time_for_relays();
+
+        let mut wanted = BTreeMap::new();
+        for (id, peer) in &self.peers {
+            if let Some(address) = peer.address
+                && self.needs_tcp(*id, peer, time_for_relays, now)
+            {
+                wanted.insert(*id, address);
+            }
+        }
+        wanted
+    }
+
+    fn needs_tcp(&self, id: PeerId, peer: &Peer, time_for_relays: Duration, now: Instant) -> bool {
+        let Some(reached_since) = peer.reached_since else {
+            return false;
+        };
+        if peer.shared_since.is_none() || peer.path != PathState::Down {
+            return false;
+        }
+
+        let delay = if self.id < id {
+            TCP_FALLBACK_DELAY
+        } else {
+            TCP_FALLBACK_DELAY + TCP_TIE_BREAK_DELAY
+        };
+
+        // Give UDP another chance when a peer has just become reachable again.
+        let silent_for = now.saturating_duration_since(peer.silent_since);
+        let reachable_for = now.saturating_duration_since(reached_since);
+        if silent_for < delay || reachable_for < delay {
+            return false;
+        }
+
+        silent_for >= delay + time_for_relays || self.relay_candidates(id, peer).is_empty()
+    }
+
+    /// Returns how long to put off TCP for the sake of relays, which use UDP and are faster.
+    fn time_for_relays(&self) -> Duration {
+        let two_relays = RELAY_TIMEOUT * 2;
+        let udp_works = self
+            .peers
+            .values()
+            .any(|peer| matches!(peer.path, PathState::Direct(_)));
+        if udp_works {
+            return two_relays;
+        }
+
+        // UDP is probably blocked altogether, unless the first replies are just slow.
+        (TCP_FALLBACK_DELAY_PER_PEER * self.peers.len() as u32).min(two_relays)
     }
 }

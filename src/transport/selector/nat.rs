@@ -7,24 +7,39 @@
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
+use tracing::debug;
+
 use super::{Action, PathSelector, Peer};
 use crate::tunnel::PathState;
 
-/// How long to try a peer's own address and its NAT mapping, respectively. The second period is
-/// longer because hole punching requires both peers to try the mapping at the same time.
-const NAT_ATTEMPT_PERIODS: [Duration; 2] = [Duration::from_secs(3), Duration::from_secs(12)];
+/// How long to try a peer's own address.
+const OWN_ADDRESS_PERIOD: Duration = Duration::from_secs(3);
+
+/// How long to try a peer's NAT mapping. It is longer, because hole punching requires both peers to
+/// try the mapping at the same time.
+const MAPPING_PERIOD: Duration = Duration::from_secs(12);
 
 impl PathSelector {
     /// Determines this host's NAT mapping and advertises it if it changed.
     ///
     /// Peers on the same side of the NAT observe this host's own address, and are ignored.
     pub(super) fn update_mapping(&mut self) {
-        let own = |at: &SocketAddr| {
-            at.port() == self.config.port && self.own_addresses.contains(&at.ip())
+        // Until our own addresses are known, every observed address would look like a mapping.
+        if self.own_addresses.is_empty() {
+            return;
+        }
+
+        let is_own = |address: &SocketAddr| {
+            address.port() == self.config.port && self.own_addresses.contains(&address.ip())
         };
-        let mut seen = self.peers.values().filter_map(|peer| peer.observed_address);
-        let mapping = seen.find(|at| !own(at));
-        if mapping != self.mapping && !self.own_addresses.is_empty() {
+        let mapping = self
+            .peers
+            .values()
+            .filter_map(|peer| peer.observed_address)
+            .find(|address| !is_own(address));
+
+        if mapping != self.mapping {
+            debug!(?mapping, "this host's NAT mapping has changed");
             self.mapping = mapping;
             self.actions.push_back(Action::PublishMapping(mapping));
         }
@@ -33,29 +48,28 @@ impl PathSelector {
 
 impl Peer {
     /// Returns the address that the tunnel should currently use for the peer.
-    ///
-    /// A working address is kept. Otherwise the result alternates according to
-    /// [`NAT_ATTEMPT_PERIODS`].
     pub(super) fn tunnel_address(&self, port: u16, now: Instant) -> Option<SocketAddr> {
         let own = self.address.map(|address| SocketAddr::new(address, port));
-        let current = self.route.and_then(|route| route.address);
-        if matches!(self.path, PathState::Direct(_))
-            && current.is_some_and(|to| self.may_be_at(to, own))
-        {
-            return current;
-        }
-        let Some(mapping) = self.mapping else {
-            return own;
-        };
-        let [at_own, at_mapping] = NAT_ATTEMPT_PERIODS.map(|period| period.as_millis());
-        let silent = now.saturating_duration_since(self.silent_since).as_millis();
-        match own {
-            Some(own) if silent % (at_own + at_mapping) < at_own => Some(own),
-            _ => Some(mapping),
-        }
-    }
 
-    fn may_be_at(&self, to: SocketAddr, own: Option<SocketAddr>) -> bool {
-        Some(to) == own || Some(to) == self.mapping
+        // Keep an address that works, for as long as the peer advertises it.
+        if matches!(self.path, PathState::Direct(_))
+            && let Some(current) = self.paths.and_then(|paths| paths.address)
+            && [own, self.mapping].contains(&Some(current))
+        {
+            return Some(current);
+        }
+
+        let (Some(own), Some(mapping)) = (own, self.mapping) else {
+            return own.or(self.mapping);
+        };
+
+        // Alternate, starting with the own address, which works if we are behind the same NAT.
+        let cycle = OWN_ADDRESS_PERIOD + MAPPING_PERIOD;
+        let silent_for = now.saturating_duration_since(self.silent_since);
+        if silent_for.as_millis() % cycle.as_millis() < OWN_ADDRESS_PERIOD.as_millis() {
+            Some(own)
+        } else {
+            Some(mapping)
+        }
     }
 }

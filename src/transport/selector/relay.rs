@@ -19,6 +19,14 @@ pub(super) const RELAY_TIMEOUT: Duration = Duration::from_secs(4);
 /// but a reachable peer responds well within this time.
 const NON_NEIGHBOUR_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// The relay that is being used or tried for a peer.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct Relay {
+    pub(super) via: PeerId,
+    /// When this relay was selected.
+    since: Instant,
+}
+
 /// Returns how long a peer may be unresponsive before a relay is used.
 pub(super) fn direct_path_timeout(id: PeerId, peer: &Peer) -> Duration {
     if peer.next_hop == Some(id) {
@@ -29,33 +37,36 @@ pub(super) fn direct_path_timeout(id: PeerId, peer: &Peer) -> Duration {
 }
 
 impl PathSelector {
-    /// Returns the relay to use for a peer, if any, and the time at which it was selected.
-    pub(super) fn relay(&self, id: PeerId, peer: &Peer, now: Instant) -> Option<(PeerId, Instant)> {
-        let limit = direct_path_timeout(id, peer);
-        let silent =
-            peer.route.is_some() && now.saturating_duration_since(peer.silent_since) >= limit;
-        match peer.path {
-            PathState::Direct(_) => return None,
-            PathState::Relayed(via) if peer.relay.is_some_and(|(relay, _)| relay == via) => {
-                return peer.relay;
-            }
-            _ if !silent => return None,
+    /// Returns the relay to use for a peer, if it needs one.
+    pub(super) fn choose_relay(&self, id: PeerId, peer: &Peer, now: Instant) -> Option<Relay> {
+        match (peer.path, peer.relay) {
+            (PathState::Direct(_), _) => return None,
+            // Keep a relay that works.
+            (PathState::Relayed(via), Some(relay)) if relay.via == via => return Some(relay),
             _ => {}
         }
-        peer.reached_since?;
+
+        // The direct path gets its chance first. A peer that has left the mesh is probably down.
+        let silent_for = now.saturating_duration_since(peer.silent_since);
+        let direct_has_failed = peer.paths.is_some() && silent_for >= direct_path_timeout(id, peer);
+        if !direct_has_failed || peer.reached_since.is_none() {
+            return None;
+        }
+
+        // Stay with the current candidate until its time is up, and then move on to the next.
         let candidates = self.relay_candidates(id, peer);
-        let tried = peer.relay.and_then(|(relay, since)| {
-            let at = candidates.iter().position(|candidate| *candidate == relay);
-            Some((at?, since))
-        });
-        let (at, since) = match tried {
-            None => (0, now),
-            Some((at, since)) if now.saturating_duration_since(since) < RELAY_TIMEOUT => {
-                (at, since)
+        let mut next = 0;
+        if let Some(current) = peer.relay
+            && let Some(position) = candidates.iter().position(|via| *via == current.via)
+        {
+            if now.saturating_duration_since(current.since) < RELAY_TIMEOUT {
+                return Some(current);
             }
-            Some((at, _)) => ((at + 1) % candidates.len(), now),
-        };
-        candidates.get(at).map(|relay| (*relay, since))
+            next = (position + 1) % candidates.len();
+        }
+
+        let via = *candidates.get(next)?;
+        Some(Relay { via, since: now })
     }
 
     /// Returns the possible relays for a peer, in order of preference.
@@ -65,20 +76,22 @@ impl PathSelector {
     /// 3. Any other neighbour with a direct tunnel path. It may have found a relay of its own,
     ///    which the topology does not show as long as the mesh sessions stay up.
     pub(super) fn relay_candidates(&self, id: PeerId, peer: &Peer) -> Vec<PeerId> {
-        let hop = peer.next_hop.filter(|hop| *hop != id);
-        let near = |link: &PeerId| {
-            let known = self.peers.get(link);
-            known.is_some_and(|known| known.next_hop == Some(*link))
+        let is_neighbour = |id: &PeerId| {
+            self.peers
+                .get(id)
+                .is_some_and(|peer| peer.next_hop == Some(*id))
         };
-        let between = peer.links.iter().copied().filter(near);
+        let common = peer.links.iter().copied().filter(is_neighbour);
         let responsive = self
             .peers
             .iter()
-            .filter(|(_, known)| matches!(known.path, PathState::Direct(_)))
-            .map(|(known, _)| *known)
-            .filter(near);
-        let all = hop.into_iter().chain(between).chain(responsive);
-        let mut seen: BTreeSet<_> = [id].into_iter().collect();
+            .filter(|(_, other)| matches!(other.path, PathState::Direct(_)))
+            .map(|(other, _)| *other)
+            .filter(is_neighbour);
+
+        // Keep the first mention of each candidate. The peer cannot be its own relay.
+        let mut seen = BTreeSet::from([id]);
+        let all = peer.next_hop.into_iter().chain(common).chain(responsive);
         all.filter(|candidate| seen.insert(*candidate)).collect()
     }
 }

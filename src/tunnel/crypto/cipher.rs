@@ -8,11 +8,10 @@ use zeroize::Zeroizing;
 use crate::tunnel::packet::wire::TAG;
 
 /// Raw key material, zeroed on drop.
-pub type RawKey = Zeroizing<[u8; 32]>;
+pub(crate) type RawKey = Zeroizing<[u8; 32]>;
 
-/// An AEAD cipher.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cipher {
+pub(crate) enum Cipher {
     /// AES-256-GCM. Reaches 40 to 50 Gb/s per core with vector AES instructions, and 25 Gb/s with
     /// other AES instructions.
     Aes256Gcm,
@@ -22,7 +21,7 @@ pub enum Cipher {
 
 impl Cipher {
     /// Returns the fastest cipher for this CPU.
-    pub fn preferred() -> Self {
+    pub(crate) fn preferred() -> Self {
         #[cfg(target_arch = "x86_64")]
         let aes =
             std::is_x86_feature_detected!("aes") && std::is_x86_feature_detected!("pclmulqdq");
@@ -30,6 +29,7 @@ impl Cipher {
         let aes = std::arch::is_aarch64_feature_detected!("aes");
         #[cfg(not(any(target_arch = "x86_64", target_arch = "aarch64")))]
         let aes = false;
+
         if aes {
             Self::Aes256Gcm
         } else {
@@ -56,6 +56,7 @@ impl CipherKey {
             Cipher::Aes256Gcm => &AES_256_GCM,
             Cipher::ChaCha20Poly1305 => &CHACHA20_POLY1305,
         };
+
         // Both ciphers take 32-byte keys, and `RawKey` guarantees that length.
         let key = UnboundKey::new(algorithm, &key[..]).expect("key is 32 bytes long");
         Self(LessSafeKey::new(key))
@@ -71,17 +72,11 @@ impl CipherKey {
         tag: &mut [u8; TAG],
     ) {
         let nonce = Nonce::assume_unique_for_key(nonce);
-        match self
+        let computed = self
             .0
             .seal_in_place_separate_tag(nonce, Aad::from(header), body)
-        {
-            Ok(computed) => tag.copy_from_slice(computed.as_ref()),
-            // Only bodies over 2^36 bytes fail. Zero the buffer so that plaintext is never sent.
-            Err(_) => {
-                body.fill(0);
-                tag.fill(0);
-            }
-        }
+            .expect("a datagram is far below the ciphers' limit of 64 GiB");
+        tag.copy_from_slice(computed.as_ref());
     }
 
     /// Decrypts `sealed` (ciphertext followed by the tag) in place. Returns `None` if

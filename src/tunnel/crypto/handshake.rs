@@ -21,19 +21,17 @@ const MAX_MESSAGE_LEN: usize = 512;
 
 /// The local peer's handshake credentials.
 #[derive(Clone)]
-pub struct Identity {
+pub(crate) struct Identity {
     /// Static X25519 private key. The peer ID is derived from its public key.
-    pub static_key: RawKey,
-    /// ID of the local peer.
-    pub peer: PeerId,
+    pub(crate) static_key: RawKey,
+    pub(crate) peer: PeerId,
     /// Preferred cipher.
-    pub cipher: Cipher,
+    pub(crate) cipher: Cipher,
 }
 
 /// Error returned when a handshake fails.
 #[derive(Debug, Error)]
-#[non_exhaustive]
-pub enum HandshakeError {
+pub(crate) enum HandshakeError {
     /// The message could not be parsed. Contains its length in bytes.
     #[error("malformed handshake message ({0} bytes)")]
     Malformed(usize),
@@ -43,27 +41,25 @@ pub enum HandshakeError {
     /// The remote static key does not match the expected peer ID.
     #[error("peer identity mismatch: expected {expected}, got {got}")]
     WrongPeer {
-        /// The peer that was expected.
         expected: PeerId,
         /// The peer ID derived from the key that was presented.
         got: PeerId,
     },
 }
 
-/// A handshake message.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Message {
+pub(crate) struct Message {
     /// Position of the message in the handshake.
-    pub step: Step,
+    pub(crate) step: Step,
     /// Handshake ID, chosen by the initiator.
-    pub attempt: u32,
+    pub(crate) attempt: u32,
     /// The Noise message. Empty for [`Step::Done`].
-    pub noise: Vec<u8>,
+    pub(crate) noise: Vec<u8>,
 }
 
 /// The four handshake messages, in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Step {
+pub(crate) enum Step {
     /// First Noise message, from the initiator.
     Init,
     /// Second Noise message, from the responder.
@@ -75,8 +71,7 @@ pub enum Step {
 }
 
 impl Message {
-    /// Creates a message.
-    pub fn new(step: Step, attempt: u32, noise: Vec<u8>) -> Self {
+    pub(crate) fn new(step: Step, attempt: u32, noise: Vec<u8>) -> Self {
         Self {
             step,
             attempt,
@@ -84,8 +79,7 @@ impl Message {
         }
     }
 
-    /// Encodes the message.
-    pub fn encode(&self) -> Vec<u8> {
+    pub(crate) fn encode(&self) -> Vec<u8> {
         // Serialising integers and byte strings into a vector cannot fail.
         postcard::to_allocvec(self).unwrap_or_default()
     }
@@ -94,7 +88,7 @@ impl Message {
     ///
     /// # Errors
     /// Returns [`HandshakeError::Malformed`] if `bytes` is too long or cannot be parsed.
-    pub fn decode(bytes: &[u8]) -> Result<Self, HandshakeError> {
+    pub(crate) fn decode(bytes: &[u8]) -> Result<Self, HandshakeError> {
         if bytes.len() > MAX_MESSAGE_LEN {
             return Err(HandshakeError::Malformed(bytes.len()));
         }
@@ -112,19 +106,25 @@ struct Offer {
 }
 
 /// Session keys produced by a completed handshake.
-pub struct Keys {
-    /// The negotiated cipher.
-    pub cipher: Cipher,
+pub(crate) struct Keys {
+    pub(crate) cipher: Cipher,
     /// The key for packets to the peer.
-    pub send: RawKey,
+    pub(crate) send: RawKey,
     /// The key for packets from the peer.
-    pub receive: RawKey,
+    pub(crate) receive: RawKey,
     /// Receiver index to use in packets to the peer.
-    pub remote_index: u32,
+    pub(crate) remote_index: u32,
+}
+
+/// The side that a peer takes in a handshake.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Role {
+    Initiator,
+    Responder,
 }
 
 /// One side of a handshake.
-pub struct Handshake {
+pub(crate) struct Handshake {
     noise: HandshakeState,
     offer: Offer,
     remote: PeerId,
@@ -135,7 +135,7 @@ impl Handshake {
     ///
     /// # Errors
     /// Fails if Noise rejects the static key.
-    pub fn initiate(
+    pub(crate) fn initiate(
         identity: &Identity,
         remote: PeerId,
         local_index: u32,
@@ -143,6 +143,8 @@ impl Handshake {
         let prologue = prologue(identity.peer, remote);
         let noise = builder(identity, &prologue)?.build_initiator()?;
         let mut handshake = Self::new(identity, noise, remote, local_index);
+
+        // The first message is not encrypted, so our offer waits for the third.
         let first = handshake.write(&[])?;
         Ok((handshake, first))
     }
@@ -151,7 +153,7 @@ impl Handshake {
     ///
     /// # Errors
     /// Fails if Noise rejects the message.
-    pub fn respond(
+    pub(crate) fn respond(
         identity: &Identity,
         remote: PeerId,
         local_index: u32,
@@ -160,6 +162,7 @@ impl Handshake {
         let prologue = prologue(remote, identity.peer);
         let noise = builder(identity, &prologue)?.build_responder()?;
         let mut handshake = Self::new(identity, noise, remote, local_index);
+
         handshake.read(first)?;
         let offer = handshake.encode_offer();
         let second = handshake.write(&offer)?;
@@ -170,22 +173,25 @@ impl Handshake {
     ///
     /// # Errors
     /// Fails if the message does not authenticate the expected peer.
-    pub fn finish(mut self, second: &[u8]) -> Result<(Vec<u8>, Keys), HandshakeError> {
-        let offer = self.read(second)?;
+    pub(crate) fn finish(mut self, second: &[u8]) -> Result<(Vec<u8>, Keys), HandshakeError> {
+        let their_offer = self.read(second)?;
+        // Check before replying, because the third message reveals our static key.
         self.check_remote()?;
-        let own = self.encode_offer();
-        let third = self.write(&own)?;
-        Ok((third, self.keys(&offer, true)?))
+
+        let our_offer = self.encode_offer();
+        let third = self.write(&our_offer)?;
+        let keys = self.into_keys(&their_offer, Role::Initiator)?;
+        Ok((third, keys))
     }
 
     /// Processes the third message as the responder and returns the keys.
     ///
     /// # Errors
     /// Fails if the message does not authenticate the expected peer.
-    pub fn complete(mut self, third: &[u8]) -> Result<Keys, HandshakeError> {
-        let offer = self.read(third)?;
+    pub(crate) fn complete(mut self, third: &[u8]) -> Result<Keys, HandshakeError> {
+        let their_offer = self.read(third)?;
         self.check_remote()?;
-        self.keys(&offer, false)
+        self.into_keys(&their_offer, Role::Responder)
     }
 
     fn new(identity: &Identity, noise: HandshakeState, remote: PeerId, receiver: u32) -> Self {
@@ -218,12 +224,15 @@ impl Handshake {
         Ok(payload)
     }
 
+    /// Checks that the static key which the other side has proved to hold is that of the expected
+    /// peer.
     fn check_remote(&self) -> Result<(), HandshakeError> {
         let key: &[u8; 32] = self
             .noise
             .get_remote_static()
             .and_then(|key| key.try_into().ok())
             .ok_or(HandshakeError::Malformed(0))?;
+
         let got = PeerId::of_public_key(key);
         if got != self.remote {
             return Err(HandshakeError::WrongPeer {
@@ -234,22 +243,27 @@ impl Handshake {
         Ok(())
     }
 
-    fn keys(mut self, offer: &[u8], initiator: bool) -> Result<Keys, HandshakeError> {
-        let theirs: Offer =
-            postcard::from_bytes(offer).map_err(|_| HandshakeError::Malformed(offer.len()))?;
+    /// Derives the session keys of a completed handshake.
+    fn into_keys(mut self, their_offer: &[u8], role: Role) -> Result<Keys, HandshakeError> {
+        let theirs: Offer = postcard::from_bytes(their_offer)
+            .map_err(|_| HandshakeError::Malformed(their_offer.len()))?;
+
+        // Noise's own transport mode is not used, because several workers share each key.
         let (to_responder, to_initiator) = self.noise.dangerously_get_raw_split();
-        let (to_responder, to_initiator) =
-            (Zeroizing::new(to_responder), Zeroizing::new(to_initiator));
-        let (send, receive) = if initiator {
-            (to_responder, to_initiator)
-        } else {
-            (to_initiator, to_responder)
+        let to_responder = Zeroizing::new(to_responder);
+        let to_initiator = Zeroizing::new(to_initiator);
+        let (send, receive) = match role {
+            Role::Initiator => (to_responder, to_initiator),
+            Role::Responder => (to_initiator, to_responder),
         };
+
+        // Without hardware support, AES is much slower than ChaCha20.
         let cipher = if self.offer.aes && theirs.aes {
             Cipher::Aes256Gcm
         } else {
             Cipher::ChaCha20Poly1305
         };
+
         Ok(Keys {
             cipher,
             send,

@@ -7,6 +7,17 @@
 //! Rotation loses no packets. A receive key is installed before the peer can start using the
 //! matching send key, and the previous key is accepted for a grace period. If new keys cannot be
 //! negotiated, the old ones stay in use, so that a stalled mesh does not stop traffic.
+//!
+//! ```text
+//! initiator                                responder
+//!                       -- Init ------>
+//!                       <-- Response --
+//! accepts the new key   -- Finish ---->    accepts the new key, and sends with it
+//! sends with it         <-- Done ------
+//! ```
+//!
+//! Only the initiator has a retransmission timer. The responder repeats its reply when it receives
+//! a message again. The first packet under the new key stands in for a lost `Done`.
 
 use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
@@ -15,8 +26,9 @@ use std::time::{Duration, Instant};
 
 use rand::RngExt;
 use rand_chacha::ChaCha20Rng;
+use tracing::{debug, warn};
 
-use super::handshake::{Handshake, HandshakeError, Identity, Keys, Message, Step};
+use super::handshake::{Handshake, HandshakeError, Identity, Keys, Message, Role, Step};
 use super::seal::{MAX_PACKETS, ReceiveKey, SendKey};
 use crate::common::backoff::Backoff;
 use crate::common::types::PeerId;
@@ -46,7 +58,7 @@ const MAX_UNSOLICITED_PEERS: usize = 256;
 
 /// A key change that the datapath must apply.
 #[derive(Debug, Clone)]
-pub enum KeyEvent {
+pub(crate) enum KeyEvent {
     /// Start accepting packets sealed with this key, in addition to existing keys.
     Receive(Arc<ReceiveKey>),
     /// Use this key for all further packets to the peer.
@@ -57,22 +69,23 @@ pub enum KeyEvent {
 
 /// Handshake counters for one peer.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct KeyCounts {
+pub(crate) struct KeyCounts {
     /// Number of completed handshakes, including rotations.
-    pub established: u64,
+    pub(crate) established: u64,
     /// Number of retransmitted handshake messages.
-    pub retransmitted: u64,
+    pub(crate) retransmitted: u64,
     /// Number of rejected handshake messages.
-    pub refused: u64,
+    pub(crate) refused: u64,
 }
 
 /// State machine that negotiates and rotates the session keys for all peers.
-pub struct PeerKeys {
+pub(crate) struct PeerKeys {
     identity: Identity,
     rng: ChaCha20Rng,
     peers: BTreeMap<PeerId, Peer>,
     /// Peers that initiated a handshake before we requested keys with them, oldest first.
     unsolicited: VecDeque<PeerId>,
+    /// The peer to which each of our receiver indices is assigned.
     owners: BTreeMap<u32, PeerId>,
     messages: VecDeque<(PeerId, Message)>,
     events: VecDeque<KeyEvent>,
@@ -80,11 +93,14 @@ pub struct PeerKeys {
 
 #[derive(Default)]
 struct Peer {
+    /// Whether we need keys with this peer, as opposed to only answering its handshakes.
     wanted: bool,
     attempt: Option<Initiator>,
     responder: Option<Responder>,
+    /// Number of the last handshake that we completed as the responder, in case `Done` is lost.
     completed: Option<u32>,
     current: Option<Session>,
+    /// Replaced receive keys, in order of expiry.
     retiring: VecDeque<Retiring>,
     counts: KeyCounts,
 }
@@ -94,8 +110,9 @@ struct Initiator {
     number: u32,
     local_index: u32,
     stage: Stage,
+    /// The message to retransmit.
     message: Message,
-    tries: u32,
+    transmissions: u32,
     retry_at: Instant,
 }
 
@@ -114,15 +131,17 @@ struct KeyPair {
 struct Responder {
     number: u32,
     local_index: u32,
+    /// The Noise message of the `Init`, by which a retransmission is recognised.
     first: Vec<u8>,
     response: Message,
     handshake: Box<Handshake>,
 }
 
+/// The keys in use.
 struct Session {
     keys: KeyPair,
     since: Instant,
-    initiator: bool,
+    role: Role,
 }
 
 /// A replaced receive key in its grace period.
@@ -135,7 +154,7 @@ struct Retiring {
 
 impl PeerKeys {
     /// Creates a state machine with no peers. `rng` must be seeded from a secure entropy source.
-    pub fn new(identity: Identity, rng: ChaCha20Rng) -> Self {
+    pub(crate) fn new(identity: Identity, rng: ChaCha20Rng) -> Self {
         Self {
             identity,
             rng,
@@ -148,46 +167,47 @@ impl PeerKeys {
     }
 
     /// Establishes keys with `peer` if there are none, and keeps rotating them from now on.
-    pub fn want(&mut self, peer: PeerId, now: Instant) {
+    pub(crate) fn want(&mut self, peer: PeerId, now: Instant) {
         let state = self.peers.entry(peer).or_default();
         state.wanted = true;
+
         if state.current.is_none() && state.attempt.is_none() {
-            self.initiate(peer, now, INITIAL_RTO);
+            debug!(peer = %peer.short(), "negotiating the first tunnel keys");
+            self.initiate(peer, now + INITIAL_RTO);
         }
     }
 
     /// Starts a new handshake. Used when the peer appears to have lost the current keys.
-    pub fn renew(&mut self, peer: PeerId, now: Instant) {
-        if self
-            .peers
-            .get(&peer)
-            .is_some_and(|p| p.wanted && p.attempt.is_none())
-        {
-            self.initiate(peer, now, INITIAL_RTO);
+    pub(crate) fn renew(&mut self, peer: PeerId, now: Instant) {
+        if self.peers.get(&peer).is_some_and(Peer::may_initiate) {
+            debug!(peer = %peer.short(), "renegotiating tunnel keys that the peer may have lost");
+            self.initiate(peer, now + INITIAL_RTO);
         }
     }
 
     /// Removes a peer and retires all of its keys.
-    pub fn forget(&mut self, peer: PeerId) {
+    pub(crate) fn forget(&mut self, peer: PeerId) {
         self.peers.remove(&peer);
-        let gone: Vec<u32> = self
+
+        let indices: Vec<u32> = self
             .owners
             .iter()
             .filter(|(_, owner)| **owner == peer)
             .map(|(index, _)| *index)
             .collect();
-        gone.into_iter().for_each(|index| self.retire(index));
+        for index in indices {
+            self.retire(peer, index);
+        }
     }
 
-    /// Returns the handshake counters for `peer`.
-    pub fn counts(&self, peer: PeerId) -> KeyCounts {
+    pub(crate) fn counts(&self, peer: PeerId) -> KeyCounts {
         self.peers
             .get(&peer)
             .map_or_else(KeyCounts::default, |peer| peer.counts)
     }
 
     /// Returns the time at which the current keys for `peer` were activated.
-    pub fn established_at(&self, peer: PeerId) -> Option<Instant> {
+    pub(crate) fn established_at(&self, peer: PeerId) -> Option<Instant> {
         Some(self.peers.get(&peer)?.current.as_ref()?.since)
     }
 
@@ -196,170 +216,218 @@ impl PeerKeys {
     /// # Errors
     /// Fails if the message is malformed or does not authenticate the peer. The current keys are
     /// unaffected.
-    pub fn handle_message(
+    pub(crate) fn handle_message(
         &mut self,
         from: PeerId,
         bytes: &[u8],
         now: Instant,
     ) -> Result<(), HandshakeError> {
-        let handled = Message::decode(bytes).and_then(|message| {
-            let (attempt, noise) = (message.attempt, message.noise);
-            match message.step {
-                Step::Init => self.handle_init(from, attempt, noise),
-                Step::Response => self.handle_response(from, attempt, &noise, now),
-                Step::Finish => self.handle_finish(from, attempt, &noise, now),
-                Step::Done => {
-                    self.handle_done(from, attempt, now);
-                    Ok(())
-                }
-            }
-        });
-        if handled.is_err()
+        let result = self.dispatch(from, bytes, now);
+        if result.is_err()
             && let Some(peer) = self.peers.get_mut(&from)
         {
             peer.counts.refused += 1;
         }
-        handled
+        result
     }
 
     /// Handles the first packet received for the key `index`. This shows that the peer has
     /// completed the handshake, so it acts as an implicit [`Step::Done`].
-    pub fn handle_first_use(&mut self, index: u32, now: Instant) {
+    pub(crate) fn handle_first_use(&mut self, index: u32, now: Instant) {
         let Some(&peer) = self.owners.get(&index) else {
             return;
         };
-        let attempt = self.peers.get(&peer).and_then(|peer| peer.attempt.as_ref());
-        let Some(attempt) = attempt.filter(|attempt| attempt.local_index == index) else {
-            return;
-        };
-        self.handle_done(peer, attempt.number, now);
+
+        if let Some(state) = self.peers.get(&peer)
+            && let Some(attempt) = &state.attempt
+            && attempt.local_index == index
+        {
+            debug!(peer = %peer.short(), index, "a packet with the new key confirms the handshake");
+            self.handle_done(peer, attempt.number, now);
+        }
     }
 
     /// Runs retransmissions, rotations and key expiry.
     ///
     /// Key usage is not reflected in [`poll_timeout`](Self::poll_timeout). While traffic flows,
     /// call this every few seconds so that keys are rotated before they are exhausted.
-    pub fn handle_timeout(&mut self, now: Instant) {
-        let is_due =
-            |peer: &Peer| peer.needs_early_rekey() || peer.deadline().is_some_and(|at| at <= now);
-        let due = self.peers.iter().filter(|(_, peer)| is_due(peer));
-        for peer in due.map(|(id, _)| *id).collect::<Vec<_>>() {
-            self.retry(peer, now);
-            self.replace(peer, now);
-            self.expire(peer, now);
+    pub(crate) fn handle_timeout(&mut self, now: Instant) {
+        let due: Vec<PeerId> = self
+            .peers
+            .iter()
+            .filter(|(_, peer)| peer.is_due(now))
+            .map(|(id, _)| *id)
+            .collect();
+
+        for peer in due {
+            self.retransmit_if_due(peer, now);
+            self.rotate_if_due(peer, now);
+            self.expire_keys(peer, now);
         }
     }
 
     /// Returns the next handshake message to send over the mesh. Delivery may be unreliable.
     #[must_use]
-    pub fn poll_message(&mut self) -> Option<(PeerId, Vec<u8>)> {
+    pub(crate) fn poll_message(&mut self) -> Option<(PeerId, Vec<u8>)> {
         let (peer, message) = self.messages.pop_front()?;
         Some((peer, message.encode()))
     }
 
     /// Returns the next key change for the datapath to apply.
     #[must_use]
-    pub fn poll_event(&mut self) -> Option<KeyEvent> {
+    pub(crate) fn poll_event(&mut self) -> Option<KeyEvent> {
         self.events.pop_front()
     }
 
     /// Returns the deadline for [`handle_timeout`](Self::handle_timeout).
     #[must_use]
-    pub fn poll_timeout(&self) -> Option<Instant> {
+    pub(crate) fn poll_timeout(&self) -> Option<Instant> {
         self.peers.values().filter_map(Peer::deadline).min()
     }
 
-    /// Initiates a handshake, with the first retransmission after `wait`.
-    fn initiate(&mut self, peer: PeerId, now: Instant, wait: Duration) {
-        let (number, local_index) = (self.rng.random(), self.new_index(peer));
-        let begun = Handshake::initiate(&self.identity, peer, local_index);
-        // Only a key of the wrong length could fail here, and `RawKey` rules that out.
-        let Ok((handshake, noise)) = begun else {
-            self.owners.remove(&local_index);
-            return;
+    /// Starts a handshake and sends its `Init`, which is first retransmitted at `retry_at`.
+    fn initiate(&mut self, peer: PeerId, retry_at: Instant) {
+        if let Some(init) = self.prepare_attempt(peer, retry_at) {
+            self.messages.push_back((peer, init));
+        }
+    }
+
+    /// Starts a handshake and returns its `Init`, which the timer sends at `retry_at`.
+    fn prepare_attempt(&mut self, peer: PeerId, retry_at: Instant) -> Option<Message> {
+        let number = self.rng.random();
+        let local_index = self.assign_index(peer);
+
+        let (handshake, first) = match Handshake::initiate(&self.identity, peer, local_index) {
+            Ok(started) => started,
+            Err(error) => {
+                warn!(peer = %peer.short(), %error, "cannot start a tunnel handshake");
+                self.owners.remove(&local_index);
+                return None;
+            }
         };
-        let message = Message::new(Step::Init, number, noise);
-        self.messages.push_back((peer, message.clone()));
-        let state = self.peers.entry(peer).or_default();
-        state.attempt = Some(Initiator {
+        debug!(peer = %peer.short(), attempt = number, "initiating a tunnel handshake");
+
+        let init = Message::new(Step::Init, number, first);
+        self.peers.entry(peer).or_default().attempt = Some(Initiator {
             number,
             local_index,
             stage: Stage::InitSent(Box::new(handshake)),
-            message,
-            tries: 1,
-            retry_at: now + wait,
+            message: init.clone(),
+            transmissions: 1,
+            retry_at,
         });
+        Some(init)
     }
 
+    fn dispatch(&mut self, from: PeerId, bytes: &[u8], now: Instant) -> Result<(), HandshakeError> {
+        let Message {
+            step,
+            attempt,
+            noise,
+        } = Message::decode(bytes)?;
+        debug!(peer = %from.short(), ?step, attempt, "received a tunnel handshake message");
+
+        match step {
+            Step::Init => self.handle_init(from, attempt, noise),
+            Step::Response => self.handle_response(from, attempt, &noise, now),
+            Step::Finish => self.handle_finish(from, attempt, &noise, now),
+            Step::Done => {
+                self.handle_done(from, attempt, now);
+                Ok(())
+            }
+        }
+    }
+
+    /// Bounds the state that other peers can create by initiating handshakes.
     fn track_unsolicited(&mut self, peer: PeerId) {
         if self.peers.contains_key(&peer) {
             return;
         }
         self.unsolicited.push_back(peer);
+
+        // A peer that has become wanted in the meantime leaves the queue, but keeps its keys.
         if self.unsolicited.len() > MAX_UNSOLICITED_PEERS
             && let Some(oldest) = self.unsolicited.pop_front()
             && self.peers.get(&oldest).is_some_and(|peer| !peer.wanted)
         {
+            debug!(peer = %oldest.short(), "evicting the oldest unsolicited tunnel peer");
             self.forget(oldest);
         }
     }
 
+    /// Handles the first message of a handshake that the peer has initiated.
     fn handle_init(
         &mut self,
         from: PeerId,
         number: u32,
-        noise: Vec<u8>,
+        first: Vec<u8>,
     ) -> Result<(), HandshakeError> {
         self.track_unsolicited(from);
-        let we_win = self.identity.peer < from;
         let state = self.peers.entry(from).or_default();
+
+        // A repeated `Init` must get the same response. The first one may only be delayed, and a
+        // new handshake would not match the `Finish` that it causes.
         if let Some(responder) = &state.responder
             && responder.number == number
-            && responder.first == noise
+            && responder.first == first
         {
-            let response = responder.response.clone();
+            debug!(peer = %from.short(), attempt = number, "repeating the handshake response");
+            self.messages.push_back((from, responder.response.clone()));
             state.counts.retransmitted += 1;
-            self.messages.push_back((from, response));
             return Ok(());
         }
-        if let Some(Initiator {
-            stage: Stage::InitSent(_),
-            local_index,
-            message,
-            ..
-        }) = &state.attempt
+
+        // If both sides have sent `Init`, the handshake of the lower peer ID wins.
+        if let Some(ours) = &state.attempt
+            && matches!(ours.stage, Stage::InitSent(_))
         {
-            // Simultaneous open: the handshake of the lower peer ID wins. Retransmit our first
-            // message, because the peer may have been offline when it was sent.
-            if we_win {
-                self.messages.push_back((from, message.clone()));
+            if self.identity.peer < from {
+                // Repeat our `Init`, because the peer may have been offline when it was sent.
+                debug!(peer = %from.short(), "simultaneous tunnel handshakes; keeping ours");
+                self.messages.push_back((from, ours.message.clone()));
                 state.counts.retransmitted += 1;
                 return Ok(());
             }
-            self.owners.remove(local_index);
+
+            debug!(peer = %from.short(), "simultaneous tunnel handshakes; abandoning ours");
+            self.owners.remove(&ours.local_index);
             state.attempt = None;
         }
-        let local_index = self.new_index(from);
-        let responder = Handshake::respond(&self.identity, from, local_index, &noise);
-        let (handshake, second) = responder.inspect_err(|_| {
-            self.owners.remove(&local_index);
-        })?;
+
+        self.respond(from, number, first)
+    }
+
+    /// Answers a new `Init`, which supersedes any earlier one from the same peer.
+    fn respond(&mut self, peer: PeerId, number: u32, first: Vec<u8>) -> Result<(), HandshakeError> {
+        let local_index = self.assign_index(peer);
+        let started = Handshake::respond(&self.identity, peer, local_index, &first);
+        let (handshake, second) = match started {
+            Ok(started) => started,
+            Err(error) => {
+                self.owners.remove(&local_index);
+                return Err(error);
+            }
+        };
+
+        debug!(peer = %peer.short(), attempt = number, "responding to a tunnel handshake");
         let response = Message::new(Step::Response, number, second);
-        self.messages.push_back((from, response.clone()));
-        let state = self.peers.entry(from).or_default();
-        let before = state.responder.replace(Responder {
+        self.messages.push_back((peer, response.clone()));
+
+        let responder = Responder {
             number,
             local_index,
-            first: noise,
+            first,
             response,
             handshake: Box::new(handshake),
-        });
-        if let Some(before) = before {
-            self.owners.remove(&before.local_index);
+        };
+        let state = self.peers.entry(peer).or_default();
+        if let Some(superseded) = state.responder.replace(responder) {
+            self.owners.remove(&superseded.local_index);
         }
         Ok(())
     }
 
+    /// Handles the response to our `Init`: derives the keys and sends `Finish`.
     fn handle_response(
         &mut self,
         from: PeerId,
@@ -371,41 +439,46 @@ impl PeerKeys {
             return Ok(());
         };
         let Some(attempt) = state.attempt.take_if(|attempt| attempt.number == number) else {
+            debug!(peer = %from.short(), attempt = number, "ignoring a stale handshake response");
             return Ok(());
         };
-        let handshake = match attempt.stage {
-            Stage::InitSent(handshake) => handshake,
-            Stage::FinishSent(_) => {
-                state.attempt = Some(attempt);
-                return Ok(());
-            }
+        let Stage::InitSent(handshake) = attempt.stage else {
+            debug!(peer = %from.short(), attempt = number, "ignoring a repeated response");
+            state.attempt = Some(attempt);
+            return Ok(());
         };
+
         let (third, keys) = match handshake.finish(second) {
             Ok(finished) => finished,
             Err(error) => {
-                // The Noise state has been consumed, so a retry needs a new handshake.
+                // The Noise state has been consumed, so a retry needs a new handshake. Leave its
+                // `Init` to the timer, or a peer that always fails would cause a tight loop.
                 self.owners.remove(&attempt.local_index);
                 if state.current.is_none() {
-                    self.initiate(from, now, MAX_RTO);
-                    self.messages.pop_back();
+                    self.prepare_attempt(from, now + MAX_RTO);
                 }
                 return Err(error);
             }
         };
-        let message = Message::new(Step::Finish, number, third);
-        let keys = self.install(from, attempt.local_index, &keys);
-        self.messages.push_back((from, message.clone()));
+
+        // The peer sends with the new key as soon as it has our `Finish`, so accept that key now.
+        // We keep sending with the old one until we know that the `Finish` has arrived.
+        let keys = self.accept_keys(from, attempt.local_index, &keys);
+        let finish = Message::new(Step::Finish, number, third);
+        self.messages.push_back((from, finish.clone()));
+
         self.peers.entry(from).or_default().attempt = Some(Initiator {
             number,
             local_index: attempt.local_index,
             stage: Stage::FinishSent(keys),
-            message,
-            tries: 1,
+            message: finish,
+            transmissions: 1,
             retry_at: now + INITIAL_RTO,
         });
         Ok(())
     }
 
+    /// Completes a handshake as the responder, and acknowledges it with `Done`.
     fn handle_finish(
         &mut self,
         from: PeerId,
@@ -416,124 +489,160 @@ impl PeerKeys {
         let Some(state) = self.peers.get_mut(&from) else {
             return Ok(());
         };
+        let done = Message::new(Step::Done, number, Vec::new());
+
         if state.completed == Some(number) {
-            let done = Message::new(Step::Done, number, Vec::new());
+            debug!(peer = %from.short(), attempt = number, "repeating the handshake's Done");
             self.messages.push_back((from, done));
             return Ok(());
         }
-        let Some(responder) = state
-            .responder
-            .take_if(|responder| responder.number == number)
-        else {
+
+        let Some(responder) = state.responder.take_if(|ours| ours.number == number) else {
+            debug!(peer = %from.short(), attempt = number, "ignoring a stale handshake Finish");
             return Ok(());
         };
-        let local_index = responder.local_index;
-        let keys = responder.handshake.complete(third).inspect_err(|_| {
-            self.owners.remove(&local_index);
-        })?;
+        let keys = match responder.handshake.complete(third) {
+            Ok(keys) => keys,
+            Err(error) => {
+                self.owners.remove(&responder.local_index);
+                return Err(error);
+            }
+        };
         state.completed = Some(number);
-        let keys = self.install(from, local_index, &keys);
-        let done = Message::new(Step::Done, number, Vec::new());
+
+        // The initiator accepted the new key before it sent `Finish`, so we can use it at once.
+        let keys = self.accept_keys(from, responder.local_index, &keys);
         self.messages.push_back((from, done));
-        self.activate(from, keys, false, now);
+        self.activate(from, keys, Role::Responder, now);
         Ok(())
     }
 
+    /// Completes a handshake as the initiator, now that the peer is known to have the new keys.
     fn handle_done(&mut self, from: PeerId, number: u32, now: Instant) {
         let Some(state) = self.peers.get_mut(&from) else {
             return;
         };
-        let finished = |attempt: &mut Initiator| {
-            attempt.number == number && matches!(attempt.stage, Stage::FinishSent(_))
-        };
-        let Some(attempt) = state.attempt.take_if(finished) else {
+        let Some(attempt) = state.attempt.take_if(|attempt| attempt.number == number) else {
             return;
         };
-        if let Stage::FinishSent(keys) = attempt.stage {
-            self.activate(from, keys, true, now);
+
+        match attempt.stage {
+            Stage::FinishSent(keys) => self.activate(from, keys, Role::Initiator, now),
+            // A peer cannot acknowledge a `Finish` that we have not sent.
+            Stage::InitSent(_) => state.attempt = Some(attempt),
         }
     }
 
-    fn install(&mut self, peer: PeerId, local_index: u32, keys: &Keys) -> KeyPair {
-        let receive = ReceiveKey::new(keys.cipher, &keys.receive, peer, local_index);
-        let receive = Arc::new(receive);
+    /// Expands new keys, and makes the datapath accept packets for the receive key.
+    fn accept_keys(&mut self, peer: PeerId, local_index: u32, keys: &Keys) -> KeyPair {
+        debug_assert_eq!(self.owners.get(&local_index), Some(&peer));
+        debug!(peer = %peer.short(), index = local_index, "accepting a new tunnel key");
+
+        let receive = Arc::new(ReceiveKey::new(
+            keys.cipher,
+            &keys.receive,
+            peer,
+            local_index,
+        ));
         self.events.push_back(KeyEvent::Receive(receive.clone()));
+
         let send = Arc::new(SendKey::new(keys.cipher, &keys.send, keys.remote_index));
         KeyPair { send, receive }
     }
 
-    fn activate(&mut self, peer: PeerId, keys: KeyPair, initiator: bool, now: Instant) {
+    /// Makes the datapath send with new keys, and starts the grace period of the previous ones.
+    fn activate(&mut self, peer: PeerId, keys: KeyPair, role: Role, now: Instant) {
+        let cipher = keys.send.cipher();
+        debug!(peer = %peer.short(), ?role, %cipher, "sending with a new tunnel key");
         self.events
             .push_back(KeyEvent::Send(peer, keys.send.clone()));
+
         let state = self.peers.entry(peer).or_default();
         state.counts.established += 1;
-        let before = state.current.replace(Session {
+
+        let session = Session {
             keys,
             since: now,
-            initiator,
-        });
-        if let Some(before) = before {
-            state.start_grace(before.keys.receive, now);
+            role,
+        };
+        if let Some(previous) = state.current.replace(session) {
+            state.start_grace(previous.keys.receive, now);
         }
     }
 
-    fn retry(&mut self, peer: PeerId, now: Instant) {
+    /// Repeats an unanswered handshake message, or starts again after [`MAX_TRANSMISSIONS`].
+    fn retransmit_if_due(&mut self, peer: PeerId, now: Instant) {
         let Some(state) = self.peers.get_mut(&peer) else {
             return;
         };
-        let Some(attempt) = state.attempt.as_mut().filter(|a| a.retry_at <= now) else {
+        let Some(mut attempt) = state.attempt.take_if(|attempt| attempt.retry_at <= now) else {
             return;
         };
+        let step = attempt.message.step;
         state.counts.retransmitted += 1;
-        if attempt.tries < MAX_TRANSMISSIONS {
-            attempt.retry_at =
-                now + Backoff::exponential(INITIAL_RTO, MAX_RTO).delay(attempt.tries);
-            attempt.tries += 1;
-            let message = attempt.message.clone();
-            self.messages.push_back((peer, message));
+
+        if attempt.transmissions < MAX_TRANSMISSIONS {
+            debug!(peer = %peer.short(), ?step, "retransmitting a tunnel handshake message");
+            self.messages.push_back((peer, attempt.message.clone()));
+
+            let backoff = Backoff::exponential(INITIAL_RTO, MAX_RTO);
+            attempt.retry_at = now + backoff.delay(attempt.transmissions);
+            attempt.transmissions += 1;
+            state.attempt = Some(attempt);
             return;
         }
-        let Some(abandoned) = state.attempt.take() else {
-            return;
-        };
-        match abandoned.stage {
-            Stage::InitSent(_) => drop(self.owners.remove(&abandoned.local_index)),
+
+        debug!(peer = %peer.short(), ?step, "tunnel handshake timed out; starting again");
+        match attempt.stage {
+            Stage::InitSent(_) => {
+                self.owners.remove(&attempt.local_index);
+            }
             // The peer may have activated these keys even though its `Done` was lost.
             Stage::FinishSent(keys) => state.start_grace(keys.receive, now),
         }
-        self.initiate(peer, now, MAX_RTO);
+        self.initiate(peer, now + MAX_RTO);
     }
 
-    fn replace(&mut self, peer: PeerId, now: Instant) {
-        let due = self.peers.get(&peer).is_some_and(|state| {
-            let due = state.needs_early_rekey() || state.rekey_at().is_some_and(|at| at <= now);
-            state.wanted && state.attempt.is_none() && due
-        });
-        if due {
-            self.initiate(peer, now, INITIAL_RTO);
+    /// Starts a handshake if the current keys are too old or have sealed too many packets.
+    fn rotate_if_due(&mut self, peer: PeerId, now: Instant) {
+        let Some(state) = self.peers.get(&peer) else {
+            return;
+        };
+
+        let is_worn = state.needs_early_rekey();
+        let is_old = state.rekey_at().is_some_and(|at| at <= now);
+        if state.may_initiate() && (is_worn || is_old) {
+            debug!(peer = %peer.short(), is_worn, is_old, "rotating tunnel keys");
+            self.initiate(peer, now + INITIAL_RTO);
         }
     }
 
-    fn expire(&mut self, peer: PeerId, now: Instant) {
+    /// Retires the replaced receive keys that were not used during their grace period.
+    fn expire_keys(&mut self, peer: PeerId, now: Instant) {
         while let Some(state) = self.peers.get_mut(&peer)
             && let Some(old) = state.retiring.pop_front_if(|old| old.until <= now)
         {
+            let index = old.key.index();
+
             // If two handshakes overlapped and a message was lost, the peer may have settled on
             // this key. It then keeps using the key until the next rotation.
             if old.key.opened() > old.opened {
+                debug!(peer = %peer.short(), index, "keeping an old tunnel key that is in use");
                 state.start_grace(old.key, now);
             } else {
-                self.retire(old.key.index());
+                self.retire(peer, index);
             }
         }
     }
 
-    fn retire(&mut self, index: u32) {
+    fn retire(&mut self, peer: PeerId, index: u32) {
+        debug!(peer = %peer.short(), index, "retiring a tunnel key");
         self.owners.remove(&index);
         self.events.push_back(KeyEvent::Retire(index));
     }
 
-    fn new_index(&mut self, peer: PeerId) -> u32 {
+    /// Assigns an unused receiver index to `peer`. It is random, because it is visible on the wire.
+    fn assign_index(&mut self, peer: PeerId) -> u32 {
         loop {
             let index = self.rng.random();
             if let Entry::Vacant(free) = self.owners.entry(index) {
@@ -545,13 +654,22 @@ impl PeerKeys {
 }
 
 impl Peer {
+    fn may_initiate(&self) -> bool {
+        self.wanted && self.attempt.is_none()
+    }
+
+    fn is_due(&self, now: Instant) -> bool {
+        self.needs_early_rekey() || self.deadline().is_some_and(|at| at <= now)
+    }
+
+    /// Returns the time of the next retransmission, rotation or key expiry.
     fn deadline(&self) -> Option<Instant> {
         let handshake = match &self.attempt {
             Some(attempt) => Some(attempt.retry_at),
             None => self.rekey_at(),
         };
-        let expire = self.retiring.front().map(|old| old.until);
-        handshake.into_iter().chain(expire).min()
+        let expiry = self.retiring.front().map(|old| old.until);
+        handshake.into_iter().chain(expiry).min()
     }
 
     fn start_grace(&mut self, key: Arc<ReceiveKey>, now: Instant) {
@@ -562,17 +680,19 @@ impl Peer {
         });
     }
 
+    /// Returns when the current keys are due for rotation because of their age.
     fn rekey_at(&self) -> Option<Instant> {
-        let current = self.current.as_ref().filter(|_| self.wanted)?;
-        if !current.keys.send.carried_frames() {
+        let current = self.current.as_ref()?;
+        if !self.wanted || !current.keys.send.carried_frames() {
             return None;
         }
-        let delay = if current.initiator {
-            Duration::ZERO
-        } else {
-            REKEY_DELAY
+
+        // The responder waits longer, so that both sides do not start a handshake at once.
+        let lifetime = match current.role {
+            Role::Initiator => REKEY_AFTER,
+            Role::Responder => REKEY_AFTER + REKEY_DELAY,
         };
-        Some(current.since + REKEY_AFTER + delay)
+        Some(current.since + lifetime)
     }
 
     fn needs_early_rekey(&self) -> bool {
@@ -588,7 +708,7 @@ mod tests {
 
     use super::super::handshake::tests::identity;
     use super::*;
-    use crate::tunnel::packet::wire::{HEADER, TAG};
+    use crate::tunnel::packet::wire::{BodyHeader, BodyKind};
 
     /// A peer's state machine and the keys that its datapath would hold.
     struct Node {
@@ -613,18 +733,21 @@ mod tests {
         fn drain_events(&mut self) {
             while let Some(event) = self.keys.poll_event() {
                 match event {
-                    KeyEvent::Receive(key) => drop(self.receive.insert(key.index(), key)),
+                    KeyEvent::Receive(key) => {
+                        self.receive.insert(key.index(), key);
+                    }
                     KeyEvent::Send(_, key) => self.send = Some(key),
-                    KeyEvent::Retire(index) => drop(self.receive.remove(&index)),
+                    KeyEvent::Retire(index) => {
+                        self.receive.remove(&index);
+                    }
                 }
             }
         }
 
         fn seal(&self) -> Option<Vec<u8>> {
             let key = self.send.as_ref()?;
-            let mut packet = vec![5; HEADER + 20 + TAG];
-            key.seal(key.reserve(1)?, &mut packet);
-            Some(packet)
+            let header = BodyHeader::new(BodyKind::Packed, 1);
+            Some(key.seal_to_vec(key.reserve(1)?, &header, &[5; 12]))
         }
 
         fn open(&mut self, packet: &mut [u8], now: Instant) -> bool {
@@ -633,7 +756,7 @@ mod tests {
                 return false;
             };
             let opened = key.open(packet).is_ok();
-            if opened && key.first_use() {
+            if opened && key.mark_used() {
                 self.keys.handle_first_use(index, now);
                 self.drain_events();
             }

@@ -1,7 +1,7 @@
 //! Tunnel cryptography: handshake, key rotation, packet encryption and replay protection.
 
-pub mod cipher;
-pub mod handshake;
-pub mod key_rotation;
-pub mod replay;
-pub mod seal;
+pub(crate) mod cipher;
+pub(crate) mod handshake;
+pub(crate) mod key_rotation;
+pub(crate) mod replay;
+pub(crate) mod seal;

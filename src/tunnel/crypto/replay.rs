@@ -3,14 +3,14 @@
 /// Number of words in the bitmap (128 KiB). One is spare, so that the window can advance a word at
 /// a time.
 ///
-/// Flows overtake each other in the queues, and a worker may be preempted while the others carry
-/// on. The window of a million packets covers half a second at 23 Gb/s.
+/// Queues overtake each other, and a worker may be preempted while the others carry on. The window
+/// of a million packets covers half a second at 23 Gb/s.
 const WORDS: u64 = 16 * 1024;
 const BITS: u64 = 64;
 
 /// Tracks which packet counters have been received.
 #[derive(Debug, Clone)]
-pub struct ReplayWindow {
+pub(crate) struct ReplayWindow {
     /// The highest received counter plus one.
     next: u64,
     /// Grows with the counters up to `words`, so that only busy keys pay for the large window.
@@ -19,8 +19,7 @@ pub struct ReplayWindow {
 }
 
 impl ReplayWindow {
-    /// Creates an empty window.
-    pub const fn new() -> Self {
+    pub(crate) const fn new() -> Self {
         Self::with_words(WORDS)
     }
 
@@ -33,67 +32,73 @@ impl ReplayWindow {
     }
 
     /// Returns the highest received counter plus one, or zero if nothing has been received.
-    pub const fn next(&self) -> u64 {
+    pub(crate) const fn next(&self) -> u64 {
         self.next
     }
 
     /// Returns `true` if `counter` would be accepted. Cheap enough to call before decrypting.
-    pub fn is_new(&self, counter: u64) -> bool {
+    pub(crate) fn is_new(&self, counter: u64) -> bool {
         if counter >= self.next {
+            // Accepting the largest counter would overflow `next`.
             return counter != u64::MAX;
         }
-        if self.next - counter > (self.words - 1) * BITS {
+
+        let window = (self.words - 1) * BITS;
+        if self.next - counter > window {
             return false;
         }
+
         let (word, bit) = self.bit_position(counter);
         self.bitmap[word] & bit == 0
     }
 
     /// Marks `counter` as received. Call this only after the packet has been authenticated.
-    pub fn accept(&mut self, counter: u64) -> Accepted {
+    pub(crate) fn accept(&mut self, counter: u64) -> Accepted {
         if !self.is_new(counter) {
             return Accepted::Replayed;
         }
-        let latest = counter >= self.next;
-        if latest {
+
+        let accepted = if counter >= self.next {
             self.advance(counter);
-        }
-        let (word, bit) = self.bit_position(counter);
-        self.bitmap[word] |= bit;
-        if latest {
             Accepted::Latest
         } else {
             Accepted::Late
-        }
+        };
+
+        let (word, bit) = self.bit_position(counter);
+        self.bitmap[word] |= bit;
+        accepted
     }
 
+    /// Slides the window forward, so that `counter` is the highest in it.
     fn advance(&mut self, counter: u64) {
-        let len = (counter / BITS + 1).min(self.words);
+        debug_assert!(counter >= self.next);
+        let old_word = self.next.saturating_sub(1) / BITS;
+        let new_word = counter / BITS;
+
+        let len = (new_word + 1).min(self.words);
         self.bitmap.resize(len as usize, 0);
-        let highest = self.next.checked_sub(1).map_or(0, |c| c / BITS);
-        let words = (counter / BITS - highest).min(self.words);
-        for ahead in 1..=words {
-            let (word, _) = self.bit_position((highest + ahead) * BITS);
+
+        // The words that enter the window still hold the bits of the previous lap of the ring.
+        let entering = (new_word - old_word).min(self.words);
+        for ahead in 1..=entering {
+            let (word, _) = self.bit_position((old_word + ahead) * BITS);
             self.bitmap[word] = 0;
         }
+
         self.next = counter + 1;
     }
 
+    /// Returns the index of the word that holds a counter's bit, and the bit's mask.
     fn bit_position(&self, counter: u64) -> (usize, u64) {
         let word = (counter / BITS) % self.words;
         (word as usize, 1 << (counter % BITS))
     }
 }
 
-impl Default for ReplayWindow {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
 /// Result of [`ReplayWindow::accept`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Accepted {
+pub(crate) enum Accepted {
     /// The counter is new and the highest so far.
     Latest,
     /// The counter is new but arrived out of order.

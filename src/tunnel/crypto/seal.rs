@@ -7,7 +7,7 @@ use std::fmt;
 use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use thiserror::Error;
 
 use super::cipher::{Cipher, CipherKey, RawKey};
@@ -23,11 +23,11 @@ use crate::tunnel::packet::wire::{
 /// 2^34 packets of 1.4 kB are 2^41 AES blocks, well below the roughly 2^64 blocks needed to
 /// distinguish the cipher from random. At ten million packets per second the limit lasts half an
 /// hour. Active keys are rotated every two minutes, or at half this limit if that comes first.
-pub const MAX_PACKETS: u64 = 1 << 34;
+pub(crate) const MAX_PACKETS: u64 = 1 << 34;
 
 /// Error returned by [`ReceiveKey::open`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Error)]
-pub enum OpenError {
+pub(crate) enum OpenError {
     /// The packet is a duplicate or is older than the replay window.
     #[error("packet is a duplicate or outside the replay window")]
     Replayed,
@@ -37,7 +37,7 @@ pub enum OpenError {
 }
 
 /// Key and packet counter for traffic to a peer.
-pub struct SendKey {
+pub(crate) struct SendKey {
     key: CipherKey,
     receiver: u32,
     counter: AtomicU64,
@@ -48,7 +48,7 @@ pub struct SendKey {
 
 impl SendKey {
     /// Creates a key with its counter at zero. `receiver` is the index that the peer assigned.
-    pub fn new(cipher: Cipher, key: &RawKey, receiver: u32) -> Self {
+    pub(crate) fn new(cipher: Cipher, key: &RawKey, receiver: u32) -> Self {
         Self {
             key: CipherKey::new(cipher, key),
             receiver,
@@ -58,73 +58,95 @@ impl SendKey {
         }
     }
 
-    /// Returns the key's cipher.
-    pub fn cipher(&self) -> Cipher {
+    pub(crate) fn cipher(&self) -> Cipher {
         self.cipher
     }
 
     /// Returns the number of counters reserved so far.
-    pub fn used(&self) -> u64 {
+    pub(crate) fn used(&self) -> u64 {
         self.counter.load(Ordering::Relaxed)
     }
 
     /// Returns `true` if the key has sealed container traffic, as opposed to only probes.
-    pub fn carried_frames(&self) -> bool {
+    pub(crate) fn carried_frames(&self) -> bool {
         self.used() > self.probes.load(Ordering::Relaxed)
     }
 
     /// Reserves a counter for a probe or probe reply. Returns `None` if the key is exhausted.
-    pub fn reserve_probe(&self) -> Option<u64> {
+    pub(crate) fn reserve_probe(&self) -> Option<u64> {
         self.probes.fetch_add(1, Ordering::Relaxed);
         self.reserve(1)
     }
 
     /// Reserves `packets` consecutive counters and returns the first, or `None` if the key is
     /// exhausted.
-    pub fn reserve(&self, packets: u64) -> Option<u64> {
+    pub(crate) fn reserve(&self, packets: u64) -> Option<u64> {
         // The counter may overshoot the limit, but it cannot get anywhere near `u64::MAX`.
         let first = self.counter.fetch_add(packets, Ordering::Relaxed);
         (first < MAX_PACKETS).then_some(first)
     }
 
-    /// Encrypts a packet in place. `packet` must have room for the header before the plaintext and
-    /// for the tag after it.
-    pub fn seal(&self, counter: u64, packet: &mut [u8]) {
-        let header = Header {
-            receiver: self.receiver,
-            counter,
-        }
-        .encode();
-        let Some((head, rest)) = packet.split_first_chunk_mut::<HEADER>() else {
-            return;
-        };
-        let Some((body, tail)) = rest.split_last_chunk_mut::<TAG>() else {
-            return;
-        };
-        *head = header;
-        self.key.seal(nonce(counter), &header, body, tail);
+    /// Fills `packet` with a sealed packet, whose body is written by `write_body`.
+    ///
+    /// Plaintext enters a send buffer only through `write_body`, and is encrypted before this
+    /// function returns. There is no error path on which a caller could send it in the clear.
+    ///
+    /// # Panics
+    /// Panics, before any plaintext is written, if `packet` is shorter than [`OVERHEAD`].
+    pub(crate) fn seal(
+        &self,
+        counter: u64,
+        body_header: &BodyHeader,
+        packet: &mut [u8],
+        write_body: impl FnOnce(&mut [u8]),
+    ) {
+        let (header, rest) = packet
+            .split_first_chunk_mut::<HEADER>()
+            .expect("packet has room for the header");
+        let (plaintext, tag) = rest
+            .split_last_chunk_mut::<TAG>()
+            .expect("packet has room for the tag");
+
+        let receiver = self.receiver;
+        *header = Header { receiver, counter }.encode();
+        plaintext[..BODY_HEADER].copy_from_slice(&body_header.encode());
+        write_body(&mut plaintext[BODY_HEADER..]);
+
+        self.key.seal(nonce(counter), header, plaintext, tag);
+    }
+
+    /// Returns a sealed packet with a copy of `body`.
+    #[cfg(test)]
+    pub(crate) fn seal_to_vec(&self, counter: u64, header: &BodyHeader, body: &[u8]) -> Vec<u8> {
+        let mut packet = vec![0; OVERHEAD + body.len()];
+        self.seal(counter, header, &mut packet, |out| {
+            out.copy_from_slice(body)
+        });
+        packet
     }
 
     /// Builds a sealed probe or probe reply, padded to at least `size` bytes. Returns `None` if the
     /// key is exhausted.
-    pub fn seal_probe(
+    pub(crate) fn seal_probe(
         &self,
         relay: Option<RelayHeader>,
         kind: BodyKind,
         probe: &Probe,
         size: usize,
     ) -> Option<Vec<u8>> {
-        let prefix = relay.map_or(0, |_| RELAY_HEADER);
-        let len = size.max(prefix + OVERHEAD + Probe::LEN);
-        let mut packet = vec![0; len];
+        let counter = self.reserve_probe()?;
+
+        let prefix = if relay.is_some() { RELAY_HEADER } else { 0 };
+        let mut datagram = vec![0; size.max(prefix + OVERHEAD + Probe::LEN)];
         if let Some(relay) = relay {
-            packet[..prefix].copy_from_slice(&relay.encode());
+            datagram[..prefix].copy_from_slice(&relay.encode());
         }
-        let inside = &mut packet[prefix + HEADER..];
-        inside[..BODY_HEADER].copy_from_slice(&BodyHeader::new(kind, 0).encode());
-        inside[BODY_HEADER..BODY_HEADER + Probe::LEN].copy_from_slice(&probe.encode());
-        self.seal(self.reserve_probe()?, &mut packet[prefix..]);
-        Some(packet)
+
+        let header = BodyHeader::new(kind, 0);
+        self.seal(counter, &header, &mut datagram[prefix..], |body| {
+            body[..Probe::LEN].copy_from_slice(&probe.encode());
+        });
+        Some(datagram)
     }
 }
 
@@ -134,8 +156,17 @@ impl fmt::Debug for SendKey {
     }
 }
 
+/// An authenticated and decrypted packet.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct Opened<'a> {
+    /// The body header and the body.
+    pub(crate) plaintext: &'a [u8],
+    /// Whether the packet has the highest counter so far.
+    pub(crate) is_latest: bool,
+}
+
 /// Key and replay window for traffic from a peer.
-pub struct ReceiveKey {
+pub(crate) struct ReceiveKey {
     key: CipherKey,
     peer: PeerId,
     index: u32,
@@ -144,8 +175,7 @@ pub struct ReceiveKey {
 }
 
 impl ReceiveKey {
-    /// Creates a key with an empty replay window.
-    pub fn new(cipher: Cipher, key: &RawKey, peer: PeerId, index: u32) -> Self {
+    pub(crate) fn new(cipher: Cipher, key: &RawKey, peer: PeerId, index: u32) -> Self {
         Self {
             key: CipherKey::new(cipher, key),
             peer,
@@ -156,63 +186,73 @@ impl ReceiveKey {
     }
 
     /// Returns the peer that sends with this key.
-    pub fn peer(&self) -> PeerId {
+    pub(crate) fn peer(&self) -> PeerId {
         self.peer
     }
 
     /// Returns the receiver index that identifies this key in packets.
-    pub fn index(&self) -> u32 {
+    pub(crate) fn index(&self) -> u32 {
         self.index
     }
 
     /// Marks the key as used. Returns `true` on the first call only.
-    pub fn first_use(&self) -> bool {
+    pub(crate) fn mark_used(&self) -> bool {
         !self.used.load(Ordering::Relaxed) && !self.used.swap(true, Ordering::Relaxed)
     }
 
     /// Returns the highest accepted counter plus one, or zero if no packet has been accepted.
-    pub fn opened(&self) -> u64 {
-        self.lock().next()
+    pub(crate) fn opened(&self) -> u64 {
+        self.window.lock().next()
     }
 
-    /// Decrypts a packet in place. Returns the plaintext and whether the packet has the highest
-    /// counter so far.
+    /// Decrypts a packet in place.
     ///
     /// # Errors
     /// Fails if the packet is replayed or not authentic. The replay window is then unchanged, but
     /// the contents of `packet` are unspecified.
-    pub fn open<'a>(&self, packet: &'a mut [u8]) -> Result<(&'a mut [u8], bool), OpenError> {
-        if !self.lock().is_new(counter(packet)?) {
+    pub(crate) fn open<'a>(&self, packet: &'a mut [u8]) -> Result<Opened<'a>, OpenError> {
+        // Reject replays before spending time on decryption.
+        if !self.window.lock().is_new(counter(packet)?) {
             return Err(OpenError::Replayed);
         }
-        let (counter, body) = self.decrypt(packet)?;
-        Ok((body, accept(&mut self.lock(), counter)?))
+
+        // The window is not locked while decrypting, so `accept` has to check it again.
+        let (counter, plaintext) = self.decrypt(packet)?;
+        let is_latest = accept(&mut self.window.lock(), counter)?;
+        Ok(Opened {
+            plaintext,
+            is_latest,
+        })
     }
 
     /// Like [`open`](Self::open) for several packets, given as ranges of `buffer`. Returns one
     /// result per packet. Workers contend for the replay window only once per call.
-    pub fn open_all(
+    pub(crate) fn open_all(
         &self,
         buffer: &mut [u8],
         packets: impl Iterator<Item = Range<usize>>,
     ) -> Vec<Result<(), OpenError>> {
-        let decrypt = |range: Range<usize>| Ok(self.decrypt(&mut buffer[range])?.0);
-        let counters: Vec<Result<u64, OpenError>> = packets.map(decrypt).collect();
-        let mut window = self.lock();
-        let check = |counter: Result<u64, OpenError>| accept(&mut window, counter?).map(drop);
-        counters.into_iter().map(check).collect()
+        let counters: Vec<Result<u64, OpenError>> = packets
+            .map(|range| self.decrypt(&mut buffer[range]).map(|(counter, _)| counter))
+            .collect();
+
+        let mut window = self.window.lock();
+        counters
+            .into_iter()
+            .map(|counter| {
+                accept(&mut window, counter?)?;
+                Ok(())
+            })
+            .collect()
     }
 
-    /// Authenticates and decrypts a packet without checking for replays.
+    /// Authenticates and decrypts a packet without checking for replays. Returns its counter and
+    /// its plaintext.
     fn decrypt<'a>(&self, packet: &'a mut [u8]) -> Result<(u64, &'a mut [u8]), OpenError> {
         let counter = counter(packet)?;
         let (header, sealed) = packet.split_at_mut(HEADER);
         let body = self.key.open(nonce(counter), header, sealed);
         Ok((counter, body.ok_or(OpenError::Forged)?))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, ReplayWindow> {
-        self.window.lock()
     }
 }
 
@@ -262,11 +302,8 @@ mod tests {
     }
 
     fn seal(key: &SendKey, body: &[u8]) -> Vec<u8> {
-        let mut packet = vec![0; HEADER];
-        packet.extend(body);
-        packet.resize(packet.len() + TAG, 0);
-        key.seal(key.reserve(1).unwrap(), &mut packet);
-        packet
+        let header = BodyHeader::new(BodyKind::Packed, 1);
+        key.seal_to_vec(key.reserve(1).unwrap(), &header, body)
     }
 
     #[test]
@@ -274,7 +311,7 @@ mod tests {
         let (send, receive) = keys(Cipher::Aes256Gcm);
         let packet = seal(&send, b"sixteen bytes...");
         assert_eq!(
-            receive.open(&mut packet.clone()).unwrap().0,
+            &receive.open(&mut packet.clone()).unwrap().plaintext[BODY_HEADER..],
             b"sixteen bytes..."
         );
         assert_eq!(receive.open(&mut packet.clone()), Err(OpenError::Replayed));
@@ -316,6 +353,14 @@ mod tests {
     }
 
     #[test]
+    #[should_panic(expected = "room for the tag")]
+    fn no_plaintext_is_written_to_a_packet_that_cannot_be_sealed() {
+        let (send, _) = keys(Cipher::Aes256Gcm);
+        let header = BodyHeader::new(BodyKind::Packed, 1);
+        send.seal(0, &header, &mut [0; HEADER + TAG - 1], |_| unreachable!());
+    }
+
+    #[test]
     fn exhausted_key_reserves_no_counters() {
         let (send, _) = keys(Cipher::Aes256Gcm);
         send.counter.store(MAX_PACKETS, Ordering::Relaxed);
@@ -331,7 +376,7 @@ mod tests {
             let (send, receive) = keys(cipher);
             let mut packet = seal(&send, &body);
             prop_assert!(!packet.windows(16).any(|seen| body.windows(16).any(|part| part == seen)));
-            prop_assert_eq!(&receive.open(&mut packet).unwrap().0[..], &body[..]);
+            prop_assert_eq!(&receive.open(&mut packet).unwrap().plaintext[BODY_HEADER..], &body[..]);
         }
 
         #[test]

@@ -35,14 +35,11 @@ impl BufferPool {
         if buffer.len() < BUFFER_SIZE / 2 {
             return buffer.clone();
         }
-        let mut spare = self.0.lock();
-        let next = spare.buffers.pop();
-        spare.unused = spare.unused.min(spare.buffers.len());
-        drop(spare);
-        mem::replace(
-            buffer,
-            next.unwrap_or_else(|| Vec::with_capacity(BUFFER_SIZE)),
-        )
+
+        // If there is no spare buffer, allocate one after releasing the lock.
+        let spare = self.0.lock().pop();
+        let next = spare.unwrap_or_else(|| Vec::with_capacity(BUFFER_SIZE));
+        mem::replace(buffer, next)
     }
 
     /// Keeps a buffer for reuse if it has the full size.
@@ -59,9 +56,18 @@ impl BufferPool {
         spare.buffers.drain(..unused);
         spare.unused = spare.buffers.len();
         drop(spare);
+
         if unused >= RELEASE_THRESHOLD {
             memory::release();
         }
+    }
+}
+
+impl Spare {
+    fn pop(&mut self) -> Option<Vec<u8>> {
+        let buffer = self.buffers.pop();
+        self.unused = self.unused.min(self.buffers.len());
+        buffer
     }
 }
 

@@ -11,12 +11,15 @@ use crate::tunnel::stats::{DropReason, Drops};
 /// Delivers the received packets among `jobs`, in order.
 pub(super) fn deliver(table: &Table, drops: &Drops, jobs: &mut [Job]) {
     let mut sink = TapSink { table, drops };
+    // One coalescer serves the whole turn, because a super-frame may span several jobs.
     let mut coalescer = Coalescer::new();
+
     for job in jobs {
         let Job::Deliver(job) = job else {
             continue;
         };
         open_sealed(table, drops, job);
+
         for packet in &job.packets {
             if let Some(header) = &packet.header {
                 let body = &job.buffer[packet.range.clone()];
@@ -24,37 +27,48 @@ pub(super) fn deliver(table: &Table, drops: &Drops, jobs: &mut [Job]) {
             }
         }
     }
+
     coalescer.flush(&mut sink);
 }
 
 /// Opens the packets that are still sealed. Those that are rejected remain without a header.
 pub(super) fn open_sealed(table: &Table, drops: &Drops, job: &mut Packets) {
-    let packets = job.packets.iter_mut();
-    let sealed: Vec<_> = packets.filter(|packet| packet.header.is_none()).collect();
+    let sealed: Vec<_> = job
+        .packets
+        .iter_mut()
+        .filter(|packet| packet.header.is_none())
+        .collect();
     if sealed.is_empty() {
         return;
     }
+
+    // The key may have been retired while the job was queued.
     let Some(entry) = table.receive.get(&job.receiver) else {
-        return drops.add(DropReason::UnknownKey, sealed.len() as u64);
+        drops.add(DropReason::UnknownKey, sealed.len() as u64);
+        return;
     };
     let counters = &table.peers[entry.slot].counters;
+
     let ranges = sealed.iter().map(|packet| packet.range.clone());
     let results = entry.key.open_all(&mut job.buffer, ranges);
-    let (mut count, mut bytes) = (0, 0);
+
+    let mut opened = 0;
+    let mut bytes = 0;
     for (packet, result) in sealed.into_iter().zip(results) {
         if let Err(error) = result {
             counters.drops.count(error.into());
             continue;
         }
-        count += 1;
+        opened += 1;
         bytes += packet.range.len() as u64;
+
         packet.header = BodyHeader::decode(&job.buffer[packet.range.start + HEADER..]);
         packet.range = body_range(&packet.range);
         if packet.header.is_none() {
             counters.drops.count(DropReason::Malformed);
         }
     }
-    counters.received.count(count, bytes);
+    counters.received.count(opened, bytes);
 }
 
 /// Delivers frames to the TAP device of their segment.
@@ -65,6 +79,7 @@ struct TapSink<'a> {
 
 impl FrameSink for TapSink<'_> {
     fn supports_udp_gso(&self) -> bool {
+        // Support depends on the kernel, so one device speaks for all.
         self.table
             .segments
             .first()
@@ -73,8 +88,10 @@ impl FrameSink for TapSink<'_> {
 
     fn deliver(&mut self, vni: u32, pieces: &[IoSlice<'_>]) {
         let Some(&index) = self.table.vnis.get(&vni) else {
-            return self.drops.count(DropReason::NoSegment);
+            self.drops.count(DropReason::NoSegment);
+            return;
         };
+
         let tap = &self.table.segments[index].tap;
         if tap.write(pieces).is_err() {
             self.drops.count(DropReason::DeviceFailed);

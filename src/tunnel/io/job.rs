@@ -1,4 +1,14 @@
-//! The units of work that wait in the per-flow queues.
+//! The units of work that wait in the scheduler's queues.
+//!
+//! A received packet must be decrypted before its queue is known, but only one worker at a time
+//! reads the socket. So that decryption is not limited to that worker, a job can hold packets in
+//! two states:
+//!
+//! - *Opened* packets have been authenticated and decrypted by the reader. They are whole frames,
+//!   or the first chunk to arrive of a super-frame.
+//! - *Sealed* packets are the remaining chunks of that super-frame. The reader recognises them by
+//!   their cleartext counters, and queues them as they are. Nothing vouches for them until the
+//!   worker that serves the job has [opened](super::delivery::open_sealed) them.
 
 use std::ops::Range;
 
@@ -8,7 +18,7 @@ use crate::tunnel::packet::wire::BodyHeader;
 /// overhead.
 const FRAME_COST: usize = 512;
 
-/// Work for one flow.
+/// An item in a queue.
 #[derive(Debug)]
 pub(crate) enum Job {
     /// A local frame to send. The buffer starts with the virtio-net header.
@@ -17,7 +27,7 @@ pub(crate) enum Job {
     Deliver(Packets),
 }
 
-/// Consecutive packets of one flow.
+/// Consecutive packets that belong to the same queue and have the same key.
 #[derive(Debug)]
 pub(crate) struct Packets {
     /// Receiver index of the packets' key.
@@ -42,9 +52,12 @@ impl Job {
         match self {
             Self::Send { buffer, .. } => buffer.len() + FRAME_COST,
             Self::Deliver(job) => {
-                // Sealed packets continue a frame.
+                // Each opened packet starts a frame. The sealed ones are merged into the frame
+                // before them, so they add only their bytes. A job with no opened packet is the
+                // rest of a frame that began in an earlier job, and may need a write of its own.
                 let opened = job.packets.iter().filter(|packet| packet.header.is_some());
-                job.buffer.len() + FRAME_COST * opened.count().max(1)
+                let frames = opened.count().max(1);
+                job.buffer.len() + FRAME_COST * frames
             }
         }
     }

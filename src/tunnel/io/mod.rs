@@ -1,23 +1,25 @@
 //! The tunnel's I/O: the worker threads and the TCP fallback.
 //!
 //! ```text
-//! TAP devices -> tap_reader ----+                 +-> forwarder, batch -> UDP socket
+//! TAP devices -> tap_reader ----+                 +-> forwarder, outbox -> UDP socket
 //!                               +-> scheduler ----+
-//! UDP socket --> socket_reader -+                 +-> delivery ---------> TAP devices
+//! UDP socket --> socket_reader -+                 +-> delivery ----------> TAP devices
 //! ```
 //!
 //! Every worker runs all of these stages. The kernel's queues are FIFOs, so workers read from
-//! them faster than they send, and a backlog forms only in the scheduler's per-flow queues.
+//! them faster than they send, and a backlog forms only in the scheduler's fair queues.
 
-mod batch;
 mod buffers;
 mod delivery;
 mod forwarder;
 mod job;
+mod outbox;
 mod poller;
 mod scheduler;
-pub(crate) mod shared;
+pub(super) mod shared;
 mod socket_reader;
-pub mod stream;
+pub(crate) mod stream;
 mod tap_reader;
-pub(crate) mod worker;
+#[cfg(test)]
+mod testing;
+pub(super) mod worker;

@@ -31,17 +31,18 @@ impl Poller {
 
     /// Stores the readable descriptors in `ready`. If `block` is set, waits until there is one.
     pub(crate) fn poll(&self, block: bool, ready: &mut Vec<RawFd>) {
-        ready.clear();
-        let mut events = [EpollEvent::empty(); MAX_EVENTS];
         let timeout = if block {
             EpollTimeout::NONE
         } else {
             EpollTimeout::ZERO
         };
+
         // With a valid descriptor and buffer, the only possible error is `EINTR`.
-        let count = self.epoll.wait(&mut events, timeout);
-        let descriptors = events[..count.unwrap_or(0)].iter().map(EpollEvent::data);
-        ready.extend(descriptors.filter_map(|data| RawFd::try_from(data).ok()));
+        let mut events = [EpollEvent::empty(); MAX_EVENTS];
+        let count = self.epoll.wait(&mut events, timeout).unwrap_or(0);
+
+        ready.clear();
+        ready.extend(events[..count].iter().map(|event| event.data() as RawFd));
     }
 
     /// Adds a TAP to the set.
@@ -64,6 +65,7 @@ impl Poller {
     }
 }
 
+/// Returns an interest in reading from `file`, with its descriptor as the event data.
 fn readable(file: impl AsFd) -> EpollEvent {
     let descriptor = file.as_fd().as_raw_fd();
     EpollEvent::new(EpollFlags::EPOLLIN, descriptor.unsigned_abs().into())

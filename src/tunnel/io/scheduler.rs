@@ -2,18 +2,18 @@
 //!
 //! This is the leader/followers pattern: one idle worker waits for input, and the others park.
 //! Waking a thread takes longer than forwarding a small frame, so the leader serves light traffic
-//! alone. It wakes a follower only when it starts a long turn while another flow is waiting. A
+//! alone. It wakes a follower only when it starts a long turn while another queue is waiting. A
 //! single stream stays with one worker, which is faster than moving its buffers between CPUs.
 
 use std::time::Instant;
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::job::Job;
 use crate::tunnel::fair_queue::{FairQueue, Turn};
-use crate::tunnel::packet::flow::FlowId;
+use crate::tunnel::packet::classifier::QueueId;
 
-/// The per-flow queues and the workers that serve them.
+/// The queues and the workers that serve them.
 #[derive(Debug)]
 pub(crate) struct Scheduler {
     state: Mutex<State>,
@@ -22,7 +22,7 @@ pub(crate) struct Scheduler {
 
 #[derive(Debug)]
 struct State {
-    queue: FairQueue<Job>,
+    queues: FairQueue<Job>,
     /// Whether a worker is waiting for input.
     has_leader: bool,
     stopped: bool,
@@ -43,7 +43,7 @@ impl Scheduler {
     pub(super) fn new() -> Self {
         Self {
             state: Mutex::new(State {
-                queue: FairQueue::new(),
+                queues: FairQueue::new(),
                 has_leader: false,
                 stopped: false,
             }),
@@ -53,14 +53,14 @@ impl Scheduler {
 
     /// Returns the number of jobs dropped because of congestion.
     pub(crate) fn dropped(&self) -> u64 {
-        self.state.lock().queue.dropped()
+        self.state.lock().queues.dropped()
     }
 
     /// Queues and removes all of `jobs`. The caller must request a turn afterwards.
-    pub(super) fn push(&self, jobs: &mut Vec<(FlowId, Job)>) {
+    pub(super) fn push(&self, jobs: &mut Vec<(QueueId, Job)>) {
         let mut state = self.state.lock();
-        for (flow, job) in jobs.drain(..) {
-            state.queue.push(flow, job.cost(), job);
+        for (queue, job) in jobs.drain(..) {
+            state.queues.push(queue, job.cost(), job);
         }
     }
 
@@ -69,23 +69,27 @@ impl Scheduler {
     pub(super) fn run_turn(&self, turn: &mut Turn<Job>, serve: impl FnOnce(&mut Vec<Job>)) -> Next {
         let now = Instant::now();
         let mut state = self.state.lock();
-        if state.queue.start(turn, now) {
-            if turn.is_long() && state.queue.has_waiting() {
+
+        if state.queues.start(turn, now) {
+            if turn.is_long() && state.queues.has_waiting() {
                 self.unpark.notify_one();
             }
-            drop(state);
-            serve(&mut turn.items);
-            state = self.state.lock();
-            state.queue.finish(turn);
+
+            // The turn has exclusive use of its queues, so other workers may carry on meanwhile.
+            MutexGuard::unlocked(&mut state, || serve(&mut turn.items));
+            state.queues.finish(turn);
         }
+
         while !state.stopped {
-            if state.queue.has_waiting() {
+            if state.queues.has_waiting() {
                 return Next::Poll;
             }
             if !state.has_leader {
                 state.has_leader = true;
                 return Next::Wait;
             }
+
+            // There is nothing to serve, and another worker is watching for input.
             self.unpark.wait(&mut state);
         }
         Next::Stop
@@ -99,5 +103,107 @@ impl Scheduler {
     pub(super) fn stop(&self) {
         self.state.lock().stopped = true;
         self.unpark.notify_all();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::{Arc, mpsc};
+    use std::thread;
+    use std::time::Duration;
+
+    use super::*;
+    use crate::tunnel::io::testing::{SUPER_FRAME, job};
+
+    /// Only bounds how long a failing test takes.
+    const PATIENCE: Duration = Duration::from_secs(120);
+
+    fn push(scheduler: &Scheduler, queue: u64, len: usize, count: usize) {
+        let mut jobs = (0..count).map(|_| (QueueId(queue), job(len))).collect();
+        scheduler.push(&mut jobs);
+    }
+
+    /// Returns the number of jobs in the next turn, and what the worker must do afterwards.
+    fn run_turn(scheduler: &Scheduler) -> (usize, Next) {
+        let mut served = 0;
+        let next = scheduler.run_turn(&mut Turn::new(), |jobs| served = jobs.len());
+        (served, next)
+    }
+
+    /// Returns a scheduler with a leader and a parked follower, and a channel that receives the
+    /// follower's next step.
+    fn with_parked_follower() -> (Arc<Scheduler>, mpsc::Receiver<Next>) {
+        let scheduler = Arc::new(Scheduler::new());
+        assert_eq!(run_turn(&scheduler), (0, Next::Wait));
+
+        push(&scheduler, 0, 100, 1);
+        let (sender, next) = mpsc::channel();
+        let follower = scheduler.clone();
+        thread::spawn(move || sender.send(run_turn(&follower).1));
+
+        // The follower finishes its turn and parks without releasing the lock in between.
+        while !scheduler.state.lock().queues.is_idle() {
+            thread::sleep(Duration::from_millis(1));
+        }
+        (scheduler, next)
+    }
+
+    #[test]
+    fn worker_blocks_on_input_only_once_the_backlog_is_gone() {
+        let scheduler = Scheduler::new();
+        push(&scheduler, 1, SUPER_FRAME, 3);
+        assert_eq!(run_turn(&scheduler), (2, Next::Poll));
+        assert_eq!(run_turn(&scheduler), (1, Next::Wait));
+
+        scheduler.resign();
+        assert_eq!(run_turn(&scheduler), (0, Next::Wait));
+    }
+
+    #[test]
+    fn job_that_arrives_during_its_queues_turn_is_not_stranded() {
+        let scheduler = Scheduler::new();
+        push(&scheduler, 1, 100, 1);
+        let next = scheduler.run_turn(&mut Turn::new(), |_| push(&scheduler, 1, 100, 1));
+        assert_eq!(next, Next::Poll);
+        assert_eq!(run_turn(&scheduler), (1, Next::Wait));
+    }
+
+    #[test]
+    fn long_turn_wakes_a_follower_for_a_waiting_queue() {
+        let (scheduler, follower) = with_parked_follower();
+        scheduler.resign();
+        push(&scheduler, 1, SUPER_FRAME, 2);
+        push(&scheduler, 2, SUPER_FRAME, 2);
+
+        let mut woken = None;
+        scheduler.run_turn(&mut Turn::new(), |_| {
+            woken = follower.recv_timeout(PATIENCE).ok()
+        });
+        assert_eq!(woken, Some(Next::Poll));
+    }
+
+    #[test]
+    fn short_turn_or_single_queue_leaves_the_follower_parked() {
+        for has_sparse_queue in [false, true] {
+            let (scheduler, follower) = with_parked_follower();
+            scheduler.resign();
+            push(&scheduler, 1, SUPER_FRAME, 10);
+            if has_sparse_queue {
+                push(&scheduler, 2, 100, 1);
+            }
+            assert_eq!(run_turn(&scheduler).1, Next::Poll);
+
+            // A follower that had been woken would have found work, and not parked again.
+            assert!(scheduler.unpark.notify_one());
+            assert_eq!(follower.recv_timeout(PATIENCE), Ok(Next::Poll));
+        }
+    }
+
+    #[test]
+    fn stopping_wakes_the_followers() {
+        let (scheduler, follower) = with_parked_follower();
+        scheduler.stop();
+        assert_eq!(follower.recv_timeout(PATIENCE), Ok(Next::Stop));
+        assert_eq!(run_turn(&scheduler), (0, Next::Stop));
     }
 }

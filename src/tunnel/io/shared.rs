@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 use super::buffers::BufferPool;
 use super::poller::Poller;
 use super::scheduler::Scheduler;
+use crate::linux::tap::Tap;
 use crate::linux::udp::UdpSocket;
 use crate::tunnel::events::Events;
 use crate::tunnel::path::table::{Segment, Table};
@@ -56,16 +57,18 @@ impl Shared {
     pub(crate) fn publish_segments(&self, segments: Vec<Segment>) {
         let previous = self.table();
         let next = previous.with_segments(segments);
-        let only_in = |one: &Table, other: &Table| {
-            let taps = one.segments.iter().map(|segment| &segment.tap);
-            let missing = taps.filter(|tap| !other.taps.contains_key(&tap.descriptor()));
-            missing.cloned().collect::<Vec<_>>()
-        };
-        let (removed, added) = (only_in(&previous, &next), only_in(&next, &previous));
-        // Workers would spin on a readable device that is not in the table.
-        removed.iter().for_each(|tap| self.poller.remove(tap));
+        let removed = taps_only_in(&previous, &next);
+        let added = taps_only_in(&next, &previous);
+
+        // Workers would spin on a readable device that is not in the table, so a device is polled
+        // only while the table has it.
+        for tap in &removed {
+            self.poller.remove(tap);
+        }
         self.publish(next);
-        added.iter().for_each(|tap| self.poller.add(tap));
+        for tap in &added {
+            self.poller.add(tap);
+        }
     }
 
     /// Makes the workers exit.
@@ -73,4 +76,14 @@ impl Shared {
         self.scheduler.stop();
         self.poller.stop();
     }
+}
+
+/// Returns the TAP devices that `table` has and `other` does not.
+fn taps_only_in(table: &Table, other: &Table) -> Vec<Arc<Tap>> {
+    table
+        .segments
+        .iter()
+        .filter(|segment| !other.taps.contains_key(&segment.tap.descriptor()))
+        .map(|segment| segment.tap.clone())
+        .collect()
 }

@@ -1,9 +1,9 @@
-//! Reads datagrams from the UDP socket and sorts them into flows.
+//! Reads datagrams from the UDP socket and sorts them into queues.
 //!
-//! The flow of a packet is encrypted. But the segments of a super-frame have consecutive counters,
-//! so opening the first one reveals the flow of all of them. The others are queued while still
-//! sealed, and any worker can open them. Flows are therefore invisible on the wire, and it does not
-//! matter how GRO or a relay has merged the datagrams.
+//! The headers that determine a packet's queue are encrypted. But the chunks of a super-frame have
+//! consecutive counters, so opening the first one reveals the queue of all of them. The others are
+//! queued while still sealed, and any worker can open them. Queues are therefore invisible on the
+//! wire, and it does not matter how GRO or a relay has merged the datagrams.
 //!
 //! Probes and packets for other peers take little work, and are handled at once.
 
@@ -19,17 +19,16 @@ use crate::linux::tap::Gso;
 use crate::linux::udp::{ReceiveBuffers, Transmit};
 use crate::tunnel::PathState;
 use crate::tunnel::events::Event;
-use crate::tunnel::packet::flow::{Classifier, FlowId};
+use crate::tunnel::packet::classifier::{Classifier, QueueId};
 use crate::tunnel::packet::fragment::Reassembler;
 use crate::tunnel::packet::wire::{
-    BodyHeader, BodyKind, Header, MAX_HOPS, Outer, Probe, RELAY_HEADER, Record, RelayHeader,
-    body_range,
+    BodyHeader, BodyKind, Header, Outer, Probe, RELAY_HEADER, Record, RelayHeader, body_range,
 };
 use crate::tunnel::path::table::{PeerEntry, Table};
 use crate::tunnel::stats::DropReason;
 
 /// The reading side of the UDP socket. One worker at a time uses it, which fixes the order of each
-/// flow's packets.
+/// queue's packets.
 pub(crate) struct SocketReader {
     buffers: ReceiveBuffers,
     state: State,
@@ -41,17 +40,40 @@ struct State {
     classifier: Classifier,
     reassembler: Reassembler,
     super_frame: Option<SuperFrame>,
-    /// Packets of the current message that are not yet part of a job, with flow and receiver index.
-    packets: Vec<((FlowId, u32), Packet)>,
+    /// Packets of the current message that are not yet part of a job.
+    pending: Vec<Pending>,
+    /// Packets of the current message that are to be relayed.
     relays: Vec<Transmit>,
-    jobs: Vec<(FlowId, Job)>,
+    jobs: Vec<(QueueId, Job)>,
 }
 
-/// The remaining segments of the latest super-frame, according to an authenticated segment.
+/// The remaining chunks of the latest super-frame, according to an authenticated chunk.
 struct SuperFrame {
     receiver: u32,
     counters: Range<u64>,
-    flow: FlowId,
+    queue: QueueId,
+}
+
+/// A packet that has been classified, but is still in the receive buffer.
+struct Pending {
+    queue: QueueId,
+    receiver: u32,
+    packet: Packet,
+}
+
+/// A packet that has been decrypted in the receive buffer.
+struct Decrypted {
+    outer: Header,
+    header: BodyHeader,
+    /// Position of the body in the buffer.
+    body: Range<usize>,
+}
+
+/// How a packet for this host has arrived.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Arrival {
+    Direct,
+    Relayed,
 }
 
 impl SocketReader {
@@ -63,7 +85,7 @@ impl SocketReader {
                 classifier: Classifier::new(),
                 reassembler: Reassembler::default(),
                 super_frame: None,
-                packets: Vec::new(),
+                pending: Vec::new(),
                 relays: Vec::new(),
                 jobs: Vec::new(),
             },
@@ -75,21 +97,26 @@ impl SocketReader {
         let count = match shared.socket.receive(&mut self.buffers) {
             Ok(count) => count,
             Err(error) if error.kind() == ErrorKind::WouldBlock => return,
-            // An asynchronous error from an earlier send. The receive call has cleared it.
-            Err(error) => return tracing::debug!(%error, "tunnel socket error"),
+            Err(error) => {
+                // An asynchronous error from an earlier send. The receive call has cleared it.
+                tracing::debug!(%error, "tunnel socket error");
+                return;
+            }
         };
+
         // Get the table after receiving, because the packets may use keys that are brand new.
         let table = shared.table();
-        for at in 0..count {
-            let (received, _) = self.buffers.entry(at);
+        for index in 0..count {
+            let (received, _) = self.buffers.entry(index);
             let message = Message {
                 shared,
                 table: &table,
                 state: &mut self.state,
                 from: received.from,
             };
-            message.handle(self.buffers.buffer(at), received.segment);
+            message.handle(self.buffers.buffer(index), received.segment);
         }
+
         shared.scheduler.push(&mut self.state.jobs);
     }
 }
@@ -103,16 +130,21 @@ struct Message<'a> {
 }
 
 impl Message<'_> {
-    fn handle(mut self, buffer: &mut Vec<u8>, segment: usize) {
+    /// Handles the datagrams in `buffer`. All but the last are `datagram_len` bytes long.
+    fn handle(mut self, buffer: &mut Vec<u8>, datagram_len: usize) {
         if buffer.is_empty() {
             self.shared.drops.count(DropReason::Garbage);
         }
-        for start in (0..buffer.len()).step_by(segment) {
-            let end = buffer.len().min(start + segment);
+        for start in (0..buffer.len()).step_by(datagram_len) {
+            let end = buffer.len().min(start + datagram_len);
             self.handle_datagram(buffer, start..end);
         }
+
+        // Relayed packets are sent straight from the buffer, so do that before giving it away.
         self.send_relays(buffer);
-        if self.state.packets.chunk_by(same_job).count() == 1 {
+
+        // In a bulk transfer the whole message belongs to one job, which then needs no copy.
+        if self.state.pending.chunk_by(Pending::shares_job).count() == 1 {
             self.state.move_to_job(self.shared.buffers.take(buffer));
         } else {
             self.state.copy_to_jobs(buffer);
@@ -121,155 +153,187 @@ impl Message<'_> {
 
     fn handle_datagram(&mut self, buffer: &mut [u8], range: Range<usize>) {
         match Outer::decode(&buffer[range.clone()]) {
-            Some(Outer::Sealed(header)) => self.handle_sealed(header, buffer, range, false),
+            Some(Outer::Sealed(outer)) => self.handle_sealed(outer, buffer, range, Arrival::Direct),
             Some(Outer::Relayed(relay)) if relay.to == self.state.me => {
-                let range = range.start + RELAY_HEADER..range.end;
-                match Outer::decode(&buffer[range.clone()]) {
-                    Some(Outer::Sealed(header)) => self.handle_sealed(header, buffer, range, true),
+                let inner = range.start + RELAY_HEADER..range.end;
+                match Outer::decode(&buffer[inner.clone()]) {
+                    Some(Outer::Sealed(outer)) => {
+                        self.handle_sealed(outer, buffer, inner, Arrival::Relayed);
+                    }
                     _ => self.shared.drops.count(DropReason::Garbage),
                 }
             }
-            Some(Outer::Relayed(relay)) => {
-                self.handle_relay(relay, &mut buffer[range.clone()], range.start);
-            }
+            Some(Outer::Relayed(relay)) => self.relay(relay, buffer, range),
             None => self.shared.drops.count(DropReason::Garbage),
         }
     }
 
+    /// Handles a packet for this host.
     fn handle_sealed(
         &mut self,
         outer: Header,
         buffer: &mut [u8],
         range: Range<usize>,
-        relayed: bool,
+        arrival: Arrival,
     ) {
-        let Header { receiver, counter } = outer;
-        if let Some(frame) = &mut self.state.super_frame
-            && frame.receiver == receiver
-            && frame.counters.contains(&counter)
-        {
-            // Admit each counter only once, so that forged packets cannot fill the flow's queue.
-            frame.counters.start = counter + 1;
-            let packet = Packet {
-                range,
-                counter,
-                header: None,
-            };
-            return self.state.packets.push(((frame.flow, receiver), packet));
+        if self.state.try_push_sealed(outer, range.clone()) {
+            return;
         }
-        let (table, events) = (self.table, &self.shared.events);
-        let Some(entry) = table.receive.get(&receiver) else {
-            return self.shared.drops.count(DropReason::UnknownKey);
+
+        let Some(entry) = self.table.receive.get(&outer.receiver) else {
+            self.shared.drops.count(DropReason::UnknownKey);
+            return;
         };
-        let peer = &table.peers[entry.slot];
-        let (plaintext, latest) = match entry.key.open(&mut buffer[range.clone()]) {
+        let peer = &self.table.peers[entry.slot];
+        let opened = match entry.key.open(&mut buffer[range.clone()]) {
             Ok(opened) => opened,
-            Err(error) => return peer.counters.drops.count(error.into()),
-        };
-        peer.counters.received.count(1, range.len() as u64);
-        if entry.key.first_use() {
-            events.push(Event::FirstUse(receiver));
-        }
-        let Some(header) = BodyHeader::decode(plaintext) else {
-            return peer.counters.drops.count(DropReason::Malformed);
-        };
-        // The original of a later segment may still be queued, and thus not in the replay window.
-        let known = [peer.address, peer.stream].contains(&Some(self.from));
-        if latest && header.index == 0 && !relayed && !known {
-            events.push(Event::Roamed(peer.id, self.from));
-        }
-        let body = body_range(&range);
-        match header.kind {
-            BodyKind::Segment(_) => {
-                let flow = self
-                    .state
-                    .classifier
-                    .classify(header.vni, &buffer[body.clone()]);
-                self.state.push_opened(flow, outer, header, body);
-                let remaining = header.count.saturating_sub(header.index);
-                if remaining > 1 {
-                    self.state.super_frame = Some(SuperFrame {
-                        receiver,
-                        counters: counter + 1..counter.saturating_add(remaining.into()),
-                        flow,
-                    });
-                }
+            Err(error) => {
+                peer.counters.drops.count(error.into());
+                return;
             }
-            BodyKind::Packed => self.handle_packed(outer, header, buffer, body),
-            BodyKind::Fragment => self.handle_fragment(outer, header, buffer, body),
-            BodyKind::Probe => self.handle_probe(peer, &buffer[body], relayed),
+        };
+
+        // From here on, the packet is known to come from the peer.
+        peer.counters.received.count(1, range.len() as u64);
+        if entry.key.mark_used() {
+            self.shared.events.push(Event::FirstUse(outer.receiver));
+        }
+        let Some(header) = BodyHeader::decode(opened.plaintext) else {
+            peer.counters.drops.count(DropReason::Malformed);
+            return;
+        };
+
+        // Follow the peer to a new address, but not on the strength of a possible replay. A later
+        // chunk may be one, because its original can still be queued and not yet in the window.
+        let is_fresh = opened.is_latest && header.index == 0;
+        let is_known = [peer.address, peer.stream].contains(&Some(self.from));
+        if is_fresh && !is_known && arrival == Arrival::Direct {
+            self.shared.events.push(Event::Roamed(peer.id, self.from));
+        }
+
+        let body = body_range(&range);
+        self.handle_body(
+            peer,
+            Decrypted {
+                outer,
+                header,
+                body,
+            },
+            buffer,
+            arrival,
+        );
+    }
+
+    fn handle_body(
+        &mut self,
+        peer: &PeerEntry,
+        packet: Decrypted,
+        buffer: &[u8],
+        arrival: Arrival,
+    ) {
+        match packet.header.kind {
+            BodyKind::Frame(_) => self.handle_frame(packet, buffer),
+            BodyKind::Packed => self.handle_packed(packet, buffer),
+            BodyKind::Fragment => self.handle_fragment(packet, buffer),
+            BodyKind::Probe => self.handle_probe(peer, &buffer[packet.body], arrival),
             BodyKind::ProbeReply => {
-                if let Some(probe) = Probe::decode(&buffer[body]) {
-                    events.push(Event::ProbeAcked(peer.id, probe));
+                if let Some(probe) = Probe::decode(&buffer[packet.body]) {
+                    self.shared.events.push(Event::ProbeAcked(peer.id, probe));
                 }
             }
         }
     }
 
-    /// Splits a packed body, whose frames may belong to different flows, into one body per frame.
-    fn handle_packed(
-        &mut self,
-        outer: Header,
-        header: BodyHeader,
-        buffer: &[u8],
-        mut body: Range<usize>,
-    ) {
+    /// Queues a frame. If it is a chunk, notes the counters of the chunks that follow it.
+    fn handle_frame(&mut self, packet: Decrypted, buffer: &[u8]) {
+        let Decrypted {
+            outer,
+            header,
+            body,
+        } = packet;
+        let queue = self
+            .state
+            .classifier
+            .classify(header.vni, &buffer[body.clone()]);
+        self.state.push_opened(queue, outer, header, body);
+
+        let remaining = header.count.saturating_sub(header.index);
+        if remaining > 1 {
+            self.state.super_frame = Some(SuperFrame {
+                receiver: outer.receiver,
+                counters: outer.counter + 1..outer.counter.saturating_add(remaining.into()),
+                queue,
+            });
+        }
+    }
+
+    /// Splits a packed body, whose frames may belong to different queues, into one body per frame.
+    fn handle_packed(&mut self, packet: Decrypted, buffer: &[u8]) {
+        let Decrypted {
+            outer,
+            header,
+            mut body,
+        } = packet;
         while !body.is_empty() {
             let Some((_, frame, rest)) = Record::split(&buffer[body.clone()]) else {
-                return self.shared.drops.count(DropReason::Malformed);
+                self.shared.drops.count(DropReason::Malformed);
+                return;
             };
-            let flow = self.state.classifier.classify(header.vni, frame);
-            let end = body.end - rest.len();
-            self.state.push_opened(flow, outer, header, body.start..end);
-            body.start = end;
+            let record = body.start..body.end - rest.len();
+            body.start = record.end;
+
+            let queue = self.state.classifier.classify(header.vni, frame);
+            self.state.push_opened(queue, outer, header, record);
         }
     }
 
-    fn handle_fragment(
-        &mut self,
-        outer: Header,
-        header: BodyHeader,
-        buffer: &[u8],
-        body: Range<usize>,
-    ) {
-        let id = (
-            outer.receiver,
-            outer.counter.wrapping_sub(header.index.into()),
-        );
+    /// Stores a fragment, and queues its frame if that is now complete.
+    fn handle_fragment(&mut self, packet: Decrypted, buffer: &[u8]) {
+        let Decrypted {
+            outer,
+            header,
+            body,
+        } = packet;
+        let first_counter = outer.counter.wrapping_sub(header.index.into());
+        let id = (outer.receiver, first_counter);
         let reassembler = &mut self.state.reassembler;
         let Some(frame) = reassembler.push(id, header.index, header.count, &buffer[body]) else {
             return;
         };
-        // Earlier packets of the same flow must be queued first.
+
+        // The frame has its own buffer and so its own job, which must not overtake earlier packets.
         self.state.copy_to_jobs(buffer);
-        let flow = self.state.classifier.classify(header.vni, &frame);
-        let header = BodyHeader {
-            kind: BodyKind::Segment(Gso::None),
+
+        let queue = self.state.classifier.classify(header.vni, &frame);
+        let whole = BodyHeader {
+            kind: BodyKind::Frame(Gso::None),
             index: 0,
             count: 1,
             ..header
         };
-        self.state.push_opened(flow, outer, header, 0..frame.len());
+        self.state.push_opened(queue, outer, whole, 0..frame.len());
         self.state.move_to_job(frame);
     }
 
-    fn handle_probe(&self, peer: &PeerEntry, body: &[u8], relayed: bool) {
-        let Some(probe) = Probe::decode(body) else {
+    /// Replies to a probe along the path on which it arrived.
+    fn handle_probe(&self, peer: &PeerEntry, body: &[u8], arrival: Arrival) {
+        let Some(Probe { seq, .. }) = Probe::decode(body) else {
             return;
         };
+
         // Our own probes may have arrived before the peer had the keys, so retry.
         if peer.state == PathState::Down {
             self.shared.events.push(Event::ProbeNeeded(peer.id));
         }
-        let reply = Probe {
-            seen: (!relayed).then_some(self.from),
-            ..probe
+
+        // The source address tells the peer its NAT mapping, unless it is the address of a relay.
+        let (seen, relay) = match arrival {
+            Arrival::Direct => (Some(self.from), None),
+            Arrival::Relayed => (None, Some(RelayHeader::new(self.state.me, peer.id))),
         };
-        let relay = relayed.then_some(RelayHeader {
-            hops_left: MAX_HOPS,
-            to: peer.id,
-            from: self.state.me,
-        });
+        let reply = Probe { seq, seen };
+
+        // The reply is not padded, because each side measures only its own direction.
         if let Some(key) = &peer.send
             && let Some(packet) = key.seal_probe(relay, BodyKind::ProbeReply, &reply, 0)
         {
@@ -278,117 +342,169 @@ impl Message<'_> {
         }
     }
 
-    fn handle_relay(&mut self, relay: RelayHeader, datagram: &mut [u8], start: usize) {
+    /// Prepares a packet for another peer to be sent on.
+    fn relay(&mut self, header: RelayHeader, buffer: &mut [u8], range: Range<usize>) {
+        // A relay cannot authenticate the packet, so it goes by the source address.
         if !self.table.sources.contains(&self.from) {
-            return self.shared.drops.count(DropReason::RelayRefused);
+            self.shared.drops.count(DropReason::RelayRefused);
+            return;
         }
-        let slot = self.table.slots.get(&relay.to).copied();
+
+        let slot = self.table.slots.get(&header.to).copied();
         let path = slot.and_then(|slot| self.table.peers[slot].path);
         let (Some(slot), Some(path)) = (slot, path) else {
-            self.shared.events.push(Event::Unrouted(relay.to));
-            return self.shared.drops.count(DropReason::RelayFailed);
+            self.shared.events.push(Event::RelayRequested(header.to));
+            self.shared.drops.count(DropReason::RelayFailed);
+            return;
         };
+
         // Prevent loops: enforce the hop limit and never return a packet to the previous hop.
-        if relay.hops_left == 0 || path.to == self.from {
-            return self.shared.drops.count(DropReason::RelayFailed);
+        if header.hops_left == 0 || path.to == self.from {
+            self.shared.drops.count(DropReason::RelayFailed);
+            return;
         }
-        datagram[1] = relay.hops_left - 1;
+        RelayHeader::set_hops_left(&mut buffer[range.clone()], header.hops_left - 1);
+
+        // Datagrams that GRO has merged can usually leave in one GSO send as well.
         let transmit = Transmit {
             to: path.to,
-            range: start..start + datagram.len(),
-            segment: datagram.len(),
+            segment: range.len(),
+            range,
             tag: slot,
         };
-        let last = self.state.relays.last_mut();
-        if !last.is_some_and(|last| last.join(&transmit)) {
-            self.state.relays.push(transmit);
+        let relays = &mut self.state.relays;
+        let joined = relays.last_mut().is_some_and(|last| last.join(&transmit));
+        if !joined {
+            relays.push(transmit);
         }
     }
 
     fn send_relays(&mut self, buffer: &[u8]) {
-        let (peers, relays) = (&self.table.peers, &mut self.state.relays);
-        self.shared.socket.send(buffer, relays, |failure| {
-            let drops = &peers[failure.tag].counters.drops;
-            drops.add(DropReason::RelayFailed, failure.datagrams as u64);
-        });
-        for relay in relays.drain(..) {
+        let peers = &self.table.peers;
+        self.shared
+            .socket
+            .send(buffer, &self.state.relays, |failure| {
+                let drops = &peers[failure.tag].counters.drops;
+                drops.add(DropReason::RelayFailed, failure.datagrams as u64);
+            });
+
+        for relay in self.state.relays.drain(..) {
             let counters = &peers[relay.tag].counters;
-            let (packets, bytes) = (relay.datagrams() as u64, relay.range.len() as u64);
-            counters.relayed.count(packets, bytes);
+            counters
+                .relayed
+                .count(relay.datagrams() as u64, relay.range.len() as u64);
             counters.mark_used();
         }
     }
 }
 
 impl State {
-    fn push_opened(&mut self, flow: FlowId, outer: Header, header: BodyHeader, body: Range<usize>) {
-        let packet = Packet {
-            range: body,
-            counter: outer.counter,
-            header: Some(header),
+    /// Accepts a packet without opening it if its counter is one of those expected for the current
+    /// super-frame. Returns whether it did.
+    fn try_push_sealed(&mut self, outer: Header, range: Range<usize>) -> bool {
+        let Header { receiver, counter } = outer;
+        let Some(frame) = &mut self.super_frame else {
+            return false;
         };
-        self.packets.push(((flow, outer.receiver), packet));
+        if frame.receiver != receiver || !frame.counters.contains(&counter) {
+            return false;
+        }
+
+        // Admit each counter only once, so that forged packets cannot fill the queue.
+        frame.counters.start = counter + 1;
+        self.pending.push(Pending {
+            queue: frame.queue,
+            receiver,
+            packet: Packet {
+                range,
+                counter,
+                header: None,
+            },
+        });
+        true
     }
 
-    /// Turns the pending packets, which must all have the same flow and key, into one job.
+    fn push_opened(
+        &mut self,
+        queue: QueueId,
+        outer: Header,
+        header: BodyHeader,
+        body: Range<usize>,
+    ) {
+        self.pending.push(Pending {
+            queue,
+            receiver: outer.receiver,
+            packet: Packet {
+                range: body,
+                counter: outer.counter,
+                header: Some(header),
+            },
+        });
+    }
+
+    /// Turns the pending packets, which must all have the same queue and key, into one job.
     fn move_to_job(&mut self, buffer: Vec<u8>) {
-        if let Some(&((flow, receiver), _)) = self.packets.first() {
-            let packets = self.packets.drain(..).map(|(_, packet)| packet).collect();
-            let job = Packets {
-                receiver,
-                buffer,
-                packets,
-            };
-            self.jobs.push((flow, Job::Deliver(job)));
-        }
+        debug_assert_eq!(self.pending.chunk_by(Pending::shares_job).count(), 1);
+        let Pending {
+            queue, receiver, ..
+        } = self.pending[0];
+
+        let packets = self.pending.drain(..).map(|pending| pending.packet);
+        let job = Packets {
+            receiver,
+            buffer,
+            packets: packets.collect(),
+        };
+        self.jobs.push((queue, Job::Deliver(job)));
     }
 
     /// Turns the pending packets into jobs that each have a copy of their part of `buffer`.
     fn copy_to_jobs(&mut self, buffer: &[u8]) {
-        for run in self.packets.chunk_by(same_job) {
-            let ((flow, receiver), first) = &run[0];
-            let (start, end) = (first.range.start, run[run.len() - 1].1.range.end);
-            let rebase = |(_, packet): &(_, Packet)| Packet {
+        for run in self.pending.chunk_by(Pending::shares_job) {
+            let first = &run[0];
+            let start = first.packet.range.start;
+            let end = run[run.len() - 1].packet.range.end;
+
+            // The positions become relative to the copy.
+            let packets = run.iter().map(|Pending { packet, .. }| Packet {
                 range: packet.range.start - start..packet.range.end - start,
                 ..*packet
-            };
+            });
             let job = Packets {
-                receiver: *receiver,
+                receiver: first.receiver,
                 buffer: buffer[start..end].to_vec(),
-                packets: run.iter().map(rebase).collect(),
+                packets: packets.collect(),
             };
-            self.jobs.push((*flow, Job::Deliver(job)));
+            self.jobs.push((first.queue, Job::Deliver(job)));
         }
-        self.packets.clear();
+        self.pending.clear();
     }
 }
 
-fn same_job(one: &((FlowId, u32), Packet), two: &((FlowId, u32), Packet)) -> bool {
-    one.0 == two.0
+impl Pending {
+    fn shares_job(&self, other: &Self) -> bool {
+        self.queue == other.queue && self.receiver == other.receiver
+    }
 }
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
+    use std::net::{IpAddr, Ipv4Addr, UdpSocket};
     use std::sync::{Arc, mpsc};
 
-    use zeroize::Zeroizing;
-
     use super::*;
-    use crate::linux::udp::UdpSocket;
-    use crate::tunnel::crypto::cipher::Cipher;
-    use crate::tunnel::crypto::seal::{ReceiveKey, SendKey};
-    use crate::tunnel::events::Events;
+    use crate::tunnel::crypto::seal::SendKey;
     use crate::tunnel::io::delivery::open_sealed;
-    use crate::tunnel::packet::frame::tests::packet;
-    use crate::tunnel::packet::frame::{Layout, TCP, Version};
-    use crate::tunnel::packet::wire::{HEADER, TAG};
+    use crate::tunnel::io::testing::{self, ME, PEER, VNI, frame};
+    use crate::tunnel::packet::wire::HEADER;
+    use crate::tunnel::path::table::Path;
 
-    const PEER: PeerId = PeerId::from_bytes([1; 16]);
+    /// The address from which all datagrams arrive.
+    const SOURCE: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::LOCALHOST), 1);
 
     /// A reader, and the key of a peer that sends to it.
     struct Fixture {
-        shared: Shared,
+        shared: Arc<Shared>,
         reader: SocketReader,
         key: SendKey,
         events: mpsc::Receiver<Event>,
@@ -396,18 +512,11 @@ mod tests {
 
     impl Fixture {
         fn new() -> Self {
-            let raw = Zeroizing::new([7; 32]);
-            let socket = UdpSocket::bind(Some(Ipv4Addr::LOCALHOST.into()), 0).unwrap();
-            let (sender, events) = mpsc::channel();
-            let send = move |event| sender.send(event).unwrap();
-            let shared = Shared::new(socket, Events::new(send)).unwrap();
-            let key = Arc::new(ReceiveKey::new(Cipher::Aes256Gcm, &raw, PEER, 9));
-            let peers = [PeerEntry::new(PEER)].into();
-            shared.publish(Table::default().with_peers(peers, &[(9, key)].into()));
+            let (shared, key, events) = testing::tunnel();
             Self {
                 shared,
-                reader: SocketReader::new(PeerId::from_bytes([2; 16])),
-                key: SendKey::new(Cipher::Aes256Gcm, &raw, 9),
+                reader: SocketReader::new(ME),
+                key,
                 events,
             }
         }
@@ -416,29 +525,28 @@ mod tests {
             let header = BodyHeader {
                 index,
                 count,
-                ..BodyHeader::new(kind, 5)
+                ..BodyHeader::new(kind, VNI)
             };
-            let mut packet = [&[0; HEADER][..], &header.encode(), body, &[0; TAG]].concat();
-            self.key.seal(self.key.reserve(1).unwrap(), &mut packet);
-            packet
+            self.key
+                .seal_to_vec(self.key.reserve(1).unwrap(), &header, body)
         }
 
         fn super_frame(&self, port: u8, count: u8) -> Vec<Vec<u8>> {
-            let seal = |index| self.seal(BodyKind::Segment(Gso::Tcp4), index, count, &frame(port));
+            let seal = |index| self.seal(BodyKind::Frame(Gso::Tcp4), index, count, &frame(port));
             (0..count).map(seal).collect()
         }
 
         /// Handles datagrams that GRO has merged into one message, and returns the jobs.
-        fn receive(&mut self, datagrams: &[Vec<u8>]) -> Vec<(FlowId, Packets)> {
+        fn receive(&mut self, datagrams: &[Vec<u8>]) -> Vec<(QueueId, Packets)> {
             let message = Message {
                 shared: &self.shared,
                 table: &self.shared.table(),
                 state: &mut self.reader.state,
-                from: (Ipv4Addr::LOCALHOST, 1).into(),
+                from: SOURCE,
             };
             message.handle(&mut datagrams.concat(), datagrams[0].len());
-            let packets = |(flow, job)| match job {
-                Job::Deliver(packets) => (flow, packets),
+            let packets = |(queue, job)| match job {
+                Job::Deliver(packets) => (queue, packets),
                 Job::Send { .. } => panic!("expected received packets"),
             };
             self.reader.state.jobs.drain(..).map(packets).collect()
@@ -453,16 +561,9 @@ mod tests {
                 .collect()
         }
 
-        fn flow(&mut self, port: u8) -> FlowId {
-            self.reader.state.classifier.classify(5, &frame(port))
+        fn queue(&mut self, port: u8) -> QueueId {
+            self.reader.state.classifier.classify(VNI, &frame(port))
         }
-    }
-
-    fn frame(port: u8) -> Vec<u8> {
-        let mut frame = packet(Version::V4, TCP, 0, &[port; 100]);
-        let l4 = Layout::parse(&frame).unwrap().l4;
-        frame[l4] = port;
-        frame
     }
 
     fn record(port: u8) -> Vec<u8> {
@@ -475,15 +576,15 @@ mod tests {
     }
 
     #[test]
-    fn merged_super_frames_are_separated_by_opening_one_segment_each() {
+    fn merged_super_frames_are_separated_by_opening_one_chunk_each() {
         let mut fixture = Fixture::new();
         let datagrams = [fixture.super_frame(1, 3), fixture.super_frame(2, 4)].concat();
         let mut jobs = fixture.receive(&datagrams[..5]);
         jobs.extend(fixture.receive(&datagrams[5..]));
         assert_eq!(jobs.len(), 3);
         let expected = [(1, 3, 1), (2, 2, 1), (2, 2, 0)];
-        for ((flow, mut job), (port, count, opened)) in jobs.into_iter().zip(expected) {
-            assert_eq!(flow, fixture.flow(port));
+        for ((queue, mut job), (port, count, opened)) in jobs.into_iter().zip(expected) {
+            assert_eq!(queue, fixture.queue(port));
             let headers = job.packets.iter().filter_map(|packet| packet.header);
             assert_eq!(headers.count(), opened);
             assert_eq!(fixture.open(&mut job), vec![frame(port); count]);
@@ -491,7 +592,7 @@ mod tests {
     }
 
     #[test]
-    fn packed_and_fragmented_frames_join_their_flows_in_order() {
+    fn packed_and_fragmented_frames_join_their_queues_in_order() {
         let mut fixture = Fixture::new();
         let whole = frame(1);
         let (front, back) = whole.split_at(whole.len() - 1);
@@ -503,14 +604,14 @@ mod tests {
         let jobs = fixture.receive(&[packed, second]);
         assert_eq!(jobs.len(), 3);
         let expected = [(1, record(1)), (2, record(2)), (1, whole)];
-        for ((flow, mut job), (port, body)) in jobs.into_iter().zip(expected) {
-            assert_eq!(flow, fixture.flow(port));
+        for ((queue, mut job), (port, body)) in jobs.into_iter().zip(expected) {
+            assert_eq!(queue, fixture.queue(port));
             assert_eq!(fixture.open(&mut job), [body]);
         }
     }
 
     #[test]
-    fn a_copy_of_a_queued_segment_does_not_change_the_peers_address() {
+    fn a_copy_of_a_queued_chunk_does_not_change_the_peers_address() {
         let mut fixture = Fixture::new();
         let roams = |fixture: &Fixture| {
             let events = fixture.events.try_iter();
@@ -518,25 +619,87 @@ mod tests {
                 .filter(|event| matches!(event, Event::Roamed(..)))
                 .count()
         };
-        let segments = fixture.super_frame(1, 3);
-        fixture.receive(&segments);
+        let chunks = fixture.super_frame(1, 3);
+        fixture.receive(&chunks);
         assert_eq!(roams(&fixture), 1);
-        fixture.receive(&segments[2..]);
+        fixture.receive(&chunks[2..]);
         assert_eq!(roams(&fixture), 0);
     }
 
     #[test]
-    fn segments_queued_while_sealed_cannot_be_forged_or_replayed() {
+    fn chunks_queued_while_sealed_cannot_be_forged_or_replayed() {
         let mut fixture = Fixture::new();
         let genuine = fixture.super_frame(1, 3);
         let mut forged = genuine[2].clone();
         forged[HEADER] ^= 1;
         let mut jobs = fixture.receive(&[genuine[1].clone(), forged, genuine[2].clone()]);
-        // The first segment is late, and replays of the others follow it.
+        // The first chunk is late, and replays of the others follow it.
         jobs.extend(fixture.receive(&genuine));
         let delivered = jobs.iter_mut().map(|(_, job)| fixture.open(job).len());
         assert_eq!(delivered.collect::<Vec<_>>(), [2, 1]);
         let drops = fixture.shared.table().peers[0].counters.drops.snapshot();
         assert_eq!((drops["forged"], drops["replayed"]), (1, 2));
+    }
+
+    #[test]
+    fn datagrams_that_do_not_open_are_counted_and_not_queued() {
+        let mut fixture = Fixture::new();
+        let mut unknown_key = fixture.super_frame(1, 1).remove(0);
+        unknown_key[4] ^= 1;
+        assert!(
+            fixture
+                .receive(&[unknown_key, b"garbage".to_vec()])
+                .is_empty()
+        );
+
+        let expected = [("garbage".to_owned(), 1), ("unknown_key".to_owned(), 1)];
+        assert_eq!(fixture.shared.drops.snapshot(), expected.into());
+    }
+
+    #[test]
+    fn only_packets_from_peers_with_hops_left_are_relayed() {
+        let mut fixture = Fixture::new();
+        let next_hop = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        let mut target = PeerEntry::new(PeerId::from_bytes([3; 16]));
+        target.path = Some(Path {
+            to: next_hop.local_addr().unwrap(),
+            relay: None,
+            mtu: 1400,
+            settled: true,
+        });
+        let header = RelayHeader::new(PEER, target.id);
+        let sealed = fixture.super_frame(1, 1).remove(0);
+        let relayed = |hops_left| {
+            [
+                &RelayHeader {
+                    hops_left,
+                    ..header
+                }
+                .encode()[..],
+                &sealed,
+            ]
+            .concat()
+        };
+
+        for (address, hops_left) in [(None, 7), (Some(SOURCE), 0), (Some(SOURCE), 3)] {
+            let sender = PeerEntry {
+                address,
+                ..PeerEntry::new(PEER)
+            };
+            let peers = [sender, target.clone()].into();
+            fixture
+                .shared
+                .publish(Table::default().with_peers(peers, &[].into()));
+            assert!(fixture.receive(&[relayed(hops_left)]).is_empty());
+        }
+
+        let expected = [
+            ("relay_failed".to_owned(), 1),
+            ("relay_refused".to_owned(), 1),
+        ];
+        assert_eq!(fixture.shared.drops.snapshot(), expected.into());
+        let mut buffer = [0; 1400];
+        let len = next_hop.recv(&mut buffer).unwrap();
+        assert_eq!(buffer[..len], relayed(2));
     }
 }

@@ -38,14 +38,14 @@ pub struct StreamAddresses(Arc<Mutex<BTreeSet<SocketAddr>>>);
 
 impl StreamAddresses {
     /// Returns `true` if `address` stands in for a TCP connection.
-    pub fn contains(&self, address: &SocketAddr) -> bool {
+    pub(crate) fn contains(&self, address: &SocketAddr) -> bool {
         self.0.lock().contains(address)
     }
 }
 
 /// A TCP connection that carries the tunnel's datagrams.
 #[derive(Debug)]
-pub struct DatagramStream {
+pub(crate) struct DatagramStream {
     stream: TcpStream,
     socket: UdpSocket,
     registration: Registration,
@@ -64,7 +64,7 @@ impl DatagramStream {
     ///
     /// # Errors
     /// Fails if a socket cannot be created or configured.
-    pub async fn new(
+    pub(crate) async fn new(
         stream: TcpStream,
         host: Option<IpAddr>,
         port: u16,
@@ -74,11 +74,14 @@ impl DatagramStream {
         tcp.set_tcp_nodelay(true)?;
         tcp.set_tcp_notsent_lowat(MAX_UNSENT)?;
         tcp.set_tcp_user_timeout(Some(AUTH_TIMEOUT))?;
+
+        // The tunnel may be bound to a single address, so the stand-in uses the same one.
         let host = host
             .filter(|host| !host.is_unspecified())
             .unwrap_or(Ipv4Addr::LOCALHOST.into());
         let socket = UdpSocket::bind((host, 0)).await?;
         socket.connect((host, port)).await?;
+
         let address = socket.local_addr()?;
         addresses.0.lock().insert(address);
         Ok(Self {
@@ -89,7 +92,7 @@ impl DatagramStream {
     }
 
     /// Returns the local address through which the tunnel reaches the remote peer.
-    pub fn address(&self) -> SocketAddr {
+    pub(crate) fn address(&self) -> SocketAddr {
         self.registration.address
     }
 
@@ -101,12 +104,13 @@ impl DatagramStream {
     /// # Errors
     /// Fails on an I/O error, if `on_authenticated` returns `false`, or if the tunnel sends nothing
     /// within the first 10 seconds.
-    pub async fn run(self, on_authenticated: impl FnOnce() -> bool) -> io::Result<()> {
+    pub(crate) async fn run(self, on_authenticated: impl FnOnce() -> bool) -> io::Result<()> {
         let Self {
             stream,
             socket,
             registration: _registration,
         } = self;
+
         let (read, write) = stream.into_split();
         tokio::select! {
             ended = send(&socket, write, on_authenticated) => ended,
@@ -128,36 +132,42 @@ async fn send(
     on_authenticated: impl FnOnce() -> bool,
 ) -> io::Result<()> {
     let mut buffer = vec![0; WRITE_BATCH_SIZE + MAX_DATAGRAM];
-    let mut wait = AUTH_TIMEOUT;
-    let mut on_authenticated = Some(on_authenticated);
-    loop {
-        timeout(wait, socket.readable()).await??;
-        let mut used = 0;
-        while used < WRITE_BATCH_SIZE {
-            let room = &mut buffer[used..];
-            match socket.try_recv(&mut room[LENGTH_PREFIX..]) {
-                Ok(len) => {
-                    let length = u16::try_from(len).map_err(io::Error::other)?;
-                    room[..LENGTH_PREFIX].copy_from_slice(&length.to_be_bytes());
-                    used += LENGTH_PREFIX + len;
-                }
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
-                // The tunnel is restarting.
-                Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => {}
-                Err(error) => return Err(error),
-            }
-        }
-        if used > 0 {
-            if on_authenticated
-                .take()
-                .is_some_and(|on_authenticated| !on_authenticated())
-            {
-                return Err(io::Error::other("too many inbound tunnel connections"));
-            }
-            wait = Duration::MAX;
-            write.write_all(&buffer[..used]).await?;
-        }
+
+    // The tunnel sends nothing until the remote side has shown that it has valid keys.
+    let mut len = 0;
+    while len == 0 {
+        timeout(AUTH_TIMEOUT, socket.readable()).await??;
+        len = fill_batch(socket, &mut buffer)?;
     }
+    if !on_authenticated() {
+        return Err(io::Error::other("too many inbound tunnel connections"));
+    }
+
+    loop {
+        write.write_all(&buffer[..len]).await?;
+        socket.readable().await?;
+        len = fill_batch(socket, &mut buffer)?;
+    }
+}
+
+/// Moves queued datagrams to `buffer`, each behind its length prefix, without waiting. Returns the
+/// number of bytes written.
+fn fill_batch(socket: &UdpSocket, buffer: &mut [u8]) -> io::Result<usize> {
+    let mut used = 0;
+    while used < WRITE_BATCH_SIZE {
+        let (prefix, room) = buffer[used..].split_at_mut(LENGTH_PREFIX);
+        let len = match socket.try_recv(room) {
+            Ok(len) => u16::try_from(len).map_err(io::Error::other)?,
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
+            // The tunnel is restarting.
+            Err(error) if error.kind() == io::ErrorKind::ConnectionRefused => continue,
+            Err(error) => return Err(error),
+        };
+
+        prefix.copy_from_slice(&len.to_be_bytes());
+        used += LENGTH_PREFIX + usize::from(len);
+    }
+    Ok(used)
 }
 
 /// Forwards datagrams from the remote host to the local tunnel.
@@ -170,12 +180,15 @@ async fn receive(socket: &UdpSocket, mut read: OwnedReadHalf) -> io::Result<()> 
             return Ok(());
         }
         filled += count;
+
         let mut rest = &buffer[..filled];
         while let Some((datagram, after)) = split(rest)? {
             // Drop the datagram if the socket buffer is full, as any network would.
             let _ = socket.try_send(datagram);
             rest = after;
         }
+
+        // Keep the start of an incomplete datagram for the next read.
         let left = rest.len();
         buffer.copy_within(filled - left..filled, 0);
         filled = left;
@@ -187,6 +200,8 @@ fn split(bytes: &[u8]) -> io::Result<Option<(&[u8], &[u8])>> {
     let Some((length, rest)) = bytes.split_first_chunk::<LENGTH_PREFIX>() else {
         return Ok(None);
     };
+
+    // A longer datagram might never fit into the receive buffer.
     let length = usize::from(u16::from_be_bytes(*length));
     if length > MAX_DATAGRAM {
         let problem =
@@ -259,10 +274,27 @@ mod tests {
         );
     }
 
+    #[test]
+    fn oversized_length_is_rejected_before_the_datagram_arrives() {
+        let prefix = |len: usize| u16::try_from(len).unwrap().to_be_bytes();
+        assert!(split(&prefix(MAX_DATAGRAM)).unwrap().is_none());
+        assert!(split(&prefix(MAX_DATAGRAM + 1)).is_err());
+    }
+
     proptest! {
         #[test]
-        fn no_bytes_make_the_parser_panic(bytes: Vec<u8>) {
-            let _ = split(&bytes);
+        fn datagram_is_split_off_exactly_when_it_is_complete(datagram: Vec<u8>, next: Vec<u8>) {
+            let prefix = u16::try_from(datagram.len()).unwrap().to_be_bytes();
+            let stream = [&prefix[..], &datagram, &next].concat();
+            let end = LENGTH_PREFIX + datagram.len();
+
+            for received in 0..end {
+                prop_assert_eq!(split(&stream[..received]).unwrap(), None);
+            }
+            for received in end..=stream.len() {
+                let expected = (&datagram[..], &stream[end..received]);
+                prop_assert_eq!(split(&stream[..received]).unwrap(), Some(expected));
+            }
         }
     }
 }

@@ -1,12 +1,12 @@
-//! Reads frames from the TAP devices and sorts them into flows.
+//! Reads frames from the TAP devices and sorts them into queues.
 
 use std::io::{self, ErrorKind};
 
-use super::buffers::BUFFER_SIZE;
+use super::buffers::{BUFFER_SIZE, BufferPool};
 use super::job::Job;
 use super::shared::Shared;
 use crate::linux::tap::{Tap, VNET_HEADER};
-use crate::tunnel::packet::flow::{Classifier, FlowId};
+use crate::tunnel::packet::classifier::{Classifier, QueueId};
 use crate::tunnel::path::table::Segment;
 
 /// Maximum number of frames read from one TAP between turns.
@@ -16,11 +16,11 @@ const MAX_READ_BATCH: usize = 64;
 const MAX_READ_BYTES: usize = 240 * 1024;
 
 /// The reading side of all TAP devices. One worker at a time uses it, which fixes the order of each
-/// flow's frames.
+/// queue's frames.
 pub(crate) struct TapReader {
     classifier: Classifier,
     buffer: Vec<u8>,
-    jobs: Vec<(FlowId, Job)>,
+    jobs: Vec<(QueueId, Job)>,
     /// Number of frames that the kernel failed to deliver.
     lost: u64,
 }
@@ -37,20 +37,35 @@ impl TapReader {
 
     /// Reads one batch of a segment's frames without blocking, and queues them.
     pub(crate) fn read(&mut self, shared: &Shared, segment: &Segment) {
-        let (tap, vni) = (&segment.tap, segment.vni.get());
+        let tap = &segment.tap;
+        let result = self.read_batch(&shared.buffers, segment.vni.get(), |buffer| {
+            tap.read(buffer)
+        });
+        if let Err(error) = result {
+            self.handle_error(shared, tap, &error);
+        }
+
+        shared.scheduler.push(&mut self.jobs);
+    }
+
+    /// Turns frames into jobs until the batch is full or `read_frame` fails.
+    fn read_batch(
+        &mut self,
+        buffers: &BufferPool,
+        vni: u32,
+        mut read_frame: impl FnMut(&mut Vec<u8>) -> io::Result<()>,
+    ) -> io::Result<()> {
         let mut bytes = 0;
         while self.jobs.len() < MAX_READ_BATCH && bytes < MAX_READ_BYTES {
-            if let Err(error) = tap.read(&mut self.buffer) {
-                self.handle_error(shared, tap, &error);
-                break;
-            }
+            read_frame(&mut self.buffer)?;
             let frame = self.buffer.get(VNET_HEADER..).unwrap_or_default();
             bytes += frame.len();
-            let flow = self.classifier.classify(vni, frame);
-            let buffer = shared.buffers.take(&mut self.buffer);
-            self.jobs.push((flow, Job::Send { vni, buffer }));
+
+            let queue = self.classifier.classify(vni, frame);
+            let buffer = buffers.take(&mut self.buffer);
+            self.jobs.push((queue, Job::Send { vni, buffer }));
         }
-        shared.scheduler.push(&mut self.jobs);
+        Ok(())
     }
 
     fn handle_error(&mut self, shared: &Shared, tap: &Tap, error: &io::Error) {
@@ -77,14 +92,51 @@ impl TapReader {
 
 #[cfg(test)]
 mod tests {
-    use std::net::Ipv4Addr;
-
     use super::*;
     use crate::linux::netlink::Netlink;
     use crate::linux::netns::NetNs;
     use crate::linux::packet::PacketSocket;
-    use crate::linux::udp::UdpSocket;
-    use crate::tunnel::events::Events;
+    use crate::tunnel::io::testing::{self, SUPER_FRAME, VNI, frame};
+
+    /// Reads one batch from a device that has `frames` queued. Returns the queue and the frame of
+    /// each job.
+    fn read_batch(
+        reader: &mut TapReader,
+        frames: &mut impl Iterator<Item = Vec<u8>>,
+    ) -> Vec<(QueueId, Vec<u8>)> {
+        let _ = reader.read_batch(&BufferPool::default(), VNI, |buffer| {
+            let frame = frames.next().ok_or(ErrorKind::WouldBlock)?;
+            *buffer = [&[0; VNET_HEADER][..], &frame].concat();
+            Ok(())
+        });
+
+        let jobs = reader.jobs.drain(..);
+        jobs.map(|(queue, job)| (queue, job.into_buffer().split_off(VNET_HEADER)))
+            .collect()
+    }
+
+    #[test]
+    fn frames_are_sorted_into_queues_in_order() {
+        let sent = [frame(1), frame(2), frame(1)];
+        let jobs = read_batch(&mut TapReader::new(), &mut sent.iter().cloned());
+
+        let (queues, frames): (Vec<_>, Vec<_>) = jobs.into_iter().unzip();
+        assert_eq!(frames, sent);
+        assert_eq!(queues[0], queues[2]);
+        assert_ne!(queues[0], queues[1]);
+    }
+
+    #[test]
+    fn flood_is_read_in_bounded_batches_without_loss() {
+        let super_frames = MAX_READ_BYTES.div_ceil(SUPER_FRAME);
+        for (len, batch) in [(100, MAX_READ_BATCH), (SUPER_FRAME, super_frames)] {
+            let mut reader = TapReader::new();
+            let mut frames = std::iter::repeat_n(vec![0; len], 2 * batch + 1);
+
+            let batches = [(); 3].map(|()| read_batch(&mut reader, &mut frames).len());
+            assert_eq!(batches, [batch, batch, 1]);
+        }
+    }
 
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
@@ -95,8 +147,7 @@ mod tests {
         netlink.set_link_up("tap0", "").unwrap();
         let index = netlink.link("tap0").unwrap().unwrap().index;
 
-        let socket = UdpSocket::bind(Some(Ipv4Addr::LOCALHOST.into()), 0).unwrap();
-        let shared = Shared::new(socket, Events::new(drop)).unwrap();
+        let (shared, ..) = testing::tunnel();
         shared.poller.add(&tap);
         let is_ready = || {
             let mut ready = Vec::new();

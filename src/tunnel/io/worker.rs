@@ -1,5 +1,6 @@
 //! The worker threads, which do all per-packet work in both directions.
 
+use std::ops::ControlFlow;
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::Arc;
 
@@ -37,6 +38,9 @@ pub(crate) struct Worker {
     shared: Arc<Shared>,
     readers: Arc<Readers>,
     forwarder: Forwarder,
+    turn: Turn<Job>,
+    /// The descriptors that the last poll found readable.
+    ready: Vec<RawFd>,
 }
 
 impl Worker {
@@ -45,29 +49,39 @@ impl Worker {
             forwarder: Forwarder::new(shared.clone()),
             shared,
             readers,
+            turn: Turn::new(),
+            ready: Vec::new(),
         }
     }
 
-    /// Alternates between reading input and serving a turn, until the tunnel is stopped.
+    /// Alternates between serving a turn and reading input, until the tunnel is stopped.
     pub(crate) fn run(mut self) {
-        let shared = self.shared.clone();
-        let (mut turn, mut ready) = (Turn::new(), Vec::new());
-        loop {
-            let next = shared
-                .scheduler
-                .run_turn(&mut turn, |jobs| self.serve(jobs));
-            if next == Next::Stop {
-                return;
-            }
-            let idle = next == Next::Wait;
-            shared.poller.poll(idle, &mut ready);
-            if idle {
-                shared.scheduler.resign();
-            }
-            for descriptor in &ready {
-                self.read(*descriptor, idle);
-            }
+        while self.step().is_continue() {}
+    }
+
+    /// Serves one turn, and then reads one batch from each readable source.
+    fn step(&mut self) -> ControlFlow<()> {
+        let shared = &*self.shared;
+        let next = shared.scheduler.run_turn(&mut self.turn, |jobs| {
+            serve(shared, &mut self.forwarder, jobs);
+        });
+        let is_leader = match next {
+            Next::Poll => false,
+            Next::Wait => true,
+            Next::Stop => return ControlFlow::Break(()),
+        };
+
+        // Read even if there is a backlog. The kernel's queues are FIFOs, so a small frame can only
+        // overtake a bulk transfer once it is in the scheduler.
+        shared.poller.poll(is_leader, &mut self.ready);
+        if is_leader {
+            shared.scheduler.resign();
         }
+        for descriptor in &self.ready {
+            self.read(*descriptor, is_leader);
+        }
+
+        ControlFlow::Continue(())
     }
 
     fn read(&self, descriptor: RawFd, idle: bool) {
@@ -78,6 +92,8 @@ impl Worker {
             }
             return;
         }
+
+        // The descriptor may also be the stop signal, or a TAP device that has just been removed.
         let table = shared.table();
         if let Some(&index) = table.taps.get(&descriptor)
             && let Some(mut reader) = acquire(&self.readers.taps, idle)
@@ -85,23 +101,28 @@ impl Worker {
             reader.read(shared, &table.segments[index]);
         }
     }
+}
 
-    fn serve(&mut self, jobs: &mut Vec<Job>) {
-        // Getting the table during the turn ensures that a flow never returns to an older path.
-        let table = self.shared.table();
-        for job in jobs.iter_mut() {
-            if let Job::Send { vni, buffer } = job {
-                match table.vnis.get(vni) {
-                    Some(&index) => self.forwarder.forward(&table, index, buffer),
-                    None => self.shared.drops.count(DropReason::NoSegment),
-                }
+/// Sends and delivers the jobs of one turn.
+fn serve(shared: &Shared, forwarder: &mut Forwarder, jobs: &mut Vec<Job>) {
+    // Getting the table during the turn ensures that a queue never returns to an older path.
+    let table = shared.table();
+
+    for job in jobs.iter_mut() {
+        if let Job::Send { vni, buffer } = job {
+            match table.vnis.get(vni) {
+                Some(&segment) => forwarder.forward(&table, segment, buffer),
+                None => shared.drops.count(DropReason::NoSegment),
             }
         }
-        self.forwarder.flush(&table);
-        deliver(&table, &self.shared.drops, jobs);
-        for job in jobs.drain(..) {
-            self.shared.buffers.put(job.into_buffer());
-        }
+    }
+    // Nothing may stay behind in this worker, because another may serve the same queues next.
+    forwarder.flush(&table);
+
+    deliver(&table, &shared.drops, jobs);
+
+    for job in jobs.drain(..) {
+        shared.buffers.put(job.into_buffer());
     }
 }
 
@@ -112,5 +133,92 @@ fn acquire<T>(reader: &Mutex<T>, idle: bool) -> Option<MutexGuard<'_, T>> {
         Some(reader.lock())
     } else {
         reader.try_lock()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::thread;
+
+    use super::*;
+    use crate::linux::tap::Gso;
+    use crate::tunnel::crypto::seal::SendKey;
+    use crate::tunnel::io::testing::{self, ME, SUPER_FRAME, VNI, frame, job};
+    use crate::tunnel::packet::classifier::QueueId;
+    use crate::tunnel::packet::wire::{BodyHeader, BodyKind};
+
+    /// Returns a worker with a backlog of super-frames in one queue, and a peer's key.
+    fn busy_worker() -> (Worker, SendKey) {
+        let (shared, key, _) = testing::tunnel();
+        let mut jobs = (0..8).map(|_| (QueueId(1), job(SUPER_FRAME))).collect();
+        shared.scheduler.push(&mut jobs);
+        (Worker::new(shared, Arc::new(Readers::new(ME))), key)
+    }
+
+    /// Sends a small frame to the tunnel, and waits until its socket is readable.
+    fn send_small_frame(shared: &Shared, key: &SendKey) {
+        let header = BodyHeader::new(BodyKind::Frame(Gso::None), VNI);
+        let packet = key.seal_to_vec(key.reserve(1).unwrap(), &header, &frame(1));
+        let address = shared.socket.local_addr().unwrap();
+        shared.socket.send_one(address, &packet).unwrap();
+
+        let mut ready = Vec::new();
+        while ready.is_empty() {
+            shared.poller.poll(true, &mut ready);
+        }
+    }
+
+    /// Runs one step and returns the number of frames that it served. There are no segments, so
+    /// each frame shows up as a drop.
+    fn step(worker: &mut Worker) -> u64 {
+        let served = |shared: &Shared| shared.drops.snapshot().get("no_segment").copied();
+        let before = served(&worker.shared).unwrap_or(0);
+        assert!(worker.step().is_continue());
+        served(&worker.shared).unwrap_or(0) - before
+    }
+
+    #[test]
+    fn small_frame_on_the_socket_overtakes_the_backlog_after_one_turn() {
+        let (mut worker, key) = busy_worker();
+        send_small_frame(&worker.shared, &key);
+
+        let served = [(); 3].map(|()| step(&mut worker));
+        assert_eq!(served, [2, 1, 2]);
+    }
+
+    #[test]
+    fn busy_worker_skips_a_reader_that_is_in_use() {
+        let (mut worker, key) = busy_worker();
+        send_small_frame(&worker.shared, &key);
+
+        let readers = worker.readers.clone();
+        let in_use = readers.socket.lock();
+        assert_eq!(step(&mut worker), 2);
+        drop(in_use);
+
+        // The frame is still on the socket, and is read after the next turn.
+        assert_eq!(step(&mut worker), 2);
+        assert_eq!(step(&mut worker), 1);
+    }
+
+    #[test]
+    fn leader_and_followers_exit_when_the_tunnel_stops() {
+        let (shared, key, events) = testing::tunnel();
+        let readers = Arc::new(Readers::new(ME));
+        let header = BodyHeader::new(BodyKind::Frame(Gso::None), VNI);
+        let packet = key.seal_to_vec(0, &header, &frame(1));
+
+        thread::scope(|scope| {
+            for _ in 0..3 {
+                let worker = Worker::new(shared.clone(), readers.clone());
+                scope.spawn(|| worker.run());
+            }
+
+            // An event shows that one of the idle workers was watching the socket.
+            let address = shared.socket.local_addr().unwrap();
+            shared.socket.send_one(address, &packet).unwrap();
+            events.recv().unwrap();
+            shared.stop();
+        });
     }
 }

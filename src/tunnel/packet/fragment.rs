@@ -1,8 +1,8 @@
 //! Reassembles frames that the tunnel has fragmented.
 //!
 //! Tunnel fragmentation is the last resort for an oversized frame. It is used when the frame can be
-//! neither segmented nor rejected with ICMP "packet too big", and while the path MTU is still
-//! unknown.
+//! neither split into chunks nor rejected with ICMP "packet too big", and while the path MTU is
+//! still unknown.
 
 use std::collections::VecDeque;
 
@@ -12,17 +12,18 @@ const MAX_FRAMES: usize = 32;
 const MAX_LEN: usize = 65_535;
 
 /// Identifies a fragmented frame by its receiver index and the counter of its first fragment.
-pub type FrameId = (u32, u64);
+pub(crate) type FrameId = (u32, u64);
 
 /// Buffers fragments until their frame is complete.
 #[derive(Debug, Default)]
-pub struct Reassembler {
+pub(crate) struct Reassembler {
     frames: VecDeque<Partial>,
 }
 
 #[derive(Debug)]
 struct Partial {
     id: FrameId,
+    /// The fragments, of which the missing ones are empty.
     pieces: Vec<Vec<u8>>,
     missing: usize,
     len: usize,
@@ -32,36 +33,50 @@ impl Reassembler {
     /// Adds fragment `index` of `count`, and returns the frame if it is now complete.
     ///
     /// If too many frames are incomplete, the oldest is discarded.
-    pub fn push(&mut self, id: FrameId, index: u8, count: u8, piece: &[u8]) -> Option<Vec<u8>> {
+    pub(crate) fn push(
+        &mut self,
+        id: FrameId,
+        index: u8,
+        count: u8,
+        piece: &[u8],
+    ) -> Option<Vec<u8>> {
         if index >= count || piece.is_empty() {
             return None;
         }
-        let at = match self.frames.iter().position(|frame| frame.id == id) {
-            Some(at) => at,
+
+        let position = match self.frames.iter().position(|frame| frame.id == id) {
+            Some(position) => position,
             None => self.begin(id, count),
         };
-        let frame = &mut self.frames[at];
+        let frame = &mut self.frames[position];
+
+        // Ignore a duplicate, and a fragment beyond the count that the first one announced.
         let slot = frame.pieces.get_mut(usize::from(index))?;
         if !slot.is_empty() {
             return None;
         }
+        slot.extend(piece);
         frame.len += piece.len();
         frame.missing -= 1;
-        slot.extend(piece);
+
         if frame.len > MAX_LEN {
-            self.frames.remove(at);
+            self.frames.remove(position);
             return None;
         }
         if frame.missing > 0 {
             return None;
         }
-        self.frames.remove(at).map(|frame| frame.pieces.concat())
+
+        let complete = self.frames.remove(position)?;
+        Some(complete.pieces.concat())
     }
 
+    /// Starts to reassemble a frame, and returns its position in `frames`.
     fn begin(&mut self, id: FrameId, count: u8) -> usize {
         if self.frames.len() == MAX_FRAMES {
             self.frames.pop_front();
         }
+
         self.frames.push_back(Partial {
             id,
             pieces: vec![Vec::new(); usize::from(count)],

@@ -2,20 +2,22 @@
 
 use std::ops::Range;
 
+use super::fields::{ipv4, ipv6, tcp, udp};
+
 /// Length of an Ethernet header without VLAN tags, in bytes.
-pub const ETHERNET: usize = 14;
-/// The protocol number of TCP (IANA).
-pub const TCP: u8 = 6;
-/// The protocol number of UDP (IANA).
-pub const UDP: u8 = 17;
-/// The protocol number of ICMP (IANA).
-pub const ICMP: u8 = 1;
-/// The protocol number of ICMPv6 (IANA).
-pub const ICMP6: u8 = 58;
+pub(crate) const ETHERNET: usize = 14;
+
+// IP protocol numbers, as assigned by IANA.
+pub(crate) const TCP: u8 = 6;
+pub(crate) const UDP: u8 = 17;
+pub(crate) const ICMP: u8 = 1;
+pub(crate) const ICMP6: u8 = 58;
 
 const ETHERTYPE_IPV4: u16 = 0x0800;
 const ETHERTYPE_IPV6: u16 = 0x86dd;
 const ETHERTYPE_VLAN: [u16; 2] = [0x8100, 0x88a8];
+/// Length of a VLAN tag, in bytes.
+const VLAN_TAG: usize = 4;
 /// Maximum number of VLAN tags skipped: a service tag and a customer tag (IEEE 802.1ad).
 const MAX_VLAN_TAGS: usize = 2;
 /// Maximum number of IPv6 extension headers skipped.
@@ -23,39 +25,38 @@ const MAX_EXTENSIONS: usize = 4;
 
 /// IP version of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Version {
-    /// IPv4.
+pub(crate) enum Version {
     V4,
-    /// IPv6.
     V6,
 }
 
 /// Header offsets of an Ethernet frame that carries an IP packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Layout {
-    /// The IP version.
-    pub version: Version,
+pub(crate) struct Layout {
+    pub(crate) version: Version,
     /// The offset of the IP header in the frame.
-    pub l3: usize,
+    pub(crate) l3: usize,
     /// The offset of the transport header in the frame.
-    pub l4: usize,
+    pub(crate) l4: usize,
     /// The protocol number of the transport header.
-    pub protocol: u8,
+    pub(crate) protocol: u8,
     /// Whether the packet is an IP fragment.
-    pub fragment: bool,
+    pub(crate) fragment: bool,
 }
 
 impl Layout {
     /// Parses `frame`. Returns `None` if it does not carry IP or its headers are truncated.
-    pub fn parse(frame: &[u8]) -> Option<Self> {
+    pub(crate) fn parse(frame: &[u8]) -> Option<Self> {
+        // The EtherType is the last field before the IP header, with or without VLAN tags.
         let mut l3 = ETHERNET;
-        let mut ethertype = word(frame, 12)?;
+        let mut ethertype = word(frame, l3 - 2)?;
         for _ in 0..MAX_VLAN_TAGS {
             if ETHERTYPE_VLAN.contains(&ethertype) {
-                ethertype = word(frame, l3 + 2)?;
-                l3 += 4;
+                l3 += VLAN_TAG;
+                ethertype = word(frame, l3 - 2)?;
             }
         }
+
         match ethertype {
             ETHERTYPE_IPV4 => Self::parse_v4(frame, l3),
             ETHERTYPE_IPV6 => Self::parse_v6(frame, l3),
@@ -64,144 +65,164 @@ impl Layout {
     }
 
     fn parse_v4(frame: &[u8], l3: usize) -> Option<Self> {
-        let header = frame.get(l3..l3 + 20)?;
-        let len = usize::from(header[0] & 15) * 4;
-        if header[0] >> 4 != 4 || len < 20 || frame.len() < l3 + len {
+        let header = frame.get(l3..l3 + ipv4::HEADER)?;
+        let version = header[0] >> 4;
+        let header_len = usize::from(header[0] & 0x0f) * 4;
+        if version != 4 || header_len < ipv4::HEADER || frame.len() < l3 + header_len {
             return None;
         }
+
+        // The first fragment has only the flag, and the last has only an offset.
+        let fragment_field = word(header, ipv4::FRAGMENT)?;
+        let fragment = fragment_field & (ipv4::MORE_FRAGMENTS | ipv4::OFFSET_MASK) != 0;
+
         Some(Self {
             version: Version::V4,
             l3,
-            l4: l3 + len,
-            protocol: header[9],
-            // More Fragments is set or the fragment offset is non-zero (RFC 791, section 3.1).
-            fragment: word(header, 6)? & 0x3fff != 0,
-        })
-    }
-
-    fn parse_v6(frame: &[u8], l3: usize) -> Option<Self> {
-        let header = frame.get(l3..l3 + 40)?;
-        if header[0] >> 4 != 6 {
-            return None;
-        }
-        let (mut protocol, mut l4, mut fragment) = (header[6], l3 + 40, false);
-        for _ in 0..MAX_EXTENSIONS {
-            match protocol {
-                // Hop-by-hop, routing and destination options (RFC 8200, section 4).
-                0 | 43 | 60 => {
-                    let extension = frame.get(l4..l4 + 2)?;
-                    protocol = extension[0];
-                    l4 += (usize::from(extension[1]) + 1) * 8;
-                }
-                44 => {
-                    protocol = *frame.get(l4)?;
-                    l4 += 8;
-                    fragment = true;
-                }
-                _ => break,
-            }
-        }
-        (l4 <= frame.len()).then_some(Self {
-            version: Version::V6,
-            l3,
-            l4,
-            protocol,
+            l4: l3 + header_len,
+            protocol: header[ipv4::PROTOCOL],
             fragment,
         })
     }
 
-    /// Returns the offset of the TCP or UDP payload.
-    pub fn payload(&self, frame: &[u8]) -> Option<usize> {
-        let len = match self.protocol {
-            TCP => usize::from(frame.get(self.l4 + 12)? >> 4) * 4,
-            UDP => 8,
-            _ => return None,
-        };
-        if self.protocol == TCP && len < 20 {
+    fn parse_v6(frame: &[u8], l3: usize) -> Option<Self> {
+        let header = frame.get(l3..l3 + ipv6::HEADER)?;
+        if header[0] >> 4 != 6 {
             return None;
         }
-        (self.l4 + len <= frame.len()).then_some(self.l4 + len)
+
+        let mut layout = Self {
+            version: Version::V6,
+            l3,
+            l4: l3 + ipv6::HEADER,
+            protocol: header[ipv6::NEXT_HEADER],
+            fragment: false,
+        };
+
+        // Skip the extension headers. Each starts with the type of the header that follows it.
+        for _ in 0..MAX_EXTENSIONS {
+            match layout.protocol {
+                ipv6::HOP_BY_HOP_OPTIONS | ipv6::ROUTING | ipv6::DESTINATION_OPTIONS => {
+                    let extension = frame.get(layout.l4..layout.l4 + 2)?;
+                    layout.protocol = extension[0];
+                    // The length is in units of eight bytes, and excludes the first unit.
+                    layout.l4 += (usize::from(extension[1]) + 1) * 8;
+                }
+                ipv6::FRAGMENT => {
+                    layout.protocol = *frame.get(layout.l4)?;
+                    layout.l4 += ipv6::FRAGMENT_HEADER;
+                    layout.fragment = true;
+                }
+                _ => break,
+            }
+        }
+
+        if layout.l4 > frame.len() {
+            return None;
+        }
+        Some(layout)
+    }
+
+    /// Returns the offset of the TCP or UDP payload.
+    pub(crate) fn payload(&self, frame: &[u8]) -> Option<usize> {
+        let header_len = match self.protocol {
+            TCP => usize::from(frame.get(self.l4 + tcp::DATA_OFFSET)? >> 4) * 4,
+            UDP => udp::HEADER,
+            _ => return None,
+        };
+        if self.protocol == TCP && header_len < tcp::HEADER {
+            return None;
+        }
+
+        let start = self.l4 + header_len;
+        (start <= frame.len()).then_some(start)
     }
 
     /// Returns the offset at which the IP packet ends. The frame may have padding after it.
-    pub fn end(&self, frame: &[u8]) -> Option<usize> {
-        let end = match self.version {
-            Version::V4 => self.l3 + usize::from(word(frame, self.l3 + 2)?),
-            Version::V6 => self.l3 + 40 + usize::from(word(frame, self.l3 + 4)?),
+    pub(crate) fn end(&self, frame: &[u8]) -> Option<usize> {
+        let len = match self.version {
+            Version::V4 => usize::from(word(frame, self.l3 + ipv4::TOTAL_LENGTH)?),
+            Version::V6 => ipv6::HEADER + usize::from(word(frame, self.l3 + ipv6::PAYLOAD_LENGTH)?),
         };
-        (self.l4 <= end && end <= frame.len()).then_some(end)
+
+        let end = self.l3 + len;
+        (self.l4..=frame.len()).contains(&end).then_some(end)
     }
 
     /// Returns the offset of the TCP or UDP checksum field within the transport header.
-    pub fn csum_offset(&self) -> Option<usize> {
+    pub(crate) fn csum_offset(&self) -> Option<usize> {
         match self.protocol {
-            TCP => Some(16),
-            UDP => Some(6),
+            TCP => Some(tcp::CHECKSUM),
+            UDP => Some(udp::CHECKSUM),
             _ => None,
         }
     }
 
     /// Sets the IP length field for a packet of `len` bytes, including the IP header, and updates
     /// the IPv4 header checksum.
-    pub fn set_len(&self, headers: &mut [u8], len: usize) {
-        #[expect(clippy::cast_possible_truncation, reason = "callers keep to 64 KiB")]
+    pub(crate) fn set_len(&self, headers: &mut [u8], len: usize) {
         match self.version {
             Version::V4 => {
-                put(headers, self.l3 + 2, len as u16);
+                put(headers, self.l3 + ipv4::TOTAL_LENGTH, len as u16);
                 self.update_ip_checksum(headers);
             }
-            Version::V6 => put(headers, self.l3 + 4, len.saturating_sub(40) as u16),
+            Version::V6 => {
+                let payload_len = len.saturating_sub(ipv6::HEADER);
+                put(headers, self.l3 + ipv6::PAYLOAD_LENGTH, payload_len as u16);
+            }
         }
     }
 
     /// Recomputes the IPv4 header checksum. Does nothing for IPv6.
-    pub fn update_ip_checksum(&self, headers: &mut [u8]) {
+    pub(crate) fn update_ip_checksum(&self, headers: &mut [u8]) {
         if self.version == Version::V6 {
             return;
         }
-        put(headers, self.l3 + 10, 0);
-        let sum = !fold(sum(&headers[self.l3..self.l4]));
-        put(headers, self.l3 + 10, sum);
+
+        let field = self.l3 + ipv4::CHECKSUM;
+        put(headers, field, 0);
+        let checksum = !fold(sum(&headers[self.l3..self.l4]));
+        put(headers, field, checksum);
     }
 
-    /// Returns the unfolded sum of the pseudo-header for a transport segment of `len` bytes (RFC
-    /// 9293, section 3.1; RFC 8200, section 8.1).
-    pub fn pseudo_sum(&self, headers: &[u8], len: usize) -> u64 {
+    /// Returns the unfolded sum of the pseudo-header, where `len` is the length of the transport
+    /// header and payload (RFC 9293, section 3.1; RFC 8200, section 8.1).
+    pub(crate) fn pseudo_sum(&self, headers: &[u8], len: usize) -> u64 {
         sum(&headers[self.addresses()]) + u64::from(self.protocol) + len as u64
     }
 
     /// Returns the position of the source and destination addresses in the frame.
-    pub fn addresses(&self) -> Range<usize> {
+    pub(crate) fn addresses(&self) -> Range<usize> {
         match self.version {
-            Version::V4 => self.l3 + 12..self.l3 + 20,
-            Version::V6 => self.l3 + 8..self.l3 + 40,
+            Version::V4 => self.l3 + ipv4::SOURCE..self.l3 + ipv4::HEADER,
+            Version::V6 => self.l3 + ipv6::SOURCE..self.l3 + ipv6::HEADER,
         }
     }
 }
 
 /// Completes a partial checksum, which so far covers only the pseudo-header. Returns `false` if the
 /// checksum field is out of bounds.
-pub fn complete_checksum(frame: &mut [u8], start: usize, offset: usize) -> bool {
-    if start + offset + 2 > frame.len() {
-        return false;
-    }
+pub(crate) fn complete_checksum(frame: &mut [u8], start: usize, offset: usize) -> bool {
+    // Padding after the IP packet is not part of the sum.
     let end = Layout::parse(frame)
         .and_then(|layout| layout.end(frame))
         .unwrap_or(frame.len());
-    if end < start + offset + 2 {
+    let field = start + offset;
+    if field + 2 > end {
         return false;
     }
-    let complete = match !fold(sum(&frame[start..end])) {
+
+    let checksum = match !fold(sum(&frame[start..end])) {
         // In UDP, zero means "no checksum" (RFC 768).
         0 => 0xffff,
-        complete => complete,
+        checksum => checksum,
     };
-    put(frame, start + offset, complete);
+    put(frame, field, checksum);
     true
 }
 
 /// Returns `true` if the TCP or UDP checksum is valid.
-pub fn verify_checksum(frame: &[u8], layout: &Layout) -> bool {
+pub(crate) fn verify_checksum(frame: &[u8], layout: &Layout) -> bool {
     let Some(end) = layout.end(frame) else {
         return false;
     };
@@ -210,7 +231,7 @@ pub fn verify_checksum(frame: &[u8], layout: &Layout) -> bool {
 }
 
 /// Sums `bytes` as big-endian 16-bit words, padding an odd length with a zero byte (RFC 1071).
-pub fn sum(bytes: &[u8]) -> u64 {
+pub(crate) fn sum(bytes: &[u8]) -> u64 {
     let (words, rest) = bytes.as_chunks::<2>();
     let sum: u64 = words
         .iter()
@@ -220,18 +241,15 @@ pub fn sum(bytes: &[u8]) -> u64 {
 }
 
 /// Folds a sum into 16 bits with end-around carry.
-pub fn fold(mut sum: u64) -> u16 {
+pub(crate) fn fold(mut sum: u64) -> u16 {
     while sum > 0xffff {
         sum = (sum & 0xffff) + (sum >> 16);
     }
-    #[expect(clippy::cast_possible_truncation, reason = "folded to 16 bits above")]
-    {
-        sum as u16
-    }
+    sum as u16
 }
 
 /// Reads the big-endian `u16` at offset `at`, or returns `None` if it is out of bounds.
-pub fn word(bytes: &[u8], at: usize) -> Option<u16> {
+pub(crate) fn word(bytes: &[u8], at: usize) -> Option<u16> {
     bytes
         .get(at..)?
         .first_chunk()
@@ -240,7 +258,7 @@ pub fn word(bytes: &[u8], at: usize) -> Option<u16> {
 }
 
 /// Writes a big-endian `u16` at offset `at`. Does nothing if it is out of bounds.
-pub fn put(bytes: &mut [u8], at: usize, word: u16) {
+pub(crate) fn put(bytes: &mut [u8], at: usize, word: u16) {
     if let Some(field) = bytes.get_mut(at..).and_then(|rest| rest.first_chunk_mut()) {
         *field = word.to_be_bytes();
     }

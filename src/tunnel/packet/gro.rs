@@ -1,95 +1,96 @@
-//! Generic receive offload (GRO) in user space: coalesces segments back into super-frames.
+//! Generic receive offload (GRO) in user space: coalesces chunks back into super-frames.
 //!
-//! The body header identifies the frame that each segment came from, and a frame's segments are
-//! sent consecutively. No state is therefore kept beyond one batch, and only headers are copied.
+//! The body header identifies the frame that each chunk came from, and a frame's chunks are sent
+//! consecutively. No state is therefore kept beyond one batch, and only headers are copied.
 
 use std::io::IoSlice;
+use std::ops::Range;
 
+use super::fields::{PORTS, ipv4, ipv6, tcp, udp};
 use super::frame::{ETHERNET, Layout, TCP, UDP, Version, fold, put};
 use super::gso::{MAX_HEADERS, MAX_PER_FRAME};
 use super::wire::{BodyHeader, BodyKind, Record};
 use crate::linux::tap::{Gso, VNET_HEADER, VnetHeader};
 
-/// Maximum IP packet size of a coalesced frame, in bytes.
-const MAX_PACKET: usize = 65_535;
-
-const FIN_PSH: u8 = 0x09;
+/// Maximum size of a coalesced frame in bytes, so that its lengths fit into 16-bit fields.
+const MAX_FRAME: usize = 65_535;
 
 /// Destination for the frames produced by a [`Coalescer`].
-pub trait FrameSink {
+pub(crate) trait FrameSink {
     /// Returns `true` if the TAP device accepts UDP super-frames.
     fn supports_udp_gso(&self) -> bool;
-    /// Delivers one frame to the network segment `vni`. `pieces` starts with the virtio-net header.
+    /// Delivers one frame to the segment `vni`. `pieces` starts with the virtio-net header.
     fn deliver(&mut self, vni: u32, pieces: &[IoSlice<'_>]);
     /// Reports a malformed packet.
     fn malformed(&mut self);
 }
 
-/// Merges consecutive segments into super-frames.
-pub struct Coalescer<'a> {
+/// Merges consecutive chunks into super-frames.
+pub(crate) struct Coalescer<'a> {
     run: Option<Run<'a>>,
-    payloads: [IoSlice<'a>; MAX_PER_FRAME + 1],
+    /// The payloads of the run's chunks.
+    payloads: [IoSlice<'a>; MAX_PER_FRAME],
 }
 
-impl Default for Coalescer<'_> {
-    fn default() -> Self {
-        Self::new()
-    }
-}
-
-/// A parsed segment that may be merged with its neighbours.
-struct Segment<'a> {
+/// A TCP or UDP frame that may be merged with its neighbours.
+struct Chunk<'a> {
     origin: Origin,
     vni: u32,
-    gso: Gso,
     ecn: bool,
     layout: Layout,
     headers: &'a [u8],
     payload: &'a [u8],
 }
 
+/// Consecutive chunks that will be delivered as one frame.
 struct Run<'a> {
-    /// Every segment except the last must have the same payload length as this one.
-    first: Segment<'a>,
-    /// The origin that the next segment must have.
+    /// Every chunk except the last must have the same payload length as this one.
+    first: Chunk<'a>,
+    /// The origin that the next chunk must have.
     next: Origin,
     count: usize,
+    /// Total length of the payloads, in bytes.
     bytes: usize,
-    flags: u8,
-    /// Set after a shorter segment, which ends the run.
+    /// The FIN and PSH flags of later chunks, which the merged frame inherits.
+    tcp_flags: u8,
+    /// Set after a shorter chunk, which ends the run.
     closed: bool,
 }
 
-/// Determines which segments may be merged.
+/// Determines which chunks may be merged.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Origin {
-    /// A segment of a super-frame: receiver index, the frame's first counter, and segment index.
-    Frame(u32, u64, u8),
-    /// A packed UDP datagram, which may be merged with adjacent datagrams of the same flow.
-    Flow,
+    /// Chunk `index` of the super-frame that the key and the first counter identify.
+    SuperFrame {
+        receiver: u32,
+        first_counter: u64,
+        index: u8,
+    },
+    /// A packed UDP datagram, which may be merged with adjacent ones that have the same headers.
+    Packed,
 }
 
 impl<'a> Coalescer<'a> {
-    /// Creates an empty coalescer.
-    pub fn new() -> Self {
+    pub(crate) fn new() -> Self {
         Self {
             run: None,
-            payloads: [IoSlice::new(&[]); MAX_PER_FRAME + 1],
+            payloads: [IoSlice::new(&[]); MAX_PER_FRAME],
         }
     }
 
-    /// Adds a decrypted body that holds a frame, a segment or packed frames. `key` and `counter`
+    /// Adds a decrypted body that holds a frame, a chunk or packed frames. `receiver` and `counter`
     /// are the receiver index and counter of its packet.
-    pub fn push(
+    pub(crate) fn push(
         &mut self,
-        key: u32,
+        receiver: u32,
         counter: u64,
         header: &BodyHeader,
         body: &'a [u8],
         sink: &mut impl FrameSink,
     ) {
         match header.kind {
-            BodyKind::Segment(Gso::None) => {
+            BodyKind::Frame(Gso::None) => {
+                // The frame must not overtake the pending run.
                 self.flush(sink);
                 deliver_whole(
                     header.vni,
@@ -99,214 +100,280 @@ impl<'a> Coalescer<'a> {
                     sink,
                 );
             }
-            BodyKind::Segment(gso) => self.push_segment(key, counter, header, gso, body, sink),
+            BodyKind::Frame(gso) => {
+                let origin = Origin::SuperFrame {
+                    receiver,
+                    first_counter: counter.wrapping_sub(header.index.into()),
+                    index: header.index,
+                };
+                self.push_chunk(origin, header, gso, body, sink);
+            }
             BodyKind::Packed => self.push_packed(header.vni, body, sink),
+            // The socket reader handles these kinds, so they have no business in a queue.
             BodyKind::Fragment | BodyKind::Probe | BodyKind::ProbeReply => sink.malformed(),
         }
     }
 
-    /// Delivers the pending segments as one frame.
-    pub fn flush(&mut self, sink: &mut impl FrameSink) {
+    /// Delivers the pending chunks as one frame.
+    pub(crate) fn flush(&mut self, sink: &mut impl FrameSink) {
         let Some(run) = self.run.take() else {
             return;
         };
-        let mut space = [0; VNET_HEADER + MAX_HEADERS];
-        let len = VNET_HEADER + run.first.headers.len();
-        let (vnet, headers) = space[..len].split_at_mut(VNET_HEADER);
+
+        // The merged frame has a rewritten copy of the first chunk's headers.
+        let mut buffer = [0; VNET_HEADER + MAX_HEADERS];
+        let prefix = &mut buffer[..VNET_HEADER + run.first.headers.len()];
+        let (vnet, headers) = prefix.split_at_mut(VNET_HEADER);
         headers.copy_from_slice(run.first.headers);
-        vnet.copy_from_slice(&run.finish(headers).encode());
+        run.rewrite_headers(headers);
+        vnet.copy_from_slice(&run.vnet_header().encode());
+
+        // The payloads stay where they are, and the kernel gathers them.
         let mut pieces = [IoSlice::new(&[]); MAX_PER_FRAME + 1];
-        pieces[0] = IoSlice::new(&space[..len]);
+        pieces[0] = IoSlice::new(prefix);
         pieces[1..=run.count].copy_from_slice(&self.payloads[..run.count]);
         sink.deliver(run.first.vni, &pieces[..=run.count]);
     }
 
-    fn push_segment(
+    /// Adds a chunk of a super-frame of the type `gso`.
+    fn push_chunk(
         &mut self,
-        key: u32,
-        counter: u64,
+        origin: Origin,
         header: &BodyHeader,
         gso: Gso,
         body: &'a [u8],
         sink: &mut impl FrameSink,
     ) {
-        let expected = if gso == Gso::Udp { UDP } else { TCP };
-        let parsed = parse_segment(body).filter(|(layout, ..)| layout.protocol == expected);
-        let Some((layout, headers, payload)) = parsed else {
+        let protocol = if gso == Gso::Udp { UDP } else { TCP };
+        let chunk = Chunk::parse(origin, header.vni, header.ecn, body)
+            .filter(|chunk| chunk.layout.protocol == protocol);
+        let Some(chunk) = chunk else {
             self.flush(sink);
-            return sink.malformed();
+            sink.malformed();
+            return;
         };
-        if gso == Gso::Udp && !sink.supports_udp_gso() {
+
+        // Without UDP GSO, every datagram is a run of its own.
+        if protocol == UDP && !sink.supports_udp_gso() {
             self.flush(sink);
         }
-        let frame = counter.wrapping_sub(u64::from(header.index));
-        let segment = Segment {
-            origin: Origin::Frame(key, frame, header.index),
-            vni: header.vni,
-            gso,
-            ecn: header.ecn,
-            layout,
-            headers,
-            payload,
-        };
-        self.add(segment, sink);
+        self.add(chunk, sink);
     }
 
-    fn push_packed(&mut self, vni: u32, body: &'a [u8], sink: &mut impl FrameSink) {
-        let mut rest = body;
-        while !rest.is_empty() {
-            let Some((record, frame, after)) = Record::split(rest) else {
+    /// Adds the frames of a packed body. UDP datagrams may be merged; the rest are delivered as
+    /// they are.
+    fn push_packed(&mut self, vni: u32, mut body: &'a [u8], sink: &mut impl FrameSink) {
+        while !body.is_empty() {
+            let Some((record, frame, rest)) = Record::split(body) else {
                 sink.malformed();
                 return;
             };
-            rest = after;
-            self.push_small(vni, record, frame, sink);
+            body = rest;
+
+            if let Some(datagram) = Chunk::parse_packed(vni, record, frame)
+                && sink.supports_udp_gso()
+            {
+                self.add(datagram, sink);
+            } else {
+                self.flush(sink);
+                deliver_whole(vni, record.csum_start, record.csum_offset, frame, sink);
+            }
         }
     }
 
-    fn push_small(&mut self, vni: u32, record: Record, frame: &'a [u8], sink: &mut impl FrameSink) {
-        // Merge only frames with a partial checksum. Recomputing a complete one could hide
-        // corruption.
-        let parsed = parse_segment(frame).filter(|(layout, headers, payload)| {
-            layout.protocol == UDP
-                && !layout.fragment
-                && usize::from(record.csum_start) == layout.l4
-                && layout.end(frame) == Some(headers.len() + payload.len())
-                && sink.supports_udp_gso()
-        });
-        let Some((layout, headers, payload)) = parsed else {
-            self.flush(sink);
-            deliver_whole(vni, record.csum_start, record.csum_offset, frame, sink);
+    /// Appends a chunk to the current run, or flushes the run and starts a new one.
+    fn add(&mut self, chunk: Chunk<'a>, sink: &mut impl FrameSink) {
+        if let Some(run) = &mut self.run
+            && run.can_append(&chunk)
+        {
+            self.payloads[run.count] = IoSlice::new(chunk.payload);
+            run.append(&chunk);
             return;
-        };
-        let segment = Segment {
-            origin: Origin::Flow,
+        }
+
+        self.flush(sink);
+        self.payloads[0] = IoSlice::new(chunk.payload);
+        self.run = Some(Run::new(chunk));
+    }
+}
+
+impl<'a> Chunk<'a> {
+    /// Splits a TCP or UDP frame into its headers and payload.
+    fn parse(origin: Origin, vni: u32, ecn: bool, frame: &'a [u8]) -> Option<Self> {
+        let layout = Layout::parse(frame)?;
+        let (headers, payload) = frame.split_at_checked(layout.payload(frame)?)?;
+        if headers.len() > MAX_HEADERS {
+            return None;
+        }
+
+        Some(Self {
+            origin,
             vni,
-            gso: Gso::Udp,
-            ecn: false,
+            ecn,
             layout,
             headers,
             payload,
-        };
-        self.add(segment, sink);
+        })
     }
 
-    /// Appends a segment to the current run, or flushes the run and starts a new one.
-    fn add(&mut self, segment: Segment<'a>, sink: &mut impl FrameSink) {
-        if !self
-            .run
-            .as_ref()
-            .is_some_and(|run| run.can_append(&segment))
-        {
-            self.flush(sink);
-            self.payloads[0] = IoSlice::new(segment.payload);
-            self.run = Some(Run {
-                next: segment.origin.next(),
-                count: 1,
-                bytes: segment.payload.len(),
-                flags: 0,
-                closed: false,
-                first: segment,
-            });
-        } else if let Some(run) = &mut self.run {
-            self.payloads[run.count] = IoSlice::new(segment.payload);
-            run.next = segment.origin.next();
-            run.count += 1;
-            run.bytes += segment.payload.len();
-            run.closed = segment.payload.len() < run.first.payload.len();
-            if segment.layout.protocol == TCP {
-                run.flags |= segment.headers[segment.layout.l4 + 13] & FIN_PSH;
+    /// Parses a packed frame, or returns `None` unless it is a UDP datagram that may be merged.
+    fn parse_packed(vni: u32, record: Record, frame: &'a [u8]) -> Option<Self> {
+        let chunk = Self::parse(Origin::Packed, vni, false, frame)?;
+        let layout = &chunk.layout;
+        if layout.protocol != UDP || layout.fragment {
+            return None;
+        }
+
+        // Merge only frames with a partial checksum. Recomputing a complete one could hide
+        // corruption.
+        if usize::from(record.csum_start) != layout.l4 {
+            return None;
+        }
+
+        // Padding after the IP packet would become part of the payload.
+        if layout.end(frame) != Some(frame.len()) {
+            return None;
+        }
+        Some(chunk)
+    }
+
+    /// Returns `true` if the headers of two UDP frames with the same layout differ only in their
+    /// per-packet fields.
+    fn has_same_headers(&self, other: &Self) -> bool {
+        let Layout { l3, l4, .. } = self.layout;
+        let same = |range: Range<usize>| self.headers[range.clone()] == other.headers[range];
+
+        match self.layout.version {
+            // Skip the total length, identification and checksum.
+            Version::V4 => {
+                same(0..l3 + ipv4::TOTAL_LENGTH)
+                    && same(l3 + ipv4::FRAGMENT..l3 + ipv4::CHECKSUM)
+                    && same(l3 + ipv4::SOURCE..l4 + PORTS)
+            }
+            // Skip the payload length.
+            Version::V6 => {
+                same(0..l3 + ipv6::PAYLOAD_LENGTH) && same(l3 + ipv6::NEXT_HEADER..l4 + PORTS)
             }
         }
     }
 }
 
 impl Origin {
-    fn next(self) -> Self {
-        match self {
-            Self::Frame(key, frame, index) => Self::Frame(key, frame, index.wrapping_add(1)),
-            Self::Flow => Self::Flow,
+    /// Returns the origin of the chunk that may follow this one.
+    fn next(mut self) -> Self {
+        if let Self::SuperFrame { index, .. } = &mut self {
+            *index = index.wrapping_add(1);
         }
+        self
     }
 }
 
-impl Run<'_> {
-    fn can_append(&self, segment: &Segment<'_>) -> bool {
-        let first = &self.first;
-        self.next == segment.origin
-            && first.vni == segment.vni
-            && !self.closed
-            && self.count < MAX_PER_FRAME
-            && !segment.payload.is_empty()
-            && segment.payload.len() <= first.payload.len()
-            && first.headers.len() + self.bytes + segment.payload.len() <= MAX_PACKET
-            && first.layout == segment.layout
-            && first.headers.len() == segment.headers.len()
-            && (segment.origin != Origin::Flow
-                || same_flow(&segment.layout, first.headers, segment.headers))
+impl<'a> Run<'a> {
+    fn new(first: Chunk<'a>) -> Self {
+        Self {
+            next: first.origin.next(),
+            count: 1,
+            bytes: first.payload.len(),
+            tcp_flags: 0,
+            closed: false,
+            first,
+        }
     }
 
-    /// Rewrites the first segment's headers to describe the merged frame, with a partial checksum.
-    fn finish(&self, headers: &mut [u8]) -> VnetHeader {
-        let (first, layout) = (&self.first, &self.first.layout);
-        let len = headers.len() + self.bytes;
+    fn can_append(&self, chunk: &Chunk<'a>) -> bool {
+        let first = &self.first;
+        if self.closed || chunk.origin != self.next || chunk.vni != first.vni {
+            return false;
+        }
+        if chunk.layout != first.layout || chunk.headers.len() != first.headers.len() {
+            return false;
+        }
+
+        // If the kernel splits the frame again, it cuts at multiples of the first payload's length.
+        let len = chunk.payload.len();
+        if len == 0 || len > first.payload.len() {
+            return false;
+        }
+        if self.count >= MAX_PER_FRAME || self.frame_len() + len > MAX_FRAME {
+            return false;
+        }
+
+        match chunk.origin {
+            // The sender has copied the headers from one frame.
+            Origin::SuperFrame { .. } => true,
+            Origin::Packed => first.has_same_headers(chunk),
+        }
+    }
+
+    fn append(&mut self, chunk: &Chunk<'_>) {
+        self.next = chunk.origin.next();
+        self.count += 1;
+        self.bytes += chunk.payload.len();
+        self.closed = chunk.payload.len() < self.first.payload.len();
+
+        if chunk.layout.protocol == TCP {
+            let flags = chunk.headers[chunk.layout.l4 + tcp::FLAGS];
+            self.tcp_flags |= flags & (tcp::FIN | tcp::PSH);
+        }
+    }
+
+    /// Rewrites the first chunk's headers to describe the merged frame, with a partial checksum.
+    fn rewrite_headers(&self, headers: &mut [u8]) {
+        let layout = &self.first.layout;
+        let transport_len = self.frame_len() - layout.l4;
+
         if self.count > 1 {
-            layout.set_len(headers, len - layout.l3);
-            #[expect(clippy::cast_possible_truncation, reason = "at most MAX_PACKET")]
+            layout.set_len(headers, self.frame_len() - layout.l3);
             match layout.protocol {
-                TCP => headers[layout.l4 + 13] |= self.flags,
-                _ => put(headers, layout.l4 + 4, (len - layout.l4) as u16),
+                TCP => headers[layout.l4 + tcp::FLAGS] |= self.tcp_flags,
+                _ => put(headers, layout.l4 + udp::LENGTH, transport_len as u16),
             }
         }
-        let offset = if layout.protocol == TCP { 16 } else { 6 };
-        let pseudo = fold(layout.pseudo_sum(headers, len - layout.l4));
-        put(headers, layout.l4 + offset, pseudo);
-        #[expect(clippy::cast_possible_truncation, reason = "at most MAX_PACKET")]
-        let mut vnet = VnetHeader {
-            csum_start: layout.l4 as u16,
-            csum_offset: offset as u16,
+
+        // A single chunk needs this too, because it still has the checksum of its super-frame.
+        let pseudo = fold(layout.pseudo_sum(headers, transport_len));
+        put(headers, layout.l4 + self.csum_offset(), pseudo);
+    }
+
+    /// Returns the virtio-net header of the merged frame.
+    fn vnet_header(&self) -> VnetHeader {
+        let first = &self.first;
+        let plain = VnetHeader {
+            csum_start: first.layout.l4 as u16,
+            csum_offset: self.csum_offset() as u16,
             ..VnetHeader::default()
         };
-        if self.count > 1 {
-            vnet.gso = match (first.gso, layout.version) {
-                (Gso::Udp, _) => Gso::Udp,
-                (_, Version::V4) => Gso::Tcp4,
-                (_, Version::V6) => Gso::Tcp6,
-            };
-            vnet.ecn = first.ecn;
-            #[expect(clippy::cast_possible_truncation, reason = "at most MAX_PACKET")]
-            {
-                vnet.gso_size = first.payload.len() as u16;
-                vnet.header_len = headers.len() as u16;
-            }
+        if self.count == 1 {
+            return plain;
         }
-        vnet
+
+        let gso = match (first.layout.protocol, first.layout.version) {
+            (TCP, Version::V4) => Gso::Tcp4,
+            (TCP, Version::V6) => Gso::Tcp6,
+            _ => Gso::Udp,
+        };
+        VnetHeader {
+            gso,
+            ecn: first.ecn,
+            gso_size: first.payload.len() as u16,
+            header_len: first.headers.len() as u16,
+            ..plain
+        }
+    }
+
+    fn frame_len(&self) -> usize {
+        self.first.headers.len() + self.bytes
+    }
+
+    fn csum_offset(&self) -> usize {
+        self.first
+            .layout
+            .csum_offset()
+            .expect("chunks are TCP or UDP")
     }
 }
 
-/// Splits a TCP or UDP frame into its layout, headers and payload.
-fn parse_segment(frame: &[u8]) -> Option<(Layout, &[u8], &[u8])> {
-    let layout = Layout::parse(frame)?;
-    let (headers, payload) = frame.split_at_checked(layout.payload(frame)?)?;
-    (headers.len() <= MAX_HEADERS).then_some((layout, headers, payload))
-}
-
-/// Returns `true` if the headers of two UDP frames differ only in their per-packet fields.
-fn same_flow(layout: &Layout, one: &[u8], two: &[u8]) -> bool {
-    let (l3, l4) = (layout.l3, layout.l4);
-    let ip = match layout.version {
-        // Ignore the total length, identification and checksum.
-        Version::V4 => {
-            one[l3..l3 + 2] == two[l3..l3 + 2]
-                && one[l3 + 6..l3 + 10] == two[l3 + 6..l3 + 10]
-                && one[l3 + 12..l4] == two[l3 + 12..l4]
-        }
-        // Ignore the payload length.
-        Version::V6 => one[l3..l3 + 4] == two[l3..l3 + 4] && one[l3 + 6..l4] == two[l3 + 6..l4],
-    };
-    ip && one[..l3] == two[..l3] && one[l4..l4 + 4] == two[l4..l4 + 4]
-}
-
+/// Delivers a frame unchanged.
 fn deliver_whole(
     vni: u32,
     csum_start: u8,
@@ -318,6 +385,7 @@ fn deliver_whole(
         sink.malformed();
         return;
     }
+
     let vnet = VnetHeader {
         csum_start: csum_start.into(),
         csum_offset: csum_offset.into(),
@@ -359,22 +427,22 @@ mod tests {
         }
     }
 
-    fn segments(frame: &[u8], gso: Gso, size: u16) -> Vec<(BodyHeader, Vec<u8>)> {
+    fn chunks(frame: &[u8], gso: Gso, size: u16) -> Vec<(BodyHeader, Vec<u8>)> {
         let vnet = VnetHeader {
             gso,
             gso_size: size,
             csum_start: 34,
             ..VnetHeader::default()
         };
-        let Plan::Segments(plan) = Plan::new(frame, &vnet, 2000) else {
-            panic!("expected segments");
+        let Plan::Chunks(plan) = Plan::new(frame, &vnet, 2000) else {
+            panic!("expected chunks");
         };
-        let segment = |index| {
+        let chunk = |index| {
             let mut out = vec![0; plan.len(index)];
             plan.write(frame, index, &mut out);
             (plan.header(index, 5), out)
         };
-        (0..plan.count()).map(segment).collect()
+        (0..plan.count()).map(chunk).collect()
     }
 
     fn run(bodies: &[(u64, BodyHeader, Vec<u8>)], sink: &mut Frames) {
@@ -394,14 +462,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn coalescing_reverses_segmentation(
+        fn coalescing_reverses_splitting(
             v4: bool, tcp: bool, vlans in 0usize..3, len in 1201usize..30_000, size in 1000u16..1800,
         ) {
             let payload: Vec<u8> = (0..len).map(|i| i as u8).collect();
             let version = if v4 { Version::V4 } else { Version::V6 };
             let frame = packet(version, if tcp { TCP } else { UDP }, vlans, &payload);
             let gso = match (tcp, v4) { (false, _) => Gso::Udp, (_, true) => Gso::Tcp4, _ => Gso::Tcp6 };
-            let bodies: Vec<_> = segments(&frame, gso, size).into_iter().enumerate()
+            let bodies: Vec<_> = chunks(&frame, gso, size).into_iter().enumerate()
                 .map(|(at, (header, body))| (100 + at as u64, header, body)).collect();
             let mut sink = Frames::default();
             run(&bodies, &mut sink);
@@ -413,13 +481,13 @@ mod tests {
         }
 
         #[test]
-        fn lost_and_reordered_segments_leave_correct_frames(
+        fn lost_and_reordered_chunks_leave_correct_frames(
             tcp: bool, lost in prop::collection::vec(any::<bool>(), 20), swap in 0usize..19,
         ) {
             let payload: Vec<u8> = (0..20_000u32).map(|i| i as u8).collect();
             let frame = packet(Version::V4, if tcp { TCP } else { UDP }, 0, &payload);
             let gso = if tcp { Gso::Tcp4 } else { Gso::Udp };
-            let mut bodies: Vec<_> = segments(&frame, gso, 1000).into_iter().enumerate()
+            let mut bodies: Vec<_> = chunks(&frame, gso, 1000).into_iter().enumerate()
                 .map(|(at, (header, body))| (at as u64, header, body)).collect();
             bodies.swap(swap, swap + 1);
             bodies.retain(|(at, ..)| !lost[*at as usize]);
@@ -446,8 +514,8 @@ mod tests {
             kind in 0..5usize, index: u8, count: u8, csum_start: u8, csum_offset: u8, body: Vec<u8>,
             base in 0..4usize, noise in prop::collection::vec((0usize..90, any::<u8>()), 0..6),
         ) {
-            let kind = [BodyKind::Segment(Gso::None), BodyKind::Segment(Gso::Tcp4),
-                BodyKind::Segment(Gso::Tcp6), BodyKind::Segment(Gso::Udp), BodyKind::Packed][kind];
+            let kind = [BodyKind::Frame(Gso::None), BodyKind::Frame(Gso::Tcp4),
+                BodyKind::Frame(Gso::Tcp6), BodyKind::Frame(Gso::Udp), BodyKind::Packed][kind];
             let header = BodyHeader { kind, ecn: false, vni: 1, index, count, csum_start, csum_offset };
             let version = if base & 1 == 0 { Version::V4 } else { Version::V6 };
             let mut frame = packet(version, if base & 2 == 0 { TCP } else { UDP }, 0, &[1; 60]);
@@ -462,7 +530,7 @@ mod tests {
     }
 
     #[test]
-    fn only_packed_datagrams_of_one_udp_flow_are_merged() {
+    fn only_packed_udp_datagrams_with_the_same_headers_are_merged() {
         let mut body = Vec::new();
         for (protocol, payload) in [
             (UDP, &[1; 64]),
@@ -503,9 +571,9 @@ mod tests {
     }
 
     #[test]
-    fn lost_segment_splits_the_super_frame() {
+    fn lost_chunk_splits_the_super_frame() {
         let frame = packet(Version::V4, TCP, 0, &[7; 5000]);
-        let mut bodies: Vec<_> = segments(&frame, Gso::Tcp4, 1000)
+        let mut bodies: Vec<_> = chunks(&frame, Gso::Tcp4, 1000)
             .into_iter()
             .enumerate()
             .map(|(at, (header, body))| (at as u64, header, body))

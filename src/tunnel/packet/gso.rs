@@ -1,26 +1,25 @@
 //! Generic segmentation offload (GSO) in user space: splits frames to fit into tunnel datagrams.
 //!
-//! A TCP or UDP super-frame is split into segments that are each a self-contained frame, so a lost
-//! datagram costs only one segment. Because TCP is a byte stream, its segments can be made smaller
-//! than the sender requested. Any other oversized frame needs tunnel fragmentation (see
+//! A TCP or UDP super-frame is split into *chunks* that are each a self-contained frame, so a lost
+//! datagram costs only one chunk. Because TCP is a byte stream, its chunks can be made smaller than
+//! the sender requested. Any other oversized frame needs tunnel fragmentation (see
 //! [`fragment`](super::fragment)).
 
+use std::ops::Range;
+
+use super::fields::{ipv4, tcp, udp};
 use super::frame::{Layout, TCP, UDP, Version, fold, put, verify_checksum};
 use super::wire::{BodyHeader, BodyKind};
 use crate::linux::tap::{Gso, VnetHeader};
 
-/// Maximum number of segments per super-frame, which is the most that one send call accepts.
-pub const MAX_PER_FRAME: usize = 64;
-/// Maximum length of the headers that are copied into each segment, in bytes.
-pub const MAX_HEADERS: usize = 320;
-
-const FIN: u8 = 0x01;
-const PSH: u8 = 0x08;
-const CWR: u8 = 0x80;
+/// Maximum number of chunks per super-frame, which is the most that one send call accepts.
+pub(crate) const MAX_PER_FRAME: usize = 64;
+/// Maximum length of the headers that are copied into each chunk, in bytes.
+pub(crate) const MAX_HEADERS: usize = 320;
 
 /// How to fit a frame into tunnel packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Plan {
+pub(crate) enum Plan {
     /// Send the frame in one packet.
     Whole {
         /// Offset at which the partial checksum starts, or 0 if the checksum is complete.
@@ -28,211 +27,242 @@ pub enum Plan {
         /// Offset of the checksum field, relative to `csum_start`.
         csum_offset: u8,
     },
-    /// Split the frame into segments.
-    Segments(Segments),
-    /// The frame does not fit and cannot be segmented.
+    /// Split the frame into chunks.
+    Chunks(Chunks),
+    /// The frame does not fit and cannot be split into chunks.
     TooLarge,
     /// The frame is a UDP super-frame whose individual datagrams do not fit.
-    DatagramsTooLarge(Segments),
+    DatagramsTooLarge(Chunks),
     /// Drop the frame, because its headers contradict its virtio-net header.
     Malformed,
 }
 
 impl Plan {
     /// Plans how to send `frame` in packet bodies of at most `capacity` bytes.
-    pub fn new(frame: &[u8], vnet: &VnetHeader, capacity: usize) -> Self {
+    pub(crate) fn new(frame: &[u8], vnet: &VnetHeader, capacity: usize) -> Self {
         match vnet.gso {
             Gso::None if frame.len() <= capacity => Self::whole(vnet),
-            Gso::None => Self::resegment(frame, vnet, capacity),
-            Gso::Tcp4 | Gso::Tcp6 | Gso::Udp => Self::segments(frame, vnet, capacity),
+            Gso::None => Self::for_oversized_frame(frame, vnet, capacity),
+            Gso::Tcp4 | Gso::Tcp6 | Gso::Udp => Self::for_super_frame(frame, vnet, capacity),
         }
     }
 
     fn whole(vnet: &VnetHeader) -> Self {
-        match (
-            u8::try_from(vnet.csum_start),
-            u8::try_from(vnet.csum_offset),
-        ) {
-            (Ok(csum_start), Ok(csum_offset)) => Self::Whole {
+        match checksum_offsets(vnet) {
+            Some((csum_start, csum_offset)) => Self::Whole {
                 csum_start,
                 csum_offset,
             },
-            _ => Self::Malformed,
+            None => Self::Malformed,
         }
     }
 
-    fn segments(frame: &[u8], vnet: &VnetHeader, capacity: usize) -> Self {
-        let expected = if vnet.gso == Gso::Udp { UDP } else { TCP };
-        let Some(segments) = Segments::new(frame, vnet.gso, vnet.ecn, usize::from(vnet.gso_size))
-        else {
+    fn for_super_frame(frame: &[u8], vnet: &VnetHeader, capacity: usize) -> Self {
+        let Some(chunks) = Chunks::new(frame, vnet.gso, vnet.ecn, vnet.gso_size.into()) else {
             return Self::Malformed;
         };
-        if segments.layout.protocol != expected || vnet.gso_size == 0 {
+        let protocol = if vnet.gso == Gso::Udp { UDP } else { TCP };
+        if chunks.layout.protocol != protocol || vnet.gso_size == 0 {
             return Self::Malformed;
         }
-        match vnet.gso {
-            Gso::Udp if segments.headers + segments.size > capacity => {
-                Self::DatagramsTooLarge(segments)
-            }
-            Gso::Udp => Self::Segments(segments),
-            _ => segments
-                .limited(capacity)
-                .map_or(Self::TooLarge, Self::Segments),
+
+        if protocol == TCP {
+            return Self::for_tcp(chunks, capacity);
+        }
+
+        // The boundaries between UDP datagrams are significant, so their size is fixed.
+        if chunks.headers_len + chunks.payload_len > capacity {
+            Self::DatagramsTooLarge(chunks)
+        } else {
+            Self::Chunks(chunks)
         }
     }
 
-    fn resegment(frame: &[u8], vnet: &VnetHeader, capacity: usize) -> Self {
-        let Some(segments) = Segments::new(frame, Gso::None, false, usize::MAX) else {
+    /// Plans an ordinary frame that does not fit. If it is TCP, it is split like a super-frame.
+    fn for_oversized_frame(frame: &[u8], vnet: &VnetHeader, capacity: usize) -> Self {
+        let Some(chunks) = Chunks::new(frame, Gso::None, false, usize::MAX) else {
             return Self::TooLarge;
         };
+        if chunks.layout.protocol != TCP {
+            return Self::TooLarge;
+        }
+
         // The receiver recomputes checksums, which must not turn a corrupt packet into a valid one.
-        let good = vnet.csum_start != 0 || verify_checksum(frame, &segments.layout);
-        if segments.layout.protocol != TCP || !good {
+        let is_partial = vnet.csum_start != 0;
+        if !is_partial && !verify_checksum(frame, &chunks.layout) {
             return Self::TooLarge;
         }
-        segments
-            .limited(capacity)
-            .map_or(Self::TooLarge, Self::Segments)
+
+        Self::for_tcp(chunks, capacity)
+    }
+
+    /// Makes TCP chunks small enough to fit.
+    fn for_tcp(mut chunks: Chunks, capacity: usize) -> Self {
+        let room = capacity.saturating_sub(chunks.headers_len);
+        if room == 0 {
+            return Self::TooLarge;
+        }
+
+        chunks.payload_len = chunks.payload_len.min(room);
+        Self::Chunks(chunks)
     }
 }
 
-/// Describes how a super-frame is split into segments.
+/// Returns `csum_start` and `csum_offset` for a body header, or `None` if one does not fit.
+pub(crate) fn checksum_offsets(vnet: &VnetHeader) -> Option<(u8, u8)> {
+    let start = u8::try_from(vnet.csum_start).ok()?;
+    let offset = u8::try_from(vnet.csum_offset).ok()?;
+    Some((start, offset))
+}
+
+/// Describes how a super-frame is split into chunks.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Segments {
+pub(crate) struct Chunks {
     layout: Layout,
     gso: Gso,
     ecn: bool,
-    headers: usize,
-    size: usize,
+    /// Length of the headers, which each chunk repeats.
+    headers_len: usize,
+    /// Length of the payload of each chunk. The last one may be shorter.
+    payload_len: usize,
+    /// Offset at which the super-frame's payload ends.
     end: usize,
 }
 
-impl Segments {
-    fn new(frame: &[u8], gso: Gso, ecn: bool, size: usize) -> Option<Self> {
+impl Chunks {
+    /// Returns `None` unless `frame` is an unfragmented TCP or UDP packet with a payload.
+    fn new(frame: &[u8], gso: Gso, ecn: bool, payload_len: usize) -> Option<Self> {
         let layout = Layout::parse(frame)?;
-        let headers = layout.payload(frame)?;
+        let headers_len = layout.payload(frame)?;
+
         // The kernel sets the IP length field to zero in super-frames larger than 64 KiB.
-        let end = if gso == Gso::None {
-            layout.end(frame)?
-        } else {
-            frame.len()
+        let end = match gso {
+            Gso::None => layout.end(frame)?,
+            _ => frame.len(),
         };
-        let fits = headers <= MAX_HEADERS && u8::try_from(layout.l4).is_ok() && headers < end;
+        if layout.fragment || end <= headers_len {
+            return None;
+        }
+
+        // The receiver has a fixed buffer for the headers, and the body header has one byte for the
+        // offset of the transport header.
+        if headers_len > MAX_HEADERS || layout.l4 > usize::from(u8::MAX) {
+            return None;
+        }
+
+        // An ordinary frame is split only if it is TCP, which the caller checks.
         let gso = match (gso, layout.version) {
             (Gso::None, Version::V4) => Gso::Tcp4,
             (Gso::None, Version::V6) => Gso::Tcp6,
             (gso, _) => gso,
         };
-        (fits && !layout.fragment).then_some(Self {
+        Some(Self {
             layout,
             gso,
             ecn,
-            headers,
-            size,
+            headers_len,
+            payload_len,
             end,
         })
     }
 
-    fn limited(mut self, capacity: usize) -> Option<Self> {
-        let room = capacity
-            .checked_sub(self.headers)
-            .filter(|&room| room > 0)?;
-        self.size = self.size.min(room);
-        Some(self)
+    pub(crate) fn count(&self) -> usize {
+        (self.end - self.headers_len).div_ceil(self.payload_len)
     }
 
-    /// Returns the number of segments.
-    pub fn count(&self) -> usize {
-        (self.end - self.headers).div_ceil(self.size)
+    /// Returns the length of chunk `index` in bytes, including headers.
+    pub(crate) fn len(&self, index: usize) -> usize {
+        self.headers_len + self.payload(index).len()
     }
 
-    /// Returns the length of segment `index` in bytes, including headers.
-    pub fn len(&self, index: usize) -> usize {
-        self.headers + self.payload(index).len()
-    }
-
-    /// Returns the body header for segment `index`. Each group of [`MAX_PER_FRAME`] segments is
+    /// Returns the body header for chunk `index`. Each group of [`MAX_PER_FRAME`] chunks is
     /// numbered as a separate frame.
-    pub fn header(&self, index: usize, vni: u32) -> BodyHeader {
-        let first = index - index % MAX_PER_FRAME;
-        #[expect(
-            clippy::cast_possible_truncation,
-            reason = "bounded by MAX_PER_FRAME and by the checks in `new`"
-        )]
+    pub(crate) fn header(&self, index: usize, vni: u32) -> BodyHeader {
+        let index_in_group = index % MAX_PER_FRAME;
+        let group_start = index - index_in_group;
+        let group_len = (self.count() - group_start).min(MAX_PER_FRAME);
+
         BodyHeader {
-            kind: BodyKind::Segment(self.gso),
+            kind: BodyKind::Frame(self.gso),
             ecn: self.ecn,
             vni,
-            index: (index - first) as u8,
-            count: (self.count() - first).min(MAX_PER_FRAME) as u8,
+            index: index_in_group as u8,
+            count: group_len as u8,
+            // `new` has checked that this fits.
             csum_start: self.layout.l4 as u8,
-            csum_offset: self.layout.csum_offset().unwrap_or(0) as u8,
+            csum_offset: self.csum_offset() as u8,
         }
     }
 
-    /// Writes segment `index` to `out`, which must be [`len`](Self::len) bytes long. The transport
+    /// Writes chunk `index` to `out`, which must be [`len`](Self::len) bytes long. The transport
     /// checksum is left for the receiver to fix up.
-    pub fn write(&self, frame: &[u8], index: usize, out: &mut [u8]) {
-        let payload = self.payload(index);
-        let (headers, rest) = out.split_at_mut(self.headers);
-        headers.copy_from_slice(&frame[..self.headers]);
-        let payload_len = payload.len();
-        rest[..payload_len].copy_from_slice(&frame[payload]);
+    pub(crate) fn write(&self, frame: &[u8], index: usize, out: &mut [u8]) {
         let layout = &self.layout;
+        let payload = &frame[self.payload(index)];
+
+        let (headers, rest) = out.split_at_mut(self.headers_len);
+        headers.copy_from_slice(&frame[..self.headers_len]);
+        rest.copy_from_slice(payload);
+
+        // Like the kernel's GSO, give the packets consecutive identifications.
         if layout.version == Version::V4 {
-            let at = layout.l3 + 4;
-            let id = u16::from_be_bytes([headers[at], headers[at + 1]]);
-            #[expect(clippy::cast_possible_truncation, reason = "it wraps by design")]
-            put(headers, at, id.wrapping_add(index as u16));
+            let field = layout.l3 + ipv4::IDENTIFICATION;
+            let first = u16::from_be_bytes([headers[field], headers[field + 1]]);
+            put(headers, field, first.wrapping_add(index as u16));
         }
-        layout.set_len(headers, self.headers + payload_len - layout.l3);
-        #[expect(clippy::cast_possible_truncation, reason = "a frame is below 4 GiB")]
-        match layout.protocol {
-            TCP => self.patch_tcp(headers, index),
-            _ => put(headers, layout.l4 + 4, (8 + payload_len) as u16),
+        layout.set_len(headers, self.headers_len + payload.len() - layout.l3);
+
+        if layout.protocol == TCP {
+            self.patch_tcp(&mut headers[layout.l4..], index);
+        } else {
+            let udp_len = udp::HEADER + payload.len();
+            put(headers, layout.l4 + udp::LENGTH, udp_len as u16);
         }
     }
 
-    /// Writes segment `index` as a standalone frame with a valid partial checksum, and returns its
+    /// Writes chunk `index` as a standalone frame with a valid partial checksum, and returns its
     /// virtio-net header.
-    pub fn write_frame(&self, frame: &[u8], index: usize, out: &mut [u8]) -> VnetHeader {
+    pub(crate) fn write_frame(&self, frame: &[u8], index: usize, out: &mut [u8]) -> VnetHeader {
         self.write(frame, index, out);
+
         let layout = &self.layout;
-        let offset = layout.csum_offset().unwrap_or(0);
         let pseudo = fold(layout.pseudo_sum(out, out.len() - layout.l4));
-        put(out, layout.l4 + offset, pseudo);
-        #[expect(
-            clippy::cast_possible_truncation,
-            reason = "headers are below MAX_HEADERS"
-        )]
+        put(out, layout.l4 + self.csum_offset(), pseudo);
+
         VnetHeader {
             csum_start: layout.l4 as u16,
-            csum_offset: offset as u16,
+            csum_offset: self.csum_offset() as u16,
             ..VnetHeader::default()
         }
     }
 
-    fn patch_tcp(&self, headers: &mut [u8], index: usize) {
-        let tcp = &mut headers[self.layout.l4..];
-        let Some(sequence) = tcp[4..].first_chunk_mut::<4>() else {
-            return;
-        };
-        #[expect(clippy::cast_possible_truncation, reason = "sequence numbers wrap")]
-        let ahead = (index * self.size) as u32;
+    /// Adapts a copy of the super-frame's TCP header to chunk `index`.
+    fn patch_tcp(&self, header: &mut [u8], index: usize) {
+        let sequence = header[tcp::SEQUENCE..]
+            .first_chunk_mut()
+            .expect("`Layout::payload` has checked the header's length");
+        let preceding = (index * self.payload_len) as u32;
         *sequence = u32::from_be_bytes(*sequence)
-            .wrapping_add(ahead)
+            .wrapping_add(preceding)
             .to_be_bytes();
+
+        // CWR belongs to the start of the data, and FIN and PSH to its end.
         if index > 0 {
-            tcp[13] &= !CWR;
+            header[tcp::FLAGS] &= !tcp::CWR;
         }
         if index + 1 < self.count() {
-            tcp[13] &= !(FIN | PSH);
+            header[tcp::FLAGS] &= !(tcp::FIN | tcp::PSH);
         }
     }
 
-    fn payload(&self, index: usize) -> std::ops::Range<usize> {
-        let start = self.headers + index * self.size;
-        start..self.end.min(start.saturating_add(self.size))
+    fn csum_offset(&self) -> usize {
+        self.layout.csum_offset().expect("chunks are TCP or UDP")
+    }
+
+    /// Returns the position of the payload of chunk `index` in the super-frame.
+    fn payload(&self, index: usize) -> Range<usize> {
+        let start = self.headers_len + index * self.payload_len;
+        start..self.end.min(start.saturating_add(self.payload_len))
     }
 }
 
@@ -244,30 +274,30 @@ mod tests {
     use super::super::frame::{ETHERNET, complete_checksum};
     use super::*;
 
-    fn segment_frame(frame: &[u8], vnet: &VnetHeader, capacity: usize) -> Vec<Vec<u8>> {
-        let Plan::Segments(segments) = Plan::new(frame, vnet, capacity) else {
-            panic!("expected segments");
+    fn split_frame(frame: &[u8], vnet: &VnetHeader, capacity: usize) -> Vec<Vec<u8>> {
+        let Plan::Chunks(chunks) = Plan::new(frame, vnet, capacity) else {
+            panic!("expected chunks");
         };
-        let segment = |index| {
-            let mut out = vec![0; segments.len(index)];
-            segments.write(frame, index, &mut out);
+        let chunk = |index| {
+            let mut out = vec![0; chunks.len(index)];
+            chunks.write(frame, index, &mut out);
             out
         };
-        (0..segments.count()).map(segment).collect()
+        (0..chunks.count()).map(chunk).collect()
     }
 
-    fn finish(segment: &mut [u8]) -> Layout {
-        let layout = Layout::parse(segment).unwrap();
+    fn finish(chunk: &mut [u8]) -> Layout {
+        let layout = Layout::parse(chunk).unwrap();
         let offset = layout.csum_offset().unwrap();
-        let pseudo = fold(layout.pseudo_sum(segment, segment.len() - layout.l4));
-        put(segment, layout.l4 + offset, pseudo);
-        assert!(complete_checksum(segment, layout.l4, offset));
+        let pseudo = fold(layout.pseudo_sum(chunk, chunk.len() - layout.l4));
+        put(chunk, layout.l4 + offset, pseudo);
+        assert!(complete_checksum(chunk, layout.l4, offset));
         layout
     }
 
     proptest! {
         #[test]
-        fn tcp_segments_preserve_the_byte_stream(
+        fn tcp_chunks_preserve_the_byte_stream(
             v4: bool, vlans in 0usize..3, len in 1usize..9000, mss in 1u16..3000, capacity in 200usize..2000,
         ) {
             let payload: Vec<u8> = (0..len).map(|i| i as u8).collect();
@@ -275,36 +305,36 @@ mod tests {
             let frame = packet(version, TCP, vlans, &payload);
             let gso = if v4 { Gso::Tcp4 } else { Gso::Tcp6 };
             let vnet = VnetHeader { gso, gso_size: mss, csum_start: 34, ..VnetHeader::default() };
-            let segments = segment_frame(&frame, &vnet, capacity);
+            let chunks = split_frame(&frame, &vnet, capacity);
             let mut stream: Vec<u8> = Vec::new();
-            for (index, segment) in segments.iter().enumerate() {
-                let mut segment = segment.clone();
-                prop_assert!(segment.len() <= capacity);
-                let layout = finish(&mut segment);
-                prop_assert_eq!(layout.end(&segment), Some(segment.len()));
-                prop_assert!(verify_checksum(&segment, &layout));
-                let tcp = &segment[layout.l4..];
+            for (index, chunk) in chunks.iter().enumerate() {
+                let mut chunk = chunk.clone();
+                prop_assert!(chunk.len() <= capacity);
+                let layout = finish(&mut chunk);
+                prop_assert_eq!(layout.end(&chunk), Some(chunk.len()));
+                prop_assert!(verify_checksum(&chunk, &layout));
+                let tcp = &chunk[layout.l4..];
                 let sequence = u32::from_be_bytes(*tcp[4..].first_chunk().unwrap());
                 prop_assert_eq!(sequence as usize, 256 + stream.len());
-                prop_assert_eq!(tcp[13] & PSH != 0, index + 1 == segments.len());
-                prop_assert_eq!(tcp[13] & CWR != 0, index == 0);
-                stream.extend(&segment[layout.payload(&segment).unwrap()..]);
+                prop_assert_eq!(tcp[13] & tcp::PSH != 0, index + 1 == chunks.len());
+                prop_assert_eq!(tcp[13] & tcp::CWR != 0, index == 0);
+                stream.extend(&chunk[layout.payload(&chunk).unwrap()..]);
             }
             prop_assert_eq!(stream, payload);
         }
 
         #[test]
-        fn udp_segments_preserve_datagrams(v4: bool, len in 1usize..9000, size in 1u16..1200) {
+        fn udp_chunks_preserve_datagrams(v4: bool, len in 1usize..9000, size in 1u16..1200) {
             let payload: Vec<u8> = (0..len).map(|i| i as u8).collect();
             let frame = packet(if v4 { Version::V4 } else { Version::V6 }, UDP, 0, &payload);
             let vnet = VnetHeader { gso: Gso::Udp, gso_size: size, csum_start: 34, ..VnetHeader::default() };
-            let segments = segment_frame(&frame, &vnet, 1400);
+            let chunks = split_frame(&frame, &vnet, 1400);
             let datagrams: Vec<_> = payload.chunks(usize::from(size)).collect();
-            prop_assert_eq!(segments.len(), datagrams.len());
-            for (mut segment, datagram) in segments.into_iter().zip(datagrams) {
-                let layout = finish(&mut segment);
-                prop_assert!(verify_checksum(&segment, &layout));
-                prop_assert_eq!(&segment[layout.l4 + 8..], datagram);
+            prop_assert_eq!(chunks.len(), datagrams.len());
+            for (mut chunk, datagram) in chunks.into_iter().zip(datagrams) {
+                let layout = finish(&mut chunk);
+                prop_assert!(verify_checksum(&chunk, &layout));
+                prop_assert_eq!(&chunk[layout.l4 + 8..], datagram);
             }
         }
 
@@ -323,28 +353,28 @@ mod tests {
             frame.truncate(cut_at.index(frame.len() + 1));
             let gso = [Gso::None, Gso::Tcp4, Gso::Tcp6, Gso::Udp][kind];
             let vnet = VnetHeader { gso, gso_size, csum_start, csum_offset, ..VnetHeader::default() };
-            if let Plan::Segments(segments) | Plan::DatagramsTooLarge(segments) =
+            if let Plan::Chunks(chunks) | Plan::DatagramsTooLarge(chunks) =
                 Plan::new(&frame, &vnet, capacity)
             {
                 let mut out = vec![0; frame.len()];
-                for index in 0..segments.count() {
-                    let _ = segments.header(index, 1);
-                    let len = segments.len(index);
-                    segments.write(&frame, index, &mut out[..len]);
+                for index in 0..chunks.count() {
+                    let _ = chunks.header(index, 1);
+                    let len = chunks.len(index);
+                    chunks.write(&frame, index, &mut out[..len]);
                 }
             }
         }
     }
 
     #[test]
-    fn oversized_tcp_frame_is_segmented_without_gso() {
+    fn oversized_tcp_frame_is_split_without_gso() {
         let frame = packet(Version::V4, TCP, 0, &[5; 1400]);
-        let segments = segment_frame(&frame, &VnetHeader::default(), 1000);
-        assert_eq!(segments.len(), 2);
+        let chunks = split_frame(&frame, &VnetHeader::default(), 1000);
+        assert_eq!(chunks.len(), 2);
     }
 
     #[test]
-    fn frame_with_a_bad_checksum_is_not_segmented() {
+    fn frame_with_a_bad_checksum_is_not_split() {
         let mut frame = packet(Version::V4, TCP, 0, &[5; 1400]);
         *frame.last_mut().unwrap() ^= 1;
         let plan = Plan::new(&frame, &VnetHeader::default(), 1000);
@@ -352,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn non_ip_frames_are_never_segmented() {
+    fn non_ip_frames_are_never_split() {
         let frame = [0xff; ETHERNET + 100];
         let whole = Plan::Whole {
             csum_start: 0,

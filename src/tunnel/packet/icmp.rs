@@ -3,6 +3,7 @@
 //! A layer 2 tunnel has no IP address of its own, so the error uses the original destination as its
 //! source. The kernel's bridged tunnels do the same (`skb_tunnel_check_pmtu`).
 
+use super::fields::{ipv4, ipv6};
 use super::frame::{ETHERNET, ICMP, ICMP6, Layout, Version, fold, put, sum, word};
 
 /// Maximum number of bytes quoted from the original packet, so that the error does not exceed 576
@@ -10,51 +11,92 @@ use super::frame::{ETHERNET, ICMP, ICMP6, Layout, Version, fold, put, sum, word}
 const QUOTE_V4: usize = 548;
 /// Maximum number of bytes quoted from the original packet, so that the error does not exceed the
 /// minimum IPv6 MTU (RFC 4443, section 3.2).
-const QUOTE_V6: usize = 1280 - 48;
-/// Smallest MTU reported for IPv4 (Linux's `min_pmtu`) and for IPv6 (RFC 8200, section 5).
-const MIN_MTU: [u16; 2] = [552, 1280];
+const QUOTE_V6: usize = MIN_MTU_V6 as usize - ipv6::HEADER - ICMP_HEADER;
+/// Smallest MTU reported for IPv4: Linux's `min_pmtu`.
+const MIN_MTU_V4: u16 = 552;
+/// Smallest MTU reported for IPv6 (RFC 8200, section 5).
+const MIN_MTU_V6: u16 = 1280;
+/// TTL or hop limit of an error.
+const TTL: u8 = 64;
+
+/// Length of an ICMP or ICMPv6 header, in bytes.
+const ICMP_HEADER: usize = 8;
+/// Offset of the checksum in an ICMP or ICMPv6 header.
+const ICMP_CHECKSUM: usize = 2;
+
+// ICMP types and codes (RFC 792).
+const ECHO_REPLY: u8 = 0;
+const ECHO: u8 = 8;
+const DESTINATION_UNREACHABLE: u8 = 3;
+const FRAGMENTATION_NEEDED: u8 = 4;
+
+// ICMPv6 types. Those below the informational ones are errors (RFC 4443, section 2.1).
+const PACKET_TOO_BIG: u8 = 2;
+const FIRST_INFORMATIONAL: u8 = 128;
 
 /// Builds an ICMP error that reports `mtu` to the sender of `frame`.
 ///
 /// Returns `None` if the packet may be fragmented, if it must not trigger an ICMP error, or if
 /// `mtu` is below the minimum for its IP version.
-pub fn packet_too_big(frame: &[u8], mtu: u16) -> Option<Vec<u8>> {
+pub(crate) fn packet_too_big(frame: &[u8], mtu: u16) -> Option<Vec<u8>> {
     let layout = Layout::parse(frame)?;
+    let packet = &frame[layout.l3..layout.end(frame)?];
+    let destination = &frame[..6];
+    let source = &frame[6..12];
+
     // Never send errors for frames to or from a group address (RFC 1122, section 3.2.2).
-    if frame[0] & 1 != 0 || frame[6] & 1 != 0 {
+    if destination[0] & 1 != 0 || source[0] & 1 != 0 {
         return None;
     }
-    let packet = &frame[layout.l3..layout.end(frame)?];
-    let mut reply = Vec::with_capacity(layout.l3 + QUOTE_V6 + 48);
-    reply.extend(&frame[6..12]);
-    reply.extend(&frame[..6]);
+
+    // Swap the MAC addresses, and keep the VLAN tags and the EtherType.
+    let mut reply = Vec::with_capacity(layout.l3 + usize::from(MIN_MTU_V6));
+    reply.extend(source);
+    reply.extend(destination);
     reply.extend(&frame[12..layout.l3]);
+
     match layout.version {
-        Version::V4 => append_v4(&mut reply, packet, &layout, mtu)?,
-        Version::V6 => append_v6(&mut reply, packet, &layout, mtu)?,
+        Version::V4 if may_reject_v4(packet, &layout, mtu) => append_v4(&mut reply, packet, mtu),
+        Version::V6 if may_reject_v6(packet, &layout, mtu) => append_v6(&mut reply, packet, mtu),
+        _ => return None,
     }
     Some(reply)
 }
 
-fn append_v4(reply: &mut Vec<u8>, packet: &[u8], layout: &Layout, mtu: u16) -> Option<()> {
-    let dont_fragment = packet[6] & 0x40 != 0;
-    let later_fragment = word(packet, 6)? & 0x1fff != 0;
-    let header = layout.l4 - layout.l3;
-    // The only ICMP types that may trigger an error are echo reply (0) and echo (8) (RFC 792).
-    let error = layout.protocol == ICMP && !matches!(packet.get(header)?, 0 | 8);
-    if !dont_fragment || later_fragment || error || mtu < MIN_MTU[0] {
-        return None;
+fn may_reject_v4(packet: &[u8], layout: &Layout, mtu: u16) -> bool {
+    // Errors are never sent about other errors. To be safe, only echoes count as non-errors.
+    let icmp_type = packet.get(layout.l4 - layout.l3).copied();
+    if layout.protocol == ICMP && !matches!(icmp_type, Some(ECHO | ECHO_REPLY)) {
+        return false;
     }
-    let quote = &packet[..packet.len().min(QUOTE_V4)];
+
+    let flags = word(packet, ipv4::FRAGMENT).unwrap_or(0);
+    let is_later_fragment = flags & ipv4::OFFSET_MASK != 0;
+    flags & ipv4::DONT_FRAGMENT != 0 && !is_later_fragment && mtu >= MIN_MTU_V4
+}
+
+fn may_reject_v6(packet: &[u8], layout: &Layout, mtu: u16) -> bool {
+    let icmp_type = packet.get(layout.l4 - layout.l3).copied();
+    let may_be_error =
+        layout.protocol == ICMP6 && icmp_type.is_none_or(|kind| kind < FIRST_INFORMATIONAL);
+    !may_be_error && mtu >= MIN_MTU_V6
+}
+
+/// Appends an IPv4 packet with a "fragmentation needed" error about `packet`.
+fn append_v4(reply: &mut Vec<u8>, packet: &[u8], mtu: u16) {
+    // The IP header, with the addresses swapped. Its length and checksum are set below.
     let l3 = reply.len();
-    reply.extend([0x45, 0, 0, 0, 0, 0, 0, 0, 64, ICMP, 0, 0]);
-    reply.extend(&packet[16..20]);
-    reply.extend(&packet[12..16]);
+    reply.extend([0x45, 0, 0, 0, 0, 0, 0, 0, TTL, ICMP, 0, 0]);
+    reply.extend(&packet[ipv4::DESTINATION..ipv4::HEADER]);
+    reply.extend(&packet[ipv4::SOURCE..ipv4::DESTINATION]);
+
+    // The ICMP header, and the start of the packet, by which the sender finds its socket.
     let l4 = reply.len();
-    reply.extend([3, 4, 0, 0, 0, 0]);
+    reply.extend([DESTINATION_UNREACHABLE, FRAGMENTATION_NEEDED, 0, 0, 0, 0]);
     reply.extend(mtu.to_be_bytes());
-    reply.extend(quote);
-    let reply_layout = Layout {
+    reply.extend(&packet[..packet.len().min(QUOTE_V4)]);
+
+    let layout = Layout {
         version: Version::V4,
         l3,
         l4,
@@ -62,28 +104,27 @@ fn append_v4(reply: &mut Vec<u8>, packet: &[u8], layout: &Layout, mtu: u16) -> O
         fragment: false,
     };
     let len = reply.len() - l3;
-    reply_layout.set_len(reply, len);
+    layout.set_len(reply, len);
+
     let checksum = !fold(sum(&reply[l4..]));
-    put(reply, l4 + 2, checksum);
-    Some(())
+    put(reply, l4 + ICMP_CHECKSUM, checksum);
 }
 
-fn append_v6(reply: &mut Vec<u8>, packet: &[u8], layout: &Layout, mtu: u16) -> Option<()> {
-    // Errors have types below 128 (RFC 4443, section 2.1).
-    let error = layout.protocol == ICMP6 && *packet.get(layout.l4 - layout.l3)? < 128;
-    if error || mtu < MIN_MTU[1] {
-        return None;
-    }
-    let quote = &packet[..packet.len().min(QUOTE_V6)];
+/// Appends an IPv6 packet with a "packet too big" error about `packet`.
+fn append_v6(reply: &mut Vec<u8>, packet: &[u8], mtu: u16) {
+    // The IP header, with the addresses swapped. Its length is set below.
     let l3 = reply.len();
-    reply.extend([0x60, 0, 0, 0, 0, 0, ICMP6, 64]);
-    reply.extend(&packet[24..40]);
-    reply.extend(&packet[8..24]);
+    reply.extend([0x60, 0, 0, 0, 0, 0, ICMP6, TTL]);
+    reply.extend(&packet[ipv6::DESTINATION..ipv6::HEADER]);
+    reply.extend(&packet[ipv6::SOURCE..ipv6::DESTINATION]);
+
+    // The ICMP header, and the start of the packet, by which the sender finds its socket.
     let l4 = reply.len();
-    reply.extend([2, 0, 0, 0, 0, 0]);
-    reply.extend(mtu.to_be_bytes());
-    reply.extend(quote);
-    let reply_layout = Layout {
+    reply.extend([PACKET_TOO_BIG, 0, 0, 0]);
+    reply.extend(u32::from(mtu).to_be_bytes());
+    reply.extend(&packet[..packet.len().min(QUOTE_V6)]);
+
+    let layout = Layout {
         version: Version::V6,
         l3,
         l4,
@@ -91,15 +132,17 @@ fn append_v6(reply: &mut Vec<u8>, packet: &[u8], layout: &Layout, mtu: u16) -> O
         fragment: false,
     };
     let len = reply.len() - l3;
-    reply_layout.set_len(reply, len);
-    let checksum = !fold(reply_layout.pseudo_sum(reply, reply.len() - l4) + sum(&reply[l4..]));
-    put(reply, l4 + 2, checksum);
-    Some(())
+    layout.set_len(reply, len);
+
+    // Unlike in IPv4, the checksum also covers a pseudo-header.
+    let message = &reply[l4..];
+    let checksum = !fold(layout.pseudo_sum(reply, message.len()) + sum(message));
+    put(reply, l4 + ICMP_CHECKSUM, checksum);
 }
 
 /// Returns the IP MTU for frames of at most `capacity` bytes with the same link-layer header as
 /// `frame`.
-pub fn inner_mtu(capacity: usize, frame: &[u8]) -> u16 {
+pub(crate) fn inner_mtu(capacity: usize, frame: &[u8]) -> u16 {
     let l3 = Layout::parse(frame).map_or(ETHERNET, |layout| layout.l3);
     u16::try_from(capacity.saturating_sub(l3)).unwrap_or(u16::MAX)
 }

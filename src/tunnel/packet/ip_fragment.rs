@@ -3,59 +3,60 @@
 //! Used when the destination container has a smaller MTU than the sender. The fragments are
 //! ordinary IP packets, which the destination container reassembles.
 
+use super::fields::ipv4::{self, DONT_FRAGMENT, MORE_FRAGMENTS, OFFSET_MASK};
 use super::frame::{Layout, Version, complete_checksum, put, word};
 use crate::linux::tap::VnetHeader;
 
-/// The More Fragments flag, and the mask of the fragment offset, which is in units of 8 bytes (RFC
-/// 791, section 3.1).
-const MORE_FRAGMENTS: u16 = 0x2000;
-const OFFSET_MASK: u16 = 0x1fff;
-/// The Don't Fragment (DF) flag.
-const DONT_FRAGMENT: u16 = 0x4000;
+/// Fragments start at multiples of this many bytes.
+const OFFSET_UNIT: usize = 8;
 
 /// Splits the packet in `frame` into frames that each carry at most `mtu` bytes of IP packet.
 ///
 /// Returns `None` for IPv6, if DF is set, if the header has options, or if `mtu` leaves no room for
 /// data.
-pub fn split(frame: &[u8], vnet: &VnetHeader, mtu: u16) -> Option<Vec<Vec<u8>>> {
+pub(crate) fn split(frame: &[u8], vnet: &VnetHeader, mtu: u16) -> Option<Vec<Vec<u8>>> {
     let layout = Layout::parse(frame)?;
     let end = layout.end(frame)?;
-    let flags = word(frame, layout.l3 + 6)?;
-    let header = layout.l4 - layout.l3;
-    if layout.version != Version::V4 || flags & DONT_FRAGMENT != 0 || header != 20 {
+    let flags = word(frame, layout.l3 + ipv4::FRAGMENT)?;
+    let has_options = layout.l4 - layout.l3 != ipv4::HEADER;
+    if layout.version != Version::V4 || flags & DONT_FRAGMENT != 0 || has_options {
         return None;
     }
-    let room = usize::from(mtu).checked_sub(header)? / 8 * 8;
-    if room == 0 {
+
+    let units_per_fragment = usize::from(mtu).checked_sub(ipv4::HEADER)? / OFFSET_UNIT;
+    if units_per_fragment == 0 {
         return None;
     }
-    let mut whole = frame[..end].to_vec();
+
     // The transport checksum covers the whole payload, so complete it before splitting.
-    if vnet.csum_start != 0 {
-        let (start, offset) = (vnet.csum_start.into(), vnet.csum_offset.into());
-        complete_checksum(&mut whole, start, offset).then_some(())?;
+    let mut whole = frame[..end].to_vec();
+    let is_partial = vnet.csum_start != 0;
+    if is_partial && !complete_checksum(&mut whole, vnet.csum_start.into(), vnet.csum_offset.into())
+    {
+        return None;
     }
+
     let (headers, data) = whole.split_at(layout.l4);
-    let count = data.len().div_ceil(room);
-    let make_fragment = |(index, piece): (usize, &[u8])| {
-        let mut fragment = [headers, piece].concat();
-        let offset = usize::from(flags & OFFSET_MASK) + index * room / 8;
-        let last = index + 1 == count;
-        // If the packet was already a fragment, its last piece inherits the More Fragments flag.
-        let more = if last {
+    let pieces = data.chunks(units_per_fragment * OFFSET_UNIT);
+    let count = pieces.len();
+    let mut fragments = Vec::with_capacity(count);
+    for (index, piece) in pieces.enumerate() {
+        // The packet may be a fragment itself. Its pieces then continue from its offset, and the
+        // last one inherits its More Fragments flag.
+        let offset = usize::from(flags & OFFSET_MASK) + index * units_per_fragment;
+        let offset = u16::try_from(offset).ok()?;
+        let more = if index + 1 == count {
             flags & MORE_FRAGMENTS
         } else {
             MORE_FRAGMENTS
         };
-        put(
-            &mut fragment,
-            layout.l3 + 6,
-            u16::try_from(offset).ok()? | more,
-        );
-        layout.set_len(&mut fragment, header + piece.len());
-        Some(fragment)
-    };
-    data.chunks(room).enumerate().map(make_fragment).collect()
+
+        let mut fragment = [headers, piece].concat();
+        put(&mut fragment, layout.l3 + ipv4::FRAGMENT, offset | more);
+        layout.set_len(&mut fragment, ipv4::HEADER + piece.len());
+        fragments.push(fragment);
+    }
+    Some(fragments)
 }
 
 #[cfg(test)]

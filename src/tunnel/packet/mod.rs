@@ -1,10 +1,11 @@
-//! Packet processing: wire format, segmentation, coalescing, fragmentation and ICMP errors.
+//! Packet processing: wire format, splitting, coalescing, fragmentation and ICMP errors.
 
-pub(crate) mod flow;
-pub mod fragment;
-pub mod frame;
-pub mod gro;
-pub mod gso;
-pub mod icmp;
-pub mod ip_fragment;
-pub mod wire;
+pub(super) mod classifier;
+mod fields;
+pub(crate) mod fragment;
+pub(crate) mod frame;
+pub(crate) mod gro;
+pub(crate) mod gso;
+pub(crate) mod icmp;
+pub(super) mod ip_fragment;
+pub(crate) mod wire;

@@ -22,46 +22,59 @@ use crate::common::types::PeerId;
 use crate::linux::tap::Gso;
 
 /// Length of the cleartext packet header, in bytes.
-pub const HEADER: usize = 16;
+pub(crate) const HEADER: usize = 16;
 /// Length of the authentication tag, in bytes.
-pub const TAG: usize = 16;
+pub(crate) const TAG: usize = 16;
 /// Length of an encoded [`BodyHeader`], in bytes.
-pub const BODY_HEADER: usize = 8;
+pub(crate) const BODY_HEADER: usize = 8;
 /// Total number of bytes that a sealed packet adds to its body.
 pub const OVERHEAD: usize = HEADER + BODY_HEADER + TAG;
 /// Length of an encoded [`RelayHeader`], in bytes.
-pub const RELAY_HEADER: usize = 36;
+pub(crate) const RELAY_HEADER: usize = 36;
 /// Length of the [`Record`] header that precedes each packed frame, in bytes.
-pub const RECORD_HEADER: usize = 4;
+pub(crate) const RECORD_HEADER: usize = 4;
 /// Maximum number of relays per packet. Exceeds the diameter of any reasonable mesh.
-pub const MAX_HOPS: u8 = 8;
+const MAX_HOPS: u8 = 8;
 
 const SEALED: u8 = 0x11;
 const RELAYED: u8 = 0x12;
+/// Bit of the body kind that carries [`BodyHeader::ecn`].
+const ECN: u8 = 0x80;
 
 /// Cleartext header of a sealed packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Header {
+pub(crate) struct Header {
     /// Receiver index, which identifies the key at the receiver.
-    pub receiver: u32,
+    pub(crate) receiver: u32,
     /// Per-key packet counter, also used as the nonce.
-    pub counter: u64,
+    pub(crate) counter: u64,
 }
 
 impl Header {
-    /// Encodes the header.
-    pub fn encode(&self) -> [u8; HEADER] {
+    pub(crate) fn encode(&self) -> [u8; HEADER] {
         let mut bytes = [0; HEADER];
         bytes[0] = SEALED;
         bytes[4..8].copy_from_slice(&self.receiver.to_be_bytes());
         bytes[8..16].copy_from_slice(&self.counter.to_be_bytes());
         bytes
     }
+
+    fn decode(datagram: &[u8]) -> Option<Self> {
+        let is_valid = datagram.len() >= OVERHEAD && datagram[1..4] == [0; 3];
+        if !is_valid {
+            return None;
+        }
+
+        Some(Self {
+            receiver: u32::from_be_bytes(array(datagram, 4)?),
+            counter: u64::from_be_bytes(array(datagram, 8)?),
+        })
+    }
 }
 
 /// The outermost header of a datagram, which can be parsed without a key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outer {
+pub(crate) enum Outer {
     /// A packet sent directly to this host.
     Sealed(Header),
     /// A relayed packet, addressed either to this host or to another peer.
@@ -70,18 +83,26 @@ pub enum Outer {
 
 /// Cleartext header of a relayed packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct RelayHeader {
+pub(crate) struct RelayHeader {
     /// Number of further relays allowed.
-    pub hops_left: u8,
+    pub(crate) hops_left: u8,
     /// The final destination.
-    pub to: PeerId,
+    pub(crate) to: PeerId,
     /// The peer that sealed the packet.
-    pub from: PeerId,
+    pub(crate) from: PeerId,
 }
 
 impl RelayHeader {
-    /// Encodes the header.
-    pub fn encode(&self) -> [u8; RELAY_HEADER] {
+    /// Creates the header with which a packet leaves its sender.
+    pub(crate) const fn new(from: PeerId, to: PeerId) -> Self {
+        Self {
+            hops_left: MAX_HOPS,
+            to,
+            from,
+        }
+    }
+
+    pub(crate) fn encode(&self) -> [u8; RELAY_HEADER] {
         let mut bytes = [0; RELAY_HEADER];
         bytes[0] = RELAYED;
         bytes[1] = self.hops_left;
@@ -89,31 +110,33 @@ impl RelayHeader {
         bytes[20..36].copy_from_slice(self.from.as_bytes());
         bytes
     }
+
+    /// Overwrites the hop limit of a relayed packet. The relay header is not authenticated.
+    pub(crate) fn set_hops_left(datagram: &mut [u8], hops_left: u8) {
+        debug_assert_eq!(datagram[0], RELAYED);
+        datagram[1] = hops_left;
+    }
+
+    fn decode(datagram: &[u8]) -> Option<Self> {
+        let is_valid = datagram.len() >= RELAY_HEADER + OVERHEAD && datagram[2..4] == [0; 2];
+        if !is_valid {
+            return None;
+        }
+
+        Some(Self {
+            hops_left: datagram[1],
+            to: PeerId::from_bytes(array(datagram, 4)?),
+            from: PeerId::from_bytes(array(datagram, 20)?),
+        })
+    }
 }
 
 impl Outer {
     /// Parses the outermost header, or returns `None` if the datagram is not a tunnel packet.
-    pub fn decode(datagram: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(datagram: &[u8]) -> Option<Self> {
         match *datagram.first()? {
-            SEALED => {
-                if datagram.len() < OVERHEAD || datagram[1..4] != [0; 3] {
-                    return None;
-                }
-                Some(Self::Sealed(Header {
-                    receiver: u32::from_be_bytes(array(datagram, 4)?),
-                    counter: u64::from_be_bytes(array(datagram, 8)?),
-                }))
-            }
-            RELAYED => {
-                if datagram.len() < RELAY_HEADER + OVERHEAD || datagram[2..4] != [0; 2] {
-                    return None;
-                }
-                Some(Self::Relayed(RelayHeader {
-                    hops_left: datagram[1],
-                    to: PeerId::from_bytes(array(datagram, 4)?),
-                    from: PeerId::from_bytes(array(datagram, 20)?),
-                }))
-            }
+            SEALED => Header::decode(datagram).map(Self::Sealed),
+            RELAYED => RelayHeader::decode(datagram).map(Self::Relayed),
             _ => None,
         }
     }
@@ -121,9 +144,9 @@ impl Outer {
 
 /// The kind of a packet's body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BodyKind {
-    /// A complete frame, or one segment of a super-frame that the receiver may coalesce.
-    Segment(Gso),
+pub(crate) enum BodyKind {
+    /// A complete frame, or one chunk of a super-frame that the receiver may coalesce.
+    Frame(Gso),
     /// Several small frames, each preceded by a [`Record`] header.
     Packed,
     /// Fragment `index` of `count` of an oversized frame.
@@ -134,29 +157,57 @@ pub enum BodyKind {
     ProbeReply,
 }
 
+impl BodyKind {
+    const fn code(self) -> u8 {
+        match self {
+            Self::Frame(Gso::None) => 1,
+            Self::Frame(Gso::Tcp4) => 2,
+            Self::Frame(Gso::Tcp6) => 3,
+            Self::Frame(Gso::Udp) => 4,
+            Self::Packed => 5,
+            Self::Fragment => 6,
+            Self::Probe => 7,
+            Self::ProbeReply => 8,
+        }
+    }
+
+    const fn from_code(code: u8) -> Option<Self> {
+        match code {
+            1 => Some(Self::Frame(Gso::None)),
+            2 => Some(Self::Frame(Gso::Tcp4)),
+            3 => Some(Self::Frame(Gso::Tcp6)),
+            4 => Some(Self::Frame(Gso::Udp)),
+            5 => Some(Self::Packed),
+            6 => Some(Self::Fragment),
+            7 => Some(Self::Probe),
+            8 => Some(Self::ProbeReply),
+            _ => None,
+        }
+    }
+}
+
 /// Header at the start of the encrypted part of a packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct BodyHeader {
-    /// The kind of the body.
-    pub kind: BodyKind,
+pub(crate) struct BodyHeader {
+    pub(crate) kind: BodyKind,
     /// Whether the TCP super-frame has the CWR flag set.
-    pub ecn: bool,
-    /// VNI of the frame's network segment, or zero for probes.
-    pub vni: u32,
-    /// Index of this segment or fragment within its frame. The pieces of a frame have consecutive
+    pub(crate) ecn: bool,
+    /// VNI of the frame's segment, or zero for probes.
+    pub(crate) vni: u32,
+    /// Index of this chunk or fragment within its frame. The pieces of a frame have consecutive
     /// counters, so `counter - index` identifies the frame.
-    pub index: u8,
-    /// Number of segments or fragments in the frame.
-    pub count: u8,
+    pub(crate) index: u8,
+    /// Number of chunks or fragments in the frame.
+    pub(crate) count: u8,
     /// Offset of the transport header if its checksum is partial, otherwise zero.
-    pub csum_start: u8,
+    pub(crate) csum_start: u8,
     /// Offset of the checksum field, relative to `csum_start`.
-    pub csum_offset: u8,
+    pub(crate) csum_offset: u8,
 }
 
 impl BodyHeader {
-    /// Creates a header for an unsegmented body with no partial checksum.
-    pub const fn new(kind: BodyKind, vni: u32) -> Self {
+    /// Creates a header for a body in one piece, with no partial checksum.
+    pub(crate) const fn new(kind: BodyKind, vni: u32) -> Self {
         Self {
             kind,
             ecn: false,
@@ -168,21 +219,11 @@ impl BodyHeader {
         }
     }
 
-    /// Encodes the header.
-    pub fn encode(&self) -> [u8; BODY_HEADER] {
-        let kind = match self.kind {
-            BodyKind::Segment(Gso::None) => 1,
-            BodyKind::Segment(Gso::Tcp4) => 2,
-            BodyKind::Segment(Gso::Tcp6) => 3,
-            BodyKind::Segment(Gso::Udp) => 4,
-            BodyKind::Packed => 5,
-            BodyKind::Fragment => 6,
-            BodyKind::Probe => 7,
-            BodyKind::ProbeReply => 8,
-        };
+    pub(crate) fn encode(&self) -> [u8; BODY_HEADER] {
+        let ecn = if self.ecn { ECN } else { 0 };
         let [_, vni @ ..] = self.vni.to_be_bytes();
         [
-            kind | if self.ecn { ECN } else { 0 },
+            self.kind.code() | ecn,
             vni[0],
             vni[1],
             vni[2],
@@ -194,21 +235,10 @@ impl BodyHeader {
     }
 
     /// Decodes the header, or returns `None` if it is truncated or of an unknown kind.
-    pub fn decode(body: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         let bytes: [u8; BODY_HEADER] = array(body, 0)?;
-        let kind = match bytes[0] & !ECN {
-            1 => BodyKind::Segment(Gso::None),
-            2 => BodyKind::Segment(Gso::Tcp4),
-            3 => BodyKind::Segment(Gso::Tcp6),
-            4 => BodyKind::Segment(Gso::Udp),
-            5 => BodyKind::Packed,
-            6 => BodyKind::Fragment,
-            7 => BodyKind::Probe,
-            8 => BodyKind::ProbeReply,
-            _ => return None,
-        };
         Some(Self {
-            kind,
+            kind: BodyKind::from_code(bytes[0] & !ECN)?,
             ecn: bytes[0] & ECN != 0,
             vni: u32::from_be_bytes([0, bytes[1], bytes[2], bytes[3]]),
             index: bytes[4],
@@ -219,33 +249,30 @@ impl BodyHeader {
     }
 }
 
-const ECN: u8 = 0x80;
-
 /// The header of a packed frame.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Record {
+pub(crate) struct Record {
     /// Length of the frame, in bytes.
-    pub len: u16,
+    pub(crate) len: u16,
     /// See [`BodyHeader::csum_start`].
-    pub csum_start: u8,
+    pub(crate) csum_start: u8,
     /// See [`BodyHeader::csum_offset`].
-    pub csum_offset: u8,
+    pub(crate) csum_offset: u8,
 }
 
 impl Record {
-    /// Encodes the header.
-    pub fn encode(&self) -> [u8; RECORD_HEADER] {
+    pub(crate) fn encode(&self) -> [u8; RECORD_HEADER] {
         let [high, low] = self.len.to_be_bytes();
         [high, low, self.csum_start, self.csum_offset]
     }
 
     /// Parses the first record of a packed body, returning `(record, frame, remaining bytes)`.
     /// Returns `None` if the body is truncated.
-    pub fn split(body: &[u8]) -> Option<(Self, &[u8], &[u8])> {
+    pub(crate) fn split(body: &[u8]) -> Option<(Self, &[u8], &[u8])> {
         let [high, low, csum_start, csum_offset] = array(body, 0)?;
         let len = u16::from_be_bytes([high, low]);
-        let rest = &body[RECORD_HEADER..];
-        let (frame, rest) = rest.split_at_checked(usize::from(len))?;
+        let (frame, rest) = body[RECORD_HEADER..].split_at_checked(usize::from(len))?;
+
         let record = Self {
             len,
             csum_start,
@@ -257,22 +284,23 @@ impl Record {
 
 /// Payload of a probe or probe reply. Any bytes after it are padding.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Probe {
+pub(crate) struct Probe {
     /// Sequence number, echoed in the reply.
-    pub seq: u64,
+    pub(crate) seq: u64,
     /// In a reply, the probe's source address as seen by the responder. Behind NAT, this differs
     /// from the sender's local address.
-    pub seen: Option<SocketAddr>,
+    pub(crate) seen: Option<SocketAddr>,
 }
 
 impl Probe {
     /// Encoded length in bytes, without padding.
-    pub const LEN: usize = 26;
+    pub(crate) const LEN: usize = 26;
 
-    /// Encodes the probe.
-    pub fn encode(&self) -> [u8; Self::LEN] {
+    pub(crate) fn encode(&self) -> [u8; Self::LEN] {
         let mut bytes = [0; Self::LEN];
         bytes[..8].copy_from_slice(&self.seq.to_be_bytes());
+
+        // Without an address, the port stays zero.
         if let Some(seen) = self.seen {
             let ip = match seen.ip() {
                 IpAddr::V4(ip) => ip.to_ipv6_mapped(),
@@ -285,7 +313,7 @@ impl Probe {
     }
 
     /// Decodes a probe, or returns `None` if it is truncated.
-    pub fn decode(body: &[u8]) -> Option<Self> {
+    pub(crate) fn decode(body: &[u8]) -> Option<Self> {
         let ip = Ipv6Addr::from(array::<16>(body, 8)?).to_canonical();
         let port = u16::from_be_bytes(array(body, 24)?);
         Some(Self {
@@ -297,7 +325,7 @@ impl Probe {
 
 /// Returns the position of the body within the position of a sealed packet, which must be at least
 /// [`OVERHEAD`] bytes long.
-pub const fn body_range(packet: &Range<usize>) -> Range<usize> {
+pub(crate) const fn body_range(packet: &Range<usize>) -> Range<usize> {
     packet.start + HEADER + BODY_HEADER..packet.end - TAG
 }
 
@@ -313,10 +341,10 @@ mod tests {
 
     fn kinds() -> impl Strategy<Value = BodyKind> {
         prop::sample::select(vec![
-            BodyKind::Segment(Gso::None),
-            BodyKind::Segment(Gso::Tcp4),
-            BodyKind::Segment(Gso::Tcp6),
-            BodyKind::Segment(Gso::Udp),
+            BodyKind::Frame(Gso::None),
+            BodyKind::Frame(Gso::Tcp4),
+            BodyKind::Frame(Gso::Tcp6),
+            BodyKind::Frame(Gso::Udp),
             BodyKind::Packed,
             BodyKind::Fragment,
             BodyKind::Probe,

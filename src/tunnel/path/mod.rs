@@ -1,4 +1,4 @@
 //! Paths to peers: the lookup table used for forwarding, and the prober that measures each path.
 
-pub mod probe;
-pub(crate) mod table;
+pub(crate) mod probe;
+pub(super) mod table;

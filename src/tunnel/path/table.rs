@@ -13,6 +13,7 @@ use crate::common::types::{PeerId, Vni};
 use crate::linux::tap::Tap;
 use crate::tunnel::PathState;
 use crate::tunnel::crypto::seal::{ReceiveKey, SendKey};
+use crate::tunnel::packet::frame::ETHERNET;
 use crate::tunnel::packet::wire::{OVERHEAD, RELAY_HEADER, RelayHeader};
 use crate::tunnel::stats::PeerCounters;
 
@@ -26,11 +27,13 @@ pub(crate) type Slot = usize;
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Table {
     pub(crate) segments: Vec<Segment>,
+    /// Maps a VNI to its index in `segments`.
     pub(crate) vnis: HashMap<u32, usize>,
     /// Maps a TAP file descriptor to its index in `segments`.
     pub(crate) taps: HashMap<RawFd, usize>,
     pub(crate) peers: Arc<[PeerEntry]>,
     pub(crate) slots: Arc<HashMap<PeerId, Slot>>,
+    /// The receive keys, by receiver index.
     pub(crate) receive: Arc<HashMap<u32, ReceiveEntry>>,
     /// Source addresses from which packets are accepted for relaying.
     pub(crate) sources: Arc<HashSet<SocketAddr>>,
@@ -39,13 +42,17 @@ pub(crate) struct Table {
 impl Table {
     /// Returns a copy of the table with its segments replaced.
     pub(crate) fn with_segments(&self, segments: Vec<Segment>) -> Self {
-        let numbered = || segments.iter().zip(0..);
+        let mut vnis = HashMap::with_capacity(segments.len());
+        let mut taps = HashMap::with_capacity(segments.len());
+        for (index, segment) in segments.iter().enumerate() {
+            vnis.insert(segment.vni.get(), index);
+            taps.insert(segment.tap.descriptor(), index);
+        }
+
         Self {
-            vnis: numbered().map(|(one, at)| (one.vni.get(), at)).collect(),
-            taps: numbered()
-                .map(|(one, at)| (one.tap.descriptor(), at))
-                .collect(),
             segments,
+            vnis,
+            taps,
             ..self.clone()
         }
     }
@@ -57,19 +64,22 @@ impl Table {
         peers: Arc<[PeerEntry]>,
         keys: &BTreeMap<u32, Arc<ReceiveKey>>,
     ) -> Self {
-        let slots: HashMap<_, _> = peers.iter().map(|peer| peer.id).zip(0..).collect();
+        let mut slots = HashMap::with_capacity(peers.len());
         let mut sources = HashSet::with_capacity(peers.len());
-        sources.extend(
-            peers
-                .iter()
-                .flat_map(|peer| [peer.address, peer.stream])
-                .flatten(),
-        );
+        for (slot, peer) in peers.iter().enumerate() {
+            slots.insert(peer.id, slot);
+            sources.extend(peer.address);
+            sources.extend(peer.stream);
+        }
+
         let mut receive = HashMap::with_capacity(keys.len());
-        receive.extend(keys.iter().filter_map(|(index, key)| {
-            let (key, slot) = (Arc::clone(key), *slots.get(&key.peer())?);
-            Some((*index, ReceiveEntry { key, slot }))
-        }));
+        for (index, key) in keys {
+            if let Some(&slot) = slots.get(&key.peer()) {
+                let key = Arc::clone(key);
+                receive.insert(*index, ReceiveEntry { key, slot });
+            }
+        }
+
         Self {
             peers,
             slots: Arc::new(slots),
@@ -132,12 +142,22 @@ pub(crate) struct Path {
 impl Path {
     /// Returns the number of bytes that precede the sealed packet.
     pub(crate) fn prefix(&self) -> usize {
-        self.relay.map_or(0, |_| RELAY_HEADER)
+        if self.relay.is_some() {
+            RELAY_HEADER
+        } else {
+            0
+        }
     }
 
     /// Returns the maximum number of frame bytes per packet.
     pub(crate) fn capacity(&self) -> usize {
         usize::from(self.mtu).saturating_sub(self.prefix() + OVERHEAD)
+    }
+
+    /// Returns the size of the largest untagged IP packet that fits into one datagram.
+    pub(crate) fn inner_mtu(&self) -> u16 {
+        // The capacity is less than `mtu`, so it fits.
+        self.capacity().saturating_sub(ETHERNET) as u16
     }
 }
 

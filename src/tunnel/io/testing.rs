@@ -1,0 +1,61 @@
+//! Fixtures for the tests of the workers' stages.
+
+use std::net::Ipv4Addr;
+use std::sync::{Arc, mpsc};
+
+use zeroize::Zeroizing;
+
+use super::job::Job;
+use super::shared::Shared;
+use crate::common::types::PeerId;
+use crate::linux::udp::UdpSocket;
+use crate::tunnel::crypto::cipher::Cipher;
+use crate::tunnel::crypto::seal::{ReceiveKey, SendKey};
+use crate::tunnel::events::{Event, Events};
+use crate::tunnel::packet::frame::tests::packet;
+use crate::tunnel::packet::frame::{Layout, TCP, Version};
+use crate::tunnel::path::table::{PeerEntry, Table};
+
+pub(super) const ME: PeerId = PeerId::from_bytes([2; 16]);
+pub(super) const PEER: PeerId = PeerId::from_bytes([1; 16]);
+/// A VNI for which there is no segment.
+pub(super) const VNI: u32 = 5;
+pub(super) const SUPER_FRAME: usize = 64 * 1024;
+
+/// Returns the state of a tunnel on a loopback port, the key with which [`PEER`] sends to it, and
+/// its events.
+pub(super) fn tunnel() -> (Arc<Shared>, SendKey, mpsc::Receiver<Event>) {
+    let socket = UdpSocket::bind(Some(Ipv4Addr::LOCALHOST.into()), 0).unwrap();
+    let (sender, events) = mpsc::channel();
+    let send = move |event| {
+        let _ = sender.send(event);
+    };
+    let shared = Shared::new(socket, Events::new(send)).unwrap();
+
+    let raw = Zeroizing::new([7; 32]);
+    let key = Arc::new(ReceiveKey::new(Cipher::Aes256Gcm, &raw, PEER, 9));
+    let peers = [PeerEntry::new(PEER)].into();
+    shared.publish(Table::default().with_peers(peers, &[(9, key)].into()));
+
+    (
+        Arc::new(shared),
+        SendKey::new(Cipher::Aes256Gcm, &raw, 9),
+        events,
+    )
+}
+
+/// Returns a small TCP frame. Frames with different values of `port` belong to different queues.
+pub(super) fn frame(port: u8) -> Vec<u8> {
+    let mut frame = packet(Version::V4, TCP, 0, &[port; 100]);
+    let l4 = Layout::parse(&frame).unwrap().l4;
+    frame[l4] = port;
+    frame
+}
+
+/// Returns a job that sends `len` bytes on [`VNI`].
+pub(super) fn job(len: usize) -> Job {
+    Job::Send {
+        vni: VNI,
+        buffer: vec![0; len],
+    }
+}
