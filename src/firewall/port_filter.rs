@@ -118,9 +118,15 @@ impl Ports {
         );
         rule(OUTWARDS_CHAIN, &[&drop]);
         let jump_outwards = [Expr::Verdict(Verdict::Jump(OUTWARDS_CHAIN.to_owned()))];
-        for port in self.steps() {
-            for chain in ["input", "forward"] {
+        for chain in ["input", "forward"] {
+            for port in self.steps() {
                 rule(chain, &[&port, &from_container, &jump_outwards]);
+            }
+            for tag in [libc::ETH_P_8021Q, libc::ETH_P_8021AD] {
+                rule(
+                    chain,
+                    &[&is_disguised(tag), &from_container, &jump_outwards],
+                );
             }
         }
     }
@@ -173,6 +179,22 @@ fn to_loopback() -> [Expr; 4] {
     ]
 }
 
+/// Returns the expressions that match a second VLAN tag of this type with the ID 0. Rules see
+/// through only one tag, whereas a host ignores any number of these.
+fn is_disguised(tag: i32) -> [Expr; 5] {
+    // In the opposite order, `nft list` crashes.
+    [
+        Expr::NetworkHeader {
+            offset: 0,
+            length: 2,
+        },
+        Expr::Mask(vec![0x0f, 0xff]),
+        Expr::Equals(vec![0, 0]),
+        Expr::EtherType,
+        Expr::Equals((tag as u16).to_be_bytes().to_vec()),
+    ]
+}
+
 fn is_in(set: &str) -> Expr {
     Expr::InSet {
         set: set.to_owned(),
@@ -208,6 +230,7 @@ mod tests {
     use crate::linux::netns::NetNs;
     use crate::linux::netns::tests::in_namespace;
     use crate::linux::nftables::tests::reload_ruleset;
+    use crate::linux::packet::PacketSocket;
     use crate::linux::{interfaces, sysctl};
 
     const MESH: Ports = Ports {
@@ -393,6 +416,43 @@ mod tests {
             close(MESH, &interfaces::names(), false).unwrap();
             container.expect(&host, false);
             tables::remove().unwrap();
+        });
+    }
+
+    #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    fn priority_tags_do_not_hide_the_port() {
+        let _running = serialize_tests();
+        in_namespace(|| {
+            let host = host();
+            let container = Machine::plug("veth0123abc", "10.9.0.4");
+            let mut netlink = Netlink::open(&container.namespace).unwrap();
+            let eth0 = netlink.link("eth0").unwrap().unwrap().index;
+            let socket = PacketSocket::open(&container.namespace).unwrap();
+
+            // An empty datagram from 10.9.0.4 to 10.9.0.1:6784.
+            let ip = [
+                0x45, 0, 0, 28, 0, 0, 0, 0, 64, 17, 0x66, 0xbb, 10, 9, 0, 4, 10, 9, 0, 1,
+            ];
+            let udp = [0x1a, 0x80, 0x1a, 0x80, 0, 8, 0, 0];
+            let arrives = |tags: usize, attempts: usize| {
+                let tags = [0x81, 0, 0, 0].repeat(tags);
+                let frame = [&[0xff; 6][..], &[2; 6], &tags, &[8, 0], &ip, &udp].concat();
+                let timeout = Duration::from_millis(150);
+                host.udp.set_read_timeout(Some(timeout)).unwrap();
+                (0..attempts).any(|_| {
+                    socket.send(eth0, &frame).unwrap();
+                    host.udp.recv(&mut [0]).is_ok()
+                })
+            };
+
+            close(MESH, &interfaces::names(), true).unwrap();
+            container.expect(&host, false);
+            for tags in 0..4 {
+                assert!(!arrives(tags, 1), "{tags} tags");
+            }
+            tables::remove().unwrap();
+            assert!(arrives(2, 400));
         });
     }
 

@@ -5,6 +5,10 @@
 //! a configuration change the devices may still have FDB entries for hosts that must no longer
 //! receive plaintext.
 //!
+//! A peer cannot tell our VXLAN devices from a socket on the same host, which any user can open. So
+//! each host keeps its own sockets away from the peers' VXLAN port. The payload is not a reliable
+//! sign, because the rules see only the first datagram of a GSO super-packet.
+//!
 //! The same table records which hosts were recently sent container traffic (see [`used`]).
 
 use std::collections::BTreeSet;
@@ -14,7 +18,8 @@ use std::time::Duration;
 use super::tables::{self, Rules, VXLAN};
 use crate::datapath::probe_io::PROBE_VNI;
 use crate::linux::nftables::{
-    ChainKind, Element, Expr, Family, Hook, KeyType, NftError, PRIORITY_FILTER, Verdict, keys,
+    Batch, ChainKind, Element, Expr, Family, Hook, KeyType, NftError, PRIORITY_FILTER, Verdict,
+    keys,
 };
 use crate::tunnel::packet::frame::UDP;
 
@@ -22,9 +27,20 @@ const PEERS_SET: &str = "peers";
 const INPUT_CHAIN: &str = "input";
 const USED_SET: &str = "used";
 const OUTPUT_CHAIN: &str = "output";
+const DEVICES_CHAIN: &str = "from-devices";
+const SOCKETS_CHAIN: &str = "from-sockets";
 
-/// First word of a VXLAN header, with the "valid VNI" flag set (RFC 7348, section 5).
+/// First word of a VXLAN header, with the "valid VNI" flag set (RFC 7348, section 5). Our devices
+/// drop packets in which any other bit is set.
 const VXLAN_FLAGS: [u8; 4] = [8, 0, 0, 0];
+
+/// Loads the first word after the UDP header.
+const FIRST_WORD: Expr = Expr::TransportHeader {
+    offset: 8,
+    length: 4,
+};
+
+const DROP: [Expr; 2] = [Expr::Counter, Expr::Verdict(Verdict::Drop)];
 
 /// How long a host stays in the set of recent destinations. Must exceed the interval between calls
 /// to [`used`].
@@ -95,45 +111,92 @@ fn filter(rules: &mut Rules, family: Family, port: u16, addresses: &BTreeSet<IpA
         Family::Ipv6 => (8, 24, 16, KeyType::Ipv6),
         _ => (12, 16, 4, KeyType::Ipv4),
     };
-    let is_vxlan = Expr::to_port(UDP, port);
+    let [source, destination] =
+        [source, destination].map(|offset| Expr::NetworkHeader { offset, length });
     let peers = addresses
         .iter()
         .filter(|ip| ip.is_ipv6() == (family == Family::Ipv6))
         .map(|ip| Element::address(*ip))
         .collect();
+
     rules.begin(family);
     rules.add_set(PEERS_SET, key, peers);
     let batch = &mut rules.batch;
-    for (chain, hook) in [(INPUT_CHAIN, Hook::Input), (OUTPUT_CHAIN, Hook::Output)] {
-        let kind = ChainKind::Filter;
-        batch.add_base_chain(chain, kind, hook, PRIORITY_FILTER);
-    }
-    // Outgoing packets to this port are not necessarily VXLAN. Behind NAT, the port may belong to
-    // another host's tunnel or to an unrelated client.
-    let has_vxlan_header = [
-        Expr::TransportHeader {
-            offset: 8,
-            length: 4,
-        },
-        Expr::Equals(VXLAN_FLAGS.to_vec()),
-    ];
-    let sent = [&is_vxlan[..], &has_vxlan_header].concat();
-    for (chain, datagrams, offset) in [
-        (INPUT_CHAIN, &is_vxlan[..], source),
-        (OUTPUT_CHAIN, &sent, destination),
-    ] {
-        let drop_others = [
-            Expr::NetworkHeader { offset, length },
-            Expr::InSet {
-                set: PEERS_SET.to_owned(),
-                inverted: true,
-            },
-            Expr::Counter,
-            Expr::Verdict(Verdict::Drop),
-        ];
-        batch.add_rule(chain, &[datagrams, &drop_others].concat());
-    }
     batch.add_dynamic_set(USED_SET, key, USED_TIMEOUT, None);
+
+    filter_input(batch, port, source);
+    filter_devices(batch, destination.clone());
+    filter_sockets(batch, destination);
+
+    // Only a packet that encapsulates a frame has a link-layer header this early, namely the inner
+    // one. The owner of the socket would not do: it is still set on the packets that the host's own
+    // programs send into an exposed segment.
+    let is_encapsulated = [
+        Expr::LinkHeader {
+            offset: 0,
+            length: 1,
+        },
+        Expr::AtLeast(vec![0]),
+    ];
+    let to_port = Expr::to_port(UDP, port);
+    let goto = |chain: &str| [Expr::Verdict(Verdict::Goto(chain.to_owned()))];
+    batch.add_base_chain(
+        OUTPUT_CHAIN,
+        ChainKind::Filter,
+        Hook::Output,
+        PRIORITY_FILTER,
+    );
+    batch.add_rule(
+        OUTPUT_CHAIN,
+        &[&to_port[..], &is_encapsulated, &goto(DEVICES_CHAIN)].concat(),
+    );
+    batch.add_rule(OUTPUT_CHAIN, &[&to_port[..], &goto(SOCKETS_CHAIN)].concat());
+}
+
+/// Accepts only unicast datagrams from peers.
+fn filter_input(batch: &mut Batch, port: u16, source: Expr) {
+    // This host can have an address in common with a peer, and anyone can forge one on loopback.
+    let from_this_host = [
+        Expr::InputInterface,
+        Expr::Equals(Element::interface("lo").key),
+    ];
+    // The peers guard only the addresses that they know.
+    let not_unicast = [Expr::PacketType, Expr::NotEquals(vec![libc::PACKET_HOST])];
+
+    let to_port = Expr::to_port(UDP, port);
+    batch.add_base_chain(INPUT_CHAIN, ChainKind::Filter, Hook::Input, PRIORITY_FILTER);
+    for unwanted in [is_peer(source, false), from_this_host, not_unicast] {
+        batch.add_rule(INPUT_CHAIN, &[&to_port[..], &unwanted, &DROP].concat());
+    }
+}
+
+/// Keeps sockets from sending VXLAN, or anything else to a peer.
+///
+/// Other datagrams must pass. Behind NAT, the port may belong to an unrelated client, or to a peer's
+/// tunnel, which the daemon sends to as root.
+fn filter_sockets(batch: &mut Batch, destination: Expr) {
+    let is_vxlan = [FIRST_WORD, Expr::Equals(VXLAN_FLAGS.to_vec())];
+    let accept_tunnel = [
+        FIRST_WORD,
+        Expr::NotEquals(VXLAN_FLAGS.to_vec()),
+        Expr::SocketOwner,
+        Expr::Equals(vec![0; 4]),
+        Expr::Verdict(Verdict::Accept),
+    ];
+
+    batch.add_chain(SOCKETS_CHAIN);
+    batch.add_rule(SOCKETS_CHAIN, &accept_tunnel);
+    for unwanted in [is_vxlan, is_peer(destination, true)] {
+        batch.add_rule(SOCKETS_CHAIN, &[unwanted, DROP].concat());
+    }
+}
+
+/// Lets VXLAN devices send only to peers, and records which ones they use.
+fn filter_devices(batch: &mut Batch, destination: Expr) {
+    batch.add_chain(DEVICES_CHAIN);
+    let to_others = is_peer(destination.clone(), false);
+    batch.add_rule(DEVICES_CHAIN, &[to_others, DROP].concat());
+
     let record_use = [
         // The VNI follows the UDP header (8 bytes) and the VXLAN flags (4 bytes).
         Expr::TransportHeader {
@@ -148,31 +211,92 @@ fn filter(rules: &mut Rules, family: Family, port: u16, addresses: &BTreeSet<IpA
         },
         Expr::Mask(vec![1]),
         Expr::Equals(vec![0]),
-        Expr::NetworkHeader {
-            offset: destination,
-            length,
-        },
+        destination,
         Expr::Dynset(USED_SET.to_owned()),
     ];
-    let record_use = [&sent[..], &record_use].concat();
-    batch.add_rule(OUTPUT_CHAIN, &record_use);
+    batch.add_rule(DEVICES_CHAIN, &record_use);
+}
+
+/// Matches if whether `address` is that of a peer equals `expected`.
+fn is_peer(address: Expr, expected: bool) -> [Expr; 2] {
+    let lookup = Expr::InSet {
+        set: PEERS_SET.to_owned(),
+        inverted: !expected,
+    };
+    [address, lookup]
 }
 
 #[cfg(test)]
 mod tests {
     use std::net::UdpSocket;
+    use std::process::Command;
     use std::time::Duration;
+
+    use nix::unistd::{Uid, setfsuid};
 
     use super::*;
     use crate::firewall::tables::tests::{restored, serialize_tests};
+    use crate::linux::netlink::Netlink;
+    use crate::linux::netns::NetNs;
     use crate::linux::netns::tests::in_namespace;
     use crate::linux::nftables::tests::{nft, reload_ruleset};
+    use crate::linux::packet::PacketSocket;
 
-    fn bring_up_loopback() {
-        let status = std::process::Command::new("ip")
-            .args(["link", "set", "lo", "up"])
-            .status();
-        assert!(status.unwrap().success());
+    fn sh(script: &str) {
+        let status = Command::new("sh").args(["-ec", script]).status();
+        assert!(status.unwrap().success(), "{script}");
+    }
+
+    /// Gives this host the address 1 on an underlay, and returns a namespace with the hosts 2 to 4.
+    fn underlay() -> NetNs {
+        let others = NetNs::anonymous().unwrap();
+        sh("ip link set lo up
+            ip link add eth0 type veth peer name inside
+            ip addr add 192.0.2.1/24 dev eth0
+            ip addr add 2001:db8::1/64 dev eth0 nodad
+            ip link set eth0 up");
+        let mut netlink = Netlink::open(&NetNs::current().unwrap()).unwrap();
+        netlink.move_link("inside", &others, "eth0").unwrap();
+
+        let script = "for host in 2 3 4; do
+              ip addr add 192.0.2.$host/24 dev eth0
+              ip addr add 2001:db8::$host/64 dev eth0 nodad
+            done
+            ip link set eth0 up";
+        others.run(|| sh(script)).unwrap();
+        others
+    }
+
+    fn addresses(host: u8) -> [IpAddr; 2] {
+        [format!("192.0.2.{host}"), format!("2001:db8::{host}")].map(|text| text.parse().unwrap())
+    }
+
+    fn allow_hosts(hosts: &[u8]) {
+        allow(6784, &hosts.iter().copied().flat_map(addresses).collect()).unwrap();
+    }
+
+    /// Creates a VXLAN device, and returns a function that sends a frame with this first byte
+    /// through it, from a socket of the host.
+    fn device(vni: u32, to: IpAddr) -> impl Fn(u8) {
+        let name = format!("vx{vni}");
+        sh(&format!(
+            "ip link add {name} up type vxlan id {vni} remote {to} dstport 6784"
+        ));
+        let host = NetNs::current().unwrap();
+        let link = Netlink::open(&host).unwrap().link(&name).unwrap().unwrap();
+        let socket = PacketSocket::open(&host).unwrap();
+        move |first| socket.send(link.index, &[first; 60]).unwrap()
+    }
+
+    /// Returns whether `receiver` gets a datagram from `send`. Tries for longer if that is
+    /// `expected`.
+    fn receives(receiver: &UdpSocket, expected: bool, send: impl Fn()) -> bool {
+        let timeout = Duration::from_millis(100);
+        receiver.set_read_timeout(Some(timeout)).unwrap();
+        (0..if expected { 600 } else { 2 }).any(|_| {
+            send();
+            receiver.recv(&mut [0]).is_ok()
+        })
     }
 
     #[test]
@@ -180,27 +304,102 @@ mod tests {
     fn used_reports_recent_destinations_but_not_probes_or_broadcasts() {
         let _running = serialize_tests();
         in_namespace(|| {
-            bring_up_loopback();
+            let _others = underlay();
             assert!(used().is_err());
-            let peers = [2, 3, 4, 5].map(|last| [127, 0, 0, last].into());
-            allow(6784, &BTreeSet::from(peers)).unwrap();
-            let sender = UdpSocket::bind("127.0.0.1:0").unwrap();
-            let send = |to: &str, vni: u32, first: u8| {
-                let header = [&[8, 0, 0, 0], &vni.to_be_bytes()[1..], &[0, first]].concat();
-                let frame = [&header[..], &[0; 59]].concat();
-                sender.send_to(&frame, to).unwrap();
-            };
-            let in_use = BTreeSet::from([[127, 0, 0, 2].into()]);
+            allow_hosts(&[2, 3, 4]);
+            let [unicast, probes, broadcast] = [(5, 2), (PROBE_VNI.get(), 3), (6, 4)]
+                .map(|(vni, host)| device(vni, addresses(host)[0]));
+
             // Retry, because on a busy machine the entry may expire before it is read.
+            let in_use = BTreeSet::from([addresses(2)[0]]);
             let known = (0..100).any(|_| {
-                send("127.0.0.3:6784", PROBE_VNI.get(), 2);
-                send("127.0.0.4:6784", 5, 0xff);
-                send("127.0.0.5:6785", 5, 2);
-                send("127.0.0.2:6784", 5, 2);
+                probes(2);
+                broadcast(0xff);
+                unicast(2);
                 used().unwrap() == in_use
             });
             assert!(known);
             while !used().unwrap().is_empty() {}
+        });
+    }
+
+    #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    fn devices_send_only_to_peers() {
+        let _running = serialize_tests();
+        in_namespace(|| {
+            let others = underlay();
+            allow_hosts(&[2]);
+
+            let mut vnis = 1..;
+            for (host, is_peer) in [(2, true), (3, false)] {
+                for to in addresses(host) {
+                    let receiver = others.run(|| UdpSocket::bind((to, 6784)).unwrap()).unwrap();
+                    let send = device(vnis.next().unwrap(), to);
+                    assert_eq!(receives(&receiver, is_peer, || send(2)), is_peer, "{to}");
+                }
+            }
+        });
+    }
+
+    #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    fn sockets_send_no_vxlan_and_users_nothing_to_peers() {
+        let _running = serialize_tests();
+        in_namespace(|| {
+            let _others = underlay();
+            allow_hosts(&[2]);
+            let root = UdpSocket::bind("[::]:0").unwrap();
+            let as_user = || {
+                setfsuid(Uid::from_raw(65534));
+                UdpSocket::bind("[::]:0").unwrap()
+            };
+            let user = NetNs::current().unwrap().run(as_user).unwrap();
+            let sends = |socket: &UdpSocket, payload: &[u8], to: IpAddr| {
+                socket.send_to(payload, (to, 6784)).is_ok()
+            };
+
+            for (peer, other) in addresses(2).into_iter().zip(addresses(3)) {
+                for socket in [&user, &root] {
+                    assert!(!sends(socket, b"", peer));
+                    assert!(!sends(socket, &VXLAN_FLAGS, peer));
+                    assert!(!sends(socket, &VXLAN_FLAGS, other));
+                    assert!(sends(socket, b"else", other));
+                }
+                assert!(!sends(&user, b"else", peer));
+                assert!(sends(&root, b"else", peer));
+                assert!(user.send_to(b"", (peer, 6785)).is_ok());
+            }
+
+            reload_ruleset();
+            assert!(!sends(&user, b"", addresses(2)[0]));
+        });
+    }
+
+    #[test]
+    #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+    fn datagrams_from_this_host_and_broadcasts_are_dropped() {
+        let _running = serialize_tests();
+        in_namespace(|| {
+            let others = underlay();
+            // A peer advertises an address that this host has too.
+            allow_hosts(&[1, 2]);
+            let receiver = UdpSocket::bind("0.0.0.0:6784").unwrap();
+            let arrives = |sender: &UdpSocket, to: &str, expected| {
+                receives(&receiver, expected, || {
+                    sender.send_to(b"", (to, 6784)).unwrap();
+                })
+            };
+
+            let local = UdpSocket::bind("192.0.2.1:0").unwrap();
+            assert!(!arrives(&local, "127.0.0.1", false));
+
+            let peer = others
+                .run(|| UdpSocket::bind("192.0.2.2:0").unwrap())
+                .unwrap();
+            peer.set_broadcast(true).unwrap();
+            assert!(!arrives(&peer, "192.0.2.255", false));
+            assert!(arrives(&peer, "192.0.2.1", true));
         });
     }
 
@@ -249,50 +448,40 @@ mod tests {
     fn only_allowed_hosts_get_through() {
         let _running = serialize_tests();
         in_namespace(|| {
-            bring_up_loopback();
-            let receiver = UdpSocket::bind("127.0.0.1:6784").unwrap();
-            let timeout = Duration::from_millis(200);
-            receiver.set_read_timeout(Some(timeout)).unwrap();
-            let receives_from = |from: &str| {
-                let sender = UdpSocket::bind((from, 0)).unwrap();
-                sender.send_to(b"x", "127.0.0.1:6784").unwrap();
-                receiver.recv(&mut [0]).is_ok()
+            let others = underlay();
+            let expect = |host: u8, expected: bool| {
+                for (from, to) in addresses(host).into_iter().zip(addresses(1)) {
+                    let sender = others.run(|| UdpSocket::bind((from, 0)).unwrap()).unwrap();
+                    let receiver = UdpSocket::bind((to, 6784)).unwrap();
+                    receiver.connect(sender.local_addr().unwrap()).unwrap();
+                    let send = || {
+                        sender.send_to(b"x", (to, 6784)).unwrap();
+                    };
+                    assert_eq!(receives(&receiver, expected, send), expected, "{from}");
+                }
             };
-            // The receiver's own address is always allowed.
-            let allow_also = |last: u8| {
-                let both = [1, last].map(|last| [127, 0, 0, last].into());
-                allow(6784, &BTreeSet::from(both)).unwrap();
-            };
-            let flush = || {
-                let flushed = std::process::Command::new("nft")
-                    .args(["flush", "ruleset"])
-                    .status();
-                assert!(flushed.unwrap().success());
-            };
-            assert!(receives_from("127.0.0.2"));
-            allow_also(9);
-            assert!(!receives_from("127.0.0.2"));
-            let others = UdpSocket::bind("127.0.0.1:0").unwrap();
-            assert!(others.send_to(&VXLAN_FLAGS, "127.0.0.9:6784").is_ok());
-            assert!(others.send_to(&VXLAN_FLAGS, "127.0.0.8:6784").is_err());
-            // Other hosts may use this port for something other than VXLAN.
-            assert!(others.send_to(b"else", "127.0.0.8:6784").is_ok());
-            allow_also(2);
-            assert!(receives_from("127.0.0.2"));
-            assert!(!receives_from("127.0.0.3"));
-            allow_also(3);
-            assert!(receives_from("127.0.0.3") && !receives_from("127.0.0.2"));
-            allow_also(2);
+
+            expect(2, true);
+            for (peer, other) in [(2, 3), (3, 2), (2, 3)] {
+                allow_hosts(&[peer]);
+                expect(peer, true);
+                expect(other, false);
+            }
             assert!(restored().is_empty());
-            flush();
-            assert!(receives_from("127.0.0.3"));
+
+            nft(&["flush ruleset"]);
+            expect(3, true);
             assert_eq!(restored(), [VXLAN]);
-            assert!(receives_from("127.0.0.2") && !receives_from("127.0.0.3"));
-            flush();
-            allow_also(4);
-            assert!(receives_from("127.0.0.4") && !receives_from("127.0.0.2"));
+            expect(2, true);
+            expect(3, false);
+
+            nft(&["flush ruleset"]);
+            allow_hosts(&[4]);
+            expect(4, true);
+            expect(2, false);
+
             tables::remove().unwrap();
-            assert!(receives_from("127.0.0.3"));
+            expect(3, true);
         });
     }
 }

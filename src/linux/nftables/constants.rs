@@ -40,6 +40,8 @@ from_libc! {
     NFT_CMP_GTE,
     NFT_CMP_LTE,
     NFT_CMP_NEQ,
+    NFT_CT_DIRECTION,
+    NFT_CT_STATUS,
     NFT_DYNSET_OP_ADD,
     NFT_DYNSET_OP_UPDATE,
     NFT_LOOKUP_F_INV,
@@ -47,7 +49,9 @@ from_libc! {
     NFT_META_L4PROTO,
     NFT_META_MARK,
     NFT_META_OIFNAME,
+    NFT_META_PKTTYPE,
     NFT_META_PROTOCOL,
+    NFT_META_SKUID,
     NFT_NAT_DNAT,
     NFT_NG_RANDOM,
     NFT_PAYLOAD_LL_HEADER,
@@ -97,6 +101,8 @@ pub(super) const NFTA_DYNSET_EXPR: u16 = 7;
 pub(super) const NFTA_EXPR_NAME: u16 = 1;
 pub(super) const NFTA_EXPR_DATA: u16 = 2;
 
+pub(super) const NFTA_CT_DREG: u16 = 1;
+pub(super) const NFTA_CT_KEY: u16 = 2;
 pub(super) const NFTA_EXTHDR_DREG: u16 = 1;
 pub(super) const NFTA_EXTHDR_TYPE: u16 = 2;
 pub(super) const NFTA_EXTHDR_OFFSET: u16 = 3;

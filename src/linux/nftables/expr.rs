@@ -78,6 +78,14 @@ pub enum Expr {
     InputInterface,
     /// Loads the name of the output interface.
     OutputInterface,
+    /// Loads how the packet was addressed on its link, such as `PACKET_HOST`.
+    PacketType,
+    /// Loads the user ID of the sending socket. Does not match unless that is in this namespace.
+    SocketOwner,
+    /// Loads the packet's direction in its conntrack entry, which is 1 for a reply.
+    ConntrackDirection,
+    /// Loads the status bits of the packet's conntrack entry, in host byte order.
+    ConntrackStatus,
     /// Loads the packet's mark.
     Mark,
     /// Evaluates a load at a byte offset into the register. See [`Expr::append`].
@@ -201,6 +209,10 @@ impl Expr {
             Self::Protocol => meta(NFT_META_L4PROTO, into),
             Self::InputInterface => meta(NFT_META_IIFNAME, into),
             Self::OutputInterface => meta(NFT_META_OIFNAME, into),
+            Self::PacketType => meta(NFT_META_PKTTYPE, into),
+            Self::SocketOwner => meta(NFT_META_SKUID, into),
+            Self::ConntrackDirection => conntrack(NFT_CT_DIRECTION, into),
+            Self::ConntrackStatus => conntrack(NFT_CT_STATUS, into),
             Self::Mark => meta(NFT_META_MARK, into),
             Self::SetMark => {
                 let body = Attributes::new()
@@ -283,6 +295,13 @@ fn meta(key: u32, register: u32) -> Attributes {
         .number(NFTA_META_DREG, register)
         .number(NFTA_META_KEY, key);
     expression("meta", &body)
+}
+
+fn conntrack(key: u32, register: u32) -> Attributes {
+    let body = Attributes::new()
+        .number(NFTA_CT_DREG, register)
+        .number(NFTA_CT_KEY, key);
+    expression("ct", &body)
 }
 
 /// Builds a load or a store, depending on whether `direction` is `NFTA_PAYLOAD_DREG` or `_SREG`.

@@ -54,6 +54,13 @@ wait_for 5 on 2 socat -u OPEN:/dev/null "TCP:$UNDERLAY.1:8080"
 for number in 1 2; do on $number pkill -f TCP-LISTEN:6785; done
 on 1 socat -u OPEN:/dev/null "TCP:$UNDERLAY.2:6783" || fail 'the mesh port is blocked for the hosts too'
 
+# A user of a peer cannot send to the VXLAN port.
+user_drops() { on 1 nft -j list chain ip weave-vxlan from-sockets | jq '[.. | .counter? // empty | .packets] | add'; }
+before=$(user_drops)
+assert_refused 'not permitted' on 1 setpriv --reuid 65534 --regid 65534 --clear-groups /usr/bin/python3 -c \
+  "import socket; socket.socket(type=socket.SOCK_DGRAM).sendto(b'', ('$UNDERLAY.2', 6784))"
+assert_eq "$(user_drops)" $((before + 1)) 'dropped datagrams of local sockets'
+
 # Inject a VXLAN frame for red2 from a container (via its host) and from a non-peer.
 there=$(interface 2 red2 "$red2")
 vni=$(report 2 | jq ".segments[] | select(.networks[].name == \"red\") | .vni")
@@ -62,15 +69,18 @@ dump=$!
 wait_for 5 grep -q listening "$WORK/dump"
 inject() { # TEXT, sent by the command that follows
   "${@:2}" python3 -c '
-import socket, struct, sys
+import os, socket, struct, sys
 frame = bytes.fromhex(sys.argv[1].replace(":", "")) + b"\2\0\0\0\0\1\x88\xb6" + sys.argv[4].encode() * 8
 udp = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+udp.setsockopt(socket.SOL_IP, socket.IP_TRANSPARENT, 1)
+udp.bind((os.environ.get("SOURCE", ""), 0))
 udp.sendto(struct.pack("!II", 0x08000000, int(sys.argv[2]) << 8) + frame, (sys.argv[3], 6784))' \
     "$(mac_of 2 red2 "$red2")" "$vni" "$UNDERLAY.2" "$1"
 }
 inject stranger ip netns exec "weave-lab-$LAB"
 inject container on 1 nsenter -t "$(container_pid 1 plain)" -n
-inject peer on 1
+# The positive control forges the address of a peer on the underlay.
+inject peer ip netns exec "weave-lab-$LAB" env "SOURCE=$UNDERLAY.1"
 wait_for 5 grep -qa peer "$WORK/inside.pcap"
 on 2 pkill -INT -f inside.pcap
 wait $dump || true
