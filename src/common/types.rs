@@ -1,7 +1,7 @@
 //! Value types shared by all layers. They are validated when parsed.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::str::FromStr;
 use std::sync::Arc;
 
@@ -229,6 +229,13 @@ impl Mac {
     /// zeros.
     pub fn is_unicast(&self) -> bool {
         self.0[0] & 1 == 0 && self.0 != [0; 6]
+    }
+
+    /// Returns the link-local IPv6 address that Linux derives from this one (RFC 4291, appendix A).
+    pub fn link_local(&self) -> Ipv6Addr {
+        let [a, b, c, d, e, f] = self.0;
+        let interface = u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
+        Ipv6Addr::from_bits((0xfe80 << 112) | u128::from(interface))
     }
 
     /// Derives the MAC address for `weave attach` and `weave expose` from an IP address.

@@ -3,9 +3,13 @@
 //! - [`tables`] installs the tables and remembers their contents.
 //! - [`port_filter`] blocks containers from the mesh's ports.
 //! - [`vxlan_filter`] limits VXLAN traffic to known peers.
+//! - [`gateway_guard`] shields protected containers on `docker_gwbridge`, with the rules in
+//!   `gateway_filter`.
 //! - [`reconciler`] reapplies the rules when interfaces change or another program changes them.
 //! - `host_commands` builds the commands that open a port in the host's own firewall.
 
+mod gateway_filter;
+pub mod gateway_guard;
 pub(crate) mod host_commands;
 pub mod port_filter;
 pub mod reconciler;

@@ -10,12 +10,14 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 
 use crate::linux::nftables::table::Table;
-use crate::linux::nftables::{Batch, Element, Family, KeyType, NftError};
+use crate::linux::nftables::{Batch, Element, Family, Key, NftError};
 
 /// Table that blocks container access to the mesh ports.
 pub(super) const PORTS: &str = "weave-ports";
 /// Table that restricts VXLAN traffic to peers.
 pub(super) const VXLAN: &str = "weave-vxlan";
+/// Table that shields protected containers on `docker_gwbridge`.
+pub(super) const GATEWAY: &str = "weave-gateway";
 /// Table that performs NAT for segments exposed through this host.
 pub const EXPOSED: &str = "weave-expose";
 
@@ -59,7 +61,12 @@ impl Rules {
     }
 
     /// Adds a set with the given elements in the current address family.
-    pub(super) fn add_set(&mut self, set: &'static str, key: KeyType, elements: BTreeSet<Element>) {
+    pub(super) fn add_set(
+        &mut self,
+        set: &'static str,
+        key: impl Into<Key>,
+        elements: BTreeSet<Element>,
+    ) {
         self.batch.add_set(set, key);
         self.sets.insert((self.batch.family, set), elements);
     }
@@ -133,7 +140,7 @@ pub async fn refused() {
 /// # Errors
 /// Fails if the kernel rejects the deletion.
 pub fn remove() -> Result<(), NftError> {
-    for name in [PORTS, VXLAN, EXPOSED] {
+    for name in [PORTS, VXLAN, GATEWAY, EXPOSED] {
         owner(name).remove()?;
     }
     Ok(())

@@ -47,6 +47,11 @@ pub fn is_docker_bridge(name: &str) -> bool {
     DOCKER_BRIDGES.contains(&name) || name.strip_prefix(USER_BRIDGE).is_some_and(of_network)
 }
 
+/// Returns the name that Docker gives the bridge of a network unless the user chooses one.
+pub fn generated_bridge_name(network_id: &str) -> String {
+    format!("{USER_BRIDGE}{network_id:.USER_BRIDGE_DIGITS$}")
+}
+
 /// Returns the names of all interfaces, or an empty set on error.
 pub fn names() -> BTreeSet<String> {
     let Ok(interfaces) = if_nameindex() else {

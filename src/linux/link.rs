@@ -10,6 +10,7 @@ use netlink_packet_route::link::{
     In6AddrGenMode, InfoBridge, InfoBridgePort, InfoData, InfoKind, InfoPortData, InfoPortKind,
     InfoVeth, InfoVxlan, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkMessage, VxlanDf,
 };
+use netlink_packet_route::nsid::{NsidAttribute, NsidMessage};
 use nix::errno::Errno;
 use serde::{Deserialize, Serialize};
 
@@ -41,6 +42,8 @@ pub struct Link {
     pub kind: String,
     /// The index of the bridge to which the device is attached.
     pub master: Option<u32>,
+    /// The [ID](Netlink::namespace_id) of the namespace with the other end of a veth pair.
+    pub peer_namespace: Option<i32>,
     /// The MTU in bytes.
     pub mtu: u32,
     /// Whether the device is up.
@@ -177,6 +180,26 @@ impl Netlink {
         Ok(links
             .filter(|link| bridge.is_none() || link.master == bridge)
             .collect())
+    }
+
+    /// Returns the ID by which devices here refer to another namespace. The kernel assigns one at
+    /// the latest when it lists such a device.
+    pub fn namespace_id(&mut self, namespace: &NetNs) -> Result<Option<i32>> {
+        let mut message = NsidMessage::default();
+        let file = namespace.as_raw_fd() as u32;
+        message.attributes.push(NsidAttribute::Fd(file));
+
+        for response in self.request((Message::GetNsId(message), 0))? {
+            let Message::NewNsId(response) = response else {
+                continue;
+            };
+            for attribute in response.attributes {
+                if let NsidAttribute::Id(id @ 0..) = attribute {
+                    return Ok(Some(id));
+                }
+            }
+        }
+        Ok(None)
     }
 
     /// Returns the traffic counters of all devices in the namespace, by name.
@@ -431,6 +454,7 @@ fn parse(message: &Message) -> Option<Link> {
             LinkAttribute::IfName(name) => link.name.clone_from(name),
             LinkAttribute::Mtu(mtu) => link.mtu = *mtu,
             LinkAttribute::Controller(index) => link.master = Some(*index),
+            LinkAttribute::LinkNetNsId(id) => link.peer_namespace = Some(*id),
             LinkAttribute::IfAlias(alias) => link.alias.clone_from(alias),
             LinkAttribute::LinkInfo(infos) => parse_info(infos, &mut link),
             _ => {}

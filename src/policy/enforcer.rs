@@ -31,6 +31,7 @@ use crate::common::task::{blocking, run_blocking};
 use crate::common::tick;
 use crate::common::types::{EndpointId, NetworkId, PeerId, SegmentId};
 use crate::common::warnings::Warning;
+use crate::firewall::gateway_guard::GatewayGuard;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::NftError;
 use crate::mesh::{Key, MeshEvent, MeshEvents};
@@ -119,6 +120,7 @@ struct Inner {
     state: Mutex<PolicyState>,
     /// Held during a transaction, so that updates reach the kernel in order.
     table: Mutex<Option<Table>>,
+    gateway: GatewayGuard,
     flows: Mutex<FlowLog>,
     /// `None` until Docker has reported its containers and networks.
     gaps: Mutex<Option<Vec<Gap>>>,
@@ -170,6 +172,7 @@ impl Enforcer {
             state: Mutex::new(state),
             table: Mutex::new(table),
             flows: Mutex::new(flows),
+            gateway: GatewayGuard::default(),
             gaps: Mutex::default(),
             is_ready: watch::Sender::new(!has_table),
             wake: Notify::new(),
@@ -180,6 +183,7 @@ impl Enforcer {
             store,
             publish: Box::new(publish),
         }));
+        run_blocking(|| enforcer.0.guard_gateway());
 
         let running = enforcer.clone();
         tokio::spawn(async move {
@@ -189,6 +193,11 @@ impl Enforcer {
             }
         });
         enforcer
+    }
+
+    /// Returns the guard of the protected containers' interfaces on `docker_gwbridge`.
+    pub fn gateway(&self) -> GatewayGuard {
+        self.0.gateway.clone()
     }
 
     /// Returns whether a new container on `network` must be identified before it starts, even if it
@@ -610,6 +619,7 @@ impl Inner {
         }
 
         let mut table = self.table.lock();
+        self.guard_gateway();
         let (ports, elements) = self.state.lock().take_update();
         let failure = match &mut *table {
             Some(table) => {
@@ -639,6 +649,18 @@ impl Inner {
             && let Err(error) = self.store.save(DOCUMENT, &workloads)
         {
             warn!(%error, "failed to store the labels; a restart closes ports until Docker reports them");
+        }
+    }
+
+    /// Passes the protected containers to the guard, whose own task retries and warns.
+    fn guard_gateway(&self) {
+        if self.namespace.is_none() {
+            return;
+        }
+
+        let sandboxes = self.state.lock().protected_sandboxes();
+        if let Err(error) = self.gateway.protect(sandboxes) {
+            debug!(%error, "failed to update the rules of the gateway bridge");
         }
     }
 

@@ -14,6 +14,7 @@ mod dns_gc;
 mod dns_names;
 pub(crate) mod dns_reachability;
 mod endpoint_gc;
+mod gateway_ports;
 mod lost_networks;
 mod node_eviction;
 mod peers_file;
@@ -58,6 +59,7 @@ pub fn start(context: Context, tasks: &mut JoinSet<()>) {
     tasks.spawn(sync::sync_containers(shared()));
     tasks.spawn(policy_labels::sync(shared()));
     tasks.spawn(context.workloads.clone().store_images());
+    tasks.spawn(gateway_ports::watch(shared()));
     tasks.spawn(endpoint_gc::run(
         engine(),
         context.networks.clone(),

@@ -214,6 +214,8 @@ pub struct NetworkContainer {
     /// The endpoint's identifier.
     #[serde(rename = "EndpointID")]
     pub endpoint_id: String,
+    /// The endpoint's MAC address.
+    pub mac_address: String,
     /// The endpoint's IPv4 address with prefix length.
     #[serde(rename = "IPv4Address")]
     pub ipv4_address: String,

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::{Local, PolicyState, Segment};
@@ -54,6 +55,13 @@ impl PolicyState {
             .get(&port_name(endpoint))
             .and_then(|local| local.member.guard.as_ref());
         guard.is_some_and(|guard| guard.mode != Mode::Audit)
+    }
+
+    /// Returns the sandboxes of the containers that have a protected endpoint.
+    pub(in crate::policy) fn protected_sandboxes(&self) -> BTreeSet<PathBuf> {
+        let locals = self.local.values();
+        let protected = locals.filter(|local| self.is_protected(&local.endpoint));
+        protected.map(|local| local.port.sandbox.clone()).collect()
     }
 
     /// Returns whether any host has protected endpoints on a segment.

@@ -1,0 +1,307 @@
+//! Tells the [`GatewayGuard`] which container is behind each port of `docker_gwbridge`, and warns
+//! about protected containers that it cannot guard.
+//!
+//! All of this happens only while the host has a protected container.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::sleep;
+use tracing::debug;
+
+use super::context::Context;
+use crate::common::task::blocking;
+use crate::common::warnings::Warning;
+use crate::docker::engine::{EngineError, Network, NetworkContainer, found};
+use crate::firewall::gateway_guard::{BridgePorts, GatewayEndpoint, GatewayError, GatewayGuard};
+use crate::linux::interfaces::{self, GATEWAY_BRIDGE};
+use crate::linux::netns::NetNs;
+use crate::linux::notifications::{self, KernelNotifications};
+
+/// How Docker lists the sandbox of swarm's ingress load balancer, and the name of its file.
+const INGRESS_ID: &str = "ingress-sbox";
+const INGRESS_SANDBOX: &str = "ingress_sbox";
+
+/// The network option with the name of the bridge's device.
+const BRIDGE_NAME_OPTION: &str = "com.docker.network.bridge.name";
+
+/// Minimum intervals between two listings of the ports, and between two queries to Docker.
+const PORTS_INTERVAL: Duration = Duration::from_millis(10);
+const QUERY_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Delay before another attempt to identify a container or to install the rules.
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+const TOPIC: &str = "gateway bridge";
+
+/// A container that Docker lists on the bridge.
+#[derive(Debug)]
+struct Listed {
+    name: String,
+    sandbox: PathBuf,
+    /// `None` until its port has been found.
+    endpoint: Option<GatewayEndpoint>,
+    /// How often its port has been searched for.
+    attempts: u32,
+}
+
+/// The listed containers, by endpoint ID.
+type Listing = BTreeMap<String, Listed>;
+
+/// Runs until shutdown.
+pub(super) async fn watch(context: Arc<Context>) {
+    let guard = context.policy.gateway();
+    let mut protected = guard.protected();
+    while protected.wait_for(|all| !all.is_empty()).await.is_ok() {
+        tokio::select! {
+            () = follow_ports(&guard) => {}
+            () = follow_containers(&context, &guard) => {}
+            () = async { _ = protected.wait_for(BTreeSet::is_empty).await } => {}
+        }
+        context.warnings.clear(TOPIC);
+    }
+}
+
+/// Applies new and deleted ports. This must not wait for Docker, which can take long to respond.
+async fn follow_ports(guard: &GatewayGuard) {
+    let changes = [KernelNotifications::of_interfaces()];
+    loop {
+        let guard = guard.clone();
+        if let Err(error) = blocking(move || guard.refresh()).await {
+            debug!(%error, "failed to update the rules of {GATEWAY_BRIDGE}");
+        }
+        sleep(PORTS_INTERVAL).await;
+        notifications::wait(&changes).await;
+    }
+}
+
+async fn follow_containers(context: &Context, guard: &GatewayGuard) {
+    let changes = [KernelNotifications::of_interfaces()];
+    let mut containers = context.docker.containers.clone();
+    let mut protected = guard.protected();
+    let mut listing = Listing::new();
+    loop {
+        containers.mark_unchanged();
+        let sandboxes = protected.borrow_and_update().clone();
+
+        let mut must_retry = true;
+        match list(context, &sandboxes, &mut listing).await {
+            Ok(bridge) => {
+                let endpoints = listing
+                    .values()
+                    .filter_map(|listed| listed.endpoint.clone());
+                let endpoints: Vec<_> = endpoints.collect();
+                let is_complete = endpoints.len() == listing.len();
+
+                let guard = guard.clone();
+                let installed = blocking(move || guard.identify(bridge, endpoints)).await;
+                must_retry = !is_complete || installed.is_err();
+                let warning = warning(&listing, &sandboxes, installed.err());
+                context.warnings.note(TOPIC, warning);
+            }
+            Err(error) => debug!(%error, "failed to list the containers on {GATEWAY_BRIDGE}"),
+        }
+
+        sleep(QUERY_INTERVAL).await;
+        tokio::select! {
+            () = notifications::wait(&changes) => {}
+            Ok(()) = containers.changed() => {}
+            Ok(()) = protected.changed() => {}
+            () = sleep(RETRY_DELAY), if must_retry => {}
+        }
+    }
+}
+
+/// Brings `listing` up to date, and returns the name of the bridge's device.
+async fn list(
+    context: &Context,
+    protected: &BTreeSet<PathBuf>,
+    listing: &mut Listing,
+) -> Result<String, EngineError> {
+    let Some(network) = found(context.engine.network(GATEWAY_BRIDGE).await)? else {
+        listing.clear();
+        return Ok(GATEWAY_BRIDGE.to_owned());
+    };
+    let bridge = device_name(&network);
+    let current: BTreeSet<_> = network
+        .containers
+        .values()
+        .map(|c| &c.endpoint_id)
+        .collect();
+    listing.retain(|endpoint, _| current.contains(endpoint));
+
+    let mut unlocated = Vec::new();
+    for (id, container) in &network.containers {
+        if !listing.contains_key(&container.endpoint_id)
+            && let Some(listed) = inspect(context, id, protected).await?
+        {
+            listing.insert(container.endpoint_id.clone(), listed);
+        }
+        if let Some(listed) = listing.get_mut(&container.endpoint_id)
+            && listed.endpoint.is_none()
+        {
+            listed.attempts += 1;
+            unlocated.push((id.clone(), container.clone(), listed.sandbox.clone()));
+        }
+    }
+
+    if !unlocated.is_empty() {
+        let bridge = bridge.clone();
+        let run_dir = context.paths.run();
+        match blocking(move || locate(&bridge, &run_dir, unlocated)).await {
+            Ok(located) => {
+                for (id, endpoint) in located {
+                    listing
+                        .entry(id)
+                        .and_modify(|listed| listed.endpoint = Some(endpoint));
+                }
+            }
+            Err(error) => debug!(%error, "failed to find the ports of {GATEWAY_BRIDGE}"),
+        }
+    }
+    Ok(bridge)
+}
+
+/// Looks up the name and the sandbox of a container, unless it is starting or gone.
+async fn inspect(
+    context: &Context,
+    id: &str,
+    protected: &BTreeSet<PathBuf>,
+) -> Result<Option<Listed>, EngineError> {
+    let listed = |name: &str, sandbox| Listed {
+        name: name.trim_start_matches('/').to_owned(),
+        sandbox,
+        endpoint: None,
+        attempts: 0,
+    };
+
+    // Docker keeps all sandboxes in one directory.
+    if id == INGRESS_ID {
+        let sandbox = protected
+            .first()
+            .map(|path| path.with_file_name(INGRESS_SANDBOX));
+        return Ok(sandbox.map(|sandbox| listed(id, sandbox)));
+    }
+
+    // Docker does not respond about a container until it has started.
+    let is_running = context
+        .docker
+        .containers
+        .borrow()
+        .running()
+        .any(|c| c.id == id);
+    if !is_running {
+        return Ok(None);
+    }
+    let Some(container) = found(context.engine.container(id).await)? else {
+        return Ok(None);
+    };
+    let sandbox = container.network_settings.sandbox_key;
+    if sandbox.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(listed(&container.name, sandbox.into())))
+}
+
+/// Finds the ports of containers, which are given by ID, endpoint and sandbox. Returns them by
+/// endpoint ID.
+fn locate(
+    bridge: &str,
+    run_dir: &Path,
+    containers: Vec<(String, NetworkContainer, PathBuf)>,
+) -> Result<BTreeMap<String, GatewayEndpoint>, GatewayError> {
+    let mut ports = BridgePorts::list(bridge)?;
+    let mut located = BTreeMap::new();
+    for (id, container, sandbox) in containers {
+        let Ok(namespace) = NetNs::open_sandbox(run_dir, &sandbox) else {
+            continue;
+        };
+        if let Some(port) = ports.leading_to(&namespace)?
+            && let Ok(mac) = container.mac_address.parse()
+        {
+            let endpoint = GatewayEndpoint {
+                sandbox,
+                port,
+                mac,
+                addresses: container.addresses(),
+                is_ingress: id == INGRESS_ID,
+            };
+            located.insert(container.endpoint_id, endpoint);
+        }
+    }
+    Ok(located)
+}
+
+fn device_name(network: &Network) -> String {
+    match network.options.get(BRIDGE_NAME_OPTION) {
+        Some(name) => name.clone(),
+        None => interfaces::generated_bridge_name(&network.id),
+    }
+}
+
+fn warning(
+    listing: &Listing,
+    protected: &BTreeSet<PathBuf>,
+    failure: Option<GatewayError>,
+) -> Option<Warning> {
+    let mut names = Vec::new();
+    for listed in listing.values() {
+        // A container that is merely stopping is gone after a few attempts.
+        let is_lost = listed.endpoint.is_none() && listed.attempts > 3;
+        if protected.contains(&listed.sandbox) && (is_lost || failure.is_some()) {
+            names.push(listed.name.as_str());
+        }
+    }
+    if names.is_empty() {
+        return None;
+    }
+
+    names.sort_unstable();
+    let names = names.join(" ");
+    Some(match failure {
+        Some(error) => Warning::new(
+            format!("network policy does not protect {names} on {GATEWAY_BRIDGE}: {error}"),
+            "enable NF_TABLES_BRIDGE and NFT_CT in the kernel; the daemon keeps retrying",
+        ),
+        None => Warning::new(
+            format!(
+                "other containers can use the addresses of {names} on {GATEWAY_BRIDGE}: cannot \
+                 find their ports on that bridge"
+            ),
+            format!("run `docker restart {names}`"),
+        ),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use std::io;
+
+    use super::*;
+
+    #[test]
+    fn warning_names_the_protected_containers_that_are_not_guarded() {
+        let listed = |name: &str, attempts| {
+            let listed = Listed {
+                name: name.to_owned(),
+                sandbox: name.into(),
+                endpoint: None,
+                attempts,
+            };
+            (name.to_owned(), listed)
+        };
+        let listing = Listing::from([listed("db", 9), listed("new", 1), listed("open", 9)]);
+        let protected = BTreeSet::from(["db".into(), "new".into()]);
+
+        let lost = warning(&listing, &protected, None).unwrap();
+        assert!(lost.message.contains("of db on"), "{lost}");
+
+        let failure = io::Error::other("broken").into();
+        let failed = warning(&listing, &protected, Some(failure)).unwrap();
+        assert!(failed.message.contains("protect db new on"), "{failed}");
+
+        assert_eq!(warning(&listing, &BTreeSet::new(), None), None);
+    }
+}
