@@ -17,7 +17,7 @@ const FORMAT_VERSION: u8 = 1;
 /// The room for the elements of [`Findings`] in a message, beside its ID, lengths and flag.
 pub(super) const MAX_FINDINGS_LEN: usize = MAX_PAYLOAD - 32;
 
-/// Advertises that a host implements network policy. Older versions do not publish it.
+/// Advertises whether a host has installed its rules. Every host publishes it.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Support {
     /// Why the host has failed to install its rules.

@@ -127,6 +127,8 @@ fn change_ports(batch: &mut Batch, before: &PortTable, after: &PortTable) {
             continue;
         }
         ruleset::remove_port(batch, port, old.as_ref());
+
+        // The container's connections must survive a change of its rules.
         let kept = ruleset::request_sets(port, new.and_then(Option::as_ref));
         for set in ruleset::request_sets(port, old.as_ref()) {
             if !kept.contains(&set) {
@@ -148,6 +150,8 @@ fn change_elements(batch: &mut Batch, changes: impl IntoIterator<Item = (SetElem
         let (set, element) = ruleset::encode(element);
         by_set.entry((is_added, set)).or_default().push(element);
     }
+
+    // Deletions sort first.
     for ((is_added, set), elements) in by_set {
         if is_added {
             batch.add_elements(&set, &elements);

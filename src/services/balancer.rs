@@ -313,16 +313,16 @@ impl LoadBalancer {
     /// Returns the services to recompute, and marks them as clean.
     fn take_dirty(&mut self, has_complete_list: bool) -> BTreeSet<ServiceId> {
         let dirty = std::mem::take(&mut self.dirty);
-        if !dirty.all {
-            if self.had_complete_list == has_complete_list {
-                return dirty.services;
-            }
-            // This decides which managers are believed, so any service may be affected.
+        let had_complete_list = std::mem::replace(&mut self.had_complete_list, has_complete_list);
+
+        // This decides which managers are believed, so any service may be affected.
+        if had_complete_list != has_complete_list {
             debug!(
                 has_complete_list,
                 "the source of service definitions changed"
             );
-            self.had_complete_list = has_complete_list;
+        } else if !dirty.all {
+            return dirty.services;
         }
 
         self.peers

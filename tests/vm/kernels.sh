@@ -17,6 +17,8 @@ FILTERS=(
 # The modules that the guest can load: those for networking and 9P, and their dependencies.
 MODULES='/kernel/(net/(802|8021q|9p|bridge|ipv4|ipv6|llc|netfilter|sched)/|lib/(lib)?crc|crypto/crc'
 MODULES+='|drivers/virtio/|drivers/net/(dummy|macvlan|tun|veth|vxlan)|fs/(9p|fscache|netfs)/)'
+# An emulated CPU is some fifty times slower, and a difference between kernels shows in few cases.
+export PROPTEST_CASES=${PROPTEST_CASES:-8}
 # Only detects a hang.
 GUEST_SECONDS=3600
 

@@ -4,7 +4,9 @@
 //! publish and the contents of the kernel's table. After the `handle_*` methods, call
 //! [`PolicyState::refresh`].
 
+mod attribution;
 mod parties;
+mod report;
 mod view;
 mod violations;
 
@@ -17,7 +19,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use tracing::debug;
 
-pub use self::view::NetworkView;
+pub use self::report::NetworkView;
 use super::compiler::{Compiler, ElementChanges, MemberId, PortRules, SelectorId, SetElement};
 use super::member::{Member, address_ranges};
 use super::record::{Interest, Support, decode, encode};

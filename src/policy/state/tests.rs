@@ -237,7 +237,7 @@ fn status_names_missing_sources_and_hosts_that_do_not_enforce() {
     assert!(
         server
             .warnings(&TestHost::new(3))
-            .contains("NOT enforced on other: its version")
+            .contains("NOT enforced on other: it has not reported")
     );
 
     client

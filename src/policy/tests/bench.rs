@@ -287,6 +287,19 @@ fn quiet_namespace() -> NetNs {
     namespace
 }
 
+/// Returns the configuration of a property test. `PROPTEST_CASES` overrides the number of `cases`.
+pub(super) fn config(cases: u32) -> ProptestConfig {
+    let mut config = ProptestConfig {
+        failure_persistence: None,
+        max_shrink_iters: 200,
+        ..ProptestConfig::default()
+    };
+    if std::env::var_os("PROPTEST_CASES").is_none() {
+        config.cases = cases;
+    }
+    config
+}
+
 /// The reference model: whether `entries`, which protect `server`, allow a flow from `client`.
 pub(super) fn model(
     entries: &Entries,

@@ -17,7 +17,7 @@ use proptest::sample::select;
 use proptest::test_runner::TestRunner;
 use socket2::{Domain, Socket, Type};
 
-use super::bench::{Bench, Entries, LOCAL, NAMES, STRANGER, any_entries, ip, model, text};
+use super::bench::{Bench, Entries, LOCAL, NAMES, STRANGER, any_entries, config, ip, model, text};
 use super::packet::{ACK, Packet, Party, SYN, Shape};
 use crate::common::types::Mac;
 use crate::datapath::frames::multicast_mac;
@@ -475,11 +475,7 @@ fn any_step() -> impl Strategy<Value = Step> {
 #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
 fn no_socket_on_a_denied_port_receives_data() {
     let world = RefCell::new(World::new());
-    let mut runner = TestRunner::new(ProptestConfig {
-        failure_persistence: None,
-        max_shrink_iters: 500,
-        ..ProptestConfig::with_cases(48)
-    });
+    let mut runner = TestRunner::new(config(48));
 
     let result = runner.run(
         &(any_entries(), vec(any_step(), 1..300)),

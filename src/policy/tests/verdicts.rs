@@ -10,7 +10,7 @@ use proptest::prelude::*;
 use proptest::sample::select;
 use proptest::test_runner::TestRunner;
 
-use super::bench::{Bench, LOCAL, NAMES, STRANGER, any_entries, ip, model, text};
+use super::bench::{Bench, LOCAL, NAMES, STRANGER, any_entries, config, ip, model, text};
 use super::packet::{ACK, FIN, Packet, Party, SYN, Shape, advertisement, arp};
 use crate::common::types::{Mac, SegmentId};
 use crate::datapath::frames::multicast_mac;
@@ -94,11 +94,7 @@ fn the_kernel_agrees_with_the_reference_model() {
     // All cases share the bridge, so each one changes the previous table incrementally.
     let bench = RefCell::new(Bench::new());
     let client_ports = RefCell::new((1024..u16::MAX).cycle());
-    let mut runner = TestRunner::new(ProptestConfig {
-        failure_persistence: None,
-        max_shrink_iters: 100,
-        ..ProptestConfig::with_cases(32)
-    });
+    let mut runner = TestRunner::new(config(32));
 
     let result = runner.run(
         &(containers, option, flows),

@@ -1,0 +1,172 @@
+//! Names the containers behind the addresses in the kernel's counters.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use super::PolicyState;
+use crate::common::types::{Mac, SegmentId};
+use crate::datapath::port_name;
+use crate::policy::counters::{FlowSet, Subject};
+use crate::policy::flows::{Attribution, Sighting};
+use crate::policy::member::{Member, Verdict};
+use crate::policy::rule::Traffic;
+use crate::policy::status::FlowKey;
+use crate::policy::workload::Identity;
+
+/// One side of a flow.
+struct Side<'a> {
+    /// `None` if the address belongs to no endpoint.
+    member: Option<&'a Arc<Member>>,
+    address: IpAddr,
+    /// Whether this host counts the flows of its port.
+    is_counted: bool,
+}
+
+impl PolicyState {
+    /// Returns what a counter contributes to, or `None` if its port is unknown.
+    pub(in crate::policy) fn attribute(&self, subject: &Subject) -> Option<Attribution> {
+        match *subject {
+            Subject::Flow {
+                set,
+                ref port,
+                mac,
+                address,
+                traffic,
+            } => self.attribute_flow(set, port, (mac, address), traffic),
+            Subject::Total { ref port, reason } => {
+                let owner = violation_owner(self.member_at(port)?);
+                Some(Attribution::Violation(owner, reason))
+            }
+            Subject::Spoofed { .. } => Some(Attribution::None),
+        }
+    }
+
+    /// Returns the segments and services for which violations are counted.
+    pub(in crate::policy) fn violation_owners(&self) -> BTreeSet<(SegmentId, String)> {
+        let members = self.local.values().map(|local| &*local.member);
+        members
+            .filter(|member| self.has_policy(&member.segment))
+            .map(violation_owner)
+            .collect()
+    }
+
+    fn attribute_flow(
+        &self,
+        set: FlowSet,
+        port: &str,
+        (mac, address): (Mac, IpAddr),
+        traffic: Traffic,
+    ) -> Option<Attribution> {
+        // The key has only the peer's address, so assume the container's of the same IP version.
+        let member = self.member_at(port)?;
+        let mut addresses = member.addresses.iter();
+        let same_version = addresses.find(|own| own.is_ipv4() == address.is_ipv4());
+        let own = Side {
+            member: Some(member),
+            address: *same_version.or(member.addresses.first())?,
+            is_counted: true,
+        };
+        let peer = self.find_peer(&member.segment, mac, address);
+
+        // Between two local containers, both ports count the flow. The server's knows the verdict.
+        if set == FlowSet::Outbound && peer.is_counted {
+            return Some(Attribution::None);
+        }
+        let mut sighting = match set {
+            FlowSet::Outbound => sighting(&member.segment, &own, &peer, traffic),
+            _ => Sighting {
+                server_port: Some(port.to_owned()),
+                ..sighting(&member.segment, &peer, &own, traffic)
+            },
+        };
+
+        // At the server's port, the set tells what the kernel has really done.
+        match set {
+            FlowSet::Outbound => {}
+            FlowSet::Inbound => sighting.key.verdict = Verdict::Allowed,
+            FlowSet::Denied => sighting.key.verdict = Verdict::Denied,
+            FlowSet::Audited => sighting.key.verdict = Verdict::Audited,
+        }
+        Some(Attribution::Flow(Box::new(sighting)))
+    }
+
+    /// Returns the local endpoint that has or recently had a port.
+    fn member_at(&self, port: &str) -> Option<&Arc<Member>> {
+        if let Some(local) = self.local.get(port) {
+            return Some(&local.member);
+        }
+
+        let mut departed = self.departed.iter();
+        let found = departed.find(|old| old.port.as_ref().is_some_and(|(name, _)| name == port))?;
+        Some(&found.member)
+    }
+
+    /// Looks for the endpoint that has or recently had both addresses.
+    fn find_peer(&self, segment: &SegmentId, mac: Mac, address: IpAddr) -> Side<'_> {
+        let matches = |member: &Member| {
+            member.mac == mac
+                && member.segment == *segment
+                && member.all_addresses().any(|own| own == address)
+        };
+        let mut side = Side {
+            member: None,
+            address,
+            is_counted: false,
+        };
+
+        let compiler = self.segments.get(segment).map(|segment| &segment.compiler);
+        let current = compiler.map_or(&[][..], |compiler| compiler.with_mac(mac));
+        if let Some(((host, id), member)) = current.iter().find(|(_, member)| matches(member)) {
+            side.member = Some(member);
+            side.is_counted = *host == self.me
+                && id
+                    .parse()
+                    .is_ok_and(|id| self.counts_flows(&port_name(&id)));
+        } else if let Some(old) = self.departed.iter().find(|old| matches(&old.member)) {
+            side.member = Some(&old.member);
+            side.is_counted = matches!(old.port, Some((_, true)));
+        }
+        side
+    }
+}
+
+impl Side<'_> {
+    fn identity(&self) -> Identity {
+        let identity = self.member.and_then(|member| member.identity.clone());
+        identity.unwrap_or_else(|| Identity::of_address(self.address))
+    }
+}
+
+/// Returns a flow with the verdict that the server's rules predict.
+fn sighting(segment: &SegmentId, client: &Side<'_>, server: &Side<'_>, port: Traffic) -> Sighting {
+    let mut sighting = Sighting {
+        key: FlowKey {
+            client: client.identity(),
+            server: server.identity(),
+            port,
+            verdict: Verdict::Allowed,
+            segment: segment.clone(),
+        },
+        client: client.member.cloned(),
+        client_address: client.address,
+        server_address: server.address,
+        server_port: None,
+        decision: None,
+    };
+
+    if let Some(server) = server.member {
+        sighting.update_verdict(server);
+    }
+    sighting
+}
+
+/// Returns the segment and the service of an endpoint. Other containers often have random names,
+/// which would create a metric series each, so they share the empty name.
+fn violation_owner(member: &Member) -> (SegmentId, String) {
+    let service = match &member.identity {
+        Some(identity) if identity.service.is_some() => identity.to_string(),
+        _ => String::new(),
+    };
+    (member.segment.clone(), service)
+}

@@ -1,0 +1,189 @@
+//! Reports the protected containers, and where a policy is not what the user asked for.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::{Local, PolicyState};
+use crate::common::types::{PeerId, SegmentId};
+use crate::common::warnings::Warning;
+use crate::policy::record::Support;
+use crate::policy::rule::{Name, Rules, Source};
+use crate::policy::status::{PolicyStatus, Protected};
+use crate::policy::workload::{ALLOW, Labels};
+
+/// What warnings need to know about a segment.
+#[derive(Debug, Clone)]
+pub struct NetworkView {
+    /// The segment.
+    pub segment: SegmentId,
+    /// The name under which the user knows it.
+    pub name: String,
+    /// The other hosts that have endpoints on it, with their nicknames.
+    pub hosts: BTreeMap<PeerId, String>,
+}
+
+impl PolicyState {
+    /// Returns the protected containers and the warnings.
+    pub(in crate::policy) fn status(&self, networks: &[NetworkView]) -> PolicyStatus {
+        let mut status = PolicyStatus::default();
+        if let Some(failure) = self.failure() {
+            status.warnings.push(Warning::new(
+                format!("network policy is NOT enforced on this host: {failure}"),
+                "use a kernel with CONFIG_NF_TABLES_BRIDGE; until then, protected containers do not start",
+            ));
+        }
+
+        for segment in self.segments.keys().filter(|id| self.has_policy(id)) {
+            let mut guarded = Vec::new();
+            for local in self.local.values() {
+                if local.port.segment == *segment && local.member.guard.is_some() {
+                    status.warnings.extend(label_warning(local));
+                    guarded.push(local);
+                }
+            }
+
+            let missing = self.missing_names(segment, &guarded);
+            for local in guarded {
+                status.protected.extend(protected(local, &missing));
+            }
+        }
+
+        for network in networks {
+            if self.has_policy(&network.segment) {
+                status.warnings.extend(self.host_warnings(network));
+                status.warnings.extend(self.option_warning(network));
+            }
+        }
+
+        if self.failure().is_some() {
+            status.add_common_gap("this host cannot install the rules");
+        }
+        status
+    }
+
+    /// Returns the names in the rules of local endpoints that no endpoint on the segment has.
+    fn missing_names(&self, segment: &SegmentId, guarded: &[&Local]) -> BTreeSet<Name> {
+        let mut missing = BTreeSet::new();
+        for Local { member, .. } in guarded {
+            for entry in member.entries() {
+                missing.extend(member.resolve(&entry.source));
+            }
+        }
+
+        for (_, member) in self.members_of(segment) {
+            // A segment can have 100,000 endpoints.
+            if missing.is_empty() {
+                break;
+            }
+            for name in member.names() {
+                missing.remove(&name);
+            }
+        }
+        missing
+    }
+
+    /// Warns about the other hosts on a network that may not enforce its policy.
+    fn host_warnings(&self, network: &NetworkView) -> Vec<Warning> {
+        let mut by_cause = BTreeMap::<&str, Vec<&str>>::new();
+        for (id, nickname) in &network.hosts {
+            let cause = match self.hosts.get(id).and_then(|host| host.support.as_ref()) {
+                None => "it has not reported that its rules are installed",
+                Some(Support { failure: None }) => continue,
+                Some(Support {
+                    failure: Some(failure),
+                }) => failure,
+            };
+            by_cause.entry(cause).or_default().push(nickname);
+        }
+
+        let mut warnings = Vec::new();
+        for (cause, hosts) in by_cause {
+            let message = format!(
+                "the policy of network {} is NOT enforced on {}: {cause}",
+                network.name,
+                hosts.join(", ")
+            );
+            warnings.push(Warning::new(message, "run `weave status` there"));
+        }
+        warnings
+    }
+
+    /// Warns if standalone hosts have created a network with different options.
+    fn option_warning(&self, network: &NetworkView) -> Option<Warning> {
+        // The host's own endpoints have no identity, and the option does not apply to them.
+        let containers = self
+            .members_of(&network.segment)
+            .filter(|(_, member)| member.identity.is_some());
+        let mut options = containers.map(|((host, _), member)| {
+            let guard = member.guard.as_ref();
+            (host, guard.and_then(|guard| guard.option.as_ref()))
+        });
+
+        // The order of the entries does not matter.
+        let entries =
+            |option: Option<&Rules>| option.map(|rules| BTreeSet::from_iter(rules.0.clone()));
+        let first = options.next()?;
+        let expected = entries(first.1);
+        let other =
+            options.find(|(_, option)| *option != first.1 && entries(*option) != expected)?;
+
+        let [first, other] = [first, other].map(|(host, option)| {
+            let host = network.hosts.get(host).map_or("this host", String::as_str);
+            match option {
+                Some(rules) => format!("`{rules}` on {host}"),
+                None => format!("not set on {host}"),
+            }
+        });
+        Some(Warning::new(
+            format!(
+                "the option {ALLOW} of network {} is {first}, but {other}",
+                network.name
+            ),
+            "each host enforces its own option; recreate the network with the same one on all hosts",
+        ))
+    }
+}
+
+/// Describes a local endpoint, or returns `None` if it has no policy.
+fn protected(local: &Local, missing: &BTreeSet<Name>) -> Option<Protected> {
+    let member = &local.member;
+
+    // A source can stand for several names, and one container with any of them is enough.
+    let mut missing_sources = BTreeSet::new();
+    for entry in member.entries() {
+        if let Source::Named(name) = &entry.source
+            && member
+                .resolve(&entry.source)
+                .all(|name| missing.contains(&name))
+        {
+            missing_sources.insert(name.to_string());
+        }
+    }
+
+    Some(Protected {
+        container: local.name(),
+        segment: local.port.segment.clone(),
+        guard: member.guard.clone()?,
+        missing_sources: missing_sources.into_iter().collect(),
+        has_gaps: false,
+    })
+}
+
+fn label_warning(local: &Local) -> Option<Warning> {
+    let (cause, remedy) = match &local.workload.labels {
+        Labels::Valid { .. } => return None,
+        Labels::Invalid(error) => (
+            error.as_str(),
+            "correct the label and recreate the container",
+        ),
+        Labels::Unknown => (
+            "Docker has not reported its labels yet",
+            "wait until Docker responds",
+        ),
+    };
+
+    let message = format!(
+        "network policy denies connections to {}: {cause}",
+        local.name()
+    );
+    Some(Warning::new(message, remedy))
+}
