@@ -672,6 +672,16 @@ mod tests {
     }
 
     #[test]
+    fn losing_the_complete_list_right_after_a_full_pass_recomputes_all_services() {
+        let mut manager = balancer(1);
+        manager.handle_services(Some(web()));
+        manager.dirty.all = true;
+        let all = manager.take_dirty(true);
+        assert!(!all.is_empty());
+        assert_eq!(manager.take_dirty(false), all);
+    }
+
+    #[test]
     fn addresses_outside_the_network_are_ignored() {
         let (mut rogue, mut host) = (balancer(1), balancer(2));
         let mut services = web();
