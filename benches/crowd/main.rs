@@ -104,8 +104,17 @@ impl Container {
         let identity = Some((self.name(), Some("crowd"), Some("client")));
         let addresses = vec![IpAddr::from(self.address())];
         let guard = None::<()>;
-        let is_pinned = true;
-        let record = (segment(), self.mac(), addresses, identity, guard, is_pinned);
+        let has_ranges = false;
+        let siblings = Vec::<IpAddr>::new();
+        let record = (
+            segment(),
+            self.mac(),
+            addresses,
+            identity,
+            guard,
+            has_ranges,
+            siblings,
+        );
         let key = Key::new(Kind::MEMBER, format!("{:012x}", self.0));
         (key, codec::encode(RECORD_VERSION, &record))
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 
 use super::member::{Member, Mode};
-use super::rule::{PortRange, Source};
+use super::rule::{Name, PortRange, Source};
 use crate::common::types::{Mac, PeerId};
 
 /// A host and the short ID of one of its endpoints.
@@ -31,6 +31,8 @@ pub(super) enum SetElement {
         address: IpAddr,
         is_pinned: bool,
     },
+    /// An endpoint has both of these addresses.
+    Owner { tag: u32, mac: Mac, address: IpAddr },
     /// Packets with this source come from an endpoint that a [`Selector::Client`] matches. A reused
     /// IP address has a new MAC address, so even a stale element does not match it.
     Client {
@@ -53,8 +55,8 @@ pub(super) struct ElementChanges(pub BTreeMap<SetElement, bool>);
 pub(super) enum Selector {
     /// The endpoints that accept datagrams from this source on these ports.
     Callee(Source, Option<PortRange>),
-    /// The endpoints that have this name, or an address in this subnet.
-    Client(Source),
+    /// The endpoints that have this name.
+    Client(Name),
 }
 
 /// The rules of a local bridge port.
@@ -62,8 +64,7 @@ pub(super) enum Selector {
 pub(super) struct PortRules {
     pub tag: u32,
     pub mac: Mac,
-    /// The addresses of all of the container's endpoints on the segment, because Linux sends from
-    /// any of them on any interface.
+    /// The addresses of all of the container's endpoints on the segment.
     pub addresses: Vec<IpAddr>,
     /// The subnets of the endpoint's addresses.
     pub subnets: Vec<IpNet>,
@@ -100,8 +101,7 @@ pub(super) struct Grant {
 pub(super) enum Clients {
     /// The endpoints of a [`Selector::Client`].
     Selected(SelectorId),
-    /// The senders in a subnet that are not [pinned](Member::is_pinned) endpoints.
-    Unpinned(IpNet),
+    Subnet(IpNet),
     Any,
 }
 
@@ -241,11 +241,7 @@ impl Compiler {
         }
 
         for entry in member.entries() {
-            for source in resolve(member, &entry.source) {
-                if source != Source::Any {
-                    selectors.insert(Selector::Client(source));
-                }
-            }
+            selectors.extend(member.resolve(&entry.source).map(Selector::Client));
         }
 
         // The grants of others that can apply to the endpoint: those for its names, for any subnet
@@ -257,7 +253,8 @@ impl Compiler {
                 selectors.insert(Selector::Callee(source.clone(), *ports));
             }
         }
-        for ((source, ports), _) in self.datagram_grants.range((first_unnamed(), None)..) {
+        let first_unnamed = Source::Subnet(IpNet::default());
+        for ((source, ports), _) in self.datagram_grants.range((first_unnamed, None)..) {
             selectors.insert(Selector::Callee(source.clone(), *ports));
         }
         selectors
@@ -280,20 +277,15 @@ impl Compiler {
 
         let mut grants = Vec::new();
         for entry in member.entries() {
-            let mut grant = |clients| {
-                let ports = entry.ports;
-                grants.push(Grant { clients, ports });
-            };
             for source in resolve(member, &entry.source) {
-                if source == Source::Any {
-                    grant(Clients::Any);
-                    continue;
-                }
-                if let Some(id) = id(&Selector::Client(source.clone())) {
-                    grant(Clients::Selected(id));
-                }
-                if let Source::Subnet(subnet) = source {
-                    grant(Clients::Unpinned(subnet));
+                let clients = match source {
+                    Source::Named(name) => id(&Selector::Client(name)).map(Clients::Selected),
+                    Source::Subnet(subnet) => Some(Clients::Subnet(subnet)),
+                    Source::Any => Some(Clients::Any),
+                };
+                if let Some(clients) = clients {
+                    let ports = entry.ports;
+                    grants.push(Grant { clients, ports });
                 }
             }
         }
@@ -324,7 +316,7 @@ impl Compiler {
 
     /// Counts the addresses and grants of an endpoint that is added or removed.
     fn count(&mut self, member: &Member, is_added: bool, changes: &mut ElementChanges) {
-        let is_pinned = member.is_pinned;
+        let is_pinned = member.is_pinned();
         for address in member.all_addresses() {
             let is_changed = count_reference(&mut self.holders, (address, is_pinned), is_added);
             if is_changed && self.is_loaded() {
@@ -425,12 +417,15 @@ fn count_reference<K: Ord>(counts: &mut BTreeMap<K, u32>, key: K, is_added: bool
 fn mac_elements(tag: u32, mac: Mac, group: &Group) -> BTreeSet<SetElement> {
     let mut elements = BTreeSet::new();
     for (_, member) in group {
-        let is_pinned = member.is_pinned;
+        let is_pinned = member.is_pinned();
         elements.insert(SetElement::Mac {
             tag,
             mac,
             is_pinned,
         });
+        for address in member.all_addresses() {
+            elements.insert(SetElement::Owner { tag, mac, address });
+        }
     }
 
     if !group.is_empty() && group.iter().all(|(_, member)| is_closed(member)) {
@@ -442,36 +437,26 @@ fn mac_elements(tag: u32, mac: Mac, group: &Group) -> BTreeSet<SetElement> {
 /// Returns the elements that put the endpoints with one MAC address into `selectors`.
 fn selected(mac: Mac, group: &Group, selectors: &Selectors) -> BTreeSet<SetElement> {
     let mut elements = BTreeSet::new();
-    let client = |selector, address| SetElement::Client {
-        selector,
-        mac,
-        address,
-    };
 
     for (_, member) in group {
         for name in member.names() {
-            let Some(&id) = selectors.get(&Selector::Client(Source::Named(name.clone()))) else {
+            let Some(&selector) = selectors.get(&Selector::Client(name.clone())) else {
                 continue;
             };
-            for address in member.all_addresses() {
+            for address in member.source_addresses() {
                 // The kernel cannot distinguish endpoints with the same addresses, so they get only
                 // the names that all of them have.
                 let is_unambiguous = group.iter().all(|(_, other)| {
-                    other.all_addresses().all(|its| its != address)
+                    other.source_addresses().all(|its| its != address)
                         || other.names().any(|its| its == name)
                 });
                 if is_unambiguous {
-                    elements.insert(client(id, address));
+                    elements.insert(SetElement::Client {
+                        selector,
+                        mac,
+                        address,
+                    });
                 }
-            }
-        }
-
-        for (selector, &id) in selectors.range(Selector::Client(first_unnamed())..) {
-            let Selector::Client(Source::Subnet(subnet)) = selector else {
-                continue;
-            };
-            for address in member.all_addresses().filter(|own| subnet.contains(own)) {
-                elements.insert(client(id, address));
             }
         }
 
@@ -513,11 +498,6 @@ fn resolve(member: &Member, source: &Source) -> Vec<Source> {
         Source::Named(_) => member.resolve(source).map(Source::Named).collect(),
         Source::Subnet(_) | Source::Any => vec![source.clone()],
     }
-}
-
-/// Returns the source that sorts after all names and before all others.
-fn first_unnamed() -> Source {
-    Source::Subnet(IpNet::default())
 }
 
 #[cfg(test)]
@@ -570,8 +550,8 @@ mod tests {
                 &mut changes,
             );
         }
-        // One MAC address, and three IP addresses in two sets.
-        assert_eq!(changes.0.len(), 7);
+        // One MAC address, and three IP addresses in three sets.
+        assert_eq!(changes.0.len(), 10);
     }
 
     fn any_member() -> impl Strategy<Value = Member> {
@@ -584,8 +564,8 @@ mod tests {
             Some("10.40.0.0/31:53/udp"),
         ]);
         let parts = (0_u8..3, 0_u8..3, name, allow, any::<bool>());
-        parts.prop_map(|(number, other, name, allow, is_pinned)| Member {
-            is_pinned,
+        parts.prop_map(|(number, other, name, allow, has_ranges)| Member {
+            has_ranges,
             mac: member(other, name, None).mac,
             ..member(number, name, allow)
         })

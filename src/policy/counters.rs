@@ -37,7 +37,9 @@ pub enum Reason {
     Audited,
     /// Its sender used an address that is not its own, and it was dropped.
     Spoofed,
-    /// It was a fragment without a whole transport header, and was dropped.
+    /// It arrived with addresses that contradict the records of the endpoints, and was dropped.
+    Unverified,
+    /// Its headers could not be relied on, as in a tiny first fragment, and it was dropped.
     Malformed,
     /// It was a request that could not be recorded, so its replies need a grant.
     Unrecorded,
@@ -96,10 +98,11 @@ impl FlowSet {
 
 impl Reason {
     /// All reasons.
-    pub const ALL: [Self; 6] = [
+    pub const ALL: [Self; 7] = [
         Self::Denied,
         Self::Audited,
         Self::Spoofed,
+        Self::Unverified,
         Self::Malformed,
         Self::Unrecorded,
         Self::Late,

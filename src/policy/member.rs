@@ -1,7 +1,7 @@
 //! An endpoint as policy sees it, and the definition of which connections it accepts.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv6Addr};
+use std::net::IpAddr;
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -26,9 +26,11 @@ pub(super) struct Member {
     pub identity: Option<Identity>,
     /// `None` if the endpoint accepts all connections.
     pub guard: Option<Guard>,
-    /// Whether the endpoint's MAC and IP addresses only ever appear together. That is not so if it
-    /// may use further addresses, or if its container has another endpoint on the segment.
-    pub is_pinned: bool,
+    /// Whether the endpoint may send from [further addresses](address_ranges).
+    pub has_ranges: bool,
+    /// The addresses of the container's other endpoints on the segment. Linux sends from any of
+    /// them on any interface.
+    pub sibling_addresses: Vec<IpAddr>,
 }
 
 /// The rules that protect an endpoint.
@@ -83,14 +85,26 @@ impl Member {
             addresses: port.addresses.clone(),
             identity: workload.identity.clone(),
             guard: Guard::new(&port.access, &workload.labels),
-            is_pinned: address_ranges(port, workload).is_empty(),
+            has_ranges: !address_ranges(port, workload).is_empty(),
+            sibling_addresses: Vec::new(),
         }
     }
 
-    /// Returns the assigned addresses and, if IPv6 is enabled, the [`link_local`] one.
+    /// Returns whether the endpoint's MAC and IP addresses only ever appear together.
+    pub(super) fn is_pinned(&self) -> bool {
+        !self.has_ranges && self.sibling_addresses.is_empty()
+    }
+
+    /// Returns the addresses of the container that can appear with the endpoint's MAC address.
+    pub(super) fn source_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.all_addresses()
+            .chain(self.sibling_addresses.iter().copied())
+    }
+
+    /// Returns the assigned addresses and, if IPv6 is enabled, the link-local one.
     pub(super) fn all_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let has_ipv6 = self.addresses.iter().any(IpAddr::is_ipv6);
-        let link_local = has_ipv6.then_some(IpAddr::V6(link_local(self.mac)));
+        let link_local = has_ipv6.then_some(IpAddr::V6(self.mac.link_local()));
         self.addresses.iter().copied().chain(link_local)
     }
 
@@ -239,13 +253,6 @@ pub(super) fn address_ranges(port: &Port, workload: &Workload) -> Vec<IpNet> {
     }
 }
 
-/// Returns the IPv6 link-local address that Linux derives from a MAC address (RFC 4291, appendix A).
-pub(super) fn link_local(mac: Mac) -> Ipv6Addr {
-    let [a, b, c, d, e, f] = mac.octets();
-    let interface_id = u64::from_be_bytes([a ^ 2, b, c, 0xff, 0xfe, d, e, f]);
-    Ipv6Addr::from_bits((0xfe80 << 112) | u128::from(interface_id))
-}
-
 impl fmt::Display for Mode {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.serialize(f)
@@ -260,6 +267,8 @@ impl fmt::Display for Verdict {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use std::net::Ipv6Addr;
+
     use super::*;
     use crate::policy::workload::tests::workload;
     use crate::policy::{ALLOW, AUDIT};

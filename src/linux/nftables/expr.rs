@@ -128,6 +128,8 @@ pub enum Expr {
     DestinationNat(Family),
     /// Rewrites the destination MAC address to the address in the register.
     SetDestinationMac,
+    /// Stores the register in the header field that this expression would load.
+    Store(Box<Self>),
     /// Sets the packet's mark to the value in the register.
     SetMark,
     /// Rewrites the source address to that of the output interface.
@@ -224,6 +226,18 @@ impl Expr {
             Self::Append(offset, field) => field.encode(NFT_REG32_00 + offset / NFT_REG32_SIZE),
             Self::SetDestinationMac => {
                 self::payload(NFTA_PAYLOAD_SREG, NFT_REG_1, NFT_PAYLOAD_LL_HEADER, 0, 6)
+            }
+            Self::Store(field) => {
+                let (base, offset, length) = match **field {
+                    Self::NetworkHeader { offset, length } => {
+                        (NFT_PAYLOAD_NETWORK_HEADER, offset, length)
+                    }
+                    Self::TransportHeader { offset, length } => {
+                        (NFT_PAYLOAD_TRANSPORT_HEADER, offset, length)
+                    }
+                    ref other => unreachable!("{other:?} is not a field of a packet"),
+                };
+                self::payload(NFTA_PAYLOAD_SREG, NFT_REG_1, base, offset, length)
             }
             Self::Mask(mask) => {
                 let body = Attributes::new()

@@ -172,6 +172,13 @@ impl Rule {
         self.key(key).with(Expr::Count(set.to_owned()))
     }
 
+    /// Stores a field of the network or transport header back into the packet, which makes the
+    /// kernel copy the packet up to there if it is shared. Fails if the kernel refuses the store.
+    pub fn store_back(self, field: &Field) -> Self {
+        self.load(field)
+            .with(Expr::Store(Box::new(field.load.clone())))
+    }
+
     /// Applies the verdict that `map` has for `key`. Does not match if there is none.
     pub fn dispatch(self, key: &[Field], map: &str) -> Self {
         self.key(key).with(Expr::VerdictMap(map.to_owned()))

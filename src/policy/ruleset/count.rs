@@ -1,5 +1,5 @@
-//! Counts flows and violations. These rules never accept or drop a packet, because their sets can
-//! fill up and the daemon deletes from them.
+//! Counts flows and violations. No verdict depends on these sets, because they can fill up and the
+//! daemon deletes from them.
 
 use super::chains::Chains;
 use super::packet::{ACK, Direction, FIRST_EPHEMERAL_PORT, Ip, SYN, TCP, UDP, VERSIONS, tcp_flags};
@@ -26,6 +26,12 @@ pub(super) fn add_sets(batch: &mut Batch) {
 pub(super) fn add_chains(chains: &mut Chains) {
     for direction in Direction::BOTH {
         add_allowed_chain(chains, direction);
+
+        let rules = vec![
+            total(direction, Reason::Malformed),
+            Rule::new().then(Verdict::Drop),
+        ];
+        chains.add(malformed_chain(direction), rules);
     }
 
     for set in [FlowSet::Denied, FlowSet::Audited] {
@@ -48,6 +54,11 @@ pub(super) fn add_chains(chains: &mut Chains) {
 /// Returns the chain that counts the packets of allowed flows.
 pub(super) fn allowed_chain(direction: Direction) -> String {
     format!("count-{}", direction.name())
+}
+
+/// Returns the chain that counts and drops a frame whose headers the rules cannot rely on.
+pub(super) fn malformed_chain(direction: Direction) -> String {
+    format!("malformed-{}", direction.name())
 }
 
 /// Returns the rule that counts a violation at the container's port.

@@ -6,13 +6,13 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use ipnet::IpNet;
 
 use super::chains::Chains;
+use super::count;
 use super::packet::{
     Direction, IPV6, Ip, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, TCP, VERSIONS, View,
     to_group,
 };
 use super::peers::Peers;
 use super::replies::Replies;
-use super::{count, fragments};
 use crate::linux::nftables::{Field, Rule, Verdict, octets};
 use crate::policy::compiler::{Filter, PortRules};
 use crate::policy::counters::{FlowSet, Reason};
@@ -58,13 +58,12 @@ pub(super) fn add_chains(chains: &mut Chains, name: &str, port: &PortRules) -> V
         };
         let decide = ip_filter.add_chains(chains);
 
-        rules.push(fragments::check(ip, Direction::Received));
         for destination in ip_filter.destinations() {
             rules.push(destination.goto(&decide));
         }
     }
 
-    // The sender's host has validated the addresses in it.
+    // The addresses in it have been validated.
     rules.push(Rule::new().ether_type(libc::ETH_P_ARP).accept());
     rules.push(Rule::new().goto(&denied));
     rules

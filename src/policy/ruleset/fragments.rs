@@ -6,9 +6,9 @@
 
 use super::chains::Chains;
 use super::count;
-use super::packet::{Direction, IPV4, IPV6, Ip, TCP, UDP, VERSIONS};
+use super::headers::{IPV6_FRAGMENT, IPV6_OPTIONS};
+use super::packet::{Direction, IPV4, IPV4_WITHOUT_OPTIONS, IPV6, Ip, TCP, UDP, VERSIONS};
 use crate::linux::nftables::{Field, KeyType, Rule, Verdict};
-use crate::policy::counters::Reason;
 
 /// The bytes of the transport layer that a first fragment must contain. Fragments are multiples of
 /// 8 bytes long, so the 20 bytes of a TCP header take 24.
@@ -20,18 +20,9 @@ const OTHER_LEN: u16 = 56;
 /// Lengths of the IPv4 header without options and with the most (RFC 791).
 const IPV4_MIN_HEADER_LEN: u16 = 20;
 const IPV4_MAX_HEADER_LEN: u16 = 60;
-/// The first byte of an IPv4 header without options.
-const IPV4_WITHOUT_OPTIONS: u8 = 0x45;
 
 /// Length of the IPv6 fragment header (RFC 8200, section 4.5).
 const IPV6_FRAGMENT_HEADER_LEN: u16 = 8;
-/// The extension headers that both the rules and the receiver skip.
-const IPV6_EXTENSIONS: [i32; 4] = [
-    libc::IPPROTO_HOPOPTS,
-    libc::IPPROTO_ROUTING,
-    libc::IPPROTO_FRAGMENT,
-    libc::IPPROTO_DSTOPTS,
-];
 
 /// Returns the rule that drops a malformed fragment, and lets all other packets continue.
 pub(super) fn check(ip: &Ip, direction: Direction) -> Rule {
@@ -40,14 +31,7 @@ pub(super) fn check(ip: &Ip, direction: Direction) -> Rule {
 
 pub(super) fn add_chains(chains: &mut Chains) {
     for direction in Direction::BOTH {
-        let malformed = chains.add(
-            format!("malformed-{}", direction.name()),
-            vec![
-                count::total(direction, Reason::Malformed),
-                Rule::new().then(Verdict::Drop),
-            ],
-        );
-
+        let malformed = count::malformed_chain(direction);
         for ip in VERSIONS {
             let mut rules = Vec::new();
             for rule in forbidden(ip) {
@@ -79,12 +63,11 @@ fn forbidden(ip: &Ip) -> Vec<Rule> {
 
     // Other extension headers would put the transport header at an unknown offset.
     if ip.version == IPV6.version {
-        let fragment_header = [libc::IPPROTO_FRAGMENT as u8];
-        rules.push(ip.rule().differs(&ip.next_header(), fragment_header));
+        rules.push(ip.rule().differs(&ip.next_header(), [IPV6_FRAGMENT]));
 
         let after_fragment_header = Field::network(40, KeyType::Protocol);
-        for extension in IPV6_EXTENSIONS {
-            rules.push(ip.rule().equals(&after_fragment_header, [extension as u8]));
+        for extension in IPV6_OPTIONS.into_iter().chain([IPV6_FRAGMENT]) {
+            rules.push(ip.rule().equals(&after_fragment_header, [extension]));
         }
     }
     rules

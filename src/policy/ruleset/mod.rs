@@ -7,14 +7,16 @@
 //! 1. As it enters the bridge, [`source`] drops it unless every address that it claims belongs to
 //!    its sender. This happens before the bridge learns its MAC address. If the sender is
 //!    protected, [`replies`] then records the request, so that its replies can pass.
-//! 2. As it leaves the bridge for a protected container, [`filter`] drops it unless it is addressed
-//!    to that container and matches a grant or a recorded request.
+//! 2. As it leaves the bridge, [`source`] checks it again, against the records of all endpoints. For
+//!    a protected container, [`filter`] then drops it unless it is addressed to that container and
+//!    matches a grant or a recorded request.
 //!
 //! The rules judge one frame at a time. That is sound because of three invariants:
 //!
-//! - **The rules read the ports that the receiver reads.** [`fragments`] drops first fragments
-//!   without a whole transport header. Later fragments never reach a rule that reads ports, and
-//!   cannot deliver anything without their first fragment.
+//! - **The rules read the ports that the receiver reads.** [`headers`] keeps the sender from
+//!   changing them afterwards, and [`fragments`] drops first fragments without a whole transport
+//!   header. Later fragments never reach a rule that reads ports, and cannot deliver anything
+//!   without their first fragment.
 //! - **Keys are complete.** A grant or a request names the peer's MAC and IP address, the
 //!   container's address, the protocol and the container's port. The next holder of an IP address
 //!   has another MAC address, and inherits nothing.
@@ -32,6 +34,7 @@ mod chains;
 mod count;
 mod filter;
 mod fragments;
+mod headers;
 mod packet;
 mod peers;
 mod replies;
@@ -59,6 +62,7 @@ pub(super) fn add_shared(batch: &mut Batch) {
     let mut chains = Chains::default();
     count::add_chains(&mut chains);
     fragments::add_chains(&mut chains);
+    headers::add_chains(&mut chains);
     source::add_shared_chains(&mut chains);
     chains.create(batch);
 
@@ -131,10 +135,17 @@ fn port_chains(name: &str, port: &PortRules) -> Chains {
         }
     }
     let sent = chains.add(format!("sent-{name}"), sent);
-    chains.add(from_chain(name), source::validate(port, &sent));
+    chains.add(
+        from_chain(name),
+        source::validate(port, Direction::Sent, &sent),
+    );
 
     let received = filter::add_chains(&mut chains, name, port);
-    chains.add(to_chain(name), received);
+    let received = chains.add(format!("received-{name}"), received);
+    chains.add(
+        to_chain(name),
+        source::validate(port, Direction::Received, &received),
+    );
     chains
 }
 

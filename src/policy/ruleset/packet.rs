@@ -24,6 +24,9 @@ pub(super) const FIRST_EPHEMERAL_PORT: u16 = 32768;
 pub(super) const NEIGHBOUR_SOLICITATION: u8 = 135;
 pub(super) const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
 
+/// The first byte of an IPv4 header without options.
+pub(super) const IPV4_WITHOUT_OPTIONS: u8 = 0x45;
+
 /// Length of the header that precedes the quoted packet in an ICMP error (RFC 792 and RFC 4443).
 pub(super) const ICMP_HEADER_LEN: u32 = 8;
 

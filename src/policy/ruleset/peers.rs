@@ -1,9 +1,8 @@
 //! The sets that describe the endpoints of all segments, and the matches that use them.
 //!
 //! Most endpoints are [pinned](crate::policy::member::Member::is_pinned): their MAC and IP address
-//! identify them together, and the rules insist on both. An IP address alone is trusted only if
-//! neither it nor the frame's MAC address belongs to a pinned endpoint. That leaves routers,
-//! virtual IPs and endpoints whose records have not arrived yet.
+//! identify them together, and [`super::source`] drops a frame that has only one of the two. An IP
+//! address stands alone only for routers, virtual IPs and endpoints whose records have not arrived.
 
 use super::packet::{Ip, VERSIONS, View, in_range};
 use crate::common::types::Mac;
@@ -27,6 +26,7 @@ pub(super) fn add_sets(batch: &mut Batch) {
         }
         let key = KeyType::concat([KeyType::Mark, KeyType::Mac, ip.address_type]);
         batch.add_set(&ip.name(CLIENTS), key);
+        batch.add_set(&owners(ip), key);
     }
 }
 
@@ -50,6 +50,10 @@ pub(in crate::policy) fn encode(element: SetElement) -> (String, Element) {
         } => {
             let key = [tag.to_ne_bytes().into(), octets(address)].concat();
             (addresses(Ip::of(address), is_pinned), key)
+        }
+        SetElement::Owner { tag, mac, address } => {
+            let key = [with_mac(tag, mac), octets(address)].concat();
+            (owners(Ip::of(address)), key)
         }
         SetElement::Client {
             selector,
@@ -77,6 +81,11 @@ pub(super) fn addresses(ip: &Ip, is_pinned: bool) -> String {
     ip.name(if is_pinned { "pinned-ip" } else { "other-ip" })
 }
 
+/// Returns the set with the pairs of MAC and IP address of all endpoints, by segment.
+pub(super) fn owners(ip: &Ip) -> String {
+    ip.name("owners")
+}
+
 /// The matches on the other party of a packet, on one segment and for one IP version.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Peers {
@@ -96,13 +105,6 @@ impl Peers {
         }
     }
 
-    /// Matches if neither of the peer's addresses is that of a pinned endpoint.
-    pub(super) fn is_unpinned(self, view: &View) -> Rule {
-        let mac = [Field::number(self.tag), view.peer_mac.clone()];
-        self.has_pinned_address(view, false)
-            .not_in_set(&mac, macs(true))
-    }
-
     /// Matches if the peer is one of `clients`. Returns `None` if they are of another IP version.
     pub(super) fn is_one_of(self, view: &View, clients: Clients) -> Option<Rule> {
         match clients {
@@ -115,11 +117,10 @@ impl Peers {
                 ];
                 Some(Rule::new().in_set(&key, &self.ip.name(CLIENTS)))
             }
-            Clients::Unpinned(subnet) if self.ip.has(subnet.addr()) => {
-                let in_subnet = Rule::new().in_subnet(&view.peer_address, subnet);
-                Some(in_subnet.and(&self.is_unpinned(view)))
+            Clients::Subnet(subnet) if self.ip.has(subnet.addr()) => {
+                Some(Rule::new().in_subnet(&view.peer_address, subnet))
             }
-            Clients::Unpinned(_) => None,
+            Clients::Subnet(_) => None,
         }
     }
 

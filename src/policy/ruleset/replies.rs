@@ -79,6 +79,8 @@ enum Set {
     Listening,
     /// The clients of the container's other services.
     Served,
+    /// The ports that those clients have sent from.
+    Callers,
     /// The peers that the container has sent requests to. It never influences a verdict.
     Contacted,
 }
@@ -129,6 +131,7 @@ pub(super) fn sets(name: &str, port: &PortRules) -> Vec<DynamicSet> {
             (Set::Reassembling, peer_key(&view, Binding::Pinned)),
             (Set::Listening, listening_key(&view)),
             (Set::Served, served_key(&view, &view.own_port)),
+            (Set::Callers, caller_key(&view)),
             (Set::Contacted, contact_key(&view)),
         ];
         for (set, key) in keys {
@@ -174,6 +177,7 @@ impl<'a> Replies<'a> {
         let tcp = Rule::new().protocol(TCP);
         let is_pinned = self.peers.has_pinned_address(&sent, true);
         let mut rules = vec![
+            self.ip.later_fragment().accept(),
             tcp.clone().and(&is_pinned).goto(&pinned),
             tcp.goto(&unpinned),
             sent.own_ping.clone().goto(&datagram),
@@ -200,7 +204,13 @@ impl<'a> Replies<'a> {
         }
 
         // A datagram that its destination will drop is not recorded. Otherwise two protected
-        // containers could connect without a grant, by sending to each other.
+        // containers could connect without a grant, by sending to each other. A client accepts
+        // datagrams on the port that it has called from, which is how TFTP continues.
+        let udp = Rule::new().protocol(UDP);
+        rules.push(
+            udp.in_set(&caller_key(&sent), &self.set(Set::Callers))
+                .goto(&datagram),
+        );
         for accepted in self.peers.accepts_datagram(&sent, &filter.callees) {
             rules.push(accepted.goto(&datagram));
         }
@@ -238,6 +248,13 @@ impl<'a> Replies<'a> {
                     .update(&key, &self.set(Set::Served), DATAGRAM_TIMEOUT),
             );
         }
+
+        let udp = Rule::new().protocol(UDP);
+        rules.push(udp.update(
+            &caller_key(&received),
+            &self.set(Set::Callers),
+            DATAGRAM_TIMEOUT,
+        ));
         rules
     }
 
@@ -432,7 +449,7 @@ impl<'a> Replies<'a> {
         let recorded = Rule::new().in_set(key, &self.set(set));
         match binding {
             Binding::Pinned => recorded,
-            Binding::Unpinned => recorded.and(&self.peers.is_unpinned(view)),
+            Binding::Unpinned => recorded.and(&self.peers.has_pinned_address(view, false)),
         }
     }
 
@@ -472,6 +489,7 @@ impl<'a> Replies<'a> {
             Set::Reassembling => "reassembling",
             Set::Listening => "listening",
             Set::Served => "served",
+            Set::Callers => "callers",
             Set::Contacted => "contacted",
         };
         self.ip.port_name(purpose, self.port)
@@ -517,6 +535,12 @@ fn served_key(view: &View, port: &Field) -> Vec<Field> {
         view.protocol.clone(),
         port.clone(),
     ]
+}
+
+fn caller_key(view: &View) -> Vec<Field> {
+    let mut key = peer_key(view, Binding::Pinned);
+    key.push(view.peer_port.clone());
+    key
 }
 
 fn contact_key(view: &View) -> Vec<Field> {

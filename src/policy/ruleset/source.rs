@@ -1,24 +1,32 @@
 //! Keeps a container from claiming addresses that are not its own.
 //!
 //! A frame claims an address in more places than its headers: in ARP and neighbour discovery, and
-//! in an ICMP error, whose sender speaks for the destination of the quoted packet. All of these are
-//! checked against the same list, which is the container's own addresses and its
-//! [ranges](PortRules::ranges).
+//! in an ICMP error, whose sender speaks for the destination of the quoted packet.
+//!
+//! All of these are checked twice. The sender's port compares them with the container's own
+//! addresses and its [ranges](PortRules::ranges). The receiver's port compares them with the owner
+//! of the frame's MAC address, because the sender's host may be out of date, and because offloads
+//! can still change a frame after it has left the sender's port.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
+
+use ipnet::IpNet;
 
 use super::chains::Chains;
+use super::headers::{IPV6_FRAGMENT, IPV6_OPTIONS};
 use super::packet::{
-    Direction, IPV4, IPV6, Ip, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION, VERSIONS,
+    Direction, ICMP_HEADER_LEN, IPV4, IPV6, Ip, NEIGHBOUR_ADVERTISEMENT, NEIGHBOUR_SOLICITATION,
+    VERSIONS,
 };
-use super::{count, fragments, peers};
+use super::{count, fragments, headers, peers};
 use crate::linux::nftables::{Field, KeyType, Rule, Verdict, octets};
 use crate::policy::compiler::PortRules;
 use crate::policy::counters::{CounterSet, Reason};
-use crate::policy::member::link_local;
 
-/// The chain that counts and drops a spoofed frame.
+/// The chains that count and drop a frame at its sender's port and at its receiver's.
 const SPOOFED: &str = "spoofed";
+const UNVERIFIED: &str = "unverified";
 
 /// The sender's addresses in an ARP packet (RFC 826).
 const ARP_SENDER_MAC: Field = Field::network(8, KeyType::Mac);
@@ -30,39 +38,65 @@ const TARGET_ADDRESS: Field = Field::transport(8, KeyType::Ipv6);
 const OPTION_TYPE: Field = Field::transport(24, KeyType::Integer(1));
 const OPTION_MAC: Field = Field::transport(26, KeyType::Mac);
 /// The options with the link-layer address of the source and of the target.
-const MAC_OPTIONS: std::ops::RangeInclusive<[u8; 1]> = [1]..=[2];
+const MAC_OPTIONS: RangeInclusive<[u8; 1]> = [1]..=[2];
 /// Length of a solicitation or advertisement with one option.
 const NEIGHBOUR_MESSAGE_LEN: u16 = 32;
 
-/// Returns the rules that drop the spoofed frames from a port, and pass the others to `next`.
-pub(super) fn validate(port: &PortRules, next: &str) -> Vec<Rule> {
+/// The ICMPv6 types that an interface sends before it has an address: MLD reports (RFC 3590 and
+/// RFC 3810), and router and neighbour solicitations (RFC 4861).
+const TYPES_WITHOUT_SOURCE: [u8; 5] = [131, 132, 143, 133, NEIGHBOUR_SOLICITATION];
+
+/// RFC 4291, section 2.5.6.
+const LINK_LOCAL: IpNet =
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10);
+
+/// The check of the frames that a local container sends, or of those that it receives.
+struct Check<'a> {
+    port: &'a PortRules,
+    direction: Direction,
+}
+
+/// Returns the rules that drop the spoofed frames at a port, and pass the others to `next`.
+pub(super) fn validate(port: &PortRules, direction: Direction, next: &str) -> Vec<Rule> {
     if !port.checks_source {
         return vec![Rule::new().goto(next)];
     }
+    let check = Check { port, direction };
+    let spoofed = match direction {
+        Direction::Sent => SPOOFED,
+        Direction::Received => UNVERIFIED,
+    };
 
-    let mut rules = Vec::new();
-    for rule in ordinary_packets(port) {
+    // Most traffic leaves the chain here.
+    let mut rules = headers::check_tags(direction);
+    if direction == Direction::Sent && IPV6.is_used_by(port) {
+        rules.push(headers::prepare_plain());
+    }
+    for rule in check.ordinary_packets() {
         rules.push(rule.goto(next));
     }
-    for rule in spoofed_headers(port) {
-        rules.push(rule.goto(SPOOFED));
+
+    if direction == Direction::Sent {
+        rules.extend(headers::copy());
+    }
+    for rule in check.spoofed_headers() {
+        rules.push(rule.goto(spoofed));
     }
 
     // The remaining rules read the transport header.
     for ip in VERSIONS {
-        rules.push(fragments::check(ip, Direction::Sent));
-        rules.push(ip.later_fragment().accept());
+        rules.push(fragments::check(ip, direction));
+        rules.push(ip.later_fragment().goto(next));
     }
-
-    // Routers send redirects in good faith, and work without them, so they are not violations.
-    for ip in VERSIONS {
-        rules.push(ip.icmp_type(ip.redirect).then(Verdict::Drop));
+    for rule in unverifiable_messages() {
+        rules.push(rule.then(Verdict::Drop));
     }
-    for rule in spoofed_errors(port)
+    for rule in check
+        .spoofed_errors()
         .into_iter()
-        .chain(spoofed_discovery(port))
+        .chain(check.spoofed_discovery())
     {
-        rules.push(rule.goto(SPOOFED));
+        rules.push(rule.goto(spoofed));
     }
 
     rules.push(Rule::new().goto(next));
@@ -75,7 +109,6 @@ pub(super) fn add_shared_chains(chains: &mut Chains) {
         (IPV4, arp(), ARP_SENDER_ADDRESS),
         (IPV6, IPV6.rule(), IPV6.source()),
     ];
-
     let mut rules = vec![count::total(Direction::Sent, Reason::Spoofed)];
     for (ip, rule, address) in claims {
         let set = CounterSet::Spoofed(ip.version).name();
@@ -83,168 +116,248 @@ pub(super) fn add_shared_chains(chains: &mut Chains) {
     }
     rules.push(Rule::new().then(Verdict::Drop));
     chains.add(SPOOFED.to_owned(), rules);
+
+    let rules = vec![
+        count::total(Direction::Received, Reason::Unverified),
+        Rule::new().then(Verdict::Drop),
+    ];
+    chains.add(UNVERIFIED.to_owned(), rules);
 }
 
-/// Matches the packets from the container's own addresses to which no other check applies, so that
-/// most traffic needs only one rule.
-fn ordinary_packets(port: &PortRules) -> Vec<Rule> {
-    let mut rules = Vec::new();
-    for address in &port.addresses {
-        let ip = Ip::of(*address);
-        let own = ip
-            .rule()
-            .equals(&ip.source(), octets(*address))
-            .equals(&Field::SOURCE_MAC, port.mac.octets());
+impl Check<'_> {
+    /// Matches the packets from their sender's own addresses to which no other check applies.
+    fn ordinary_packets(&self) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        for ip in VERSIONS.into_iter().filter(|ip| ip.is_used_by(self.port)) {
+            for plain in headers::is_plain(ip) {
+                if self.direction == Direction::Received {
+                    let key = self.owner_key(&ip.source());
+                    rules.push(ip.rule().and(&plain).in_set(&key, &peers::owners(ip)));
+                    continue;
+                }
 
-        if address.is_ipv4() {
-            let unfragmented = own.bits_equal(&ip.fragment_field(), &[0x3f, 0xff], &[0, 0]);
-            rules.push(unfragmented.differs(&ip.next_header(), [ip.icmp]));
-        } else {
-            for protocol in [libc::IPPROTO_TCP, libc::IPPROTO_UDP] {
-                rules.push(own.clone().equals(&ip.next_header(), [protocol as u8]));
+                for address in self.port.addresses.iter().filter(|own| ip.has(**own)) {
+                    let own = Rule::new()
+                        .equals(&ip.source(), octets(*address))
+                        .equals(&Field::SOURCE_MAC, self.port.mac.octets());
+                    rules.push(headers::copy_plain(ip).and(&plain).and(&own));
+                }
             }
         }
-    }
-    rules
-}
-
-/// Matches frames with a foreign address in their Ethernet, ARP or IP header.
-fn spoofed_headers(port: &PortRules) -> Vec<Rule> {
-    let mut rules = foreign_mac(port, &Rule::new(), &Field::SOURCE_MAC);
-    rules.extend(foreign_address(port, IPV4, &IPV4.rule(), &IPV4.source()));
-
-    // The kernel removes one VLAN tag before the rules run. Behind a second one, the headers are
-    // at offsets that they do not check.
-    for ether_type in [libc::ETH_P_8021Q, libc::ETH_P_8021AD] {
-        rules.push(Rule::new().ether_type(ether_type));
+        rules
     }
 
-    // An ARP probe has no sender address yet (RFC 5227).
-    let announcing = arp().differs(&ARP_SENDER_ADDRESS, Ipv4Addr::UNSPECIFIED.octets());
-    rules.extend(foreign_mac(port, &arp(), &ARP_SENDER_MAC));
-    rules.extend(foreign_address(
-        port,
-        IPV4,
-        &announcing,
-        &ARP_SENDER_ADDRESS,
-    ));
+    /// Matches frames with a foreign address in their Ethernet, ARP or IP header.
+    fn spoofed_headers(&self) -> Vec<Rule> {
+        let mut rules = self.foreign_mac(&Rule::new(), &Field::SOURCE_MAC);
 
-    // Neither has ICMPv6 during duplicate address detection (RFC 4862, section 5.4.2).
-    let unspecified = Ipv6Addr::UNSPECIFIED.octets();
-    let specified = IPV6.rule().differs(&IPV6.source(), unspecified);
-    rules.extend(foreign_address(port, IPV6, &specified, &IPV6.source()));
-    rules.push(
-        IPV6.rule()
-            .equals(&IPV6.source(), unspecified)
-            .differs(&Field::PROTOCOL, [IPV6.icmp]),
-    );
-    rules
-}
+        // An interface without an address sends ARP probes (RFC 5227) and IGMP (RFC 3376).
+        let unspecified = Ipv4Addr::UNSPECIFIED.octets();
+        let announcing = arp().differs(&ARP_SENDER_ADDRESS, unspecified);
+        rules.extend(self.foreign_mac(&arp(), &ARP_SENDER_MAC));
+        rules.extend(self.foreign_address(IPV4, &announcing, &ARP_SENDER_ADDRESS));
 
-/// Matches ICMP errors about packets for another container. They could lower the path MTU or abort
-/// the connections between two others.
-fn spoofed_errors(port: &PortRules) -> Vec<Rule> {
-    let mut rules = Vec::new();
-    for ip in VERSIONS {
-        let quoted_destination = ip.quoted().peer_address;
-        for types in ip.errors {
-            rules.extend(foreign_address(
-                port,
-                ip,
-                &ip.icmp(types),
-                &quoted_destination,
-            ));
+        let specified = IPV4.rule().differs(&IPV4.source(), unspecified);
+        let not_igmp = IPV4
+            .rule()
+            .equals(&IPV4.source(), unspecified)
+            .differs(&IPV4.next_header(), [libc::IPPROTO_IGMP as u8]);
+        for frames in [specified, not_igmp] {
+            rules.extend(self.foreign_address(IPV4, &frames, &IPV4.source()));
+        }
+
+        let unspecified = Ipv6Addr::UNSPECIFIED.octets();
+        let specified = IPV6.rule().differs(&IPV6.source(), unspecified);
+        rules.extend(self.foreign_address(IPV6, &specified, &IPV6.source()));
+        rules.push(without_source().differs(&Field::PROTOCOL, [IPV6.icmp]));
+        rules.push(without_source().and(&IPV6.fragment()));
+        rules
+    }
+
+    /// Matches ICMP errors about packets for another container. They could lower the path MTU or
+    /// abort the connections between two others.
+    fn spoofed_errors(&self) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        for ip in VERSIONS {
+            let quoted_destination = ip.quoted().peer_address;
+            for types in ip.errors {
+                rules.extend(self.foreign_address(ip, &ip.icmp(types), &quoted_destination));
+            }
+        }
+        rules
+    }
+
+    /// Matches neighbour discovery that would change how others reach an address of someone else.
+    fn spoofed_discovery(&self) -> Vec<Rule> {
+        let advertisement = IPV6.icmp_type(NEIGHBOUR_ADVERTISEMENT);
+        let mut rules = self.foreign_address(IPV6, &advertisement, &TARGET_ADDRESS);
+
+        // Duplicate address detection makes a container that is starting give up the target.
+        let detection = without_source().and(&IPV6.icmp_type(NEIGHBOUR_SOLICITATION));
+        rules.extend(self.foreign_address(IPV6, &detection, &TARGET_ADDRESS));
+
+        let mut needs_source = without_source();
+        for icmp_type in TYPES_WITHOUT_SOURCE {
+            needs_source =
+                needs_source.differs(&Field::transport(0, KeyType::Integer(1)), [icmp_type]);
+        }
+        rules.push(needs_source);
+
+        // Only the first option is at a known offset, so there must be no room for another.
+        let discovery = IPV6.icmp(&(NEIGHBOUR_SOLICITATION..=NEIGHBOUR_ADVERTISEMENT));
+        let with_mac = discovery.clone().within(&OPTION_TYPE, MAC_OPTIONS);
+        rules.extend(self.foreign_mac(&with_mac, &OPTION_MAC));
+        rules.push(discovery.clone().differs(&IPV6.next_header(), [IPV6.icmp]));
+        let payload_length = Field::network(4, KeyType::Integer(2));
+        rules.push(discovery.at_least(&payload_length, (NEIGHBOUR_MESSAGE_LEN + 1).to_be_bytes()));
+
+        rules.extend(self.foreign_router_advertisement());
+        rules
+    }
+
+    /// A router advertisement claims the default route, and thus every address.
+    fn foreign_router_advertisement(&self) -> Option<Rule> {
+        let advertisement = IPV6.icmp_type(ROUTER_ADVERTISEMENT);
+        if self.direction == Direction::Received {
+            return Some(advertisement.and(&self.has_pinned_mac()));
+        }
+
+        let is_everything = |range: &IpNet| range.addr().is_ipv6() && range.prefix_len() == 0;
+        if self.port.ranges.iter().any(is_everything) {
+            return None;
+        }
+        Some(advertisement)
+    }
+
+    /// Matches the `frames` whose `field` has a MAC address that the sender must not use. Only its
+    /// own port knows that.
+    fn foreign_mac(&self, frames: &Rule, field: &Field) -> Vec<Rule> {
+        if self.direction == Direction::Received {
+            return Vec::new();
+        }
+        let not_own = frames.clone().differs(field, self.port.mac.octets());
+        if self.port.ranges.is_empty() {
+            return vec![not_own];
+        }
+
+        // Virtual routers and virtual machines have further MAC addresses.
+        let key = [Field::number(self.port.tag), field.clone()];
+        let mut rules = Vec::new();
+        for is_pinned in [true, false] {
+            rules.push(not_own.clone().in_set(&key, peers::macs(is_pinned)));
+        }
+        rules
+    }
+
+    /// Matches the `frames` whose `field` has an IP address that the sender must not use.
+    fn foreign_address(&self, ip: &Ip, frames: &Rule, field: &Field) -> Vec<Rule> {
+        match self.direction {
+            Direction::Sent => self.not_permitted(ip, frames, field),
+            Direction::Received => self.not_owned(ip, frames, field),
         }
     }
-    rules
-}
 
-/// Matches neighbour discovery that would change how others reach an address of someone else.
-fn spoofed_discovery(port: &PortRules) -> Vec<Rule> {
-    let advertisement = IPV6.icmp_type(NEIGHBOUR_ADVERTISEMENT);
-    let mut rules = foreign_address(port, IPV6, &advertisement, &TARGET_ADDRESS);
+    /// Matches an address that is neither the local container's own nor in its ranges.
+    fn not_permitted(&self, ip: &Ip, frames: &Rule, field: &Field) -> Vec<Rule> {
+        let port = self.port;
 
-    // Duplicate address detection makes a container that is starting give up the target address.
-    let detection = IPV6
-        .icmp_type(NEIGHBOUR_SOLICITATION)
-        .equals(&IPV6.source(), Ipv6Addr::UNSPECIFIED.octets());
-    rules.extend(foreign_address(port, IPV6, &detection, &TARGET_ADDRESS));
+        // An interface can have a link-local address even on a network without IPv6.
+        let mut own = port.addresses.clone();
+        own.push(port.mac.link_local().into());
+        own.sort_unstable();
+        own.dedup();
+        own.retain(|address| ip.has(*address));
+        let not_own = frames.clone().none_of(field, own);
 
-    // Only the first option is at a known offset, so there must be no other.
-    let discovery = IPV6.icmp(&(NEIGHBOUR_SOLICITATION..=NEIGHBOUR_ADVERTISEMENT));
-    let with_mac = discovery.clone().within(&OPTION_TYPE, MAC_OPTIONS);
-    rules.extend(foreign_mac(port, &with_mac, &OPTION_MAC));
-    let payload_length = Field::network(4, KeyType::Integer(2));
-    rules.push(discovery.at_least(&payload_length, (NEIGHBOUR_MESSAGE_LEN + 1).to_be_bytes()));
-
-    // A router advertisement claims the default route, and thus every address.
-    let is_default_router = port
-        .ranges
-        .iter()
-        .any(|range| range.addr().is_ipv6() && range.prefix_len() == 0);
-    if !is_default_router {
-        rules.push(IPV6.icmp_type(ROUTER_ADVERTISEMENT));
-    }
-    rules
-}
-
-/// Matches the `frames` whose `field` has a MAC address that the container must not use.
-fn foreign_mac(port: &PortRules, frames: &Rule, field: &Field) -> Vec<Rule> {
-    let not_own = frames.clone().differs(field, port.mac.octets());
-    if port.ranges.is_empty() {
-        return vec![not_own];
-    }
-
-    // Virtual routers and virtual machines have further MAC addresses.
-    let key = [Field::number(port.tag), field.clone()];
-    let mut rules = Vec::new();
-    for is_pinned in [true, false] {
-        rules.push(not_own.clone().in_set(&key, peers::macs(is_pinned)));
-    }
-    rules
-}
-
-/// Matches the `frames` whose `field` has an IP address that the container must not use.
-fn foreign_address(port: &PortRules, ip: &Ip, frames: &Rule, field: &Field) -> Vec<Rule> {
-    // An interface can have a link-local address even on a network without IPv6.
-    let mut own: Vec<IpAddr> = port.addresses.clone();
-    own.push(link_local(port.mac).into());
-    own.sort_unstable();
-    own.dedup();
-    own.retain(|address| ip.has(*address));
-    let not_own = frames.clone().none_of(field, own);
-
-    let mut outside_ranges = not_own.clone();
-    let mut has_ranges = false;
-    for range in port.ranges.iter().filter(|range| ip.has(range.addr())) {
-        outside_ranges = outside_ranges.not_in_subnet(field, *range);
-        has_ranges = true;
-    }
-    let mut rules = vec![outside_ranges];
-    if !has_ranges {
-        return rules;
-    }
-
-    // A range never includes the addresses of other endpoints.
-    let key = [Field::number(port.tag), field.clone()];
-    for is_pinned in [true, false] {
-        rules.push(
-            not_own
-                .clone()
-                .in_set(&key, &peers::addresses(ip, is_pinned)),
-        );
-    }
-
-    // The host forwards for its containers on other networks, which could otherwise use it to send
-    // from the free addresses of this one.
-    if port.is_host {
-        for subnet in port.subnets.iter().filter(|subnet| ip.has(subnet.addr())) {
-            rules.push(not_own.clone().in_subnet(field, *subnet));
+        let ranges = Vec::from_iter(port.ranges.iter().filter(|range| ip.has(range.addr())));
+        if ranges.is_empty() {
+            return vec![not_own];
         }
+        let mut outside_ranges = not_own.clone();
+        for range in ranges {
+            outside_ranges = outside_ranges.not_in_subnet(field, *range);
+        }
+        let mut rules = vec![outside_ranges];
+
+        // A range never includes the addresses of other endpoints.
+        let key = [Field::number(port.tag), field.clone()];
+        for is_pinned in [true, false] {
+            let addresses = peers::addresses(ip, is_pinned);
+            rules.push(not_own.clone().in_set(&key, &addresses));
+        }
+
+        // The host forwards for its containers on other networks, which could otherwise use it to
+        // send from the free addresses of this one.
+        if port.is_host {
+            for subnet in port.subnets.iter().filter(|subnet| ip.has(subnet.addr())) {
+                rules.push(not_own.clone().in_subnet(field, *subnet));
+            }
+        }
+        rules
+    }
+
+    /// Matches an address that does not belong with the frame's MAC address, although one of the
+    /// two is that of a pinned endpoint.
+    fn not_owned(&self, ip: &Ip, frames: &Rule, field: &Field) -> Vec<Rule> {
+        let not_owned = frames
+            .clone()
+            .not_in_set(&self.owner_key(field), &peers::owners(ip));
+        let address = [Field::number(self.port.tag), field.clone()];
+        let of_other = not_owned
+            .clone()
+            .in_set(&address, &peers::addresses(ip, true));
+
+        // The records of a network without IPv6 have no link-local addresses.
+        let mut of_nobody = not_owned.and(&self.has_pinned_mac());
+        if ip.version == IPV6.version {
+            of_nobody = of_nobody.not_in_subnet(field, LINK_LOCAL);
+        }
+        vec![of_other, of_nobody]
+    }
+
+    fn owner_key(&self, address: &Field) -> [Field; 3] {
+        [
+            Field::number(self.port.tag),
+            Field::SOURCE_MAC,
+            address.clone(),
+        ]
+    }
+
+    fn has_pinned_mac(&self) -> Rule {
+        let key = [Field::number(self.port.tag), Field::SOURCE_MAC];
+        Rule::new().in_set(&key, peers::macs(true))
+    }
+}
+
+/// Matches the ICMP messages whose claims the rules cannot check. Hosts send them in good faith,
+/// and work without them, so they are not violations.
+fn unverifiable_messages() -> Vec<Rule> {
+    let mut rules = Vec::from(VERSIONS.map(|ip| ip.icmp_type(ip.redirect)));
+
+    // An extension header of a quoted packet can name its real destination.
+    let quoted_header = IPV6.quoted().protocol;
+    let after_fragment_header = Field::transport(ICMP_HEADER_LEN + 40, KeyType::Protocol);
+    let extensions = IPV6_OPTIONS.into_iter().chain([libc::IPPROTO_AH as u8]);
+    for types in IPV6.errors {
+        let quotes_fragment = IPV6.icmp(types).equals(&quoted_header, [IPV6_FRAGMENT]);
+        for header in extensions.clone() {
+            rules.push(IPV6.icmp(types).equals(&quoted_header, [header]));
+            rules.push(
+                quotes_fragment
+                    .clone()
+                    .equals(&after_fragment_header, [header]),
+            );
+        }
+        rules.push(quotes_fragment.equals(&after_fragment_header, [IPV6_FRAGMENT]));
     }
     rules
 }
 
 fn arp() -> Rule {
     Rule::new().ether_type(libc::ETH_P_ARP)
+}
+
+fn without_source() -> Rule {
+    IPV6.rule()
+        .equals(&IPV6.source(), Ipv6Addr::UNSPECIFIED.octets())
 }

@@ -11,8 +11,6 @@ mod view;
 mod violations;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::net::IpAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -243,7 +241,7 @@ impl PolicyState {
         }
 
         self.monitored_until.take_if(|until| *until <= now);
-        self.update_pinning();
+        self.update_siblings();
         self.update_ports(now);
         self.segments
             .retain(|_, segment| segment.has_interest() || !segment.compiler.is_empty());
@@ -302,23 +300,26 @@ impl PolicyState {
         Some(workloads)
     }
 
-    /// Unpins the endpoints that share a container and a segment, and pins them again once they are
-    /// alone. Linux sends from the addresses of either one on both interfaces.
-    fn update_pinning(&mut self) {
-        let mut interfaces = BTreeMap::<_, usize>::new();
-        for Local { port, .. } in self.local.values() {
-            *interfaces
-                .entry((&port.segment, &port.sandbox))
-                .or_default() += 1;
+    /// Gives each local endpoint the addresses of its container's other endpoints on the segment.
+    fn update_siblings(&mut self) {
+        let mut interfaces = BTreeMap::<_, Vec<&Local>>::new();
+        for local in self.local.values() {
+            let container = (&local.port.segment, &local.port.sandbox);
+            interfaces.entry(container).or_default().push(local);
         }
 
         let mut changed = Vec::new();
         for (name, local) in &self.local {
-            let is_alone = interfaces[&(&local.port.segment, &local.port.sandbox)] == 1;
-            let is_pinned = is_alone && address_ranges(&local.port, &local.workload).is_empty();
-            if is_pinned != local.member.is_pinned {
+            let mut sibling_addresses = Vec::new();
+            for other in &interfaces[&(&local.port.segment, &local.port.sandbox)] {
+                if other.endpoint != local.endpoint {
+                    sibling_addresses.extend(other.member.all_addresses());
+                }
+            }
+
+            if sibling_addresses != local.member.sibling_addresses {
                 let member = Member {
-                    is_pinned,
+                    sibling_addresses,
                     ..Member::clone(&local.member)
                 };
                 changed.push((name.clone(), Arc::new(member)));
@@ -539,12 +540,6 @@ impl Segment {
 
     /// Returns the rules of the local endpoints, with the names of their ports.
     fn port_rules(&self, locals: &[&Local], is_monitored: bool) -> Vec<(String, PortRules)> {
-        let mut addresses = BTreeMap::<&Path, Vec<IpAddr>>::new();
-        for local in locals {
-            let of_container = addresses.entry(&local.port.sandbox).or_default();
-            of_container.extend(local.member.all_addresses());
-        }
-
         let mut ports = Vec::new();
         for local in locals {
             let port = &local.port;
@@ -552,7 +547,7 @@ impl Segment {
             let rules = PortRules {
                 tag: port.segment.tag(),
                 mac: port.mac,
-                addresses: addresses[port.sandbox.as_path()].clone(),
+                addresses: local.member.source_addresses().collect(),
                 subnets: port.subnets.clone(),
                 ranges: address_ranges(port, &local.workload),
                 is_host: port.is_host(),

@@ -150,12 +150,19 @@ fn a_container_may_send_from_the_addresses_of_all_its_endpoints() {
     // The other hosts must not expect a particular MAC address with them.
     let is_pinned = |server: &TestHost, number| {
         let id = (PeerId::from_bytes([2; 16]), format!("e{number}").into());
-        server.state.members[&id].is_pinned
+        server.state.members[&id].is_pinned()
     };
     assert_eq!(
         [2, 3, 4].map(|number| is_pinned(&server, number)),
         [false, false, true]
     );
+
+    let (_, elements) = server.state.take_snapshot();
+    let is_granted = |element: &SetElement| {
+        matches!(*element, SetElement::Client { mac, address, .. }
+            if mac == port(2, None).mac && address == second.addresses[0])
+    };
+    assert!(elements.iter().any(is_granted));
 
     // `client.ports` lacks the second endpoint.
     client.remove(4);
@@ -171,7 +178,7 @@ fn a_remote_container_changes_no_rules() {
     exchange(&mut server, &mut client);
     let (after, elements) = server.state.take_update();
     assert!(Arc::ptr_eq(&before, &after));
-    assert_eq!(elements.len(), 8);
+    assert_eq!(elements.len(), 11);
 }
 
 #[test]

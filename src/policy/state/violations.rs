@@ -8,7 +8,6 @@ use humantime::format_duration;
 use super::{Local, PolicyState};
 use crate::common::warnings::Warning;
 use crate::policy::counters::{Reason, Subject};
-use crate::policy::member::link_local;
 use crate::policy::ruleset::{DATAGRAM_TIMEOUT, MAX_REQUESTS, TCP_TIMEOUT};
 use crate::policy::workload::ADDRESSES;
 
@@ -31,7 +30,7 @@ impl PolicyState {
                 Reason::Spoofed => warnings.push(spoofed(local, port, recent)),
                 Reason::Unrecorded => warnings.push(unrecorded(local)),
                 Reason::Late => warnings.push(late(local)),
-                Reason::Denied | Reason::Audited | Reason::Malformed => {}
+                Reason::Denied | Reason::Audited | Reason::Unverified | Reason::Malformed => {}
             }
         }
         warnings
@@ -43,7 +42,7 @@ fn spoofed(local: &Local, port: &str, recent: &[Subject]) -> Warning {
     let is_own = |address: &IpAddr| {
         address.is_unspecified()
             || local.port.addresses.contains(address)
-            || *address == link_local(local.port.mac)
+            || *address == local.port.mac.link_local()
     };
     let mut addresses = BTreeSet::new();
     for subject in recent {

@@ -16,7 +16,6 @@ use crate::common::types::{Mac, SegmentId};
 use crate::datapath::frames::multicast_mac;
 use crate::policy::counters::{CounterSet, Subject};
 use crate::policy::flows::FlowLog;
-use crate::policy::member::link_local;
 use crate::policy::ruleset::MAX_REQUESTS;
 use crate::policy::table::CounterReader;
 use crate::policy::{ADDRESSES, ALLOW, AUDIT, Reason, Traffic, Verdict};
@@ -426,7 +425,7 @@ fn discovery_passes_and_multicast_needs_a_rule() {
             let mut packet = bench.packet(sender, 1, group.is_ipv6(), "5353/udp");
             packet.to = (multicast_mac(group), group);
             if group.is_ipv6() {
-                packet.from.1 = link_local(packet.from.0).into();
+                packet.from.1 = packet.from.0.link_local().into();
             }
             assert_eq!(bench.passes(sender, 1, &packet), expected, "{packet:?}");
         }
@@ -499,6 +498,86 @@ fn a_container_sends_only_from_its_own_addresses_and_those_in_its_label() {
         warnings.contains("shop-api") && warnings.contains(ADDRESSES),
         "{warnings}"
     );
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn the_receivers_host_checks_the_claims_of_other_hosts_containers() {
+    let mut bench = Bench::with_labels(&[(5, "none")]);
+    for is_ipv6 in VERSIONS {
+        let [own, other, peer] = [3, 4, 2].map(|number| bench.party(number, is_ipv6));
+        let free = bench.party(STRANGER, is_ipv6);
+
+        for (address, expected) in [(own.1, true), (other.1, false), (free.1, false)] {
+            let claim = (own.0, address);
+            let packet = Packet::new(claim, peer, Traffic::Ping, 1);
+            let mut frames = vec![packet.frame(), packet.reply().too_big(own).frame()];
+            if is_ipv6 {
+                frames.push(advertisement(own, peer, claim).frame());
+            } else {
+                frames.push(arp(own.0, claim));
+            }
+
+            for frame in frames {
+                assert_eq!(bench.delivers(3, 2, &frame), expected, "{frame:02x?}");
+            }
+        }
+    }
+    assert!(has_counted(&bench, Reason::Unverified));
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn frames_whose_headers_are_out_of_reach_are_dropped() {
+    let mut bench = Bench::with_labels(&[(5, "none")]);
+    let packet = bench.packet(0, 2, true, "80");
+    for (tags, options, expected) in [(1, 8, true), (2, 0, false), (0, 9, false)] {
+        let shape = Shape {
+            tags,
+            options,
+            ..Shape::default()
+        };
+        bench.flush(0, 2);
+        bench.send(0, &packet.frames(&shape, 0)[0]);
+
+        // The kernel removes the first tag, but the end of the frame stays the same.
+        let received = bench.flush(0, 2);
+        let has_arrived = received
+            .iter()
+            .any(|frame| frame.ends_with(&packet.frame()[54..]));
+        assert_eq!(has_arrived, expected, "{shape:?}");
+    }
+
+    // The same applies to an extension header in a quoted packet.
+    let error = packet.reply().too_big(packet.from);
+    let mut with_extension = error.clone();
+    with_extension.transport[8 + 6] = libc::IPPROTO_DSTOPTS as u8;
+    assert!(bench.passes(0, 2, &error) && !bench.passes(0, 2, &with_extension));
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn an_interface_without_an_address_can_join_groups() {
+    let mut bench = Bench::with_labels(&[(5, "none")]);
+    let mut report = bench.packet(0, 2, false, "ip/2");
+    report.from.1 = [0; 4].into();
+    assert!(bench.passes(0, 2, &report));
+    assert_eq!(warnings(&bench), "");
+
+    report.protocol = libc::IPPROTO_GRE as u8;
+    assert!(!bench.passes(0, 2, &report));
+}
+
+#[test]
+#[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
+fn tftp_works_between_two_protected_containers() {
+    let mut bench = Bench::with_labels(&[(0, "none"), (1, "api:69/udp")]);
+    assert!(bench.passes(0, 1, &bench.packet(0, 1, false, "69/udp")));
+
+    let acknowledgement = bench.packet(0, 1, false, "50000/udp");
+    assert!(!bench.passes(0, 1, &acknowledgement));
+    assert!(bench.passes(1, 0, &acknowledgement.reply()));
+    assert!(bench.passes(0, 1, &acknowledgement));
 }
 
 #[test]

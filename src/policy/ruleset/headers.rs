@@ -1,0 +1,169 @@
+//! Makes sure that the headers which the rules read are those which the receiver gets.
+//!
+//! A frame can refer to memory that its sender can still write to. The kernel copies the start of a
+//! frame before a rule changes it, so these rules store a byte of the frame back into it.
+//! Everything up to that byte is then private.
+//!
+//! The kernel locates the transport header before any rule runs, so at the sender's port its offset
+//! is only known to be at least that of a plain packet. That suffices for copying. The next hook
+//! locates it again, in the copy.
+
+use super::chains::Chains;
+use super::count;
+use super::packet::{Direction, IPV4, IPV4_WITHOUT_OPTIONS, IPV6, Ip, TCP_FLAGS, VERSIONS};
+use crate::linux::nftables::{Field, KeyType, Rule, Verdict};
+
+/// The chains that copy the headers of any IP packet, and that check what follows an IPv6 header.
+const COPY: &str = "copy-headers";
+const EXTENSIONS: &str = "extensions";
+
+/// The most bytes that the rules read: an IPv6 header (40), an extension header (64), and an ICMP
+/// error up to the quoted ports (56).
+const MAX_READ_LEN: u32 = 160;
+
+/// The "Hdr Ext Len" of an extension header of 64 bytes (RFC 8200, section 4.3).
+const MAX_EXTENSION_LEN: u8 = 7;
+
+/// The IPv6 extension headers of variable length that both the rules and the receiver skip.
+pub(super) const IPV6_OPTIONS: [u8; 3] = [
+    libc::IPPROTO_HOPOPTS as u8,
+    libc::IPPROTO_ROUTING as u8,
+    libc::IPPROTO_DSTOPTS as u8,
+];
+pub(super) const IPV6_FRAGMENT: u8 = libc::IPPROTO_FRAGMENT as u8;
+
+/// The protocol identifiers of VLAN tags (IEEE 802.1Q).
+const TAGS: [i32; 2] = [libc::ETH_P_8021Q, libc::ETH_P_8021AD];
+
+/// The last bytes of an ARP packet, of an IPv6 fragment header, and of the TCP flags in IPv6.
+const END_OF_ARP: Field = Field::network(27, KeyType::Integer(1));
+const END_OF_FRAGMENT_HEADER: Field = Field::network(47, KeyType::Integer(1));
+const END_OF_IPV6_FLAGS: Field = Field::network(53, KeyType::Integer(1));
+
+/// Returns the rules that drop frames with two VLAN tags, in which the kernel finds the headers at
+/// offsets that depend on its version.
+pub(super) fn check_tags(direction: Direction) -> Vec<Rule> {
+    let ether_type = |offset| Field::link(offset, KeyType::Integer(2));
+    let mut rules = Vec::new();
+    for outer in TAGS {
+        let tagged = Rule::new().equals(&ether_type(12), (outer as u16).to_be_bytes());
+        rules.push(tagged.jump(&tags_chain(direction)));
+    }
+    rules
+}
+
+/// Copies a packet up to where its TCP flags would be if it has no options. Does not match if that
+/// fails. This is much cheaper than [`copy`], because a packet of the kernel's own needs no copy.
+pub(super) fn copy_plain(ip: &Ip) -> Rule {
+    if ip.version == IPV4.version {
+        return ip.rule().store_back(&TCP_FLAGS);
+    }
+    // The packet must be long enough for `prepare_plain` to have had an effect.
+    ip.rule().load(&END_OF_IPV6_FLAGS).store_back(&TCP_FLAGS)
+}
+
+/// Returns the rule that must precede [`copy_plain`] for IPv6.
+///
+/// Older kernels put the transport header of what looks like a later fragment at offset 0. Newer
+/// ones do not, and refuse this store.
+pub(super) fn prepare_plain() -> Rule {
+    IPV6.rule().store_back(&END_OF_IPV6_FLAGS)
+}
+
+/// Matches the packets without options, extension headers or fragmentation that are not ICMP. It
+/// reads nothing but the IP header.
+pub(super) fn is_plain(ip: &Ip) -> Vec<Rule> {
+    if ip.version == IPV6.version {
+        let protocols = [libc::IPPROTO_TCP, libc::IPPROTO_UDP];
+        return Vec::from(
+            protocols.map(|number| Rule::new().equals(&ip.next_header(), [number as u8])),
+        );
+    }
+
+    let plain = Rule::new()
+        .equals(
+            &Field::network(0, KeyType::Integer(1)),
+            [IPV4_WITHOUT_OPTIONS],
+        )
+        .bits_equal(&ip.fragment_field(), &[0x3f, 0xff], &[0, 0])
+        .differs(&ip.next_header(), [ip.icmp]);
+    vec![plain]
+}
+
+/// Returns the rules that copy the headers of any frame, and drop it if that is not possible.
+pub(super) fn copy() -> Vec<Rule> {
+    let arp = Rule::new().ether_type(libc::ETH_P_ARP);
+    let mut rules = vec![arp.jump(&format!("{COPY}-arp"))];
+    for ip in VERSIONS {
+        rules.push(ip.rule().jump(COPY));
+    }
+    for header in IPV6_OPTIONS {
+        rules.push(
+            IPV6.rule()
+                .equals(&IPV6.next_header(), [header])
+                .jump(EXTENSIONS),
+        );
+    }
+    rules
+}
+
+pub(super) fn add_chains(chains: &mut Chains) {
+    for direction in Direction::BOTH {
+        let inner = Field::link(16, KeyType::Integer(2));
+        let mut rules = Vec::new();
+        for tag in TAGS {
+            let tagged_twice = Rule::new().equals(&inner, (tag as u16).to_be_bytes());
+            rules.push(tagged_twice.goto(&count::malformed_chain(direction)));
+        }
+        chains.add(tags_chain(direction), rules);
+    }
+
+    let malformed = count::malformed_chain(Direction::Sent);
+    let rules = vec![
+        Rule::new().store_back(&END_OF_ARP).then(Verdict::Return),
+        Rule::new().goto(&malformed),
+    ];
+    chains.add(format!("{COPY}-arp"), rules);
+    chains.add(COPY.to_owned(), copy_ip(&malformed));
+    chains.add(EXTENSIONS.to_owned(), limit_extensions(&malformed));
+}
+
+fn copy_ip(malformed: &str) -> Vec<Rule> {
+    // A store fails behind the end of the frame, so the first that succeeds has copied enough or
+    // everything.
+    let mut rules = Vec::new();
+    for offset in (0..MAX_READ_LEN).rev() {
+        let byte = Field::transport(offset, KeyType::Integer(1));
+        rules.push(Rule::new().store_back(&byte).then(Verdict::Return));
+    }
+
+    // Newer kernels refuse all of these for a later fragment, of which the rules read no more than
+    // the IP header. The newest also refuse to store into a fragment header, which then stays shared.
+    rules.push(IPV6.rule().store_back(&END_OF_FRAGMENT_HEADER));
+    for ip in VERSIONS {
+        let copied = ip.rule().store_back(&ip.destination());
+        rules.push(copied.and(&ip.later_fragment()).then(Verdict::Return));
+    }
+    rules.push(Rule::new().goto(malformed));
+    rules
+}
+
+/// Returns the rules that keep the transport header within the bytes that have been copied.
+fn limit_extensions(malformed: &str) -> Vec<Rule> {
+    let next_header = Field::network(40, KeyType::Protocol);
+    let length = Field::network(41, KeyType::Integer(1));
+
+    let mut rules = vec![
+        Rule::new()
+            .at_least(&length, [MAX_EXTENSION_LEN + 1])
+            .goto(malformed),
+    ];
+    for header in IPV6_OPTIONS.into_iter().chain([IPV6_FRAGMENT]) {
+        rules.push(Rule::new().equals(&next_header, [header]).goto(malformed));
+    }
+    rules
+}
+
+fn tags_chain(direction: Direction) -> String {
+    format!("tagged-{}", direction.name())
+}
