@@ -20,7 +20,7 @@ use crate::dns::fuzz as dns;
 use crate::ipam::paxos::PaxosRecord;
 use crate::ipam::ring::PeerRingState;
 use crate::ipam::wire as ipam;
-use crate::linux::tap::VnetHeader;
+use crate::linux::tap::{VNET_HEADER, VnetHeader};
 use crate::mesh::fuzz as mesh;
 use crate::network::fuzz as network;
 use crate::tunnel::crypto::cipher::Cipher;
@@ -71,36 +71,41 @@ pub fn tunnel_datagram(datagram: &[u8]) {
 pub fn tunnel_bodies(bytes: &[u8]) {
     let mut sink = Sink::default();
     let mut coalescer = Coalescer::new();
-    let (mut rest, mut counter) = (bytes, 0);
-    while let Some((&[high, low], after)) = rest.split_first_chunk() {
-        let len = usize::from(u16::from_be_bytes([high, low])).min(after.len());
-        let (body, after) = after.split_at(len);
-        rest = after;
+    let mut rest = bytes;
+    let mut counter = 0;
+
+    while let Some(body) = take_prefixed(&mut rest) {
         counter += 1;
         let Some(header) = BodyHeader::decode(body) else {
             continue;
         };
         assert_eq!(header.encode(), body[..BODY_HEADER]);
-        let body = &body[BODY_HEADER..];
+
+        let payload = &body[BODY_HEADER..];
         match header.kind {
             BodyKind::Probe | BodyKind::ProbeReply => {
-                if let Some(probe) = Probe::decode(body) {
+                if let Some(probe) = Probe::decode(payload) {
                     assert_eq!(Probe::decode(&probe.encode()), Some(probe));
                 }
             }
+            // Fragments have a target of their own.
             BodyKind::Fragment => {}
-            _ => coalescer.push(1, counter, &header, body, &mut sink),
+            _ => coalescer.push(1, counter, &header, payload, &mut sink),
         }
-        if let Some((record, frame, _)) = Record::split(body) {
+
+        if let Some((record, frame, _)) = Record::split(payload) {
             assert_eq!(usize::from(record.len), frame.len());
         }
     }
-    coalescer.flush(&mut sink);
+
     // The output is no larger than the input plus one set of headers per frame.
-    assert!(sink.bytes <= bytes.len() + sink.frames * (MAX_HEADERS + 10));
+    coalescer.flush(&mut sink);
+    assert!(sink.bytes <= bytes.len() + sink.frames * (MAX_HEADERS + VNET_HEADER));
 }
 
 /// Parses and splits a frame with a virtio-net header, as received from a container or a peer.
+///
+/// The input is the header, the capacity of a datagram in two bytes, and the frame.
 pub fn tunnel_frame(bytes: &[u8]) {
     let Some((vnet, rest)) = bytes.split_first_chunk() else {
         return;
@@ -112,28 +117,41 @@ pub fn tunnel_frame(bytes: &[u8]) {
         return;
     };
     let capacity = usize::from(u16::from_be_bytes([high, low]));
+
+    // Where a result is discarded, the call only has to return without a panic.
     if let Some(layout) = Layout::parse(frame) {
         assert!(layout.l3 <= layout.l4 && layout.l4 <= frame.len());
         let _ = (layout.payload(frame), layout.end(frame));
         let _ = verify_checksum(frame, &layout);
     }
+
     let start = usize::from(vnet.csum_start);
     complete_checksum(&mut frame.to_vec(), start, vnet.csum_offset.into());
     let _ = icmp::packet_too_big(frame, icmp::inner_mtu(capacity, frame));
-    let plan = Plan::new(frame, &vnet, capacity);
-    if let Plan::Chunks(chunks) | Plan::DatagramsTooLarge(chunks) = plan {
-        let mut out = vec![0; frame.len()];
-        let mut payload = 0;
-        // Limit the count: splitting 64 KiB into one-byte chunks would take a second per input.
-        for index in 0..chunks.count().min(200) {
-            let len = chunks.len(index);
-            assert!(len <= capacity || matches!(plan, Plan::DatagramsTooLarge(_)));
-            let _ = chunks.header(index, 1);
-            chunks.write_frame(frame, index, &mut out[..len]);
-            payload += len;
-        }
-        assert!(payload >= chunks.count().min(200));
+
+    split_frame(frame, &vnet, capacity);
+}
+
+/// Splits a super-frame, and checks that its chunks fit in `capacity`.
+fn split_frame(frame: &[u8], vnet: &VnetHeader, capacity: usize) {
+    let plan = Plan::new(frame, vnet, capacity);
+    let (Plan::Chunks(chunks) | Plan::DatagramsTooLarge(chunks)) = plan else {
+        return;
+    };
+
+    // Limit the count: splitting 64 KiB into one-byte chunks would take a second per input.
+    let count = chunks.count().min(200);
+    let mut out = vec![0; frame.len()];
+    let mut total_len = 0;
+    for index in 0..count {
+        let len = chunks.len(index);
+        assert!(len <= capacity || matches!(plan, Plan::DatagramsTooLarge(_)));
+
+        let _ = chunks.header(index, 1);
+        chunks.write_frame(frame, index, &mut out[..len]);
+        total_len += len;
     }
+    assert!(total_len >= count);
 }
 
 /// Reassembles fragments. Each is encoded as index, count, two-byte length and payload.
@@ -141,10 +159,14 @@ pub fn tunnel_fragments(bytes: &[u8]) {
     let mut reassembler = Reassembler::default();
     let mut rest = bytes;
     let mut counter = 0u64;
-    while let Some((&[index, count, high, low], after)) = rest.split_first_chunk() {
-        let len = usize::from(u16::from_be_bytes([high, low])).min(after.len());
-        let (piece, after) = after.split_at(len);
+
+    while let Some((&[index, count], after)) = rest.split_first_chunk() {
         rest = after;
+        let Some(piece) = take_prefixed(&mut rest) else {
+            break;
+        };
+
+        // The input also decides whether the packet counter advances, so that counters can repeat.
         counter += u64::from(count & 1);
         let name = (1, counter.wrapping_sub(index.into()));
         if let Some(frame) = reassembler.push(name, index, count, piece) {
@@ -159,14 +181,17 @@ pub fn tunnel_handshake(bytes: &[u8]) {
         let again = TunnelMessage::decode(&message.encode());
         assert_eq!(again.ok(), Some(message));
     }
+
     let identity = Identity {
         static_key: Zeroizing::new([5; 32]),
         peer: PeerId::from_bytes([2; 16]),
         cipher: Cipher::Aes256Gcm,
     };
     let mut sessions = PeerKeys::new(identity, ChaCha20Rng::seed_from_u64(1));
-    let (now, peer) = (Instant::now(), PeerId::from_bytes([3; 16]));
+    let now = Instant::now();
+    let peer = PeerId::from_bytes([3; 16]);
     sessions.want(peer, now);
+
     // The handshake must fail, because no key in the input matches the peer ID.
     let _ = sessions.handle_message(peer, bytes, now);
     assert!(sessions.established_at(peer).is_none());
@@ -188,6 +213,17 @@ pub fn ipam_message(bytes: &[u8]) {
     }
     let _ = ipam::decode::<PaxosRecord>(bytes);
     let _ = ipam::decode::<PeerRingState>(bytes).map(|state| state.is_valid());
+}
+
+/// Takes a two-byte length and that many bytes from `input`, or as many as are left.
+fn take_prefixed<'a>(input: &mut &'a [u8]) -> Option<&'a [u8]> {
+    let whole: &'a [u8] = input;
+    let (len, rest) = whole.split_first_chunk::<2>()?;
+    let len = usize::from(u16::from_be_bytes(*len)).min(rest.len());
+
+    let (taken, rest) = rest.split_at(len);
+    *input = rest;
+    Some(taken)
 }
 
 #[derive(Default)]

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-/// A backoff policy. It has no state and no clock: the caller counts its retries, adds any jitter
+/// A backoff schedule. It has no state and no clock: the caller counts its retries, adds any jitter
 /// and schedules the timer.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Backoff {
@@ -18,12 +18,12 @@ enum Growth {
 }
 
 impl Backoff {
-    /// Creates a policy whose delay starts at `initial` and doubles up to `max`.
+    /// Creates a backoff whose delay starts at `initial` and doubles up to `max`.
     pub(crate) const fn exponential(initial: Duration, max: Duration) -> Self {
         Self::with_factor(initial, 2, max)
     }
 
-    /// Creates a policy whose delay starts at `initial` and is multiplied by `factor` up to `max`.
+    /// Creates a backoff whose delay starts at `initial` and is multiplied by `factor` up to `max`.
     pub(crate) const fn with_factor(initial: Duration, factor: u32, max: Duration) -> Self {
         Self {
             initial,
@@ -32,7 +32,7 @@ impl Backoff {
         }
     }
 
-    /// Creates a policy whose delay starts at `step` and grows by `step` up to `max`.
+    /// Creates a backoff whose delay starts at `step` and grows by `step` up to `max`.
     pub(crate) const fn linear(step: Duration, max: Duration) -> Self {
         Self {
             initial: step,

@@ -16,12 +16,14 @@ pub(crate) const LATER_FIELDS: &[u8] = b"\x01\x05later";
 #[track_caller]
 pub(crate) fn assert_bytes(name: &str, bytes: impl AsRef<[u8]>) {
     let hex: String = bytes.as_ref().iter().map(|b| format!("{b:02x}")).collect();
+
     let text = fs::read_to_string(FILE).unwrap();
     let mut entries = text.lines().filter_map(|line| line.split_once(' '));
     if let Some((_, golden)) = entries.find(|(other, _)| *other == name) {
         assert_eq!(hex, golden, "{name} changed; see docs/protocol.md");
         return;
     }
+
     let may_add = std::env::var("GOLDEN").is_ok_and(|mode| mode == "add");
     assert!(may_add, "{name} is not in {FILE}; rerun with GOLDEN=add");
     let mut file = OpenOptions::new().append(true).open(FILE).unwrap();

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use http_body_util::Full;
 use hyper::body::Incoming;
 use hyper::header::{HOST, HeaderValue};
+use hyper::http::uri::PathAndQuery;
 use hyper::{Request, Response};
 use hyper_util::client::legacy;
 use hyper_util::rt::TokioExecutor;
@@ -31,12 +32,16 @@ pub(crate) async fn request(
     request: Request<Bytes>,
 ) -> Result<Response<Incoming>, RequestError> {
     let mut request = request.map(Full::new);
-    let target = request.uri().path_and_query();
-    let target = target.map_or("/", |target| target.as_str());
+    let target = request
+        .uri()
+        .path_and_query()
+        .map_or("/", PathAndQuery::as_str);
     *request.uri_mut() = Uri::new(socket, target).into();
+
     // Docker rejects HTTP/1.1 requests without a `Host` header, but ignores its value.
     let host = request.headers_mut().entry(HOST);
     host.or_insert(HeaderValue::from_static("localhost"));
+
     let client = legacy::Client::builder(TokioExecutor::new())
         .pool_max_idle_per_host(0)
         .build(UnixConnector);
@@ -52,6 +57,8 @@ fn connect_error(error: &legacy::Error) -> Option<io::Error> {
     if !error.is_connect() {
         return None;
     }
+
+    // `io::Error` is not `Clone`, so the one in the chain of causes is rebuilt.
     let mut cause: &dyn Error = error;
     while let Some(deeper) = cause.source() {
         cause = deeper;

@@ -68,14 +68,17 @@ pub(crate) async fn serve<R: Reply + 'static>(
 ) -> ! {
     let max_connections = limits.map_or(Semaphore::MAX_PERMITS, |limits| limits.connections);
     let max_lifetime = limits.map_or(Duration::MAX, |limits| limits.connection_lifetime);
+
     let mut http = http1::Builder::new();
     if let Some(limits) = limits {
         http.timer(TokioTimer::new())
             .header_read_timeout(limits.header_timeout)
             .max_buf_size(limits.max_header_size);
     }
+
     let slots = Arc::new(Semaphore::new(max_connections));
     loop {
+        // Take a slot before accepting, so that excess clients wait in the listen backlog.
         // Acquiring cannot fail, because the semaphore is never closed.
         let slot = slots.clone().acquire_owned().await.ok();
         let stream = match listener.accept().await {
@@ -86,9 +89,11 @@ pub(crate) async fn serve<R: Reply + 'static>(
                 continue;
             }
         };
+
         let service = TowerToHyperService::new(warp::service(routes.clone()));
         let connection = http.serve_connection(TokioIo::new(stream), service);
         let connection = graceful.watch(connection);
+
         tokio::spawn(async move {
             if let Ok(Err(error)) = timeout(max_lifetime, connection).await {
                 tracing::debug!("HTTP connection failed: {error}");

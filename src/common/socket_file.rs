@@ -53,15 +53,20 @@ impl SocketFile {
     /// Gives the socket a second name on the same file system, replacing a stale socket there.
     pub(crate) fn link(&self, path: PathBuf) -> Result<Self, SocketError> {
         ensure_replaceable(&path)?;
+
+        // Unlike a rename, a new link cannot replace an existing file.
         let linked = temporary_name(&path).and_then(|new| {
             fs::hard_link(&self.path, &new)?;
             fs::rename(&new, &path)
         });
-        let inode = self.inode;
-        match linked {
-            Ok(()) => Ok(Self { path, inode }),
-            Err(source) => Err(SocketError::Io { path, source }),
+        if let Err(source) = linked {
+            return Err(SocketError::Io { path, source });
         }
+
+        Ok(Self {
+            path,
+            inode: self.inode,
+        })
     }
 }
 
@@ -79,6 +84,7 @@ fn ensure_replaceable(path: &Path) -> Result<(), SocketError> {
     let Ok(metadata) = fs::symlink_metadata(path) else {
         return Ok(());
     };
+
     // Docker creates an empty directory when a container bind-mounts a path that does not exist.
     if metadata.is_dir() && fs::remove_dir(path).is_ok() {
         return Ok(());
@@ -86,6 +92,7 @@ fn ensure_replaceable(path: &Path) -> Result<(), SocketError> {
     if !metadata.file_type().is_socket() {
         return Err(SocketError::NotASocket(path.to_owned()));
     }
+
     match is_listening(path) {
         Ok(true) => Err(SocketError::InUse(path.to_owned())),
         Ok(false) => Ok(()),
@@ -104,6 +111,7 @@ fn is_listening(path: &Path) -> io::Result<bool> {
         socket2::Type::STREAM.nonblocking(),
         None,
     )?;
+
     match socket.connect(&socket2::SockAddr::unix(path)?) {
         Ok(()) => Ok(true),
         Err(error) => match error.kind() {
@@ -124,6 +132,7 @@ fn listen(
     let listener = UnixListener::bind(&new)?;
     fs::set_permissions(&new, fs::Permissions::from_mode(0o600))?;
     grant_access(&new)?;
+
     let inode = fs::symlink_metadata(&new)?.ino();
     fs::rename(&new, path)?;
     Ok((listener, inode))
@@ -134,11 +143,11 @@ fn temporary_name(path: &Path) -> io::Result<PathBuf> {
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;
     }
+
     // Avoid the extension `.sock`: the Engine treats every such file as a plugin.
     let new = path.with_extension("new");
     match fs::remove_file(&new) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
+        Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+        _ => Ok(new),
     }
-    Ok(new)
 }

@@ -145,6 +145,7 @@ impl FromStr for PeerId {
         if text.len() != 32 || !text.is_ascii() {
             return Err(error());
         }
+
         let mut id = [0; 16];
         for (byte, digits) in id.iter_mut().zip(text.as_bytes().chunks(2)) {
             let digits = std::str::from_utf8(digits).map_err(|_| error())?;
@@ -276,6 +277,7 @@ impl FromStr for Mac {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let error = || ParseError::new("an Ethernet address like 02:77:0a:00:00:01", text);
+
         let mut bytes = [0; 6];
         let mut parts = text.split([':', '-']);
         for byte in &mut bytes {
@@ -285,6 +287,7 @@ impl FromStr for Mac {
             }
             *byte = u8::from_str_radix(part, 16).map_err(|_| error())?;
         }
+
         match parts.next() {
             None => Ok(Self(bytes)),
             Some(_) => Err(error()),
@@ -489,14 +492,8 @@ impl FromStr for DnsName {
     type Err = ParseError;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let label = |label: &str| {
-            (1..=MAX_DNS_LABEL).contains(&label.len())
-                && label
-                    .chars()
-                    .all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
-        };
         let name = text.strip_suffix('.').unwrap_or(text);
-        if name.len() > MAX_DNS_NAME || !name.split('.').all(label) {
+        if name.len() > MAX_DNS_NAME || !name.split('.').all(is_dns_label) {
             return Err(ParseError::new(
                 "a DNS name such as `foo.weave.local`, with labels of letters, digits, `-` and `_`",
                 text,
@@ -507,6 +504,11 @@ impl FromStr for DnsName {
 }
 
 as_text!(DnsName);
+
+fn is_dns_label(label: &str) -> bool {
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
+    (1..=MAX_DNS_LABEL).contains(&label.len()) && label.chars().all(is_allowed)
+}
 
 #[cfg(test)]
 mod tests {

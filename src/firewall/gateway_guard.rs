@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use super::gateway_filter::Layout;
 use super::tables::{self, GATEWAY, Rules};
 use crate::common::types::Mac;
-use crate::linux::fdb::{FdbChange, FdbEntry, FdbWriter, MovePolicy};
+use crate::linux::fdb::{FdbChange, FdbEntry, FdbWriter, OnMove};
 use crate::linux::interfaces::GATEWAY_BRIDGE;
 use crate::linux::link::Link;
 use crate::linux::netlink::{Netlink, NetlinkError};
@@ -124,20 +124,35 @@ impl GatewayGuard {
         self.install(&self.0.state.lock())
     }
 
+    /// Writes the rules, and pins the MAC addresses of protected containers to their ports.
     fn install(&self, state: &State) -> Result<(), GatewayError> {
         let protected = self.0.protected.borrow().clone();
         if protected.is_empty() {
-            return Ok(tables::set(Rules::new(GATEWAY))?);
+            tables::set(Rules::new(GATEWAY))?;
+            return Ok(());
         }
 
         let links = BridgePorts::list(&state.bridge)?.links;
+        let (layout, pinned) = state.plan(&links, &protected);
+
+        tables::set(layout.rules())?;
+        FdbWriter::open(&NetNs::current()?)?.change(&pinned)?;
+        Ok(())
+    }
+}
+
+impl State {
+    /// Matches the endpoints with the bridge's ports. Returns the input for the rules, and the FDB
+    /// entries of the protected containers.
+    fn plan(&self, links: &[Link], protected: &BTreeSet<PathBuf>) -> (Layout, Vec<FdbChange>) {
         let mut layout = Layout {
-            bridge: state.bridge.clone(),
+            bridge: self.bridge.clone(),
             ports: links.iter().map(|link| link.name.clone()).collect(),
             ..Layout::default()
         };
         let mut pinned = Vec::new();
-        for endpoint in &state.endpoints {
+
+        for endpoint in &self.endpoints {
             // Once the port is gone, Docker can give the addresses to another container.
             let Some(link) = links.iter().find(|link| link.index == endpoint.port) else {
                 continue;
@@ -151,7 +166,7 @@ impl GatewayGuard {
                 pinned.push(FdbChange::Set(FdbEntry::Bridge {
                     mac: endpoint.mac,
                     port: endpoint.port,
-                    on_move: MovePolicy::Sticky,
+                    on_move: OnMove::Sticky,
                 }));
             } else {
                 layout.unprotected.extend(addresses);
@@ -164,8 +179,7 @@ impl GatewayGuard {
             }
         }
 
-        tables::set(layout.rules())?;
-        Ok(FdbWriter::open(&NetNs::current()?)?.change(&pinned)?)
+        (layout, pinned)
     }
 }
 

@@ -32,19 +32,22 @@ impl HostFirewall {
         let has_line = |path: &Path, wanted| {
             fs::read_to_string(path).is_ok_and(|text| text.lines().any(|line| line == wanted))
         };
+
         // Before iptables 1.8 there was only one variant, without a suffix.
         let legacy_command = if on_host("/usr/sbin/iptables-legacy").exists() {
             "iptables-legacy"
         } else {
             "iptables"
         };
+        let has_legacy_table = has_line(Path::new("/proc/net/ip_tables_names"), "filter");
+
         let mut chains = nftables::filter_chains(hook).unwrap_or_default();
         chains.retain(|chain| !chain.table.starts_with("weave-"));
+
         Self {
             hook,
             has_ufw: has_line(&on_host("/etc/ufw/ufw.conf"), "ENABLED=yes"),
-            legacy_iptables: has_line(Path::new("/proc/net/ip_tables_names"), "filter")
-                .then_some(legacy_command),
+            legacy_iptables: has_legacy_table.then_some(legacy_command),
             chains,
         }
     }
@@ -59,34 +62,48 @@ impl HostFirewall {
     ///
     /// A packet must pass every chain on the hook, so there is a command for each one.
     pub(crate) fn allow(&self, address: SocketAddrV4) -> String {
-        let legacy = self
-            .legacy_iptables
-            .map(|name| self.iptables(name, address));
         let mut commands: Vec<_> = self
             .chains
             .iter()
             .filter_map(|chain| self.allow_in(chain, address))
-            .chain(legacy)
             .collect();
+        if let Some(legacy) = self.legacy_iptables {
+            commands.push(self.iptables(legacy, address));
+        }
+
+        // If no firewall was recognised, iptables is the best guess.
         if commands.is_empty() {
             commands.push(self.iptables("iptables", address));
         }
+
+        // One command of ufw or firewalld can cover several chains.
         commands.sort();
         commands.dedup();
         commands.join(" && ")
     }
 
+    /// Returns the command that allows `address` in `chain`, or `None` if none is needed.
     fn allow_in(&self, chain: &FilterChain, address: SocketAddrV4) -> Option<String> {
-        let (ip, port) = (address.ip(), address.port());
         let FilterChain { table, name, .. } = chain;
+
+        // iptables-nft cannot list a table that contains rules added with `nft`.
         if chain.family == Family::Ipv4 && name == self.iptables_chain() {
-            // iptables-nft cannot list a table that contains rules added with `nft`.
-            return (table == "filter").then(|| self.iptables("iptables", address));
+            if table != "filter" {
+                return None;
+            }
+            return Some(self.iptables("iptables", address));
         }
+
+        // The rich rules of firewalld apply to input only, and it accepts all output by default.
         if table.starts_with(FIREWALLD) {
-            // Its rich rules apply to input only, and it accepts all output by default.
-            return (self.hook == Hook::Input).then(|| firewalld(address));
+            if self.hook != Hook::Input {
+                return None;
+            }
+            return Some(firewalld(address));
         }
+
+        let ip = address.ip();
+        let port = address.port();
         let family = if chain.family == Family::Inet {
             "inet"
         } else {
@@ -99,7 +116,9 @@ impl HostFirewall {
     }
 
     fn iptables(&self, command: &str, address: SocketAddrV4) -> String {
-        let (ip, port) = (address.ip(), address.port());
+        let ip = address.ip();
+        let port = address.port();
+
         if self.has_ufw {
             let direction = if self.hook == Hook::Input {
                 "in"
@@ -108,6 +127,7 @@ impl HostFirewall {
             };
             return format!("ufw allow {direction} to {ip} port {port}");
         }
+
         let chain = self.iptables_chain();
         ["udp", "tcp"]
             .map(|protocol| {
@@ -126,7 +146,9 @@ impl HostFirewall {
 }
 
 fn firewalld(address: SocketAddrV4) -> String {
-    let (ip, port) = (address.ip(), address.port());
+    let ip = address.ip();
+    let port = address.port();
+
     let [udp, tcp] = ["udp", "tcp"].map(|protocol| {
         format!(
             "--add-rich-rule='rule family=ipv4 destination address={ip} \

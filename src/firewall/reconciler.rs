@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use tokio::time::sleep;
+use tracing::debug;
 
 use super::port_filter::{self, Ports};
 use super::tables;
@@ -58,61 +59,74 @@ impl Firewall {
             KernelNotifications::of_interfaces(),
             KernelNotifications::of_firewall(),
         ];
+
         loop {
             self.close_ports().await;
-            match blocking(tables::restore).await {
-                Ok(()) => {
-                    self.warnings.clear(TABLES_TOPIC);
-                    tokio::select! {
-                        () = notifications::wait(&changes) => {}
-                        () = tables::refused() => {}
-                    }
-                    sleep(DEBOUNCE_DELAY).await;
-                }
-                Err(error) => {
-                    let message = format!("failed to restore firewall rules: {error}");
-                    // Each feature has its own warning about a kernel that lacks support for it.
-                    if error.is_unsupported() {
-                        tracing::debug!("{message}");
-                    } else {
-                        let warning = Warning::new(message, REJECTED_REMEDY);
-                        self.warnings.set(TABLES_TOPIC, warning);
-                    }
-                    sleep(RETRY_DELAY).await;
-                }
+
+            if let Err(error) = blocking(tables::restore).await {
+                self.report_failed_restore(&error);
+                sleep(RETRY_DELAY).await;
+                continue;
             }
+            self.warnings.clear(TABLES_TOPIC);
+
+            tokio::select! {
+                () = notifications::wait(&changes) => {}
+                () = tables::rejected() => {}
+            }
+            sleep(DEBOUNCE_DELAY).await;
         }
     }
 
+    fn report_failed_restore(&self, error: &NftError) {
+        let message = format!("failed to restore firewall rules: {error}");
+
+        // Each feature has its own warning about a kernel that lacks support for it.
+        if error.is_unsupported() {
+            debug!("{message}");
+        } else {
+            let warning = Warning::new(message, REJECTED_REMEDY);
+            self.warnings.set(TABLES_TOPIC, warning);
+        }
+    }
+
+    /// Blocks containers from the ports as precisely as the kernel allows, and warns about any gap.
     async fn close_ports(&mut self) {
         let mut closed = self.try_to_close_ports(self.by_port).await;
         if self.by_port && closed.as_ref().is_err_and(NftError::is_unsupported) {
+            debug!("the kernel cannot filter by bridge port; filtering by bridge instead");
             closed = self.try_to_close_ports(false).await;
+
             // If nftables is missing altogether, bridge support may still appear later.
             self.by_port = closed.is_err();
         }
-        let (message, remedy) = match closed {
-            Ok(()) if self.by_port => return self.warnings.clear(TOPIC),
-            Ok(()) => (
-                "containers on bridges with custom names can reach the mesh's ports: the kernel \
-                 cannot filter by bridge port"
-                    .to_owned(),
-                "enable NF_TABLES_BRIDGE in the kernel, or set a password",
-            ),
-            Err(error) => (
-                format!("failed to block containers from the mesh's ports: {error}"),
-                if error.is_unsupported() {
-                    "enable NF_TABLES in the kernel, or set a password; the daemon keeps retrying"
-                } else {
-                    REJECTED_REMEDY
-                },
-            ),
-        };
-        self.warnings.set(TOPIC, Warning::new(message, remedy));
+
+        match closed {
+            Ok(()) if self.by_port => self.warnings.clear(TOPIC),
+            Ok(()) => self.warnings.set(TOPIC, custom_bridges_warning()),
+            Err(error) => self.warnings.set(TOPIC, open_ports_warning(&error)),
+        }
     }
 
     async fn try_to_close_ports(&self, by_port: bool) -> Result<(), NftError> {
         let ports = self.ports;
         blocking(move || port_filter::close(ports, &interfaces::names(), by_port)).await
     }
+}
+
+fn custom_bridges_warning() -> Warning {
+    let message = "containers on bridges with custom names can reach the mesh's ports: the kernel \
+                   cannot filter by bridge port";
+    let remedy = "enable NF_TABLES_BRIDGE in the kernel, or set a password";
+    Warning::new(message, remedy)
+}
+
+fn open_ports_warning(error: &NftError) -> Warning {
+    let message = format!("failed to block containers from the mesh's ports: {error}");
+    let remedy = if error.is_unsupported() {
+        "enable NF_TABLES in the kernel, or set a password; the daemon keeps retrying"
+    } else {
+        REJECTED_REMEDY
+    };
+    Warning::new(message, remedy)
 }

@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
+use tracing::debug;
 
 use crate::linux::nftables::table::Table;
 use crate::linux::nftables::{Batch, Element, Family, Key, NftError};
@@ -102,6 +103,7 @@ pub fn set(rules: Rules) -> Result<(), NftError> {
     });
     let before = std::mem::replace(&mut table.rules, rules);
 
+    // If only the elements of sets differ, there is no need to replace the table.
     if before.batch == table.rules.batch {
         let changes = |batch: &mut Batch| table.rules.diff_sets(batch, &before.sets);
         if table.owner.update(changes) {
@@ -109,6 +111,7 @@ pub fn set(rules: Rules) -> Result<(), NftError> {
         }
     }
 
+    debug!(table = table.rules.table, "replacing a firewall table");
     let result = table.owner.replace(&table.rules.contents());
     if result.is_err() {
         REJECTED.notify_one();
@@ -131,7 +134,7 @@ pub fn restore() -> Result<(), NftError> {
 }
 
 /// Waits until the kernel rejects a call to [`set`]. The caller should then retry with [`restore`].
-pub async fn refused() {
+pub async fn rejected() {
     REJECTED.notified().await;
 }
 

@@ -81,7 +81,7 @@ impl Clock {
 
         Reading {
             time,
-            is_trusted: clock::is_synchronized() || self.agrees_with_hardware(time, uptime),
+            is_trusted: clock::is_synchronised() || self.agrees_with_hardware(time, uptime),
             boot: self.boot,
             uptime,
         }

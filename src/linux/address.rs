@@ -24,6 +24,7 @@ impl Netlink {
     /// Returns `ENODEV` if the device does not exist, or `EEXIST` if the new name is in use.
     pub fn move_link(&mut self, name: &str, to: &NetNs, new_name: &str) -> Result<()> {
         let link = self.existing_link(name)?;
+
         let mut message = LinkMessage::default();
         message.header.index = link.index;
         message.attributes = vec![
@@ -41,8 +42,10 @@ impl Netlink {
     /// Returns `ENODEV` if the device does not exist.
     pub fn bring_up(&mut self, name: &str, address: IpNet, routes: &[IpNet]) -> Result<bool> {
         let link = self.existing_link(name)?;
+
         let address = Message::NewAddress(address_message(link.index, address));
         let mut was_missing = self.add_missing(address)?;
+
         if !link.up {
             let mut up = LinkMessage::default();
             up.header.index = link.index;
@@ -51,10 +54,11 @@ impl Netlink {
             self.request((Message::SetLink(up), 0))?;
             was_missing = true;
         }
+
         for route in routes {
             // The route may already exist through another device.
-            was_missing |=
-                self.add_missing(Message::NewRoute(route_message(link.index, *route)))?;
+            let route = Message::NewRoute(route_message(link.index, *route));
+            was_missing |= self.add_missing(route)?;
         }
         Ok(was_missing)
     }
@@ -70,8 +74,9 @@ impl Netlink {
     /// Creates an object unless it exists, and returns whether it was created.
     fn add_missing(&mut self, message: Message) -> Result<bool> {
         match self.request((message, NLM_F_CREATE | NLM_F_EXCL)) {
+            Ok(_) => Ok(true),
             Err(error) if error.is(Errno::EEXIST) => Ok(false),
-            result => result.map(|_| true),
+            Err(error) => Err(error),
         }
     }
 }
@@ -81,6 +86,7 @@ fn address_message(index: u32, address: IpNet) -> AddressMessage {
     message.header.index = index;
     message.header.prefix_len = address.prefix_len();
     message.header.family = family(address.addr());
+
     // Skip duplicate address detection, since IPAM guarantees uniqueness. DAD would take a second,
     // mistake our own announcement of the address for a conflict, and leave the address unusable.
     message.header.flags = AddressHeaderFlags::Nodad;
@@ -88,6 +94,8 @@ fn address_message(index: u32, address: IpNet) -> AddressMessage {
         AddressAttribute::Local(address.addr()),
         AddressAttribute::Address(address.addr()),
     ];
+
+    // A /31 has no broadcast address (RFC 3021), and neither has a /32.
     if let IpNet::V4(net) = address
         && net.prefix_len() < 31
     {

@@ -28,32 +28,50 @@ const MOVE_MOUNT_T_SYMLINKS: libc::c_int = 0x10;
 ///
 /// # Errors
 /// On kernels before 5.2, without `CAP_SYS_CHROOT` or `CAP_SYS_PTRACE`, or if the process exited.
-pub fn replace_socket(socket: &Path, pid: u32, target: &Path) -> io::Result<bool> {
+pub(crate) fn replace_socket(socket: &Path, pid: u32, target: &Path) -> io::Result<bool> {
     let namespace = File::open(format!("/proc/{pid}/ns/mnt"))?;
     let current = fs::metadata(socket)?;
+
+    // The socket's path means nothing in the other namespace, so take a mount of it along.
     let tree = clone_mount(socket)?;
+
     on_own_thread(|| {
         // A thread that shares its root directory cannot change its mount namespace (setns(2)).
         unshare(CloneFlags::CLONE_FS)?;
         setns(namespace, CloneFlags::CLONE_NEWNS)?;
-        let is_stale = fs::metadata(target).is_ok_and(|mounted| {
-            mounted.file_type().is_socket()
-                && (mounted.dev(), mounted.ino()) != (current.dev(), current.ino())
-        });
-        if !is_stale {
+
+        if !is_other_socket(target, &current) {
             return Ok(false);
         }
-        let is_read_only = statvfs(target)?.flags().contains(FsFlags::ST_RDONLY);
-        // The kernel refuses to mount on top of a deleted file.
-        umount2(target, MntFlags::MNT_DETACH)?;
-        attach_mount(&tree, target)?;
-        let change = |flags| mount(None::<&str>, target, None::<&str>, flags, None::<&str>);
-        change(MsFlags::MS_PRIVATE)?;
-        if is_read_only {
-            change(MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY)?;
-        }
+        replace_mount(&tree, target)?;
         Ok(true)
     })?
+}
+
+/// Returns whether `path` is a socket, but not the one that `current` describes.
+fn is_other_socket(path: &Path, current: &fs::Metadata) -> bool {
+    let Ok(found) = fs::metadata(path) else {
+        return false;
+    };
+    let is_current = found.dev() == current.dev() && found.ino() == current.ino();
+    found.file_type().is_socket() && !is_current
+}
+
+/// Attaches `tree` in place of the mount at `target`.
+fn replace_mount(tree: &OwnedFd, target: &Path) -> io::Result<()> {
+    let is_read_only = statvfs(target)?.flags().contains(FsFlags::ST_RDONLY);
+
+    // The kernel refuses to mount on top of a deleted file.
+    umount2(target, MntFlags::MNT_DETACH)?;
+    attach_mount(tree, target)?;
+
+    // The clone has the propagation type and the flags of the host's mount.
+    let set_flags = |flags| mount(None::<&str>, target, None::<&str>, flags, None::<&str>);
+    set_flags(MsFlags::MS_PRIVATE)?;
+    if is_read_only {
+        set_flags(MsFlags::MS_REMOUNT | MsFlags::MS_BIND | MsFlags::MS_RDONLY)?;
+    }
+    Ok(())
 }
 
 /// Creates a detached bind mount of `path`, which can be attached in any mount namespace.

@@ -13,19 +13,19 @@ use nix::time::{ClockId, clock_gettime};
 const HARDWARE_CLOCKS: &str = "/sys/class/rtc";
 
 /// Returns the unique ID of the current boot, or `None` if it is unavailable.
-pub fn boot_id() -> Option<u128> {
+pub(crate) fn boot_id() -> Option<u128> {
     let text = fs::read_to_string("/proc/sys/kernel/random/boot_id").ok()?;
     u128::from_str_radix(&text.trim().replace('-', ""), 16).ok()
 }
 
 /// Returns the time since boot, including time spent suspended.
-pub fn uptime() -> Duration {
+pub(crate) fn uptime() -> Duration {
     // Available since Linux 2.6.39.
     clock_gettime(ClockId::CLOCK_BOOTTIME).map_or(Duration::ZERO, Duration::from)
 }
 
 /// Returns whether the system clock is synchronised, as reported to the kernel by an NTP client.
-pub fn is_synchronized() -> bool {
+pub(crate) fn is_synchronised() -> bool {
     let mut timex = MaybeUninit::<libc::timex>::zeroed();
     // SAFETY: all zeroes is a valid `timex` and requests no changes. The kernel writes to the
     // structure, which outlives the call.
@@ -34,15 +34,20 @@ pub fn is_synchronized() -> bool {
 }
 
 /// Returns the current Unix time of the RTC that set the system clock at boot.
-pub fn hardware_time() -> Option<Duration> {
-    let clocks = fs::read_dir(HARDWARE_CLOCKS).ok()?;
-    let read = |clock: fs::DirEntry| {
-        let file = |name: &str| fs::read_to_string(clock.path().join(name)).ok();
-        let was_used = file("hctosys")?.trim() == "1";
-        let seconds = file("since_epoch")?.trim().parse().ok()?;
-        was_used.then(|| Duration::from_secs(seconds))
-    };
-    clocks.flatten().find_map(read)
+pub(crate) fn hardware_time() -> Option<Duration> {
+    for clock in fs::read_dir(HARDWARE_CLOCKS).ok()?.flatten() {
+        let read = |name: &str| -> Option<u64> {
+            let text = fs::read_to_string(clock.path().join(name)).ok()?;
+            text.trim().parse().ok()
+        };
+
+        if read("hctosys") == Some(1)
+            && let Some(seconds) = read("since_epoch")
+        {
+            return Some(Duration::from_secs(seconds));
+        }
+    }
+    None
 }
 
 #[cfg(test)]

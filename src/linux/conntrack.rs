@@ -1,7 +1,7 @@
 //! Lists and deletes connection tracking entries (`linux/netfilter/nfnetlink_conntrack.h`).
 //!
-//! An entry must be deleted when its NAT target disappears. Otherwise the flow keeps going to the
-//! old address.
+//! An entry must be deleted when its NAT target disappears. Otherwise its packets keep going to
+//! the old address.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
@@ -37,61 +37,60 @@ const CONNECTION_ORIENTED: [u8; 3] = [
     libc::IPPROTO_SCTP as u8,
 ];
 
-/// A connection tracking entry, as seen from the namespace that initiated the flow.
+/// A connection tracking entry, as seen from the namespace that initiated the connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Flow {
+pub(crate) struct Entry {
     /// The layer 4 protocol number.
-    pub protocol: u8,
+    pub(crate) protocol: u8,
     /// The original destination address, before NAT.
-    pub destination: Ipv4Addr,
+    pub(crate) destination: Ipv4Addr,
     /// The source address of replies, which is the destination after NAT.
-    pub reply_source: Ipv4Addr,
+    pub(crate) reply_source: Ipv4Addr,
     /// Whether a reply has been seen.
-    pub answered: bool,
+    pub(crate) answered: bool,
     /// Whether the connection is open. Always true for protocols other than TCP.
-    pub open: bool,
+    pub(crate) open: bool,
     /// The original tuple and the ID, which identify the entry to the kernel.
     key: Vec<ConntrackAttribute>,
 }
 
-impl Flow {
+impl Entry {
     /// Returns whether the protocol is connection-oriented.
-    pub fn is_connection(&self) -> bool {
+    pub(crate) fn is_connection(&self) -> bool {
         CONNECTION_ORIENTED.contains(&self.protocol)
     }
 
     /// Returns `None` unless the entry has IPv4 tuples in both directions.
     fn from_attributes(attributes: Vec<ConntrackAttribute>) -> Option<Self> {
-        let (mut protocol, mut destination, mut reply_source) = (None, None, None);
-        let (mut answered, mut open) = (false, true);
+        let mut protocol = None;
+        let mut destination = None;
+        let mut reply_source = None;
+        let mut answered = false;
+        let mut open = true;
         let mut key = Vec::new();
+
         for attribute in attributes {
             match &attribute {
                 ConntrackAttribute::CtaTupleOrig(tuple) => {
                     protocol = tuple_protocol(tuple);
-                    destination = tuple_addresses(tuple).find_map(|address| match address {
-                        IPTuple::DestinationAddress(IpAddr::V4(address)) => Some(*address),
-                        _ => None,
-                    });
+                    destination = tuple_destination(tuple);
                     key.push(attribute);
                 }
-                ConntrackAttribute::CtaTupleReply(tuple) => {
-                    reply_source = tuple_addresses(tuple).find_map(|address| match address {
-                        IPTuple::SourceAddress(IpAddr::V4(address)) => Some(*address),
-                        _ => None,
-                    });
-                }
+                ConntrackAttribute::CtaTupleReply(tuple) => reply_source = tuple_source(tuple),
                 ConntrackAttribute::CtaStatus(status) => {
                     answered = status.contains(Status::SeenReply);
                 }
                 ConntrackAttribute::CtaProtoInfo(info) => {
-                    open =
-                        tcp_state(info).is_none_or(|s| (TCP_SYN_SENT..=TCP_LAST_ACK).contains(&s));
+                    if let Some(state) = tcp_state(info) {
+                        open = (TCP_SYN_SENT..=TCP_LAST_ACK).contains(&state);
+                    }
                 }
+                // The ID keeps a deletion from hitting a newer entry with the same tuple.
                 ConntrackAttribute::Other(other) if other.kind() == CTA_ID => key.push(attribute),
                 _ => {}
             }
         }
+
         Some(Self {
             protocol: protocol?,
             destination: destination?,
@@ -103,37 +102,39 @@ impl Flow {
     }
 }
 
-/// Returns all IPv4 flows in the calling thread's network namespace.
+/// Returns all IPv4 entries in the calling thread's network namespace.
 ///
 /// # Errors
 /// Fails if the table cannot be dumped.
-pub fn flows() -> io::Result<Vec<Flow>> {
+pub(crate) fn entries() -> io::Result<Vec<Entry>> {
     let socket = nfnetlink::open()?;
+
     // Avoid the dump if possible. It walks a table shared by all namespaces, which takes
     // milliseconds.
     if is_empty(&socket).is_ok_and(|empty| empty) {
         return Ok(Vec::new());
     }
-    let mut flows = Vec::new();
+
+    let mut entries = Vec::new();
     let get = ConntrackMessage::Get(Vec::new());
     request(&socket, get, NLM_F_DUMP, |response| {
         if let ConntrackMessage::New(attributes) = response {
-            flows.extend(Flow::from_attributes(attributes));
+            entries.extend(Entry::from_attributes(attributes));
         }
     })?;
-    Ok(flows)
+    Ok(entries)
 }
 
-/// Deletes flows in the calling thread's network namespace, so that the NAT rules apply to their
-/// next packets. Flows that no longer exist are skipped.
+/// Deletes entries in the calling thread's network namespace, so that the NAT rules apply to the
+/// next packets. Entries that no longer exist are skipped.
 ///
 /// # Errors
 /// Stops at the first failure. Earlier deletions remain in effect.
-pub fn forget<'a>(flows: impl IntoIterator<Item = &'a Flow>) -> io::Result<()> {
+pub(crate) fn delete<'a>(entries: impl IntoIterator<Item = &'a Entry>) -> io::Result<()> {
     let socket = nfnetlink::open()?;
-    for flow in flows {
-        let delete = ConntrackMessage::Delete(flow.key.clone());
-        match request(&socket, delete, NLM_F_ACK, drop) {
+    for entry in entries {
+        let message = ConntrackMessage::Delete(entry.key.clone());
+        match request(&socket, message, NLM_F_ACK, drop) {
             Err(error) if error.raw_os_error() == Some(libc::ENOENT) => {}
             other => other?,
         }
@@ -141,13 +142,14 @@ pub fn forget<'a>(flows: impl IntoIterator<Item = &'a Flow>) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns whether the namespace has no flows.
+/// Returns whether the namespace has no entries.
 fn is_empty(socket: &OwnedFd) -> io::Result<bool> {
     let get_stats = ConntrackMessage::Other {
         message_type: IPCTNL_MSG_CT_GET_STATS,
         attributes: Vec::new(),
     };
     let no_entries = DefaultNla::new(CTA_STATS_GLOBAL_ENTRIES, 0_u32.to_be_bytes().to_vec());
+
     let mut empty = false;
     request(socket, get_stats, NLM_F_ACK, |response| {
         if let ConntrackMessage::Other { attributes, .. } = response {
@@ -168,21 +170,35 @@ fn request(
     let mut message = NetlinkMessage::from(NetfilterMessage::new(header, message));
     message.header.flags = NLM_F_REQUEST | flags;
     message.finalize();
+
     let mut bytes = vec![0; message.buffer_len()];
     message.serialize(&mut bytes);
+
+    // A response that cannot be decoded fails the request, but the rest are still read.
     let mut decoded = Ok(());
-    nfnetlink::query(
-        socket,
-        &bytes,
-        |kind, body| match NetfilterMessage::parse_with_param(body, kind)
-            .map(|response| response.inner)
-        {
+    nfnetlink::query(socket, &bytes, |kind, body| {
+        let response = NetfilterMessage::parse_with_param(body, kind);
+        match response.map(|response| response.inner) {
             Ok(NetfilterMessageInner::Conntrack(response)) => handle(response),
             Ok(_) => {}
             Err(error) => decoded = Err(io::Error::new(io::ErrorKind::InvalidData, error)),
-        },
-    )?;
+        }
+    })?;
     decoded
+}
+
+fn tuple_source(tuple: &[Tuple]) -> Option<Ipv4Addr> {
+    tuple_addresses(tuple).find_map(|address| match address {
+        IPTuple::SourceAddress(IpAddr::V4(address)) => Some(*address),
+        _ => None,
+    })
+}
+
+fn tuple_destination(tuple: &[Tuple]) -> Option<Ipv4Addr> {
+    tuple_addresses(tuple).find_map(|address| match address {
+        IPTuple::DestinationAddress(IpAddr::V4(address)) => Some(*address),
+        _ => None,
+    })
 }
 
 fn tuple_addresses(tuple: &[Tuple]) -> impl Iterator<Item = &IPTuple> {
@@ -224,7 +240,7 @@ mod tests {
 
     #[test]
     #[cfg_attr(not(feature = "root-tests"), ignore = "needs root")]
-    fn flows_are_listed_and_deleted() {
+    fn entries_are_listed_and_deleted() {
         in_namespace(|| {
             let rules = "table ip t {
                 chain c {
@@ -241,21 +257,21 @@ mod tests {
             let port = server.local_addr().unwrap().port();
             client.send_to(b"hello", ("127.0.0.9", port)).unwrap();
 
-            let found = flows().unwrap();
+            let found = entries().unwrap();
             assert_eq!(found.len(), 1);
-            let flow = &found[0];
-            assert_eq!(flow.protocol, 17);
-            assert_eq!(flow.destination, Ipv4Addr::new(127, 0, 0, 9));
-            assert_eq!(flow.reply_source, Ipv4Addr::LOCALHOST);
-            assert!(!flow.answered && !flow.is_connection() && flow.open);
+            let entry = &found[0];
+            assert_eq!(entry.protocol, 17);
+            assert_eq!(entry.destination, Ipv4Addr::new(127, 0, 0, 9));
+            assert_eq!(entry.reply_source, Ipv4Addr::LOCALHOST);
+            assert!(!entry.answered && !entry.is_connection() && entry.open);
 
             server
                 .send_to(b"hello", client.local_addr().unwrap())
                 .unwrap();
-            assert!(flows().unwrap()[0].answered);
-            forget(&found).unwrap();
-            assert_eq!(flows().unwrap(), []);
-            forget(&found).unwrap();
+            assert!(entries().unwrap()[0].answered);
+            delete(&found).unwrap();
+            assert_eq!(entries().unwrap(), []);
+            delete(&found).unwrap();
 
             let listener = TcpListener::bind("127.0.0.1:0").unwrap();
             let address = ("127.0.0.9", listener.local_addr().unwrap().port());
@@ -266,19 +282,19 @@ mod tests {
             socket2::SockRef::from(&aborted).set_linger(linger).unwrap();
             drop(aborted);
             // A process that another test is spawning may briefly hold a copy of the socket.
-            let mut found = flows().unwrap();
+            let mut found = entries().unwrap();
             for _ in 0..600 {
-                if found.iter().any(|flow| !flow.open) {
+                if found.iter().any(|entry| !entry.open) {
                     break;
                 }
                 std::thread::sleep(std::time::Duration::from_millis(100));
-                found = flows().unwrap();
+                found = entries().unwrap();
             }
-            assert!(found.iter().all(Flow::is_connection));
-            let (open, closed): (Vec<_>, Vec<_>) = found.into_iter().partition(|flow| flow.open);
+            assert!(found.iter().all(Entry::is_connection));
+            let (open, closed): (Vec<_>, Vec<_>) = found.into_iter().partition(|entry| entry.open);
             assert_eq!((open.len(), closed.len()), (1, 1));
-            forget(&closed).unwrap();
-            assert_eq!(flows().unwrap(), open);
+            delete(&closed).unwrap();
+            assert_eq!(entries().unwrap(), open);
         });
     }
 }

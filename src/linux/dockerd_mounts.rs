@@ -27,7 +27,7 @@ static LAST_SCAN: Mutex<Option<Scan>> = Mutex::new(None);
 ///
 /// The path is returned unchanged if it refers to the same file in both namespaces, if no dockerd
 /// is running, or if it is unknown which of several dockerd processes reported it.
-pub fn resolve(path: &Path) -> PathBuf {
+pub(crate) fn resolve(path: &Path) -> PathBuf {
     let mut dockerds = docker_processes()
         .into_iter()
         .filter(|process| process.is_dockerd);
@@ -67,6 +67,7 @@ impl Process {
             b"containerd-shim" => false,
             _ => return None,
         };
+
         // Any process can choose its name, and the swarm's CA certificate is read through the one
         // found here. Accept only root on the host: no containers and no rootless Docker.
         let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
@@ -74,7 +75,11 @@ impl Process {
         let is_on_host = ["user", "pid", "net"]
             .into_iter()
             .all(|kind| namespace(pid, kind) == namespace("self", kind));
-        (is_root && is_on_host).then_some(Self {
+        if !is_root || !is_on_host {
+            return None;
+        }
+
+        Some(Self {
             pid,
             mount_namespace: namespace(pid, "mnt")?,
             is_dockerd,
@@ -96,6 +101,8 @@ struct Scan {
 impl Scan {
     fn run() -> Self {
         let mut processes: Vec<_> = processes::all().filter_map(Process::inspect).collect();
+
+        // Deduplication keeps the first of each namespace, so dockerd sorts before the shims.
         processes.sort_by_key(|process| (process.mount_namespace, !process.is_dockerd));
         processes.dedup_by_key(|process| process.mount_namespace);
         Self {

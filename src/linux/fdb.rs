@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
+use std::ops::ControlFlow;
 use std::os::fd::OwnedFd;
 
 use netlink_packet_core::{
@@ -39,7 +40,7 @@ pub enum FdbEntry {
         /// The interface index of the port.
         port: u32,
         /// What happens if the address appears on another port.
-        on_move: MovePolicy,
+        on_move: OnMove,
     },
     /// Maps an address to a remote VXLAN host. Only [`FLOOD`] can have more than one host.
     Vxlan {
@@ -54,7 +55,7 @@ pub enum FdbEntry {
 
 /// What happens to a bridge entry when a frame from its address arrives on another port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum MovePolicy {
+pub enum OnMove {
     /// The entry stays on its port. Before Linux 4.20, it moves but still does not expire.
     Sticky,
     /// The entry moves to the new port and then ages like a learned entry (`extern_learn`).
@@ -92,11 +93,16 @@ impl Learning {
     /// Fails if the netlink socket cannot be read.
     pub async fn changes(&self) -> io::Result<Option<Vec<(Learned, bool)>>> {
         let messages = self.0.messages().await?;
-        Ok(messages.map(|messages| messages.iter().filter_map(|m| change(m)).collect()))
+        Ok(messages.map(|messages| {
+            messages
+                .iter()
+                .filter_map(|bytes| parse_change(bytes))
+                .collect()
+        }))
     }
 }
 
-fn change(message: &[u8]) -> Option<(Learned, bool)> {
+fn parse_change(message: &[u8]) -> Option<(Learned, bool)> {
     let message = NetlinkMessage::<Message>::deserialize(message).ok()?;
     match message.payload {
         NetlinkPayload::InnerMessage(Message::NewNeighbour(entry)) => {
@@ -116,13 +122,15 @@ impl Netlink {
     pub fn learned(&mut self) -> Result<Vec<Learned>> {
         let mut learned = Vec::new();
         for port in self.links(None)? {
-            if port.master.is_some() && !port.isolated {
-                let mut message = NeighbourMessage::default();
-                message.header.family = AddressFamily::Bridge;
-                message.header.ifindex = port.index;
-                let responses = self.dump(&Message::GetNeighbour(message))?;
-                learned.extend(responses.iter().filter_map(parse_learned));
+            if port.master.is_none() || port.isolated {
+                continue;
             }
+
+            let mut message = NeighbourMessage::default();
+            message.header.family = AddressFamily::Bridge;
+            message.header.ifindex = port.index;
+            let responses = self.dump(&Message::GetNeighbour(message))?;
+            learned.extend(responses.iter().filter_map(parse_learned));
         }
         Ok(learned)
     }
@@ -131,9 +139,8 @@ impl Netlink {
     pub fn fdb(&mut self, bridge: u32) -> Result<BTreeSet<FdbEntry>> {
         let mut message = NeighbourMessage::default();
         message.header.family = AddressFamily::Bridge;
-        message
-            .attributes
-            .push(NeighbourAttribute::Controller(bridge));
+        message.attributes = vec![NeighbourAttribute::Controller(bridge)];
+
         let responses = self.dump(&Message::GetNeighbour(message))?;
         let entries = responses
             .iter()
@@ -180,11 +187,13 @@ impl FdbWriter {
         encode: impl Fn(&C) -> Vec<u8>,
         tolerates: fn(&C, Errno) -> bool,
     ) -> Result<()> {
-        let results = changes
-            .chunks(MAX_BATCH)
-            .map(|batch| self.send_batch(batch, &encode, tolerates));
-        // Do not short-circuit: every batch is sent even after an error.
-        results.fold(Ok(()), Result::and)
+        // Every batch is sent even after an error.
+        let mut result = Ok(());
+        for batch in changes.chunks(MAX_BATCH) {
+            let sent = self.send_batch(batch, &encode, tolerates);
+            result = result.and(sent);
+        }
+        result
     }
 
     fn send_batch<C>(
@@ -195,28 +204,40 @@ impl FdbWriter {
     ) -> Result<()> {
         let first = self.last.wrapping_add(1);
         self.last = self.last.wrapping_add(changes.len() as u32);
+
         let mut bytes = Vec::new();
-        for (number, change) in (0..).zip(changes) {
-            let (mut message, sequence) = (encode(change), first.wrapping_add(number));
+        for (index, change) in (0..).zip(changes) {
+            let sequence = first.wrapping_add(index);
+            let mut message = encode(change);
             nfnetlink::set_sequence(&mut message, sequence);
+
             // Only the last change requests an ACK. The others get a response only on failure.
             if sequence == self.last {
                 nfnetlink::request_ack(&mut message);
             }
             bytes.extend(message);
         }
-        let mut result = Ok(());
-        nfnetlink::send_all(&self.socket, &bytes, self.last, |number, code| {
-            let errno = Errno::from_raw(code);
+
+        // The kernel carries on after a failed change, so read all errors and keep the first.
+        let mut first_error = None;
+        nfnetlink::send_all(&self.socket, &bytes, self.last, |sequence, code| {
             // Late responses to an earlier call are out of range and ignored.
-            let change = changes.get(number.wrapping_sub(first) as usize);
-            if change.is_some_and(|change| !tolerates(change, errno)) && result.is_ok() {
-                let message = String::new();
-                result = Err(NetlinkError::Refused { errno, message });
+            let errno = Errno::from_raw(code);
+            if let Some(change) = changes.get(sequence.wrapping_sub(first) as usize)
+                && !tolerates(change, errno)
+            {
+                first_error.get_or_insert(errno);
             }
-            true
+            ControlFlow::Continue(())
         })?;
-        result
+
+        match first_error {
+            None => Ok(()),
+            Some(errno) => Err(NetlinkError::Refused {
+                errno,
+                message: String::new(),
+            }),
+        }
     }
 }
 
@@ -245,6 +266,7 @@ impl FdbChange {
         let mut message = NetlinkMessage::from(message);
         message.header.flags = NLM_F_REQUEST | flags;
         message.finalize();
+
         let mut bytes = vec![0; message.buffer_len()];
         message.serialize(&mut bytes);
         bytes
@@ -267,18 +289,20 @@ impl FdbChange {
 fn message(entry: FdbEntry) -> NeighbourMessage {
     let mut message = NeighbourMessage::default();
     message.header.family = AddressFamily::Bridge;
+
     let (mac, index) = match entry {
         FdbEntry::Bridge { mac, port, on_move } => {
             // Avoid `Permanent`, which a bridge interprets as an address of the host itself.
-            let (state, on_move) = match on_move {
-                MovePolicy::Sticky => (NeighbourState::Noarp, NeighbourFlags::Sticky),
-                MovePolicy::Movable => (NeighbourState::Reachable, NeighbourFlags::ExtLearned),
+            let (state, flag) = match on_move {
+                OnMove::Sticky => (NeighbourState::Noarp, NeighbourFlags::Sticky),
+                OnMove::Movable => (NeighbourState::Reachable, NeighbourFlags::ExtLearned),
             };
             message.header.state = state;
-            message.header.flags = NeighbourFlags::Controller | on_move;
+            message.header.flags = NeighbourFlags::Controller | flag;
             (mac, port)
         }
         FdbEntry::Vxlan { mac, device, host } => {
+            // `Own` addresses the VXLAN device's FDB rather than that of its bridge.
             message.header.state = NeighbourState::Permanent;
             message.header.flags = NeighbourFlags::Own;
             message
@@ -287,6 +311,7 @@ fn message(entry: FdbEntry) -> NeighbourMessage {
             (mac, device)
         }
     };
+
     message.header.ifindex = index;
     message
         .attributes
@@ -299,18 +324,15 @@ fn parse(message: &Message, bridge: u32) -> Option<FdbEntry> {
         return None;
     };
     let mac = mac_of(message)?;
-    let master = bridge_of(message);
-    let host = message.attributes.iter().find_map(|a| match a {
-        NeighbourAttribute::Destination(address) => parse_address(address),
-        _ => None,
-    });
     let index = message.header.ifindex;
-    match (master, host) {
-        (Some(master), None) if master == bridge => {
-            let on_move = move_policy_of(message)?;
-            let port = index;
-            Some(FdbEntry::Bridge { mac, port, on_move })
-        }
+
+    // The bridge's entries name the bridge, and those of a VXLAN device name a remote host.
+    match (bridge_of(message), host_of(message)) {
+        (Some(master), None) if master == bridge => Some(FdbEntry::Bridge {
+            mac,
+            port: index,
+            on_move: on_move_of(message)?,
+        }),
         (None, Some(host)) => Some(FdbEntry::Vxlan {
             mac,
             device: index,
@@ -328,36 +350,60 @@ fn parse_learned(message: &Message) -> Option<Learned> {
 }
 
 fn learned(entry: &NeighbourMessage) -> Option<Learned> {
-    let is_ours =
-        move_policy_of(entry).is_some() || entry.header.state == NeighbourState::Permanent;
-    let bridge = bridge_of(entry).filter(|_| !is_ours)?;
-    let mac = mac_of(entry)?;
-    Some(Learned { bridge, mac })
+    let is_installed = on_move_of(entry).is_some();
+    let is_port_address = entry.header.state == NeighbourState::Permanent;
+    if is_installed || is_port_address {
+        return None;
+    }
+
+    Some(Learned {
+        bridge: bridge_of(entry)?,
+        mac: mac_of(entry)?,
+    })
 }
 
-/// Returns the move policy of an installed entry, or `None` for learned entries and the addresses
+/// Returns how an installed entry moves, or `None` for learned entries and for the addresses
 /// of the bridge's own ports.
-fn move_policy_of(message: &NeighbourMessage) -> Option<MovePolicy> {
+fn on_move_of(message: &NeighbourMessage) -> Option<OnMove> {
     let is_ours = message.header.flags.contains(NeighbourFlags::ExtLearned);
     match message.header.state {
-        NeighbourState::Noarp => Some(MovePolicy::Sticky),
+        NeighbourState::Noarp => Some(OnMove::Sticky),
         NeighbourState::Permanent => None,
-        _ => is_ours.then_some(MovePolicy::Movable),
+        _ if is_ours => Some(OnMove::Movable),
+        _ => None,
     }
 }
 
 fn mac_of(message: &NeighbourMessage) -> Option<Mac> {
-    message.attributes.iter().find_map(|a| match a {
-        NeighbourAttribute::LinkLayerAddress(bytes) => Some(Mac::new(bytes[..].try_into().ok()?)),
-        _ => None,
-    })
+    message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            NeighbourAttribute::LinkLayerAddress(bytes) => {
+                Some(Mac::new(bytes[..].try_into().ok()?))
+            }
+            _ => None,
+        })
 }
 
 fn bridge_of(message: &NeighbourMessage) -> Option<u32> {
-    message.attributes.iter().find_map(|a| match a {
-        NeighbourAttribute::Controller(index) => Some(*index),
-        _ => None,
-    })
+    message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            NeighbourAttribute::Controller(index) => Some(*index),
+            _ => None,
+        })
+}
+
+fn host_of(message: &NeighbourMessage) -> Option<IpAddr> {
+    message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            NeighbourAttribute::Destination(address) => parse_address(address),
+            _ => None,
+        })
 }
 
 /// Parses an entry's IP address. In the bridge family, only its length distinguishes IPv4 from

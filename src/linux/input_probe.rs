@@ -15,7 +15,7 @@ use socket2::{Domain, Protocol, SockAddr, Socket, Type};
 
 /// The payload of a probe, by which the service behind the probed port can recognise it. It is
 /// shorter than a DNS header, so a name server does not respond.
-pub const PAYLOAD: &[u8] = b"weave-probe";
+pub(crate) const PAYLOAD: &[u8] = b"weave-probe";
 
 /// The group that every interface has joined (RFC 1112, section 4).
 const ALL_HOSTS: Ipv4Addr = Ipv4Addr::new(224, 0, 0, 1);
@@ -30,7 +30,7 @@ const TIMEOUT: Duration = Duration::from_millis(200);
 
 /// The result of a [`probe`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Outcome {
+pub(crate) enum Outcome {
     /// The datagram passed the firewall.
     Accepted,
     /// The datagram was dropped or rejected on input.
@@ -45,13 +45,20 @@ pub enum Outcome {
 ///
 /// # Errors
 /// If the interface is missing or down, or the process lacks `CAP_NET_RAW`.
-pub fn probe(interface: &str, source: Ipv4Addr, destination: SocketAddrV4) -> io::Result<Outcome> {
+pub(crate) fn probe(
+    interface: &str,
+    source: Ipv4Addr,
+    destination: SocketAddrV4,
+) -> io::Result<Outcome> {
     let address = |ip| SockAddr::from(SocketAddrV4::new(ip, 0));
+
     // A raw socket receives a copy of each datagram that has passed the input hook.
     let receiver = Socket::new(Domain::IPV4, Type::RAW, Some(Protocol::UDP))?;
     receiver.bind(&address(*destination.ip()))?;
     receiver.connect(&address(source))?;
     receiver.set_read_timeout(Some(TIMEOUT))?;
+
+    // `IPPROTO_RAW` lets us supply the IP header.
     let sender = Socket::new(Domain::IPV4, Type::RAW, Some(libc::IPPROTO_RAW.into()))?;
     sender.bind_device(Some(interface.as_bytes()))?;
 
@@ -59,9 +66,12 @@ pub fn probe(interface: &str, source: Ipv4Addr, destination: SocketAddrV4) -> io
     let mut buffer = vec![0; packet.len()];
     for _ in 0..ATTEMPTS {
         match sender.send_to(&packet, &address(ALL_HOSTS)) {
+            Ok(_) => {}
             Err(error) if error.raw_os_error() == Some(libc::EPERM) => return Ok(Outcome::NotSent),
-            result => result?,
-        };
+            Err(error) => return Err(error),
+        }
+
+        // A timeout, or an unrelated datagram between the same addresses, uses up an attempt.
         match (&receiver).read(&mut buffer) {
             Ok(_) if buffer.ends_with(PAYLOAD) => return Ok(Outcome::Accepted),
             Err(error) if error.kind() != io::ErrorKind::WouldBlock => return Err(error),
@@ -74,6 +84,7 @@ pub fn probe(interface: &str, source: Ipv4Addr, destination: SocketAddrV4) -> io
 /// Builds the IPv4 header (RFC 791), the UDP header (RFC 768) and the payload.
 fn packet(source: Ipv4Addr, destination: SocketAddrV4) -> Vec<u8> {
     const UDP_LENGTH: u16 = 8 + PAYLOAD.len() as u16;
+
     // The kernel fills in length, ID and checksum. TTL 0 keeps a multicast packet on the host.
     let ip_header = [0x45, 0, 0, 0, 0, 0, 0, 0, 0, libc::IPPROTO_UDP as u8, 0, 0];
     let no_checksum = [0, 0];

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
-use nix::ifaddrs::getifaddrs;
+use nix::ifaddrs::{self, getifaddrs};
 use nix::net::if_::if_nameindex;
 use nix::sys::socket::SockaddrStorage;
 
@@ -66,23 +66,28 @@ pub fn addresses() -> Vec<InterfaceAddress> {
     let Ok(interfaces) = getifaddrs() else {
         return Vec::new();
     };
-    let addresses = interfaces.filter_map(|interface| {
-        let address = ip(interface.address.as_ref()?)?;
-        let net = match interface.netmask.as_ref().and_then(ip) {
-            Some(mask) => IpNet::with_netmask(address, mask).ok()?,
-            None => IpNet::from(address),
-        };
-        Some(InterfaceAddress {
-            interface: interface.interface_name,
-            net,
-        })
-    });
-    addresses.collect()
+    interfaces.filter_map(parse).collect()
+}
+
+/// Returns `None` for an entry without an IP address, such as that of the link layer.
+fn parse(entry: ifaddrs::InterfaceAddress) -> Option<InterfaceAddress> {
+    let address = ip(entry.address.as_ref()?)?;
+    let net = match entry.netmask.as_ref().and_then(ip) {
+        Some(mask) => IpNet::with_netmask(address, mask).ok()?,
+        None => IpNet::from(address),
+    };
+
+    Some(InterfaceAddress {
+        interface: entry.interface_name,
+        net,
+    })
 }
 
 fn ip(address: &SockaddrStorage) -> Option<IpAddr> {
-    let ipv4 = address.as_sockaddr_in().map(|a| IpAddr::V4(a.ip()));
-    ipv4.or_else(|| address.as_sockaddr_in6().map(|a| IpAddr::V6(a.ip())))
+    if let Some(ipv4) = address.as_sockaddr_in() {
+        return Some(IpAddr::V4(ipv4.ip()));
+    }
+    Some(IpAddr::V6(address.as_sockaddr_in6()?.ip()))
 }
 
 #[cfg(test)]

@@ -120,17 +120,34 @@ pub struct VethSpec<'a> {
     pub peer_mtu: u16,
 }
 
+impl VethSpec<'_> {
+    /// Describes the bridge end, with the other end nested in it.
+    fn message(&self) -> LinkMessage {
+        let mut peer = named(self.peer, self.peer_mtu);
+        peer.attributes.extend([
+            LinkAttribute::Address(self.peer_mac.octets().to_vec()),
+            LinkAttribute::NetNsFd(self.peer_namespace.as_raw_fd()),
+        ]);
+
+        let mut port = named(self.port, self.port_mtu);
+        port.attributes.extend([
+            LinkAttribute::Controller(self.bridge),
+            LinkAttribute::LinkInfo(vec![
+                LinkInfo::Kind(InfoKind::Veth),
+                LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(peer))),
+            ]),
+        ]);
+        port
+    }
+}
+
 impl LinkTraffic {
     /// Adds another device's counters to these.
     pub fn add(&mut self, other: Self) {
-        let of_both = [
-            (&mut self.sent, other.sent),
-            (&mut self.received, other.received),
-        ];
-        for (traffic, more) in of_both {
-            traffic.packets += more.packets;
-            traffic.bytes += more.bytes;
-        }
+        self.sent.packets += other.sent.packets;
+        self.sent.bytes += other.sent.bytes;
+        self.received.packets += other.received.packets;
+        self.received.bytes += other.received.bytes;
         self.dropped += other.dropped;
     }
 }
@@ -146,21 +163,16 @@ impl Netlink {
     pub fn link_by_index(&mut self, index: u32) -> Result<Option<Link>> {
         let mut message = LinkMessage::default();
         message.header.index = index;
-        match self.request((Message::GetLink(message), 0)) {
-            Err(error) if error.is(Errno::ENODEV) => Ok(None),
-            result => Ok(result?.iter().find_map(parse)),
-        }
+        found_link(self.request((Message::GetLink(message), 0)))
     }
 
     /// Looks up several devices by name, and returns the results in the same order.
     pub fn links_named<const N: usize>(&mut self, names: [&str; N]) -> Result<[Option<Link>; N]> {
         let results = self.batch(names.map(get_request).into())?;
+
         let mut found = [const { None }; N];
         for (slot, result) in found.iter_mut().zip(results) {
-            match result {
-                Err(error) if error.is(Errno::ENODEV) => {}
-                result => *slot = result?.iter().find_map(parse),
-            }
+            *slot = found_link(result)?;
         }
         Ok(found)
     }
@@ -168,18 +180,19 @@ impl Netlink {
     /// Lists all devices in the namespace, or only the ports of `bridge`.
     pub fn links(&mut self, bridge: Option<u32>) -> Result<Vec<Link>> {
         let mut message = LinkMessage::default();
-        message
-            .attributes
-            .push(LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats]));
-        message
-            .attributes
-            .extend(bridge.map(LinkAttribute::Controller));
+        message.attributes = vec![LinkAttribute::ExtMask(vec![LinkExtentMask::SkipStats])];
+        if let Some(bridge) = bridge {
+            message.attributes.push(LinkAttribute::Controller(bridge));
+        }
+
         let responses = self.dump(&Message::GetLink(message))?;
-        let links = responses.iter().filter_map(parse);
+        let mut links: Vec<_> = responses.iter().filter_map(parse).collect();
+
         // Filter again, because a kernel without strict checking ignores the request's filter.
-        Ok(links
-            .filter(|link| bridge.is_none() || link.master == bridge)
-            .collect())
+        if bridge.is_some() {
+            links.retain(|link| link.master == bridge);
+        }
+        Ok(links)
     }
 
     /// Returns the ID by which devices here refer to another namespace. The kernel assigns one at
@@ -259,10 +272,12 @@ impl Netlink {
             // sender (Linux, networking/checksum-offloads).
             InfoVxlan::UDPCsum(true),
         ];
+
         // The unspecified address selects IPv6 without fixing a source address.
         if family == Family::Ipv6 {
             data.push(InfoVxlan::Local6(Ipv6Addr::UNSPECIFIED));
         }
+
         let mut message = named(name, MAX_VXLAN_MTU);
         message
             .attributes
@@ -277,32 +292,29 @@ impl Netlink {
     /// Returns `EEXIST` if either name is in use, and `EINVAL` or `ENODEV` if the bridge does not
     /// exist.
     pub fn add_veth(&mut self, spec: &VethSpec<'_>) -> Result<u32> {
-        let mut peer = named(spec.peer, spec.peer_mtu);
-        peer.attributes
-            .push(LinkAttribute::Address(spec.peer_mac.octets().to_vec()));
-        peer.attributes
-            .push(LinkAttribute::NetNsFd(spec.peer_namespace.as_raw_fd()));
-        let mut message = named(spec.port, spec.port_mtu);
-        message.attributes.extend([
-            LinkAttribute::Controller(spec.bridge),
-            LinkAttribute::LinkInfo(vec![
-                LinkInfo::Kind(InfoKind::Veth),
-                LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(peer))),
-            ]),
-        ]);
+        // One batch creates the pair, brings the port up and reads back its index.
         let [no_addrgen, up] = set_link_up(spec.port, spec.alias);
-        let requests = vec![create(message), no_addrgen, up, get_request(spec.port)];
+        let requests = vec![
+            create(spec.message()),
+            no_addrgen,
+            up,
+            get_request(spec.port),
+        ];
         let results = self.batch(requests)?;
+
         let expected = "one response per request";
         let Ok([created, no_addrgen, up, found]) = <[_; 4]>::try_from(results) else {
             return Err(NetlinkError::Malformed { expected });
         };
         created?;
+        // A kernel without IPv6 generates no addresses anyway.
         tolerate(no_addrgen, Errno::EAFNOSUPPORT)?;
         up?;
-        let port = found?.iter().find_map(parse);
-        let port = port.ok_or(NetlinkError::Malformed { expected })?;
-        Ok(port.index)
+
+        match found?.iter().find_map(parse) {
+            Some(port) => Ok(port.index),
+            None => Err(NetlinkError::Malformed { expected }),
+        }
     }
 
     /// Sets a device's alias and brings it up. IPv6 address generation is disabled, because the
@@ -323,18 +335,20 @@ impl Netlink {
     /// the two directions can use different transports, and incoming frames must not move FDB
     /// entries to the wrong port.
     pub fn attach_isolated(&mut self, name: &str, bridge: u32) -> Result<()> {
-        let plug = link_message(name, [LinkAttribute::Controller(bridge)]);
-        let port = InfoPortData::BridgePort(vec![
+        let attach = set_request(link_message(name, [LinkAttribute::Controller(bridge)]));
+
+        // Port options need a request of their own, once the device is a port.
+        let options = InfoPortData::BridgePort(vec![
             InfoBridgePort::Isolated(true),
             InfoBridgePort::Learning(false),
         ]);
-        let port = vec![
+        let info = LinkAttribute::LinkInfo(vec![
             LinkInfo::PortKind(InfoPortKind::Bridge),
-            LinkInfo::PortData(port),
-        ];
-        let isolate = link_message(name, [LinkAttribute::LinkInfo(port)]);
-        let isolate = (Message::NewLink(isolate), 0);
-        for result in self.batch(vec![set_request(plug), isolate])? {
+            LinkInfo::PortData(options),
+        ]);
+        let isolate = (Message::NewLink(link_message(name, [info])), 0);
+
+        for result in self.batch(vec![attach, isolate])? {
             result?;
         }
         Ok(())
@@ -348,6 +362,7 @@ impl Netlink {
             message.attributes = vec![LinkAttribute::Mtu(mtu.into())];
             set_request(message)
         });
+
         for result in self.batch(requests.collect())? {
             tolerate(result, Errno::ENODEV)?;
         }
@@ -382,9 +397,21 @@ impl Netlink {
         data: Option<InfoData>,
     ) -> Result<()> {
         let mut info = vec![LinkInfo::Kind(kind)];
-        info.extend(data.map(LinkInfo::Data));
+        if let Some(data) = data {
+            info.push(LinkInfo::Data(data));
+        }
+
         message.attributes.push(LinkAttribute::LinkInfo(info));
         self.request(create(message)).map(drop)
+    }
+}
+
+/// Interprets the response to a request for one device, which need not exist.
+fn found_link(response: Result<Vec<Message>>) -> Result<Option<Link>> {
+    match response {
+        Ok(messages) => Ok(messages.iter().find_map(parse)),
+        Err(error) if error.is(Errno::ENODEV) => Ok(None),
+        Err(error) => Err(error),
     }
 }
 
@@ -425,9 +452,11 @@ fn set_request(message: LinkMessage) -> Request {
 /// Builds the two requests that bring a device up. If they were combined, the kernel would bring
 /// the device up and generate an address before applying the generation mode.
 fn set_link_up(name: &str, alias: &str) -> [Request; 2] {
-    let no_addresses = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
-    let no_addresses = vec![AfSpecUnspec::Inet6(vec![no_addresses])];
-    let no_addrgen = link_message(name, [LinkAttribute::AfSpecUnspec(no_addresses)]);
+    let mode = AfSpecInet6::AddrGenMode(In6AddrGenMode::None);
+    let ipv6_options = LinkAttribute::AfSpecUnspec(vec![AfSpecUnspec::Inet6(vec![mode])]);
+    let no_addrgen = link_message(name, [ipv6_options]);
+
+    // The limit is in bytes, so only ASCII can be truncated by counting characters.
     let alias = alias
         .chars()
         .filter(char::is_ascii)
@@ -436,6 +465,7 @@ fn set_link_up(name: &str, alias: &str) -> [Request; 2] {
     let mut up = link_message(name, [LinkAttribute::IfAlias(alias)]);
     up.header.flags = LinkFlags::Up;
     up.header.change_mask = LinkFlags::Up;
+
     [no_addrgen, up].map(set_request)
 }
 
@@ -443,12 +473,14 @@ fn parse(message: &Message) -> Option<Link> {
     let Message::NewLink(message) = message else {
         return None;
     };
+
     let mut link = Link {
         index: message.header.index,
         up: message.header.flags.contains(LinkFlags::Up),
         carrier: message.header.flags.contains(LinkFlags::LowerUp),
         ..Link::default()
     };
+
     for attribute in &message.attributes {
         match attribute {
             LinkAttribute::IfName(name) => link.name.clone_from(name),
@@ -468,23 +500,26 @@ fn parse_traffic(message: &Message) -> Option<(String, LinkTraffic)> {
     let Message::NewLink(message) = message else {
         return None;
     };
-    message.attributes.iter().find_map(|attribute| {
-        let LinkAttribute::Stats64(stats) = attribute else {
-            return None;
-        };
-        let traffic = LinkTraffic {
-            sent: Traffic {
-                packets: stats.tx_packets,
-                bytes: stats.tx_bytes,
-            },
-            received: Traffic {
-                packets: stats.rx_packets,
-                bytes: stats.rx_bytes,
-            },
-            dropped: stats.rx_dropped + stats.tx_dropped + stats.rx_errors + stats.tx_errors,
-        };
-        Some((name.clone(), traffic))
-    })
+    let stats = message
+        .attributes
+        .iter()
+        .find_map(|attribute| match attribute {
+            LinkAttribute::Stats64(stats) => Some(stats),
+            _ => None,
+        })?;
+
+    let traffic = LinkTraffic {
+        sent: Traffic {
+            packets: stats.tx_packets,
+            bytes: stats.tx_bytes,
+        },
+        received: Traffic {
+            packets: stats.rx_packets,
+            bytes: stats.rx_bytes,
+        },
+        dropped: stats.rx_dropped + stats.tx_dropped + stats.rx_errors + stats.tx_errors,
+    };
+    Some((name, traffic))
 }
 
 fn parse_info(infos: &[LinkInfo], link: &mut Link) {

@@ -22,6 +22,9 @@ const MDBE_ATTR_DST: u16 = 5;
 const MDBA_MDB: u16 = 1;
 const MDBA_MDB_EATTR_DST: u16 = 6;
 
+/// The size of `struct br_port_msg`.
+const PORT_MESSAGE_LEN: usize = 8;
+
 /// The size of `struct br_mdb_entry`, and the offsets of its group address and EtherType.
 const ENTRY_LEN: usize = 28;
 const GROUP_OFFSET: usize = 8;
@@ -45,24 +48,22 @@ impl FdbWriter {
     /// Returns `EOPNOTSUPP` if the kernel has no MDB of any kind.
     pub fn mdb(&mut self) -> Result<BTreeSet<MdbEntry>> {
         let request = request(libc::RTM_GETMDB, FLAG_DUMP, 0, &Attributes::new());
+
         let mut entries = BTreeSet::new();
         let dumped = nfnetlink::query(&self.socket, &request, |_, body| {
-            // Skip `struct br_port_msg`.
-            let groups = body
-                .get(8..)
-                .and_then(|body| find_attribute(body, MDBA_MDB));
-            for (_, hosts) in attributes(groups.unwrap_or_default()) {
-                entries.extend(attributes(hosts).filter_map(|(_, entry)| parse(entry)));
-            }
+            entries.extend(parse_device(body));
         });
-        dumped.map_err(|error| match error.raw_os_error() {
+
+        let Err(error) = dumped else {
+            return Ok(entries);
+        };
+        Err(match error.raw_os_error() {
             Some(code) => NetlinkError::Refused {
                 errno: Errno::from_raw(code),
                 message: String::new(),
             },
             None => error.into(),
-        })?;
-        Ok(entries)
+        })
     }
 
     /// Turns the entries in `current` into those in `wanted`.
@@ -84,6 +85,7 @@ impl FdbWriter {
             |entry| entry.request(libc::RTM_NEWMDB, create),
             |_, _| false,
         )?;
+
         let removed: Vec<_> = current.difference(wanted).collect();
         self.send(
             &removed,
@@ -100,11 +102,14 @@ impl MdbEntry {
             IpAddr::V4(_) => libc::ETH_P_IP as u16,
             IpAddr::V6(_) => libc::ETH_P_IPV6 as u16,
         };
+
+        // `struct br_mdb_entry`, with no flags and no VLAN. An IPv4 group is padded to 16 bytes.
         let mut entry = [self.device.to_ne_bytes(), [MDB_PERMANENT, 0, 0, 0]].concat();
         entry.extend(octets(self.group));
         entry.resize(PROTOCOL_OFFSET, 0);
         entry.extend(protocol.to_be_bytes());
         entry.resize(ENTRY_LEN, 0);
+
         let host = Attributes::new().bytes(MDBE_ATTR_DST, &octets(self.host));
         let body = Attributes::new()
             .bytes(MDBA_SET_ENTRY, &entry)
@@ -119,12 +124,23 @@ fn request(kind: u16, flags: u16, device: u32, body: &Attributes) -> Vec<u8> {
     message(kind, FLAG_REQUEST | flags, libc::AF_BRIDGE as u8, 0, &body)
 }
 
+/// Parses one message of a dump, which lists a device's groups and, within each, its hosts.
+fn parse_device(body: &[u8]) -> impl Iterator<Item = MdbEntry> {
+    let after_header = body.get(PORT_MESSAGE_LEN..).unwrap_or_default();
+    let groups = find_attribute(after_header, MDBA_MDB).unwrap_or_default();
+
+    attributes(groups)
+        .flat_map(|(_, hosts)| attributes(hosts))
+        .filter_map(|(_, entry)| parse(entry))
+}
+
 /// Parses a `struct br_mdb_entry` and the attributes after it. A bridge's entries have no host, and
 /// are skipped.
 fn parse(bytes: &[u8]) -> Option<MdbEntry> {
     let (entry, attributes) = bytes.split_at_checked(ENTRY_LEN)?;
     let is_ipv4 = entry[PROTOCOL_OFFSET..].starts_with(&(libc::ETH_P_IP as u16).to_be_bytes());
     let length = if is_ipv4 { 4 } else { 16 };
+
     Some(MdbEntry {
         group: address(&entry[GROUP_OFFSET..][..length])?,
         device: u32::from_ne_bytes(*entry.first_chunk()?),

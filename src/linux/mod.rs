@@ -2,30 +2,30 @@
 //!
 //! These are the only modules that may use `unsafe`.
 
-pub mod address;
-pub mod bind_mount;
-pub mod clock;
-pub mod conntrack;
-pub mod dockerd_mounts;
+mod address;
+pub(crate) mod bind_mount;
+pub(crate) mod clock;
+pub(crate) mod conntrack;
+pub(crate) mod dockerd_mounts;
 pub mod fdb;
-pub mod input_probe;
+pub(crate) mod igmp;
+pub(crate) mod input_probe;
 pub mod interfaces;
 pub mod link;
 pub mod mdb;
-pub mod membership;
-pub mod memory;
+pub(crate) mod memory;
 pub mod mount_namespace;
 pub mod netlink;
 pub mod netns;
 mod nfnetlink;
 pub mod nftables;
-pub mod notifications;
+pub(crate) mod notifications;
 pub mod open_files;
 pub mod packet;
-pub mod port;
+pub(crate) mod port;
 mod processes;
 pub mod route;
-pub mod sysctl;
+pub(crate) mod sysctl;
 pub mod tap;
-pub mod tcp;
-pub mod udp;
+pub(crate) mod tcp;
+pub(crate) mod udp;

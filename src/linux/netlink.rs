@@ -45,7 +45,7 @@ const MAX_DUMP_ATTEMPTS: usize = 5;
 #[non_exhaustive]
 pub enum NetlinkError {
     /// The kernel rejected the request.
-    #[error("{}{}", .errno.desc(), if .message.is_empty() { String::new() } else { format!(" ({})", .message) })]
+    #[error("{}", describe_refusal(.errno.desc(), .message))]
     Refused {
         /// The kernel's error number.
         errno: Errno,
@@ -68,6 +68,13 @@ impl NetlinkError {
     pub fn is(&self, reason: Errno) -> bool {
         matches!(self, Self::Refused { errno, .. } if *errno == reason)
     }
+}
+
+fn describe_refusal(reason: &str, message: &str) -> String {
+    if message.is_empty() {
+        return reason.to_owned();
+    }
+    format!("{reason} ({message})")
 }
 
 /// The result of a netlink operation.
@@ -103,38 +110,47 @@ impl Netlink {
     /// Opens a connection in `namespace`.
     pub fn open(namespace: &NetNs) -> Result<Self> {
         let (calls, queue) = mpsc::channel();
-        let (opened, result) = mpsc::channel();
+        let (report_start, started) = mpsc::channel();
         let namespace = namespace.clone();
+
+        let run = move || match enter(&namespace) {
+            Ok(runtime) => {
+                let _ = report_start.send(Ok(()));
+                runtime.block_on(serve(&queue));
+            }
+            Err(error) => {
+                let _ = report_start.send(Err(error));
+            }
+        };
         thread::Builder::new()
             .name("netlink".to_owned())
-            .spawn(move || match enter(&namespace) {
-                Ok(runtime) => {
-                    let _ = opened.send(Ok(()));
-                    runtime.block_on(serve(&queue));
-                }
-                Err(error) => drop(opened.send(Err(error))),
-            })?;
-        result.recv().map_err(|_| closed())??;
+            .spawn(run)?;
+
+        // Fail now, rather than on the first request, if the thread cannot enter the namespace.
+        started.recv().map_err(|_| closed())??;
         Ok(Self { calls })
     }
 
     /// Sends one request and returns the response messages, excluding the ACK.
     pub fn request(&mut self, request: Request) -> Result<Vec<Message>> {
-        let expected = "one response";
-        let response = self.batch(vec![request])?.pop();
-        response
-            .ok_or(NetlinkError::Malformed { expected })
-            .flatten()
+        match self.batch(vec![request])?.pop() {
+            Some(response) => response,
+            None => Err(NetlinkError::Malformed {
+                expected: "one response",
+            }),
+        }
     }
 
     /// Sends several requests and returns one result for each.
     ///
     /// The requests are processed in order, and a failure does not affect the others.
     pub fn batch(&mut self, requests: Vec<Request>) -> Result<Vec<Result<Vec<Message>>>> {
+        // Without an ACK, a successful change would get no response.
         let requests = requests
             .into_iter()
             .map(|(message, flags)| (message, flags | NLM_F_ACK))
             .collect();
+
         let responses = self.call(requests)?;
         Ok(responses
             .into_iter()
@@ -150,7 +166,9 @@ impl Netlink {
             if !response.is_interrupted {
                 return Ok(response.messages);
             }
+            tracing::debug!("a concurrent change interrupted a netlink dump");
         }
+
         Err(NetlinkError::Malformed {
             expected: "an uninterrupted dump",
         })
@@ -189,11 +207,12 @@ async fn serve(calls: &mpsc::Receiver<Call>) {
 
 async fn execute(connection: &mut Option<Connected>, requests: Vec<Request>) -> Responses {
     // The connection task exits if it loses a response to a buffer overrun. Reconnect in that case.
-    let connected = connection.take().filter(|(_, task)| !task.is_finished());
-    let (handle, _) = connection.insert(match connected {
-        Some(connected) => connected,
-        None => connect()?,
-    });
+    let connected = match connection.take() {
+        Some((handle, task)) if !task.is_finished() => (handle, task),
+        _ => connect()?,
+    };
+    let (handle, _) = connection.insert(connected);
+
     let pending = stream::iter(requests).map(|request| send_request(handle, request));
     Ok(pending.buffered(MAX_IN_FLIGHT).collect().await)
 }
@@ -203,12 +222,14 @@ fn connect() -> io::Result<Connected> {
     let (mut connection, handle, _) = rtnetlink::new_connection()?;
     connection.set_forward_ack(true);
     connection.set_forward_done(true);
-    let socket = connection.socket_mut().socket_mut();
+
     // These options need Linux 4.12 or 4.20. Without them, errors have no text and dumps are not
     // filtered.
+    let socket = connection.socket_mut().socket_mut();
     let _ = socket.set_ext_ack(true);
     let _ = socket.set_cap_ack(true);
     let _ = socket.set_netlink_get_strict_chk(true);
+
     Ok((handle, tokio::spawn(connection)))
 }
 
@@ -227,25 +248,27 @@ fn send_request(
 async fn collect(responses: impl Stream<Item = NetlinkMessage<Message>>) -> Result<Response> {
     let mut responses = std::pin::pin!(responses);
     let mut response = Response::default();
+
     loop {
-        let message = timeout(RESPONSE_TIMEOUT, responses.next())
-            .await
-            .map_err(|_| {
-                let text = format!("request timed out after {} s", RESPONSE_TIMEOUT.as_secs());
-                io::Error::new(io::ErrorKind::TimedOut, text)
-            })?;
-        let message = message.ok_or_else(closed)?;
-        response.is_interrupted |= message.header.flags & NLM_F_DUMP_INTR != 0;
+        let Ok(next) = timeout(RESPONSE_TIMEOUT, responses.next()).await else {
+            return Err(timed_out());
+        };
+        let message = next.ok_or_else(closed)?;
+        let flags = message.header.flags;
+        response.is_interrupted |= flags & NLM_F_DUMP_INTR != 0;
+
         match message.payload {
             NetlinkPayload::InnerMessage(message) => response.messages.push(message),
+            // A dump that fails halfway has the error number in its final message.
             NetlinkPayload::Done(done) if done.code < 0 => {
                 return Err(refused(done.code, String::new()));
             }
             NetlinkPayload::Done(_) => return Ok(response),
+            // An ACK is an error message without a code.
             NetlinkPayload::Error(error) => {
                 return match error.code {
                     None => Ok(response),
-                    Some(code) => Err(refused(code.get(), reason(&error, message.header.flags))),
+                    Some(code) => Err(refused(code.get(), reason(&error, flags))),
                 };
             }
             _ => {}
@@ -260,22 +283,31 @@ fn refused(code: i32, message: String) -> NetlinkError {
     }
 }
 
+fn timed_out() -> NetlinkError {
+    let text = format!("request timed out after {} s", RESPONSE_TIMEOUT.as_secs());
+    io::Error::new(io::ErrorKind::TimedOut, text).into()
+}
+
 fn closed() -> NetlinkError {
     io::Error::other("connection closed").into()
 }
 
 /// Returns the extended ACK message of an error, or an empty string.
 fn reason(error: &ErrorMessage, flags: u16) -> String {
-    let has_text = flags & (NLM_F_CAPPED | NLM_F_ACK_TLVS) == NLM_F_CAPPED | NLM_F_ACK_TLVS;
-    let attributes = error.header.get(HEADER_LEN..).filter(|_| has_text);
-    let attributes = NlasIterator::new(attributes.unwrap_or_default());
-    let text = attributes
-        .flatten()
-        .find(|attribute| attribute.kind() == NLMSGERR_ATTR_MSG);
-    text.map_or_else(String::new, |text| {
-        let text = String::from_utf8_lossy(text.value());
-        text.trim_end_matches('\0').to_owned()
-    })
+    // The attributes follow the echoed request, which is just a header only if it was capped.
+    let required = NLM_F_CAPPED | NLM_F_ACK_TLVS;
+    if flags & required != required {
+        return String::new();
+    }
+
+    let attributes = error.header.get(HEADER_LEN..).unwrap_or_default();
+    for attribute in NlasIterator::new(attributes).flatten() {
+        if attribute.kind() == NLMSGERR_ATTR_MSG {
+            let text = String::from_utf8_lossy(attribute.value());
+            return text.trim_end_matches('\0').to_owned();
+        }
+    }
+    String::new()
 }
 
 #[cfg(test)]

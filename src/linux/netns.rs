@@ -75,9 +75,10 @@ impl NetNs {
     ) -> io::Result<()> {
         on_own_thread(|| {
             for (key, item) in sandboxes {
-                let path = find_mounted(sandbox_path(run_dir, key));
-                let file = path.and_then(|path| File::open(path).ok());
-                if file.is_some_and(|file| Self::from_file(file).enter().is_ok()) {
+                if let Some(path) = find_mounted(sandbox_path(run_dir, key))
+                    && let Ok(file) = File::open(path)
+                    && Self::from_file(file).enter().is_ok()
+                {
                     visit(key, item);
                 }
             }
@@ -119,16 +120,21 @@ impl NetNs {
     /// Fails if mounting fails or a different namespace is mounted there.
     pub fn keep(&self, run_dir: &Path, name: &str) -> io::Result<bool> {
         let path = persistent_path(run_dir, name);
+
+        // Device and inode number identify a namespace (namespaces(7)).
         let identity = |file: fs::Metadata| (file.dev(), file.ino());
         let own = identity(File::from(self.fd.try_clone()?).metadata()?);
         if fs::metadata(&path).is_ok_and(|found| identity(found) == own) {
             return Ok(false);
         }
+
+        // Mounting on top would hide a namespace that may still be in use.
         if Self::open(&path).is_ok() {
             let path = path.display();
             let error = format!("a different network namespace is already mounted at {path}");
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, error));
         }
+
         self.run(|| mount_here(&path))??;
         Ok(true)
     }
@@ -138,9 +144,11 @@ impl NetNs {
     pub fn forget(run_dir: &Path, name: &str) -> io::Result<()> {
         let path = persistent_path(run_dir, name);
         match umount2(&path, MntFlags::MNT_DETACH) {
+            // `EINVAL` means that the file is not a mount point.
             Ok(()) | Err(Errno::EINVAL | Errno::ENOENT) => {}
             Err(errno) => return Err(errno.into()),
         }
+
         match fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
             _ => Ok(()),
@@ -210,17 +218,21 @@ fn find_mounted(path: PathBuf) -> Option<PathBuf> {
         .find(|path| device(path) == Some(nsfs))
 }
 
+/// Translates a `SandboxKey` below the host's `/run` into a path below `run_dir`.
 fn sandbox_path(run_dir: &Path, key: &Path) -> PathBuf {
-    ["/var/run", "/run"]
-        .iter()
-        .find_map(|host| key.strip_prefix(host).ok())
-        .map_or_else(|| key.to_owned(), |below| run_dir.join(below))
+    for host_run_dir in ["/var/run", "/run"] {
+        if let Ok(relative) = key.strip_prefix(host_run_dir) {
+            return run_dir.join(relative);
+        }
+    }
+    key.to_owned()
 }
 
 fn mount_here(path: &Path) -> io::Result<()> {
     if let Some(dir) = path.parent() {
         fs::create_dir_all(dir)?;
     }
+
     // Any existing file is a stale mount point, left over from before a reboot.
     File::create(path)?;
     let none: Option<&str> = None;

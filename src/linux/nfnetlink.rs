@@ -5,6 +5,7 @@
 
 use std::io;
 use std::net::IpAddr;
+use std::ops::ControlFlow;
 use std::os::fd::{AsRawFd, OwnedFd};
 
 use nix::sys::socket::{
@@ -19,6 +20,10 @@ const TIMEOUT_SECONDS: i64 = 5;
 /// Size of the receive buffer. Error messages may include text, and each part of a dump is at most
 /// 32 KiB.
 const RECEIVE_BUFFER: usize = 64 * 1024;
+
+/// Sizes of `struct nlmsghdr`, and of the `struct nfgenmsg` that follows it.
+const HEADER_LEN: usize = 16;
+const NETFILTER_HEADER_LEN: usize = 4;
 
 pub(super) const FLAG_REQUEST: u16 = libc::NLM_F_REQUEST as u16;
 pub(super) const FLAG_ACK: u16 = libc::NLM_F_ACK as u16;
@@ -38,8 +43,10 @@ pub(super) fn connect(protocol: SockProtocol) -> nix::Result<OwnedFd> {
         protocol,
     )?;
     bind(socket.as_raw_fd(), &NetlinkAddr::new(0, 0))?;
-    let deadline = TimeVal::new(TIMEOUT_SECONDS, 0);
-    setsockopt(&socket, sockopt::ReceiveTimeout, &deadline)?;
+
+    let timeout = TimeVal::new(TIMEOUT_SECONDS, 0);
+    setsockopt(&socket, sockopt::ReceiveTimeout, &timeout)?;
+
     // Every message of a large batch may fail before the first error is read.
     let _ = setsockopt(&socket, sockopt::RcvBufForce, &(4 * 1024 * 1024));
     Ok(socket)
@@ -47,16 +54,25 @@ pub(super) fn connect(protocol: SockProtocol) -> nix::Result<OwnedFd> {
 
 /// Builds a message from `struct nlmsghdr`, `struct nfgenmsg` and the attributes in `body`.
 pub(super) fn message(kind: u16, flags: u16, family: u8, resource: u16, body: &[u8]) -> Vec<u8> {
-    let length = 16 + 4 + body.len();
+    let length = HEADER_LEN + NETFILTER_HEADER_LEN + body.len();
     let mut bytes = Vec::with_capacity(length);
+
+    // The sequence number and the sender's port ID are zero.
     bytes.extend((length as u32).to_ne_bytes());
     bytes.extend(kind.to_ne_bytes());
     bytes.extend(flags.to_ne_bytes());
     bytes.extend([0; 8]);
-    bytes.extend([family, 0]);
+
+    bytes.extend([family, libc::NFNETLINK_V0 as u8]);
     bytes.extend(resource.to_be_bytes());
+
     bytes.extend(body);
     bytes
+}
+
+/// Returns the attributes in the body of a netfilter message, which follow its `struct nfgenmsg`.
+pub(super) fn skip_netfilter_header(body: &[u8]) -> &[u8] {
+    body.get(NETFILTER_HEADER_LEN..).unwrap_or_default()
 }
 
 /// Sets a message's sequence number, which the kernel echoes in its response.
@@ -73,13 +89,16 @@ pub(super) fn request_ack(message: &mut [u8]) {
 /// Iterates over the type, sequence number and body of each message.
 fn messages(mut bytes: &[u8]) -> impl Iterator<Item = (u16, u32, &[u8])> {
     std::iter::from_fn(move || {
-        let header = bytes.first_chunk::<16>()?;
+        let header = bytes.first_chunk::<HEADER_LEN>()?;
         let [l0, l1, l2, l3, k0, k1, _, _, s0, s1, s2, s3, ..] = *header;
         let length = u32::from_ne_bytes([l0, l1, l2, l3]) as usize;
-        let body = bytes.get(16..length)?;
-        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or(&[]);
         let kind = u16::from_ne_bytes([k0, k1]);
-        Some((kind, u32::from_ne_bytes([s0, s1, s2, s3]), body))
+        let sequence = u32::from_ne_bytes([s0, s1, s2, s3]);
+
+        // The length includes the header, but not the padding before the next message.
+        let body = bytes.get(HEADER_LEN..length)?;
+        bytes = bytes.get(length.next_multiple_of(4)..).unwrap_or(&[]);
+        Some((kind, sequence, body))
     })
 }
 
@@ -90,6 +109,7 @@ pub(super) fn query(
     mut handle: impl FnMut(u16, &[u8]),
 ) -> io::Result<()> {
     send(socket.as_raw_fd(), request, MsgFlags::empty())?;
+
     let mut buffer = vec![0; RECEIVE_BUFFER];
     loop {
         let length = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
@@ -115,20 +135,26 @@ pub(super) fn query(
 /// errno of each rejected message, and returns whether to keep waiting.
 pub(super) fn send_all(
     socket: &OwnedFd,
-    messages: &[u8],
+    batch: &[u8],
     last: u32,
-    mut refused: impl FnMut(u32, i32) -> bool,
+    mut refused: impl FnMut(u32, i32) -> ControlFlow<()>,
 ) -> io::Result<()> {
-    send(socket.as_raw_fd(), messages, MsgFlags::empty())?;
+    send(socket.as_raw_fd(), batch, MsgFlags::empty())?;
+
     let mut buffer = vec![0; RECEIVE_BUFFER];
     loop {
         let length = recv(socket.as_raw_fd(), &mut buffer, MsgFlags::empty())?;
-        for (kind, number, body) in self::messages(&buffer[..length]) {
-            let error = match i32::from(kind) {
-                libc::NLMSG_ERROR => error_number(body),
-                _ => continue,
-            };
-            if (error != 0 && !refused(number, error)) || number == last {
+        for (kind, sequence, body) in messages(&buffer[..length]) {
+            // ACKs have this type too.
+            if i32::from(kind) != libc::NLMSG_ERROR {
+                continue;
+            }
+
+            let errno = error_number(body);
+            if errno != 0 && refused(sequence, errno).is_break() {
+                return Ok(());
+            }
+            if sequence == last {
                 return Ok(());
             }
         }
@@ -187,8 +213,8 @@ pub(super) fn attributes(mut bytes: &[u8]) -> impl Iterator<Item = (u16, &[u8])>
 
 /// Returns the payload of the first attribute of type `kind`.
 pub(super) fn find_attribute(bytes: &[u8], kind: u16) -> Option<&[u8]> {
-    let mut found = attributes(bytes).filter(|(k, _)| *k == kind);
-    found.next().map(|(_, content)| content)
+    let (_, content) = attributes(bytes).find(|(other, _)| *other == kind)?;
+    Some(content)
 }
 
 /// Returns the first attribute of type `kind` as a big-endian 32-bit number.
@@ -212,9 +238,10 @@ pub(crate) fn octets(address: IpAddr) -> Vec<u8> {
 
 /// Decodes an IP address, whose length determines its family.
 pub(crate) fn address(payload: &[u8]) -> Option<IpAddr> {
-    let ipv4 = <[u8; 4]>::try_from(payload).map(IpAddr::from);
-    ipv4.or(<[u8; 16]>::try_from(payload).map(IpAddr::from))
-        .ok()
+    if let Ok(ipv4) = <[u8; 4]>::try_from(payload) {
+        return Some(ipv4.into());
+    }
+    <[u8; 16]>::try_from(payload).ok().map(IpAddr::from)
 }
 
 #[cfg(test)]

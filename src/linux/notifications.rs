@@ -14,8 +14,9 @@ use nix::sys::socket::{
     AddressFamily, MsgFlags, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, recv, setsockopt,
     socket, sockopt,
 };
+use socket2::{SockFilter, SockRef};
 use tokio::io::unix::AsyncFd;
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::netns::NetNs;
 
@@ -34,14 +35,32 @@ const NEW_GENERATION: u16 = (10 << 8) | 15;
 
 /// States and flags of FDB entries that a bridge did not learn itself: port addresses, static
 /// entries, VXLAN entries and entries that we installed (linux/neighbour.h).
-const NUD_NOARP_OR_PERMANENT: u8 = 0x40 | 0x80;
-const NTF_SELF_OR_EXT_LEARNED: u8 = 0x02 | 0x10;
+const NUD_NOARP_OR_PERMANENT: u32 = 0x40 | 0x80;
+const NTF_SELF_OR_EXT_LEARNED: u32 = 0x02 | 0x10;
 
 /// Offsets of `struct ndmsg` fields (linux/neighbour.h), including the 16-byte netlink header. Only
 /// the low byte of the state is needed.
 const FAMILY_OFFSET: u32 = 16;
 const STATE_OFFSET: u32 = 24 + cfg!(target_endian = "big") as u32;
 const FLAGS_OFFSET: u32 = 26;
+
+const LOAD_BYTE: u16 = (libc::BPF_LD | libc::BPF_B | libc::BPF_ABS) as u16;
+const JUMP_IF_EQUAL: u16 = (libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K) as u16;
+const JUMP_IF_ANY_BIT: u16 = (libc::BPF_JMP | libc::BPF_JSET | libc::BPF_K) as u16;
+const RETURN: u16 = (libc::BPF_RET | libc::BPF_K) as u16;
+
+/// A classic BPF program (linux/filter.h) that passes only entries that a bridge has learned. Every
+/// jump that skips instructions leads to the last one, which drops the message.
+const LEARNED_FILTER: [SockFilter; 8] = [
+    SockFilter::new(LOAD_BYTE, 0, 0, FAMILY_OFFSET),
+    SockFilter::new(JUMP_IF_EQUAL, 0, 5, libc::AF_BRIDGE as u32),
+    SockFilter::new(LOAD_BYTE, 0, 0, STATE_OFFSET),
+    SockFilter::new(JUMP_IF_ANY_BIT, 3, 0, NUD_NOARP_OR_PERMANENT),
+    SockFilter::new(LOAD_BYTE, 0, 0, FLAGS_OFFSET),
+    SockFilter::new(JUMP_IF_ANY_BIT, 1, 0, NTF_SELF_OR_EXT_LEARNED),
+    SockFilter::new(RETURN, 0, 0, u32::MAX),
+    SockFilter::new(RETURN, 0, 0, 0),
+];
 
 /// Receive buffer size for FDB notifications, in bytes. Holds several thousand of them.
 const FDB_RECEIVE_BUFFER: usize = 4 * 1024 * 1024;
@@ -53,7 +72,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A subscription to one kind of notification in one network namespace.
 #[derive(Debug)]
-pub struct KernelNotifications {
+pub(crate) struct KernelNotifications {
     socket: AsyncFd<OwnedFd>,
     /// Selects the message types of interest.
     is_wanted: fn(u16) -> bool,
@@ -63,10 +82,12 @@ impl KernelNotifications {
     /// Subscribes to learned and expired bridge FDB entries.
     ///
     /// Like the other constructors, this must be called within the async runtime.
-    pub fn of_bridges(namespace: &NetNs) -> io::Result<Self> {
+    pub(crate) fn of_bridges(namespace: &NetNs) -> io::Result<Self> {
         let socket = namespace.run(|| open(SockProtocol::NetlinkRoute, GROUP_NEIGHBOURS))??;
+
         // Filter out our own FDB updates, which would overflow the queue.
-        attach_learned_filter(&socket)?;
+        SockRef::from(&socket).attach_filter(&LEARNED_FILTER)?;
+
         // A container can use thousands of addresses at once, and every overflow forces a full
         // dump.
         let _ = setsockopt(&socket, sockopt::RcvBufForce, &FDB_RECEIVE_BUFFER);
@@ -74,13 +95,13 @@ impl KernelNotifications {
     }
 
     /// Subscribes to interface and route changes in the calling thread's namespace.
-    pub fn of_interfaces() -> io::Result<Self> {
+    pub(crate) fn of_interfaces() -> io::Result<Self> {
         let socket = open(SockProtocol::NetlinkRoute, GROUP_LINKS | GROUP_ROUTES)?;
         Self::new(socket, |_| true)
     }
 
     /// Subscribes to changes to the nftables ruleset in the calling thread's namespace.
-    pub fn of_firewall() -> io::Result<Self> {
+    pub(crate) fn of_firewall() -> io::Result<Self> {
         let socket = open(SockProtocol::NetlinkNetFilter, GROUP_NFTABLES)?;
         Self::new(socket, |kind| kind == NEW_GENERATION)
     }
@@ -92,7 +113,7 @@ impl KernelNotifications {
     }
 
     /// Waits for a notification, and discards any others that are queued.
-    pub async fn changed(&self) -> io::Result<()> {
+    pub(crate) async fn changed(&self) -> io::Result<()> {
         self.messages().await.map(drop)
     }
 
@@ -100,16 +121,17 @@ impl KernelNotifications {
     pub(super) async fn messages(&self) -> io::Result<Option<Vec<Vec<u8>>>> {
         loop {
             let mut ready = self.socket.readable().await?;
+
+            // `try_io` takes the `WouldBlock` that ends a drain, and clears the readiness.
             let mut messages = Some(Vec::new());
             let drained =
                 ready.try_io(|socket| drain(socket.get_ref(), self.is_wanted, &mut messages));
             if let Ok(Err(error)) = drained {
                 return Err(error);
             }
-            if messages
-                .as_ref()
-                .is_none_or(|messages| !messages.is_empty())
-            {
+
+            // Keep waiting if all messages were of unwanted types.
+            if !messages.as_ref().is_some_and(Vec::is_empty) {
                 return Ok(messages);
             }
         }
@@ -119,7 +141,7 @@ impl KernelNotifications {
 /// Waits for a notification on any of the subscriptions, for at most 30 seconds.
 ///
 /// If a subscription has failed, the limit is one second, so that the caller polls instead.
-pub async fn wait(notifications: &[io::Result<KernelNotifications>]) {
+pub(crate) async fn wait(notifications: &[io::Result<KernelNotifications>]) {
     let changes: Vec<_> = notifications
         .iter()
         .flatten()
@@ -130,12 +152,17 @@ pub async fn wait(notifications: &[io::Result<KernelNotifications>]) {
     } else {
         POLL_INTERVAL
     };
+
+    // `select_all` panics if there is nothing to select from.
     if changes.is_empty() {
-        return tokio::time::sleep(max_wait).await;
+        sleep(max_wait).await;
+        return;
     }
+
     if let Ok((Err(error), ..)) = timeout(max_wait, select_all(changes)).await {
         tracing::debug!(%error, "failed to receive netlink notifications");
-        tokio::time::sleep(POLL_INTERVAL).await;
+        // The error may persist, and the caller must not spin.
+        sleep(POLL_INTERVAL).await;
     }
 }
 
@@ -148,56 +175,6 @@ fn open(protocol: SockProtocol, groups: u32) -> nix::Result<OwnedFd> {
     )?;
     bind(socket.as_raw_fd(), &NetlinkAddr::new(0, groups))?;
     Ok(socket)
-}
-
-/// Attaches a classic BPF filter (linux/filter.h) that passes only entries that a bridge has
-/// learned.
-fn attach_learned_filter(socket: &OwnedFd) -> io::Result<()> {
-    let code = |code: u32| code as u16;
-    let load = |at| libc::sock_filter {
-        code: code(libc::BPF_LD | libc::BPF_B | libc::BPF_ABS),
-        jt: 0,
-        jf: 0,
-        k: at,
-    };
-    let compare = |how, k: u32, jt, jf| libc::sock_filter {
-        code: code(libc::BPF_JMP | how | libc::BPF_K),
-        jt,
-        jf,
-        k,
-    };
-    let end = |k| libc::sock_filter {
-        code: code(libc::BPF_RET | libc::BPF_K),
-        jt: 0,
-        jf: 0,
-        k,
-    };
-    let mut program = [
-        load(FAMILY_OFFSET),
-        compare(libc::BPF_JEQ, libc::AF_BRIDGE as u32, 0, 5),
-        load(STATE_OFFSET),
-        compare(libc::BPF_JSET, NUD_NOARP_OR_PERMANENT.into(), 3, 0),
-        load(FLAGS_OFFSET),
-        compare(libc::BPF_JSET, NTF_SELF_OR_EXT_LEARNED.into(), 1, 0),
-        end(u32::MAX),
-        end(0),
-    ];
-    let program = libc::sock_fprog {
-        len: program.len() as u16,
-        filter: program.as_mut_ptr(),
-    };
-    // SAFETY: the program has the stated length and outlives the call, in which the kernel copies
-    // it.
-    let result = unsafe {
-        libc::setsockopt(
-            socket.as_raw_fd(),
-            libc::SOL_SOCKET,
-            libc::SO_ATTACH_FILTER,
-            (&raw const program).cast(),
-            size_of_val(&program) as libc::socklen_t,
-        )
-    };
-    Errno::result(result).map(drop).map_err(io::Error::from)
 }
 
 /// Reads until the socket returns `WouldBlock`. Sets `messages` to `None` if any were lost.
@@ -214,6 +191,7 @@ fn drain(
                     messages.extend(split(&buffer[..length], is_wanted));
                 }
             }
+            // The queue overflowed. Keep reading, so that the caller resumes with an empty one.
             Err(Errno::ENOBUFS) => *messages = None,
             Err(Errno::EINTR) => {}
             Err(errno) => return Err(errno.into()),

@@ -25,9 +25,9 @@ pub struct PacketSocket {
 impl PacketSocket {
     /// Opens a send-only socket in `namespace`.
     pub fn open(namespace: &NetNs) -> io::Result<Self> {
-        let (family, kind) = (AddressFamily::Packet, SockType::Raw);
-        let opened = namespace.run(|| socket(family, kind, SockFlag::SOCK_CLOEXEC, None))?;
-        Ok(Self { fd: opened? })
+        let flags = SockFlag::SOCK_CLOEXEC;
+        let fd = namespace.run(|| socket(AddressFamily::Packet, SockType::Raw, flags, None))??;
+        Ok(Self { fd })
     }
 
     /// Opens a socket for IPv4 on one device. Frames in both directions are preceded by a
@@ -39,9 +39,11 @@ impl PacketSocket {
         let socket = Self::open(namespace)?;
         let options = SockRef::from(&socket);
         udp::set_option(&options, libc::SOL_PACKET, libc::PACKET_VNET_HDR, 1)?;
+
         // A thousand hosts may send probes or responses at once, and the default buffers hold only
         // about a hundred frames.
         udp::enlarge_buffers(&options);
+
         socket.bind(interface, libc::ETH_P_IP as u16)?;
         Ok(socket)
     }

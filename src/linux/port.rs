@@ -3,7 +3,6 @@
 use std::{fs, io};
 
 use super::netns::NetNs;
-
 use super::processes;
 
 /// The UDP socket tables of the calling thread's network namespace.
@@ -13,18 +12,18 @@ const TABLES: [&str; 2] = ["/proc/thread-self/net/udp", "/proc/thread-self/net/u
 ///
 /// # Errors
 /// Fails if the socket tables cannot be read.
-pub fn udp_socket(namespace: &NetNs, port: u16) -> io::Result<Option<u64>> {
+pub(crate) fn udp_socket(namespace: &NetNs, port: u16) -> io::Result<Option<u64>> {
     namespace.run(|| {
         for table in TABLES {
-            match fs::read_to_string(table) {
-                Ok(text) => {
-                    if let Some(socket) = socket_in(&text, port) {
-                        return Ok(Some(socket));
-                    }
-                }
+            let text = match fs::read_to_string(table) {
+                Ok(text) => text,
                 // The `udp6` table is missing on hosts without IPv6.
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 Err(error) => return Err(error),
+            };
+
+            if let Some(socket) = socket_in(&text, port) {
+                return Ok(Some(socket));
             }
         }
         Ok(None)
@@ -34,7 +33,7 @@ pub fn udp_socket(namespace: &NetNs, port: u16) -> io::Result<Option<u64>> {
 /// Describes the process that owns a socket inode, for example `dnsmasq (process 811)`.
 ///
 /// Returns `None` if no process visible in `/proc` has the socket open.
-pub fn process_of(socket: u64) -> Option<String> {
+pub(crate) fn process_of(socket: u64) -> Option<String> {
     let link = format!("socket:[{socket}]");
     let process = processes::all().find(|process| has_open(*process, &link))?;
     let name = fs::read_to_string(format!("/proc/{process}/comm")).ok()?;
@@ -58,9 +57,13 @@ fn has_open(process: u32, link: &str) -> bool {
 fn socket_in(table: &str, port: u16) -> Option<u64> {
     table.lines().skip(1).find_map(|line| {
         let mut fields = line.split_whitespace();
-        let (_, local) = fields.nth(1)?.rsplit_once(':')?;
-        let is_it = u16::from_str_radix(local, 16) == Ok(port);
-        is_it.then(|| fields.nth(7)?.parse().ok())?
+        let (_, local_port) = fields.nth(1)?.rsplit_once(':')?;
+        if u16::from_str_radix(local_port, 16) != Ok(port) {
+            return None;
+        }
+
+        let inode = fields.nth(7)?;
+        inode.parse().ok()
     })
 }
 

@@ -12,16 +12,15 @@ use super::netns::NetNs;
 ///
 /// # Errors
 /// Fails if a sysctl cannot be written.
-pub fn set(namespace: &NetNs, names: &[String], value: &str) -> io::Result<()> {
+pub(crate) fn set(namespace: &NetNs, names: &[String], value: &str) -> io::Result<()> {
     namespace.run(|| names.iter().try_for_each(|name| write(name, value)))?
 }
 
 fn write(name: &str, value: &str) -> io::Result<()> {
     let path = Path::new("/proc/sys").join(name);
     match fs::read_to_string(&path) {
-        Ok(present) if present.trim_end() == value => return Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        _ => {}
+        Ok(current) if current.trim_end() == value => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        _ => fs::write(&path, value),
     }
-    fs::write(&path, value)
 }

@@ -25,6 +25,12 @@ const DEVICE_NUMBER: (u64, u64) = (10, 200);
 pub const VNET_HEADER: usize = 10;
 
 const FLAG_NEEDS_CSUM: u8 = 1;
+
+/// `VIRTIO_NET_HDR_GSO_*`. `GSO_ECN` is a flag that combines with the TCP types.
+const GSO_NONE: u8 = 0;
+const GSO_TCPV4: u8 = 1;
+const GSO_TCPV6: u8 = 4;
+const GSO_UDP_L4: u8 = 5;
 const GSO_ECN: u8 = 0x80;
 
 /// The segmentation offload type of a frame (`VIRTIO_NET_HDR_GSO_*`, linux/virtio_net.h).
@@ -51,9 +57,9 @@ pub struct VnetHeader {
     pub csum_offset: u16,
     /// The segmentation type.
     pub gso: Gso,
-    /// Whether the TCP CWR flag is set. Only the first segment may keep it.
+    /// Whether the TCP CWR flag is set. Only the first TCP segment may keep it.
     pub ecn: bool,
-    /// Payload bytes per segment.
+    /// Payload bytes per TCP segment or UDP datagram.
     pub gso_size: u16,
     /// Total length of the headers before the payload, in bytes.
     pub header_len: u16,
@@ -62,20 +68,24 @@ pub struct VnetHeader {
 impl VnetHeader {
     /// Decodes a header. Returns `None` for a GSO type that we never enable.
     pub fn decode(bytes: &[u8; VNET_HEADER]) -> Option<Self> {
+        let [flags, gso_type, ..] = *bytes;
         let word = |at: usize| u16::from_ne_bytes([bytes[at], bytes[at + 1]]);
-        let gso = match bytes[1] & !GSO_ECN {
-            0 => Gso::None,
-            1 => Gso::Tcp4,
-            4 => Gso::Tcp6,
-            5 => Gso::Udp,
+
+        let gso = match gso_type & !GSO_ECN {
+            GSO_NONE => Gso::None,
+            GSO_TCPV4 => Gso::Tcp4,
+            GSO_TCPV6 => Gso::Tcp6,
+            GSO_UDP_L4 => Gso::Udp,
             _ => return None,
         };
-        let partial = bytes[0] & FLAG_NEEDS_CSUM != 0;
+
+        // The checksum's position is undefined unless the checksum is partial.
+        let is_partial = flags & FLAG_NEEDS_CSUM != 0;
         Some(Self {
-            csum_start: if partial { word(6) } else { 0 },
-            csum_offset: if partial { word(8) } else { 0 },
+            csum_start: if is_partial { word(6) } else { 0 },
+            csum_offset: if is_partial { word(8) } else { 0 },
             gso,
-            ecn: bytes[1] & GSO_ECN != 0,
+            ecn: gso_type & GSO_ECN != 0,
             gso_size: word(4),
             header_len: word(2),
         })
@@ -89,11 +99,13 @@ impl VnetHeader {
             bytes[6..8].copy_from_slice(&self.csum_start.to_ne_bytes());
             bytes[8..10].copy_from_slice(&self.csum_offset.to_ne_bytes());
         }
+
+        // The remaining fields apply only to super-frames.
         bytes[1] = match self.gso {
             Gso::None => return bytes,
-            Gso::Tcp4 => 1,
-            Gso::Tcp6 => 4,
-            Gso::Udp => 5,
+            Gso::Tcp4 => GSO_TCPV4,
+            Gso::Tcp6 => GSO_TCPV6,
+            Gso::Udp => GSO_UDP_L4,
         };
         if self.ecn {
             bytes[1] |= GSO_ECN;
@@ -138,6 +150,7 @@ impl Tap {
         let file = open_clone_device()?;
         attach(&file, name)?;
         let offloads = probe_offloads(&file)?;
+
         // SAFETY: TUNSETPERSIST takes an integer, no pointer.
         check(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETPERSIST, 1) })?;
         Ok(Self {
@@ -179,10 +192,12 @@ impl Tap {
     /// dropped or the device is no longer [attached](Self::is_attached).
     pub fn read(&self, buffer: &mut Vec<u8>) -> io::Result<()> {
         buffer.clear();
-        let (start, capacity) = (buffer.as_mut_ptr(), buffer.capacity());
+        let capacity = buffer.capacity();
+
         // SAFETY: the kernel writes at most `capacity` bytes to the vector's allocation.
-        let len = unsafe { libc::read(self.descriptor(), start.cast(), capacity) };
+        let len = unsafe { libc::read(self.descriptor(), buffer.as_mut_ptr().cast(), capacity) };
         let len = usize::try_from(len).map_err(|_| io::Error::last_os_error())?;
+
         // SAFETY: the kernel has initialised this many bytes.
         unsafe { buffer.set_len(len.min(capacity)) };
         Ok(())
@@ -222,10 +237,11 @@ fn open_clone_device() -> io::Result<File> {
 /// Opens the clone device, creating the device node if it is missing.
 fn open_device(path: &Path) -> io::Result<File> {
     ensure_device_file(path)?;
-    let mut options = OpenOptions::new();
-    options.read(true).write(true);
-    options.custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC);
-    options.open(path)
+    OpenOptions::new()
+        .read(true)
+        .write(true)
+        .custom_flags(libc::O_NONBLOCK | libc::O_CLOEXEC)
+        .open(path)
 }
 
 fn ensure_device_file(path: &Path) -> io::Result<()> {
@@ -235,6 +251,7 @@ fn ensure_device_file(path: &Path) -> io::Result<()> {
     if let Some(directory) = path.parent() {
         fs::create_dir_all(directory)?;
     }
+
     let (major, minor) = DEVICE_NUMBER;
     let mode = Mode::S_IRUSR | Mode::S_IWUSR;
     match mknod(path, SFlag::S_IFCHR, mode, makedev(major, minor)) {
@@ -243,19 +260,17 @@ fn ensure_device_file(path: &Path) -> io::Result<()> {
     }
 }
 
+/// Binds the open clone device to the TAP device `name`, which the kernel creates if necessary.
 fn attach(file: &File, name: &str) -> io::Result<()> {
     let mut request = empty_request();
     for (to, from) in request.ifr_name.iter_mut().zip(name.bytes()) {
         *to = libc::c_char::from_ne_bytes([from]);
     }
-    let flags = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
-    #[expect(
-        clippy::cast_possible_truncation,
-        reason = "the flags are 16 bits wide"
-    )]
-    {
-        request.ifr_ifru.ifru_flags = flags as libc::c_short;
-    }
+
+    #[expect(clippy::cast_possible_truncation, reason = "16-bit flags")]
+    let flags = (libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR) as libc::c_short;
+    request.ifr_ifru.ifru_flags = flags;
+
     // SAFETY: TUNSETIFF reads and writes one `ifreq`, which outlives the call.
     check(unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETIFF, &raw mut request) })
 }
@@ -265,10 +280,13 @@ fn empty_request() -> libc::ifreq {
     unsafe { std::mem::zeroed() }
 }
 
+/// Enables as many offloads as the kernel supports.
 fn probe_offloads(file: &File) -> io::Result<TapOffloads> {
     let checksum = libc::TUN_F_CSUM;
     let tcp = checksum | libc::TUN_F_TSO4 | libc::TUN_F_TSO6 | libc::TUN_F_TSO_ECN;
     let udp = tcp | libc::TUN_F_USO4 | libc::TUN_F_USO6;
+
+    // The kernel rejects the whole request with `EINVAL` if it does not know one of the flags.
     for flags in [udp, tcp, checksum, 0] {
         // SAFETY: TUNSETOFFLOAD takes an integer, no pointer.
         let set = unsafe { libc::ioctl(file.as_raw_fd(), libc::TUNSETOFFLOAD, flags) };

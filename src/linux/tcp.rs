@@ -13,10 +13,11 @@ use nix::libc;
 ///
 /// # Errors
 /// Fails if `connection` is not a TCP socket.
-pub fn silence(connection: BorrowedFd<'_>) -> io::Result<Duration> {
+pub(crate) fn silence(connection: BorrowedFd<'_>) -> io::Result<Duration> {
     // SAFETY: `tcp_info` is plain data for which all zeroes is a valid value.
     let mut info: libc::tcp_info = unsafe { mem::zeroed() };
     let mut len = size_of::<libc::tcp_info>() as libc::socklen_t;
+
     // SAFETY: both pointers are valid during the call, and the kernel writes at most `len` bytes.
     let result = unsafe {
         libc::getsockopt(
@@ -28,6 +29,7 @@ pub fn silence(connection: BorrowedFd<'_>) -> io::Result<Duration> {
         )
     };
     Errno::result(result)?;
+
     Ok(Duration::from_millis(info.tcpi_last_ack_recv.into()))
 }
 

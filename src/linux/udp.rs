@@ -6,19 +6,20 @@
 
 #![allow(unsafe_code)]
 
-use std::mem::{self, MaybeUninit};
+use std::mem::{self, MaybeUninit, offset_of};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, Shutdown, SocketAddr};
 use std::ops::Range;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::{io, ptr};
 
+use nix::errno::Errno;
 use nix::libc;
 use socket2::{Domain, Protocol, SockAddr, SockAddrStorage, Socket, Type};
 
 /// Maximum number of datagrams in one GSO send (`UDP_MAX_SEGMENTS` in linux/udp.h, which Linux 6.9
 /// raised to 128).
-const MAX_SEGMENTS: usize = 64;
+const MAX_GSO_DATAGRAMS: usize = 64;
 /// Maximum number of bytes in one send: the largest UDP payload over IPv4.
 const MAX_SEND: usize = 65_507;
 /// Maximum number of messages per `sendmmsg` call.
@@ -32,75 +33,88 @@ const RECEIVE_BATCH: usize = 32;
 const SOCKET_BUFFER: usize = 16 << 20;
 /// Buffer size for one control message that holds an `int`.
 const CONTROL_LEN: usize = 32;
+/// Offsets in a control message.
+const LEVEL_OFFSET: usize = offset_of!(libc::cmsghdr, cmsg_level);
+const TYPE_OFFSET: usize = offset_of!(libc::cmsghdr, cmsg_type);
 
 /// An outgoing message: one or more equally sized datagrams for a single destination.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Transmit {
+pub(crate) struct Transmit {
     /// The destination address.
-    pub to: SocketAddr,
+    pub(crate) to: SocketAddr,
     /// The byte range to send from the caller's buffer.
-    pub range: Range<usize>,
+    pub(crate) range: Range<usize>,
     /// Size of each datagram in bytes. The last one may be shorter.
-    pub segment: usize,
+    pub(crate) datagram_size: usize,
     /// An opaque value that identifies this message in a [`SendFailure`].
-    pub tag: usize,
+    pub(crate) tag: usize,
 }
 
 impl Transmit {
     /// Returns the number of datagrams.
-    pub fn datagrams(&self) -> usize {
-        self.range.len().div_ceil(self.segment.max(1))
+    pub(crate) fn datagrams(&self) -> usize {
+        self.range.len().div_ceil(self.datagram_size.max(1))
     }
 
     /// Appends `next` if both can be sent as one GSO message, and returns whether it did.
     ///
     /// The ranges must be adjacent, and only the final datagram may be shorter than the others.
-    pub fn join(&mut self, next: &Self) -> bool {
-        let bytes = self.range.len() + next.range.len();
-        let joins = (self.to, self.tag, self.range.end) == (next.to, next.tag, next.range.start)
-            && self.range.len().is_multiple_of(self.segment)
-            && next.range.len() <= self.segment
-            && bytes <= MAX_SEND.min(self.segment * MAX_SEGMENTS);
-        if joins {
-            self.range.end = next.range.end;
+    pub(crate) fn join(&mut self, next: &Self) -> bool {
+        let is_continuation =
+            self.to == next.to && self.tag == next.tag && self.range.end == next.range.start;
+        if !is_continuation {
+            return false;
         }
-        joins
+
+        // The kernel splits the message at every multiple of the datagram size.
+        let ends_with_full_datagram = self.range.len().is_multiple_of(self.datagram_size);
+        if !ends_with_full_datagram || next.range.len() > self.datagram_size {
+            return false;
+        }
+
+        let max_len = MAX_SEND.min(self.datagram_size * MAX_GSO_DATAGRAMS);
+        if self.range.len() + next.range.len() > max_len {
+            return false;
+        }
+
+        self.range.end = next.range.end;
+        true
     }
 
     fn needs_gso(&self) -> bool {
-        self.range.len() > self.segment
+        self.range.len() > self.datagram_size
     }
 }
 
 /// Datagrams that could not be sent.
 #[derive(Debug)]
-pub struct SendFailure {
+pub(crate) struct SendFailure {
     /// The tag of the [`Transmit`] that failed.
-    pub tag: usize,
+    pub(crate) tag: usize,
     /// The number of datagrams that were not sent.
-    pub datagrams: usize,
+    pub(crate) datagrams: usize,
     /// The kernel's error.
-    pub error: io::Error,
+    pub(crate) error: io::Error,
 }
 
 /// An incoming message: one or more equally sized datagrams from a single source.
 #[derive(Debug, Clone, Copy)]
-pub struct Received {
+pub(crate) struct Received {
     /// The source address.
-    pub from: SocketAddr,
-    /// Total length in bytes.
-    pub len: usize,
+    pub(crate) from: SocketAddr,
     /// Size of each datagram in bytes. The last one may be shorter.
-    pub segment: usize,
+    pub(crate) datagram_size: usize,
 }
 
 /// A UDP socket that sends and receives in batches.
 #[derive(Debug)]
-pub struct UdpSocket {
+pub(crate) struct UdpSocket {
     socket: Socket,
-    dual: bool,
-    segmentation: AtomicBool,
-    aggregation: bool,
+    /// Whether this is an IPv6 socket, which reaches IPv4 hosts through mapped addresses.
+    is_dual_stack: bool,
+    /// Cleared when a device turns out not to support GSO.
+    gso: AtomicBool,
+    gro: bool,
 }
 
 impl UdpSocket {
@@ -110,7 +124,7 @@ impl UdpSocket {
     ///
     /// # Errors
     /// Fails if the port is in use or the address is not local.
-    pub fn bind(address: Option<IpAddr>, port: u16) -> io::Result<Self> {
+    pub(crate) fn bind(address: Option<IpAddr>, port: u16) -> io::Result<Self> {
         match address {
             Some(address) => Self::bind_to(SocketAddr::new(address, port)),
             // Fall back to IPv4 on hosts without IPv6.
@@ -120,47 +134,37 @@ impl UdpSocket {
     }
 
     /// Wraps a bound, single-family socket without changing its options. GSO and GRO are not used.
-    pub const fn of(socket: Socket) -> Self {
+    pub(crate) const fn of(socket: Socket) -> Self {
         Self {
             socket,
-            dual: false,
-            segmentation: AtomicBool::new(false),
-            aggregation: false,
+            is_dual_stack: false,
+            gso: AtomicBool::new(false),
+            gro: false,
         }
     }
 
     fn bind_to(address: SocketAddr) -> io::Result<Self> {
-        let dual = address.is_ipv6();
-        let socket = Socket::new(
-            Domain::for_address(address),
-            Type::DGRAM.cloexec(),
-            Some(Protocol::UDP),
-        )?;
-        if dual {
+        let is_dual_stack = address.is_ipv6();
+        let domain = Domain::for_address(address);
+        let socket = Socket::new(domain, Type::DGRAM.cloexec(), Some(Protocol::UDP))?;
+
+        if is_dual_stack {
             socket.set_only_v6(false)?;
-            set_option(
-                &socket,
-                libc::IPPROTO_IPV6,
-                libc::IPV6_MTU_DISCOVER,
-                libc::IPV6_PMTUDISC_PROBE,
-            )?;
         }
-        // Set DF and ignore the kernel's ICMP-based path MTU. Our own probes determine the MTU.
-        set_option(
-            &socket,
-            libc::IPPROTO_IP,
-            libc::IP_MTU_DISCOVER,
-            libc::IP_PMTUDISC_PROBE,
-        )?;
+        forbid_fragmentation(&socket, is_dual_stack)?;
         enlarge_buffers(&socket);
-        let aggregation = set_option(&socket, libc::SOL_UDP, libc::UDP_GRO, 1).is_ok();
-        let segmentation = set_option(&socket, libc::SOL_UDP, libc::UDP_SEGMENT, 0).is_ok();
+
+        // A GSO size of zero changes nothing, and only tests for support. Each message that needs
+        // GSO carries its own size.
+        let gro = set_option(&socket, libc::SOL_UDP, libc::UDP_GRO, 1).is_ok();
+        let gso = set_option(&socket, libc::SOL_UDP, libc::UDP_SEGMENT, 0).is_ok();
+
         socket.bind(&address.into())?;
         Ok(Self {
             socket,
-            dual,
-            segmentation: AtomicBool::new(segmentation),
-            aggregation,
+            is_dual_stack,
+            gso: AtomicBool::new(gso),
+            gro,
         })
     }
 
@@ -168,7 +172,7 @@ impl UdpSocket {
     ///
     /// # Errors
     /// Fails if `getsockname` fails.
-    pub fn local_addr(&self) -> io::Result<SocketAddr> {
+    pub(crate) fn local_addr(&self) -> io::Result<SocketAddr> {
         self.socket
             .local_addr()?
             .as_socket()
@@ -176,42 +180,47 @@ impl UdpSocket {
     }
 
     /// Returns whether GSO is enabled.
-    pub fn segmentation(&self) -> bool {
-        self.segmentation.load(Ordering::Relaxed)
+    pub(crate) fn has_gso(&self) -> bool {
+        self.gso.load(Ordering::Relaxed)
     }
 
     /// Returns whether GRO is enabled.
-    pub fn aggregation(&self) -> bool {
-        self.aggregation
-    }
-
-    /// Enables or disables GSO.
-    pub fn set_segmentation(&self, on: bool) {
-        self.segmentation.store(on, Ordering::Relaxed);
+    pub(crate) fn has_gro(&self) -> bool {
+        self.gro
     }
 
     /// Sends `transmits`, calling `failed` for datagrams that cannot be sent.
     ///
     /// Never blocks. If the socket's send buffer is full, datagrams fail with `WouldBlock`.
-    pub fn send(&self, buffer: &[u8], transmits: &[Transmit], mut failed: impl FnMut(SendFailure)) {
+    pub(crate) fn send(
+        &self,
+        buffer: &[u8],
+        transmits: &[Transmit],
+        mut failed: impl FnMut(SendFailure),
+    ) {
         let mut rest = transmits;
         while let Some(first) = rest.first() {
-            if !self.segmentation() && first.needs_gso() {
+            let has_gso = self.has_gso();
+            if first.needs_gso() && !has_gso {
                 self.send_without_gso(buffer, first, &mut failed);
                 rest = &rest[1..];
                 continue;
             }
-            let singles = if self.segmentation() {
-                rest.len()
-            } else {
-                rest.iter().take_while(|one| !one.needs_gso()).count()
-            };
-            let batch = &rest[..singles.min(SEND_BATCH)];
-            match self.send_batch(buffer, batch) {
+
+            // Without GSO, a batch ends before the next message that has to be split.
+            let batch_len = rest
+                .iter()
+                .take(SEND_BATCH)
+                .take_while(|transmit| has_gso || !transmit.needs_gso())
+                .count();
+
+            // `sendmmsg` reports an error only for the first message. If a later one fails, the
+            // call stops short, and that message is the first of the next batch.
+            match self.send_batch(buffer, &rest[..batch_len]) {
                 Ok(sent) => rest = &rest[sent.max(1)..],
                 Err(error) => {
-                    rest = &rest[1..];
                     self.recover(buffer, first, error, &mut failed);
+                    rest = &rest[1..];
                 }
             }
         }
@@ -221,12 +230,13 @@ impl UdpSocket {
     ///
     /// # Errors
     /// Returns the OS error, such as `EMSGSIZE` if the datagram exceeds the device's MTU.
-    pub fn send_one(&self, to: SocketAddr, datagram: &[u8]) -> io::Result<()> {
+    pub(crate) fn send_one(&self, to: SocketAddr, datagram: &[u8]) -> io::Result<()> {
         self.socket
             .send_to_with_flags(datagram, &self.mapped(to).into(), libc::MSG_DONTWAIT)
             .map(drop)
     }
 
+    /// Retries a rejected message datagram by datagram if that can help, or reports the failure.
     fn recover(
         &self,
         buffer: &[u8],
@@ -239,7 +249,8 @@ impl UdpSocket {
             Some(libc::EINTR) => self.send_without_gso(buffer, transmit, failed),
             // GSO requires checksum offload, which this device lacks (see `udp_send_skb`).
             Some(libc::EIO) if needs_gso => {
-                self.set_segmentation(false);
+                tracing::debug!(to = %transmit.to, "disabling UDP GSO, which the device rejected");
+                self.gso.store(false, Ordering::Relaxed);
                 self.send_without_gso(buffer, transmit, failed);
             }
             // Datagrams that are rejected as a GSO message may still be accepted individually.
@@ -260,8 +271,12 @@ impl UdpSocket {
         transmit: &Transmit,
         failed: &mut impl FnMut(SendFailure),
     ) {
-        for start in transmit.range.clone().step_by(transmit.segment.max(1)) {
-            let end = transmit.range.end.min(start + transmit.segment);
+        for start in transmit
+            .range
+            .clone()
+            .step_by(transmit.datagram_size.max(1))
+        {
+            let end = transmit.range.end.min(start + transmit.datagram_size);
             if let Err(error) = self.send_one(transmit.to, &buffer[start..end]) {
                 failed(SendFailure {
                     tag: transmit.tag,
@@ -272,46 +287,53 @@ impl UdpSocket {
         }
     }
 
+    /// Sends up to [`SEND_BATCH`] messages in one system call, and returns how many were sent.
     fn send_batch(&self, buffer: &[u8], batch: &[Transmit]) -> io::Result<usize> {
+        debug_assert!(batch.len() <= SEND_BATCH);
+
+        // Most batches are short, so only the entries in use are initialised.
         let mut addresses = [const { MaybeUninit::<SockAddr>::uninit() }; SEND_BATCH];
         let mut iovecs = [const { MaybeUninit::<libc::iovec>::uninit() }; SEND_BATCH];
         let mut controls = [const { MaybeUninit::<Control>::uninit() }; SEND_BATCH];
         let mut messages = [const { MaybeUninit::<libc::mmsghdr>::uninit() }; SEND_BATCH];
-        let count = batch.len().min(SEND_BATCH);
-        for (at, transmit) in batch.iter().take(count).enumerate() {
+
+        for (at, transmit) in batch.iter().enumerate() {
             let data = &buffer[transmit.range.clone()];
             let address = addresses[at].write(self.mapped(transmit.to).into());
             let iovec = iovecs[at].write(libc::iovec {
                 iov_base: data.as_ptr().cast_mut().cast(),
                 iov_len: data.len(),
             });
+
             // SAFETY: `msghdr` is plain data for which all zeroes is a valid value.
             let mut header: libc::msghdr = unsafe { mem::zeroed() };
             header.msg_name = address.as_ptr().cast_mut().cast();
             header.msg_namelen = address.len();
             header.msg_iov = iovec;
             header.msg_iovlen = 1;
+
             if transmit.needs_gso() {
-                let control = controls[at].write(Control::new());
-                header.msg_control = control.0.as_mut_ptr().cast();
                 #[expect(clippy::cast_possible_truncation, reason = "below 64 KiB")]
-                {
-                    header.msg_controllen = control.put_segment(transmit.segment as u16);
-                }
+                let gso_size = transmit.datagram_size as u16;
+                let control = controls[at].write(Control::new());
+                header.msg_controllen = control.put_gso_size(gso_size);
+                header.msg_control = control.0.as_mut_ptr().cast();
             }
+
             messages[at].write(libc::mmsghdr {
                 msg_hdr: header,
                 msg_len: 0,
             });
         }
+
         #[expect(clippy::cast_possible_truncation, reason = "at most SEND_BATCH")]
-        // SAFETY: the first `count` messages are initialised, and all that they point to lives
+        // SAFETY: one message per transmit is initialised, and all that they point to lives
         // in this frame or in `buffer` until the call returns; the kernel only reads it.
         let sent = unsafe {
             libc::sendmmsg(
                 self.socket.as_raw_fd(),
                 messages.as_mut_ptr().cast(),
-                count as libc::c_uint,
+                batch.len() as libc::c_uint,
                 libc::MSG_DONTWAIT as _,
             )
         };
@@ -323,7 +345,7 @@ impl UdpSocket {
     ///
     /// # Errors
     /// Returns `WouldBlock` if there are none, or any other OS error.
-    pub fn receive(&self, buffers: &mut ReceiveBuffers) -> io::Result<usize> {
+    pub(crate) fn receive(&self, buffers: &mut ReceiveBuffers) -> io::Result<usize> {
         self.receive_with(buffers, libc::MSG_DONTWAIT)
     }
 
@@ -332,32 +354,36 @@ impl UdpSocket {
     ///
     /// # Errors
     /// Returns the OS error.
-    pub fn wait(&self, buffers: &mut ReceiveBuffers) -> io::Result<usize> {
+    pub(crate) fn wait(&self, buffers: &mut ReceiveBuffers) -> io::Result<usize> {
         self.receive_with(buffers, libc::MSG_WAITFORONE)
     }
 
     /// Shuts the socket down and wakes all blocked receivers. The socket is unusable afterwards.
-    pub fn wake(&self) {
+    pub(crate) fn wake(&self) {
         // On an unconnected socket, `shutdown` fails but still wakes waiting threads (see
         // `inet_shutdown`).
         let _ = self.socket.shutdown(Shutdown::Both);
     }
 
     fn receive_with(&self, buffers: &mut ReceiveBuffers, flags: libc::c_int) -> io::Result<usize> {
-        let wanted = if buffers.aggregated {
+        let wanted = if buffers.saw_gro {
             RECEIVE_BATCH_GRO
         } else {
             RECEIVE_BATCH
         };
+
+        // Point each message at its own payload, address and control buffer.
         let mut messages = [const { MaybeUninit::<libc::mmsghdr>::uninit() }; RECEIVE_BATCH];
         let mut iovecs = [const { MaybeUninit::<libc::iovec>::uninit() }; RECEIVE_BATCH];
         for (at, data) in buffers.data.iter_mut().take(wanted).enumerate() {
+            // The caller may have swapped in a vector of any size.
             data.clear();
-            data.reserve(buffers.each);
+            data.reserve(buffers.message_size);
             let iovec = iovecs[at].write(libc::iovec {
                 iov_base: data.as_mut_ptr().cast(),
-                iov_len: buffers.each,
+                iov_len: buffers.message_size,
             });
+
             // SAFETY: `msghdr` is plain data for which all zeroes is a valid value.
             let mut header: libc::msghdr = unsafe { mem::zeroed() };
             header.msg_name = (&raw mut buffers.addresses[at]).cast();
@@ -366,11 +392,13 @@ impl UdpSocket {
             header.msg_iovlen = 1;
             header.msg_control = buffers.controls[at].0.as_mut_ptr().cast();
             header.msg_controllen = CONTROL_LEN;
+
             messages[at].write(libc::mmsghdr {
                 msg_hdr: header,
                 msg_len: 0,
             });
         }
+
         #[expect(clippy::cast_possible_truncation, reason = "at most RECEIVE_BATCH")]
         // SAFETY: the first `wanted` messages are initialised; the buffers, addresses and control
         // areas they point to are borrowed mutably, and live until the call returns.
@@ -384,28 +412,23 @@ impl UdpSocket {
             )
         };
         let count = usize::try_from(count).map_err(|_| io::Error::last_os_error())?;
-        buffers.aggregated = false;
+
+        buffers.saw_gro = false;
         for (at, message) in messages.iter().take(count).enumerate() {
             // SAFETY: the first `wanted` messages were initialised above, and `count <= wanted`.
             let message = unsafe { message.assume_init_ref() };
-            let len = (message.msg_len as usize).min(buffers.each);
-            // SAFETY: the capacity is at least `each`, and the kernel has initialised `len` bytes.
+            let len = (message.msg_len as usize).min(buffers.message_size);
+            // SAFETY: `message_size` bytes were reserved, and the kernel has initialised `len`.
             unsafe { buffers.data[at].set_len(len) };
-            let segment = buffers.controls[at].segment(message.msg_hdr.msg_controllen);
-            let segment = segment.unwrap_or(len).clamp(1, len.max(1));
-            buffers.aggregated |= segment < len;
-            buffers.received[at] = Received {
-                from: parse_address(&buffers.addresses[at]),
-                len,
-                segment,
-            };
+            buffers.record(at, message.msg_hdr.msg_controllen);
         }
         Ok(count)
     }
 
+    /// Converts an address to the socket's family.
     fn mapped(&self, address: SocketAddr) -> SocketAddr {
         match address {
-            SocketAddr::V4(v4) if self.dual => {
+            SocketAddr::V4(v4) if self.is_dual_stack => {
                 SocketAddr::new(v4.ip().to_ipv6_mapped().into(), v4.port())
             }
             _ => address,
@@ -426,46 +449,60 @@ impl AsFd for UdpSocket {
 }
 
 /// Reusable buffers for one batch of incoming messages.
-pub struct ReceiveBuffers {
+pub(crate) struct ReceiveBuffers {
     data: Vec<Vec<u8>>,
-    each: usize,
+    message_size: usize,
     addresses: Vec<libc::sockaddr_storage>,
     controls: Vec<Control>,
     received: Vec<Received>,
-    aggregated: bool,
+    /// Whether the last batch had a message with several datagrams.
+    saw_gro: bool,
 }
 
 impl ReceiveBuffers {
-    /// Creates buffers of `each` bytes per message. Longer messages are truncated, and with GRO a
+    /// Creates buffers of `message_size` bytes each. Longer messages are truncated, and with GRO a
     /// message holds up to 65,535 bytes. Pages become resident only when they are used.
-    pub fn of(each: usize) -> Self {
-        let nowhere = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0);
+    pub(crate) fn of(message_size: usize) -> Self {
+        let nothing = Received {
+            from: SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0),
+            datagram_size: 1,
+        };
+
         Self {
             data: vec![Vec::new(); RECEIVE_BATCH],
-            each,
+            message_size,
             // SAFETY: `sockaddr_storage` is plain data for which all zeroes is a valid value.
             addresses: vec![unsafe { mem::zeroed() }; RECEIVE_BATCH],
             controls: vec![Control::new(); RECEIVE_BATCH],
-            received: vec![
-                Received {
-                    from: nowhere,
-                    len: 0,
-                    segment: 1
-                };
-                RECEIVE_BATCH
-            ],
-            aggregated: false,
+            received: vec![nothing; RECEIVE_BATCH],
+            saw_gro: false,
         }
     }
 
     /// Returns the metadata and payload of the entry at index `at`.
-    pub fn entry(&mut self, at: usize) -> (Received, &mut [u8]) {
+    pub(crate) fn entry(&mut self, at: usize) -> (Received, &mut [u8]) {
         (self.received[at], &mut self.data[at])
     }
 
     /// Returns the vector that holds the payload of an entry. The caller may swap it for another.
-    pub fn buffer(&mut self, at: usize) -> &mut Vec<u8> {
+    pub(crate) fn buffer(&mut self, at: usize) -> &mut Vec<u8> {
         &mut self.data[at]
+    }
+
+    /// Fills in the metadata of the message that the kernel has written to the entry `at`.
+    fn record(&mut self, at: usize, control_len: usize) {
+        let len = self.data[at].len();
+
+        // Without a GRO size, the message is a single datagram. Callers split the payload by the
+        // size, so it must not be zero even if the datagram is empty.
+        let gro_size = self.controls[at].gro_size(control_len);
+        let datagram_size = gro_size.unwrap_or(len).clamp(1, len.max(1));
+
+        self.saw_gro |= datagram_size < len;
+        self.received[at] = Received {
+            from: parse_address(&self.addresses[at]),
+            datagram_size,
+        };
     }
 }
 
@@ -480,36 +517,41 @@ impl Control {
     }
 
     /// Writes a `UDP_SEGMENT` control message and returns its length.
-    fn put_segment(&mut self, size: u16) -> usize {
-        // SAFETY: CMSG_LEN and CMSG_SPACE are pure arithmetic.
-        let (len, space) = unsafe { (libc::CMSG_LEN(2) as usize, libc::CMSG_SPACE(2) as usize) };
-        let header = mem::offset_of!(libc::cmsghdr, cmsg_len);
-        self.0[header..header + size_of::<usize>()].copy_from_slice(&len.to_ne_bytes());
-        let level = mem::offset_of!(libc::cmsghdr, cmsg_level);
-        self.0[level..level + 4].copy_from_slice(&libc::SOL_UDP.to_ne_bytes());
-        let kind = mem::offset_of!(libc::cmsghdr, cmsg_type);
-        self.0[kind..kind + 4].copy_from_slice(&libc::UDP_SEGMENT.to_ne_bytes());
-        let data = len - 2;
-        self.0[data..data + 2].copy_from_slice(&size.to_ne_bytes());
-        space
+    fn put_gso_size(&mut self, size: u16) -> usize {
+        // SAFETY: CMSG_LEN is pure arithmetic.
+        let len = unsafe { libc::CMSG_LEN(2) } as usize;
+
+        self.put(offset_of!(libc::cmsghdr, cmsg_len), &len.to_ne_bytes());
+        self.put(LEVEL_OFFSET, &libc::SOL_UDP.to_ne_bytes());
+        self.put(TYPE_OFFSET, &libc::UDP_SEGMENT.to_ne_bytes());
+        self.put(len - 2, &size.to_ne_bytes());
+
+        // SAFETY: CMSG_SPACE is pure arithmetic.
+        unsafe { libc::CMSG_SPACE(2) as usize }
     }
 
-    /// Returns the GRO segment size, if the first `used` bytes hold a `UDP_GRO` control message.
-    fn segment(&self, used: usize) -> Option<usize> {
+    /// Returns the datagram size, if the first `used` bytes hold a `UDP_GRO` control message.
+    fn gro_size(&self, used: usize) -> Option<usize> {
         // SAFETY: CMSG_LEN is pure arithmetic.
-        let data = unsafe { libc::CMSG_LEN(0) as usize };
-        if used < data + 4 {
+        let data_offset = unsafe { libc::CMSG_LEN(0) as usize };
+        if used < data_offset + size_of::<libc::c_int>() {
             return None;
         }
-        let int = |at: usize| -> Option<i32> {
-            Some(i32::from_ne_bytes(self.0.get(at..at + 4)?.try_into().ok()?))
-        };
-        let level = int(mem::offset_of!(libc::cmsghdr, cmsg_level))?;
-        let kind = int(mem::offset_of!(libc::cmsghdr, cmsg_type))?;
-        if (level, kind) != (libc::SOL_UDP, libc::UDP_GRO) {
+        if self.int(LEVEL_OFFSET)? != libc::SOL_UDP || self.int(TYPE_OFFSET)? != libc::UDP_GRO {
             return None;
         }
-        usize::try_from(int(data)?).ok().filter(|&size| size > 0)
+
+        let size = self.int(data_offset)?;
+        usize::try_from(size).ok().filter(|&size| size > 0)
+    }
+
+    fn put(&mut self, offset: usize, bytes: &[u8]) {
+        self.0[offset..offset + bytes.len()].copy_from_slice(bytes);
+    }
+
+    fn int(&self, offset: usize) -> Option<libc::c_int> {
+        let bytes = self.0.get(offset..)?.first_chunk::<4>()?;
+        Some(libc::c_int::from_ne_bytes(*bytes))
     }
 }
 
@@ -524,20 +566,34 @@ fn parse_address(storage: &libc::sockaddr_storage) -> SocketAddr {
     // SAFETY: the storage was zero-initialised and then written only by the kernel. The exact
     // length matters only for Unix socket paths.
     let address = unsafe { SockAddr::new(copy, SIZE_OF_STORAGE) }.as_socket();
-    let mapped = |ip: IpAddr| ip.is_ipv6() && ip.to_canonical().is_ipv4();
+
     match address {
-        Some(address) if mapped(address.ip()) => {
-            SocketAddr::new(address.ip().to_canonical(), address.port())
-        }
+        Some(SocketAddr::V6(address)) => match address.ip().to_ipv4_mapped() {
+            Some(ipv4) => SocketAddr::new(ipv4.into(), address.port()),
+            None => address.into(),
+        },
         Some(address) => address,
         None => SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), 0),
     }
+}
+
+/// Sets DF and ignores the kernel's ICMP-based path MTU. Our own probes determine the MTU.
+fn forbid_fragmentation(socket: &Socket, is_dual_stack: bool) -> io::Result<()> {
+    if is_dual_stack {
+        let mode = libc::IPV6_PMTUDISC_PROBE;
+        set_option(socket, libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, mode)?;
+    }
+
+    // This also applies to the IPv4 traffic of a dual-stack socket.
+    let mode = libc::IP_PMTUDISC_PROBE;
+    set_option(socket, libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, mode)
 }
 
 pub(super) fn enlarge_buffers(socket: &Socket) {
     #[expect(clippy::cast_possible_wrap, reason = "16 MiB")]
     #[expect(clippy::cast_possible_truncation, reason = "16 MiB")]
     let size = SOCKET_BUFFER as libc::c_int;
+
     // The FORCE options bypass the system limit but need CAP_NET_ADMIN. Without it, the size is
     // capped at the limit.
     if set_option(socket, libc::SOL_SOCKET, libc::SO_RCVBUFFORCE, size).is_err() {
@@ -556,7 +612,7 @@ pub(super) fn set_option(
 ) -> io::Result<()> {
     #[expect(clippy::cast_possible_truncation, reason = "4 bytes")]
     // SAFETY: the option's value is an int that outlives the call.
-    let set = unsafe {
+    let result = unsafe {
         libc::setsockopt(
             socket.as_raw_fd(),
             level,
@@ -565,9 +621,7 @@ pub(super) fn set_option(
             size_of::<libc::c_int>() as libc::socklen_t,
         )
     };
-    if set < 0 {
-        return Err(io::Error::last_os_error());
-    }
+    Errno::result(result)?;
     Ok(())
 }
 
@@ -593,21 +647,21 @@ mod tests {
             for at in 0..socket.receive(&mut buffers).unwrap() {
                 let (received, data) = buffers.entry(at);
                 assert!(received.from.is_ipv4());
-                bytes += received.len;
-                datagrams.extend(data.chunks(received.segment).map(<[u8]>::to_vec));
+                bytes += data.len();
+                datagrams.extend(data.chunks(received.datagram_size).map(<[u8]>::to_vec));
             }
         }
         datagrams
     }
 
-    fn sends_arrive(segmentation: bool) {
+    fn sends_arrive(gso: bool) {
         let (one, two, to) = pair();
-        one.set_segmentation(segmentation);
+        one.gso.store(gso, Ordering::Relaxed);
         let buffer: Vec<u8> = (0..10_500u32).map(|i| (i / 1000) as u8).collect();
         let transmits = [0..4000, 4000..10_500].map(|range| Transmit {
             to,
             range,
-            segment: 1000,
+            datagram_size: 1000,
             tag: 7,
         });
         one.send(&buffer, &transmits, |failure| panic!("{failure:?}"));
@@ -634,7 +688,7 @@ mod tests {
         let transmits = [(nowhere, 1), (to, 2)].map(|(to, tag)| Transmit {
             to,
             range: 0..100,
-            segment: 40 * tag,
+            datagram_size: 40 * tag,
             tag,
         });
         let mut failures = Vec::new();

@@ -16,7 +16,7 @@ use super::packet;
 use super::querier::Querier;
 use crate::common::types::SegmentId;
 use crate::datapath::{HostDatapath, bridge_name};
-use crate::linux::membership::MembershipSocket;
+use crate::linux::igmp::IgmpSocket;
 use crate::linux::netns::NetNs;
 use crate::network::{ListenersUnknown, Networks, PrunedPorts};
 
@@ -91,7 +91,7 @@ impl Segment {
     async fn open_and_serve(&mut self, namespace: &NetNs) -> io::Result<()> {
         let namespace = namespace.clone();
         let bridge = bridge_name(self.id.tag());
-        let socket = spawn_blocking(move || MembershipSocket::open(&namespace, &bridge)).await??;
+        let socket = spawn_blocking(move || IgmpSocket::open(&namespace, &bridge)).await??;
 
         let result = self.serve(&socket).await;
 
@@ -101,7 +101,7 @@ impl Segment {
     }
 
     /// Runs a querier until the socket fails or the segment no longer uses pruning.
-    async fn serve(&mut self, socket: &MembershipSocket) -> io::Result<()> {
+    async fn serve(&mut self, socket: &IgmpSocket) -> io::Result<()> {
         let mut querier = Querier::new(Instant::now());
         loop {
             let Some(ports) = self.ports.borrow_and_update().get(&self.id).cloned() else {
@@ -137,7 +137,7 @@ impl Segment {
     /// Passes a batch of reports to the querier. Returns `true` if no more are waiting.
     fn receive(
         &self,
-        socket: &MembershipSocket,
+        socket: &IgmpSocket,
         querier: &mut Querier,
         now: Instant,
     ) -> io::Result<bool> {
@@ -166,7 +166,7 @@ impl Segment {
 
 /// Sends the pending queries on the containers' ports. Bypassing the bridge keeps them on this
 /// host.
-async fn send_queries(socket: &MembershipSocket, querier: &mut Querier) {
+async fn send_queries(socket: &IgmpSocket, querier: &mut Querier) {
     while let Some(query) = querier.poll_query() {
         let frame = packet::query(query.group, query.max_response);
         for port in &query.ports {

@@ -10,7 +10,7 @@ use super::context::Context;
 use crate::common::tick;
 use crate::common::warnings::Warning;
 use crate::linux::link::Link;
-use crate::linux::route::Route;
+use crate::linux::route::IpRoute;
 
 /// Name of the bridge that Weave Net 2.x created on the host.
 const OLD_BRIDGE: &str = "weave";
@@ -37,7 +37,7 @@ pub(super) async fn watch_routes(context: Arc<Context>) {
 /// Returns a warning that lists `routes`, except those through the interfaces of `weave expose`.
 fn overlap_warning(
     range: Ipv4Net,
-    routes: &[(Route, Option<Link>)],
+    routes: &[(IpRoute, Option<Link>)],
     exposed: &BTreeSet<String>,
 ) -> Option<Warning> {
     let is_exposed = |device: &Link| exposed.contains(&device.name);
@@ -73,7 +73,7 @@ mod tests {
     #[test]
     fn only_foreign_routes_cause_a_warning() {
         let route = |destination: &str, name: &str, kind: &str| {
-            let route = Route {
+            let route = IpRoute {
                 destination: destination.parse().unwrap(),
                 interface: 1,
             };

@@ -688,7 +688,7 @@ fn count_connections(run_dir: &Path, clients: &[(PathBuf, BTreeSet<NetworkId>)])
         let Ok(namespace) = NetNs::open_sandbox(run_dir, path) else {
             continue;
         };
-        let Ok(Ok(entries)) = namespace.run(conntrack::flows) else {
+        let Ok(Ok(entries)) = namespace.run(conntrack::entries) else {
             continue;
         };
 

@@ -16,7 +16,7 @@ use std::sync::Arc;
 use tracing::debug;
 
 use super::balancer::{BackendSet, VipTable};
-use crate::linux::conntrack::{self, Flow};
+use crate::linux::conntrack;
 use crate::linux::nftables::table::Table;
 use crate::linux::nftables::{
     Batch, ChainKind, Checkpoint, Data, Element, Expr, Family, Hook, KeyType, NftError,
@@ -192,20 +192,20 @@ impl Sandbox {
             return;
         }
         // If conntrack cannot be listed, entries expire after their idle timeout.
-        let Ok(entries) = conntrack::flows() else {
+        let Ok(entries) = conntrack::entries() else {
             return;
         };
 
         let stale = entries
             .iter()
             .filter(|entry| vips.contains(&entry.destination) && self.is_stale(entry));
-        if let Err(error) = conntrack::forget(stale) {
+        if let Err(error) = conntrack::delete(stale) {
             debug!(%error, "failed to delete conntrack entries of removed tasks");
         }
     }
 
     /// Returns whether a conntrack entry for a VIP should be deleted.
-    fn is_stale(&self, entry: &Flow) -> bool {
+    fn is_stale(&self, entry: &conntrack::Entry) -> bool {
         let vip = entry.destination;
         let task = entry.reply_source;
 

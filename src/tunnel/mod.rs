@@ -302,8 +302,8 @@ impl Tunnel {
         };
 
         let offloads = [
-            ("udp_segment", self.shared.socket.segmentation()),
-            ("udp_gro", self.shared.socket.aggregation()),
+            ("udp_segment", self.shared.socket.has_gso()),
+            ("udp_gro", self.shared.socket.has_gro()),
             ("tap_checksum", all_taps_have(|tap| tap.checksum)),
             ("tap_tcp", all_taps_have(|tap| tap.tcp)),
             ("tap_udp", all_taps_have(|tap| tap.udp)),

@@ -21,7 +21,7 @@ use weave_net::datapath::{
     Arrival, Datapath, DatapathError, DesiredState, Learned, PortSpec, SegmentSpec, host_name, mtu,
     port_name, tap_name,
 };
-use weave_net::linux::fdb::{FdbEntry, MovePolicy};
+use weave_net::linux::fdb::{FdbEntry, OnMove};
 use weave_net::linux::netlink::Netlink;
 use weave_net::linux::netns::NetNs;
 use weave_net::transport::vxlan_probe::{ProbeResult, Target, VxlanProbes};
@@ -589,7 +589,7 @@ async fn tunnel_entries_are_installed_when_vxlan_fails() {
     let tap = netlink.link(&tap_name(web.id.tag())).unwrap().unwrap();
     let known = netlink.fdb(tap.master.unwrap()).unwrap();
     let port = tap.index;
-    let on_move = MovePolicy::Sticky;
+    let on_move = OnMove::Sticky;
     assert!(
         known.contains(&FdbEntry::Bridge { mac, port, on_move }),
         "{known:?}"

@@ -36,8 +36,10 @@ impl Groups {
     /// Returns the next hops for an Ethernet frame, or `None` if it must be flooded.
     pub(super) fn next_hops(&self, frame: &[u8]) -> Option<&BTreeSet<Via>> {
         let group = group_of(frame)?;
-        let is_pruned = Self::is_prunable(group) || group == MLD_ROUTERS;
-        is_pruned.then(|| self.listed.get(&group).unwrap_or(&self.default))
+        if !Self::is_prunable(group) && group != MLD_ROUTERS {
+            return None;
+        }
+        Some(self.listed.get(&group).unwrap_or(&self.default))
     }
 }
 
@@ -45,9 +47,17 @@ impl Groups {
 /// section 6.4, and RFC 2464, section 7).
 fn group_of(frame: &[u8]) -> Option<IpAddr> {
     let (header, packet) = frame.split_first_chunk::<14>()?;
+
+    // The header starts with the destination MAC address and ends with the EtherType.
     match header {
-        [0x01, 0x00, 0x5e, .., 0x08, 0x00] => Some((*packet.get(16..)?.first_chunk::<4>()?).into()),
-        [0x33, 0x33, .., 0x86, 0xdd] => Some((*packet.get(24..)?.first_chunk::<16>()?).into()),
+        [0x01, 0x00, 0x5e, .., 0x08, 0x00] => {
+            let destination = packet.get(16..)?.first_chunk::<4>()?;
+            Some(IpAddr::from(*destination))
+        }
+        [0x33, 0x33, .., 0x86, 0xdd] => {
+            let destination = packet.get(24..)?.first_chunk::<16>()?;
+            Some(IpAddr::from(*destination))
+        }
         _ => None,
     }
 }

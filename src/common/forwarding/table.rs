@@ -36,7 +36,8 @@ impl<K: Address, V: Copy + PartialEq> Table<K, V> {
     /// Returns the value for `key`.
     pub fn get(&self, key: K) -> Option<V> {
         let shard = &self.0[usize::from(key.last_byte())];
-        Some(shard[find(shard, key).ok()?].1)
+        let (_, value) = shard[find(shard, key).ok()?];
+        Some(value)
     }
 
     /// Sets the value for `key`, or removes the entry if `value` is `None`. Returns `true` if the
@@ -45,7 +46,11 @@ impl<K: Address, V: Copy + PartialEq> Table<K, V> {
         if self.get(key) == value {
             return false;
         }
-        let shard = Arc::make_mut(&mut Arc::make_mut(&mut self.0)[usize::from(key.last_byte())]);
+
+        // If a snapshot shares them, this copies the array of pointers and then the one shard.
+        let shards = Arc::make_mut(&mut self.0);
+        let shard = Arc::make_mut(&mut shards[usize::from(key.last_byte())]);
+
         match (find(shard, key), value) {
             (Ok(at), Some(value)) => shard[at].1 = value,
             (Err(at), Some(value)) => {
@@ -77,15 +82,20 @@ impl<K: Address, V: Copy + PartialEq> Table<K, V> {
 fn differences<K: Address, V: PartialEq>(ours: &[(K, V)], theirs: &[(K, V)]) -> Vec<K> {
     let mut theirs = theirs.iter().peekable();
     let mut differences = Vec::new();
+
+    // Both shards are sorted, so walk them in step.
     for entry @ (key, _) in ours {
-        while let Some((gone, _)) = theirs.next_if(|(other, _)| other < key) {
-            differences.push(*gone);
+        while let Some((only_theirs, _)) = theirs.next_if(|(other, _)| other < key) {
+            differences.push(*only_theirs);
         }
+
+        // Our entry differs if they lack the key or have another value for it.
         if theirs.next_if(|(other, _)| other == key) != Some(entry) {
             differences.push(*key);
         }
     }
-    differences.extend(theirs.map(|(gone, _)| *gone));
+
+    differences.extend(theirs.map(|(only_theirs, _)| *only_theirs));
     differences
 }
 

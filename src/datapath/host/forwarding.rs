@@ -10,7 +10,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use crate::common::forwarding::{Forwarding, Via};
 use crate::common::types::Mac;
 use crate::datapath::tap_name;
-use crate::linux::fdb::{FLOOD, FdbChange, FdbEntry, MovePolicy};
+use crate::linux::fdb::{FLOOD, FdbChange, FdbEntry, OnMove};
 use crate::linux::link::Family;
 
 /// A bridge port that leads to other hosts.
@@ -139,7 +139,7 @@ pub(super) fn entries_for(mac: Mac, forwarding: &Forwarding, ports: &Ports) -> V
         Some(port) => vec![FdbEntry::Bridge {
             mac,
             port: *port,
-            on_move: MovePolicy::Sticky,
+            on_move: OnMove::Sticky,
         }],
         None => remote_entries(mac, forwarding, ports),
     }
@@ -149,9 +149,9 @@ pub(super) fn entries_for(mac: Mac, forwarding: &Forwarding, ports: &Ports) -> V
 fn remote_entries(mac: Mac, forwarding: &Forwarding, ports: &Ports) -> Vec<FdbEntry> {
     // An endpoint's address stays where it is. A learned one follows the frames sent from it.
     let (via, on_move) = if let Some(via) = forwarding.unicast.get(mac) {
-        (via, MovePolicy::Sticky)
+        (via, OnMove::Sticky)
     } else if let Some(via) = forwarding.learned.get(mac) {
-        (via, MovePolicy::Movable)
+        (via, OnMove::Movable)
     } else {
         return Vec::new();
     };
@@ -235,7 +235,7 @@ fn is_movable(entry: &FdbEntry) -> bool {
     matches!(
         entry,
         FdbEntry::Bridge {
-            on_move: MovePolicy::Movable,
+            on_move: OnMove::Movable,
             ..
         }
     )
@@ -327,7 +327,7 @@ mod tests {
         let expected = FdbEntry::Bridge {
             mac: mac(1),
             port: 7,
-            on_move: MovePolicy::Sticky,
+            on_move: OnMove::Sticky,
         };
         assert_eq!(entries, [expected].into());
     }
@@ -345,9 +345,9 @@ mod tests {
             FdbEntry::Vxlan { .. } => None,
         });
         let expected = [
-            (mac(1), 100, MovePolicy::Sticky),
-            (mac(2), 7, MovePolicy::Sticky),
-            (mac(3), 102, MovePolicy::Movable),
+            (mac(1), 100, OnMove::Sticky),
+            (mac(2), 7, OnMove::Sticky),
+            (mac(3), 102, OnMove::Movable),
         ];
         assert_eq!(in_bridge.collect::<Vec<_>>(), expected);
     }
@@ -364,7 +364,7 @@ mod tests {
         let expected = FdbEntry::Bridge {
             mac: mac(1),
             port: 102,
-            on_move: MovePolicy::Sticky,
+            on_move: OnMove::Sticky,
         };
         assert_eq!(entries, [expected].into());
     }

@@ -8,7 +8,7 @@ use ipnet::{IpNet, Ipv4Net};
 use super::HostDatapath;
 use crate::datapath::DatapathError;
 use crate::linux::link::Link;
-use crate::linux::route::Route;
+use crate::linux::route::IpRoute;
 
 /// Documentation addresses (RFC 5737, RFC 3849). No real network uses them, so a route lookup
 /// yields the default route.
@@ -59,8 +59,8 @@ impl HostDatapath {
     pub async fn routes_within(
         &self,
         subnet: Ipv4Net,
-    ) -> Result<Vec<(Route, Option<Link>)>, DatapathError> {
-        let overlaps = move |route: &Route| match &route.destination {
+    ) -> Result<Vec<(IpRoute, Option<Link>)>, DatapathError> {
+        let overlaps = move |route: &IpRoute| match &route.destination {
             IpNet::V4(net) => net.contains(&subnet) || subnet.contains(net),
             IpNet::V6(_) => false,
         };

@@ -180,7 +180,7 @@ impl Datagrams {
                         self.replies.push(Transmit {
                             to: received.from,
                             range: offset..self.scratch.out.len(),
-                            segment: self.scratch.out.len() - offset,
+                            datagram_size: self.scratch.out.len() - offset,
                             tag: 0,
                         });
                     }

@@ -14,7 +14,9 @@ use parking_lot::Mutex;
 
 use super::constants::{NFNL_SUBSYS_NFTABLES, NFT_MSG_GETGEN, NFTA_GEN_ID};
 use crate::linux::netns::OF_THIS_THREAD;
-use crate::linux::nfnetlink::{self, FLAG_ACK, FLAG_REQUEST, find_number, message};
+use crate::linux::nfnetlink::{
+    self, FLAG_ACK, FLAG_REQUEST, find_number, message, skip_netfilter_header,
+};
 
 /// The counters that are in use, by the inode number of their namespace.
 static COUNTERS: Mutex<BTreeMap<u64, Weak<Mutex<u32>>>> = Mutex::new(BTreeMap::new());
@@ -96,8 +98,7 @@ fn generation(socket: &OwnedFd) -> io::Result<u32> {
 
     let mut id = None;
     nfnetlink::query(socket, &request, |_, body| {
-        // Skip `struct nfgenmsg`.
-        id = find_number(body.get(4..).unwrap_or_default(), NFTA_GEN_ID);
+        id = find_number(skip_netfilter_header(body), NFTA_GEN_ID);
     })?;
     id.ok_or_else(|| io::Error::other("the response has no generation ID"))
 }

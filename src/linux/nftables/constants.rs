@@ -89,6 +89,9 @@ pub(super) const NFTA_CMP_DATA: u16 = 3;
 pub(super) const NFTA_COUNTER_BYTES: u16 = 1;
 pub(super) const NFTA_COUNTER_PACKETS: u16 = 2;
 
+pub(super) const NFTA_CT_DREG: u16 = 1;
+pub(super) const NFTA_CT_KEY: u16 = 2;
+
 pub(super) const NFTA_DATA_VALUE: u16 = 1;
 pub(super) const NFTA_DATA_VERDICT: u16 = 2;
 
@@ -101,8 +104,6 @@ pub(super) const NFTA_DYNSET_EXPR: u16 = 7;
 pub(super) const NFTA_EXPR_NAME: u16 = 1;
 pub(super) const NFTA_EXPR_DATA: u16 = 2;
 
-pub(super) const NFTA_CT_DREG: u16 = 1;
-pub(super) const NFTA_CT_KEY: u16 = 2;
 pub(super) const NFTA_EXTHDR_DREG: u16 = 1;
 pub(super) const NFTA_EXTHDR_TYPE: u16 = 2;
 pub(super) const NFTA_EXTHDR_OFFSET: u16 = 3;

@@ -107,16 +107,21 @@ impl Contents {
             return Some("the table was deleted".to_owned());
         }
 
-        self.0.iter().find_map(|(family, found)| {
+        for (family, found) in &self.0 {
             let Some(expected) = expected.0.get(family) else {
                 return Some("an unwanted table was created".to_owned());
             };
             if found.flags != expected.flags {
                 return Some("the table's flags were changed".to_owned());
             }
-            first_difference("chain", &found.chains, &expected.chains)
-                .or_else(|| first_difference("set", &found.sets, &expected.sets))
-        })
+
+            let change = first_difference("chain", &found.chains, &expected.chains)
+                .or_else(|| first_difference("set", &found.sets, &expected.sets));
+            if change.is_some() {
+                return change;
+            }
+        }
+        None
     }
 }
 
@@ -198,16 +203,16 @@ fn first_difference<T: PartialEq>(
     found: &BTreeMap<String, T>,
     expected: &BTreeMap<String, T>,
 ) -> Option<String> {
-    let mut names = expected.keys().chain(found.keys());
-    names.find_map(|name| {
+    for name in expected.keys().chain(found.keys()) {
         let change = match (found.get(name), expected.get(name)) {
             (None, _) => "deleted",
             (_, None) => "added",
             (found, expected) if found != expected => "changed",
-            _ => return None,
+            _ => continue,
         };
-        Some(format!("{kind} {name} was {change}"))
-    })
+        return Some(format!("{kind} {name} was {change}"));
+    }
+    None
 }
 
 /// Returns the digest of an element's key or value, which is either bytes or a verdict.

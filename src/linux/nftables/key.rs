@@ -68,9 +68,13 @@ impl KeyType {
     /// Returns the type of a key that consists of up to five values, each padded to a multiple of 4
     /// bytes. See [`Expr::append`].
     pub fn concat(parts: impl IntoIterator<Item = Self>) -> Self {
-        let (id, length) = parts.into_iter().fold((0, 0), |(id, length), part| {
-            ((id << 6) | part.encode().0, length + part.padded_length())
-        });
+        // `nft` packs the parts' IDs into 6 bits each (`TYPE_BITS`).
+        let mut id = 0;
+        let mut length = 0;
+        for part in parts {
+            id = (id << 6) | part.encode().0;
+            length += part.padded_length();
+        }
         Self::Concat { id, length }
     }
 
@@ -112,13 +116,13 @@ impl Key {
             };
         }
 
-        let mut members = Vec::new();
+        let mut descriptions = Vec::new();
         for (index, (_, type_of)) in (0..).zip(&parts) {
-            members.extend(tlv(index, type_of));
+            descriptions.extend(tlv(index, type_of));
         }
         Self {
             data_type: KeyType::concat(parts.iter().map(|(data_type, _)| *data_type)),
-            type_of: Some(expression(EXPR_CONCAT, &members)),
+            type_of: Some(expression(EXPR_CONCAT, &descriptions)),
         }
     }
 

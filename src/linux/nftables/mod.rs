@@ -15,6 +15,7 @@ pub mod table;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr};
+use std::ops::ControlFlow;
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
@@ -31,8 +32,8 @@ pub use self::key::{Key, KeyType};
 pub use self::rule::{Field, Rule};
 use super::netns::NetNs;
 use super::nfnetlink::{
-    self, Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, find_text,
-    message, open, request_ack, set_sequence,
+    self, Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, find_number,
+    find_text, message, open, request_ack, set_sequence, skip_netfilter_header,
 };
 pub(crate) use super::nfnetlink::{address, octets};
 
@@ -157,6 +158,9 @@ pub struct Connection {
     own_commits: OwnCommits,
 }
 
+/// Maximum number of elements per message. They share one attribute, whose length has 16 bits.
+const ELEMENTS_PER_MESSAGE: usize = 500;
+
 const FLAG_CREATE: u16 = libc::NLM_F_CREATE as u16;
 const FLAG_APPEND: u16 = libc::NLM_F_APPEND as u16;
 
@@ -185,39 +189,36 @@ pub struct FilterChain {
 /// # Errors
 /// Fails if the kernel cannot be queried.
 pub fn filter_chains(hook: Hook) -> Result<Vec<FilterChain>, NftError> {
-    let parse = |family, body: &[u8]| {
-        // Skip `struct nfgenmsg`.
-        let chain = body.get(4..)?;
-        let text = |kind| find_text(chain, kind);
-        let number = find_attribute(find_attribute(chain, NFTA_CHAIN_HOOK)?, NFTA_HOOK_HOOKNUM)?;
-        let is_on_hook = number == (hook as u32).to_be_bytes();
-        (is_on_hook && text(NFTA_CHAIN_TYPE)? == "filter").then_some(FilterChain {
-            family,
-            table: text(NFTA_CHAIN_TABLE)?.to_owned(),
-            name: text(NFTA_CHAIN_NAME)?.to_owned(),
-        })
-    };
-    let (socket, everything) = (Connection::open()?.socket, Attributes::new());
+    let connection = Connection::open()?;
+    let no_filter = Attributes::new();
+
     let mut chains = Vec::new();
     for family in [Family::Ipv4, Family::Inet] {
-        let collect = |body: &[u8]| chains.extend(parse(family, body));
-        query(
-            &socket,
-            NFT_MSG_GETCHAIN,
-            FLAG_DUMP,
-            family,
-            &everything,
-            collect,
-        )
-        .map_err(|source| {
-            let what = "the listing of chains".to_owned();
-            NftError::Refused { what, source }
+        connection.dump(NFT_MSG_GETCHAIN, family, &no_filter, "chains", |chain| {
+            if let Some(chain) = parse_filter_chain(chain, family, hook) {
+                chains.push(chain);
+            }
         })?;
     }
     Ok(chains)
 }
 
-/// Sends a query and calls `handle` with the body of each response message.
+/// Parses a dumped chain. Returns `None` unless it filters at `hook`.
+fn parse_filter_chain(chain: &[u8], family: Family, hook: Hook) -> Option<FilterChain> {
+    // Only a base chain has a hook.
+    let hook_number = find_number(find_attribute(chain, NFTA_CHAIN_HOOK)?, NFTA_HOOK_HOOKNUM)?;
+    if hook_number != hook as u32 || find_text(chain, NFTA_CHAIN_TYPE)? != "filter" {
+        return None;
+    }
+
+    Some(FilterChain {
+        family,
+        table: find_text(chain, NFTA_CHAIN_TABLE)?.to_owned(),
+        name: find_text(chain, NFTA_CHAIN_NAME)?.to_owned(),
+    })
+}
+
+/// Sends a query and calls `handle` with the attributes of each response message.
 fn query(
     socket: &OwnedFd,
     kind: u16,
@@ -228,23 +229,28 @@ fn query(
 ) -> io::Result<()> {
     let kind = (NFNL_SUBSYS_NFTABLES << 8) | kind;
     let request = message(kind, FLAG_REQUEST | flags, family as u8, 0, &body.0);
-    nfnetlink::query(socket, &request, |_, body| handle(body))
+    nfnetlink::query(socket, &request, |_, body| {
+        handle(skip_netfilter_header(body))
+    })
 }
 
 /// Returns the key of a dumped element, and its counter if it has one.
 fn parse_element(element: &[u8]) -> Option<(Vec<u8>, Counter)> {
     let key = find_attribute(find_attribute(element, NFTA_SET_ELEM_KEY)?, NFTA_DATA_VALUE)?;
-    let number = |kind| {
-        let counter = find_attribute(find_attribute(element, NFTA_SET_ELEM_EXPR)?, NFTA_EXPR_DATA)?;
-        Some(u64::from_be_bytes(
-            find_attribute(counter, kind)?.try_into().ok()?,
-        ))
+    Some((key.to_vec(), parse_counter(element).unwrap_or_default()))
+}
+
+fn parse_counter(element: &[u8]) -> Option<Counter> {
+    let counter = find_attribute(find_attribute(element, NFTA_SET_ELEM_EXPR)?, NFTA_EXPR_DATA)?;
+    let number = |kind| -> Option<u64> {
+        let bytes = find_attribute(counter, kind)?.try_into().ok()?;
+        Some(u64::from_be_bytes(bytes))
     };
-    let counter = Counter {
-        packets: number(NFTA_COUNTER_PACKETS).unwrap_or(0),
-        bytes: number(NFTA_COUNTER_BYTES).unwrap_or(0),
-    };
-    Some((key.to_vec(), counter))
+
+    Some(Counter {
+        packets: number(NFTA_COUNTER_PACKETS)?,
+        bytes: number(NFTA_COUNTER_BYTES)?,
+    })
 }
 
 impl Batch {
@@ -288,12 +294,8 @@ impl Batch {
     /// Creates a regular chain unless it exists.
     pub fn add_chain(&mut self, chain: &str) {
         let body = self.table_attribute().text(NFTA_CHAIN_NAME, chain);
-        self.push(
-            NFT_MSG_NEWCHAIN,
-            FLAG_CREATE,
-            body,
-            format!("chain {chain}"),
-        );
+        let what = format!("chain {chain}");
+        self.push(NFT_MSG_NEWCHAIN, FLAG_CREATE, body, what);
     }
 
     /// Creates a base chain with the `accept` policy.
@@ -305,41 +307,30 @@ impl Batch {
         let hook_attributes = Attributes::new()
             .number(NFTA_HOOK_HOOKNUM, hook as u32)
             .number(NFTA_HOOK_PRIORITY, priority as u32);
+
         let body = self
             .table_attribute()
             .text(NFTA_CHAIN_NAME, chain)
             .nested(NFTA_CHAIN_HOOK, &hook_attributes)
             .number(NFTA_CHAIN_POLICY, NF_ACCEPT as u32)
             .text(NFTA_CHAIN_TYPE, kind);
-        self.push(
-            NFT_MSG_NEWCHAIN,
-            FLAG_CREATE,
-            body,
-            format!("chain {chain}"),
-        );
+        let what = format!("chain {chain}");
+        self.push(NFT_MSG_NEWCHAIN, FLAG_CREATE, body, what);
     }
 
     /// Deletes a chain and its rules. The chain must no longer be referenced.
     pub fn delete_chain(&mut self, chain: &str) {
         self.flush_chain(chain);
         let body = self.table_attribute().text(NFTA_CHAIN_NAME, chain);
-        self.push(
-            NFT_MSG_DELCHAIN,
-            0,
-            body,
-            format!("the removal of chain {chain}"),
-        );
+        let what = format!("the removal of chain {chain}");
+        self.push(NFT_MSG_DELCHAIN, 0, body, what);
     }
 
     /// Deletes all rules in a chain.
     pub fn flush_chain(&mut self, chain: &str) {
         let body = self.table_attribute().text(NFTA_RULE_CHAIN, chain);
-        self.push(
-            NFT_MSG_DELRULE,
-            0,
-            body,
-            format!("the flush of chain {chain}"),
-        );
+        let what = format!("the flush of chain {chain}");
+        self.push(NFT_MSG_DELRULE, 0, body, what);
     }
 
     /// Appends a rule to a chain.
@@ -458,8 +449,10 @@ impl Batch {
         before: &BTreeSet<Element>,
         after: &BTreeSet<Element>,
     ) {
+        // Delete first, because a map element whose value changes keeps its key.
         let gone: Vec<_> = before.difference(after).cloned().collect();
         self.delete_elements(set, &gone);
+
         let new: Vec<_> = after.difference(before).cloned().collect();
         self.add_elements(set, &new);
     }
@@ -496,11 +489,12 @@ impl Batch {
     }
 
     fn elements(&mut self, message: u16, flags: u16, set: &str, elements: &[Element]) {
-        // An attribute's length field has 16 bits, so large sets need several messages.
-        for chunk in elements.chunks(500) {
-            let list = chunk.iter().fold(Attributes::new(), |list, e| {
-                list.nested(NFTA_LIST_ELEM, &e.encode())
-            });
+        for chunk in elements.chunks(ELEMENTS_PER_MESSAGE) {
+            let mut list = Attributes::new();
+            for element in chunk {
+                list = list.nested(NFTA_LIST_ELEM, &element.encode());
+            }
+
             let body = self
                 .table_attribute()
                 .text(NFTA_SET_ELEM_LIST_SET, set)
@@ -579,26 +573,27 @@ impl Connection {
     fn table(&self, family: Family, table: &str) -> Result<Option<Vec<u8>>, NftError> {
         let name = Attributes::new().text(NFTA_TABLE_NAME, table);
         let mut found = None;
-        // Skip `struct nfgenmsg`.
-        let keep = |message: &[u8]| found = message.get(4..).map(<[u8]>::to_vec);
+        let keep = |attributes: &[u8]| found = Some(attributes.to_vec());
 
-        match query(
+        let result = query(
             &self.socket,
             NFT_MSG_GETTABLE,
             FLAG_ACK,
             family,
             &name,
             keep,
-        ) {
-            Ok(()) => Ok(found),
-            Err(source) => match source.raw_os_error() {
-                // A kernel without nf_tables responds with `EINVAL`.
-                Some(libc::ENOENT | libc::EAFNOSUPPORT | libc::EINVAL) => Ok(None),
-                _ => {
-                    let what = format!("the lookup of table {table}");
-                    Err(NftError::Refused { what, source })
-                }
-            },
+        );
+        let Err(source) = result else {
+            return Ok(found);
+        };
+
+        match source.raw_os_error() {
+            // A kernel without nf_tables responds with `EINVAL`.
+            Some(libc::ENOENT | libc::EAFNOSUPPORT | libc::EINVAL) => Ok(None),
+            _ => {
+                let what = format!("the lookup of table {table}");
+                Err(NftError::Refused { what, source })
+            }
         }
     }
 
@@ -624,10 +619,8 @@ impl Connection {
         family: Family,
         body: &Attributes,
         what: &str,
-        mut handle: impl FnMut(&[u8]),
+        handle: impl FnMut(&[u8]),
     ) -> Result<(), NftError> {
-        // Skip `struct nfgenmsg`.
-        let handle = |message: &[u8]| handle(message.get(4..).unwrap_or_default());
         query(&self.socket, kind, FLAG_DUMP, family, body, handle).map_err(|source| {
             let what = format!("the listing of {what}");
             NftError::Refused { what, source }
@@ -653,41 +646,34 @@ impl Connection {
     }
 
     fn commit(&self, messages: &[&Message]) -> Result<(), NftError> {
-        let last = messages.len() - 1;
-        let mut bytes = batch_delimiter(NFNL_MSG_BATCH_BEGIN, 0);
-        for (index, message) in messages.iter().enumerate() {
-            let mut message = message.encode();
-            // The sequence number maps an error back to its message.
-            set_sequence(&mut message, index as u32 + 1);
-            if index == last {
-                request_ack(&mut message);
-            }
-            bytes.extend(message);
-        }
-        bytes.extend(batch_delimiter(
-            NFNL_MSG_BATCH_END,
-            messages.len() as u32 + 1,
-        ));
-        let length = bytes.len();
-        if setsockopt(&self.socket, sockopt::SndBufForce, &(2 * length)).is_err() {
+        let bytes = encode_transaction(messages);
+
+        // The whole transaction must fit in one datagram.
+        let buffer_size = 2 * bytes.len();
+        if setsockopt(&self.socket, sockopt::SndBufForce, &buffer_size).is_err() {
             // Forcing requires privileges. The normal limit is enough for all but large batches.
-            let _ = setsockopt(&self.socket, sockopt::SndBuf, &(2 * length));
+            let _ = setsockopt(&self.socket, sockopt::SndBuf, &buffer_size);
         }
-        let mut refusal = None;
+
         // The first error aborts the whole transaction.
-        let sent = nfnetlink::send_all(&self.socket, &bytes, last as u32 + 1, |number, code| {
-            refusal = Some((number, code));
-            false
-        });
-        sent.map_err(NftError::Socket)?;
-        let Some((number, code)) = refusal else {
+        let mut refusal = None;
+        let last = messages.len() as u32;
+        nfnetlink::send_all(&self.socket, &bytes, last, |sequence, errno| {
+            refusal = Some((sequence, errno));
+            ControlFlow::Break(())
+        })
+        .map_err(NftError::Socket)?;
+        let Some((sequence, errno)) = refusal else {
             return Ok(());
         };
-        let refused = messages.get((number as usize).wrapping_sub(1));
-        Err(NftError::Refused {
-            what: refused.map_or_else(|| "the batch".to_owned(), |message| message.what.clone()),
-            source: io::Error::from_raw_os_error(code),
-        })
+
+        // An error about the transaction as a whole has the sequence number of a delimiter.
+        let what = match messages.get((sequence as usize).wrapping_sub(1)) {
+            Some(message) => message.what.clone(),
+            None => "the batch".to_owned(),
+        };
+        let source = io::Error::from_raw_os_error(errno);
+        Err(NftError::Refused { what, source })
     }
 }
 
@@ -735,6 +721,26 @@ impl Element {
             Some(Data::Bytes(bytes)) => element.nested(NFTA_SET_ELEM_DATA, &value(bytes)),
         }
     }
+}
+
+/// Encodes messages between the delimiters of a batch. They are numbered from 1, so that an error
+/// can be traced to its message, and only the last one requests an ACK.
+fn encode_transaction(messages: &[&Message]) -> Vec<u8> {
+    debug_assert!(!messages.is_empty(), "nothing would be acknowledged");
+    let last = messages.len() as u32;
+
+    let mut bytes = batch_delimiter(NFNL_MSG_BATCH_BEGIN, 0);
+    for (sequence, message) in (1..).zip(messages) {
+        let mut encoded = message.encode();
+        set_sequence(&mut encoded, sequence);
+        if sequence == last {
+            request_ack(&mut encoded);
+        }
+        bytes.extend(encoded);
+    }
+
+    bytes.extend(batch_delimiter(NFNL_MSG_BATCH_END, last + 1));
+    bytes
 }
 
 /// Builds the message that begins or ends a batch. Both carry the subsystem ID.

@@ -93,7 +93,9 @@ impl Table {
     /// [`replace`](Self::replace) it.
     #[must_use]
     pub fn update(&mut self, changes: impl FnOnce(&mut Batch)) -> bool {
-        if !matches!(&self.state, State::Written { contents, .. } if !contents.0.is_empty()) {
+        let is_present =
+            matches!(&self.state, State::Written { contents, .. } if !contents.0.is_empty());
+        if !is_present {
             return false;
         }
 
@@ -254,6 +256,8 @@ impl Table {
         wanted: &Contents,
         contents: &Batch,
     ) -> Result<(), NftError> {
+        // There are two ways to make room: `clear` spares the dynamic sets, and `delete` removes
+        // everything. `wake` prepares a dormant table for the first.
         let mut wake = self.batch();
         let mut clear = self.batch();
         let mut delete = self.batch();
@@ -266,20 +270,20 @@ impl Table {
             delete.add_table();
             delete.delete_table();
 
-            match wanted.0.get(family) {
-                Some(wanted) if objects.sets.keys().any(|set| is_kept(set, objects, wanted)) => {
-                    if objects.flags != 0 {
-                        wake.clear_table_flags();
-                    }
-                    clear_objects(&mut clear, objects, wanted);
+            if let Some(wanted) = wanted.0.get(family)
+                && objects.sets.keys().any(|set| is_kept(set, objects, wanted))
+            {
+                if objects.flags != 0 {
+                    wake.clear_table_flags();
                 }
-                _ => {
-                    clear.add_table();
-                    clear.delete_table();
-                }
+                clear_objects(&mut clear, objects, wanted);
+            } else {
+                clear.add_table();
+                clear.delete_table();
             }
         }
 
+        // The two are the same if there is no set to keep.
         if clear != delete {
             let cleared = self.connected(|_, connection| {
                 // The kernel cannot change flags and base chains in the same transaction.
@@ -291,6 +295,7 @@ impl Table {
                 Err(error) => debug!(table = self.name, %error, "failed to keep the dynamic sets"),
             }
         }
+
         self.connected(|_, connection| connection.apply_all(&[&delete, contents]))
     }
 

@@ -337,7 +337,7 @@ impl Outbox {
         let transmit = Transmit {
             to: to.path.to,
             range,
-            segment: len,
+            datagram_size: len,
             tag: to.slot,
         };
         let joined = self

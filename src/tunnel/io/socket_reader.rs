@@ -114,7 +114,7 @@ impl SocketReader {
                 state: &mut self.state,
                 from: received.from,
             };
-            message.handle(self.buffers.buffer(index), received.segment);
+            message.handle(self.buffers.buffer(index), received.datagram_size);
         }
 
         shared.scheduler.push(&mut self.state.jobs);
@@ -368,7 +368,7 @@ impl Message<'_> {
         // Datagrams that GRO has merged can usually leave in one GSO send as well.
         let transmit = Transmit {
             to: path.to,
-            segment: range.len(),
+            datagram_size: range.len(),
             range,
             tag: slot,
         };

@@ -25,7 +25,7 @@ use crate::datapath::{
     Arrival, DatapathError, Inventory, Learned, PortSpec, SegmentSpec, bridge_name, host_name,
     port_name,
 };
-use crate::linux::fdb::{self, FdbChange, FdbEntry, FdbWriter, MovePolicy};
+use crate::linux::fdb::{self, FdbChange, FdbEntry, FdbWriter, OnMove};
 use crate::linux::link::{Family, Link, VethSpec};
 use crate::linux::netlink::{self, Netlink};
 use crate::linux::netns::NetNs;
@@ -306,7 +306,7 @@ impl Devices {
         let entry = FdbEntry::Bridge {
             mac: port.mac,
             port: index,
-            on_move: MovePolicy::Sticky,
+            on_move: OnMove::Sticky,
         };
         self.fdb
             .change(&[FdbChange::Set(entry)])
