@@ -7,20 +7,12 @@ use ipnet::{IpNet, Ipv4Net};
 
 use crate::firewall::tables::{self, EXPOSED as TABLE, Rules};
 use crate::linux::nftables::{
-    Batch, ChainKind, Expr, Family, Hook, NftError, PRIORITY_SOURCE_NAT, Verdict,
+    Batch, ChainKind, Family, Field, Hook, NftError, PRIORITY_SOURCE_NAT, Rule, Verdict,
 };
 
 const CHAIN: &str = "postrouting";
 
-/// Location of the addresses in the IPv4 header (RFC 791, section 3.1).
-const SOURCE: Expr = Expr::NetworkHeader {
-    offset: 12,
-    length: 4,
-};
-const DESTINATION: Expr = Expr::NetworkHeader {
-    offset: 16,
-    length: 4,
-};
+const MULTICAST: Ipv4Net = Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4);
 
 /// Masquerades traffic between `subnets` and other networks, in both directions. Multicast and
 /// traffic within a subnet are exempt.
@@ -41,37 +33,27 @@ pub(super) fn masquerade(subnets: &BTreeSet<IpNet>) -> Result<(), NftError> {
 }
 
 fn fill(batch: &mut Batch, subnets: &[Ipv4Net]) {
-    let (kind, hook) = (ChainKind::Nat, Hook::Postrouting);
-    batch.add_base_chain(CHAIN, kind, hook, PRIORITY_SOURCE_NAT);
-    let mut rule = |steps: &[Expr]| batch.add_rule(CHAIN, steps);
-    let multicast = Ipv4Net::new_assert(Ipv4Addr::new(224, 0, 0, 0), 4);
-    let is_multicast = [
-        DESTINATION,
-        mask(multicast),
-        Expr::Equals(network(multicast)),
-    ];
-    rule(&[&is_multicast[..], &[Expr::Verdict(Verdict::Return)]].concat());
+    let source = &Field::IPV4_SOURCE;
+    let destination = &Field::IPV4_DESTINATION;
+    batch.add_base_chain(
+        CHAIN,
+        ChainKind::Nat,
+        Hook::Postrouting,
+        PRIORITY_SOURCE_NAT,
+    );
+
+    let multicast = Rule::new().in_subnet(destination, MULTICAST.into());
+    batch.add_rule(CHAIN, &multicast.then(Verdict::Return));
+
     for subnet in subnets {
-        for (inside, outside) in [(SOURCE, DESTINATION), (DESTINATION, SOURCE)] {
-            rule(&[
-                inside,
-                mask(*subnet),
-                Expr::Equals(network(*subnet)),
-                outside,
-                mask(*subnet),
-                Expr::NotEquals(network(*subnet)),
-                Expr::Masquerade,
-            ]);
+        let subnet = IpNet::V4(*subnet);
+        for (inside, outside) in [(source, destination), (destination, source)] {
+            let crosses = Rule::new()
+                .in_subnet(inside, subnet)
+                .not_in_subnet(outside, subnet);
+            batch.add_rule(CHAIN, &crosses.masquerade());
         }
     }
-}
-
-fn mask(net: Ipv4Net) -> Expr {
-    Expr::Mask(net.netmask().octets().to_vec())
-}
-
-fn network(net: Ipv4Net) -> Vec<u8> {
-    net.network().octets().to_vec()
 }
 
 #[cfg(test)]

@@ -16,11 +16,12 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
+use std::slice;
 
 use super::tables::{GATEWAY, Rules};
 use crate::linux::nftables::{
-    ChainKind, Element, Expr, Family, Hook, Key, KeyType, PRIORITY_BRIDGE_FILTER, PRIORITY_FILTER,
-    PRIORITY_RAW, Verdict, octets,
+    Batch, ChainKind, Element, Family, Field, Hook, Key, KeyType, PRIORITY_BRIDGE_FILTER,
+    PRIORITY_FILTER, PRIORITY_RAW, Rule, octets,
 };
 use crate::tunnel::packet::frame::ICMP6;
 
@@ -41,25 +42,19 @@ const TARGET_OWNERS_SET: &str = "target-owners";
 /// The type of a neighbour advertisement, and its target if the packet has no extension headers
 /// (RFC 4861, section 4.4).
 const NEIGHBOUR_ADVERTISEMENT: u8 = 136;
-const TARGET: Expr = header(48, 16);
-const NEXT_HEADER: Expr = header(6, 1);
-/// The sender's IPv4 address in an ARP packet (RFC 826).
-const ARP_SENDER: Expr = header(14, 4);
+const TARGET: Field = Field::network(48, KeyType::Ipv6);
 
 /// `IPS_DST_NAT` and `IP_CT_DIR_REPLY` (linux/netfilter/nf_conntrack_common.h).
 const DESTINATION_NAT: u32 = 1 << 5;
 const REPLY: u8 = 1;
-
-const ACCEPT: [Expr; 1] = [Expr::Verdict(Verdict::Accept)];
-const DROP: [Expr; 2] = [Expr::Counter, Expr::Verdict(Verdict::Drop)];
 
 /// The header fields and the sets of one IP version.
 struct Version {
     family: Family,
     ether_type: i32,
     key: KeyType,
-    source: Expr,
-    destination: Expr,
+    source: Field,
+    destination: Field,
     protected_set: &'static str,
     owners_set: &'static str,
 }
@@ -68,8 +63,8 @@ const IPV4: Version = Version {
     family: Family::Ipv4,
     ether_type: libc::ETH_P_IP,
     key: KeyType::Ipv4,
-    source: header(12, 4),
-    destination: header(16, 4),
+    source: Field::IPV4_SOURCE,
+    destination: Field::IPV4_DESTINATION,
     protected_set: "protected4",
     owners_set: "owners4",
 };
@@ -78,8 +73,8 @@ const IPV6: Version = Version {
     family: Family::Ipv6,
     ether_type: libc::ETH_P_IPV6,
     key: KeyType::Ipv6,
-    source: header(8, 16),
-    destination: header(24, 16),
+    source: Field::IPV6_SOURCE,
+    destination: Field::IPV6_DESTINATION,
     protected_set: "protected6",
     owners_set: "owners6",
 };
@@ -104,7 +99,8 @@ impl Layout {
         let ports = self.ports.iter().map(|port| Element::interface(port));
         rules.add_set(PORTS_SET, KeyType::Interface, ports.collect());
         self.filter_bridged(&mut rules);
-        self.filter_sources_on_bridge(&mut rules);
+        self.add_owner_sets(&mut rules);
+        filter_sources_on_bridge(&mut rules.batch);
 
         for version in [IPV4, IPV6] {
             rules.begin(version.family);
@@ -114,129 +110,83 @@ impl Layout {
         rules
     }
 
+    /// Lets other ports of the bridge reach only unprotected containers.
     fn filter_bridged(&self, rules: &mut Rules) {
-        let open = self.unprotected.iter();
-        let open = open.map(|(port, _)| Element::interface(port));
+        let open = self
+            .unprotected
+            .iter()
+            .map(|(port, _)| Element::interface(port));
         rules.add_set(OPEN_SET, KeyType::Interface, open.collect());
 
-        rules.batch.add_chain(BRIDGED_CHAIN);
-        let to_open = [Expr::OutputInterface, is_in(OPEN_SET)];
-        add_rule(rules, BRIDGED_CHAIN, &[&to_open, &ACCEPT]);
-        if let Some((port, address)) = &self.ingress {
-            let from_ingress = [Expr::InputInterface, is_named(port)];
-            let is_arp = carries(libc::ETH_P_ARP);
-            add_rule(rules, BRIDGED_CHAIN, &[&from_ingress, &is_arp, &ACCEPT]);
+        let batch = &mut rules.batch;
+        batch.add_chain(BRIDGED_CHAIN);
+        let to_open = Rule::new().in_set(&[Field::OUTPUT_INTERFACE], OPEN_SET);
+        batch.add_rule(BRIDGED_CHAIN, &to_open.accept());
 
-            let is_ipv4 = carries(IPV4.ether_type);
-            let is_own = [IPV4.source, Expr::Equals(address.octets().to_vec())];
-            add_rule(
-                rules,
-                BRIDGED_CHAIN,
-                &[&from_ingress, &is_ipv4, &is_own, &ACCEPT],
-            );
+        // The ingress sandbox may reply from its own address, but not forward for others.
+        if let Some((port, address)) = &self.ingress {
+            let from_ingress = Rule::new().named(&Field::INPUT_INTERFACE, port);
+            let arp = from_ingress.clone().ether_type(libc::ETH_P_ARP);
+            let own_packet = from_ingress
+                .ether_type(libc::ETH_P_IP)
+                .equals(&Field::IPV4_SOURCE, address.octets());
+            batch.add_rules(BRIDGED_CHAIN, [arp.accept(), own_packet.accept()]);
         }
-        add_rule(rules, BRIDGED_CHAIN, &[&DROP]);
+        batch.add_rule(BRIDGED_CHAIN, &Rule::new().count_and_drop());
 
         // Many kernels cannot match the bridge itself. With either port, one of them may be new.
-        add_base_chain(rules, FORWARD_CHAIN, Hook::Forward, PRIORITY_BRIDGE_FILTER);
-        for port in [Expr::InputInterface, Expr::OutputInterface] {
-            let on_bridge = [port, is_in(PORTS_SET)];
-            add_rule(rules, FORWARD_CHAIN, &[&on_bridge, &goto(BRIDGED_CHAIN)]);
+        add_filter_chain(batch, FORWARD_CHAIN, Hook::Forward, PRIORITY_BRIDGE_FILTER);
+        for port in [Field::INPUT_INTERFACE, Field::OUTPUT_INTERFACE] {
+            let on_bridge = Rule::new().in_set(&[port], PORTS_SET);
+            batch.add_rule(FORWARD_CHAIN, &on_bridge.goto(BRIDGED_CHAIN));
         }
     }
 
+    /// Lets the host forward only replies and published ports to protected containers.
     fn filter_routed(&self, rules: &mut Rules, version: &Version) {
         rules.add_set(OPEN_SET, version.key, version.addresses(&self.unprotected));
 
-        rules.batch.add_chain(ROUTED_CHAIN);
-        let to_open = [version.destination.clone(), is_in(OPEN_SET)];
-        add_rule(rules, ROUTED_CHAIN, &[&to_open, &ACCEPT]);
+        let to_open = Rule::new().in_set(slice::from_ref(&version.destination), OPEN_SET);
+        let translated =
+            Rule::new().any_bit(&Field::CONNTRACK_STATUS, &DESTINATION_NAT.to_ne_bytes());
+        let from_bridge = Rule::new().named(&Field::INPUT_INTERFACE, &self.bridge);
+        let reply = Rule::new().equals(&Field::CONNTRACK_DIRECTION, [REPLY]);
 
-        let is_translated = [
-            Expr::ConntrackStatus,
-            Expr::Mask(DESTINATION_NAT.to_ne_bytes().to_vec()),
-            Expr::NotEquals(vec![0; 4]),
-        ];
-        add_rule(rules, ROUTED_CHAIN, &[&is_translated, &ACCEPT]);
+        let batch = &mut rules.batch;
+        batch.add_chain(ROUTED_CHAIN);
+        batch.add_rules(
+            ROUTED_CHAIN,
+            [
+                to_open.accept(),
+                translated.accept(),
+                // A reply from the bridge itself is forged.
+                from_bridge.count_and_drop(),
+                reply.accept(),
+                Rule::new().count_and_drop(),
+            ],
+        );
 
-        // A reply from the bridge itself is forged.
-        let from_bridge = [Expr::InputInterface, is_named(&self.bridge)];
-        add_rule(rules, ROUTED_CHAIN, &[&from_bridge, &DROP]);
-        let is_reply = [Expr::ConntrackDirection, Expr::Equals(vec![REPLY])];
-        add_rule(rules, ROUTED_CHAIN, &[&is_reply, &ACCEPT]);
-        add_rule(rules, ROUTED_CHAIN, &[&DROP]);
-
-        add_base_chain(rules, FORWARD_CHAIN, Hook::Forward, PRIORITY_FILTER);
-        let to_bridge = [Expr::OutputInterface, is_named(&self.bridge)];
-        add_rule(rules, FORWARD_CHAIN, &[&to_bridge, &goto(ROUTED_CHAIN)]);
+        add_filter_chain(batch, FORWARD_CHAIN, Hook::Forward, PRIORITY_FILTER);
+        let to_bridge = Rule::new().named(&Field::OUTPUT_INTERFACE, &self.bridge);
+        batch.add_rule(FORWARD_CHAIN, &to_bridge.goto(ROUTED_CHAIN));
     }
 
-    /// Reserves the addresses of protected containers for their own ports.
-    fn filter_sources_on_bridge(&self, rules: &mut Rules) {
-        rules.batch.add_chain(SOURCES_CHAIN);
+    /// Adds the sets of the protected addresses, each alone and paired with its port.
+    fn add_owner_sets(&self, rules: &mut Rules) {
+        let protected = &self.protected;
         for version in [IPV4, IPV6] {
             let owner = KeyType::concat([KeyType::Interface, version.key]);
             rules.add_set(
                 version.protected_set,
                 version.key,
-                version.addresses(&self.protected),
+                version.addresses(protected),
             );
-            rules.add_set(version.owners_set, owner, version.owners(&self.protected));
-        }
-        let target_owner = Key::of(&[Expr::InputInterface, TARGET]);
-        rules.add_set(
-            TARGETS_SET,
-            Key::of(&[TARGET]),
-            IPV6.addresses(&self.protected),
-        );
-        rules.add_set(
-            TARGET_OWNERS_SET,
-            target_owner,
-            IPV6.owners(&self.protected),
-        );
-
-        for (ether_type, field, version) in [
-            (IPV4.ether_type, IPV4.source, IPV4),
-            (libc::ETH_P_ARP, ARP_SENDER, IPV4),
-            (IPV6.ether_type, IPV6.source, IPV6),
-        ] {
-            let is_stolen = is_stolen(field, version.protected_set, version.owners_set);
-            add_rule(
-                rules,
-                SOURCES_CHAIN,
-                &[&carries(ether_type), &is_stolen, &DROP],
-            );
+            rules.add_set(version.owners_set, owner, version.owners(protected));
         }
 
-        let is_ipv6 = carries(IPV6.ether_type);
-        let is_advertisement = [
-            Expr::Protocol,
-            Expr::Equals(vec![ICMP6]),
-            Expr::TransportHeader {
-                offset: 0,
-                length: 1,
-            },
-            Expr::Equals(vec![NEIGHBOUR_ADVERTISEMENT]),
-        ];
-        let hides_target = [NEXT_HEADER, Expr::NotEquals(vec![ICMP6])];
-        let is_stolen = is_stolen(TARGET, TARGETS_SET, TARGET_OWNERS_SET);
-        for unwanted in [&hides_target[..], &is_stolen] {
-            add_rule(
-                rules,
-                SOURCES_CHAIN,
-                &[&is_ipv6, &is_advertisement, unwanted, &DROP],
-            );
-        }
-
-        // The rules see through one VLAN tag, but a receiver removes any number with the ID 0.
-        for tag in [libc::ETH_P_8021Q, libc::ETH_P_8021AD] {
-            add_rule(rules, SOURCES_CHAIN, &[&carries(tag), &DROP]);
-        }
-
-        // Newer ports are exempt. If the daemon is stopped, they may have inherited an address.
-        add_base_chain(rules, PREROUTING_CHAIN, Hook::Prerouting, PRIORITY_RAW);
-        let on_bridge = [Expr::InputInterface, is_in(PORTS_SET)];
-        add_rule(rules, PREROUTING_CHAIN, &[&on_bridge, &goto(SOURCES_CHAIN)]);
+        let target_owner = Key::of(&[Field::INPUT_INTERFACE, TARGET]);
+        rules.add_set(TARGETS_SET, Key::of(&[TARGET]), IPV6.addresses(protected));
+        rules.add_set(TARGET_OWNERS_SET, target_owner, IPV6.owners(protected));
     }
 
     /// Drops packets with the address of a protected container that come from anywhere else.
@@ -244,15 +194,12 @@ impl Layout {
         let protected = version.addresses(&self.protected);
         rules.add_set(version.protected_set, version.key, protected);
 
-        let is_protected = [version.source.clone(), is_in(version.protected_set)];
-        let bridge = Element::interface(&self.bridge).key;
-        let from_elsewhere = [Expr::InputInterface, Expr::NotEquals(bridge)];
-        add_base_chain(rules, PREROUTING_CHAIN, Hook::Prerouting, PRIORITY_RAW);
-        add_rule(
-            rules,
-            PREROUTING_CHAIN,
-            &[&is_protected, &from_elsewhere, &DROP],
-        );
+        let forged = Rule::new()
+            .in_set(slice::from_ref(&version.source), version.protected_set)
+            .not_named(&Field::INPUT_INTERFACE, &self.bridge);
+        let batch = &mut rules.batch;
+        add_filter_chain(batch, PREROUTING_CHAIN, Hook::Prerouting, PRIORITY_RAW);
+        batch.add_rule(PREROUTING_CHAIN, &forged.count_and_drop());
     }
 }
 
@@ -281,49 +228,49 @@ impl Version {
     }
 }
 
-/// Matches if `field` is a protected address, and the packet is not from that address's port.
-fn is_stolen(field: Expr, addresses: &str, owners: &str) -> [Expr; 5] {
-    [
-        field.clone(),
-        is_in(addresses),
-        Expr::InputInterface,
-        Expr::append(KeyType::Interface.padded_length(), field),
-        Expr::InSet {
-            set: owners.to_owned(),
-            inverted: true,
-        },
-    ]
-}
-
-fn carries(ether_type: i32) -> [Expr; 2] {
-    let ether_type = (ether_type as u16).to_be_bytes();
-    [Expr::EtherType, Expr::Equals(ether_type.to_vec())]
-}
-
-const fn header(offset: u32, length: u32) -> Expr {
-    Expr::NetworkHeader { offset, length }
-}
-
-fn is_in(set: &str) -> Expr {
-    Expr::InSet {
-        set: set.to_owned(),
-        inverted: false,
+/// Reserves the addresses of protected containers for their own ports.
+fn filter_sources_on_bridge(batch: &mut Batch) {
+    batch.add_chain(SOURCES_CHAIN);
+    for (ether_type, field, version) in [
+        (IPV4.ether_type, IPV4.source, IPV4),
+        (libc::ETH_P_ARP, Field::ARP_SENDER_ADDRESS, IPV4),
+        (IPV6.ether_type, IPV6.source, IPV6),
+    ] {
+        let stolen_source = stolen(field, version.protected_set, version.owners_set);
+        let forged = Rule::new().ether_type(ether_type).and(&stolen_source);
+        batch.add_rule(SOURCES_CHAIN, &forged.count_and_drop());
     }
+
+    // A neighbour advertisement also claims its target, which extension headers would move.
+    let advertisement = Rule::new()
+        .ether_type(IPV6.ether_type)
+        .protocol(ICMP6)
+        .equals(&Field::ICMP_TYPE, [NEIGHBOUR_ADVERTISEMENT]);
+    let hidden_target = Rule::new().differs(&Field::IPV6_NEXT_HEADER, [ICMP6]);
+    let stolen_target = stolen(TARGET, TARGETS_SET, TARGET_OWNERS_SET);
+    for unwanted in [hidden_target, stolen_target] {
+        let forged = advertisement.clone().and(&unwanted);
+        batch.add_rule(SOURCES_CHAIN, &forged.count_and_drop());
+    }
+
+    // The rules see through one VLAN tag, but a receiver removes any number with the ID 0.
+    for tag in [libc::ETH_P_8021Q, libc::ETH_P_8021AD] {
+        batch.add_rule(SOURCES_CHAIN, &Rule::new().ether_type(tag).count_and_drop());
+    }
+
+    // Newer ports are exempt. If the daemon is stopped, they may have inherited an address.
+    add_filter_chain(batch, PREROUTING_CHAIN, Hook::Prerouting, PRIORITY_RAW);
+    let on_bridge = Rule::new().in_set(&[Field::INPUT_INTERFACE], PORTS_SET);
+    batch.add_rule(PREROUTING_CHAIN, &on_bridge.goto(SOURCES_CHAIN));
 }
 
-fn is_named(interface: &str) -> Expr {
-    Expr::Equals(Element::interface(interface).key)
+/// Matches if `field` is a protected address, and the packet is not from that address's port.
+fn stolen(field: Field, addresses: &str, owners: &str) -> Rule {
+    Rule::new()
+        .in_set(slice::from_ref(&field), addresses)
+        .not_in_set(&[Field::INPUT_INTERFACE, field], owners)
 }
 
-fn goto(chain: &str) -> [Expr; 1] {
-    [Expr::Verdict(Verdict::Goto(chain.to_owned()))]
-}
-
-fn add_base_chain(rules: &mut Rules, chain: &str, hook: Hook, priority: i32) {
-    let batch = &mut rules.batch;
+fn add_filter_chain(batch: &mut Batch, chain: &str, hook: Hook, priority: i32) {
     batch.add_base_chain(chain, ChainKind::Filter, hook, priority);
-}
-
-fn add_rule(rules: &mut Rules, chain: &str, steps: &[&[Expr]]) {
-    rules.batch.add_rule(chain, &steps.concat());
 }

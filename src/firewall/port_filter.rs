@@ -10,12 +10,13 @@
 //! tables in the host namespace, where a drop is final regardless of any other table's verdict.
 
 use std::collections::BTreeSet;
+use std::slice;
 
 use super::tables::{self, PORTS, Rules};
 use crate::linux::interfaces::is_docker_bridge;
 use crate::linux::nftables::{
-    ChainKind, Element, Expr, Family, Hook, KeyType, NftError, PRIORITY_FILTER, PRIORITY_RAW,
-    Verdict,
+    ChainKind, Element, Family, Field, Hook, KeyType, NftError, PRIORITY_FILTER, PRIORITY_RAW,
+    Rule, Verdict,
 };
 use crate::tunnel::packet::frame::{TCP, UDP};
 
@@ -67,12 +68,8 @@ pub fn close(ports: Ports, interfaces: &BTreeSet<String>, by_port: bool) -> Resu
 impl Ports {
     /// Builds the `inet` table, which filters interfaces that receive only container traffic.
     fn close_interfaces(self, rules: &mut Rules, interfaces: &BTreeSet<String>, by_port: bool) {
-        let is_exposed = |name: &str| {
-            name.strip_prefix(EXPOSED_INTERFACE)
-                .is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('-'))
-        };
         let carries_containers =
-            |name: &str| is_exposed(name) || !by_port && is_docker_bridge(name);
+            |name: &str| is_exposed(name) || (!by_port && is_docker_bridge(name));
         begin(
             rules,
             Family::Inet,
@@ -80,17 +77,19 @@ impl Ports {
             interfaces,
             carries_containers,
         );
-        let from_containers = [Expr::InputInterface, is_in(CONTAINERS_SET)];
-        // Containers may still use these port numbers with each other.
-        let to_others = [Expr::OutputInterface, is_not_in(CONTAINERS_SET)];
-        let drop = [Expr::Counter, Expr::Verdict(Verdict::Drop)];
-        let mut rule = |chain, steps: &[&[Expr]]| {
-            rules.batch.add_rule(chain, &steps.concat());
-        };
-        rule("prerouting", &[&from_containers, &to_loopback(), &drop]);
-        for port in self.steps() {
-            rule("input", &[&port, &from_containers, &drop]);
-            rule("forward", &[&port, &from_containers, &to_others, &drop]);
+        let batch = &mut rules.batch;
+
+        let from_containers = Rule::new().in_set(&[Field::INPUT_INTERFACE], CONTAINERS_SET);
+        let loopback = from_containers.clone().and(&to_loopback());
+        batch.add_rule("prerouting", &loopback.count_and_drop());
+
+        for to_port in self.matches() {
+            let closed = to_port.and(&from_containers);
+            batch.add_rule("input", &closed.clone().count_and_drop());
+
+            // Containers may still use these port numbers with each other.
+            let outwards = closed.not_in_set(&[Field::OUTPUT_INTERFACE], CONTAINERS_SET);
+            batch.add_rule("forward", &outwards.count_and_drop());
         }
     }
 
@@ -99,42 +98,31 @@ impl Ports {
     fn close_bridge_ports(self, rules: &mut Rules, interfaces: &BTreeSet<String>) {
         let is_other = |name: &str| name.starts_with(VETH_PREFIX) && !is_container_port(name);
         begin(rules, Family::Bridge, OTHERS_SET, interfaces, is_other);
-        let match_container = |interface: Expr| {
-            let begins = Expr::Equals(VETH_PREFIX.as_bytes().to_vec());
-            [interface.clone(), begins, interface, is_not_in(OTHERS_SET)]
-        };
-        let from_container = match_container(Expr::InputInterface);
-        let to_container = match_container(Expr::OutputInterface);
-        let drop = [Expr::Counter, Expr::Verdict(Verdict::Drop)];
-        rules.batch.add_chain(OUTWARDS_CHAIN);
-        let mut rule = |chain, steps: &[&[Expr]]| {
-            rules.batch.add_rule(chain, &steps.concat());
-        };
-        rule("prerouting", &[&to_loopback(), &from_container, &drop]);
+        let batch = &mut rules.batch;
+        batch.add_chain(OUTWARDS_CHAIN);
+
+        let from_container = container_port(&Field::INPUT_INTERFACE);
+        let loopback = to_loopback().and(&from_container);
+        batch.add_rule("prerouting", &loopback.count_and_drop());
+
         // Containers may still use these port numbers with each other.
-        rule(
-            OUTWARDS_CHAIN,
-            &[&to_container, &[Expr::Verdict(Verdict::Return)]],
-        );
-        rule(OUTWARDS_CHAIN, &[&drop]);
-        let jump_outwards = [Expr::Verdict(Verdict::Jump(OUTWARDS_CHAIN.to_owned()))];
+        let to_container = container_port(&Field::OUTPUT_INTERFACE);
+        batch.add_rule(OUTWARDS_CHAIN, &to_container.then(Verdict::Return));
+        batch.add_rule(OUTWARDS_CHAIN, &Rule::new().count_and_drop());
+
+        // A disguised frame may be for any port.
         for chain in ["input", "forward"] {
-            for port in self.steps() {
-                rule(chain, &[&port, &from_container, &jump_outwards]);
-            }
-            for tag in [libc::ETH_P_8021Q, libc::ETH_P_8021AD] {
-                rule(
-                    chain,
-                    &[&is_disguised(tag), &from_container, &jump_outwards],
-                );
+            let disguises = [libc::ETH_P_8021Q, libc::ETH_P_8021AD].map(disguised);
+            for suspect in self.matches().into_iter().chain(disguises) {
+                batch.add_rule(chain, &suspect.and(&from_container).jump(OUTWARDS_CHAIN));
             }
         }
     }
 
-    /// Returns the expressions that match each closed port.
-    fn steps(self) -> [[Expr; 4]; 3] {
+    /// Returns a match for each closed port.
+    fn matches(self) -> [Rule; 3] {
         let ports = [(TCP, self.control), (UDP, self.control), (UDP, self.vxlan)];
-        ports.map(|(protocol, port)| Expr::to_port(protocol, port))
+        ports.map(|(protocol, port)| Rule::new().destination_port(protocol, port))
     }
 }
 
@@ -147,12 +135,14 @@ fn begin(
     include: impl Fn(&str) -> bool,
 ) {
     rules.begin(family);
-    let members = interfaces
+
+    let elements = interfaces
         .iter()
         .filter(|name| include(name))
         .map(|name| Element::interface(name))
         .collect();
-    rules.add_set(set, KeyType::Interface, members);
+    rules.add_set(set, KeyType::Interface, elements);
+
     for (chain, hook, priority) in [
         // Run before NAT. When the host connects from 127.0.0.1 to a published port, the replies
         // are translated back to that address and must not be dropped.
@@ -165,48 +155,38 @@ fn begin(
     }
 }
 
-/// Returns the expressions that match packets to 127.0.0.0/8. The kernel normally drops these, but
-/// Docker's `--userland-proxy=false` disables that by setting `route_localnet`.
-fn to_loopback() -> [Expr; 4] {
-    [
-        Expr::EtherType,
-        Expr::Equals(vec![8, 0]),
-        Expr::NetworkHeader {
-            offset: 16,
-            length: 1,
-        },
-        Expr::Equals(vec![127]),
-    ]
+/// Matches packets to 127.0.0.0/8. The kernel normally drops these, but Docker's
+/// `--userland-proxy=false` disables that by setting `route_localnet`.
+fn to_loopback() -> Rule {
+    let first_destination_byte = Field::network(16, KeyType::Integer(1));
+    Rule::new()
+        .ether_type(libc::ETH_P_IP)
+        .equals(&first_destination_byte, [127_u8])
 }
 
-/// Returns the expressions that match a second VLAN tag of this type with the ID 0. Rules see
-/// through only one tag, whereas a host ignores any number of these.
-fn is_disguised(tag: i32) -> [Expr; 5] {
+/// Matches a second VLAN tag of this type with the ID 0. Rules see through only one tag, whereas a
+/// host ignores any number of these.
+fn disguised(tag: i32) -> Rule {
+    let tag_control = Field::network(0, KeyType::Integer(2));
+
     // In the opposite order, `nft list` crashes.
-    [
-        Expr::NetworkHeader {
-            offset: 0,
-            length: 2,
-        },
-        Expr::Mask(vec![0x0f, 0xff]),
-        Expr::Equals(vec![0, 0]),
-        Expr::EtherType,
-        Expr::Equals((tag as u16).to_be_bytes().to_vec()),
-    ]
+    Rule::new()
+        .bits_equal(&tag_control, &[0x0f, 0xff], &[0, 0])
+        .ether_type(tag)
 }
 
-fn is_in(set: &str) -> Expr {
-    Expr::InSet {
-        set: set.to_owned(),
-        inverted: false,
-    }
+/// Matches if `interface` is a container's bridge port. The set lists the exceptions, so that a new
+/// container is filtered from its first packet.
+fn container_port(interface: &Field) -> Rule {
+    Rule::new()
+        .name_starts_with(interface, VETH_PREFIX)
+        .not_in_set(slice::from_ref(interface), OTHERS_SET)
 }
 
-fn is_not_in(set: &str) -> Expr {
-    Expr::InSet {
-        set: set.to_owned(),
-        inverted: true,
-    }
+/// Returns `true` if `name` is that of an interface created by `weave expose`.
+fn is_exposed(name: &str) -> bool {
+    name.strip_prefix(EXPOSED_INTERFACE)
+        .is_some_and(|suffix| suffix.is_empty() || suffix.starts_with('-'))
 }
 
 /// Returns `true` if `name` follows Docker's naming scheme for container bridge ports. Other

@@ -13,13 +13,14 @@
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::slice;
 use std::time::Duration;
 
 use super::tables::{self, Rules, VXLAN};
 use crate::datapath::probe_io::PROBE_VNI;
 use crate::linux::nftables::{
-    Batch, ChainKind, Element, Expr, Family, Hook, KeyType, NftError, PRIORITY_FILTER, Verdict,
-    keys,
+    Batch, ChainKind, Element, Family, Field, Hook, KeyType, NftError, PRIORITY_FILTER, Rule,
+    address, keys,
 };
 use crate::tunnel::packet::frame::UDP;
 
@@ -34,13 +35,11 @@ const SOCKETS_CHAIN: &str = "from-sockets";
 /// drop packets in which any other bit is set.
 const VXLAN_FLAGS: [u8; 4] = [8, 0, 0, 0];
 
-/// Loads the first word after the UDP header.
-const FIRST_WORD: Expr = Expr::TransportHeader {
-    offset: 8,
-    length: 4,
-};
-
-const DROP: [Expr; 2] = [Expr::Counter, Expr::Verdict(Verdict::Drop)];
+/// The fields after the UDP header (8 bytes), if the datagram is VXLAN: the flags, the VNI, and the
+/// first byte of the inner destination MAC address.
+const FIRST_WORD: Field = Field::transport(8, KeyType::Integer(4));
+const VNI: Field = Field::transport(12, KeyType::Integer(3));
+const INNER_DESTINATION: Field = Field::transport(16, KeyType::Integer(1));
 
 /// How long a host stays in the set of recent destinations. Must exceed the interval between calls
 /// to [`used`].
@@ -64,8 +63,9 @@ pub fn resume(
         tracing::warn!("discarding the peers in table {VXLAN}, which another program had changed");
         known
     } else {
-        members(PEERS_SET).unwrap_or(known)
+        addresses_in(PEERS_SET).unwrap_or(known)
     };
+
     addresses.retain(|address| is_allowed(*address));
     allow(port, &addresses)?;
     Ok(addresses)
@@ -90,29 +90,25 @@ pub fn allow(port: u16, addresses: &BTreeSet<IpAddr>) -> Result<(), NftError> {
 /// # Errors
 /// Fails if the filter is not installed.
 pub fn used() -> Result<BTreeSet<IpAddr>, NftError> {
-    members(USED_SET)
+    addresses_in(USED_SET)
 }
 
 /// Returns the IPv4 and IPv6 addresses in one of the filter's sets.
-fn members(set: &str) -> Result<BTreeSet<IpAddr>, NftError> {
-    let mut members = BTreeSet::new();
-    for key in keys(Family::Ipv4, VXLAN, set)? {
-        members.extend(<[u8; 4]>::try_from(key).map(IpAddr::from));
+fn addresses_in(set: &str) -> Result<BTreeSet<IpAddr>, NftError> {
+    let mut addresses = BTreeSet::new();
+    for family in [Family::Ipv4, Family::Ipv6] {
+        let keys = keys(family, VXLAN, set)?;
+        addresses.extend(keys.iter().filter_map(|key| address(key)));
     }
-    for key in keys(Family::Ipv6, VXLAN, set)? {
-        members.extend(<[u8; 16]>::try_from(key).map(IpAddr::from));
-    }
-    Ok(members)
+    Ok(addresses)
 }
 
 /// Adds the filter for one address family to `rules`.
 fn filter(rules: &mut Rules, family: Family, port: u16, addresses: &BTreeSet<IpAddr>) {
-    let (source, destination, length, key) = match family {
-        Family::Ipv6 => (8, 24, 16, KeyType::Ipv6),
-        _ => (12, 16, 4, KeyType::Ipv4),
+    let (source, destination, key) = match family {
+        Family::Ipv6 => (Field::IPV6_SOURCE, Field::IPV6_DESTINATION, KeyType::Ipv6),
+        _ => (Field::IPV4_SOURCE, Field::IPV4_DESTINATION, KeyType::Ipv4),
     };
-    let [source, destination] =
-        [source, destination].map(|offset| Expr::NetworkHeader { offset, length });
     let peers = addresses
         .iter()
         .filter(|ip| ip.is_ipv6() == (family == Family::Ipv6))
@@ -124,106 +120,84 @@ fn filter(rules: &mut Rules, family: Family, port: u16, addresses: &BTreeSet<IpA
     let batch = &mut rules.batch;
     batch.add_dynamic_set(USED_SET, key, USED_TIMEOUT, None);
 
-    filter_input(batch, port, source);
-    filter_devices(batch, destination.clone());
-    filter_sockets(batch, destination);
+    let to_port = Rule::new().destination_port(UDP, port);
+    filter_input(batch, &to_port, &source);
+    filter_devices(batch, &destination);
+    filter_sockets(batch, &destination);
+    filter_output(batch, &to_port);
+}
 
+/// Accepts only unicast datagrams from peers.
+fn filter_input(batch: &mut Batch, to_port: &Rule, source: &Field) {
+    let from_others = Rule::new().not_in_set(slice::from_ref(source), PEERS_SET);
+    // This host can have an address in common with a peer, and anyone can forge one on loopback.
+    let from_this_host = Rule::new().named(&Field::INPUT_INTERFACE, "lo");
+    // The peers guard only the addresses that they know.
+    let not_unicast = Rule::new().differs(&Field::PACKET_TYPE, [libc::PACKET_HOST]);
+
+    batch.add_base_chain(INPUT_CHAIN, ChainKind::Filter, Hook::Input, PRIORITY_FILTER);
+    for unwanted in [from_others, from_this_host, not_unicast] {
+        batch.add_rule(
+            INPUT_CHAIN,
+            &to_port.clone().and(&unwanted).count_and_drop(),
+        );
+    }
+}
+
+/// Passes outgoing datagrams to the chain for devices or to that for sockets.
+fn filter_output(batch: &mut Batch, to_port: &Rule) {
     // Only a packet that encapsulates a frame has a link-layer header this early, namely the inner
     // one. The owner of the socket would not do: it is still set on the packets that the host's own
     // programs send into an exposed segment.
-    let is_encapsulated = [
-        Expr::LinkHeader {
-            offset: 0,
-            length: 1,
-        },
-        Expr::AtLeast(vec![0]),
-    ];
-    let to_port = Expr::to_port(UDP, port);
-    let goto = |chain: &str| [Expr::Verdict(Verdict::Goto(chain.to_owned()))];
+    let link_header = Field::link(0, KeyType::Integer(1));
+    let encapsulated = to_port.clone().at_least(&link_header, [0_u8]);
+
     batch.add_base_chain(
         OUTPUT_CHAIN,
         ChainKind::Filter,
         Hook::Output,
         PRIORITY_FILTER,
     );
-    batch.add_rule(
-        OUTPUT_CHAIN,
-        &[&to_port[..], &is_encapsulated, &goto(DEVICES_CHAIN)].concat(),
-    );
-    batch.add_rule(OUTPUT_CHAIN, &[&to_port[..], &goto(SOCKETS_CHAIN)].concat());
-}
-
-/// Accepts only unicast datagrams from peers.
-fn filter_input(batch: &mut Batch, port: u16, source: Expr) {
-    // This host can have an address in common with a peer, and anyone can forge one on loopback.
-    let from_this_host = [
-        Expr::InputInterface,
-        Expr::Equals(Element::interface("lo").key),
-    ];
-    // The peers guard only the addresses that they know.
-    let not_unicast = [Expr::PacketType, Expr::NotEquals(vec![libc::PACKET_HOST])];
-
-    let to_port = Expr::to_port(UDP, port);
-    batch.add_base_chain(INPUT_CHAIN, ChainKind::Filter, Hook::Input, PRIORITY_FILTER);
-    for unwanted in [is_peer(source, false), from_this_host, not_unicast] {
-        batch.add_rule(INPUT_CHAIN, &[&to_port[..], &unwanted, &DROP].concat());
-    }
+    batch.add_rule(OUTPUT_CHAIN, &encapsulated.goto(DEVICES_CHAIN));
+    batch.add_rule(OUTPUT_CHAIN, &to_port.clone().goto(SOCKETS_CHAIN));
 }
 
 /// Keeps sockets from sending VXLAN, or anything else to a peer.
 ///
 /// Other datagrams must pass. Behind NAT, the port may belong to an unrelated client, or to a peer's
 /// tunnel, which the daemon sends to as root.
-fn filter_sockets(batch: &mut Batch, destination: Expr) {
-    let is_vxlan = [FIRST_WORD, Expr::Equals(VXLAN_FLAGS.to_vec())];
-    let accept_tunnel = [
-        FIRST_WORD,
-        Expr::NotEquals(VXLAN_FLAGS.to_vec()),
-        Expr::SocketOwner,
-        Expr::Equals(vec![0; 4]),
-        Expr::Verdict(Verdict::Accept),
-    ];
+fn filter_sockets(batch: &mut Batch, destination: &Field) {
+    let tunnel = Rule::new()
+        .differs(&FIRST_WORD, VXLAN_FLAGS)
+        .equals(&Field::SOCKET_OWNER, 0_u32.to_ne_bytes());
+    let vxlan = Rule::new().equals(&FIRST_WORD, VXLAN_FLAGS);
+    let to_peer = Rule::new().in_set(slice::from_ref(destination), PEERS_SET);
 
     batch.add_chain(SOCKETS_CHAIN);
-    batch.add_rule(SOCKETS_CHAIN, &accept_tunnel);
-    for unwanted in [is_vxlan, is_peer(destination, true)] {
-        batch.add_rule(SOCKETS_CHAIN, &[unwanted, DROP].concat());
-    }
+    batch.add_rules(
+        SOCKETS_CHAIN,
+        [
+            tunnel.accept(),
+            vxlan.count_and_drop(),
+            to_peer.count_and_drop(),
+        ],
+    );
 }
 
 /// Lets VXLAN devices send only to peers, and records which ones they use.
-fn filter_devices(batch: &mut Batch, destination: Expr) {
+fn filter_devices(batch: &mut Batch, destination: &Field) {
+    let destination = slice::from_ref(destination);
+    let to_others = Rule::new().not_in_set(destination, PEERS_SET);
+
+    // Probes do not count as use. Neither do multicast frames, which have the group bit set.
+    let [_, probe_vni @ ..] = PROBE_VNI.get().to_be_bytes();
+    let record_use = Rule::new()
+        .differs(&VNI, probe_vni)
+        .bits_equal(&INNER_DESTINATION, &[1], &[0])
+        .add(destination, USED_SET);
+
     batch.add_chain(DEVICES_CHAIN);
-    let to_others = is_peer(destination.clone(), false);
-    batch.add_rule(DEVICES_CHAIN, &[to_others, DROP].concat());
-
-    let record_use = [
-        // The VNI follows the UDP header (8 bytes) and the VXLAN flags (4 bytes).
-        Expr::TransportHeader {
-            offset: 12,
-            length: 3,
-        },
-        Expr::NotEquals(PROBE_VNI.get().to_be_bytes()[1..].to_vec()),
-        // Match unicast frames only: the group bit of the inner destination MAC must be clear.
-        Expr::TransportHeader {
-            offset: 16,
-            length: 1,
-        },
-        Expr::Mask(vec![1]),
-        Expr::Equals(vec![0]),
-        destination,
-        Expr::Dynset(USED_SET.to_owned()),
-    ];
-    batch.add_rule(DEVICES_CHAIN, &record_use);
-}
-
-/// Matches if whether `address` is that of a peer equals `expected`.
-fn is_peer(address: Expr, expected: bool) -> [Expr; 2] {
-    let lookup = Expr::InSet {
-        set: PEERS_SET.to_owned(),
-        inverted: !expected,
-    };
-    [address, lookup]
+    batch.add_rules(DEVICES_CHAIN, [to_others.count_and_drop(), record_use]);
 }
 
 #[cfg(test)]
@@ -430,7 +404,7 @@ mod tests {
             let is_allowed = |address| address != IpAddr::from([192, 0, 2, 2]);
             let left = BTreeSet::from([[192, 0, 2, 1].into()]);
             assert_eq!(resume(6784, known, is_allowed).unwrap(), left);
-            assert_eq!(members(PEERS_SET).unwrap(), left);
+            assert_eq!(addresses_in(PEERS_SET).unwrap(), left);
 
             reload_ruleset();
             tables::tests::forget();

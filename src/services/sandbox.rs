@@ -19,8 +19,8 @@ use super::balancer::{BackendSet, VipTable};
 use crate::linux::conntrack;
 use crate::linux::nftables::table::Table;
 use crate::linux::nftables::{
-    Batch, ChainKind, Checkpoint, Data, Element, Expr, Family, Hook, KeyType, NftError,
-    PRIORITY_DESTINATION_NAT, Verdict,
+    Batch, ChainKind, Checkpoint, Data, Element, Family, Field, Hook, KeyType, NftError,
+    PRIORITY_DESTINATION_NAT, Rule, Verdict,
 };
 
 const TABLE: &str = "weave";
@@ -31,17 +31,7 @@ const VIRTUAL: &str = "virtual";
 const ADDRESSES: &str = "addresses";
 const TRACKING: &str = "tracking";
 
-/// The destination address field of the IPv4 header (RFC 791, section 3.1).
-const DESTINATION: Expr = Expr::NetworkHeader {
-    offset: 16,
-    length: 4,
-};
-
-/// The flags field of the TCP header, and its SYN bit (RFC 9293, section 3.1).
-const TCP_FLAGS: Expr = Expr::TransportHeader {
-    offset: 13,
-    length: 1,
-};
+/// The SYN bit of the TCP flags (RFC 9293, section 3.1).
 const TCP_SYN: u8 = 2;
 
 /// The rules installed in one container's namespace.
@@ -302,40 +292,33 @@ fn assign_slots(before: &[Ipv4Addr], backends: &BackendSet) -> Vec<Ipv4Addr> {
 }
 
 fn create_table(batch: &mut Batch) {
+    let destination = [Field::IPV4_DESTINATION];
     batch.add_table();
     batch.add_verdict_map(VIRTUAL, KeyType::Ipv4);
     batch.add_set(ADDRESSES, KeyType::Ipv4);
+
     // Removing the last NAT rule disables conntrack in the namespace, which would break all
     // translated connections. This unreachable rule keeps it enabled.
     batch.add_chain(TRACKING);
-    let keep = [DESTINATION, Expr::DestinationNat(Family::Ipv4)];
-    batch.add_rule(TRACKING, &keep);
+    batch.add_rule(TRACKING, &Rule::new().dnat(Ipv4Addr::LOCALHOST));
+
     for (chain, hook) in [(OUTPUT, Hook::Output), (PREROUTING, Hook::Prerouting)] {
-        let (kind, priority) = (ChainKind::Nat, PRIORITY_DESTINATION_NAT);
-        batch.add_base_chain(chain, kind, hook, priority);
+        batch.add_base_chain(chain, ChainKind::Nat, hook, PRIORITY_DESTINATION_NAT);
     }
+
     // NAT chains only see packets without a conntrack entry, so a TCP packet without SYN belongs to
     // a connection whose entry was deleted. Redirect it to the local stack, which resets it.
     // Forwarded packets cannot be redirected to loopback, so for those the backend resets the
     // connection.
-    let reset = [
-        Expr::Protocol,
-        Expr::Equals(vec![libc::IPPROTO_TCP as u8]),
-        TCP_FLAGS,
-        Expr::Mask(vec![TCP_SYN]),
-        Expr::Equals(vec![0]),
-        DESTINATION,
-        Expr::InSet {
-            set: ADDRESSES.to_owned(),
-            inverted: false,
-        },
-        Expr::Immediate(Ipv4Addr::LOCALHOST.octets().to_vec()),
-        Expr::DestinationNat(Family::Ipv4),
-    ];
+    let reset = Rule::new()
+        .protocol(libc::IPPROTO_TCP as u8)
+        .bits_equal(&Field::TCP_FLAGS, &[TCP_SYN], &[0])
+        .in_set(&destination, ADDRESSES)
+        .dnat(Ipv4Addr::LOCALHOST);
     batch.add_rule(OUTPUT, &reset);
-    let dispatch = [DESTINATION, Expr::VerdictMap(VIRTUAL.to_owned())];
+
     for chain in [OUTPUT, PREROUTING] {
-        batch.add_rule(chain, &dispatch);
+        batch.add_rule(chain, &Rule::new().dispatch(&destination, VIRTUAL));
     }
 }
 
@@ -343,53 +326,58 @@ fn create_table(batch: &mut Batch) {
 ///
 /// Each VIP has its own chain and map, so an update only touches the changed elements of one map.
 fn change(batch: &mut Batch, vip: Ipv4Addr, before: Option<&InstalledVip>, slots: &[Ipv4Addr]) {
-    let (chain, map) = (chain_of(vip), map_of(vip));
+    let chain = chain_of(vip);
+    let map = map_of(vip);
     if before.is_none() {
         batch.add_address_map(&map);
         batch.add_chain(&chain);
-        let verdict = Data::Verdict(Verdict::Goto(chain.clone()));
-        let element = Element::ipv4(vip).to(verdict);
-        batch.add_elements(VIRTUAL, &[element]);
+        batch.add_elements(VIRTUAL, &[dispatch_element(vip)]);
         batch.add_elements(ADDRESSES, &[Element::ipv4(vip)]);
     }
-    let old = before.map(|before| &before.slots[..]).unwrap_or_default();
-    let element =
-        |slot: usize, task: Ipv4Addr| Element::number(slot as u32, Data::Address(task.into()));
-    let missing = |from: &[Ipv4Addr], of: &[Ipv4Addr]| -> Vec<Element> {
-        let of = of.iter().enumerate();
-        of.filter(|(slot, task)| from.get(*slot) != Some(task))
-            .map(|(slot, task)| element(slot, *task))
-            .collect()
-    };
-    batch.delete_elements(&map, &missing(slots, old));
-    batch.add_elements(&map, &missing(old, slots));
-    if before.is_some() && old.len() == slots.len() {
-        return;
-    }
+
+    let old_slots = before.map_or(&[][..], |before| &before.slots);
+    batch.delete_elements(&map, &differing_slots(old_slots, slots));
+    batch.add_elements(&map, &differing_slots(slots, old_slots));
+
+    // The rules depend only on the number of tasks.
     if before.is_some() {
+        if old_slots.len() == slots.len() {
+            return;
+        }
         batch.flush_chain(&chain);
     }
+
     if !slots.is_empty() {
-        let steps = [
-            Expr::Numgen(slots.len() as u32),
-            Expr::Lookup(map),
-            Expr::DestinationNat(Family::Ipv4),
-        ];
-        batch.add_rule(&chain, &steps);
+        let random_slot = Field::random(slots.len() as u32);
+        batch.add_rule(&chain, &Rule::new().dnat_from(&[random_slot], &map));
     }
-    // Drop packets while there is no task. An untranslated flow would stay untranslated, whereas a
-    // retransmission reaches a task as soon as one exists.
-    batch.add_rule(&chain, &[Expr::Verdict(Verdict::Drop)]);
+
+    // Drop packets while there is no task. An untranslated connection would stay untranslated,
+    // whereas a retransmission reaches a task as soon as one exists.
+    batch.add_rule(&chain, &Rule::new().then(Verdict::Drop));
+}
+
+/// Returns the map elements for those of `slots` in which `other` does not have the same task.
+fn differing_slots(slots: &[Ipv4Addr], other: &[Ipv4Addr]) -> Vec<Element> {
+    let mut elements = Vec::new();
+    for (slot, task) in slots.iter().enumerate() {
+        if other.get(slot) != Some(task) {
+            elements.push(Element::number(slot as u32, Data::Address((*task).into())));
+        }
+    }
+    elements
 }
 
 fn forget(batch: &mut Batch, vip: Ipv4Addr) {
-    let (chain, map) = (chain_of(vip), map_of(vip));
-    let verdict = Data::Verdict(Verdict::Goto(chain.clone()));
-    let element = Element::ipv4(vip).to(verdict);
-    batch.delete_elements(VIRTUAL, &[element]);
+    batch.delete_elements(VIRTUAL, &[dispatch_element(vip)]);
     batch.delete_elements(ADDRESSES, &[Element::ipv4(vip)]);
-    batch.delete_chain(&chain);
-    batch.delete_set(&map);
+    batch.delete_chain(&chain_of(vip));
+    batch.delete_set(&map_of(vip));
+}
+
+/// Returns the element of the `virtual` map that leads to a VIP's chain.
+fn dispatch_element(vip: Ipv4Addr) -> Element {
+    Element::ipv4(vip).to(Data::Verdict(Verdict::Goto(chain_of(vip))))
 }
 
 fn chain_of(vip: Ipv4Addr) -> String {

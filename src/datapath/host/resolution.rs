@@ -15,8 +15,8 @@ use crate::common::forwarding::Neighbours;
 use crate::linux::netns::NetNs;
 use crate::linux::nftables::table::Table;
 use crate::linux::nftables::{
-    Batch, ChainKind, Data, Element, Expr, Family, Hook, Key, KeyType, NftError, PRIORITY_RAW,
-    Verdict,
+    Batch, ChainKind, Data, Element, Family, Field, Hook, Key, KeyType, NftError, PRIORITY_RAW,
+    Rule, Verdict,
 };
 
 const TABLE: &str = "weave-resolution";
@@ -40,47 +40,38 @@ struct Protocol {
     /// The unanswered requests, as the sender's MAC address and the target's IP address.
     pending: &'static str,
     /// The field with the message type, and its values.
-    kind: Expr,
+    kind: Field,
     request: &'static [u8],
     response: &'static [u8],
     /// The address that a request is sent from, and the one that it asks for.
-    sender: Expr,
-    target: Expr,
+    sender: Field,
+    target: Field,
     /// The address that a response resolves.
-    resolved: Expr,
+    resolved: Field,
 }
 
 const ARP: Protocol = Protocol {
     chain: "requests4",
     owners: "owners4",
     pending: "pending4",
-    kind: field(6, 2),
+    kind: Field::network(6, KeyType::Integer(2)),
     request: &[0, 1],
     response: &[0, 2],
-    sender: field(14, 4),
-    target: field(24, 4),
-    resolved: field(14, 4),
+    sender: Field::ARP_SENDER_ADDRESS,
+    target: Field::network(24, KeyType::Ipv4),
+    resolved: Field::ARP_SENDER_ADDRESS,
 };
 
 const NDP: Protocol = Protocol {
     chain: "requests6",
     owners: "owners6",
     pending: "pending6",
-    kind: field(40, 1),
+    kind: Field::network(40, KeyType::Integer(1)),
     request: &[135],
     response: &[136],
-    sender: field(8, 16),
-    target: field(48, 16),
-    resolved: field(48, 16),
-};
-
-const DESTINATION_MAC: Expr = Expr::LinkHeader {
-    offset: 0,
-    length: 6,
-};
-const SOURCE_MAC: Expr = Expr::LinkHeader {
-    offset: 6,
-    length: 6,
+    sender: Field::IPV6_SOURCE,
+    target: Field::network(48, KeyType::Ipv6),
+    resolved: Field::network(48, KeyType::Ipv6),
 };
 
 /// The table and its desired contents.
@@ -171,110 +162,66 @@ fn rules() -> Batch {
     let mut batch = Batch::new(Family::Bridge, TABLE);
     batch.add_table();
     batch.add_map(PORTS, KeyType::Interface, KeyType::Mark);
-    batch.add_set(OWN_ADDRESSES, Key::of(&[Expr::InputInterface, ARP.target]));
+    let own_target = [Field::INPUT_INTERFACE, ARP.target];
+    batch.add_set(OWN_ADDRESSES, Key::of(&own_target));
 
     // Announcements ask for the sender's own address. Probes (RFC 5227) and takeovers come from an
     // address that is not the container's own.
-    let is_own = |address, inverted| {
-        let set = OWN_ADDRESSES.to_owned();
-        vec![
-            Expr::InputInterface,
-            Expr::append(16, address),
-            Expr::InSet { set, inverted },
-        ]
-    };
-    ARP.add(
-        &mut batch,
-        [is_own(ARP.target, false), is_own(ARP.sender, true)],
-    );
+    let announcement = Rule::new().in_set(&own_target, OWN_ADDRESSES);
+    let probe = Rule::new().not_in_set(&[Field::INPUT_INTERFACE, ARP.sender], OWN_ADDRESSES);
+    ARP.add(&mut batch, [announcement, probe]);
+
     // Duplicate address detection uses the unspecified source address.
-    NDP.add(&mut batch, [vec![NDP.sender, Expr::Equals(vec![0; 16])]]);
+    let duplicate_detection = Rule::new().equals(&NDP.sender, [0_u8; 16]);
+    NDP.add(&mut batch, [duplicate_detection]);
 
     let chain = "prerouting";
+    let arp = Rule::new().ether_type(libc::ETH_P_ARP);
+    let icmpv6 = Rule::new()
+        .ether_type(libc::ETH_P_IPV6)
+        .equals(&Field::IPV6_NEXT_HEADER, [libc::IPPROTO_ICMPV6 as u8]);
     batch.add_base_chain(chain, ChainKind::Filter, Hook::Prerouting, PRIORITY_RAW);
-    let ether_type = |value: i32| Expr::Equals((value as u16).to_be_bytes().to_vec());
-    let goto = |chain: &str| Expr::Verdict(Verdict::Goto(chain.to_owned()));
-    batch.add_rule(
-        chain,
-        &[
-            Expr::EtherType,
-            ether_type(libc::ETH_P_ARP),
-            goto(ARP.chain),
-        ],
-    );
-    let icmpv6 = [
-        Expr::EtherType,
-        ether_type(libc::ETH_P_IPV6),
-        field(6, 1),
-        Expr::Equals(vec![libc::IPPROTO_ICMPV6 as u8]),
-        goto(NDP.chain),
-    ];
-    batch.add_rule(chain, &icmpv6);
+    batch.add_rules(chain, [arp.goto(ARP.chain), icmpv6.goto(NDP.chain)]);
     batch
 }
 
 impl Protocol {
     /// Adds the protocol's sets and chain. Requests that match one of `exemptions` are flooded.
-    fn add(&self, batch: &mut Batch, exemptions: impl IntoIterator<Item = Vec<Expr>>) {
-        let owners_key = Key::of(&[Expr::Mark, self.target.clone()]);
-        batch.add_map(self.owners, owners_key, KeyType::Mac);
-        let pending_key = Key::of(&[SOURCE_MAC, self.target.clone()]);
-        batch.add_dynamic_set(self.pending, pending_key, PENDING_TIMEOUT, None);
+    fn add(&self, batch: &mut Batch, exemptions: impl IntoIterator<Item = Rule>) {
+        let owner_key = [Field::MARK, self.target.clone()];
+        let request_key = [Field::SOURCE_MAC, self.target.clone()];
+        batch.add_map(self.owners, Key::of(&owner_key), KeyType::Mac);
+        batch.add_dynamic_set(self.pending, Key::of(&request_key), PENDING_TIMEOUT, None);
         batch.add_chain(self.chain);
 
-        let answered = [
-            self.kind.clone(),
-            Expr::Equals(self.response.to_vec()),
-            DESTINATION_MAC,
-            Expr::append(8, self.resolved.clone()),
-            Expr::DynsetDelete(self.pending.to_owned()),
-        ];
+        // A response is addressed to the sender of the request that it answers.
+        let answered = Rule::new().equals(&self.kind, self.response).delete(
+            &[Field::DESTINATION_MAC, self.resolved.clone()],
+            self.pending,
+        );
         batch.add_rule(self.chain, &answered);
 
-        let request = [SOURCE_MAC, Expr::append(8, self.target.clone())];
-        let is_no_request = vec![self.kind.clone(), Expr::NotEquals(self.request.to_vec())];
-        let is_unicast = vec![
-            Expr::LinkHeader {
-                offset: 0,
-                length: 1,
-            },
-            Expr::Mask(vec![1]),
-            Expr::Equals(vec![0]),
-        ];
-        let is_pending = Expr::InSet {
-            set: self.pending.to_owned(),
-            inverted: false,
-        };
-        let is_repeated = [&request[..], &[is_pending]].concat();
-        for mut rule in [is_no_request, is_unicast, is_repeated]
+        // Only the first attempt of a broadcast or multicast request is redirected.
+        let no_request = Rule::new().differs(&self.kind, self.request);
+        let unicast = Rule::new().bits_equal(&Field::link(0, KeyType::Integer(1)), &[1], &[0]);
+        let repeated = Rule::new().in_set(&request_key, self.pending);
+        for unchanged in [no_request, unicast, repeated]
             .into_iter()
             .chain(exemptions)
         {
-            rule.push(Expr::Verdict(Verdict::Return));
-            batch.add_rule(self.chain, &rule);
+            batch.add_rule(self.chain, &unchanged.then(Verdict::Return));
         }
 
         // The mark holds the segment's tag. The request is recorded before it is rewritten, so that
         // it is flooded if the set is full.
-        let tag = [
-            Expr::InputInterface,
-            Expr::Lookup(PORTS.to_owned()),
-            Expr::SetMark,
-        ];
-        let record = [Expr::Dynset(self.pending.to_owned())];
-        let rewrite = [
-            Expr::Mark,
-            Expr::append(4, self.target.clone()),
-            Expr::Lookup(self.owners.to_owned()),
-            Expr::SetDestinationMac,
-        ];
-        batch.add_rule(
-            self.chain,
-            &[&tag[..], &request, &record, &rewrite].concat(),
-        );
+        let redirect = Rule::new()
+            .set_mark_from(&[Field::INPUT_INTERFACE], PORTS)
+            .add(&request_key, self.pending)
+            .set_destination_mac_from(&owner_key, self.owners);
+        batch.add_rule(self.chain, &redirect);
 
         // The mark would affect the routing of the VXLAN packet.
-        batch.add_rule(self.chain, &[Expr::Immediate(vec![0; 4]), Expr::SetMark]);
+        batch.add_rule(self.chain, &Rule::new().set_mark(0));
     }
 }
 
@@ -318,11 +265,6 @@ fn owner(tag: u32, address: IpAddr, state: &Neighbours) -> Option<Element> {
         data: Some(Data::Bytes(state.owners.get(address)?.octets().to_vec())),
         key: [&tag.to_ne_bytes()[..], &Element::address(address).key].concat(),
     })
-}
-
-/// Returns an expression that loads a field of the ARP or IPv6 packet.
-const fn field(offset: u32, length: u32) -> Expr {
-    Expr::NetworkHeader { offset, length }
 }
 
 #[cfg(test)]

@@ -43,28 +43,13 @@ pub enum Verdict {
 /// Expressions are evaluated in order and share one register (`NFT_REG_1`). Evaluation of the rule
 /// stops at the first expression that does not match.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Expr {
+pub(super) enum Expr {
     /// Loads bytes from the Ethernet header.
-    LinkHeader {
-        /// The offset of the first byte.
-        offset: u32,
-        /// The number of bytes.
-        length: u32,
-    },
+    LinkHeader { offset: u32, length: u32 },
     /// Loads bytes from the network header.
-    NetworkHeader {
-        /// The offset of the first byte.
-        offset: u32,
-        /// The number of bytes.
-        length: u32,
-    },
+    NetworkHeader { offset: u32, length: u32 },
     /// Loads bytes from the transport header.
-    TransportHeader {
-        /// The offset of the first byte.
-        offset: u32,
-        /// The number of bytes.
-        length: u32,
-    },
+    TransportHeader { offset: u32, length: u32 },
     /// Loads the offset and flags of an IPv6 fragment header (RFC 8200, section 4.5). Does not
     /// match if the packet has none.
     FragmentHeader,
@@ -88,7 +73,7 @@ pub enum Expr {
     ConntrackStatus,
     /// Loads the packet's mark.
     Mark,
-    /// Evaluates a load at a byte offset into the register. See [`Expr::append`].
+    /// Evaluates a load at a byte offset into the register, to form a part of a concatenation.
     Append(u32, Box<Self>),
     /// Applies a bitwise AND to the register.
     Mask(Vec<u8>),
@@ -101,12 +86,7 @@ pub enum Expr {
     /// Matches if the register is at most this big-endian value.
     AtMost(Vec<u8>),
     /// Matches if the register's value is in a set, and updates the element's counter, if any.
-    InSet {
-        /// The name of the set.
-        set: String,
-        /// Whether to invert the match.
-        inverted: bool,
-    },
+    InSet { set: String, inverted: bool },
     /// Adds the register's value to a set created with
     /// [`Batch::add_dynamic_set`](super::Batch::add_dynamic_set).
     Dynset(String),
@@ -119,13 +99,12 @@ pub enum Expr {
     DynsetDelete(String),
     /// Looks up the register's value in a verdict map and applies the verdict.
     VerdictMap(String),
-    /// Looks up the register's value in a map and loads the result. `nft` cannot list a rule that
-    /// uses the result in a concatenation, so pass it through the packet's mark instead.
+    /// Looks up the register's value in a map and loads the result.
     Lookup(String),
     /// Loads a random integer less than this modulus.
     Numgen(u32),
-    /// Rewrites the destination address to the address in the register.
-    DestinationNat(Family),
+    /// Rewrites the destination to the IPv4 address in the register.
+    DestinationNat,
     /// Rewrites the destination MAC address to the address in the register.
     SetDestinationMac,
     /// Stores the register in the header field that this expression would load.
@@ -149,159 +128,106 @@ impl Verdict {
             Self::Goto(chain) => (NFT_GOTO, Some(chain)),
             Self::Return => (NFT_RETURN, None),
         };
-        let verdict = Attributes::new().number(NFTA_VERDICT_CODE, code as u32);
-        let verdict = match chain {
-            Some(chain) => verdict.text(NFTA_VERDICT_CHAIN, chain),
-            None => verdict,
-        };
+
+        let mut verdict = Attributes::new().number(NFTA_VERDICT_CODE, code as u32);
+        if let Some(chain) = chain {
+            verdict = verdict.text(NFTA_VERDICT_CHAIN, chain);
+        }
         Attributes::new().nested(NFTA_DATA_VERDICT, &verdict)
     }
 }
 
 impl Expr {
-    /// Returns expressions that match a layer 4 protocol and destination port.
-    pub fn to_port(protocol: u8, port: u16) -> [Self; 4] {
-        [
-            Self::Protocol,
-            Self::Equals(vec![protocol]),
-            Self::TransportHeader {
-                offset: 2,
-                length: 2,
-            },
-            Self::Equals(port.to_be_bytes().to_vec()),
-        ]
-    }
-
-    /// Returns an expression that loads a header field at `offset` into the register, to form the
-    /// key of a [concatenation](super::KeyType::concat). `offset` is the padded length of the
-    /// preceding values, in bytes.
-    pub fn append(offset: u32, field: Self) -> Self {
-        Self::Append(offset, Box::new(field))
-    }
-
-    /// Encodes the expression. Header fields and metadata are loaded into the register `into`.
+    /// Encodes the expression. A load writes to the register `into`.
     pub(super) fn encode(&self, into: u32) -> Attributes {
-        let payload = |base, offset: &u32, length: &u32| {
-            payload(NFTA_PAYLOAD_DREG, into, base, *offset, *length)
-        };
         match self {
-            Self::LinkHeader { offset, length } => payload(NFT_PAYLOAD_LL_HEADER, offset, length),
+            Self::LinkHeader { offset, length } => {
+                load_header(NFT_PAYLOAD_LL_HEADER, *offset, *length, into)
+            }
             Self::NetworkHeader { offset, length } => {
-                payload(NFT_PAYLOAD_NETWORK_HEADER, offset, length)
+                load_header(NFT_PAYLOAD_NETWORK_HEADER, *offset, *length, into)
             }
             Self::TransportHeader { offset, length } => {
-                payload(NFT_PAYLOAD_TRANSPORT_HEADER, offset, length)
+                load_header(NFT_PAYLOAD_TRANSPORT_HEADER, *offset, *length, into)
             }
-            Self::FragmentHeader => {
-                let body = Attributes::new()
-                    .number(NFTA_EXTHDR_DREG, into)
-                    .bytes(NFTA_EXTHDR_TYPE, &[libc::IPPROTO_FRAGMENT as u8])
-                    .number(NFTA_EXTHDR_OFFSET, 2)
-                    .number(NFTA_EXTHDR_LEN, 2);
-                expression("exthdr", &body)
-            }
-            Self::Immediate(bytes) => {
-                let body = Attributes::new().number(NFTA_IMMEDIATE_DREG, into);
-                expression(
-                    "immediate",
-                    &body.nested(NFTA_IMMEDIATE_DATA, &value(bytes)),
-                )
-            }
+            Self::FragmentHeader => load_fragment_field(into),
+            Self::Immediate(bytes) => immediate(&value(bytes), into),
             Self::EtherType => meta(NFT_META_PROTOCOL, into),
             Self::Protocol => meta(NFT_META_L4PROTO, into),
             Self::InputInterface => meta(NFT_META_IIFNAME, into),
             Self::OutputInterface => meta(NFT_META_OIFNAME, into),
             Self::PacketType => meta(NFT_META_PKTTYPE, into),
             Self::SocketOwner => meta(NFT_META_SKUID, into),
+            Self::Mark => meta(NFT_META_MARK, into),
             Self::ConntrackDirection => conntrack(NFT_CT_DIRECTION, into),
             Self::ConntrackStatus => conntrack(NFT_CT_STATUS, into),
-            Self::Mark => meta(NFT_META_MARK, into),
-            Self::SetMark => {
-                let body = Attributes::new()
-                    .number(NFTA_META_SREG, NFT_REG_1)
-                    .number(NFTA_META_KEY, NFT_META_MARK);
-                expression("meta", &body)
-            }
-            // The 32-bit registers overlay the 128-bit ones.
-            Self::Append(offset, field) => field.encode(NFT_REG32_00 + offset / NFT_REG32_SIZE),
-            Self::SetDestinationMac => {
-                self::payload(NFTA_PAYLOAD_SREG, NFT_REG_1, NFT_PAYLOAD_LL_HEADER, 0, 6)
-            }
-            Self::Store(field) => {
-                let (base, offset, length) = match **field {
-                    Self::NetworkHeader { offset, length } => {
-                        (NFT_PAYLOAD_NETWORK_HEADER, offset, length)
-                    }
-                    Self::TransportHeader { offset, length } => {
-                        (NFT_PAYLOAD_TRANSPORT_HEADER, offset, length)
-                    }
-                    ref other => unreachable!("{other:?} is not a field of a packet"),
-                };
-                self::payload(NFTA_PAYLOAD_SREG, NFT_REG_1, base, offset, length)
-            }
-            Self::Mask(mask) => {
-                let body = Attributes::new()
-                    .number(NFTA_BITWISE_SREG, NFT_REG_1)
-                    .number(NFTA_BITWISE_DREG, NFT_REG_1)
-                    .number(NFTA_BITWISE_LEN, mask.len() as u32)
-                    .nested(NFTA_BITWISE_MASK, &value(mask))
-                    .nested(NFTA_BITWISE_XOR, &value(&vec![0; mask.len()]));
-                expression("bitwise", &body)
-            }
+            Self::Numgen(modulus) => random(*modulus, into),
+
+            // The 32-bit registers overlay the 128-bit ones, so `NFT_REG_1` starts with the first.
+            Self::Append(offset, load) => load.encode(NFT_REG32_00 + offset / NFT_REG32_SIZE),
+
+            Self::Mask(mask) => bitwise_and(mask),
             Self::Equals(data) => compare(NFT_CMP_EQ, data),
             Self::NotEquals(data) => compare(NFT_CMP_NEQ, data),
             Self::AtLeast(data) => compare(NFT_CMP_GTE, data),
             Self::AtMost(data) => compare(NFT_CMP_LTE, data),
-            Self::InSet { set, inverted } => {
-                let body = Attributes::new()
-                    .text(NFTA_LOOKUP_SET, set)
-                    .number(NFTA_LOOKUP_SREG, NFT_REG_1);
-                let flags = if *inverted { NFT_LOOKUP_F_INV } else { 0 };
-                expression("lookup", &body.number(NFTA_LOOKUP_FLAGS, flags))
-            }
-            Self::Dynset(set) => expression("dynset", &dynset(set, NFT_DYNSET_OP_ADD)),
-            Self::DynsetUpdate(set, timeout) => {
-                let body = dynset(set, NFT_DYNSET_OP_UPDATE);
-                expression(
-                    "dynset",
-                    &body.bytes(NFTA_DYNSET_TIMEOUT, &milliseconds(*timeout)),
-                )
-            }
-            Self::Count(set) => {
-                let body = dynset(set, NFT_DYNSET_OP_ADD);
-                expression(
-                    "dynset",
-                    &body.nested(NFTA_DYNSET_EXPR, &Self::Counter.encode(into)),
-                )
-            }
-            Self::DynsetDelete(set) => expression("dynset", &dynset(set, NFT_DYNSET_OP_DELETE)),
-            Self::VerdictMap(map) => lookup(map, NFT_REG_VERDICT),
+
+            Self::InSet { set, inverted } => contains(set, *inverted),
             Self::Lookup(map) => lookup(map, NFT_REG_1),
-            Self::Numgen(modulus) => {
-                let body = Attributes::new()
-                    .number(NFTA_NG_DREG, NFT_REG_1)
-                    .number(NFTA_NG_MODULUS, *modulus)
-                    .number(NFTA_NG_TYPE, NFT_NG_RANDOM);
-                expression("numgen", &body)
-            }
-            Self::DestinationNat(family) => {
-                let body = Attributes::new()
-                    .number(NFTA_NAT_TYPE, NFT_NAT_DNAT)
-                    .number(NFTA_NAT_FAMILY, *family as u32)
-                    .number(NFTA_NAT_REG_ADDR_MIN, NFT_REG_1);
-                expression("nat", &body)
-            }
+            Self::VerdictMap(map) => lookup(map, NFT_REG_VERDICT),
+            Self::Dynset(set) => expression("dynset", &dynset(set, NFT_DYNSET_OP_ADD)),
+            Self::DynsetDelete(set) => expression("dynset", &dynset(set, NFT_DYNSET_OP_DELETE)),
+            Self::DynsetUpdate(set, timeout) => update_element(set, *timeout),
+            Self::Count(set) => count_element(set),
+
+            Self::SetMark => set_mark(),
+            Self::SetDestinationMac => set_destination_mac(),
+            Self::Store(field) => store_header(field),
+            Self::DestinationNat => destination_nat(),
             Self::Masquerade => expression("masq", &Attributes::new()),
-            Self::Counter => expression("counter", &Attributes::new()),
-            Self::Verdict(verdict) => {
-                let body = Attributes::new().number(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT);
-                expression(
-                    "immediate",
-                    &body.nested(NFTA_IMMEDIATE_DATA, &verdict.encode()),
-                )
-            }
+            Self::Counter => counter(),
+
+            // A verdict is a constant that is loaded into a register of its own.
+            Self::Verdict(verdict) => immediate(&verdict.encode(), NFT_REG_VERDICT),
         }
     }
+}
+
+fn load_header(base: u32, offset: u32, length: u32, register: u32) -> Attributes {
+    payload(NFTA_PAYLOAD_DREG, register, base, offset, length)
+}
+
+fn store_header(field: &Expr) -> Attributes {
+    let (base, offset, length) = match *field {
+        Expr::NetworkHeader { offset, length } => (NFT_PAYLOAD_NETWORK_HEADER, offset, length),
+        Expr::TransportHeader { offset, length } => (NFT_PAYLOAD_TRANSPORT_HEADER, offset, length),
+        _ => unreachable!("{field:?} is not a field of a packet"),
+    };
+    payload(NFTA_PAYLOAD_SREG, NFT_REG_1, base, offset, length)
+}
+
+fn load_fragment_field(register: u32) -> Attributes {
+    let body = Attributes::new()
+        .number(NFTA_EXTHDR_DREG, register)
+        .bytes(NFTA_EXTHDR_TYPE, &[libc::IPPROTO_FRAGMENT as u8])
+        .number(NFTA_EXTHDR_OFFSET, 2)
+        .number(NFTA_EXTHDR_LEN, 2);
+    expression("exthdr", &body)
+}
+
+fn immediate(data: &Attributes, register: u32) -> Attributes {
+    let body = Attributes::new()
+        .number(NFTA_IMMEDIATE_DREG, register)
+        .nested(NFTA_IMMEDIATE_DATA, data);
+    expression("immediate", &body)
+}
+
+fn random(modulus: u32, register: u32) -> Attributes {
+    let body = Attributes::new()
+        .number(NFTA_NG_DREG, register)
+        .number(NFTA_NG_MODULUS, modulus)
+        .number(NFTA_NG_TYPE, NFT_NG_RANDOM);
+    expression("numgen", &body)
 }
 
 fn meta(key: u32, register: u32) -> Attributes {
@@ -328,11 +254,41 @@ fn payload(direction: u16, register: u32, base: u32, offset: u32, length: u32) -
     expression("payload", &body)
 }
 
+/// The kernel computes `(register & mask) ^ xor`.
+fn bitwise_and(mask: &[u8]) -> Attributes {
+    let body = Attributes::new()
+        .number(NFTA_BITWISE_SREG, NFT_REG_1)
+        .number(NFTA_BITWISE_DREG, NFT_REG_1)
+        .number(NFTA_BITWISE_LEN, mask.len() as u32)
+        .nested(NFTA_BITWISE_MASK, &value(mask))
+        .nested(NFTA_BITWISE_XOR, &value(&vec![0; mask.len()]));
+    expression("bitwise", &body)
+}
+
 fn compare(operation: u32, data: &[u8]) -> Attributes {
     let body = Attributes::new()
         .number(NFTA_CMP_SREG, NFT_REG_1)
         .number(NFTA_CMP_OP, operation);
     expression("cmp", &body.nested(NFTA_CMP_DATA, &value(data)))
+}
+
+fn contains(set: &str, inverted: bool) -> Attributes {
+    let flags = if inverted { NFT_LOOKUP_F_INV } else { 0 };
+    let body = Attributes::new()
+        .text(NFTA_LOOKUP_SET, set)
+        .number(NFTA_LOOKUP_SREG, NFT_REG_1)
+        .number(NFTA_LOOKUP_FLAGS, flags);
+    expression("lookup", &body)
+}
+
+fn update_element(set: &str, timeout: Duration) -> Attributes {
+    let body = dynset(set, NFT_DYNSET_OP_UPDATE).bytes(NFTA_DYNSET_TIMEOUT, &milliseconds(timeout));
+    expression("dynset", &body)
+}
+
+fn count_element(set: &str) -> Attributes {
+    let body = dynset(set, NFT_DYNSET_OP_ADD).nested(NFTA_DYNSET_EXPR, &counter());
+    expression("dynset", &body)
 }
 
 fn dynset(set: &str, operation: u32) -> Attributes {
@@ -355,6 +311,29 @@ fn lookup(map: &str, destination: u32) -> Attributes {
         .number(NFTA_LOOKUP_SREG, NFT_REG_1)
         .number(NFTA_LOOKUP_DREG, destination);
     expression("lookup", &body)
+}
+
+fn set_mark() -> Attributes {
+    let body = Attributes::new()
+        .number(NFTA_META_SREG, NFT_REG_1)
+        .number(NFTA_META_KEY, NFT_META_MARK);
+    expression("meta", &body)
+}
+
+fn set_destination_mac() -> Attributes {
+    payload(NFTA_PAYLOAD_SREG, NFT_REG_1, NFT_PAYLOAD_LL_HEADER, 0, 6)
+}
+
+fn destination_nat() -> Attributes {
+    let body = Attributes::new()
+        .number(NFTA_NAT_TYPE, NFT_NAT_DNAT)
+        .number(NFTA_NAT_FAMILY, Family::Ipv4 as u32)
+        .number(NFTA_NAT_REG_ADDR_MIN, NFT_REG_1);
+    expression("nat", &body)
+}
+
+fn counter() -> Attributes {
+    expression("counter", &Attributes::new())
 }
 
 fn expression(name: &str, body: &Attributes) -> Attributes {

@@ -1,10 +1,11 @@
-//! The types of the keys and values of sets.
+//! Declares the keys and values of sets.
 //!
 //! The kernel needs only their length. Everything else is for `nft`, so that it can list a set and
 //! load the listing again.
 
-use super::constants::NFT_REG32_SIZE;
 use super::expr::Expr;
+use super::field::Field;
+use super::key_type::KeyType;
 
 /// Types of the TLVs in a set's user data (libnftnl, `enum nftnl_udata_set_types`).
 const KEY_BYTE_ORDER: u8 = 0;
@@ -28,34 +29,6 @@ const ETHER_DADDR: [u32; 2] = [17, 1];
 const ETHER_SADDR: [u32; 2] = [17, 2];
 const BASE_NETWORK_HEADER: u32 = 2;
 
-/// The data type of a set's keys, or of a map's values.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum KeyType {
-    /// An IPv4 address.
-    Ipv4,
-    /// An IPv6 address.
-    Ipv6,
-    /// An integer of this many bytes. `nft` has no name for the type, so use [`Key::of`].
-    Integer(u32),
-    /// An interface name.
-    Interface,
-    /// A MAC address.
-    Mac,
-    /// A 32-bit label in host byte order.
-    Mark,
-    /// A layer 4 protocol number.
-    Protocol,
-    /// A TCP or UDP port.
-    Port,
-    /// Several values. See [`KeyType::concat`].
-    Concat {
-        /// The data type ID that `nft` displays.
-        id: u32,
-        /// The total length in bytes.
-        length: u32,
-    },
-}
-
 /// The declaration of a set's key, either by its [`KeyType`] or with [`Key::of`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Key {
@@ -64,51 +37,18 @@ pub struct Key {
     type_of: Option<Vec<u8>>,
 }
 
-impl KeyType {
-    /// Returns the type of a key that consists of up to five values, each padded to a multiple of 4
-    /// bytes. See [`Expr::append`].
-    pub fn concat(parts: impl IntoIterator<Item = Self>) -> Self {
-        // `nft` packs the parts' IDs into 6 bits each (`TYPE_BITS`).
-        let mut id = 0;
-        let mut length = 0;
-        for part in parts {
-            id = (id << 6) | part.encode().0;
-            length += part.padded_length();
-        }
-        Self::Concat { id, length }
-    }
-
-    /// Returns the number of bytes that a value of this type occupies in a concatenation.
-    pub const fn padded_length(self) -> u32 {
-        self.encode().1.next_multiple_of(NFT_REG32_SIZE)
-    }
-
-    /// Returns the data type ID and the length in bytes. The IDs are defined by `nft` for display,
-    /// and are opaque to the kernel.
-    pub(super) const fn encode(self) -> (u32, u32) {
-        match self {
-            Self::Ipv4 => (7, 4),
-            Self::Ipv6 => (8, 16),
-            Self::Integer(length) => (4, length),
-            Self::Interface => (41, 16),
-            Self::Mac => (9, 6),
-            Self::Mark => (19, 4),
-            Self::Protocol => (12, 1),
-            Self::Port => (13, 2),
-            Self::Concat { id, length } => (id, length),
-        }
-    }
-}
-
 impl Key {
-    /// Declares a key by the expressions that load its parts, like `typeof` in `nft`. This is the
-    /// only way to declare numbers, and header fields for which `nft` has no name.
+    /// Declares a key by its parts, like `typeof` in `nft`. This is the only way to declare
+    /// numbers, and header fields for which `nft` has no name. Any field of the network header is
+    /// declared as an integer, even if it holds an address.
     ///
     /// # Panics
     /// If a part is not a mark, an input interface, a source MAC address, a field of the network
     /// header or a random number.
-    pub fn of(parts: &[Expr]) -> Self {
+    pub fn of(parts: &[Field]) -> Self {
         let parts: Vec<_> = parts.iter().map(Self::describe).collect();
+
+        // A single part is not a concatenation.
         if let [(data_type, type_of)] = &parts[..] {
             return Self {
                 data_type: *data_type,
@@ -152,9 +92,9 @@ impl Key {
         user_data
     }
 
-    fn describe(part: &Expr) -> (KeyType, Vec<u8>) {
+    fn describe(part: &Field) -> (KeyType, Vec<u8>) {
         let meta = |key: i32| simple_expression(EXPR_META, &[key as u32]);
-        match *part {
+        match part.load {
             Expr::Mark => (KeyType::Mark, meta(libc::NFT_META_MARK)),
             Expr::InputInterface => (KeyType::Interface, meta(libc::NFT_META_IIFNAME)),
             Expr::LinkHeader {
@@ -162,6 +102,7 @@ impl Key {
                 length: 6,
             } => (KeyType::Mac, simple_expression(EXPR_PAYLOAD, &ETHER_SADDR)),
             Expr::NetworkHeader { offset, length } => {
+                // No protocol and no field index, but the base and a position in bits.
                 let field = [0, 0, BASE_NETWORK_HEADER, offset * 8, length * 8];
                 let type_of = simple_expression(EXPR_PAYLOAD, &field);
                 (KeyType::Integer(length), type_of)

@@ -2,13 +2,15 @@
 //!
 //! It speaks the kernel's netlink protocol (`linux/netfilter/nf_tables.h`), so the `nft` program is
 //! not required. A [`Batch`] is applied atomically and modifies only its own table. The daemon's
-//! tables are written through their owner, [`table::Table`].
+//! tables are written through their owner, [`table::Table`]. Rules are built with [`Rule`].
 
 mod commits;
 mod constants;
 mod contents;
 mod expr;
+mod field;
 mod key;
+mod key_type;
 mod rule;
 pub mod table;
 
@@ -26,10 +28,13 @@ pub use self::commits::Checkpoint;
 use self::commits::OwnCommits;
 use self::constants::*;
 use self::contents::{PLAIN_MARKER, rule_marker};
-pub use self::expr::{Expr, Family, Verdict};
+pub use self::expr::{Family, Verdict};
 use self::expr::{milliseconds, value};
-pub use self::key::{Key, KeyType};
-pub use self::rule::{Field, Rule};
+pub use self::field::Field;
+pub use self::key::Key;
+pub use self::key_type::KeyType;
+use self::key_type::interface_name;
+pub use self::rule::Rule;
 use super::netns::NetNs;
 use super::nfnetlink::{
     self, Attributes, FLAG_ACK, FLAG_DUMP, FLAG_REQUEST, attributes, find_attribute, find_number,
@@ -121,7 +126,7 @@ pub struct Element {
     pub data: Option<Data>,
 }
 
-/// The packets and bytes that [`Expr::Count`] has counted.
+/// The packets and bytes that [`Rule::count`] has counted.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Counter {
     /// The number of packets. A GSO super-packet counts as one.
@@ -334,10 +339,8 @@ impl Batch {
     }
 
     /// Appends a rule to a chain.
-    pub fn add_rule(&mut self, chain: &str, exprs: &[Expr]) {
-        let list = exprs.iter().fold(Attributes::new(), |list, expr| {
-            list.nested(NFTA_LIST_ELEM, &expr.encode(NFT_REG_1))
-        });
+    pub fn add_rule(&mut self, chain: &str, rule: &Rule) {
+        let list = rule.encode();
         let body = self
             .table_attribute()
             .text(NFTA_RULE_CHAIN, chain)
@@ -350,7 +353,7 @@ impl Batch {
     /// Appends rules to a chain.
     pub fn add_rules(&mut self, chain: &str, rules: impl IntoIterator<Item = Rule>) {
         for rule in rules {
-            self.add_rule(chain, rule.expressions());
+            self.add_rule(chain, &rule);
         }
     }
 
@@ -384,7 +387,7 @@ impl Batch {
         self.push(NFT_MSG_NEWSET, FLAG_CREATE, body, format!("set {set}"));
     }
 
-    /// Creates a set for [`Expr::Count`] unless it exists. It holds up to 65,535 elements, which do
+    /// Creates a set for [`Rule::count`] unless it exists. It holds up to 65,535 elements, which do
     /// not expire.
     pub fn add_counter_set(&mut self, set: &str, key: impl Into<Key>) {
         let body = self
@@ -406,7 +409,7 @@ impl Batch {
     /// Creates a map from integers to IPv4 addresses unless it exists.
     pub fn add_address_map(&mut self, map: &str) {
         // The modulus is irrelevant to the type.
-        self.add_map(map, Key::of(&[Expr::Numgen(1)]), KeyType::Ipv4);
+        self.add_map(map, Key::of(&[Field::random(1)]), KeyType::Ipv4);
     }
 
     /// Creates a map unless it exists.
@@ -691,12 +694,11 @@ impl Element {
 
     /// Creates an element of an interface name set.
     pub fn interface(name: &str) -> Self {
-        let mut key = name.as_bytes().to_vec();
-        key.resize(libc::IFNAMSIZ, 0);
+        let key = interface_name(name);
         Self { key, data: None }
     }
 
-    /// Creates a map element with an integer key, for use with [`Expr::Numgen`].
+    /// Creates a map element with an integer key, for use with [`Field::random`].
     pub fn number(number: u32, data: Data) -> Self {
         Self {
             key: number.to_ne_bytes().to_vec(),
@@ -768,11 +770,7 @@ pub(crate) mod tests {
             batch.add_address_map("tasks");
             let task = |n, last| Element::number(n, Data::Address([10, 0, 0, last].into()));
             batch.add_elements("tasks", &[task(0, 3), task(1, 4)]);
-            let balance = [
-                Expr::Numgen(2),
-                Expr::Lookup("tasks".to_owned()),
-                Expr::DestinationNat(Family::Ipv4),
-            ];
+            let balance = Rule::new().dnat_from(&[Field::random(2)], "tasks");
             batch.add_rule("web", &balance);
             let vip = Element::ipv4([10, 0, 0, 2].into());
             let web = Data::Verdict(Verdict::Goto("web".to_owned()));
@@ -783,11 +781,7 @@ pub(crate) mod tests {
                 Hook::Output,
                 PRIORITY_DESTINATION_NAT,
             );
-            let destination = Expr::NetworkHeader {
-                offset: 16,
-                length: 4,
-            };
-            let dispatch = [destination, Expr::VerdictMap("services".to_owned())];
+            let dispatch = Rule::new().dispatch(&[Field::IPV4_DESTINATION], "services");
             batch.add_rule("out", &dispatch);
             batch.apply().unwrap();
 

@@ -1,14 +1,16 @@
-//! A builder for rules.
+//! The builder with which all rules are written.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use ipnet::IpNet;
 
+use super::constants::{NFT_REG_1, NFTA_LIST_ELEM};
 use super::expr::{Expr, Verdict};
-use super::key::KeyType;
-use crate::linux::nfnetlink::octets;
+use super::field::Field;
+use super::key_type::interface_name;
+use crate::linux::nfnetlink::{Attributes, octets};
 
 /// A sequence of matches and actions. The kernel evaluates them in order, and continues with the
 /// next rule at the first one that does not match or fails.
@@ -18,28 +20,10 @@ use crate::linux::nfnetlink::octets;
 #[must_use]
 pub struct Rule(Vec<Expr>);
 
-/// A value that a rule can compare, or use as a part of a set's key.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Field {
-    load: Expr,
-    kind: KeyType,
-}
-
 impl Rule {
     /// Creates a rule that matches every packet.
     pub fn new() -> Self {
         Self::default()
-    }
-
-    /// Returns the rule's expressions.
-    pub fn expressions(&self) -> &[Expr] {
-        &self.0
-    }
-
-    /// Appends an expression for which the builder has no method.
-    pub fn with(mut self, expression: Expr) -> Self {
-        self.0.push(expression);
-        self
     }
 
     /// Appends the matches and actions of another rule.
@@ -48,9 +32,9 @@ impl Rule {
         self
     }
 
-    /// Matches if the packet has `field`, and leaves its value in the register.
-    pub fn load(self, field: &Field) -> Self {
-        self.with(field.load.clone())
+    /// Matches if the packet has `field`, whatever its value.
+    pub fn has(self, field: &Field) -> Self {
+        self.load(field)
     }
 
     /// Matches frames with an EtherType, such as [`libc::ETH_P_ARP`].
@@ -62,6 +46,28 @@ impl Rule {
     /// Matches packets of a layer 4 protocol.
     pub fn protocol(self, number: u8) -> Self {
         self.equals(&Field::PROTOCOL, [number])
+    }
+
+    /// Matches TCP or UDP packets with this destination port.
+    pub fn destination_port(self, protocol: u8, port: u16) -> Self {
+        self.protocol(protocol)
+            .equals(&Field::DESTINATION_PORT, port.to_be_bytes())
+    }
+
+    /// Matches if `interface` has this name.
+    pub fn named(self, interface: &Field, name: &str) -> Self {
+        self.equals(interface, interface_name(name))
+    }
+
+    /// Matches if `interface` has another name.
+    pub fn not_named(self, interface: &Field, name: &str) -> Self {
+        self.differs(interface, interface_name(name))
+    }
+
+    /// Matches if the name of `interface` starts with `prefix`.
+    pub fn name_starts_with(self, interface: &Field, prefix: &str) -> Self {
+        // The kernel compares only as many bytes as the value has.
+        self.equals(interface, prefix)
     }
 
     /// Matches if `field` has this value.
@@ -125,16 +131,6 @@ impl Rule {
         self.bits_differ(field, &octets(subnet.netmask()), &octets(subnet.network()))
     }
 
-    /// Loads the concatenation of `fields`, as the key for the next expression.
-    pub fn key(mut self, fields: &[Field]) -> Self {
-        let mut offset = 0;
-        for field in fields {
-            self.0.push(Expr::append(offset, field.load.clone()));
-            offset += field.kind.padded_length();
-        }
-        self
-    }
-
     /// Matches if `set` contains `key`, and updates the element's counter, if it has one.
     pub fn in_set(self, key: &[Field], set: &str) -> Self {
         self.key(key).with(Expr::InSet {
@@ -179,6 +175,40 @@ impl Rule {
             .with(Expr::Store(Box::new(field.load.clone())))
     }
 
+    /// Sets the packet's mark.
+    pub fn set_mark(self, mark: u32) -> Self {
+        self.load(&Field::number(mark)).with(Expr::SetMark)
+    }
+
+    /// Sets the packet's mark to the value that `map` has for `key`. Fails if there is none.
+    ///
+    /// This is also the way to use that value in another key. `nft` cannot list a rule that puts
+    /// the result of a lookup directly into a concatenation.
+    pub fn set_mark_from(self, key: &[Field], map: &str) -> Self {
+        self.lookup(key, map).with(Expr::SetMark)
+    }
+
+    /// Sends the frame to the MAC address that `map` has for `key`. Fails if there is none.
+    pub fn set_destination_mac_from(self, key: &[Field], map: &str) -> Self {
+        self.lookup(key, map).with(Expr::SetDestinationMac)
+    }
+
+    /// Translates the connection's destination to `address`, and accepts the packet.
+    pub fn dnat(self, address: Ipv4Addr) -> Self {
+        self.with(Expr::Immediate(address.octets().into()))
+            .with(Expr::DestinationNat)
+    }
+
+    /// Like [`dnat`](Self::dnat), with the address that `map` has for `key`, if there is one.
+    pub fn dnat_from(self, key: &[Field], map: &str) -> Self {
+        self.lookup(key, map).with(Expr::DestinationNat)
+    }
+
+    /// Translates the connection's source to the output interface's address, and accepts it.
+    pub fn masquerade(self) -> Self {
+        self.with(Expr::Masquerade)
+    }
+
     /// Applies the verdict that `map` has for `key`. Does not match if there is none.
     pub fn dispatch(self, key: &[Field], map: &str) -> Self {
         self.key(key).with(Expr::VerdictMap(map.to_owned()))
@@ -194,6 +224,11 @@ impl Rule {
         self.then(Verdict::Accept)
     }
 
+    /// Drops the packet, and counts it where `nft list` shows it.
+    pub fn count_and_drop(self) -> Self {
+        self.with(Expr::Counter).then(Verdict::Drop)
+    }
+
     /// Evaluates `chain`, and continues with the next rule unless it accepts or drops the packet.
     pub fn jump(self, chain: &str) -> Self {
         self.then(Verdict::Jump(chain.to_owned()))
@@ -203,59 +238,39 @@ impl Rule {
     pub fn goto(self, chain: &str) -> Self {
         self.then(Verdict::Goto(chain.to_owned()))
     }
-}
 
-impl Field {
-    /// The frame's destination MAC address.
-    pub const DESTINATION_MAC: Self = Self::link(0, KeyType::Mac);
-    /// The frame's source MAC address.
-    pub const SOURCE_MAC: Self = Self::link(6, KeyType::Mac);
-    /// The layer 4 protocol number.
-    pub const PROTOCOL: Self = Self::new(Expr::Protocol, KeyType::Protocol);
-    /// The name of the input interface.
-    pub const INPUT_INTERFACE: Self = Self::new(Expr::InputInterface, KeyType::Interface);
-    /// The name of the output interface.
-    pub const OUTPUT_INTERFACE: Self = Self::new(Expr::OutputInterface, KeyType::Interface);
-
-    /// Creates a field that the expression `load` reads.
-    pub const fn new(load: Expr, kind: KeyType) -> Self {
-        Self { load, kind }
+    /// Encodes the list of expressions.
+    pub(super) fn encode(&self) -> Attributes {
+        let mut list = Attributes::new();
+        for expression in &self.0 {
+            list = list.nested(NFTA_LIST_ELEM, &expression.encode(NFT_REG_1));
+        }
+        list
     }
 
-    /// Returns the field at a byte offset in the Ethernet header.
-    pub const fn link(offset: u32, kind: KeyType) -> Self {
-        let length = kind.encode().1;
-        Self::new(Expr::LinkHeader { offset, length }, kind)
+    /// Loads `field` into the register, for the next expression.
+    fn load(self, field: &Field) -> Self {
+        self.with(field.load.clone())
     }
 
-    /// Returns the field at a byte offset in the network header.
-    pub const fn network(offset: u32, kind: KeyType) -> Self {
-        let length = kind.encode().1;
-        Self::new(Expr::NetworkHeader { offset, length }, kind)
+    /// Loads the concatenation of `fields`, as the key for the next expression.
+    fn key(mut self, fields: &[Field]) -> Self {
+        let mut offset = 0;
+        for field in fields {
+            self.0
+                .push(Expr::Append(offset, Box::new(field.load.clone())));
+            offset += field.kind.padded_length();
+        }
+        self
     }
 
-    /// Returns the field at a byte offset in the transport header.
-    ///
-    /// In a bridge, older kernels read it even from a later fragment, which has no such header.
-    /// All kernels read it from the padding behind a packet that is too short.
-    pub const fn transport(offset: u32, kind: KeyType) -> Self {
-        let length = kind.encode().1;
-        Self::new(Expr::TransportHeader { offset, length }, kind)
+    /// Loads the value that `map` has for `key`.
+    fn lookup(self, key: &[Field], map: &str) -> Self {
+        self.key(key).with(Expr::Lookup(map.to_owned()))
     }
 
-    /// Returns a constant of the type [`KeyType::Mark`].
-    pub fn number(number: u32) -> Self {
-        Self::new(Expr::Immediate(number.to_ne_bytes().into()), KeyType::Mark)
-    }
-
-    /// Returns a constant zero, for a part of a key that does not apply.
-    pub fn zero(kind: KeyType) -> Self {
-        let length = kind.padded_length() as usize;
-        Self::new(Expr::Immediate(vec![0; length]), kind)
-    }
-
-    /// Returns the type of a set's key that consists of `fields`.
-    pub fn key_type(fields: &[Self]) -> KeyType {
-        KeyType::concat(fields.iter().map(|field| field.kind))
+    fn with(mut self, expression: Expr) -> Self {
+        self.0.push(expression);
+        self
     }
 }

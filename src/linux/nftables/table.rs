@@ -421,11 +421,8 @@ mod tests {
     use super::*;
     use crate::linux::netns::tests::in_namespace;
     use crate::linux::nftables::tests::{nft, reload_ruleset};
-    use crate::linux::nftables::{ChainKind, Data, Element, Expr, Hook, KeyType, Verdict, keys};
-
-    const SOURCE: Expr = Expr::NetworkHeader {
-        offset: 12,
-        length: 4,
+    use crate::linux::nftables::{
+        ChainKind, Data, Element, Field, Hook, KeyType, Rule, Verdict, keys,
     };
 
     fn owner() -> Table {
@@ -444,14 +441,17 @@ mod tests {
         batch.add_dynamic_set("seen", KeyType::Ipv4, Duration::from_secs(3600), None);
 
         batch.add_chain("refuse");
-        batch.add_rule("refuse", &[Expr::Counter, Expr::Verdict(Verdict::Drop)]);
+        batch.add_rule("refuse", &Rule::new().count_and_drop());
         batch.add_verdict_map("verdicts", KeyType::Ipv4);
         let refuse = Data::Verdict(Verdict::Goto("refuse".to_owned()));
         batch.add_elements("verdicts", &[address(3).to(refuse)]);
 
         batch.add_base_chain("input", ChainKind::Filter, Hook::Input, 0);
-        batch.add_rule("input", &[SOURCE, Expr::Dynset("seen".to_owned())]);
-        batch.add_rule("input", &[SOURCE, Expr::VerdictMap("verdicts".to_owned())]);
+        batch.add_rule("input", &Rule::new().add(&[Field::IPV4_SOURCE], "seen"));
+        batch.add_rule(
+            "input",
+            &Rule::new().dispatch(&[Field::IPV4_SOURCE], "verdicts"),
+        );
         batch
     }
 

@@ -59,7 +59,7 @@ pub(super) fn copy_plain(ip: &Ip) -> Rule {
         return ip.rule().store_back(&TCP_FLAGS);
     }
     // The packet must be long enough for `prepare_plain` to have had an effect.
-    ip.rule().load(&END_OF_IPV6_FLAGS).store_back(&TCP_FLAGS)
+    ip.rule().has(&END_OF_IPV6_FLAGS).store_back(&TCP_FLAGS)
 }
 
 /// Returns the rule that must precede [`copy_plain`] for IPv6.

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 use std::ops::RangeInclusive;
 
-use crate::linux::nftables::{Expr, Field, KeyType, Rule};
+use crate::linux::nftables::{Field, KeyType, Rule};
 use crate::policy::compiler::PortRules;
 use crate::policy::rule::{PortRange, Protocol};
 
@@ -11,7 +11,7 @@ pub(super) const TCP: u8 = Protocol::Tcp as u8;
 pub(super) const UDP: u8 = Protocol::Udp as u8;
 
 /// The TCP flags (RFC 9293, section 3.1).
-pub(super) const TCP_FLAGS: Field = Field::transport(13, KeyType::Integer(1));
+pub(super) const TCP_FLAGS: Field = Field::TCP_FLAGS;
 pub(super) const FIN: u8 = 0x01;
 pub(super) const SYN: u8 = 0x02;
 pub(super) const RST: u8 = 0x04;
@@ -225,7 +225,7 @@ impl Ip {
     pub(super) fn fragment_field(&self) -> Field {
         match self.version {
             4 => Field::network(6, KeyType::Integer(2)),
-            _ => Field::new(Expr::FragmentHeader, KeyType::Integer(2)),
+            _ => Field::IPV6_FRAGMENT,
         }
     }
 
@@ -234,7 +234,7 @@ impl Ip {
         match self.version {
             // The "more fragments" flag and the offset.
             4 => self.rule().any_bit(&self.fragment_field(), &[0x3f, 0xff]),
-            _ => self.rule().load(&self.fragment_field()),
+            _ => self.rule().has(&self.fragment_field()),
         }
     }
 
