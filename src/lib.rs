@@ -5,7 +5,7 @@
 //! | Layer | Modules |
 //! |---|---|
 //! | Entry points | [`cli`], [`daemon`] |
-//! | Interfaces | [`control`], [`status`], `proxy`, [`reconcile`], [`attach`], [`plugin`], [`docker`] |
+//! | Interfaces | [`control`], [`status`], `proxy`, `reconcile`, `attach`, [`plugin`], `docker` |
 //! | Features | [`dns`], [`ipam`], [`policy`], `services`, `multicast`, [`transport`], [`network`] |
 //! | Mechanisms | [`firewall`], [`datapath`], [`tunnel`], [`mesh`] |
 //! | Base | [`linux`], [`resolver`], [`config`], [`common`] |
@@ -16,7 +16,7 @@
 #![deny(unsafe_code)]
 #![warn(missing_docs, unreachable_pub, clippy::unwrap_used)]
 
-pub mod attach;
+mod attach;
 pub mod cli;
 pub mod common;
 pub mod config;
@@ -24,7 +24,7 @@ pub mod control;
 pub mod daemon;
 pub mod datapath;
 pub mod dns;
-pub mod docker;
+mod docker;
 pub mod firewall;
 #[cfg(any(test, fuzzing))]
 pub mod fuzz;
@@ -36,7 +36,7 @@ pub mod network;
 pub mod plugin;
 pub mod policy;
 mod proxy;
-pub mod reconcile;
+mod reconcile;
 pub mod resolver;
 mod services;
 pub mod status;

@@ -10,7 +10,7 @@ use crate::network::AddressSpec;
 /// Commands that attach containers or this host to a network without going through Docker.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
-pub enum AttachCommand {
+pub(crate) enum AttachCommand {
     /// Attach a running container, adding one interface per IP address
     #[command(allow_missing_positional = true)]
     Attach {
@@ -57,7 +57,7 @@ pub enum AttachCommand {
 
 /// An error from executing an [`AttachCommand`].
 #[derive(Debug, Error)]
-pub enum AttachError {
+pub(crate) enum AttachError {
     /// The attachments could not be persisted, so nothing was changed.
     #[error("{0}")]
     Store(String),

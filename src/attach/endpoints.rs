@@ -7,7 +7,7 @@ use crate::common::types::{DnsName, EndpointId, SegmentId};
 
 /// The DNS-related properties of an endpoint created by `weave attach` or `weave expose`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Attached {
+pub(crate) struct Attached {
     /// The container ID; `None` for the host.
     pub container: Option<String>,
     /// The container's name.
@@ -30,4 +30,4 @@ impl Attached {
 }
 
 /// The endpoints that are not managed by Docker, by ID.
-pub type AttachedEndpoints = BTreeMap<EndpointId, Attached>;
+pub(crate) type AttachedEndpoints = BTreeMap<EndpointId, Attached>;

@@ -11,6 +11,7 @@ use crate::common::task::blocking;
 use crate::common::types::{EndpointId, Mac};
 use crate::datapath::{Datapath, DesiredState, port_name};
 use crate::docker::engine::EngineError;
+use crate::linux::netlink::NetlinkError;
 use crate::linux::netns::NetNs;
 use crate::network::{EndpointSpec, NetworkOptions, NetworkSpec, Pool};
 use crate::policy::Workload;
@@ -18,7 +19,8 @@ use crate::policy::Workload;
 impl Shared {
     /// Creates or repairs an attachment's interface. Returns whether anything was missing.
     ///
-    /// An interface that cannot be repaired is recreated only if `may_replace` is set.
+    /// `has_port` is `None` if the bridge ports could not be listed. An interface that cannot be
+    /// repaired is recreated only if `may_replace` is set.
     pub(super) async fn ensure(
         &self,
         attachment: &mut Attachment,
@@ -26,50 +28,56 @@ impl Shared {
         may_replace: bool,
     ) -> Result<bool, AttachError> {
         let namespace = self.namespace(attachment)?;
+
         if attachment.attached {
-            // The ports could not be listed, so there is no evidence of a problem.
-            let Some(has_port) = has_port else {
-                return Ok(false);
-            };
-            if has_port {
-                let (inside, known) = (namespace.clone(), attachment.clone());
-                match blocking(move || interface::bring_up(&inside, &known)).await {
+            match has_port {
+                // There is no evidence of a problem.
+                None => return Ok(false),
+                Some(false) => debug!(address = %attachment.address, "recreating a lost interface"),
+                Some(true) => match bring_up(&namespace, attachment).await {
+                    Ok(was_missing) => return Ok(was_missing),
+                    Err(error) if may_replace => {
+                        debug!(%error, address = %attachment.address, "replacing an interface");
+                    }
                     // The container may have renamed or moved the interface and still be using it.
-                    Err(error) if !may_replace => {
+                    Err(error) => {
                         return Err(refused(format!(
                             "interface {}: {error}; if it was renamed or moved, repeat `weave attach`",
                             attachment.interface
                         )));
                     }
-                    Err(_) => {}
-                    Ok(was_missing) => return Ok(was_missing),
-                }
+                },
             }
-            self.unplug(attachment).await;
+
+            // Remove what is left of the old endpoint, because the new one has the same ID.
+            self.disconnect(attachment).await;
         }
+
         let span = attachment.span();
-        self.plug(attachment, namespace).instrument(span).await?;
+        self.connect(attachment, namespace).instrument(span).await?;
         Ok(true)
     }
 
     /// Removes an attachment's endpoint with its interface.
-    pub(super) async fn unplug(&self, attachment: &Attachment) {
+    pub(super) async fn disconnect(&self, attachment: &Attachment) {
         let remove = self.remove_endpoint(attachment.endpoint());
         remove.instrument(attachment.span()).await;
     }
 
     /// Removes an endpoint and waits until its interface is gone.
     pub(super) async fn remove_endpoint(&self, endpoint: EndpointId) {
-        let (networks, port) = (&self.deps.networks, port_name(&endpoint));
+        let networks = &self.deps.networks;
+        let port = port_name(&endpoint);
         networks.leave(endpoint.clone()).await;
         networks.delete_endpoint(endpoint).await;
+
         // The network subsystem removes the port asynchronously, but the interface must be gone
         // when `weave detach` returns. If this fails, the network subsystem retries.
         let _ = self.deps.datapath.apply(DesiredState::NoPort(port)).await;
     }
 
     /// Deletes the networks of the attachments in `gone` that no attachment in `left` uses.
-    pub(super) async fn drop_networks(&self, gone: &[Attachment], left: &[Attachment]) {
+    pub(super) async fn delete_unused_networks(&self, gone: &[Attachment], left: &[Attachment]) {
         for network in gone.iter().map(Attachment::network) {
             if !left.iter().any(|a| a.attached && a.network() == network) {
                 self.deps.networks.delete(network).await;
@@ -88,6 +96,7 @@ impl Shared {
         let Some(sandbox) = &attachment.sandbox else {
             return NetNs::current().map_err(refused);
         };
+
         NetNs::open_sandbox(&self.run_dir, sandbox).map_err(|error| {
             let sandbox = sandbox.display();
             refused(format!(
@@ -101,6 +110,7 @@ impl Shared {
         if attachment.is_host() {
             return Ok(Workload::default());
         }
+
         let container = self.deps.engine.container(&attachment.container).await?;
         let name = container.name.trim_start_matches('/');
         self.deps
@@ -110,67 +120,113 @@ impl Shared {
     }
 
     /// Creates an attachment's endpoint and moves its interface into `namespace`.
-    async fn plug(&self, attachment: &mut Attachment, namespace: NetNs) -> Result<(), AttachError> {
+    async fn connect(
+        &self,
+        attachment: &mut Attachment,
+        namespace: NetNs,
+    ) -> Result<(), AttachError> {
         let networks = &self.deps.networks;
-        let (network, endpoint) = (attachment.network(), attachment.endpoint());
         let workload = self.workload(attachment).await.map_err(refused)?;
-        let definition = NetworkSpec {
-            id: network.clone(),
-            pools: vec![Pool {
-                subnet: attachment.address.trunc(),
-                gateway: None,
-            }],
-            options: NetworkOptions {
-                for_attachments: true,
-                ..NetworkOptions::default()
-            },
-        };
-        networks.create(definition).await.map_err(refused)?;
-        let (ipv4, ipv6) = match attachment.address {
-            IpNet::V4(_) => (Some(attachment.address), None),
-            IpNet::V6(_) => (None, Some(attachment.address)),
-        };
-        let spec = EndpointSpec {
-            network: network.clone(),
-            endpoint: endpoint.clone(),
-            ipv4,
-            ipv6,
-            // Network policy distinguishes successive owners of an IP address by MAC address.
-            mac: attachment
-                .is_host()
-                .then(|| Mac::of_ip(attachment.address.addr())),
-            wants_multicast: Some(attachment.multicast),
-        };
-        networks.create_endpoint(spec).await.map_err(refused)?;
-        let plugged = async {
-            let sandbox = attachment.sandbox.clone();
-            let joined = networks.join(network, endpoint.clone(), sandbox).await;
-            let joined = joined.map_err(refused)?;
-            self.deps
-                .policy
-                .admit(&endpoint, workload)
-                .await
-                .map_err(refused)?;
-            let plugged = Attachment {
-                attached: true,
-                segment: Some(networks.segment_for_attachments(attachment.address)),
-                routes: joined.connected_routes,
-                ..attachment.clone()
-            };
-            let installed =
-                blocking(move || interface::install(&joined.interface, &namespace, plugged)).await;
-            installed.map_err(|error| refused(format!("cannot configure the interface: {error}")))
-        };
-        match plugged.await {
-            Ok(plugged) => {
-                debug!(container = plugged.name, address = %plugged.address, "attached an address");
-                *attachment = plugged;
+
+        networks
+            .create(network_spec(attachment))
+            .await
+            .map_err(refused)?;
+        networks
+            .create_endpoint(endpoint_spec(attachment))
+            .await
+            .map_err(refused)?;
+
+        match self.join(attachment, workload, namespace).await {
+            Ok(joined) => {
+                debug!(container = joined.name, address = %joined.address, "attached an address");
+                *attachment = joined;
                 Ok(())
             }
             Err(error) => {
-                networks.delete_endpoint(endpoint).await;
+                networks.delete_endpoint(attachment.endpoint()).await;
                 Err(error)
             }
         }
+    }
+
+    /// Joins an attachment's endpoint and installs its interface. Returns the completed record.
+    async fn join(
+        &self,
+        attachment: &Attachment,
+        workload: Workload,
+        namespace: NetNs,
+    ) -> Result<Attachment, AttachError> {
+        let networks = &self.deps.networks;
+        let endpoint = attachment.endpoint();
+        let sandbox = attachment.sandbox.clone();
+        let joined = networks
+            .join(attachment.network(), endpoint.clone(), sandbox)
+            .await
+            .map_err(refused)?;
+
+        // Network policy must be in force before the interface comes up.
+        self.deps
+            .policy
+            .admit(&endpoint, workload)
+            .await
+            .map_err(refused)?;
+
+        let record = Attachment {
+            attached: true,
+            segment: Some(networks.segment_for_attachments(attachment.address)),
+            routes: joined.connected_routes,
+            ..attachment.clone()
+        };
+        blocking(move || interface::install(&joined.interface, &namespace, record))
+            .await
+            .map_err(|error| refused(format!("cannot configure the interface: {error}")))
+    }
+}
+
+/// Runs [`interface::bring_up`] on the blocking thread pool.
+async fn bring_up(namespace: &NetNs, attachment: &Attachment) -> Result<bool, NetlinkError> {
+    let namespace = namespace.clone();
+    let attachment = attachment.clone();
+    blocking(move || interface::bring_up(&namespace, &attachment)).await
+}
+
+/// Describes the network that all attachments in the same subnet share.
+fn network_spec(attachment: &Attachment) -> NetworkSpec {
+    NetworkSpec {
+        id: attachment.network(),
+        pools: vec![Pool {
+            subnet: attachment.address.trunc(),
+            gateway: None,
+        }],
+        options: NetworkOptions {
+            for_attachments: true,
+            ..NetworkOptions::default()
+        },
+    }
+}
+
+fn endpoint_spec(attachment: &Attachment) -> EndpointSpec {
+    let address = attachment.address;
+    let (ipv4, ipv6) = match address {
+        IpNet::V4(_) => (Some(address), None),
+        IpNet::V6(_) => (None, Some(address)),
+    };
+
+    // Only the host's MAC address is derived from its IP address. Network policy distinguishes the
+    // containers that successively have an IP address by their MAC addresses.
+    let mac = if attachment.is_host() {
+        Some(Mac::of_ip(address.addr()))
+    } else {
+        None
+    };
+
+    EndpointSpec {
+        network: attachment.network(),
+        endpoint: attachment.endpoint(),
+        ipv4,
+        ipv6,
+        mac,
+        wants_multicast: Some(attachment.multicast),
     }
 }

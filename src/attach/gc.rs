@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use ipnet::IpNet;
-use tokio::sync::watch;
+use tokio::sync::{RwLockWriteGuard, watch};
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::record::{Attachment, is_attachment_network};
@@ -49,16 +49,12 @@ impl Attachments {
         let shared = &self.shared;
         let mut intents = shared.intents.entries.subscribe();
         let mut next_periodic = Instant::now();
+
         loop {
             let _ = timeout_at(next_periodic, intents.changed()).await;
             let is_periodic = Instant::now() >= next_periodic;
-            // Queueing for the lock would block new commands behind a slow one.
-            let exclusive = loop {
-                match shared.commands.try_write() {
-                    Ok(guard) => break guard,
-                    Err(_) => sleep(BUSY_RETRY).await,
-                }
-            };
+
+            let exclusive = shared.exclude_commands().await;
             if !shared.is_incomplete {
                 shared.remove_orphaned_endpoints().await;
                 if let Err(error) = shared.release_orphaned_addresses().await {
@@ -68,8 +64,11 @@ impl Attachments {
             if is_periodic {
                 shared.claim_missing_addresses().await;
             }
+
+            // Every change so far has been dealt with, including the collector's own.
             intents.mark_unchanged();
             drop(exclusive);
+
             if is_periodic {
                 // Docker may have been unavailable when a container's removal was noticed.
                 shared.release_removed_containers().await;
@@ -80,6 +79,17 @@ impl Attachments {
 }
 
 impl Shared {
+    /// Waits until no command is in progress, and keeps new ones out while the guard lives.
+    async fn exclude_commands(&self) -> RwLockWriteGuard<'_, ()> {
+        // Queueing for the lock would block new commands behind a slow one.
+        loop {
+            if let Ok(guard) = self.commands.try_write() {
+                return guard;
+            }
+            sleep(BUSY_RETRY).await;
+        }
+    }
+
     /// Removes the endpoints and networks that belong to no attachment.
     async fn remove_orphaned_endpoints(&self) {
         let all = self.all.lock().await;
@@ -88,9 +98,11 @@ impl Shared {
         if networks.is_empty() {
             return;
         }
+
         let attached = || all.iter().filter(|attachment| attachment.attached);
         let wanted: BTreeSet<_> = attached().map(Attachment::endpoint).collect();
         let on_host = interfaces::names();
+
         for (network, endpoints) in networks {
             for endpoint in endpoints {
                 // An interface that still has its initial name was never handed over. It is
@@ -100,6 +112,7 @@ impl Shared {
                     self.remove_endpoint(endpoint).await;
                 }
             }
+
             if !attached().any(|attachment| attachment.network() == network) {
                 self.deps.networks.delete(network).await;
             }
@@ -111,14 +124,17 @@ impl Shared {
         let ipam = &self.deps.ipam;
         let all = self.saved.borrow().clone();
         let intents = self.intents.entries.borrow().clone();
+
         for (holder, scope) in &intents {
             for address in ipam.lookup(holder)? {
                 let is_attached = |a: &Attachment| a.holder == *holder && a.address == address;
                 if scope.contains(&address.addr()) && !all.iter().any(is_attached) {
+                    tracing::debug!(holder, %address, "releasing an address without an attachment");
                     ipam.release(holder, Some(address.addr())).await?;
                 }
             }
         }
+
         // The intents are needed until both the attachments and the allocator are on disk.
         if !intents.is_empty() && !self.needs_commit.load(Ordering::Relaxed) {
             ipam.flush().await?;
@@ -131,13 +147,21 @@ impl Shared {
     async fn claim_missing_addresses(&self) {
         let ipam = &self.deps.ipam;
         let all = self.saved.borrow().clone();
-        let missing = all.iter().filter(|attachment| {
-            let held = ipam.lookup(&attachment.holder);
-            attachment.attached && held.is_ok_and(|held| !held.contains(&attachment.address))
-        });
-        let claims = missing.map(|a| ipam.claim(a.holder.clone(), a.address, true));
-        for error in join_all(claims).await.into_iter().filter_map(Result::err) {
-            tracing::debug!(%error, "failed to claim the address of an attachment");
+
+        let mut claims = Vec::new();
+        for attachment in all.iter().filter(|attachment| attachment.attached) {
+            if let Ok(held) = ipam.lookup(&attachment.holder)
+                && !held.contains(&attachment.address)
+            {
+                claims.push(ipam.claim(attachment.holder.clone(), attachment.address, true));
+            }
+        }
+
+        // A claim may have to wait for another peer, so they run concurrently.
+        for result in join_all(claims).await {
+            if let Err(error) = result {
+                tracing::debug!(%error, "failed to claim the address of an attachment");
+            }
         }
     }
 
@@ -148,6 +172,7 @@ impl Shared {
             AddressSpec::Subnet(subnet) => *subnet,
             AddressSpec::Default => self.deps.default_subnet,
         };
+
         // If the holder has a matching address, the allocator returns it and nothing can leak.
         let held = self.deps.ipam.lookup(holder).unwrap_or_default();
         if !held.iter().any(|address| scope.contains(&address.addr())) {

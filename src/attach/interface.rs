@@ -26,6 +26,7 @@ pub(super) fn install(
 ) -> Result<Attachment, NetlinkError> {
     let mut here = Netlink::open(&NetNs::current()?)?;
     let mut there = Netlink::open(namespace)?;
+
     let taken: BTreeSet<String> = there.links(None)?.into_iter().map(|l| l.name).collect();
     let wanted = if attachment.is_host() {
         EXPOSED_INTERFACE
@@ -33,6 +34,7 @@ pub(super) fn install(
         CONTAINER_INTERFACE
     };
     attachment.interface = free_name(wanted, &taken);
+
     here.move_link(device, namespace, &attachment.interface)?;
     bring_up(namespace, &attachment)?;
     Ok(attachment)
@@ -42,12 +44,18 @@ pub(super) fn install(
 ///
 /// Router advertisements and redirects are disabled before the interface comes up.
 pub(super) fn bring_up(namespace: &NetNs, attachment: &Attachment) -> Result<bool, NetlinkError> {
-    let (interface, address) = (&attachment.interface, attachment.address);
+    let interface = &attachment.interface;
+    let address = attachment.address;
+
     let settings = ROUTER_SYSCTLS.map(|name| format!("net/ipv6/conf/{interface}/{name}"));
     sysctl::set(namespace, &settings, "0")?;
-    let mut routes = attachment.routes.clone();
+
     // The kernel adds the subnet route along with the address, but does not restore it if deleted.
-    routes.extend(Some(address.trunc()).filter(|net| matches!(net, IpNet::V4(_))));
+    let mut routes = attachment.routes.clone();
+    if let IpNet::V4(_) = address {
+        routes.push(address.trunc());
+    }
+
     Netlink::open(namespace)?.bring_up(interface, address, &routes)
 }
 
@@ -88,7 +96,7 @@ mod tests {
                 namespace.run(|| fs::read_to_string(path)).unwrap().unwrap()
             };
             assert_eq!(ROUTER_SYSCTLS.map(read), ["0\n"; 3]);
-            // They are also reset on existing interfaces, after an upgrade or a manual change.
+            // They are also reset on existing interfaces, after a manual change.
             let all = ROUTER_SYSCTLS.map(|setting| format!("net/ipv6/conf/{name}/{setting}"));
             sysctl::set(&namespace, &all, "1").unwrap();
             assert!(!bring_up(&namespace, &attachment).unwrap());

@@ -6,6 +6,7 @@
 //! is removed. The address stays allocated until the container is removed, so that the container
 //! gets the same address when it is attached again.
 
+mod add;
 mod command;
 mod endpoints;
 mod ensure;
@@ -26,24 +27,24 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use ipnet::IpNet;
 use tokio::sync::{Mutex, RwLock, watch};
+use tracing::debug;
 
-pub use self::command::{AttachCommand, AttachError};
-pub use self::endpoints::{Attached, AttachedEndpoints};
+pub(crate) use self::command::{AttachCommand, AttachError};
+pub(crate) use self::endpoints::{Attached, AttachedEndpoints};
 use self::gc::Intents;
 pub(super) use self::record::is_attachment_network;
-use self::record::{Attachment, HOST, Naming, attached_endpoints, holder};
-pub use self::status::AttachmentReport;
+use self::record::{Attachment, HOST, Naming, attached_endpoints};
+pub(crate) use self::status::AttachmentReport;
 use crate::common::lookup;
 use crate::common::store::Store;
 use crate::common::task::blocking;
-use crate::common::types::NetworkId;
 use crate::common::warnings::{Warning, Warnings};
 use crate::config::Paths;
 use crate::datapath::HostDatapath;
-use crate::docker::engine::{ContainerDetail, Engine, Network};
+use crate::docker::engine::{ContainerDetail, Engine};
 use crate::docker::workloads::Workloads;
 use crate::ipam::Ipam;
-use crate::network::{AddressSpec, NetworkStatus, Networks};
+use crate::network::{AddressSpec, Networks};
 use crate::policy::Enforcer;
 
 /// Name of the stored document that lists the attachments.
@@ -150,12 +151,18 @@ impl Attachments {
     pub(super) async fn report(&self) -> Vec<AttachmentReport> {
         let ports = self.shared.ports().await;
         let endpoints = self.shared.deps.networks.ports().borrow().clone();
-        let saved = self.shared.saved.borrow();
-        saved
-            .iter()
-            .filter(|a| a.has_port(ports.as_ref()).unwrap_or(a.attached))
-            .filter_map(|a| Some(a.report(endpoints.get(&a.endpoint())?.mac)))
-            .collect()
+
+        let mut reports = Vec::new();
+        for attachment in self.shared.saved.borrow().iter() {
+            // The kernel knows best, since the record lags behind a container's exit.
+            let is_active = attachment
+                .has_port(ports.as_ref())
+                .unwrap_or(attachment.attached);
+            if is_active && let Some(endpoint) = endpoints.get(&attachment.endpoint()) {
+                reports.push(attachment.report(endpoint.mac));
+            }
+        }
+        reports
     }
 
     /// Returns the names of the host interfaces created by `weave expose`.
@@ -171,58 +178,58 @@ impl Attachments {
         let shared = Arc::clone(&self.shared);
         let task = tokio::spawn(async move {
             let _in_progress = shared.commands.read().await;
-            match command {
-                AttachCommand::Attach {
-                    container,
-                    addresses,
-                    multicast_route,
-                    without_dns,
-                } => {
-                    let request = Attachment {
-                        multicast: multicast_route,
-                        naming: Naming {
-                            without_dns,
-                            ..Naming::default()
-                        },
-                        ..Attachment::default()
-                    };
-                    shared.attach(&container, request, addresses).await
-                }
-                AttachCommand::Detach {
-                    container,
-                    addresses,
-                } => shared.detach(&container, &addresses).await,
-                AttachCommand::Expose {
-                    addresses,
-                    masquerade,
-                    name,
-                } => {
-                    let request = Attachment {
-                        container: HOST.to_owned(),
-                        name: HOST.to_owned(),
-                        masquerade,
-                        naming: Naming {
-                            names: name.into_iter().collect(),
-                            ..Naming::default()
-                        },
-                        ..Attachment::default()
-                    };
-                    shared.add(&request, addresses).await
-                }
-                AttachCommand::Hide { addresses } => {
-                    shared.remove_addresses(HOST, &addresses).await
-                }
-            }
+            shared.execute(command).await
         });
         task.await.map_err(|_| AttachError::Stopped)?
     }
 }
 
-fn no_such_container(name: &str) -> AttachError {
-    refused(format!("Docker has no container named {name}"))
-}
-
 impl Shared {
+    async fn execute(&self, command: AttachCommand) -> Result<Vec<IpNet>, AttachError> {
+        match command {
+            AttachCommand::Attach {
+                container,
+                addresses,
+                multicast_route,
+                without_dns,
+            } => {
+                let request = Attachment {
+                    multicast: multicast_route,
+                    naming: Naming {
+                        without_dns,
+                        ..Naming::default()
+                    },
+                    ..Attachment::default()
+                };
+                self.attach(&container, request, addresses).await
+            }
+            AttachCommand::Detach {
+                container,
+                addresses,
+            } => self.detach(&container, &addresses).await,
+
+            // The host is treated as a container with a reserved name and no sandbox.
+            AttachCommand::Expose {
+                addresses,
+                masquerade,
+                name,
+            } => {
+                let request = Attachment {
+                    container: HOST.to_owned(),
+                    name: HOST.to_owned(),
+                    masquerade,
+                    naming: Naming {
+                        names: name.into_iter().collect(),
+                        ..Naming::default()
+                    },
+                    ..Attachment::default()
+                };
+                self.add(&request, addresses).await
+            }
+            AttachCommand::Hide { addresses } => self.remove_addresses(HOST, &addresses).await,
+        }
+    }
+
     /// Attaches a container, with the options in `request`.
     async fn attach(
         &self,
@@ -230,221 +237,42 @@ impl Shared {
         request: Attachment,
         specs: Vec<AddressSpec>,
     ) -> Result<Vec<IpNet>, AttachError> {
-        let container = self.container(name).await?;
-        if let Some(reason) = shares_network(name, &container.host_config.network_mode) {
-            return Err(refused(reason));
-        }
-        if runtime::is_gvisor(&container) {
-            return Err(refused(format!(
-                "cannot attach container {name}: it runs under gVisor, which ignores interfaces \
-                 added after the start; start it with `--network` instead"
-            )));
-        }
-        let sandbox = container.network_settings.sandbox_key;
-        if !container.state.running || sandbox.is_empty() {
-            return Err(refused(format!(
-                "cannot attach container {name}: it is not running"
-            )));
-        }
+        let Some(container) = self.resolve_container(name).await? else {
+            return Err(no_such_container(name));
+        };
+        check_attachable(name, &container)?;
+
         let request = Attachment {
             name: container.name.trim_start_matches('/').to_owned(),
             container: container.id,
-            sandbox: Some(sandbox.into()),
+            sandbox: Some(container.network_settings.sandbox_key.into()),
             ..request
         };
         self.add(&request, specs).await
     }
 
     async fn detach(&self, name: &str, specs: &[AddressSpec]) -> Result<Vec<IpNet>, AttachError> {
-        let id = match self
-            .deps
-            .engine
-            .resolve_container(name)
-            .await
-            .map_err(refused)?
-        {
+        let id = match self.resolve_container(name).await? {
             Some(container) => container.id,
             // A removed container may still hold addresses.
-            None => {
-                let all = self.all.lock().await;
-                let containers = all.iter().filter(|a| !a.is_host());
-                let known = containers.map(|a| (a.container.as_str(), a.name.as_str()));
-                let id = lookup::resolve(name, known).map_err(refused)?;
-                id.ok_or_else(|| no_such_container(name))?.to_owned()
-            }
+            None => self.resolve_recorded(name).await?,
         };
         self.remove_addresses(&id, specs).await
     }
 
-    /// Adds addresses to a container or the host, with the options in `request`. Addresses that it
-    /// already has are kept.
-    async fn add(
-        &self,
-        request: &Attachment,
-        mut specs: Vec<AddressSpec>,
-    ) -> Result<Vec<IpNet>, AttachError> {
-        if specs.is_empty() {
-            specs.push(AddressSpec::Default);
-        }
-        // Allocation may wait for other peers, so it happens before taking the lock.
-        let mut wanted = Vec::new();
-        let granted = match self.claim(request, specs, &mut wanted).await {
-            Ok(()) => self.plug_all(&wanted).await,
-            Err(error) => Err(error),
-        };
-        if granted.is_err() {
-            let all = self.all.lock().await;
-            for wanted in &wanted {
-                if !all.iter().any(|known| known.is_same(wanted)) {
-                    self.release(wanted).await;
-                }
-            }
-        }
-        granted
+    async fn resolve_container(&self, name: &str) -> Result<Option<ContainerDetail>, AttachError> {
+        let found = self.deps.engine.resolve_container(name).await;
+        found.map_err(refused)
     }
 
-    /// Allocates an address for each spec and appends it to `wanted`. On error, `wanted` still
-    /// lists those allocated so far, for the caller to release.
-    async fn claim(
-        &self,
-        request: &Attachment,
-        specs: Vec<AddressSpec>,
-        wanted: &mut Vec<Attachment>,
-    ) -> Result<(), AttachError> {
-        let docker = self.docker_networks().await;
-        for spec in specs {
-            self.check(&spec, docker.as_ref())?;
-            let holder = self.holder(&request.container, &spec);
-            self.prepare_allocation(&holder, &spec);
-            let address = self.address(&holder, &spec).await?;
-            let new = Attachment {
-                holder,
-                address,
-                ..request.clone()
-            };
-            let is_known = self.saved.borrow().iter().any(|known| known.is_same(&new));
-            wanted.push(new);
-            let segment = self.deps.networks.segment_for_attachments(address);
-            if !is_known
-                && let Some((status, networks)) = &docker
-                && let Some(reason) = pool_conflict::find(address, &segment, status, networks)
-            {
-                return Err(refused(reason));
-            }
-        }
-        Ok(())
-    }
+    /// Returns the ID of the container that `name` refers to, among those that have attachments.
+    async fn resolve_recorded(&self, name: &str) -> Result<String, AttachError> {
+        let all = self.all.lock().await;
+        let containers = all.iter().filter(|a| !a.is_host());
+        let known = containers.map(|a| (a.container.as_str(), a.name.as_str()));
 
-    /// Creates or repairs the interfaces of `wanted` and commits the result.
-    async fn plug_all(&self, wanted: &[Attachment]) -> Result<Vec<IpNet>, AttachError> {
-        let mut all = self.all.lock().await;
-        let ports = self.ports().await;
-        let mut done = Ok(());
-        for wanted in wanted {
-            let address = wanted.address;
-            let has_it = |a: &&Attachment| a.attached && a.address == address;
-            let mut others = all.iter().filter(|a| a.container != wanted.container);
-            if let Some(other) = others.find(has_it) {
-                let name = &other.name;
-                done = Err(refused(format!("address {address} is used by {name}")));
-                break;
-            }
-            let known = all.iter().position(|known| known.is_same(wanted));
-            let mut new = match known {
-                Some(known) => all[known].updated(wanted),
-                None => wanted.clone(),
-            };
-            let has_port = new.has_port(ports.as_ref());
-            done = self.ensure(&mut new, has_port, true).await.map(drop);
-            if done.is_err() {
-                break;
-            }
-            match known {
-                Some(known) => all[known] = new,
-                None => all.push(new),
-            }
-        }
-        // Commit partial progress even after a failure.
-        self.commit(&all).await?;
-        done?;
-        self.deps.warnings.clear(LOAD_TOPIC);
-        Ok(wanted.iter().map(|attachment| attachment.address).collect())
-    }
-
-    /// Returns this host's segments and Docker's networks. Returns `None` if Docker does not
-    /// respond, in which case addresses are not checked for conflicts.
-    async fn docker_networks(&self) -> Option<(NetworkStatus, Vec<Network>)> {
-        let networks = self.deps.engine.all_networks().await.ok()?;
-        Some((self.deps.networks.status(), networks))
-    }
-
-    /// Rejects an explicit address that would be isolated and is probably a mistake.
-    fn check(
-        &self,
-        spec: &AddressSpec,
-        docker: Option<&(NetworkStatus, Vec<Network>)>,
-    ) -> Result<(), AttachError> {
-        let (AddressSpec::Exact(given) | AddressSpec::Subnet(given)) = spec else {
-            return Ok(());
-        };
-        let is_known = |a: &Attachment| a.address.trunc() == given.trunc();
-        if self.saved.borrow().iter().any(is_known) {
-            return Ok(());
-        }
-        let Some((status, networks)) = docker else {
-            return Ok(());
-        };
-        let name = |id: &NetworkId| {
-            let network = networks.iter().find(|network| network.id == id.as_str());
-            network.map(|network| network.name.clone())
-        };
-        let segment = self.deps.networks.segment_for_attachments(*given);
-        let remote = self.deps.networks.directory().overlapping(given);
-        let mistake = wrong_subnet::find(spec, &segment, self.deps.default_subnet, status, name)
-            .or_else(|| wrong_subnet::find_remote(given.trunc(), &segment, status, &remote));
-        match mistake {
-            None => Ok(()),
-            Some(mistake) => Err(refused(mistake)),
-        }
-    }
-
-    /// Returns the IPAM holder name for a container's address.
-    fn holder(&self, container: &str, spec: &AddressSpec) -> String {
-        let saved = self.saved.borrow();
-        let same =
-            |a: &&Attachment| a.container == container && *spec == AddressSpec::Exact(a.address);
-        match saved.iter().find(same) {
-            Some(known) => known.holder.clone(),
-            None => holder(container, spec),
-        }
-    }
-
-    /// Claims the addresses that `holder` already uses. If IPAM has lost its state, it would
-    /// otherwise allocate a different one.
-    async fn reclaim(&self, holder: &str) {
-        let saved = self.saved.borrow().clone();
-        for known in saved.iter().filter(|a| a.attached && a.holder == holder) {
-            let claimed = self.deps.ipam.claim(holder.to_owned(), known.address, true);
-            if let Err(error) = claimed.await {
-                tracing::debug!(%error, address = %known.address, "failed to reclaim an address");
-            }
-        }
-    }
-
-    async fn address(&self, holder: &str, spec: &AddressSpec) -> Result<IpNet, AttachError> {
-        let holder = holder.to_owned();
-        if !matches!(spec, AddressSpec::Exact(_)) {
-            self.reclaim(&holder).await;
-        }
-        let granted = match spec {
-            AddressSpec::Exact(address) => {
-                let claimed = self.deps.ipam.claim(holder, *address, false).await;
-                claimed.map(|()| *address)
-            }
-            AddressSpec::Subnet(subnet) => self.deps.ipam.allocate(holder, Some(*subnet)).await,
-            AddressSpec::Default => self.deps.ipam.allocate(holder, None).await,
-        };
-        granted.map_err(refused)
+        let id = lookup::resolve(name, known).map_err(refused)?;
+        id.map(str::to_owned).ok_or_else(|| no_such_container(name))
     }
 
     /// Removes a container's or the host's addresses that match `specs`, or all if it is empty.
@@ -460,13 +288,18 @@ impl Shared {
                 && (specs.is_empty() || specs.iter().any(|spec| spec.matches(a.address, default)))
         };
         let (gone, mut left): (Vec<_>, Vec<_>) = all.drain(..).partition(is_selected);
+
         for attachment in &gone {
+            debug!(container = attachment.name, address = %attachment.address, "detaching");
+
+            // The intent lets the garbage collector finish the release if it fails here.
             let scope = attachment.address.addr().into();
             self.intents.add(&attachment.holder, scope);
-            self.unplug(attachment).await;
+            self.disconnect(attachment).await;
             self.release(attachment).await;
         }
-        self.drop_networks(&gone, &left).await;
+        self.delete_unused_networks(&gone, &left).await;
+
         all.append(&mut left);
         self.commit(&all).await?;
         Ok(gone.into_iter().map(|a| a.address).collect())
@@ -474,29 +307,21 @@ impl Shared {
 
     async fn release(&self, attachment: &Attachment) {
         let address = attachment.address.addr();
-        let released = self
-            .deps
-            .ipam
-            .release(&attachment.holder, Some(address))
-            .await;
-        if let Err(error) = released {
+        let ipam = &self.deps.ipam;
+        if let Err(error) = ipam.release(&attachment.holder, Some(address)).await {
             let _entered = attachment.span().entered();
             tracing::warn!(%error, %address, "failed to release an address");
         }
     }
 
-    async fn container(&self, name: &str) -> Result<ContainerDetail, AttachError> {
-        let found = self.deps.engine.resolve_container(name).await;
-        found
-            .map_err(refused)?
-            .ok_or_else(|| no_such_container(name))
-    }
-
     /// Saves the attachments and updates the NAT rules. A failure raises a warning, and the
     /// reconciler retries until it succeeds.
     async fn commit(&self, all: &[Attachment]) -> Result<(), AttachError> {
+        // The rules must follow the interfaces even if saving fails.
         let saved = self.save(all);
-        let done = saved.and(self.sync_nat(all).await);
+        let translated = self.sync_nat(all).await;
+        let done = saved.and(translated);
+
         self.needs_commit.store(done.is_err(), Ordering::Relaxed);
         match &done {
             Ok(()) => self.deps.warnings.clear(COMMIT_TOPIC),
@@ -529,6 +354,27 @@ impl Shared {
     }
 }
 
+/// Checks that an interface can be added to a container, which the user has called `name`.
+fn check_attachable(name: &str, container: &ContainerDetail) -> Result<(), AttachError> {
+    if let Some(reason) = shares_network(name, &container.host_config.network_mode) {
+        return Err(refused(reason));
+    }
+
+    if runtime::is_gvisor(container) {
+        return Err(refused(format!(
+            "cannot attach container {name}: it runs under gVisor, which ignores interfaces added \
+             after the start; start it with `--network` instead"
+        )));
+    }
+
+    if !container.state.running || container.network_settings.sandbox_key.is_empty() {
+        return Err(refused(format!(
+            "cannot attach container {name}: it is not running"
+        )));
+    }
+    Ok(())
+}
+
 /// Returns an error message if the network mode shares another network namespace.
 fn shares_network(name: &str, mode: &str) -> Option<String> {
     if mode == "host" {
@@ -536,10 +382,14 @@ fn shares_network(name: &str, mode: &str) -> Option<String> {
             format!("container {name} uses the host's network: use `weave expose` instead");
         return Some(reason);
     }
-    let other = mode.strip_prefix("container:")?;
+
     // Shorten a full ID as `docker ps` does.
-    let short = other.get(..12).filter(|_| other.len() == 64);
-    let other = short.unwrap_or(other);
+    let reference = mode.strip_prefix("container:")?;
+    let other = if reference.len() == 64 {
+        lookup::short_id(reference)
+    } else {
+        reference
+    };
     Some(format!(
         "container {name} shares the network of container {other}: attach that container instead"
     ))
@@ -549,6 +399,10 @@ fn shares_network(name: &str, mode: &str) -> Option<String> {
 fn masqueraded(all: &[Attachment]) -> BTreeSet<IpNet> {
     let on_host = all.iter().filter(|a| a.is_host() && a.masquerade);
     on_host.map(|a| a.address.trunc()).collect()
+}
+
+fn no_such_container(name: &str) -> AttachError {
+    refused(format!("Docker has no container named {name}"))
 }
 
 fn refused(reason: impl ToString) -> AttachError {

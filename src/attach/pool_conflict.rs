@@ -16,33 +16,43 @@ pub(super) fn find(
     networks: &[Network],
 ) -> Option<String> {
     let segment = status.segments.iter().find(|s| s.segment == *wanted)?;
-    let on_segment = |network: &&Network| {
-        network.ipam.driver == BUILTIN_IPAM_DRIVER
-            && segment.networks.iter().any(|id| id.as_str() == network.id)
-    };
-    networks.iter().filter(on_segment).find_map(|network| {
-        let mut subnets = network.ipam.config.iter();
-        let range = subnets.find_map(|subnet| allocation_range(address, subnet))?;
-        let (network, address) = (&network.name, address.addr());
-        Some(format!(
-            "cannot use {address}: Docker assigns {range} to containers on network {network}, and \
-             they would fail to start once it reaches this address; choose an address outside \
-             that range or, if it covers the whole subnet, recreate the network with `--ip-range` \
-             or `--aux-address host={address}`"
-        ))
-    })
+
+    for network in networks {
+        let is_on_segment = segment.networks.iter().any(|id| id.as_str() == network.id);
+        if !is_on_segment || network.ipam.driver != BUILTIN_IPAM_DRIVER {
+            continue;
+        }
+
+        let mut configs = network.ipam.config.iter();
+        if let Some(range) = configs.find_map(|config| allocation_range(address, config)) {
+            let name = &network.name;
+            let address = address.addr();
+            return Some(format!(
+                "cannot use {address}: Docker assigns {range} to containers on network {name}, and \
+                 they would fail to start once it reaches this address; choose an address outside \
+                 that range or, if it covers the whole subnet, recreate the network with \
+                 `--ip-range` or `--aux-address host={address}`"
+            ));
+        }
+    }
+    None
 }
 
 /// Returns Docker's allocation range if it contains `address` and the address is not reserved.
 fn allocation_range(address: IpNet, config: &IpamConfig) -> Option<IpNet> {
-    let range = match config.ip_range.as_str() {
-        "" => &config.subnet,
-        range => range,
+    let range: IpNet = match config.ip_range.as_str() {
+        "" => config.subnet.parse().ok()?,
+        range => range.parse().ok()?,
     };
-    let range = range.parse::<IpNet>().ok()?;
-    let is_address = |text: &String| parse_address(text) == Some(address.addr());
+    if !range.contains(&address.addr()) {
+        return None;
+    }
+
     let mut reserved = config.auxiliary_addresses.values().chain([&config.gateway]);
-    (range.contains(&address.addr()) && !reserved.any(is_address)).then_some(range)
+    if reserved.any(|text| parse_address(text) == Some(address.addr())) {
+        return None;
+    }
+    Some(range)
 }
 
 #[cfg(test)]

@@ -38,8 +38,38 @@ const REPAIR_TOPICS: [(&str, bool); 2] =
 struct PassOutcome {
     /// Whether any container's namespace has disappeared.
     ended: bool,
-    /// A description of each repair, with the command that created the attachment.
-    repaired: Vec<(String, &'static str)>,
+    repairs: Vec<Repair>,
+}
+
+/// An interface that another program had changed or removed.
+#[derive(Debug)]
+struct Repair {
+    /// The address and its interface.
+    description: String,
+    /// The command that created the attachment.
+    command: &'static str,
+}
+
+impl Repair {
+    fn of(attachment: &Attachment) -> Self {
+        let Attachment {
+            address,
+            interface,
+            name,
+            ..
+        } = attachment;
+        if attachment.is_host() {
+            Self {
+                description: format!("{address} on interface {interface}"),
+                command: "weave expose",
+            }
+        } else {
+            Self {
+                description: format!("{address} on interface {interface} in {name}"),
+                command: "weave attach",
+            }
+        }
+    }
 }
 
 impl Attachments {
@@ -48,10 +78,13 @@ impl Attachments {
         let shared = &self.shared;
         let mut saved = shared.saved.subscribe();
         shared.reset_nat().await;
+
         // Do not log the first pass: after a reboot, everything is missing.
         shared.reconcile_once().await;
+
         let mut logged = BTreeMap::new();
         loop {
+            // A host without attachments is not polled.
             let is_idle = saved.borrow_and_update().is_empty()
                 && !shared.needs_commit.load(Ordering::Relaxed);
             let containers_changed = tokio::select! {
@@ -62,8 +95,9 @@ impl Attachments {
                 _ = saved.changed() => false,
                 () = tokio::time::sleep(POLL_INTERVAL), if !is_idle => false,
             };
+
             let outcome = shared.reconcile_once().await;
-            log(&mut logged, outcome.repaired);
+            log(&mut logged, outcome.repairs);
             if containers_changed || outcome.ended {
                 shared.release_removed_containers().await;
             }
@@ -72,10 +106,15 @@ impl Attachments {
 }
 
 /// Logs each repair that has not been logged recently.
-fn log(logged: &mut BTreeMap<String, Instant>, repaired: Vec<(String, &str)>) {
+fn log(logged: &mut BTreeMap<String, Instant>, repairs: Vec<Repair>) {
     logged.retain(|_, at| at.elapsed() < LOG_SUPPRESSION);
-    for (repaired, command) in repaired {
-        if let Entry::Vacant(new) = logged.entry(repaired) {
+
+    for Repair {
+        description,
+        command,
+    } in repairs
+    {
+        if let Entry::Vacant(new) = logged.entry(description) {
             let repaired = new.key();
             tracing::warn!(
                 repaired,
@@ -87,7 +126,7 @@ fn log(logged: &mut BTreeMap<String, Instant>, repaired: Vec<(String, &str)>) {
 }
 
 impl Shared {
-    /// Replaces the NAT rules at startup, since an earlier version may have left different ones.
+    /// Installs the NAT rules at startup, since they do not survive a reboot.
     async fn reset_nat(&self) {
         let all = self.all.lock().await;
         if self.sync_nat(&all).await.is_err() {
@@ -98,32 +137,55 @@ impl Shared {
 
     /// Runs one reconciliation pass over all attachments.
     async fn reconcile_once(&self) -> PassOutcome {
-        let mut outcome = PassOutcome::default();
         let mut all = self.all.lock().await;
-        let is_active = |a: &Attachment| a.attached || a.is_host();
+
         // This runs on every container start and stop, and listing many devices is expensive.
-        let ports = if all.iter().any(is_active) {
+        let ports = if all.iter().any(Attachment::needs_interface) {
             self.ports().await
         } else {
             None
         };
+
+        let mut repairs = Vec::new();
         let mut ended = Vec::new();
-        for attachment in all.iter_mut().filter(|a| is_active(a)) {
+        for attachment in all.iter_mut().filter(|a| a.needs_interface()) {
             let has_port = attachment.has_port(ports.as_ref());
             if attachment.is_host() || self.is_alive(attachment) {
-                let repaired = self.repair(attachment, has_port).await;
-                outcome.repaired.extend(repaired);
+                if let Some(repair) = self.repair(attachment, has_port).await {
+                    repairs.push(repair);
+                }
             } else if has_port == Some(false) {
+                // The namespace has taken the veth with it. The address stays allocated.
+                tracing::debug!(
+                    container = attachment.name,
+                    "an attached container has stopped"
+                );
                 attachment.attached = false;
                 attachment.failure = None;
                 ended.push(attachment.clone());
             }
         }
+
         for attachment in &ended {
-            self.unplug(attachment).await;
+            self.disconnect(attachment).await;
         }
-        self.drop_networks(&ended, &all).await;
-        outcome.ended = !ended.is_empty();
+        self.delete_unused_networks(&ended, &all).await;
+        self.report_failures(&all);
+
+        let has_changed = !ended.is_empty() || !repairs.is_empty();
+        if has_changed || self.needs_commit.load(Ordering::Relaxed) {
+            // A failure raises a warning and is retried on the next pass.
+            let _ = self.commit(&all).await;
+        }
+
+        PassOutcome {
+            ended: !ended.is_empty(),
+            repairs,
+        }
+    }
+
+    /// Warns about the first failed repair on the host, and the first in a container.
+    fn report_failures(&self, all: &[Attachment]) {
         for (topic, on_host) in REPAIR_TOPICS {
             let failure = all
                 .iter()
@@ -131,44 +193,36 @@ impl Shared {
                 .find_map(|attachment| attachment.failure.clone());
             self.deps.warnings.note(topic, failure);
         }
-        let needs_commit = self.needs_commit.load(Ordering::Relaxed);
-        if needs_commit || outcome.ended || !outcome.repaired.is_empty() {
-            // A failure raises a warning and is retried on the next pass.
-            let _ = self.commit(&all).await;
-        }
-        outcome
     }
 
-    /// Checks an attachment's interface if it is due. If it needed repair, returns a description
-    /// and the command that created it.
-    async fn repair(
-        &self,
-        attachment: &mut Attachment,
-        has_port: Option<bool>,
-    ) -> Option<(String, &'static str)> {
+    /// Checks an attachment's interface if it is due, and returns the repair that it needed.
+    async fn repair(&self, attachment: &mut Attachment, has_port: Option<bool>) -> Option<Repair> {
         let now = Instant::now();
         if attachment.next_check.is_some_and(|next| now < next) {
             return None;
         }
+
+        // Described first, because a replacement may get another interface name.
+        let repair = Repair::of(attachment);
         let is_host = attachment.is_host();
-        let (interval, command, location) = if is_host {
-            (Duration::ZERO, "weave expose", String::new())
-        } else {
-            let location = format!(" in {}", attachment.name);
-            (CONTAINER_POLL_INTERVAL, "weave attach", location)
-        };
-        let (address, interface) = (attachment.address, &attachment.interface);
-        let repaired = format!("{address} on interface {interface}{location}");
-        let ensured = self.ensure(attachment, has_port, is_host).await;
-        let pause = if ensured.is_err() {
-            REPAIR_RETRY_DELAY
-        } else {
-            interval
-        };
-        attachment.next_check = Some(now + pause);
-        let failure = ensured.as_ref().err();
-        attachment.failure = failure.map(|error| warning(attachment, error));
-        (ensured.ok()?).then_some((repaired, command))
+
+        match self.ensure(attachment, has_port, is_host).await {
+            Ok(was_missing) => {
+                let interval = if is_host {
+                    Duration::ZERO
+                } else {
+                    CONTAINER_POLL_INTERVAL
+                };
+                attachment.next_check = Some(now + interval);
+                attachment.failure = None;
+                was_missing.then_some(repair)
+            }
+            Err(error) => {
+                attachment.next_check = Some(now + REPAIR_RETRY_DELAY);
+                attachment.failure = Some(warning(attachment, &error));
+                None
+            }
+        }
     }
 
     /// Returns whether the container's network namespace still exists.
@@ -186,11 +240,17 @@ impl Shared {
             .filter(|a| !a.attached && !a.is_host())
             .map(|a| a.container.clone())
             .collect();
+
         for container in idle {
-            let inspected = self.deps.engine.container(&container).await;
-            if !inspected.is_err_and(|error| error.is_not_found()) {
+            if !self
+                .deps
+                .engine
+                .confirms_container_removed(&container)
+                .await
+            {
                 continue;
             }
+
             let _in_progress = self.commands.read().await;
             if let Err(error) = self.remove_addresses(&container, &[]).await {
                 tracing::warn!(%error, "failed to release the addresses of a removed container");

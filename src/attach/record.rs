@@ -1,6 +1,6 @@
 //! The persistent record of an attachment.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 
 use ipnet::IpNet;
@@ -28,26 +28,21 @@ pub(super) struct Attachment {
     pub(super) container: String,
     pub(super) name: String,
     /// The path of the container's network namespace, as reported by Docker.
-    #[serde(default)]
     pub(super) sandbox: Option<PathBuf>,
     /// The IPAM holder name of the address.
     pub(super) holder: String,
     pub(super) address: IpNet,
     /// The segment that the interface has joined, or `None` for that of the address's subnet.
-    #[serde(default)]
     pub(super) segment: Option<SegmentId>,
     pub(super) masquerade: bool,
     /// Whether to add the multicast route, unless another interface of the container has it.
-    #[serde(default)]
     pub(super) multicast: bool,
-    #[serde(default)]
     pub(super) naming: Naming,
     /// Whether the interface should exist. It is `false` once the container has stopped and only
     /// the address remains allocated.
     pub(super) attached: bool,
     pub(super) interface: String,
     /// Additional destinations routed through the interface.
-    #[serde(default)]
     pub(super) routes: Vec<IpNet>,
     /// When the reconciler next checks the interface.
     #[serde(skip)]
@@ -72,9 +67,14 @@ impl Attachment {
         self.container == HOST
     }
 
+    /// Returns whether the interface should exist, as the host's always should.
+    pub(super) fn needs_interface(&self) -> bool {
+        self.attached || self.is_host()
+    }
+
     /// Returns whether `other` has the same container and address.
     pub(super) fn is_same(&self, other: &Self) -> bool {
-        (&self.container, self.address) == (&other.container, other.address)
+        self.container == other.container && self.address == other.address
     }
 
     /// Returns this attachment merged with a repeated request for the same address.
@@ -133,11 +133,16 @@ impl Attachment {
         }
     }
 
-    fn naming(&self) -> Attached {
+    fn to_attached(&self) -> Attached {
+        let container = if self.is_host() {
+            None
+        } else {
+            Some(self.container.clone())
+        };
         let of_subnet = || SegmentId::of_subnets([self.address]);
 
         Attached {
-            container: (!self.is_host()).then(|| self.container.clone()),
+            container,
             name: self.name.clone(),
             segment: self.segment.clone().unwrap_or_else(of_subnet),
             address: self.address.addr(),
@@ -150,8 +155,7 @@ impl Attachment {
 /// Returns the DNS-related details of the active attachments, by endpoint.
 pub(super) fn attached_endpoints(all: &[Attachment]) -> AttachedEndpoints {
     let attached = all.iter().filter(|a| a.attached);
-    let named = attached.map(|a| (a.endpoint(), a.naming()));
-    named.collect::<BTreeMap<_, _>>()
+    attached.map(|a| (a.endpoint(), a.to_attached())).collect()
 }
 
 /// Returns the IPAM holder name for a new address.
@@ -194,12 +198,13 @@ mod tests {
     }
 
     #[test]
-    fn record_from_an_earlier_version_is_readable() {
-        let text = r#"{"container":"weave:expose","name":"weave:expose","holder":"weave:expose",
-            "endpoint":"e1","network":"n1","interface":"weave","address":"10.32.0.1/12",
-            "mac":"02:77:0a:20:00:01","masquerade":true,"attached":true}"#;
-        let attachment: Attachment = serde_json::from_str(text).unwrap();
-        assert_eq!(attachment.naming, Naming::default());
+    fn an_endpoint_of_the_host_has_no_container() {
+        let attachment = Attachment {
+            container: HOST.to_owned(),
+            name: HOST.to_owned(),
+            attached: true,
+            ..Attachment::default()
+        };
         let endpoint = attachment.endpoint();
         let attached = attached_endpoints(&[attachment]);
         let host = &attached[&endpoint];

@@ -7,7 +7,7 @@ use crate::common::types::{EndpointId, Mac};
 
 /// An address added by `weave attach` or `weave expose`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct AttachmentReport {
+pub(crate) struct AttachmentReport {
     /// The container's identifier; `weave:expose` for this host.
     pub container: String,
     /// The container's name.

@@ -4,7 +4,7 @@
 use ipnet::IpNet;
 
 use crate::common::types::{NetworkId, SegmentId};
-use crate::network::{AddressSpec, NetworkRecord, NetworkStatus, SegmentStatus};
+use crate::network::{AddressSpec, NetworkRecord, NetworkStatus};
 
 /// Returns an error message if `spec` lies inside a Docker network but would not be on its segment.
 /// `wanted` is the segment that it would join.
@@ -23,13 +23,8 @@ pub(super) fn find(
     if exists(wanted, status) {
         return None;
     }
-    // Only Docker's networks have names.
-    let named = |segment: &SegmentStatus| segment.networks.iter().find_map(&name);
-    let mut with_address = status.segments.iter().filter_map(|segment| {
-        let subnet = segment.subnets.iter().find(|s| s.contains(&given.addr()))?;
-        Some((*subnet, named(segment)?))
-    });
-    let (target, network) = with_address.find(|(subnet, _)| *subnet != default_subnet.trunc())?;
+
+    let (target, network) = enclosing_network(given, default_subnet, status, name)?;
     let subnet = given.trunc();
     if target == subnet {
         return Some(format!(
@@ -37,6 +32,7 @@ pub(super) fn find(
              reach: use `docker network connect {network} CONTAINER` instead"
         ));
     }
+
     let proposal = match spec {
         AddressSpec::Subnet(_) => AddressSpec::Subnet(target).to_string(),
         _ => format!("{}/{}", given.addr(), target.prefix_len()),
@@ -45,6 +41,29 @@ pub(super) fn find(
         "no network has the subnet {subnet}, but it overlaps network {network}: did you mean \
          {proposal}?"
     ))
+}
+
+/// Returns the subnet and name of the first Docker network that contains the address `given`,
+/// other than one on the default subnet.
+fn enclosing_network(
+    given: IpNet,
+    default_subnet: IpNet,
+    status: &NetworkStatus,
+    name: impl Fn(&NetworkId) -> Option<String>,
+) -> Option<(IpNet, String)> {
+    for segment in &status.segments {
+        let Some(subnet) = segment.subnets.iter().find(|s| s.contains(&given.addr())) else {
+            continue;
+        };
+
+        // Only Docker's networks have names.
+        if *subnet != default_subnet.trunc()
+            && let Some(network) = segment.networks.iter().find_map(&name)
+        {
+            return Some((*subnet, network));
+        }
+    }
+    None
 }
 
 /// Returns an error message if `subnet` is that of a network that spans other hosts, but would not
@@ -78,6 +97,7 @@ fn exists(segment: &SegmentId, status: &NetworkStatus) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::network::SegmentStatus;
 
     fn segment(segment: SegmentId, network: &str, subnet: &str) -> SegmentStatus {
         SegmentStatus {

@@ -138,7 +138,7 @@ impl Components<'_> {
         });
         let (cause, timeout) = match (engine.network(DEFAULT_NETWORK).await, reported) {
             (Ok(network), _) => (
-                default_network::check(&network, subnet).err()?,
+                default_network::check(&network, subnet).err()?.to_string(),
                 Duration::ZERO,
             ),
             (Err(_), Some(cause)) => (cause.to_owned(), NETWORK_TIMEOUT),

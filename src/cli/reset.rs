@@ -95,7 +95,7 @@ async fn remove_networks(engine: &Engine, driver: &str, is_running: bool) {
     let mut remaining = Vec::new();
     for driver in [LEGACY_DRIVER, "weave", driver] {
         for network in engine.networks(driver).await.unwrap_or_default() {
-            if is_running && default_network::made_by_us(&network) {
+            if is_running && default_network::is_automatic(&network) {
                 remove_network(engine, &network.name).await;
             } else if network.scope == "local" {
                 remaining.push(network.name);

@@ -12,6 +12,7 @@ pub(crate) mod socket_file;
 pub(crate) mod spans;
 pub mod store;
 pub(crate) mod subnet;
+pub(crate) mod suspects;
 pub mod task;
 pub(crate) mod tick;
 pub mod types;

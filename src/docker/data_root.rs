@@ -13,14 +13,14 @@ const DOCUMENT: &str = "swarm";
 
 /// The data root that the Engine last reported. The default is Docker's.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct DataRoot {
+pub(crate) struct DataRoot {
     /// The path in dockerd's mount namespace.
     pub data_root: PathBuf,
 }
 
 impl DataRoot {
     /// Returns the stored data root, or `None` if the Engine has never reported one.
-    pub fn load(store: &Store) -> Option<Self> {
+    pub(crate) fn load(store: &Store) -> Option<Self> {
         store.load_or_default(DOCUMENT)
     }
 
@@ -28,13 +28,14 @@ impl DataRoot {
     ///
     /// # Errors
     /// Fails if the document cannot be written.
-    pub fn save(&self, store: &Store) -> Result<(), StoreError> {
+    pub(crate) fn save(&self, store: &Store) -> Result<(), StoreError> {
         store.save(DOCUMENT, self)
     }
 
     /// Returns a path to the data root that this process can open.
-    pub fn resolve(&self, paths: &Paths) -> PathBuf {
+    pub(crate) fn resolve(&self, paths: &Paths) -> PathBuf {
         let data_root = paths.resolve(&self.data_root);
+
         // Searching for a dockerd that is not running would scan all of `/proc` at every poll.
         let is_absent = |path: &Path| matches!(path.try_exists(), Ok(false));
         if is_absent(&paths.docker_socket()) && is_absent(&paths.run().join("docker.pid")) {

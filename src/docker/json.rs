@@ -7,13 +7,13 @@ use serde::{Deserialize, Deserializer};
 /// A field that is missing or `null` gets its default value, because the Engine encodes empty lists
 /// in both ways.
 macro_rules! read_from_docker {
-    ($($(#[$struct_attr:meta])* pub struct $name:ident {
+    ($($(#[$struct_attr:meta])* $vis:vis struct $name:ident {
         $($(#[$field_attr:meta])* pub $field:ident: $type:ty,)*
     })*) => {$(
         $(#[$struct_attr])*
         #[derive(Debug, Clone, Default, PartialEq, Eq, serde::Deserialize)]
         #[serde(default, rename_all = "PascalCase")]
-        pub struct $name {$(
+        $vis struct $name {$(
             $(#[$field_attr])*
             #[serde(deserialize_with = "crate::docker::json::or_default")]
             pub $field: $type,

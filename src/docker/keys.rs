@@ -12,9 +12,9 @@ use crate::network::VNI_OPTION;
 use crate::policy::{ADDRESSES, ALLOW, AUDIT};
 
 /// The option that enables or disables multicast for a network or a single endpoint.
-pub const MULTICAST_OPTION: &str = "works.weave.multicast";
+pub(crate) const MULTICAST_OPTION: &str = "works.weave.multicast";
 /// The option that, if false, sends multicast and ARP requests to all hosts.
-pub const PRUNE_OPTION: &str = "works.weave.prune";
+pub(crate) const PRUNE_OPTION: &str = "works.weave.prune";
 
 const PREFIX: &str = "works.weave.";
 
@@ -43,7 +43,7 @@ const KEYS: [(&str, &[Place]); 7] = [
 
 /// A place in which Docker accepts arbitrary keys.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Place {
+pub(crate) enum Place {
     /// `docker run --label`.
     ContainerLabel,
     /// `docker network connect --driver-opt`.
@@ -63,7 +63,7 @@ pub enum Place {
 /// A key that is meant for Weave Net, but has no effect in its place.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Error)]
 #[error("unknown {place} {key}; {hint}")]
-pub struct UnknownKey {
+pub(crate) struct UnknownKey {
     /// Where the key was found.
     pub place: Place,
     /// The key as the user wrote it.
@@ -73,7 +73,10 @@ pub struct UnknownKey {
 }
 
 /// Returns the keys that are meant for Weave Net, but have no effect in `place`.
-pub fn unknown<'a>(place: Place, keys: impl IntoIterator<Item = &'a String>) -> Vec<UnknownKey> {
+pub(crate) fn unknown<'a>(
+    place: Place,
+    keys: impl IntoIterator<Item = &'a String>,
+) -> Vec<UnknownKey> {
     let mut unknown = Vec::new();
     for key in keys {
         if let Some(hint) = hint(place, key) {
@@ -88,7 +91,7 @@ pub fn unknown<'a>(place: Place, keys: impl IntoIterator<Item = &'a String>) -> 
 ///
 /// # Errors
 /// Returns the first key that is meant for Weave Net, but has no effect in `place`.
-pub fn check<'a>(
+pub(crate) fn check<'a>(
     place: Place,
     keys: impl IntoIterator<Item = &'a String>,
 ) -> Result<(), UnknownKey> {
@@ -108,6 +111,7 @@ fn hint(place: Place, key: &str) -> Option<String> {
     }
 
     let Some((meant, places)) = closest(&normalised) else {
+        // A key that resembles none of ours is a mistake only if it has our prefix.
         if !normalised.starts_with(PREFIX) {
             return None;
         }
@@ -151,7 +155,7 @@ fn list_keys(place: Place) -> String {
 
 impl Place {
     /// Returns the kind of Docker object that has keys in this place.
-    pub fn owner(self) -> &'static str {
+    pub(crate) fn owner(self) -> &'static str {
         match self {
             Self::ContainerLabel | Self::EndpointOption => "container",
             Self::NetworkOption | Self::ForeignOption | Self::IpamOption | Self::NetworkLabel => {

@@ -1,11 +1,11 @@
 //! The Docker Engine API client ([`engine`]), and a cache of the Engine's state that follows its
 //! event stream ([`mirror`]).
 
-pub mod address_pools;
-pub mod data_root;
-pub mod engine;
+pub(crate) mod address_pools;
+pub(crate) mod data_root;
+pub(crate) mod engine;
 mod images;
 pub(crate) mod json;
-pub mod keys;
-pub mod mirror;
-pub mod workloads;
+pub(crate) mod keys;
+pub(crate) mod mirror;
+pub(crate) mod workloads;

@@ -32,7 +32,7 @@ const RESTART_LOOKUP_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// A cloneable handle for looking up workloads.
 #[derive(Debug, Clone)]
-pub struct Workloads {
+pub(crate) struct Workloads {
     engine: Engine,
     is_connected: watch::Receiver<bool>,
     paths: Paths,
@@ -45,7 +45,7 @@ pub struct Workloads {
 impl Workloads {
     /// Creates a handle. `is_connected` reports whether the Engine's API is up, and `store`
     /// contains the [`DataRoot`] and the labels of images.
-    pub fn new(
+    pub(crate) fn new(
         engine: Engine,
         is_connected: watch::Receiver<bool>,
         paths: Paths,
@@ -65,7 +65,7 @@ impl Workloads {
     ///
     /// Unless `needs_identity` is set, a container without policy labels may be left unnamed. If
     /// Docker does not respond, the labels are unknown, unless no container on this host has any.
-    pub async fn of_endpoint(
+    pub(crate) async fn of_endpoint(
         &self,
         network: &NetworkId,
         endpoint: &EndpointId,
@@ -83,6 +83,7 @@ impl Workloads {
             Err(_) => format!("Docker did not respond within {limit:?}"),
         };
 
+        // If no container on this host has a policy label, this one has none either.
         let this = self.clone();
         if let Ok(false) = blocking(move || this.has_labels_on_disk()).await {
             return Workload::default();
@@ -99,7 +100,7 @@ impl Workloads {
     ///
     /// # Errors
     /// Fails if the image has to be inspected and Docker does not respond.
-    pub async fn of_container(
+    pub(crate) async fn of_container(
         &self,
         name: &str,
         labels: &LabelMap,
@@ -116,7 +117,7 @@ impl Workloads {
     ///
     /// # Errors
     /// Fails if the image has to be inspected and Docker does not respond.
-    pub async fn image_labels(
+    pub(crate) async fn image_labels(
         &self,
         labels: &LabelMap,
         image: &str,
@@ -128,7 +129,7 @@ impl Workloads {
     }
 
     /// Stores the labels of images for as long as containers use them. Never returns.
-    pub async fn store_images(self) {
+    pub(crate) async fn store_images(self) {
         self.images.maintain().await;
     }
 
@@ -181,6 +182,7 @@ impl Workloads {
             .map(|entry| Ok(entry?.path()))
             .collect::<io::Result<_>>()?;
 
+        // A container's labels never change, so one without ours is read only once.
         let mut unlabelled = self.unlabelled.lock();
         unlabelled.retain(|directory| directories.contains(directory));
 

@@ -68,7 +68,7 @@ enum ListenError {
     MissingTlsFile(#[from] MissingTlsFile),
     /// dockerd's TLS settings could not be determined.
     #[error("{0}")]
-    DetectTls(String),
+    DetectTls(daemon_tls::DetectError),
     /// A non-loopback TCP address lacks client certificate verification.
     #[error(
         "any client could become root on this host: listen on 127.0.0.1, require client \

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::addresses_in_use;
 use super::context::Context;
 use crate::docker::engine::EngineError;
-use crate::docker::mirror::Containers;
+use crate::docker::mirror::{Containers, Swarm};
 use crate::ipam::gc::SNAPSHOT_INTERVAL;
 use crate::ipam::{InUse, SwarmUsage};
 
@@ -26,12 +26,8 @@ pub(super) async fn reconcile(context: Arc<Context>) {
     if !ipam.is_available() {
         return;
     }
-    let legacy = context.legacy_sockets.iter();
-    let mut drivers: BTreeSet<_> = legacy.map(|legacy| legacy.name().to_owned()).collect();
-    if let Some(managed) = context.plugin_name().await {
-        drivers.extend(managed.strip_suffix(":latest").map(str::to_owned));
-        drivers.insert(managed);
-    }
+
+    let drivers = driver_names(&context).await;
     loop {
         let in_use = match snapshot(&context, &drivers).await {
             Ok(in_use) => in_use,
@@ -41,6 +37,8 @@ pub(super) async fn reconcile(context: Arc<Context>) {
                 continue;
             }
         };
+
+        // This fails only once the allocator has stopped.
         let Ok(outcome) = ipam.reconcile(&in_use) else {
             return;
         };
@@ -50,28 +48,55 @@ pub(super) async fn reconcile(context: Arc<Context>) {
                 "reclaimed addresses and pools that Docker no longer uses"
             );
         }
+
+        // The allocator counts its grace period in snapshots, so suspects need frequent ones.
         let interval = if outcome.suspected > 0 || in_use.swarm == SwarmUsage::Unknown {
             SNAPSHOT_INTERVAL
         } else {
             IDLE_SNAPSHOT_INTERVAL
         };
+
+        // The snapshot can be large, so it is not kept while sleeping.
         drop(in_use);
         sleep(interval).await;
     }
 }
 
+/// Returns every name under which a network may refer to our IPAM driver.
+async fn driver_names(context: &Context) -> BTreeSet<String> {
+    let mut names = BTreeSet::new();
+    for socket in &context.legacy_sockets {
+        names.insert(socket.name().to_owned());
+    }
+
+    if let Some(managed) = context.plugin_name().await {
+        // Users may omit the default tag.
+        if let Some(untagged) = managed.strip_suffix(":latest") {
+            names.insert(untagged.to_owned());
+        }
+        names.insert(managed);
+    }
+    names
+}
+
 /// Takes a snapshot of the addresses that Docker, attachments and endpoints use.
 async fn snapshot(context: &Context, drivers: &BTreeSet<String>) -> Result<InUse, EngineError> {
+    // Before the mirror has its first responses, every address would look unused.
     let mut docker = context.docker.clone();
-    let swarm = docker.swarm.wait_for(Option::is_some).await.ok();
-    let swarm = swarm.and_then(|swarm| swarm.clone()).unwrap_or_default();
+    let swarm = match docker.swarm.wait_for(Option::is_some).await {
+        Ok(swarm) => swarm.clone().unwrap_or_default(),
+        Err(_) => Swarm::default(),
+    };
     let known = docker.containers.wait_for(Containers::is_known).await;
-    let Ok(containers) = known.map(|now| now.clone()) else {
+    let Ok(containers) = known.map(|containers| containers.clone()) else {
         // The daemon is shutting down.
         return std::future::pending().await;
     };
+
     let mut in_use =
         addresses_in_use::snapshot(&context.engine, &containers, &swarm, drivers).await?;
+
+    // Docker knows neither the attachments, nor the endpoints whose deletion we have missed.
     in_use.containers.extend(context.attachments.holders());
     let endpoints = context.networks.status().endpoints.into_iter();
     in_use.driver_endpoints = endpoints.flat_map(|endpoint| endpoint.addresses).collect();

@@ -6,9 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 
 use crate::common::lookup::short_id;
-use crate::docker::engine::{
-    Engine, EngineError, IpamConfig, Network, NetworkContainer, found, parse_address,
-};
+use crate::docker::engine::{Engine, EngineError, IpamConfig, Network, found, parse_address};
 use crate::docker::mirror::{Container, Containers, Swarm};
 use crate::ipam::pools::NAME_OPTION;
 use crate::ipam::{AddressSpace, InUse, Pool, SwarmUsage};
@@ -27,13 +25,11 @@ pub(super) async fn snapshot(
     swarm: &Swarm,
     drivers: &BTreeSet<String>,
 ) -> Result<InUse, EngineError> {
-    let mut in_use = InUse {
-        containers: containers
-            .running()
-            .flat_map(|c| container_names(c))
-            .collect(),
-        ..InUse::default()
-    };
+    let mut in_use = InUse::default();
+    for container in containers.running() {
+        in_use.containers.extend(container_names(container));
+    }
+
     let mut ours = Vec::new();
     for network in engine.all_networks().await? {
         if drivers.contains(&network.ipam.driver) {
@@ -50,6 +46,7 @@ pub(super) async fn snapshot(
             }
         }
     }
+
     match swarm_usage(engine, swarm, &ours).await {
         Ok(usage) => in_use.swarm = usage,
         Err(error) => tracing::debug!(%error, "failed to list the swarm's addresses"),
@@ -64,16 +61,20 @@ fn add_endpoints(
     details: &Network,
     containers: &Containers,
 ) {
-    let running = containers
-        .running()
-        .flat_map(|container| &container.attachments)
-        .filter(|attachment| attachment.network_id == network.id)
-        .flat_map(|attachment| attachment.addresses());
-    let addresses = details
-        .containers
-        .values()
-        .flat_map(NetworkContainer::addresses)
-        .chain(running)
+    let mut addresses = Vec::new();
+    for endpoint in details.containers.values() {
+        addresses.extend(endpoint.addresses());
+    }
+    for container in containers.running() {
+        for attachment in &container.attachments {
+            if attachment.network_id == network.id {
+                addresses.extend(attachment.addresses());
+            }
+        }
+    }
+
+    let addresses = addresses
+        .into_iter()
         .filter_map(|address| with_subnet(network, address));
     match address_space(network) {
         AddressSpace::Global => in_use.global.extend(addresses),
@@ -85,19 +86,24 @@ fn add_endpoints(
 fn add_network(in_use: &mut InUse, network: &Network) {
     let space = address_space(network);
     in_use.pools.extend(network.subnets());
-    if let (AddressSpace::Local, Some(name)) = (space, network.ipam.options.get(NAME_OPTION)) {
+
+    if space == AddressSpace::Local
+        && let Some(name) = network.ipam.options.get(NAME_OPTION)
+    {
         let named = network.subnets().map(|subnet| (name.clone(), subnet));
         in_use.names.extend(named);
     }
+
     let configs = &network.ipam.config;
     let pools = configs.iter().filter_map(|config| pool(config, space));
     in_use.networks.push(pools.collect());
-    let reserved = configs
-        .iter()
-        .flat_map(reserved_addresses)
-        .filter_map(|text| with_subnet(network, parse_address(text)?))
-        .map(|(subnet, address)| (subnet, address, space));
-    in_use.reserved.extend(reserved);
+
+    for address in configs.iter().flat_map(reserved_addresses) {
+        if let Some((subnet, address)) = with_subnet(network, address) {
+            in_use.reserved.insert((subnet, address, space));
+        }
+    }
+
     // On an overlay network the swarm also allocates a load balancer address for each node. The API
     // shows it only on that node.
     if network.driver == "overlay" {
@@ -123,35 +129,55 @@ async fn swarm_usage(
         }
         _ => return Ok(SwarmUsage::Unknown),
     }
+
     // This also checks the quorum, without which the Engine silently omits the swarm's networks.
     let swarm = Swarm {
         nodes: Some(engine.nodes().await?),
         ..swarm.clone()
     };
-    let mut allocated = Vec::new();
-    if networks
-        .iter()
-        .any(|n| address_space(n) == AddressSpace::Global)
-    {
-        for service in engine.services().await? {
-            let vips = service.endpoint.virtual_ips.into_iter();
-            allocated.extend(vips.map(|vip| (vip.network_id, vip.addr)));
-        }
-        let tasks = engine.tasks().await?.into_iter();
-        let live = tasks.filter(|task| !task.is_terminal());
-        for attachment in live.flat_map(|task| task.networks_attachments) {
-            let addresses = attachment.addresses.into_iter();
-            allocated.extend(addresses.map(|address| (attachment.network.id.clone(), address)));
-        }
-    }
-    let addresses = allocated.iter().filter_map(|(id, address)| {
-        let network = networks.iter().find(|network| network.id == *id)?;
-        with_subnet(network, parse_address(address)?)
-    });
+
+    // Listing all tasks is expensive, and only swarm networks have any.
+    let is_global = |network: &Network| address_space(network) == AddressSpace::Global;
+    let addresses = if networks.iter().any(is_global) {
+        swarm_addresses(engine, networks).await?
+    } else {
+        BTreeSet::new()
+    };
+
     Ok(SwarmUsage::Listed {
-        addresses: addresses.collect(),
+        addresses,
         is_leader: swarm.leads() == Some(true),
     })
+}
+
+/// Lists the addresses of the swarm's services and live tasks on `networks`, with their subnets.
+async fn swarm_addresses(
+    engine: &Engine,
+    networks: &[Network],
+) -> Result<BTreeSet<(IpNet, IpAddr)>, EngineError> {
+    let locate = |network_id: &str, address: &str| {
+        let network = networks.iter().find(|network| network.id == network_id)?;
+        with_subnet(network, parse_address(address)?)
+    };
+    let mut addresses = BTreeSet::new();
+
+    for service in engine.services().await? {
+        for vip in &service.endpoint.virtual_ips {
+            addresses.extend(locate(&vip.network_id, &vip.addr));
+        }
+    }
+
+    for task in engine.tasks().await? {
+        if task.is_terminal() {
+            continue;
+        }
+        for attachment in &task.networks_attachments {
+            for address in &attachment.addresses {
+                addresses.extend(locate(&attachment.network.id, address));
+            }
+        }
+    }
+    Ok(addresses)
 }
 
 fn address_space(network: &Network) -> AddressSpace {
@@ -178,18 +204,23 @@ fn container_names(container: &Container) -> impl Iterator<Item = String> {
 
 /// Returns the pool that corresponds to one subnet of a network.
 fn pool(config: &IpamConfig, space: AddressSpace) -> Option<Pool> {
-    let (subnet, range) = (config.subnet.parse().ok()?, config.ip_range.parse().ok());
+    let subnet = config.subnet.parse().ok()?;
+    let range = config.ip_range.parse().ok();
     Pool::new(space, subnet, range).ok()
 }
 
 /// Returns the gateway and auxiliary addresses. A gateway equal to the network address is skipped,
 /// because it does not occupy a host address.
-fn reserved_addresses(config: &IpamConfig) -> impl Iterator<Item = &String> {
-    let is_address = |gateway: &&String| parse_address(gateway) != parse_address(&config.subnet);
-    let gateway = Some(&config.gateway).filter(is_address);
-    gateway
-        .into_iter()
-        .chain(config.auxiliary_addresses.values())
+fn reserved_addresses(config: &IpamConfig) -> Vec<IpAddr> {
+    let auxiliary = config.auxiliary_addresses.values();
+    let mut reserved: Vec<_> = auxiliary.filter_map(|text| parse_address(text)).collect();
+
+    if let Some(gateway) = parse_address(&config.gateway)
+        && Some(gateway) != parse_address(&config.subnet)
+    {
+        reserved.push(gateway);
+    }
+    reserved
 }
 
 #[cfg(test)]

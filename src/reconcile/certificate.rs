@@ -4,6 +4,7 @@
 //! Engine replaces them one at a time when the node is promoted or demoted, when the certificate is
 //! about to expire, and on `docker swarm ca --rotate`. It deletes them when the node leaves.
 
+use std::fmt::Display;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use base64::prelude::BASE64_STANDARD_NO_PAD;
 use bytes::Bytes;
 use pkcs8::EncryptedPrivateKeyInfoRef;
 use serde_json::Value;
+use thiserror::Error;
 use tokio::sync::watch;
 use zeroize::Zeroizing;
 
@@ -60,28 +62,60 @@ struct Files {
     root: String,
 }
 
+/// A file that cannot be read.
+#[derive(Debug, Clone, PartialEq, Eq, Error)]
+#[error(
+    "{path}: {reason}; make it readable for root, or set the same WEAVE_PASSWORD on all hosts",
+    path = path.display()
+)]
+struct Unreadable {
+    path: PathBuf,
+    reason: String,
+}
+
+/// The reason why this host cannot prove that it is a node of its swarm.
+#[derive(Debug, Error)]
+enum CredentialError {
+    #[error(transparent)]
+    Unreadable(Unreadable),
+    #[error("invalid PEM certificate: {0}")]
+    InvalidCertificate(pem::PemError),
+    #[error("the PEM file contains no certificate")]
+    NoCertificate,
+    #[error("invalid PEM key: {0}")]
+    InvalidKey(pem::PemError),
+    #[error("invalid swarm unlock key: {0}")]
+    InvalidUnlockKey(base64::DecodeError),
+    #[error("cannot decrypt the node's key: {0}")]
+    Undecryptable(pkcs8::Error),
+    /// The mesh does not accept the files, as when the key belongs to another certificate.
+    #[error("{0}")]
+    Rejected(String),
+}
+
 /// Tracks this host's swarm credentials.
-pub struct Certificates {
+pub(crate) struct Certificates {
     paths: Paths,
     store: Store,
     /// `None` until the Engine has reported its data root for the first time.
     location: Option<DataRoot>,
     /// The result of the last read, which has been unchanged since `since`.
-    files: Result<Files, String>,
+    files: Option<Result<Files, Unreadable>>,
     since: Instant,
     swarm: Swarm,
     roots: Vec<Bytes>,
+    /// The roots from before a rotation, with the time until which they are trusted.
     previous_roots: Option<(Instant, Vec<Bytes>)>,
 }
 
 impl Certificates {
     /// Reads the current credentials. Does not need the Engine API, which may not be available yet.
-    pub async fn start(paths: Paths, store: Store) -> Self {
+    pub(crate) async fn start(paths: Paths, store: Store) -> Self {
         let mut certificates = Self {
             paths,
             location: DataRoot::load(&store),
             store,
-            files: Err(String::new()),
+            files: None,
             since: Instant::now(),
             swarm: Swarm::None,
             roots: Vec::new(),
@@ -92,12 +126,12 @@ impl Certificates {
     }
 
     /// Returns the swarm credentials from the last read.
-    pub fn swarm(&self) -> Swarm {
+    pub(crate) fn swarm(&self) -> Swarm {
         self.swarm.clone()
     }
 
     /// Returns the host's swarm membership according to the files.
-    pub fn membership(&self) -> Membership {
+    pub(crate) fn membership(&self) -> Membership {
         Membership {
             is_member: self.is_member(),
             // Files under the default data root may be left over from an earlier configuration.
@@ -114,17 +148,20 @@ impl Certificates {
     ///
     /// It is read from disk because the API does not expose it, and plugins receive it only when
     /// the node joins.
-    pub fn data_path(&self) -> Option<IpAddr> {
+    pub(crate) fn data_path(&self) -> Option<IpAddr> {
         let state: Value = serde_json::from_str(&self.read(STATE_FILE).ok()?).ok()?;
         let address: IpAddr = state.get("DataPathAddr")?.as_str()?.parse().ok()?;
-        Some(address).filter(|address| !address.is_unspecified())
+        if address.is_unspecified() {
+            return None;
+        }
+        Some(address)
     }
 
     /// Keeps the mesh's swarm credentials up to date until shutdown.
     ///
     /// The data path address is passed on only if `listens_everywhere` is true, that is, if the
     /// daemon is not restricted to one address.
-    pub async fn watch(
+    pub(crate) async fn watch(
         mut self,
         docker: watch::Receiver<Option<mirror::Swarm>>,
         engine: Engine,
@@ -135,15 +172,25 @@ impl Certificates {
             let reported = docker.borrow().as_ref().map(|swarm| DataRoot {
                 data_root: swarm.data_root.clone(),
             });
-            if let Some(reported) = reported.filter(|root| self.location.as_ref() != Some(root)) {
+            if let Some(reported) = reported
+                && self.location.as_ref() != Some(&reported)
+            {
                 if let Err(error) = reported.save(&self.store) {
                     tracing::warn!(%error, "failed to save the location of Docker's data root");
                 }
                 self.location = Some(reported);
             }
+
             self.refresh(Some(&engine)).await;
             mesh.set_swarm(self.swarm.clone());
-            mesh.set_data_path(self.data_path().filter(|_| listens_everywhere));
+
+            let data_path = if listens_everywhere {
+                self.data_path()
+            } else {
+                None
+            };
+            mesh.set_data_path(data_path);
+
             tick::sleep(POLL_INTERVAL).await;
         }
     }
@@ -154,30 +201,38 @@ impl Certificates {
             self.swarm = Swarm::None;
             return;
         }
+
         let now = Instant::now();
         let files = self.read_all();
-        let has_expired = |(until, _): &mut (Instant, _)| *until <= now;
-        let roots_expired = self.previous_roots.take_if(has_expired).is_some();
-        if files != self.files {
+        let has_changed = self.files.as_ref() != Some(&files);
+        if has_changed {
             self.since = now;
-            self.files = files;
-        } else if !roots_expired
-            && self.files.is_ok()
-            && matches!(&self.swarm, Swarm::Node(node) if node.key.is_some())
-        {
+            self.files = Some(files.clone());
+        }
+
+        // Unchanged files are parsed again to drop expired roots, or if they have not yielded a key
+        // yet: an autolocked manager's key can be decrypted only once the Engine responds.
+        let roots_expired = self
+            .previous_roots
+            .take_if(|(until, _)| *until <= now)
+            .is_some();
+        let has_key = matches!(&self.swarm, Swarm::Node(node) if node.key.is_some());
+        if !has_changed && !roots_expired && files.is_ok() && has_key {
             return;
         }
-        let parsed = match self.files.clone() {
+
+        let parsed = match files {
             Ok(files) => self.parse_node(engine, &files).await,
-            Err(reason) => Err(reason),
+            Err(error) => Err(CredentialError::Unreadable(error)),
         };
         match parsed {
             Ok(node) => self.swarm = Swarm::Node(Arc::new(node)),
-            Err(reason) if self.since.elapsed() > ROTATION_GRACE || self.swarm == Swarm::None => {
-                self.swarm = Swarm::Unproven(reason);
+            Err(error) if self.since.elapsed() > ROTATION_GRACE || self.swarm == Swarm::None => {
+                self.swarm = Swarm::Unproven(error.to_string());
             }
-            // A rotation may be in progress, so keep the old credentials for now.
-            Err(_) => {}
+            Err(error) => {
+                tracing::debug!(%error, "keeping the old swarm credentials in case of a rotation");
+            }
         }
     }
 
@@ -185,29 +240,34 @@ impl Certificates {
         &mut self,
         engine: Option<&Engine>,
         files: &Files,
-    ) -> Result<SwarmNode, String> {
+    ) -> Result<SwarmNode, CredentialError> {
         let chain = parse_certificates(&files.certificate)?;
-        let roots = parse_certificates(&files.root)?;
-        if !self.roots.is_empty() && self.roots != roots {
-            self.previous_roots =
-                Some((Instant::now() + PREVIOUS_ROOT_LIFETIME, self.roots.clone()));
-        }
-        self.roots.clone_from(&roots);
-        let previous = self
-            .previous_roots
-            .iter()
-            .flat_map(|(_, roots)| roots)
-            .cloned();
-        let node = SwarmNode {
-            chain,
-            key: parse_key(&files.key, engine).await?,
-            roots: roots.into_iter().chain(previous).collect(),
-        };
-        node.validate().map_err(|error| error.to_string())?;
+        let roots = self.update_roots(parse_certificates(&files.root)?);
+        let key = parse_key(&files.key, engine).await?;
+
+        let node = SwarmNode { chain, key, roots };
+        node.validate()
+            .map_err(|error| CredentialError::Rejected(error.to_string()))?;
         Ok(node)
     }
 
-    fn read_all(&self) -> Result<Files, String> {
+    /// Records the current root certificates. Returns them together with the previous ones, if
+    /// those are still trusted.
+    fn update_roots(&mut self, current: Vec<Bytes>) -> Vec<Bytes> {
+        let old = std::mem::replace(&mut self.roots, current);
+        if !old.is_empty() && old != self.roots {
+            tracing::debug!("the swarm's root CA was rotated");
+            self.previous_roots = Some((Instant::now() + PREVIOUS_ROOT_LIFETIME, old));
+        }
+
+        let mut trusted = self.roots.clone();
+        if let Some((_, previous)) = &self.previous_roots {
+            trusted.extend_from_slice(previous);
+        }
+        trusted
+    }
+
+    fn read_all(&self) -> Result<Files, Unreadable> {
         let [certificate, key, root] = FILES;
         Ok(Files {
             certificate: self.read(certificate)?,
@@ -222,31 +282,30 @@ impl Certificates {
     }
 
     /// Reads a file under the data root. Blocking is acceptable, as the file is in the page cache.
-    fn read(&self, name: &str) -> Result<String, String> {
+    fn read(&self, name: &str) -> Result<String, Unreadable> {
         let path = self.path(name);
-        let text = read_small(&path, MAX_FILE_BYTES).map_err(|error| error.to_string());
-        let text = text.and_then(|text| String::from_utf8(text).map_err(|e| e.to_string()));
-        text.map_err(|error| {
-            format!(
-                "{}: {error}; make it readable for root, or set the same WEAVE_PASSWORD on all hosts",
-                path.display()
-            )
-        })
+        let unreadable = |reason: &dyn Display| Unreadable {
+            path: path.clone(),
+            reason: reason.to_string(),
+        };
+
+        let bytes = read_small(&path, MAX_FILE_BYTES).map_err(|error| unreadable(&error))?;
+        String::from_utf8(bytes).map_err(|error| unreadable(&error))
     }
 }
 
-fn parse_certificates(text: &str) -> Result<Vec<Bytes>, String> {
-    let certificates: Vec<_> = pem::parse_many(text)
-        .map_err(|error| format!("invalid PEM certificate: {error}"))?
-        .into_iter()
-        .filter(|section| section.tag() == "CERTIFICATE")
-        .map(|section| Bytes::from(section.into_contents()))
-        .collect();
-    if certificates.is_empty() {
-        Err("the PEM file contains no certificate".to_owned())
-    } else {
-        Ok(certificates)
+fn parse_certificates(text: &str) -> Result<Vec<Bytes>, CredentialError> {
+    let mut certificates = Vec::new();
+    for section in pem::parse_many(text).map_err(CredentialError::InvalidCertificate)? {
+        if section.tag() == "CERTIFICATE" {
+            certificates.push(Bytes::from(section.into_contents()));
+        }
     }
+
+    if certificates.is_empty() {
+        return Err(CredentialError::NoCertificate);
+    }
+    Ok(certificates)
 }
 
 /// Parses a PKCS #8 key, decrypting it if necessary. Returns `None` while the unlock key is
@@ -254,33 +313,34 @@ fn parse_certificates(text: &str) -> Result<Vec<Bytes>, String> {
 async fn parse_key(
     text: &str,
     engine: Option<&Engine>,
-) -> Result<Option<Zeroizing<Vec<u8>>>, String> {
-    let section = pem::parse(text).map_err(|error| format!("invalid PEM key: {error}"))?;
-    let encrypted = section.tag().starts_with("ENCRYPTED");
+) -> Result<Option<Zeroizing<Vec<u8>>>, CredentialError> {
+    let section = pem::parse(text).map_err(CredentialError::InvalidKey)?;
+    let is_encrypted = section.tag().starts_with("ENCRYPTED");
     let key = Zeroizing::new(section.into_contents());
-    if !encrypted {
+    if !is_encrypted {
         return Ok(Some(key));
     }
-    let unlock = match engine {
-        Some(engine) => engine.unlock_key().await.ok(),
-        None => None,
-    };
-    let unlock = unlock
-        .as_deref()
-        .and_then(|key| key.strip_prefix(UNLOCK_PREFIX));
-    let Some(unlock) = unlock else {
+
+    // With autolock, a manager encrypts its key with the swarm's unlock key. The Engine reveals
+    // that only after the operator has unlocked it.
+    let Some(engine) = engine else {
         return Ok(None);
     };
-    let unlock = BASE64_STANDARD_NO_PAD
-        .decode(unlock)
+    let Ok(unlock_key) = engine.unlock_key().await else {
+        return Ok(None);
+    };
+    let Some(encoded) = unlock_key.strip_prefix(UNLOCK_PREFIX) else {
+        return Ok(None);
+    };
+
+    let password = BASE64_STANDARD_NO_PAD
+        .decode(encoded)
         .map(Zeroizing::new)
-        .map_err(|error| format!("invalid swarm unlock key: {error}"))?;
+        .map_err(CredentialError::InvalidUnlockKey)?;
     let decrypted = EncryptedPrivateKeyInfoRef::try_from(key.as_slice())
-        .and_then(|key| key.decrypt(unlock.as_slice()));
-    match decrypted {
-        Ok(key) => Ok(Some(Zeroizing::new(key.as_bytes().to_vec()))),
-        Err(error) => Err(format!("cannot decrypt the node's key: {error}")),
-    }
+        .and_then(|key| key.decrypt(password.as_slice()))
+        .map_err(CredentialError::Undecryptable)?;
+    Ok(Some(Zeroizing::new(decrypted.as_bytes().to_vec())))
 }
 
 #[cfg(test)]
@@ -430,6 +490,9 @@ mod tests {
         let key = parse_key(&text, Some(&engine.engine())).await.unwrap();
         assert_eq!(key.unwrap().as_slice(), file("one-manager.key"));
         let locked = FakeEngine::start(Some("1.41"), [("/none", "")]);
-        assert_eq!(parse_key(&text, Some(&locked.engine())).await, Ok(None));
+        assert_eq!(
+            parse_key(&text, Some(&locked.engine())).await.unwrap(),
+            None
+        );
     }
 }

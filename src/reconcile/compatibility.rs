@@ -43,24 +43,24 @@ pub(super) async fn watch(
 ) {
     // The API is available once the mirror has received the swarm state.
     while swarm.wait_for(Option::is_some).await.is_ok() {
-        match engine.version().await {
-            Ok(version) => {
-                warnings.note("api version", check_api_version(&version));
-                warnings.note(
-                    "runc",
-                    check_time_namespaces(&version).filter(|_| is_managed),
-                );
-            }
+        let version = match engine.version().await {
+            Ok(version) => version,
             Err(error) => {
                 tracing::debug!(%error, "failed to get the Engine version");
                 tokio::time::sleep(RETRY_DELAY).await;
                 continue;
             }
+        };
+
+        warnings.note("api version", check_api_version(&version));
+        if is_managed {
+            warnings.note("runc", check_time_namespaces(&version));
         }
         if let Some(address) = listens_at {
             let swarm = swarm.borrow().clone().unwrap_or_default();
             warnings.note("host", check_listen_address(&swarm.info, address));
         }
+
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
 }
@@ -68,34 +68,35 @@ pub(super) async fn watch(
 /// Returns a warning if the daemon does not listen on the node's advertised swarm address.
 fn check_listen_address(swarm: &SwarmInfo, listens_at: IpAddr) -> Option<Warning> {
     let address: IpAddr = swarm.node_addr.parse().ok()?;
-    (swarm.is_member() == Some(true) && address != listens_at).then(|| {
-        Warning::new(
-            format!(
-                "WEAVE_HOST restricts the daemon to {listens_at}, but this node's swarm address is \
-                 {address}: other nodes can only connect if they already know {listens_at}"
-            ),
-            "unset WEAVE_HOST, since container traffic uses the swarm's --data-path-addr anyway; \
-             or list all hosts in WEAVE_PEERS",
-        )
-    })
+    if swarm.is_member() != Some(true) || address == listens_at {
+        return None;
+    }
+
+    let message = format!(
+        "WEAVE_HOST restricts the daemon to {listens_at}, but this node's swarm address is \
+         {address}: other nodes can only connect if they already know {listens_at}"
+    );
+    let remedy = "unset WEAVE_HOST, since container traffic uses the swarm's --data-path-addr \
+                  anyway; or list all hosts in WEAVE_PEERS";
+    Some(Warning::new(message, remedy))
 }
 
 /// Returns a warning if the Engine's minimum API version is newer than any that we support.
 fn check_api_version(version: &Version) -> Option<Warning> {
-    let (known, lowest) = (MAX_API_VERSION, parse_version(&version.min_api_version)?);
-    (lowest > known).then(|| {
-        Warning::new(
-            format!(
-                "the Engine requires API version {} or later, but Weave Net supports up to {}.{} \
-                 and may misinterpret its responses",
-                version.min_api_version, known.0, known.1
-            ),
-            format!(
-                "set min-api-version to {}.{} or lower in daemon.json, or upgrade Weave Net",
-                known.0, known.1
-            ),
-        )
-    })
+    let required = &version.min_api_version;
+    if parse_version(required)? <= MAX_API_VERSION {
+        return None;
+    }
+
+    let (major, minor) = MAX_API_VERSION;
+    let message = format!(
+        "the Engine requires API version {required} or later, but Weave Net supports up to \
+         {major}.{minor} and may misinterpret its responses"
+    );
+    let remedy = format!(
+        "set min-api-version to {major}.{minor} or lower in daemon.json, or upgrade Weave Net"
+    );
+    Some(Warning::new(message, remedy))
 }
 
 /// Returns a warning if an upgraded Engine could not start the plugin with this runc and kernel.
@@ -103,27 +104,23 @@ fn check_time_namespaces(version: &Version) -> Option<Warning> {
     if !ENGINES_BEFORE_TIME_NS.contains(&parse_version(&version.version)?) {
         return None;
     }
-    let runc = version
-        .components
-        .iter()
-        .find(|component| component.name == "runc");
-    let programs = [
-        (
-            "runc",
-            runc.map(|component| component.version.as_str()),
-            MIN_RUNC_FOR_TIME_NS,
-        ),
-        (
-            "Linux",
-            Some(version.kernel_version.as_str()),
-            MIN_LINUX_FOR_TIME_NS,
-        ),
-    ];
-    let old = programs.into_iter().find_map(|(name, installed, needed)| {
-        let installed = installed?;
-        (parse_version(installed)? < needed).then_some((name, installed, needed))
-    });
-    let (name, installed, (major, minor)) = old?;
+
+    let mut components = version.components.iter();
+    if let Some(runc) = components.find(|component| component.name == "runc")
+        && let Some(warning) = check_minimum("runc", &runc.version, MIN_RUNC_FOR_TIME_NS)
+    {
+        return Some(warning);
+    }
+    check_minimum("Linux", &version.kernel_version, MIN_LINUX_FOR_TIME_NS)
+}
+
+/// Returns a warning if the `installed` version of a program is too old for time namespaces.
+fn check_minimum(name: &str, installed: &str, minimum: (u16, u16)) -> Option<Warning> {
+    if parse_version(installed)? >= minimum {
+        return None;
+    }
+
+    let (major, minor) = minimum;
     Some(Warning::new(
         format!(
             "Docker Engine 29.5 and later will not start on this host while the plugin is enabled: \

@@ -28,7 +28,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Docker's state, and the subsystems that must follow it.
 #[derive(Debug)]
-pub struct Context {
+pub(crate) struct Context {
     pub(crate) settings: Settings,
     pub(crate) paths: Paths,
     pub(crate) store: Store,
@@ -67,6 +67,7 @@ impl Context {
     /// the daemon does not run as one. Retries until Docker lists the plugin.
     pub(super) async fn plugin_name(&self) -> Option<String> {
         let id = self.plugin.as_ref()?;
+
         loop {
             match self.engine.plugins().await {
                 Ok(plugins) => match plugins.into_iter().find(|plugin| plugin.id == *id) {

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use serde_json::{Value, json};
+use thiserror::Error;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -15,7 +16,7 @@ use crate::ipam::pools::{DEFAULT_NETWORK, NAME_OPTION};
 
 /// The driver of the `weave` network. It is a legacy plugin, because only those can provide local
 /// networks while the managed plugin provides swarm networks.
-pub const LEGACY_DRIVER: &str = "weavemesh";
+pub(crate) const LEGACY_DRIVER: &str = "weavemesh";
 
 /// The names of our legacy drivers, which always have local scope.
 pub(crate) const LEGACY_DRIVERS: [&str; 2] = [LEGACY_DRIVER, "weave"];
@@ -32,32 +33,41 @@ const RECREATE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const BACKOFF: Backoff = Backoff::exponential(Duration::from_millis(250), Duration::from_secs(10));
 
 /// Prefix of the warning that the network is missing or misconfigured. The cause follows it.
-pub const WARNING_PREFIX: &str = "Docker network `weave` is missing or misconfigured: ";
+pub(crate) const WARNING_PREFIX: &str = "Docker network `weave` is missing or misconfigured: ";
 
 /// The topic of the warning about the network.
 const TOPIC: &str = "network weave";
+
+/// The reason why the network `weave` is missing or misconfigured.
+#[derive(Debug, Error)]
+pub(crate) enum NetworkError {
+    #[error("a network named {DEFAULT_NETWORK} already exists with driver {driver}")]
+    OtherDriver { driver: String },
+    #[error(
+        "its subnet differs from the configured {wanted}: remove its containers and run `docker \
+         network rm {DEFAULT_NETWORK}`; the daemon then recreates it"
+    )]
+    OtherSubnet { wanted: IpNet },
+    /// The Engine has refused to create the network.
+    #[error(transparent)]
+    Rejected(EngineError),
+    /// The Engine is not ready to create the network.
+    #[error(transparent)]
+    Transient(EngineError),
+}
 
 /// Ensures that the `weave` network exists while `wanted` is true, and warns if that fails.
 ///
 /// The network is recreated after removal, for example by `docker system prune` while it has no
 /// running containers. Transient Engine errors produce a warning only once the backoff has reached
 /// its maximum. `networks` is the Engine's current network list.
-pub async fn reconcile(
+pub(super) async fn reconcile(
     engine: Engine,
     subnet: IpNet,
     mut wanted: watch::Receiver<bool>,
     mut networks: watch::Receiver<Option<Vec<Network>>>,
     warnings: Warnings,
 ) {
-    let warn = |reason: String| {
-        let remedy = format!(
-            "the daemon keeps retrying; meanwhile, create a network with a different name using \
-             `docker network create -d {LEGACY_DRIVER} --ipam-driver {LEGACY_DRIVER} \
-             --subnet SUBNET`"
-        );
-        let what = format!("{WARNING_PREFIX}{reason}");
-        warnings.set(TOPIC, Warning::new(what, remedy));
-    };
     let mut retries = 0;
     loop {
         let existing = networks
@@ -67,74 +77,78 @@ pub async fn reconcile(
             .find(|network| network.name == DEFAULT_NETWORK)
             .cloned();
         let is_wanted = *wanted.borrow_and_update();
-        // Keep polling after a creation: the network may be removed before Docker ever lists it.
-        let is_settled = !is_wanted || existing.is_some();
-        let outcome = match existing {
-            _ if !is_wanted => Ok(Ok(())),
-            Some(existing) => Ok(check(&existing, subnet)),
-            None => create(&engine, subnet).await,
+
+        let result = if !is_wanted {
+            Ok(())
+        } else if let Some(existing) = &existing {
+            check(existing, subnet)
+        } else {
+            create(&engine, subnet).await
         };
-        let is_done = is_settled && matches!(outcome, Ok(Ok(())));
-        match outcome {
-            Ok(Ok(())) => {
+
+        // Keep polling after a creation: the network may be removed before Docker ever lists it.
+        let needs_poll = result.is_err() || (is_wanted && existing.is_none());
+
+        match result {
+            Ok(()) => {
                 warnings.clear(TOPIC);
                 retries = 0;
             }
-            Ok(Err(reason)) => warn(reason),
-            Err(error) if !BACKOFF.is_at_max(retries) => {
+            Err(NetworkError::Transient(error)) if !BACKOFF.is_at_max(retries) => {
                 tracing::debug!(%error, "failed to create network {DEFAULT_NETWORK}; retrying");
             }
-            Err(error) => warn(error.to_string()),
+            Err(error) => warnings.set(TOPIC, warning(&error)),
         }
+
         tokio::select! {
             changed = wanted.changed() => if changed.is_err() {
                 return;
             },
             Ok(()) = networks.changed() => {}
-            () = sleep(BACKOFF.delay(retries)), if !is_done => retries += 1,
+            () = sleep(BACKOFF.delay(retries)), if needs_poll => retries += 1,
         }
     }
 }
 
-/// Creates the `weave` network. The outer error is transient; the inner one is a rejection by the
-/// Engine.
-async fn create(engine: &Engine, subnet: IpNet) -> Result<Result<(), String>, EngineError> {
+fn warning(error: &NetworkError) -> Warning {
+    let remedy = format!(
+        "the daemon keeps retrying; meanwhile, create a network with a different name using \
+         `docker network create -d {LEGACY_DRIVER} --ipam-driver {LEGACY_DRIVER} --subnet SUBNET`"
+    );
+    Warning::new(format!("{WARNING_PREFIX}{error}"), remedy)
+}
+
+/// Creates the `weave` network.
+async fn create(engine: &Engine, subnet: IpNet) -> Result<(), NetworkError> {
     let network = definition(DEFAULT_NETWORK, LEGACY_DRIVER, subnet);
     match engine.create_network(&network).await {
         Ok(()) => {
             tracing::info!(%subnet, "created network {DEFAULT_NETWORK}");
-            Ok(Ok(()))
+            Ok(())
         }
         // The network exists, but the cached list does not include it yet.
-        Err(error) if error.is_conflict() && error.to_string().contains("already exists") => {
-            Ok(Ok(()))
-        }
+        Err(error) if error.is_conflict() && error.to_string().contains("already exists") => Ok(()),
         // The Engine considers a plugin disabled until its socket responds.
-        Err(error) if error.is_conflict() => Err(error),
-        Err(error @ EngineError::Refused { .. }) => Ok(Err(error.to_string())),
-        Err(error) => Err(error),
+        Err(error) if error.is_conflict() => Err(NetworkError::Transient(error)),
+        Err(error @ EngineError::Refused { .. }) => Err(NetworkError::Rejected(error)),
+        Err(error) => Err(NetworkError::Transient(error)),
     }
 }
 
 /// Checks that an existing `weave` network uses our driver and the configured subnet.
 ///
-/// Docker keeps a network's original subnet when our settings change. The error describes the
-/// mismatch.
-pub fn check(existing: &Network, wanted: IpNet) -> Result<(), String> {
+/// Docker keeps a network's original subnet when our settings change.
+pub(crate) fn check(existing: &Network, wanted: IpNet) -> Result<(), NetworkError> {
     if existing.driver != LEGACY_DRIVER {
-        return Err(format!(
-            "a network named {DEFAULT_NETWORK} already exists with driver {}",
-            existing.driver
-        ));
+        let driver = existing.driver.clone();
+        return Err(NetworkError::OtherDriver { driver });
     }
-    let mut subnets = existing.subnets().peekable();
-    if subnets.peek().is_none() || subnets.any(|subnet| subnet == wanted.trunc()) {
-        return Ok(());
+
+    let subnets: Vec<_> = existing.subnets().collect();
+    if !subnets.is_empty() && !subnets.contains(&wanted.trunc()) {
+        return Err(NetworkError::OtherSubnet { wanted });
     }
-    Err(format!(
-        "its subnet differs from the configured {wanted}: remove its containers and run `docker \
-         network rm {DEFAULT_NETWORK}`; the daemon then recreates it"
-    ))
+    Ok(())
 }
 
 /// Returns the name of the automatically created network for `subnet`.
@@ -147,7 +161,7 @@ pub(crate) fn name_of_subnet(subnet: IpNet) -> String {
 }
 
 /// Returns the subnet that [`name_of_subnet`] derived this name from, if any.
-pub(crate) fn subnet_of_name(name: &str) -> Option<IpNet> {
+pub(super) fn subnet_of_name(name: &str) -> Option<IpNet> {
     let (address, prefix_len) = name
         .strip_prefix(DEFAULT_NETWORK)?
         .strip_prefix('-')?
@@ -155,19 +169,9 @@ pub(crate) fn subnet_of_name(name: &str) -> Option<IpNet> {
     IpNet::new(address.parse().ok()?, prefix_len.parse().ok()?).ok()
 }
 
-/// Returns whether [`ensure`] would recreate this network without losing any setting.
-pub(crate) fn has_our_definition(network: &Network) -> bool {
-    // Some versions of Engine 28 add `enable_ipv4` and `enable_ipv6` to the options.
-    let mut options = network
-        .options
-        .iter()
-        .filter(|(name, _)| !name.starts_with("com.docker.network.enable_ip"));
-    made_by_us(network)
-        && network.driver == LEGACY_DRIVER
-        && network.ipam.driver == LEGACY_DRIVER
-        && !network.internal
-        && matches!(&network.ipam.config[..], [config] if config.ip_range.is_empty())
-        && options.all(|(name, value)| name == MULTICAST_OPTION && value == "true")
+/// Returns whether the daemon creates the network of this name when it is needed.
+pub(super) fn is_automatic_name(name: &str) -> bool {
+    name == DEFAULT_NETWORK || subnet_of_name(name).is_some()
 }
 
 /// Creates the network for a subnet, unless one of this name exists.
@@ -177,10 +181,8 @@ pub(crate) async fn ensure(
     driver: &str,
     subnet: IpNet,
 ) -> Result<(), EngineError> {
-    match engine
-        .create_network(&definition(name, driver, subnet))
-        .await
-    {
+    let network = definition(name, driver, subnet);
+    match engine.create_network(&network).await {
         Err(error) if error.is_conflict() => Ok(()),
         result => result,
     }
@@ -212,9 +214,11 @@ pub(crate) async fn wait_until_startable(engine: &Engine, container: &str) {
 async fn is_startable(engine: &Engine, container: &str) -> Result<bool, EngineError> {
     let networks = engine.container(container).await?.network_settings.networks;
     for (name, settings) in networks {
-        if name != DEFAULT_NETWORK && subnet_of_name(&name).is_none() {
+        if !is_automatic_name(&name) {
             continue;
         }
+
+        // Docker looks a network up by name only if the container has no ID for it.
         let id = settings.network_id;
         let reference = if id.is_empty() { name } else { id };
         if found(engine.network(&reference).await)?.is_none() {
@@ -225,7 +229,7 @@ async fn is_startable(engine: &Engine, container: &str) -> Result<bool, EngineEr
 }
 
 /// Returns whether a network of our driver has the name of an automatically created network.
-pub fn made_by_us(network: &Network) -> bool {
+pub(crate) fn is_automatic(network: &Network) -> bool {
     let mut subnets = network.subnets();
     network.name == DEFAULT_NETWORK || subnets.any(|subnet| network.name == name_of_subnet(subnet))
 }
@@ -238,6 +242,7 @@ fn definition(name: &str, driver: &str, subnet: IpNet) -> Value {
         LEGACY_DRIVER => json!({ MULTICAST_OPTION: "true" }),
         _ => json!({}),
     };
+
     let mut network = json!({
         "Name": name,
         // Newer Engines always reject duplicate names.
@@ -257,17 +262,15 @@ fn definition(name: &str, driver: &str, subnet: IpNet) -> Value {
 
 #[cfg(test)]
 mod tests {
-    use serde::Deserialize;
-
     use super::*;
     use crate::docker::engine::tests::FakeEngine;
 
     fn check(existing: &str) -> Result<(), String> {
         let existing = serde_json::from_str(existing).unwrap();
-        super::check(&existing, "10.32.0.0/12".parse().unwrap())
+        super::check(&existing, "10.32.0.0/12".parse().unwrap()).map_err(|error| error.to_string())
     }
 
-    async fn create(response: (&str, &str)) -> Result<Result<(), String>, EngineError> {
+    async fn create(response: (&str, &str)) -> Result<(), NetworkError> {
         let fake = FakeEngine::start(Some("1.41"), [response]);
         super::create(&fake.engine(), "10.32.0.0/12".parse().unwrap()).await
     }
@@ -303,20 +306,11 @@ mod tests {
     }
 
     #[test]
-    fn a_customised_network_is_not_ours_to_recreate() {
-        let mut network = definition("weave", LEGACY_DRIVER, "10.32.0.0/12".parse().unwrap());
-        let is_ours = |json: &Value| has_our_definition(&Network::deserialize(json).unwrap());
-        assert!(is_ours(&network));
-        network["Options"]["encrypted"] = json!("");
-        assert!(!is_ours(&network));
-    }
-
-    #[test]
     fn user_networks_are_distinguished_from_automatic_ones() {
         let ours = |name: &str| {
             let ipam = r#"{"Config":[{"Subnet":"10.9.0.0/16"}]}"#;
             let network = format!(r#"{{"Name":"{name}","IPAM":{ipam}}}"#);
-            made_by_us(&serde_json::from_str(&network).unwrap())
+            is_automatic(&serde_json::from_str(&network).unwrap())
         };
         assert!(ours("weave") && ours("weave-10.9.0.0-16"));
         assert!(!ours("web") && !ours("weave-10.8.0.0-16"));
@@ -324,13 +318,21 @@ mod tests {
 
     #[tokio::test]
     async fn a_disabled_plugin_is_a_transient_error() {
-        assert_eq!(create(("/networks/create", "{}")).await.unwrap(), Ok(()));
-        let refused = create(("/none", "")).await.unwrap().unwrap_err();
-        assert!(refused.contains("/networks/create"), "{refused}");
+        create(("/networks/create", "{}")).await.unwrap();
+
+        let refused = create(("/none", "")).await.unwrap_err();
+        assert!(matches!(refused, NetworkError::Rejected(_)), "{refused}");
+        assert!(
+            refused.to_string().contains("/networks/create"),
+            "{refused}"
+        );
+
         let disabled = r#"{"message":"plugin x/net-plugin:latest found but disabled"}"#;
-        let error = create(("409 /networks/create", disabled)).await;
-        let error = error.unwrap_err().to_string();
-        assert!(error.contains("found but disabled"), "{error}");
+        let error = create(("409 /networks/create", disabled))
+            .await
+            .unwrap_err();
+        assert!(matches!(error, NetworkError::Transient(_)), "{error}");
+        assert!(error.to_string().contains("found but disabled"), "{error}");
     }
 
     #[tokio::test]

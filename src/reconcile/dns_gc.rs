@@ -13,8 +13,7 @@ pub(super) async fn forget_containers(dns: Dns, engine: Engine) {
     loop {
         tokio::time::sleep(GC_INTERVAL).await;
         for id in dns.absent_containers() {
-            let gone = engine.container(&id).await;
-            if gone.is_err_and(|error| error.is_not_found())
+            if engine.confirms_container_removed(&id).await
                 && let Err(error) = dns.forget_container(&id)
             {
                 tracing::warn!(%error, "failed to delete the DNS entries of a removed container");

@@ -118,20 +118,18 @@ impl DnsReachability {
         let Ok(SocketAddr::V4(server)) = self.dns.listening() else {
             return None;
         };
-        (!server.ip().is_loopback() && !server.ip().is_unspecified()).then_some(server)
+        if server.ip().is_loopback() || server.ip().is_unspecified() {
+            return None;
+        }
+        Some(server)
     }
 }
 
+/// Describes the firewall that keeps `clients` from reaching `server`, if there is one.
 fn diagnose(server: SocketAddrV4, clients: &BTreeSet<IpAddr>, paths: &Paths) -> Option<Blocked> {
-    let addresses = interfaces::addresses();
-    let (bridge, outcome) = bridges_in_use(&addresses, clients).find_map(|bridge| {
-        let name = &bridge.interface;
-        let outcome = input_probe::probe(name, container_address(bridge.net)?, server)
-            .inspect_err(|error| tracing::debug!(%error, name, "failed to probe the firewall"))
-            .ok()?;
-        (outcome != Outcome::Accepted).then_some((name, outcome))
-    })?;
+    let (bridge, outcome) = find_blocked_bridge(server, clients)?;
 
+    // The test query passes the output rules first. If those stop it, the input rules are untested.
     let input = HostFirewall::detect(paths, Hook::Input);
     let (message, commands) = if outcome == Outcome::Dropped {
         (
@@ -163,6 +161,27 @@ fn diagnose(server: SocketAddrV4, clients: &BTreeSet<IpAddr>, paths: &Paths) -> 
     })
 }
 
+/// Sends a test query through each bridge in use. Returns the first on which it does not arrive.
+fn find_blocked_bridge(
+    server: SocketAddrV4,
+    clients: &BTreeSet<IpAddr>,
+) -> Option<(String, Outcome)> {
+    let addresses = interfaces::addresses();
+    for bridge in bridges_in_use(&addresses, clients) {
+        let name = &bridge.interface;
+        let Some(source) = container_address(bridge.net) else {
+            continue;
+        };
+
+        match input_probe::probe(name, source, server) {
+            Ok(Outcome::Accepted) => {}
+            Ok(outcome) => return Some((name.clone(), outcome)),
+            Err(error) => tracing::debug!(%error, name, "failed to probe the firewall"),
+        }
+    }
+    None
+}
+
 /// Returns a warning if the host routes packets for one of the `clients` away from its bridge.
 fn diagnose_routes(clients: &BTreeSet<IpAddr>) -> Option<Warning> {
     let mut netlink = Netlink::open(&NetNs::current().ok()?).ok()?;
@@ -174,6 +193,8 @@ fn diagnose_routes(clients: &BTreeSet<IpAddr>) -> Option<Warning> {
         let Some(client) = clients.iter().find(|client| bridge.net.contains(*client)) else {
             continue;
         };
+
+        // All clients on a bridge share its route, so one of them stands for the others.
         let detour = match netlink.interface_to(*client).ok()? {
             Some(link) if link.name == bridge.interface => continue,
             Some(link) => format!("to {}", link.name),

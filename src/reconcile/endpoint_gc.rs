@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
+use crate::attach::is_attachment_network;
+use crate::common::suspects::{Grace, Suspects};
 use crate::common::tick;
 use crate::common::types::{EndpointId, NetworkId};
 use crate::docker::engine::Engine;
@@ -26,42 +28,56 @@ const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long an endpoint or network must be unused before it is checked, and between checks. The
 /// Engine records an object only after the driver has created it, and that requires a disk write.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+const GRACE: Grace = Grace::Time(Duration::from_secs(60));
 
 /// Removes the endpoints and networks that the Engine no longer knows, until shutdown.
 ///
-/// Networks for which `foreign` returns true are not managed by Docker and are skipped. `run_dir`
-/// is the host's `/run`.
+/// `run_dir` is the host's `/run`.
 pub(super) async fn run(
     engine: Engine,
     networks: Networks,
     containers: watch::Receiver<Containers>,
     run_dir: PathBuf,
-    foreign: impl Fn(&NetworkId) -> bool,
 ) {
     let joined = networks.joined();
-    let (mut idle_endpoints, mut idle_networks) =
-        (IdleTracker(BTreeMap::new()), IdleTracker(BTreeMap::new()));
+    let mut unused_endpoints = Suspects::<(EndpointId, NetworkId)>::new(GRACE);
+    let mut empty_networks = Suspects::<NetworkId>::new(GRACE);
+
     loop {
         tick::sleep(SCAN_INTERVAL).await;
+
+        // An endpoint without a sandbox needs no grace period: Docker recorded it before joining.
         let mut endpoints = without_sandbox(&joined.borrow(), &run_dir);
         let mut all = networks.endpoints_by_network();
-        all.retain(|network, _| !foreign(network));
-        endpoints.retain(|_, network| !foreign(network));
+
+        // Docker never knows the networks of `weave attach`, which has a collector of its own.
+        all.retain(|network, _| !is_attachment_network(network));
+        endpoints.retain(|_, network| !is_attachment_network(network));
+
         let now = Instant::now();
-        let unused = without_container(&all, &containers.borrow());
-        endpoints.extend(idle_endpoints.due(unused, now));
-        let empty = all.into_iter().filter(|(_, on_it)| on_it.is_empty());
-        let empty = idle_networks.due(empty, now).into_keys().collect();
-        let (endpoints, gone) = forgotten(&engine, endpoints, empty).await;
-        if !endpoints.is_empty() {
-            tracing::info!(?endpoints, "removing endpoints unknown to Docker");
-            networks.remove_stale_endpoints(endpoints).await;
-        }
-        // The requests may have been slow. Keep networks that have gained an endpoint meanwhile.
-        let all = networks.endpoints_by_network();
-        let is_empty = |id: &NetworkId| all.get(id).is_some_and(BTreeSet::is_empty);
-        for network in gone.into_iter().filter(is_empty) {
+        unused_endpoints.record_check(without_container(&all, &containers.borrow()), now);
+        endpoints.extend(unused_endpoints.take_due());
+
+        all.retain(|_, endpoints| endpoints.is_empty());
+        empty_networks.record_check(all.into_keys(), now);
+        let empty = BTreeSet::from_iter(empty_networks.take_due());
+
+        let (gone_endpoints, gone_networks) = forgotten(&engine, endpoints, empty).await;
+        remove(&networks, gone_endpoints, gone_networks).await;
+    }
+}
+
+/// Removes the endpoints and networks that the Engine has confirmed to be gone.
+async fn remove(networks: &Networks, endpoints: BTreeSet<EndpointId>, gone: BTreeSet<NetworkId>) {
+    if !endpoints.is_empty() {
+        tracing::info!(?endpoints, "removing endpoints unknown to Docker");
+        networks.remove_stale_endpoints(endpoints).await;
+    }
+
+    // The requests may have been slow. Keep networks that have gained an endpoint meanwhile.
+    let all = networks.endpoints_by_network();
+    for network in gone {
+        if all.get(&network).is_some_and(BTreeSet::is_empty) {
             tracing::info!(%network, "removing network unknown to Docker");
             networks.delete(network).await;
         }
@@ -80,33 +96,14 @@ fn without_container(
         .flat_map(|container| container.endpoints())
         .map(|(id, _)| id)
         .collect();
-    all.iter()
-        .flat_map(|(network, endpoints)| {
-            let unused = endpoints.difference(&used);
-            unused.map(|id| (id.clone(), network.clone()))
-        })
-        .collect()
-}
 
-/// Tracks when each unused object became unused or was last checked.
-#[derive(Debug)]
-struct IdleTracker<K>(BTreeMap<K, Instant>);
-
-impl<K: Ord + Clone> IdleTracker<K> {
-    /// Records the objects that are currently unused, and returns those that are due for a check.
-    fn due<V>(&mut self, unused: impl IntoIterator<Item = (K, V)>, now: Instant) -> BTreeMap<K, V> {
-        let mut unused: BTreeMap<K, V> = unused.into_iter().collect();
-        self.0.retain(|key, _| unused.contains_key(key));
-        unused.retain(|key, _| {
-            let since = self.0.entry(key.clone()).or_insert(now);
-            let is_due = now - *since >= IDLE_TIMEOUT;
-            if is_due {
-                *since = now;
-            }
-            is_due
-        });
-        unused
+    let mut unused = BTreeMap::new();
+    for (network, endpoints) in all {
+        for endpoint in endpoints.difference(&used) {
+            unused.insert(endpoint.clone(), network.clone());
+        }
     }
+    unused
 }
 
 /// Returns the endpoints whose sandbox does not exist, with their networks. Their container is
@@ -127,10 +124,11 @@ async fn forgotten(
     mut networks: BTreeSet<NetworkId>,
 ) -> (BTreeSet<EndpointId>, BTreeSet<NetworkId>) {
     networks.extend(endpoints.values().cloned());
-    for network in networks.clone() {
+
+    let mut gone = BTreeSet::new();
+    for network in networks {
         match engine.network(network.as_str()).await {
             Ok(inspected) => {
-                networks.remove(&network);
                 // This includes the endpoints of containers that have not started yet.
                 let known: BTreeSet<_> = inspected
                     .containers
@@ -139,15 +137,18 @@ async fn forgotten(
                     .collect();
                 endpoints.retain(|id, _| !known.contains(id.as_str()));
             }
-            Err(error) if error.is_not_found() => {}
+            // Its endpoints have gone with it.
+            Err(error) if error.is_not_found() => {
+                gone.insert(network);
+            }
             Err(error) => {
                 tracing::debug!(%error, %network, "failed to inspect network; keeping its endpoints");
-                networks.remove(&network);
                 endpoints.retain(|_, on| *on != network);
             }
         }
     }
-    (endpoints.into_keys().collect(), networks)
+
+    (endpoints.into_keys().collect(), gone)
 }
 
 #[cfg(test)]
@@ -196,25 +197,6 @@ mod tests {
         let all = [("n1".parse().unwrap(), on_n1.into())].into();
         let unused = without_container(&all, &Containers::of_list(list));
         assert!(unused.keys().map(EndpointId::as_str).eq(["e2"]));
-    }
-
-    #[test]
-    fn unused_objects_are_checked_every_minute() {
-        let (mut idle, begin) = (IdleTracker(BTreeMap::new()), Instant::now());
-        assert!(idle.due(endpoints(), begin).is_empty());
-        let mut unused = endpoints();
-        unused.pop_first();
-        assert!(
-            idle.due(unused.clone(), begin + IDLE_TIMEOUT / 2)
-                .is_empty()
-        );
-        // The first endpoint was in use in the meantime.
-        assert_eq!(idle.due(endpoints(), begin + IDLE_TIMEOUT), unused);
-        assert!(
-            idle.due(unused.clone(), begin + IDLE_TIMEOUT * 3 / 2)
-                .is_empty()
-        );
-        assert_eq!(idle.due(unused.clone(), begin + IDLE_TIMEOUT * 2), unused);
     }
 
     #[tokio::test]

@@ -5,11 +5,11 @@
 
 mod address_gc;
 mod addresses_in_use;
-pub mod certificate;
+pub(crate) mod certificate;
 mod compatibility;
-pub mod connectivity;
+pub(crate) mod connectivity;
 mod context;
-pub mod default_network;
+pub(crate) mod default_network;
 mod dns_gc;
 mod dns_names;
 pub(crate) mod dns_reachability;
@@ -20,7 +20,7 @@ mod node_eviction;
 mod peers_file;
 mod policy_gaps;
 mod policy_labels;
-pub mod quorum;
+pub(crate) mod quorum;
 mod route_overlap;
 mod sandboxes;
 mod service_tasks;
@@ -36,85 +36,120 @@ use tokio::sync::{oneshot, watch};
 use tokio::task::JoinSet;
 
 use self::connectivity::{attachable, interfaces, stopped, swarm_leave};
-pub use self::context::Context;
-use crate::attach;
+pub(crate) use self::context::Context;
 use crate::common::store::Store;
 use crate::docker::engine::Network;
 
 /// Spawns all reconciliation tasks.
-pub fn start(context: Context, tasks: &mut JoinSet<()>) {
+pub(crate) fn start(context: Context, tasks: &mut JoinSet<()>) {
     let context = Arc::new(context);
-    let shared = || Arc::clone(&context);
-    let (settings, docker) = (&context.settings, &context.docker);
-    let (engine, warnings) = (|| context.engine.clone(), || context.warnings.clone());
+    follow_swarm(&context, tasks);
+    follow_containers(&context, tasks);
+    maintain_networks(&context, tasks);
+    watch_configuration(&context, tasks);
+}
 
-    // Peer discovery and swarm services.
-    tasks.spawn(quorum::sync_quorum(shared()));
-    tasks.spawn(node_eviction::retire_nodes(shared()));
-    tasks.spawn(sync::sync_swarm(shared()));
-    tasks.spawn(sync::sync_services(shared()));
-    tasks.spawn(peers_file::watch(shared()));
+/// Spawns the tasks for peer discovery and swarm services.
+fn follow_swarm(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
+    tasks.spawn(quorum::sync_quorum(Arc::clone(context)));
+    tasks.spawn(node_eviction::retire_nodes(Arc::clone(context)));
+    tasks.spawn(sync::sync_swarm(Arc::clone(context)));
+    tasks.spawn(sync::sync_services(Arc::clone(context)));
+    tasks.spawn(peers_file::watch(Arc::clone(context)));
+}
 
-    // Addresses, DNS entries and interfaces follow the containers' lifecycle.
-    tasks.spawn(sync::sync_containers(shared()));
-    tasks.spawn(policy_labels::sync(shared()));
+/// Spawns the tasks that make addresses, interfaces and DNS entries follow the containers.
+fn follow_containers(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
+    let containers = &context.docker.containers;
+
+    // Names and labels, for the load balancer and network policy.
+    tasks.spawn(sync::sync_containers(Arc::clone(context)));
+    tasks.spawn(policy_labels::sync(Arc::clone(context)));
     tasks.spawn(context.workloads.clone().store_images());
-    tasks.spawn(gateway_ports::watch(shared()));
+    tasks.spawn(gateway_ports::watch(Arc::clone(context)));
+
+    // Docker does not repeat the calls that the daemon has missed, which leaves garbage behind.
     tasks.spawn(endpoint_gc::run(
-        engine(),
+        context.engine.clone(),
         context.networks.clone(),
-        docker.containers.clone(),
+        containers.clone(),
         context.paths.run(),
-        attach::is_attachment_network,
     ));
-    tasks.spawn(address_gc::reconcile(shared()));
+    tasks.spawn(address_gc::reconcile(Arc::clone(context)));
     tasks.spawn(context.attachments.clone().collect_garbage());
+
+    // The containers' network namespaces, and the interfaces that we have added to them.
     tasks.spawn(sandboxes::watch(
-        engine(),
-        docker.containers.clone(),
+        context.engine.clone(),
+        containers.clone(),
         context.networks.joined(),
         context.paths.run(),
-        warnings(),
+        context.warnings.clone(),
     ));
-    let attachments = context.attachments.clone();
-    tasks.spawn(attachments.reconcile(docker.containers.clone()));
+    tasks.spawn(context.attachments.clone().reconcile(containers.clone()));
+
     if let Some(dns) = &context.dns {
-        tasks.spawn(dns_gc::forget_containers(dns.clone(), engine()));
+        tasks.spawn(dns_gc::forget_containers(
+            dns.clone(),
+            context.engine.clone(),
+        ));
         tasks.spawn(dns_names::watch(
-            docker.clone(),
+            context.docker.clone(),
             context.networks.joined(),
             context.attachments.endpoints(),
-            settings.dns_domain.clone(),
+            context.settings.dns_domain.clone(),
             dns.clone(),
         ));
     }
+}
 
-    // Network maintenance, and warnings about conflicting configuration.
-    tasks.spawn(retry_swarm_allocations(shared()));
+/// Spawns the tasks that create and restore networks, and keep containers connected to them.
+fn maintain_networks(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
+    tasks.spawn(retry_swarm_allocations(Arc::clone(context)));
+
+    // The network `weave` is recreated only after the stopped containers on it have been repaired.
     let (repaired, networks) = watch::channel(None);
-    tasks.spawn(keep_containers_connected(shared(), repaired));
-    if settings.default_network {
+    tasks.spawn(keep_containers_connected(Arc::clone(context), repaired));
+    if context.settings.default_network {
         tasks.spawn(default_network::reconcile(
-            engine(),
-            settings.default_subnet(),
+            context.engine.clone(),
+            context.settings.default_subnet(),
             context.wants_network.clone(),
             networks,
-            warnings(),
+            context.warnings.clone(),
         ));
     }
+
+    // Restoring a network requires the other hosts' records, which `split_networks` loads.
     let (loaded, directory_loaded) = oneshot::channel();
-    tasks.spawn(lost_networks::restore(shared(), directory_loaded));
-    tasks.spawn(split_networks::watch(shared(), loaded));
-    tasks.spawn(unknown_keys::watch_containers(shared()));
-    tasks.spawn(unknown_keys::watch_networks_and_services(shared()));
-    tasks.spawn(route_overlap::watch_routes(shared()));
-    let listens_at = settings.host.filter(|_| settings.peers.is_empty());
+    tasks.spawn(lost_networks::restore(
+        Arc::clone(context),
+        directory_loaded,
+    ));
+    tasks.spawn(split_networks::watch(Arc::clone(context), loaded));
+}
+
+/// Spawns the tasks that warn about mistaken or conflicting configuration.
+fn watch_configuration(context: &Arc<Context>, tasks: &mut JoinSet<()>) {
+    tasks.spawn(unknown_keys::watch_containers(Arc::clone(context)));
+    tasks.spawn(unknown_keys::watch_networks_and_services(Arc::clone(
+        context,
+    )));
+    tasks.spawn(route_overlap::watch_routes(Arc::clone(context)));
+
+    // Hosts that list their peers do not depend on the addresses that the swarm advertises.
+    let settings = &context.settings;
+    let listens_at = if settings.peers.is_empty() {
+        settings.host
+    } else {
+        None
+    };
     tasks.spawn(compatibility::watch(
-        engine(),
-        docker.swarm.clone(),
+        context.engine.clone(),
+        context.docker.swarm.clone(),
         context.plugin.is_some(),
         listens_at,
-        warnings(),
+        context.warnings.clone(),
     ));
 }
 
@@ -140,8 +175,9 @@ async fn keep_containers_connected(
     };
     let may_create = context.wants_network.clone();
     let runtime_store = Store::at(context.paths.run().join("weave"));
+
     tokio::join!(
-        attachable::run(shared.clone(), may_create.clone()),
+        attachable::run(shared.clone()),
         swarm_leave::run(shared.clone(), runtime_store),
         stopped::run(shared.clone(), context.store.clone(), may_create, repaired),
         interfaces::run(shared, Arc::clone(&context.datapath)),

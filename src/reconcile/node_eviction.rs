@@ -60,11 +60,13 @@ pub(super) async fn retire_nodes(context: Arc<Context>) {
         }
 
         let status = mesh.status();
+        // A mesh that does not check swarm certificates would admit the host again.
         let may_return = !status.swarm;
         for action in removals.poll(nodes.removed(), &status.peers, may_return, Instant::now()) {
             match action {
                 Action::Evict(peer, address) => match context.ipam.remove_peer(peer).await {
                     Ok(()) => {
+                        tracing::debug!(%peer, %address, "evicted a removed node");
                         mesh.forget(peer);
                         nodes.forget_removed(address);
                     }
@@ -115,6 +117,7 @@ impl Removals {
             let age = now - *self.removed_since.entry(address).or_insert(now);
             let has_address = |peer: &&PeerStatus| peer.addresses.iter().any(|a| a.ip() == address);
 
+            // Several peers have the address if the host has been reinstalled.
             let mut is_running = false;
             let mut is_lost = false;
             for peer in peers.iter().filter(has_address) {
@@ -131,6 +134,7 @@ impl Removals {
                 }
             }
 
+            // Stop waiting for a host that has stayed in the mesh, or has no peer to evict.
             let has_survived = may_return && is_running && age >= SURVIVAL_TIME;
             if has_survived || (!is_lost && age >= UNKNOWN_NODE_TIMEOUT) {
                 actions.push(Action::Forget(address));

@@ -30,16 +30,23 @@ const TOPIC: &str = "peers file";
 pub(super) async fn watch(context: Arc<Context>) {
     let warnings = &context.warnings;
     let file = context.store.dir().join(FILE_NAME);
-    let (mut last, mut before) = (None, None);
+    let mut previous_read = None;
+    let mut applied = None;
+
     loop {
+        // Errors are kept as text, so that they can be compared.
         let parsed = read(&file).map_err(|error| error.to_string());
+
         // The file may be half written, so apply a change only after two identical reads.
-        let is_settled = before
-            .replace(parsed.clone())
-            .is_none_or(|before| before == parsed);
-        if is_settled && last.as_ref() != Some(&parsed) {
+        let is_settled = match previous_read.replace(parsed.clone()) {
+            Some(previous) => previous == parsed,
+            None => true,
+        };
+
+        if is_settled && applied.as_ref() != Some(&parsed) {
             match &parsed {
                 Ok(peers) => {
+                    tracing::debug!(count = peers.len(), "read the peers file");
                     warnings.clear(TOPIC);
                     context.mesh.set_targets(SOURCE, peers.clone());
                 }
@@ -50,8 +57,9 @@ pub(super) async fn watch(context: Arc<Context>) {
                     warnings.set(TOPIC, Warning::new(message, remedy));
                 }
             }
-            last = Some(parsed);
+            applied = Some(parsed);
         }
+
         tick::sleep(POLL_INTERVAL).await;
     }
 }
@@ -64,11 +72,15 @@ fn read(file: &Path) -> io::Result<Vec<PeerAddress>> {
         }
         _ => std::fs::read_to_string(file)?,
     };
-    text.lines()
-        .map(|line| line.split('#').next().unwrap_or(""))
-        .flat_map(str::split_whitespace)
-        .map(|word| word.parse().map_err(io::Error::other))
-        .collect()
+
+    let mut peers = Vec::new();
+    for line in text.lines() {
+        let content = line.split_once('#').map_or(line, |(content, _)| content);
+        for word in content.split_whitespace() {
+            peers.push(word.parse::<PeerAddress>().map_err(io::Error::other)?);
+        }
+    }
+    Ok(peers)
 }
 
 #[cfg(test)]

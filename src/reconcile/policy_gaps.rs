@@ -55,6 +55,7 @@ impl Host<'_> {
         let owner_name = owner.map_or("a stopped container", |owner| &owner.name);
         let differs = |key: &str| sidecar.labels.get(key) != owner.and_then(|o| o.labels.get(key));
 
+        // Only the owner's labels take effect, so a sidecar's own must agree with them.
         let reason = format!("it uses the network namespace of {owner_name}");
         let mut own_labels = POLICY_LABELS.into_iter();
         if let Some(key) = own_labels.find(|key| sidecar.labels.contains_key(*key) && differs(key))
@@ -65,6 +66,7 @@ impl Host<'_> {
             gaps.add(sidecar, reason);
         }
 
+        // The sidecar reaches the owner without passing a bridge port.
         if let Some(owner) = owner
             && self.has_rules(owner)
         {

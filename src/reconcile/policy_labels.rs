@@ -53,6 +53,7 @@ pub(super) async fn sync(context: Arc<Context>) {
             debug!(%error, "failed to inspect an image; retrying");
         }
 
+        // No event announces that Docker is responding again.
         let must_retry = !is_identified || remembered.is_err();
         let changed = tokio::select! {
             changed = running.changed() => changed,
@@ -66,6 +67,7 @@ pub(super) async fn sync(context: Arc<Context>) {
     }
 }
 
+/// Finds the bridge ports of `containers`, whether Docker or `weave attach` has created them.
 fn connections<'a>(context: &Context, containers: &'a [Arc<Container>]) -> Connections<'a> {
     let mut attached = BTreeMap::<_, Vec<_>>::new();
     for (endpoint, attachment) in context.attachments.endpoints().borrow().iter() {
@@ -91,6 +93,7 @@ fn connections<'a>(context: &Context, containers: &'a [Arc<Container>]) -> Conne
     connections
 }
 
+/// Publishes the ways around network policy, once Docker's networks are known.
 fn report_gaps(context: &Context, containers: &[Arc<Container>], connections: &Connections<'_>) {
     let Some(networks) = context.docker.networks.borrow().clone() else {
         return;
@@ -144,6 +147,7 @@ async fn identify(
             }
         };
 
+        // Only the image tells the container's own labels from inherited ones.
         let workload = match image {
             Some(image) => {
                 for key in Workload::ignored_labels(labels, &image, connection.has_option) {

@@ -10,6 +10,7 @@ use tokio::time::sleep;
 
 use super::context::Context;
 use crate::config::{AllocationInit, Host, PeerAddress, Scope, Settings};
+use crate::docker::mirror::Swarm;
 use crate::ipam::Init;
 use crate::linux::interfaces;
 use crate::resolver::Resolver;
@@ -26,6 +27,7 @@ type Resolved = BTreeMap<String, BTreeSet<IpAddr>>;
 /// allocate addresses for the other nodes. A standalone host forms a quorum by itself.
 pub(super) async fn sync_quorum(context: Arc<Context>) {
     if init(&context.settings).is_some() {
+        // A quorum that was derived from the list of peers may count a host twice.
         if matches!(
             context.settings.ipalloc_init,
             AllocationInit::Consensus(None)
@@ -34,29 +36,37 @@ pub(super) async fn sync_quorum(context: Arc<Context>) {
         }
         return;
     }
-    let (mut scope, mut swarm) = (context.scope.subscribe(), context.docker.swarm.clone());
+
+    let mut scope = context.scope.subscribe();
+    let mut swarm = context.docker.swarm.clone();
     let Ok(Some(scope)) = scope.wait_for(Option::is_some).await.map(|scope| *scope) else {
         return;
     };
+
     loop {
-        let init = match (scope, swarm.borrow_and_update().as_ref()) {
-            (Scope::Global, Some(swarm)) if swarm.info.control_available => {
-                let managers = swarm.info.remote_managers.len();
-                Init::Consensus {
-                    expected: u16::try_from(managers).unwrap_or(u16::MAX).max(1),
-                }
-            }
-            (Scope::Global, _) => Init::Observer,
-            _ => Init::Consensus { expected: 1 },
-        };
+        let init = init_of_swarm(scope, swarm.borrow_and_update().as_ref());
         if context.ipam.set_init(init).is_err() || swarm.changed().await.is_err() {
             return;
         }
     }
 }
 
+/// Returns the ring bootstrap mode that suits this host's role in its swarm, if any.
+fn init_of_swarm(scope: Scope, swarm: Option<&Swarm>) -> Init {
+    match (scope, swarm) {
+        (Scope::Global, Some(swarm)) if swarm.info.control_available => {
+            let managers = swarm.info.remote_managers.len();
+            Init::Consensus {
+                expected: u16::try_from(managers).unwrap_or(u16::MAX).max(1),
+            }
+        }
+        (Scope::Global, _) => Init::Observer,
+        _ => Init::Consensus { expected: 1 },
+    }
+}
+
 /// Returns the ring bootstrap mode that the settings select, or `None` if they leave it open.
-pub fn init(settings: &Settings) -> Option<Init> {
+pub(crate) fn init(settings: &Settings) -> Option<Init> {
     Some(match &settings.ipalloc_init {
         AllocationInit::Consensus(Some(expected)) => Init::Consensus {
             expected: *expected,
@@ -79,6 +89,7 @@ pub fn init(settings: &Settings) -> Option<Init> {
 async fn recount_peers(context: &Context) {
     let settings = &context.settings;
     let resolver = Resolver::new(context.paths.clone());
+
     let mut resolved = Resolved::new();
     let mut pending = BTreeSet::new();
     for peer in &settings.peers {
@@ -87,6 +98,7 @@ async fn recount_peers(context: &Context) {
         }
     }
 
+    // The quorum no longer matters once the ring exists.
     while !pending.is_empty() && context.ipam.status().is_ok_and(|ipam| ipam.ring.is_none()) {
         let results = join_all(pending.iter().map(|name| resolver.look_up(name))).await;
         for (name, result) in pending.iter().zip(results) {

@@ -20,10 +20,12 @@ const ROUTES_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Maintains a warning about host routes that overlap the allocation range.
 pub(super) async fn watch_routes(context: Arc<Context>) {
-    let (range, warnings) = (context.settings.ipalloc_range, &context.warnings);
+    let range = context.settings.ipalloc_range;
+    let warnings = &context.warnings;
     if !context.datapath.is_available() {
         return;
     }
+
     loop {
         let exposed = context.attachments.host_interfaces();
         match context.datapath.routes_within(range).await {
@@ -40,23 +42,26 @@ fn overlap_warning(
     routes: &[(IpRoute, Option<Link>)],
     exposed: &BTreeSet<String>,
 ) -> Option<Warning> {
-    let is_exposed = |device: &Link| exposed.contains(&device.name);
-    let foreign = || {
-        routes
-            .iter()
-            .filter(|(_, device)| !device.as_ref().is_some_and(is_exposed))
-    };
-    let descriptions: Vec<String> = foreign()
-        .map(|(route, device)| match device {
-            Some(device) => format!("{} dev {}", route.destination, device.name),
-            None => route.destination.to_string(),
-        })
-        .collect();
+    let mut descriptions = Vec::new();
+    let mut is_only_old_bridge = true;
+    for (route, device) in routes {
+        match device {
+            Some(device) if exposed.contains(&device.name) => {}
+            Some(device) => {
+                descriptions.push(format!("{} dev {}", route.destination, device.name));
+                is_only_old_bridge &= device.name == OLD_BRIDGE && device.kind == "bridge";
+            }
+            None => {
+                descriptions.push(route.destination.to_string());
+                is_only_old_bridge = false;
+            }
+        }
+    }
     if descriptions.is_empty() {
         return None;
     }
-    let is_leftover = |device: &Link| device.name == OLD_BRIDGE && device.kind == "bridge";
-    let remedy = if foreign().all(|(_, device)| device.as_ref().is_some_and(is_leftover)) {
+
+    let remedy = if is_only_old_bridge {
         "the bridge is left over from Weave Net 2.x; remove it with `ip link delete weave`"
     } else {
         "containers cannot reach these destinations; choose another range and set it on all hosts"

@@ -3,13 +3,13 @@
 //! A missing sandbox is normal while a container starts or stops, so the code that installs the
 //! rules for virtual IPs just retries. Only Docker can confirm that the sandbox ought to exist.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
 
+use crate::common::suspects::{Grace, Suspects};
 use crate::common::tick;
 use crate::common::warnings::{Warning, Warnings};
 use crate::docker::engine::Engine;
@@ -18,6 +18,9 @@ use crate::linux::netns::NetNs;
 use crate::network::JoinedEndpoints;
 
 const INTERVAL: Duration = Duration::from_secs(3);
+
+/// A container that is merely stopping is gone by the next check.
+const GRACE: Grace = Grace::Checks(2);
 
 const TOPIC: &str = "sandboxes";
 
@@ -29,26 +32,37 @@ pub(super) async fn watch(
     run_dir: PathBuf,
     warnings: Warnings,
 ) {
-    let mut previous = BTreeSet::new();
+    let mut suspects = Suspects::<String>::new(GRACE);
     loop {
         tick::sleep(INTERVAL).await;
+
+        // Copied, so that the senders do not have to wait for the file system.
         let endpoints = joined.borrow().clone();
         let running = containers.borrow().clone();
-        let suspects: BTreeSet<String> = running
-            .running()
-            .filter(|container| {
-                container
-                    .endpoints()
-                    .filter_map(|(id, _)| endpoints.get(&id))
-                    .any(|endpoint| !NetNs::is_sandbox(&run_dir, &endpoint.sandbox))
-            })
-            .map(|container| container.name.clone())
-            .collect();
-        // A container that is merely stopping is gone by the next check.
-        let lasting: Vec<_> = suspects.intersection(&previous).cloned().collect();
+        suspects.record_check(
+            without_sandbox(&running, &endpoints, &run_dir),
+            Instant::now(),
+        );
+
+        let lasting: Vec<_> = suspects.due().cloned().collect();
         warnings.note(TOPIC, confirm(&engine, &run_dir, &lasting).await);
-        previous = suspects;
     }
+}
+
+/// Returns the names of the running containers that have joined a sandbox that we cannot find.
+fn without_sandbox(
+    containers: &Containers,
+    joined: &JoinedEndpoints,
+    run_dir: &Path,
+) -> Vec<String> {
+    let mut names = Vec::new();
+    for container in containers.running() {
+        let mut endpoints = container.endpoints().filter_map(|(id, _)| joined.get(&id));
+        if endpoints.any(|endpoint| !NetNs::is_sandbox(run_dir, &endpoint.sandbox)) {
+            names.push(container.name.clone());
+        }
+    }
+    names
 }
 
 /// Returns the warning if Docker confirms the first suspect. All of them share the same cause, so
@@ -59,6 +73,7 @@ async fn confirm(engine: &Engine, run_dir: &Path, suspects: &[String]) -> Option
     if !container.state.running || container.state.restarting || key.is_empty() {
         return None;
     }
+
     let error = NetNs::open_sandbox(run_dir, Path::new(&key)).err()?;
     Some(warning(suspects, &key, &error))
 }

@@ -13,30 +13,39 @@ const TASK_LABEL: &str = "com.docker.swarm.task.name";
 
 /// Returns the running tasks by endpoint ID, with one entry for each of a task's endpoints.
 pub(super) fn tasks(containers: &Containers) -> BTreeMap<EndpointId, Backend> {
-    let tasks = containers.running().flat_map(|container| {
-        let service = container.labels.get(SERVICE_LABEL);
-        let label = |name| container.labels.get(name).map_or("", String::as_str);
-        let (node, slot) = (label(NODE_LABEL), slot(label(TASK_LABEL)));
+    let mut tasks = BTreeMap::new();
+    for container in containers.running() {
+        let Some(service) = container.labels.get(SERVICE_LABEL) else {
+            continue;
+        };
+        let label = |name: &str| container.labels.get(name).map_or("", String::as_str);
         let state = if containers.is_stopping(container) {
             TaskState::Stopping
         } else {
             container.state
         };
-        container
-            .endpoints()
-            .filter_map(move |(endpoint, attachment)| {
-                let backend = Backend {
-                    service: ServiceId(service?.clone()),
-                    network: attachment.network_id.parse().ok()?,
-                    address: attachment.ip_address.parse().ok()?,
-                    state,
-                    node: node.to_owned(),
-                    slot: slot.to_owned(),
-                };
-                Some((endpoint, backend))
-            })
-    });
-    tasks.collect()
+
+        for (endpoint, attachment) in container.endpoints() {
+            let Ok(network) = attachment.network_id.parse() else {
+                continue;
+            };
+            // Virtual IPs are IPv4 only, and an endpoint need not have such an address.
+            let Ok(address) = attachment.ip_address.parse() else {
+                continue;
+            };
+
+            let backend = Backend {
+                service: ServiceId(service.clone()),
+                network,
+                address,
+                state,
+                node: label(NODE_LABEL).to_owned(),
+                slot: slot(label(TASK_LABEL)).to_owned(),
+            };
+            tasks.insert(endpoint, backend);
+        }
+    }
+    tasks
 }
 
 /// Returns the `SERVICE.SLOT` prefix of a task name `SERVICE.SLOT.TASK`. The slot is the replica

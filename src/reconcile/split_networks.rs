@@ -8,7 +8,7 @@ use bytes::Bytes;
 use tokio::sync::oneshot;
 
 use super::context::Context;
-use super::default_network::made_by_us;
+use super::default_network::is_automatic;
 use crate::common::types::NetworkId;
 use crate::common::warnings::Warning;
 use crate::docker::engine::Network;
@@ -49,6 +49,8 @@ pub(super) async fn watch(context: Arc<Context>, loaded: oneshot::Sender<()>) {
                     return;
                 };
                 directory.handle_mesh_event(event);
+
+                // Apply a burst of records before checking them.
                 while let Ok(event) = updates.try_recv() {
                     directory.handle_mesh_event(event);
                 }
@@ -71,13 +73,14 @@ async fn local_networks(context: &Context, listed: Vec<Network>) -> LocalNetwork
     let mut local = LocalNetworks::new();
 
     for network in listed {
-        if network.scope == "swarm" || made_by_us(&network) {
+        if network.scope == "swarm" || is_automatic(&network) {
             continue;
         }
         if let Err(error) = context.sharing().decide_if_shared(&network).await {
             tracing::warn!(%error, network = network.name, "failed to select a network's segment");
         }
 
+        // Other drivers' networks have no spec.
         let id = network.id.parse::<NetworkId>().ok();
         let Some(spec) = id.and_then(|id| context.networks.spec(&id)) else {
             continue;
@@ -95,12 +98,11 @@ async fn local_networks(context: &Context, listed: Vec<Network>) -> LocalNetwork
     local
 }
 
+/// Withdraws the records of removed networks, and publishes those of new or changed ones.
 fn publish_changes(context: &Context, previous: &LocalNetworks, current: &LocalNetworks) {
     let publish = |name: &String, value: Option<Bytes>| {
-        if let Err(error) = context
-            .mesh
-            .publish(Key::new(Kind::NETWORK, name.clone()), value)
-        {
+        let key = Key::new(Kind::NETWORK, name.clone());
+        if let Err(error) = context.mesh.publish(key, value) {
             tracing::debug!(%error, network = name, "failed to publish a network");
         }
     };

@@ -49,6 +49,7 @@ pub(super) async fn trigger_retry(
         if !leads(&mut swarm).await {
             return;
         }
+
         let end = Instant::now() + Duration::from_secs(seconds);
         match attempt(&engine, &driver, end).await {
             Ok(()) => return,
@@ -56,6 +57,7 @@ pub(super) async fn trigger_retry(
         }
         sleep_until(end).await;
     }
+
     tracing::warn!(
         "failed to trigger swarm network allocation; containers may be unable to join this \
          plugin's swarm networks for up to five minutes"
@@ -72,22 +74,33 @@ async fn leads(swarm: &mut watch::Receiver<Option<Swarm>>) -> bool {
 /// Creates the temporary network, waits for its allocation until `end`, and removes it.
 async fn attempt(engine: &Engine, driver: &str, end: Instant) -> Result<(), AttemptError> {
     let networks = engine.all_networks().await?;
-    if networks
+
+    // A leftover network proves nothing, because a previous leader may have allocated it.
+    let has_leftover = networks
         .iter()
-        .any(|network| network.name == TEMPORARY_NETWORK)
-    {
-        // A leftover network proves nothing, because a previous leader may have allocated it.
+        .any(|network| network.name == TEMPORARY_NETWORK);
+    if has_leftover {
         engine.remove_network(TEMPORARY_NETWORK).await?;
     }
-    if !networks
+
+    let is_needed = networks
         .iter()
-        .any(|network| may_need_driver(network, driver))
-    {
+        .any(|network| may_need_driver(network, driver));
+    if !is_needed {
+        tracing::debug!(driver, "no swarm network can be waiting for this plugin");
         return Ok(());
     }
-    // Without an explicit scope, a local-scope driver would get a network that swarm never sees.
-    let definition = json!({ "Name": TEMPORARY_NETWORK, "CheckDuplicate": true, "Driver": driver, "Scope": "swarm" });
+
+    let definition = json!({
+        "Name": TEMPORARY_NETWORK,
+        "CheckDuplicate": true,
+        "Driver": driver,
+        // Otherwise a local-scope driver would get a network that swarm never sees.
+        "Scope": "swarm",
+    });
     engine.create_network(&definition).await?;
+
+    // The removal is what triggers the retry. After a timeout, it merely cleans up.
     let outcome = wait_for_allocation(engine, end).await;
     engine.remove_network(TEMPORARY_NETWORK).await?;
     outcome

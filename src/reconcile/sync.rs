@@ -11,6 +11,7 @@ use crate::config::PeerAddress;
 pub(super) async fn sync_containers(context: Arc<Context>) {
     let mut running = context.docker.containers.clone();
     let mut attached = context.attachments.endpoints();
+
     loop {
         let changed = tokio::select! {
             changed = running.changed() => changed,
@@ -19,6 +20,7 @@ pub(super) async fn sync_containers(context: Arc<Context>) {
         if changed.is_err() {
             return;
         }
+
         let (mut names, tasks) = {
             let containers = running.borrow_and_update();
             if !containers.is_known() {
@@ -27,8 +29,11 @@ pub(super) async fn sync_containers(context: Arc<Context>) {
             (containers.names(), tasks(&containers))
         };
         context.services.set_tasks(tasks);
-        let attached = attached.borrow_and_update().clone();
-        names.extend(attached.into_iter().map(|(id, a)| (id, a.name)));
+
+        // Docker does not list the endpoints of `weave attach` and `weave expose`.
+        for (endpoint, attachment) in attached.borrow_and_update().iter() {
+            names.insert(endpoint.clone(), attachment.name.clone());
+        }
         context.networks.set_container_names(names).await;
     }
 }
@@ -44,22 +49,25 @@ pub(super) async fn sync_services(context: Arc<Context>) {
 
 /// Forwards the swarm's node addresses to the mesh, and its down nodes to the load balancer.
 pub(super) async fn sync_swarm(context: Arc<Context>) {
-    let (mut known, mesh) = (context.docker.swarm.clone(), &context.mesh);
+    let mesh = &context.mesh;
+    let mut known = context.docker.swarm.clone();
     let mut others = BTreeSet::new();
+
     while known.changed().await.is_ok() {
         let Some(swarm) = known.borrow_and_update().clone() else {
             continue;
         };
         context.services.set_down_nodes(swarm.down());
-        let nodes = swarm.nodes.as_ref();
+
         // A manager without a quorum cannot list nodes, so it keeps the previous addresses.
-        if nodes.is_some() || !swarm.info.control_available {
+        if swarm.nodes.is_some() || !swarm.info.control_available {
             others.clear();
         }
         others.extend(swarm.others());
         let peers = others.iter().copied().map(PeerAddress::from);
         mesh.set_targets("swarm", peers.collect());
-        if let Some(nodes) = nodes {
+
+        if let Some(nodes) = &swarm.nodes {
             mesh.set_swarm_nodes(nodes.iter().map(|node| node.id.clone()).collect());
         }
     }

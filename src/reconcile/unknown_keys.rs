@@ -82,6 +82,7 @@ fn inspect_listed(context: &Context) {
 fn unusable_networks(networks: &[Network]) -> Option<Warning> {
     let mut problems = Vec::new();
     for network in networks {
+        // The swarm stores this option in the networks that our driver has allocated.
         if !network.options.contains_key(VNI_OPTION) {
             continue;
         }

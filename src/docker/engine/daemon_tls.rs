@@ -9,6 +9,7 @@ use std::{fs, io};
 
 use nix::sys::socket::{getsockopt, sockopt};
 use serde_json::Value;
+use thiserror::Error;
 
 use crate::config::{Paths, TlsFiles};
 use crate::linux::dockerd_mounts;
@@ -16,8 +17,9 @@ use crate::linux::dockerd_mounts;
 /// The default for dockerd's `--config-file`.
 const CONFIG_FILE: &str = "/etc/docker/daemon.json";
 
-/// The home directory of dockerd if `DEFAULT_HOME` is unset.
+/// The home directory of dockerd if `HOME` is unset.
 const DEFAULT_HOME: &str = "/root";
+/// The directory against which dockerd's relative paths are resolved.
 const WORKING_DIR: &str = "/";
 
 /// Environment variables that select the default directory for TLS files, in order of precedence.
@@ -29,34 +31,29 @@ const DOCKER_DIR: &str = ".docker";
 /// effect without that flag.
 const TLS_VERIFY_VARIABLE: &str = "DOCKER_TLS_VERIFY";
 
+/// An error from [`detect`].
+#[derive(Debug, Error)]
+pub(crate) enum DetectError {
+    #[error(
+        "cannot detect Docker's TLS settings: {0}; configure the proxy with --tlsverify, --tls or \
+         --no-detect-tls"
+    )]
+    Process(io::Error),
+    #[error("cannot read Docker's configuration file {path}: {error}", path = path.display())]
+    ConfigFile { path: PathBuf, error: io::Error },
+}
+
 /// Returns the TLS files that dockerd uses, or `None` if it does not use TLS.
 ///
 /// This only works on the host: a container can see neither dockerd's command line nor `/etc`.
 ///
 /// # Errors
 /// If the dockerd process cannot be found, or its configuration file cannot be read.
-pub fn detect(paths: &Paths) -> Result<Option<TlsFiles>, String> {
-    let mut daemon = Dockerd::find(paths).map_err(|error| {
-        format!(
-            "cannot detect Docker's TLS settings: {error}; configure the proxy with --tlsverify, \
-             --tls or --no-detect-tls"
-        )
-    })?;
-    let named = daemon.option("config-file");
-    let file = Path::new(named.unwrap_or(CONFIG_FILE));
-    let config_error = |error: &dyn std::fmt::Display| {
-        format!(
-            "cannot read Docker's configuration file {}: {error}",
-            file.display()
-        )
-    };
-    daemon.config = match fs::read(dockerd_mounts::resolve(file)) {
-        // An empty file is equivalent to a missing one.
-        Ok(text) if text.trim_ascii().is_empty() => Value::Null,
-        Ok(text) => serde_json::from_slice(&text).map_err(|error| config_error(&error))?,
-        Err(error) if named.is_none() && error.kind() == io::ErrorKind::NotFound => Value::Null,
-        Err(error) => return Err(config_error(&error)),
-    };
+pub(crate) fn detect(paths: &Paths) -> Result<Option<TlsFiles>, DetectError> {
+    let mut daemon = Dockerd::find(paths).map_err(DetectError::Process)?;
+    daemon.config = daemon.read_config()?;
+
+    // The paths are those of dockerd's mount namespace, which may not be ours.
     Ok(daemon.files().map(|files| TlsFiles {
         authority: files.authority.as_deref().map(dockerd_mounts::resolve),
         certificate: dockerd_mounts::resolve(&files.certificate),
@@ -80,13 +77,13 @@ impl Dockerd {
     /// With socket activation, the socket's peer credentials identify systemd rather than dockerd.
     /// The PID file is therefore tried first, provided that the default socket is in use.
     fn find(paths: &Paths) -> io::Result<Self> {
-        let default = paths.has_default_docker_socket();
-        let file = default.then(|| fs::read_to_string(paths.run().join("docker.pid")).ok());
-        if let Some(pid) = file.flatten()
+        if paths.has_default_docker_socket()
+            && let Ok(pid) = fs::read_to_string(paths.run().join("docker.pid"))
             && let Some(daemon) = Self::from_pid(pid.trim())?
         {
             return Ok(daemon);
         }
+
         let socket = UnixStream::connect(paths.docker_socket())
             .map_err(|error| io::Error::other(format!("dockerd is not running: {error}")))?;
         let pid = getsockopt(&socket, sockopt::PeerCredentials)?.pid();
@@ -100,16 +97,10 @@ impl Dockerd {
     /// Reads the command line and environment of a process. Returns `None` if it is not dockerd.
     fn from_pid(pid: &str) -> io::Result<Option<Self>> {
         let process = Path::new("/proc").join(pid);
-        let strings = |file| -> io::Result<Vec<String>> {
-            let bytes = fs::read(process.join(file))?;
-            Ok(bytes
-                .split(|byte| *byte == 0)
-                .map(|text| String::from_utf8_lossy(text).into_owned())
-                .collect())
-        };
-        let Ok(args) = strings("cmdline") else {
+        let Ok(args) = read_strings(&process.join("cmdline")) else {
             return Ok(None);
         };
+
         let program = args
             .first()
             .and_then(|arg| Path::new(arg).file_name())
@@ -118,7 +109,8 @@ impl Dockerd {
         if !program.starts_with("dockerd") {
             return Ok(None);
         }
-        let environment = strings("environ").map_err(|error| {
+
+        let environment = read_strings(&process.join("environ")).map_err(|error| {
             io::Error::other(format!(
                 "cannot read the environment of process {pid}: {error}"
             ))
@@ -130,37 +122,71 @@ impl Dockerd {
         }))
     }
 
+    /// Reads the configuration file, which may be missing unless `--config-file` names it.
+    fn read_config(&self) -> Result<Value, DetectError> {
+        let named = self.option("config-file");
+        let path = Path::new(named.unwrap_or(CONFIG_FILE));
+
+        let config = match fs::read(dockerd_mounts::resolve(path)) {
+            // An empty file is equivalent to a missing one.
+            Ok(text) if text.trim_ascii().is_empty() => Ok(Value::Null),
+            Ok(text) => serde_json::from_slice(&text).map_err(io::Error::other),
+            Err(error) if named.is_none() && error.kind() == io::ErrorKind::NotFound => {
+                Ok(Value::Null)
+            }
+            Err(error) => Err(error),
+        };
+        config.map_err(|error| DetectError::ConfigFile {
+            path: path.to_owned(),
+            error,
+        })
+    }
+
     /// Returns the TLS files, or `None` if TLS is off. Unspecified files get their default paths.
     fn files(&self) -> Option<TlsFiles> {
-        let flag_value = |name| {
-            find_flag(&self.args, name).map(|(inline_value, _)| inline_value.is_none_or(is_true))
-        };
-        // Precedence is irrelevant: dockerd refuses to start if an option is set in both places.
-        let switch = |name| flag_value(name).or_else(|| self.config.get(name)?.as_bool());
-        let tls = match flag_value("tls") {
-            Some(_) if self.variable(TLS_VERIFY_VARIABLE).is_some() => Some(true),
-            _ => switch("tls"),
-        };
-        let tlsverify = switch("tlsverify");
+        let is_forced = self.flag("tls").is_some() && self.variable(TLS_VERIFY_VARIABLE).is_some();
+        let has_tls = is_forced || self.switch("tls") == Some(true);
+
         // Any value of `tlsverify` enables TLS, even `--tlsverify=false`.
-        if tls != Some(true) && tlsverify.is_none() {
+        let tlsverify = self.switch("tlsverify");
+        if !has_tls && tlsverify.is_none() {
             return None;
         }
-        let file = |option, default: &str| {
-            let path = self
-                .option(option)
-                .or_else(|| self.config.get(option)?.as_str())
-                .filter(|path| !path.is_empty())
-                .map_or_else(|| self.default_dir().join(default), PathBuf::from);
-            Path::new(WORKING_DIR).join(path)
-        };
+
         // dockerd verifies client certificates unless that is explicitly disabled.
-        let verifies = tlsverify.or(tls) == Some(true);
+        let authority = match tlsverify {
+            Some(false) => None,
+            Some(true) | None => Some(self.file("tlscacert", "ca.pem")),
+        };
         Some(TlsFiles {
-            authority: verifies.then(|| file("tlscacert", "ca.pem")),
-            certificate: file("tlscert", "cert.pem"),
-            key: file("tlskey", "key.pem"),
+            authority,
+            certificate: self.file("tlscert", "cert.pem"),
+            key: self.file("tlskey", "key.pem"),
         })
+    }
+
+    /// Returns the path that an option names, or else that of `default` in the default directory.
+    fn file(&self, option: &str, default: &str) -> PathBuf {
+        let named = self
+            .option(option)
+            .or_else(|| self.config.get(option)?.as_str());
+        let path = match named {
+            None | Some("") => self.default_dir().join(default),
+            Some(path) => PathBuf::from(path),
+        };
+        Path::new(WORKING_DIR).join(path)
+    }
+
+    /// Returns a boolean option from the command line or the configuration file.
+    fn switch(&self, name: &str) -> Option<bool> {
+        // Precedence is irrelevant: dockerd refuses to start if an option is set in both places.
+        self.flag(name).or_else(|| self.config.get(name)?.as_bool())
+    }
+
+    /// Returns the value of a boolean command-line flag.
+    fn flag(&self, name: &str) -> Option<bool> {
+        let (inline_value, _) = find_flag(&self.args, name)?;
+        Some(inline_value.is_none_or(is_true))
     }
 
     /// Returns the value of a command-line option.
@@ -187,6 +213,15 @@ impl Dockerd {
     }
 }
 
+/// Reads a file of strings that are separated by NUL bytes.
+fn read_strings(path: &Path) -> io::Result<Vec<String>> {
+    let bytes = fs::read(path)?;
+    let strings = bytes.split(|byte| *byte == 0);
+    Ok(strings
+        .map(|text| String::from_utf8_lossy(text).into_owned())
+        .collect())
+}
+
 /// Returns whether Go's `strconv.ParseBool` parses `text` as true.
 fn is_true(text: &str) -> bool {
     matches!(text, "1" | "t" | "T" | "true" | "TRUE" | "True")
@@ -195,14 +230,18 @@ fn is_true(text: &str) -> bool {
 /// Finds the last occurrence of a flag. Returns its `=value`, or else the argument that follows it.
 fn find_flag<'a>(args: &'a [String], name: &str) -> Option<(Option<&'a str>, Option<&'a str>)> {
     let flag = format!("--{name}");
-    args.iter().enumerate().rev().find_map(|(at, arg)| {
-        let rest = arg.strip_prefix(&flag)?;
-        match rest.strip_prefix('=') {
-            Some(value) => Some((Some(value), None)),
-            None if rest.is_empty() => Some((None, args.get(at + 1).map(String::as_str))),
-            None => None,
+    for (index, arg) in args.iter().enumerate().rev() {
+        let Some(rest) = arg.strip_prefix(&flag) else {
+            continue;
+        };
+        if let Some(value) = rest.strip_prefix('=') {
+            return Some((Some(value), None));
         }
-    })
+        if rest.is_empty() {
+            return Some((None, args.get(index + 1).map(String::as_str)));
+        }
+    }
+    None
 }
 
 #[cfg(test)]
@@ -309,13 +348,13 @@ mod tests {
     #[test]
     fn detection_fails_without_dockerd() {
         let dir = tempfile::tempdir().unwrap();
-        let error = detect(&Paths::below(dir.path())).unwrap_err();
+        let error = detect(&Paths::below(dir.path())).unwrap_err().to_string();
         assert!(error.contains("is not running"), "{error}");
         // Now the socket belongs to this test, which is not dockerd, and there is no PID file.
         fs::create_dir(dir.path().join("run")).unwrap();
         let socket = dir.path().join("run/docker.sock");
         let _listener = std::os::unix::net::UnixListener::bind(socket).unwrap();
-        let error = detect(&Paths::below(dir.path())).unwrap_err();
+        let error = detect(&Paths::below(dir.path())).unwrap_err().to_string();
         assert!(error.contains("expected dockerd"), "{error}");
     }
 }

@@ -25,7 +25,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// A stream of events.
 #[derive(Debug)]
-pub struct Events {
+pub(crate) struct Events {
     body: Incoming,
     buffer: Vec<u8>,
     /// The Engine's start time.
@@ -38,7 +38,7 @@ impl Engine {
     /// Subscribes to events for the given object types (`container`, `network`, ...).
     ///
     /// The stream ends when the Engine exits. The caller must then reconnect and resynchronise.
-    pub async fn events(&self, types: &[&str]) -> Result<Events, EngineError> {
+    pub(crate) async fn events(&self, types: &[&str]) -> Result<Events, EngineError> {
         // The Engine sends the response headers just before it subscribes to its own events (moby,
         // `getEvents`). Passing `since` makes it replay the events from that gap.
         let since = SystemTime::now()
@@ -52,12 +52,16 @@ impl Engine {
         );
         let response = self.open(Method::GET, &path, JSON, Bytes::new());
         let response = self.run_with_timeout(&path, response).await?;
+
+        // The Engine has responded, so any earlier shutdown is over. The next one is tracked only if
+        // there is a PID file to tell this Engine from its successor.
         *self.shutdown.lock().await = None;
         let started = self.started();
         let idle = match started {
             Some(_) => IdleConnection::open(&self.socket).await.ok(),
             None => None,
         };
+
         Ok(Events {
             body: response.into_body(),
             buffer: Vec::new(),
@@ -72,40 +76,56 @@ impl Events {
     /// Returns the next event, or `None` once the Engine has closed the stream.
     ///
     /// This method is cancel safe.
-    pub async fn next(&mut self) -> Result<Option<Event>, EngineError> {
+    pub(crate) async fn next(&mut self) -> Result<Option<Event>, EngineError> {
         loop {
-            if let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
-                let line: Vec<u8> = self.buffer.drain(..=end).collect();
-                if line.trim_ascii().is_empty() {
-                    continue;
-                }
-                return serde_json::from_slice(&line)
-                    .map(Some)
-                    .map_err(|error| malformed("/events", error));
+            if let Some(event) = self.take_buffered()? {
+                return Ok(Some(event));
             }
-            if self.buffer.len() > MAX_EVENT_BYTES {
-                let error = format!("event exceeds {MAX_EVENT_BYTES} bytes");
-                return Err(malformed("/events", error));
-            }
+
             let frame = tokio::select! {
                 frame = self.body.frame() => frame,
+                // The Engine keeps sending events while it shuts down.
                 () = closed(&mut self.idle) => {
+                    tracing::debug!("Docker has begun to shut down");
                     self.record_shutdown().await;
                     self.idle = None;
                     continue;
                 }
             };
-            let Some(Ok(frame)) = frame else {
-                self.record_shutdown().await;
-                return match frame {
-                    Some(Err(error)) => Err(malformed("/events", error)),
-                    _ => Ok(None),
-                };
-            };
-            if let Some(data) = frame.data_ref() {
-                self.buffer.extend_from_slice(data);
+
+            match frame {
+                Some(Ok(frame)) => {
+                    if let Some(data) = frame.data_ref() {
+                        self.buffer.extend_from_slice(data);
+                    }
+                }
+                Some(Err(error)) => {
+                    self.record_shutdown().await;
+                    return Err(malformed("/events", error));
+                }
+                None => {
+                    self.record_shutdown().await;
+                    return Ok(None);
+                }
             }
         }
+    }
+
+    /// Parses the first complete event in the buffer. Each event is one line of JSON.
+    fn take_buffered(&mut self) -> Result<Option<Event>, EngineError> {
+        while let Some(end) = self.buffer.iter().position(|byte| *byte == b'\n') {
+            let line: Vec<u8> = self.buffer.drain(..=end).collect();
+            if !line.trim_ascii().is_empty() {
+                let event = serde_json::from_slice(&line);
+                return event.map(Some).map_err(|error| malformed("/events", error));
+            }
+        }
+
+        if self.buffer.len() > MAX_EVENT_BYTES {
+            let error = format!("event exceeds {MAX_EVENT_BYTES} bytes");
+            return Err(malformed("/events", error));
+        }
+        Ok(None)
     }
 
     async fn record_shutdown(&self) {
@@ -138,6 +158,7 @@ async fn closed(connection: &mut Option<IdleConnection>) {
     let Some(IdleConnection { stream, next_ping }) = connection else {
         return pending().await;
     };
+
     let mut response = [0; 512];
     loop {
         tokio::select! {

@@ -5,7 +5,7 @@
 //! when the Engine restarts.
 
 mod commands;
-pub mod daemon_tls;
+pub(crate) mod daemon_tls;
 mod events;
 mod model;
 
@@ -14,14 +14,13 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-pub use events::Events;
 use http_body_util::{BodyExt, Limited};
 use hyper::body::Incoming;
 use hyper::header::{
     CONNECTION, CONTENT_LENGTH, CONTENT_TYPE, EXPECT, HeaderMap, TRAILER, TRANSFER_ENCODING,
 };
 use hyper::{Method, Request, Response};
-pub use model::*;
+pub(crate) use model::*;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use thiserror::Error;
@@ -35,7 +34,7 @@ use crate::common::lookup;
 use crate::common::tick;
 
 /// The newest API version that this client has been tested with (Engine 28.5).
-pub const MAX_API_VERSION: (u16, u16) = (1, 51);
+pub(crate) const MAX_API_VERSION: (u16, u16) = (1, 51);
 /// Default timeout for a request.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay between attempts to reconnect to the Engine.
@@ -53,54 +52,35 @@ const MAX_RESPONSE_BYTES: usize = 128 << 20;
 /// The content type of most request bodies.
 const JSON: &str = "application/json";
 
-/// An error from an Engine API request.
+/// An error from an Engine API request. `call` is the path of the request.
 #[derive(Debug, Error)]
-#[non_exhaustive]
-pub enum EngineError {
+pub(crate) enum EngineError {
     /// The connection to Docker's socket failed.
     #[error("cannot connect to Docker at {path}: {reason}", path = path.display())]
-    Unreachable {
-        /// The path of Docker's socket.
-        path: PathBuf,
-        /// The underlying error.
-        reason: String,
-    },
+    Unreachable { path: PathBuf, reason: String },
     /// The request timed out.
     #[error("Docker API request {call} timed out after {timeout:?}")]
-    Timeout {
-        /// The path of the request.
-        call: String,
-        /// The timeout that expired.
-        timeout: Duration,
-    },
+    Timeout { call: String, timeout: Duration },
     /// Docker responded with an error status.
     #[error("Docker API request {call} failed with status {status}: {message}")]
     Refused {
-        /// The path of the request.
         call: String,
-        /// The HTTP status of the response.
         status: u16,
-        /// Docker's error message.
         message: String,
     },
     /// The response could not be read or parsed.
     #[error("invalid response to Docker API request {call}: {reason}")]
-    Malformed {
-        /// The path of the request.
-        call: String,
-        /// The read or parse error.
-        reason: String,
-    },
+    Malformed { call: String, reason: String },
 }
 
 impl EngineError {
     /// Returns whether the Engine responded with 404 Not Found.
-    pub fn is_not_found(&self) -> bool {
+    pub(crate) fn is_not_found(&self) -> bool {
         matches!(self, Self::Refused { status: 404, .. })
     }
 
     /// Returns whether the Engine responded with 409 Conflict.
-    pub fn is_conflict(&self) -> bool {
+    pub(crate) fn is_conflict(&self) -> bool {
         matches!(self, Self::Refused { status: 409, .. })
     }
 
@@ -112,7 +92,7 @@ impl EngineError {
 }
 
 /// Converts a 404 Not Found error into `Ok(None)`.
-pub fn found<T>(response: Result<T, EngineError>) -> Result<Option<T>, EngineError> {
+pub(crate) fn found<T>(response: Result<T, EngineError>) -> Result<Option<T>, EngineError> {
     match response {
         Err(error) if error.is_not_found() => Ok(None),
         response => response.map(Some),
@@ -121,7 +101,7 @@ pub fn found<T>(response: Result<T, EngineError>) -> Result<Option<T>, EngineErr
 
 /// A cloneable client for the Engine API.
 #[derive(Debug, Clone)]
-pub struct Engine {
+pub(crate) struct Engine {
     socket: Arc<Path>,
     timeout: Duration,
     shutdown: ShutdownState,
@@ -135,7 +115,7 @@ type ShutdownState = Arc<Mutex<Option<(SystemTime, Instant)>>>;
 
 impl Engine {
     /// Creates a client for the given socket, which does not have to exist yet.
-    pub fn new(socket: impl Into<PathBuf>) -> Self {
+    pub(crate) fn new(socket: impl Into<PathBuf>) -> Self {
         Self {
             socket: socket.into().into(),
             timeout: DEFAULT_TIMEOUT,
@@ -145,8 +125,9 @@ impl Engine {
 
     /// Waits for a short delay, and then until the Engine accepts connections. Call this before
     /// retrying a request that failed to connect.
-    pub async fn wait_until_reachable(&self) {
+    pub(crate) async fn wait_until_reachable(&self) {
         sleep(RETRY_DELAY).await;
+
         let since = Instant::now();
         while self.is_stopped().await || UnixStream::connect(&self.socket).await.is_err() {
             if since.elapsed() < RESTART_TIME {
@@ -160,7 +141,7 @@ impl Engine {
     /// Returns the Engine's start time, taken from the PID file next to its socket.
     ///
     /// Returns `None` if the Engine has stopped, or is configured to write its PID file elsewhere.
-    pub fn started(&self) -> Option<SystemTime> {
+    pub(crate) fn started(&self) -> Option<SystemTime> {
         std::fs::metadata(self.socket.with_extension("pid"))
             .and_then(|file| file.modified())
             .ok()
@@ -171,25 +152,27 @@ impl Engine {
     /// The client must not connect in that state: with systemd socket activation, a connection
     /// would start the Engine again.
     async fn is_stopped(&self) -> bool {
-        match &*self.shutdown.lock().await {
-            None => false,
-            Some((started, since)) => match self.started() {
-                None => true,
-                // An Engine that was killed leaves its PID file behind.
-                Some(now) => now == *started && since.elapsed() < SHUTDOWN_TIMEOUT,
-            },
-        }
+        let shutdown = self.shutdown.lock().await;
+        let Some((started, stopping_since)) = *shutdown else {
+            return false;
+        };
+        let Some(current) = self.started() else {
+            return true;
+        };
+
+        // An Engine that was killed leaves its PID file behind, hence the timeout.
+        current == started && stopping_since.elapsed() < SHUTDOWN_TIMEOUT
     }
 
     /// Returns this client with a different request timeout.
     #[must_use]
-    pub fn with_timeout(mut self, timeout: Duration) -> Self {
+    pub(crate) fn with_timeout(mut self, timeout: Duration) -> Self {
         self.timeout = timeout;
         self
     }
 
     /// Returns system information, including the Engine's swarm state.
-    pub async fn info(&self) -> Result<Info, EngineError> {
+    pub(crate) async fn info(&self) -> Result<Info, EngineError> {
         let info: Info = self.get("/info").await?;
         if info.swarm.is_member() == Some(false) {
             // An Engine that begins to shut down during the request reports that it is not in a
@@ -201,28 +184,28 @@ impl Engine {
 
     /// Returns the versions of the Engine and its components. The Engine executes each component to
     /// obtain its version.
-    pub async fn version(&self) -> Result<Version, EngineError> {
+    pub(crate) async fn version(&self) -> Result<Version, EngineError> {
         self.get("/version").await
     }
 
     /// Returns the swarm's unlock key. Fails unless the Engine is an unlocked manager.
-    pub async fn unlock_key(&self) -> Result<Zeroizing<String>, EngineError> {
+    pub(crate) async fn unlock_key(&self) -> Result<Zeroizing<String>, EngineError> {
         let response: UnlockKey = self.get("/swarm/unlockkey").await?;
         Ok(Zeroizing::new(response.unlock_key))
     }
 
     /// Lists the swarm's nodes. Fails unless the Engine is a manager.
-    pub async fn nodes(&self) -> Result<Vec<Node>, EngineError> {
+    pub(crate) async fn nodes(&self) -> Result<Vec<Node>, EngineError> {
         self.get("/nodes").await
     }
 
     /// Lists the swarm's services. Fails unless the Engine is a manager.
-    pub async fn services(&self) -> Result<Vec<Service>, EngineError> {
+    pub(crate) async fn services(&self) -> Result<Vec<Service>, EngineError> {
         self.get("/services").await
     }
 
     /// Lists the swarm's tasks. Fails unless the Engine is a manager with a quorum.
-    pub async fn tasks(&self) -> Result<Vec<Task>, EngineError> {
+    pub(crate) async fn tasks(&self) -> Result<Vec<Task>, EngineError> {
         // By default the Engine omits the tasks that stand for standalone containers on attachable
         // networks (moby, `daemon/cluster/tasks.go`).
         let filter = filters("runtime", &["", "container", "attachment", "plugin"]);
@@ -231,40 +214,40 @@ impl Engine {
     }
 
     /// Lists the networks that use `driver`.
-    pub async fn networks(&self, driver: &str) -> Result<Vec<Network>, EngineError> {
+    pub(crate) async fn networks(&self, driver: &str) -> Result<Vec<Network>, EngineError> {
         let filter = filters("driver", &[driver]);
         self.get(&format!("/networks?filters={filter}")).await
     }
 
     /// Inspects a network by name, ID or ID prefix.
-    pub async fn network(&self, name: &str) -> Result<Network, EngineError> {
+    pub(crate) async fn network(&self, name: &str) -> Result<Network, EngineError> {
         self.get(&format!("/networks/{}", escape(name))).await
     }
 
     /// Lists all networks.
-    pub async fn all_networks(&self) -> Result<Vec<Network>, EngineError> {
+    pub(crate) async fn all_networks(&self) -> Result<Vec<Network>, EngineError> {
         self.get("/networks").await
     }
 
     /// Lists the installed managed plugins.
-    pub async fn plugins(&self) -> Result<Vec<Plugin>, EngineError> {
+    pub(crate) async fn plugins(&self) -> Result<Vec<Plugin>, EngineError> {
         self.get("/plugins").await
     }
 
     /// Lists the running containers with their endpoints.
-    pub async fn containers(&self) -> Result<Vec<Container>, EngineError> {
+    pub(crate) async fn containers(&self) -> Result<Vec<Container>, EngineError> {
         let engine = self.clone().with_timeout(LIST_TIMEOUT);
         engine.get("/containers/json").await
     }
 
     /// Lists the containers in any state.
-    pub async fn all_containers(&self) -> Result<Vec<Container>, EngineError> {
+    pub(crate) async fn all_containers(&self) -> Result<Vec<Container>, EngineError> {
         let engine = self.clone().with_timeout(LIST_TIMEOUT);
         engine.get("/containers/json?all=true").await
     }
 
     /// Lists the containers that are not running, including those that wait for a restart.
-    pub async fn stopped_containers(&self) -> Result<Vec<Container>, EngineError> {
+    pub(crate) async fn stopped_containers(&self) -> Result<Vec<Container>, EngineError> {
         let filter = filters("status", &["created", "restarting", "exited"]);
         let path = format!("/containers/json?all=true&filters={filter}");
         self.clone().with_timeout(LIST_TIMEOUT).get(&path).await
@@ -272,7 +255,7 @@ impl Engine {
 
     /// Lists the containers in any state that match a filter, such as `label` or `name`. This reads
     /// a snapshot, so it does not wait for containers that are starting.
-    pub async fn find_containers(
+    pub(crate) async fn find_containers(
         &self,
         filter: &str,
         value: &str,
@@ -283,20 +266,27 @@ impl Engine {
     }
 
     /// Inspects an image by ID.
-    pub async fn image(&self, id: &str) -> Result<Image, EngineError> {
+    pub(crate) async fn image(&self, id: &str) -> Result<Image, EngineError> {
         self.get(&format!("/images/{}/json", escape(id))).await
     }
 
     /// Inspects a container by name or ID.
-    pub async fn container(&self, name: &str) -> Result<ContainerDetail, EngineError> {
+    pub(crate) async fn container(&self, name: &str) -> Result<ContainerDetail, EngineError> {
         self.get(&format!("/containers/{}/json", escape(name)))
             .await
+    }
+
+    /// Returns whether the Engine states that a container does not exist. A request that fails for
+    /// any other reason proves nothing.
+    pub(crate) async fn confirms_container_removed(&self, id: &str) -> bool {
+        let inspected = self.container(id).await;
+        inspected.is_err_and(|error| error.is_not_found())
     }
 
     /// Inspects the container that a user refers to, or returns `None` if there is none.
     ///
     /// Docker accepts an ID prefix of any length, so its choice is checked against our rules.
-    pub async fn resolve_container(
+    pub(crate) async fn resolve_container(
         &self,
         reference: &str,
     ) -> Result<Option<ContainerDetail>, EngineError> {
@@ -313,7 +303,7 @@ impl Engine {
     }
 
     /// Inspects a container and returns the raw JSON. `name` must already be percent-encoded.
-    pub async fn container_json(&self, name: &str) -> Result<Value, EngineError> {
+    pub(crate) async fn container_json(&self, name: &str) -> Result<Value, EngineError> {
         self.get(&format!("/containers/{name}/json")).await
     }
 
@@ -342,14 +332,13 @@ impl Engine {
         call: &str,
         future: impl Future<Output = Result<T, EngineError>>,
     ) -> Result<T, EngineError> {
-        tokio::time::timeout(self.timeout, future)
-            .await
-            .unwrap_or_else(|_| {
-                Err(EngineError::Timeout {
-                    call: call.to_owned(),
-                    timeout: self.timeout,
-                })
-            })
+        match tokio::time::timeout(self.timeout, future).await {
+            Ok(result) => result,
+            Err(_) => Err(EngineError::Timeout {
+                call: call.to_owned(),
+                timeout: self.timeout,
+            }),
+        }
     }
 
     /// Sends a request using the newest API version that both sides support.
@@ -366,6 +355,7 @@ impl Engine {
     ) -> Result<Response<Incoming>, EngineError> {
         let engine_version = self.ping().await?;
         let mut version = engine_version.map(|engine_version| engine_version.min(MAX_API_VERSION));
+
         loop {
             let versioned = match version {
                 Some((major, minor)) => format!("/v{major}.{minor}{path}"),
@@ -377,10 +367,15 @@ impl Engine {
             if response.status().is_success() {
                 return Ok(response);
             }
+
             let error = error_from_response(path, response).await;
             if version == engine_version || !error.is_too_old() {
                 return Err(error);
             }
+            tracing::debug!(
+                ?engine_version,
+                "Docker rejects our API version; using its own"
+            );
             version = engine_version;
         }
     }
@@ -410,7 +405,10 @@ impl Engine {
     }
 
     /// Forwards a proxy client's request and returns the response, regardless of its status.
-    pub async fn pass(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, EngineError> {
+    pub(crate) async fn pass(
+        &self,
+        mut request: Request<Bytes>,
+    ) -> Result<Response<Bytes>, EngineError> {
         let call = request.uri().path().to_owned();
         remove_connection_headers(request.headers_mut());
         let (mut head, body) = self.send(request).await?.into_parts();
@@ -426,6 +424,7 @@ impl Engine {
         if self.is_stopped().await {
             return Err(unreachable("the Engine was stopped".to_owned()));
         }
+
         let response = http_client::request(&self.socket, request).await;
         response.map_err(|error| unreachable(root_cause(&error)))
     }
@@ -448,11 +447,14 @@ fn remove_connection_headers(headers: &mut HeaderMap) {
 async fn error_from_response(call: &str, response: Response<Incoming>) -> EngineError {
     let status = response.status().as_u16();
     let body = read(call, response.into_body()).await.unwrap_or_default();
+
+    // Most errors are JSON objects, but some are plain text.
     let json = serde_json::from_slice::<Value>(&body).unwrap_or_default();
     let message = match json.get("message").and_then(Value::as_str) {
         Some(message) => message.to_owned(),
         None => String::from_utf8_lossy(&body).trim().to_owned(),
     };
+
     EngineError::Refused {
         call: call.to_owned(),
         status,
@@ -476,7 +478,7 @@ fn malformed(call: &str, reason: impl ToString) -> EngineError {
 }
 
 /// Parses the major and minor version: `(1, 41)` from `1.41`, `(28, 5)` from `28.5.2+dfsg1`.
-pub fn parse_version(version: &str) -> Option<(u16, u16)> {
+pub(crate) fn parse_version(version: &str) -> Option<(u16, u16)> {
     let mut parts = version
         .trim()
         .split(|c: char| !c.is_ascii_digit())
@@ -499,14 +501,15 @@ fn filters(name: &str, values: &[&str]) -> String {
 
 /// Percent-encodes all but the unreserved characters (RFC 3986, section 2.3).
 fn escape(text: &str) -> String {
-    text.bytes()
-        .map(|byte| match byte {
-            b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'.' | b'_' | b'~' => {
-                char::from(byte).to_string()
-            }
-            _ => format!("%{byte:02X}"),
-        })
-        .collect()
+    let mut escaped = String::new();
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) {
+            escaped.push(char::from(byte));
+        } else {
+            escaped.push_str(&format!("%{byte:02X}"));
+        }
+    }
+    escaped
 }
 
 #[cfg(test)]

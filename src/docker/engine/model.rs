@@ -10,7 +10,7 @@ use crate::docker::json::read_from_docker;
 
 read_from_docker! {
 /// The response to `GET /info`.
-pub struct Info {
+pub(crate) struct Info {
     /// The Engine's ID.
     #[serde(rename = "ID")]
     pub id: String,
@@ -18,7 +18,6 @@ pub struct Info {
     pub server_version: String,
     /// The value of `default-address-pools`. Empty if the Engine uses its built-in pools.
     pub default_address_pools: Vec<AddressPool>,
-    /// The host's name.
     pub name: String,
     /// Docker's data root directory.
     pub docker_root_dir: String,
@@ -31,7 +30,7 @@ pub struct Info {
 }
 
 /// A range from which Docker's built-in IPAM driver chooses subnets.
-pub struct AddressPool {
+pub(crate) struct AddressPool {
     /// The range in CIDR notation.
     pub base: String,
     /// The prefix length of the subnets.
@@ -39,7 +38,7 @@ pub struct AddressPool {
 }
 
 /// The response to `GET /version`.
-pub struct Version {
+pub(crate) struct Version {
     /// The Engine version, such as `28.5.2`.
     pub version: String,
     /// The oldest API version that the Engine accepts, such as `1.24`.
@@ -47,26 +46,24 @@ pub struct Version {
     pub min_api_version: String,
     /// The kernel version, such as `6.1.0-37-amd64`.
     pub kernel_version: String,
-    /// The Engine's components.
     pub components: Vec<Component>,
 }
 
 /// A component of the Engine.
-pub struct Component {
+pub(crate) struct Component {
     /// `Engine`, `containerd`, `runc`, ...
     pub name: String,
-    /// The component's version.
     pub version: String,
 }
 
 /// The plugins that an Engine uses.
-pub struct UsedPlugins {
+pub(crate) struct UsedPlugins {
     /// The authorization plugins, which control access to the API.
     pub authorization: Vec<String>,
 }
 
 /// The Engine's swarm state.
-pub struct SwarmInfo {
+pub(crate) struct SwarmInfo {
     /// The node's identifier; empty outside a swarm.
     #[serde(rename = "NodeID")]
     pub node_id: String,
@@ -81,7 +78,7 @@ pub struct SwarmInfo {
 }
 
 /// A manager of the swarm.
-pub struct RemoteManager {
+pub(crate) struct RemoteManager {
     /// The identifier of the manager's node.
     #[serde(rename = "NodeID")]
     pub node_id: String,
@@ -90,8 +87,7 @@ pub struct RemoteManager {
 }
 
 /// A service in the response to `GET /services`.
-pub struct Service {
-    /// The service's identifier.
+pub(crate) struct Service {
     #[serde(rename = "ID")]
     pub id: String,
     /// The user-defined configuration.
@@ -101,23 +97,21 @@ pub struct Service {
 }
 
 /// The user-defined configuration of a [`Service`].
-pub struct ServiceSpec {
-    /// The service's name.
+pub(crate) struct ServiceSpec {
     pub name: String,
     /// The labels of the service itself, which its containers do not get.
     pub labels: BTreeMap<String, String>,
 }
 
 /// The virtual IPs of a [`Service`].
-pub struct ServiceEndpoint {
+pub(crate) struct ServiceEndpoint {
     /// One virtual IP per network; empty in endpoint mode `dnsrr`.
     #[serde(rename = "VirtualIPs")]
     pub virtual_ips: Vec<VirtualIp>,
 }
 
 /// A service's virtual IP on one network.
-pub struct VirtualIp {
-    /// The network's identifier.
+pub(crate) struct VirtualIp {
     #[serde(rename = "NetworkID")]
     pub network_id: String,
     /// The address with prefix length.
@@ -125,7 +119,7 @@ pub struct VirtualIp {
 }
 
 /// A task in the response to `GET /tasks`.
-pub struct Task {
+pub(crate) struct Task {
     /// The task's observed state.
     pub status: TaskStatus,
     /// The task's addresses on each of its networks.
@@ -133,29 +127,26 @@ pub struct Task {
 }
 
 /// The observed state of a [`Task`].
-pub struct TaskStatus {
+pub(crate) struct TaskStatus {
     /// `new`, `pending`, `running`, `shutdown`, ...
     pub state: String,
 }
 
 /// The addresses of a [`Task`] on one network.
-pub struct TaskAttachment {
-    /// The network.
+pub(crate) struct TaskAttachment {
     pub network: TaskNetwork,
     /// The addresses with prefix length.
     pub addresses: Vec<String>,
 }
 
 /// The network of a [`TaskAttachment`].
-pub struct TaskNetwork {
-    /// The network's identifier.
+pub(crate) struct TaskNetwork {
     #[serde(rename = "ID")]
     pub id: String,
 }
 
 /// A node in the response to `GET /nodes`.
-pub struct Node {
-    /// The node's identifier.
+pub(crate) struct Node {
     #[serde(rename = "ID")]
     pub id: String,
     /// The node's state, as the managers see it.
@@ -165,7 +156,7 @@ pub struct Node {
 }
 
 /// A node's state, as the managers see it.
-pub struct NodeStatus {
+pub(crate) struct NodeStatus {
     /// `unknown`, `down`, `ready` or `disconnected`.
     pub state: String,
     /// The node's address, as the managers see it.
@@ -173,7 +164,7 @@ pub struct NodeStatus {
 }
 
 /// The status of a manager [`Node`].
-pub struct ManagerStatus {
+pub(crate) struct ManagerStatus {
     /// Whether the manager is the leader.
     pub leader: bool,
     /// The manager's address, including the swarm port.
@@ -181,10 +172,8 @@ pub struct ManagerStatus {
 }
 
 /// The response to `GET /networks/ID`, or an element of the response to `GET /networks`.
-pub struct Network {
-    /// The network's identifier.
+pub(crate) struct Network {
     pub id: String,
-    /// The network's name.
     pub name: String,
     /// `local`, `global` or `swarm`.
     pub scope: String,
@@ -201,17 +190,14 @@ pub struct Network {
     pub ipam: NetworkIpam,
     /// The options for the network's driver.
     pub options: BTreeMap<String, String>,
-    /// The network's labels.
     pub labels: BTreeMap<String, String>,
     /// The connected containers by ID. Only reported when a single network is inspected.
     pub containers: BTreeMap<String, NetworkContainer>,
 }
 
 /// A container on a [`Network`].
-pub struct NetworkContainer {
-    /// The container's name.
+pub(crate) struct NetworkContainer {
     pub name: String,
-    /// The endpoint's identifier.
     #[serde(rename = "EndpointID")]
     pub endpoint_id: String,
     /// The endpoint's MAC address.
@@ -225,7 +211,7 @@ pub struct NetworkContainer {
 }
 
 /// The IPAM configuration of a [`Network`].
-pub struct NetworkIpam {
+pub(crate) struct NetworkIpam {
     /// The IPAM driver's name.
     pub driver: String,
     /// The options for the IPAM driver (`--ipam-opt`).
@@ -235,7 +221,7 @@ pub struct NetworkIpam {
 }
 
 /// A subnet of a [`Network`].
-pub struct IpamConfig {
+pub(crate) struct IpamConfig {
     /// The subnet in CIDR notation.
     pub subnet: String,
     /// The range to allocate container addresses from (`--ip-range`); empty for the whole subnet.
@@ -248,8 +234,7 @@ pub struct IpamConfig {
 }
 
 /// A plugin in the response to `GET /plugins`.
-pub struct Plugin {
-    /// The plugin's identifier.
+pub(crate) struct Plugin {
     pub id: String,
     /// The plugin's name, which is also the name of its drivers.
     pub name: String,
@@ -262,14 +247,13 @@ pub struct Plugin {
 }
 
 /// The settings of a [`Plugin`].
-pub struct PluginSettings {
+pub(crate) struct PluginSettings {
     /// All environment variables declared in the manifest, as `NAME=VALUE`.
     pub env: Vec<String>,
 }
 
 /// A container in the response to `GET /containers/json`.
-pub struct Container {
-    /// The container's identifier.
+pub(crate) struct Container {
     pub id: String,
     /// The container's names, each beginning with a slash.
     pub names: Vec<String>,
@@ -280,9 +264,7 @@ pub struct Container {
     pub state: String,
     /// The human-readable state, including health: `Up 2 minutes (healthy)`.
     pub status: String,
-    /// The container's labels.
     pub labels: BTreeMap<String, String>,
-    /// The container's endpoints.
     pub network_settings: NetworkSettings,
     /// The container's volumes and bind mounts.
     pub mounts: Vec<Mount>,
@@ -293,19 +275,19 @@ pub struct Container {
 }
 
 /// An exposed or published port of a [`Container`].
-pub struct ContainerPort {
+pub(crate) struct ContainerPort {
     /// The port on the host; 0 unless the port is published.
     pub public_port: u16,
 }
 
 /// The host's side of a published port.
-pub struct PortBinding {
+pub(crate) struct PortBinding {
     /// The port on the host.
     pub host_port: String,
 }
 
 /// A volume or bind mount of a container.
-pub struct Mount {
+pub(crate) struct Mount {
     /// The path on the host.
     pub source: PathBuf,
     /// The path in the container.
@@ -313,8 +295,7 @@ pub struct Mount {
 }
 
 /// The response to `GET /containers/ID/json`.
-pub struct ContainerDetail {
-    /// The container's identifier.
+pub(crate) struct ContainerDetail {
     pub id: String,
     /// The container's name, beginning with a slash.
     pub name: String,
@@ -326,18 +307,17 @@ pub struct ContainerDetail {
     pub config: ContainerConfig,
     /// The host-dependent configuration.
     pub host_config: HostConfig,
-    /// The container's endpoints.
     pub network_settings: NetworkSettings,
 }
 
 /// The response to `GET /images/ID/json`.
-pub struct Image {
+pub(crate) struct Image {
     /// The defaults for containers that are created from the image.
     pub config: ContainerConfig,
 }
 
 /// The runtime state of a container.
-pub struct ContainerState {
+pub(crate) struct ContainerState {
     /// Whether the container is running.
     pub running: bool,
     /// The host PID of the container's init process; 0 unless the container is running.
@@ -351,7 +331,7 @@ pub struct ContainerState {
 }
 
 /// The result of a container's health check.
-pub struct Health {
+pub(crate) struct Health {
     /// `starting`, `healthy` or `unhealthy`; empty if the container has no health check.
     pub status: String,
     /// Number of consecutive failed checks.
@@ -361,19 +341,19 @@ pub struct Health {
 }
 
 /// The result of one run of a health check.
-pub struct HealthCheckResult {
+pub(crate) struct HealthCheckResult {
     /// Exit code of the check; 0 means healthy.
     pub exit_code: i32,
 }
 
 /// The configuration of a health check.
-pub struct HealthCheck {
+pub(crate) struct HealthCheck {
     /// Consecutive failures after which the container is unhealthy; 0 selects Docker's default.
     pub retries: u32,
 }
 
 /// The host-independent configuration of a container.
-pub struct ContainerConfig {
+pub(crate) struct ContainerConfig {
     /// The health check, from the container or its image.
     pub healthcheck: HealthCheck,
     /// The value of `--hostname`; defaults to the short container ID.
@@ -382,12 +362,11 @@ pub struct ContainerConfig {
     pub domainname: String,
     /// The stop signal, from `--stop-signal` or the image: a number, or a name with optional `SIG`.
     pub stop_signal: String,
-    /// The container's labels.
     pub labels: BTreeMap<String, String>,
 }
 
 /// The host-dependent configuration of a container.
-pub struct HostConfig {
+pub(crate) struct HostConfig {
     /// `--network`: `host`, `none`, `container:ID`, or a network's name.
     pub network_mode: String,
     /// The name of the OCI runtime, such as `runc`.
@@ -395,7 +374,7 @@ pub struct HostConfig {
 }
 
 /// The endpoints of a container.
-pub struct NetworkSettings {
+pub(crate) struct NetworkSettings {
     /// The path of the network namespace. Only reported when a single container is inspected.
     pub sandbox_key: String,
     /// The container's endpoints, by network name.
@@ -405,11 +384,10 @@ pub struct NetworkSettings {
 }
 
 /// An endpoint of a container.
-pub struct EndpointSettings {
+pub(crate) struct EndpointSettings {
     /// The identifier of the endpoint's network.
     #[serde(rename = "NetworkID")]
     pub network_id: String,
-    /// The endpoint's identifier.
     #[serde(rename = "EndpointID")]
     pub endpoint_id: String,
     /// The endpoint's IPv4 address, without prefix length.
@@ -425,7 +403,7 @@ pub struct EndpointSettings {
 }
 
 /// An event in the response to `GET /events`.
-pub struct Event {
+pub(crate) struct Event {
     /// `container`, `network`, `daemon`, ...
     #[serde(rename = "Type")]
     pub kind: String,
@@ -436,8 +414,7 @@ pub struct Event {
 }
 
 /// The object of an [`Event`], such as a container.
-pub struct Actor {
-    /// The object's identifier.
+pub(crate) struct Actor {
     #[serde(rename = "ID")]
     pub id: String,
     /// The object's name, labels and other attributes.
@@ -445,7 +422,7 @@ pub struct Actor {
 }
 
 /// The response to `GET /swarm/unlockkey`.
-pub struct UnlockKey {
+pub(crate) struct UnlockKey {
     /// The key that decrypts the managers' private keys; empty unless autolock is enabled.
     pub unlock_key: String,
 }
@@ -453,7 +430,7 @@ pub struct UnlockKey {
 
 impl SwarmInfo {
     /// Returns whether the Engine is in a swarm, or `None` if its state is inconclusive.
-    pub fn is_member(&self) -> Option<bool> {
+    pub(crate) fn is_member(&self) -> Option<bool> {
         match self.local_node_state.as_str() {
             "active" | "pending" | "locked" => Some(true),
             "inactive" => Some(false),
@@ -465,7 +442,7 @@ impl SwarmInfo {
 impl Task {
     /// Whether the task has ended. The swarm has then released its addresses, but still lists them
     /// in the task history (swarmkit, `manager/allocator/network.go`).
-    pub fn is_terminal(&self) -> bool {
+    pub(crate) fn is_terminal(&self) -> bool {
         matches!(
             self.status.state.as_str(),
             "complete" | "shutdown" | "failed" | "rejected" | "remove" | "orphaned"
@@ -475,7 +452,7 @@ impl Task {
 
 impl Network {
     /// Returns the network's subnets.
-    pub fn subnets(&self) -> impl Iterator<Item = IpNet> {
+    pub(crate) fn subnets(&self) -> impl Iterator<Item = IpNet> {
         self.ipam
             .config
             .iter()
@@ -485,7 +462,7 @@ impl Network {
 
 impl NetworkContainer {
     /// Returns the endpoint's IP addresses.
-    pub fn addresses(&self) -> Vec<IpAddr> {
+    pub(crate) fn addresses(&self) -> Vec<IpAddr> {
         addresses([&self.ipv4_address, &self.ipv6_address])
     }
 }
@@ -498,14 +475,14 @@ fn addresses(texts: [&String; 2]) -> Vec<IpAddr> {
 }
 
 /// Parses the IP address from `ADDRESS` or `ADDRESS/LENGTH`.
-pub fn parse_address(text: &str) -> Option<IpAddr> {
+pub(crate) fn parse_address(text: &str) -> Option<IpAddr> {
     text.split('/').next()?.parse().ok()
 }
 
 impl Container {
     /// Returns the container's primary name, or its ID if it has none. Names of the form
     /// `/other/alias`, which `--link` adds, are skipped.
-    pub fn name(&self) -> &str {
+    pub(crate) fn name(&self) -> &str {
         let mut names = self.names.iter().map(|name| name.trim_start_matches('/'));
         names.find(|name| !name.contains('/')).unwrap_or(&self.id)
     }
@@ -513,7 +490,7 @@ impl Container {
 
 impl EndpointSettings {
     /// Returns the endpoint's IP addresses.
-    pub fn addresses(&self) -> Vec<IpAddr> {
+    pub(crate) fn addresses(&self) -> Vec<IpAddr> {
         addresses([&self.ip_address, &self.global_ipv6_address])
     }
 }

@@ -20,18 +20,14 @@ const DEFAULT_HEALTH_RETRIES: u32 = 3;
 
 /// A running container.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Container {
-    /// The container's identifier.
+pub(crate) struct Container {
     pub id: String,
-    /// The container's name.
     pub name: String,
     /// The ID of the container's image.
     pub image: String,
-    /// The container's labels.
     pub labels: BTreeMap<String, String>,
     /// The container's readiness, derived from its health check and whether it is paused.
     pub state: TaskState,
-    /// The container's endpoints.
     pub attachments: Vec<EndpointSettings>,
     /// The value of `--network`.
     pub network_mode: String,
@@ -43,7 +39,7 @@ pub struct Container {
 
 /// The fields that the Engine reports only when a container is inspected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Detail {
+pub(crate) struct Detail {
     /// The container's hostname, including its domain if it has one.
     pub hostname: String,
     /// The container's network aliases, by endpoint ID.
@@ -56,14 +52,14 @@ pub struct Detail {
 
 impl Container {
     /// Returns the container's endpoints with their IDs.
-    pub fn endpoints(&self) -> impl Iterator<Item = (EndpointId, &EndpointSettings)> {
+    pub(crate) fn endpoints(&self) -> impl Iterator<Item = (EndpointId, &EndpointSettings)> {
         self.attachments
             .iter()
             .filter_map(|a| Some((a.endpoint_id.parse().ok()?, a)))
     }
 
     /// Returns the ID or name of the container whose network namespace this one has joined.
-    pub fn namespace_owner(&self) -> Option<&str> {
+    pub(crate) fn namespace_owner(&self) -> Option<&str> {
         self.network_mode.strip_prefix("container:")
     }
 
@@ -73,6 +69,7 @@ impl Container {
         let health = ["starting", "unhealthy"]
             .into_iter()
             .find(|health| container.status.ends_with(&format!("{health})")));
+
         Self {
             name: container.name().to_owned(),
             state: state(&container.state, health.unwrap_or_default()),
@@ -87,36 +84,30 @@ impl Container {
     }
 
     fn inspected(container: ContainerDetail) -> Self {
-        let state = inspected_state(&container);
-        let config = container.config;
-        let mut networks = container.network_settings;
-        let aliases = networks
-            .networks
-            .values_mut()
-            .map(|a| (a.endpoint_id.clone(), std::mem::take(&mut a.aliases)))
-            .collect();
-        let endpoints = networks.networks.values();
-        let endpoint_options = endpoints.flat_map(|a| a.driver_opts.keys().cloned());
-        let detail = Detail {
-            aliases,
-            endpoint_options: endpoint_options.collect(),
-            hostname: match config.domainname.as_str() {
-                "" => config.hostname,
-                domain => format!("{}.{domain}", config.hostname),
-            },
-            stop_signal: signal::number(&config.stop_signal),
-        };
+        let mut bindings = container.network_settings.ports.values().flatten();
+        let publishes_ports = bindings.any(|bindings| !bindings.is_empty());
+
         Self {
-            id: container.id,
             name: container.name.trim_start_matches('/').to_owned(),
-            labels: config.labels,
-            image: container.image,
-            state,
+            state: inspected_state(&container),
+            detail: Some(Detail::of(&container)),
+            attachments: attachments(container.network_settings),
             network_mode: container.host_config.network_mode,
-            publishes_ports: networks.ports.values().flatten().any(|b| !b.is_empty()),
-            attachments: attachments(networks),
-            detail: Some(detail),
+            publishes_ports,
+            labels: container.config.labels,
+            image: container.image,
+            id: container.id,
         }
+    }
+
+    /// Returns whether the container has kept running since `old`, as far as its endpoints show.
+    /// A restart replaces all of them.
+    fn is_same_run_as(&self, old: &Self) -> bool {
+        let is_kept = |endpoint: &EndpointSettings| {
+            let mut current = self.attachments.iter();
+            current.any(|other| other.endpoint_id == endpoint.endpoint_id)
+        };
+        old.attachments.is_empty() || old.attachments.iter().any(is_kept)
     }
 
     /// Returns whether a list entry agrees with the cached state.
@@ -128,6 +119,31 @@ impl Container {
     }
 }
 
+impl Detail {
+    fn of(container: &ContainerDetail) -> Self {
+        let config = &container.config;
+        let hostname = match config.domainname.as_str() {
+            "" => config.hostname.clone(),
+            domain => format!("{}.{domain}", config.hostname),
+        };
+
+        let mut aliases = BTreeMap::new();
+        let mut endpoint_options = BTreeSet::new();
+        for endpoint in container.network_settings.networks.values() {
+            aliases.insert(endpoint.endpoint_id.clone(), endpoint.aliases.clone());
+            endpoint_options.extend(endpoint.driver_opts.keys().cloned());
+        }
+
+        Self {
+            hostname,
+            aliases,
+            endpoint_options,
+            stop_signal: signal::number(&config.stop_signal),
+        }
+    }
+}
+
+/// Returns the endpoints without the fields that lists omit, so that the two can be compared.
 fn attachments(settings: engine::NetworkSettings) -> Vec<EndpointSettings> {
     let plain = |attachment| EndpointSettings {
         aliases: Vec::new(),
@@ -157,11 +173,13 @@ fn inspected_state(container: &ContainerDetail) -> TaskState {
         0 => DEFAULT_HEALTH_RETRIES,
         retries => retries,
     };
+
     let mut status = health.status.as_str();
     if status == "unhealthy" && health.failing_streak < retries {
         let has_passed = health.log.iter().any(|check| check.exit_code == 0);
         status = if has_passed { "healthy" } else { "starting" };
     }
+
     match (container.state.status.as_str(), status) {
         ("paused", "" | "healthy") => TaskState::Paused,
         (running, health) => state(running, health),
@@ -169,11 +187,11 @@ fn inspected_state(container: &ContainerDetail) -> TaskState {
 }
 
 /// Changed containers by ID; `None` for a container that has exited.
-pub type ContainerChanges = BTreeMap<String, Option<Arc<Container>>>;
+pub(crate) type ContainerChanges = BTreeMap<String, Option<Arc<Container>>>;
 
 /// The running containers on this host.
 #[derive(Debug, Clone, Default)]
-pub struct Containers {
+pub(crate) struct Containers {
     /// Whether the first list has been received.
     is_known: bool,
     running: BTreeMap<String, Arc<Container>>,
@@ -190,17 +208,17 @@ pub struct Containers {
 
 impl Containers {
     /// Returns whether the first container list has been received.
-    pub fn is_known(&self) -> bool {
+    pub(crate) fn is_known(&self) -> bool {
         self.is_known
     }
 
     /// Returns the running containers.
-    pub fn running(&self) -> impl Iterator<Item = &Arc<Container>> {
+    pub(crate) fn running(&self) -> impl Iterator<Item = &Arc<Container>> {
         self.running.values()
     }
 
     /// Returns the container names by endpoint ID.
-    pub fn names(&self) -> BTreeMap<EndpointId, String> {
+    pub(crate) fn names(&self) -> BTreeMap<EndpointId, String> {
         let endpoints = self.running().flat_map(|container| {
             let endpoints = container.endpoints();
             endpoints.map(|(endpoint, _)| (endpoint, container.name.clone()))
@@ -209,14 +227,15 @@ impl Containers {
     }
 
     /// Returns whether the container has received `SIGTERM`, `SIGKILL` or its custom stop signal.
-    pub fn is_stopping(&self, container: &Container) -> bool {
-        let own = container.detail.as_ref().and_then(|d| d.stop_signal);
-        let stops = |signal: &i32| {
-            [Signal::SIGTERM as i32, Signal::SIGKILL as i32].contains(signal)
-                || Some(*signal) == own
+    pub(crate) fn is_stopping(&self, container: &Container) -> bool {
+        let Some(signals) = self.signals.get(&container.id) else {
+            return false;
         };
-        let signals = self.signals.get(&container.id);
-        signals.is_some_and(|signals| signals.iter().any(stops))
+        let custom = container.detail.as_ref().and_then(|d| d.stop_signal);
+
+        signals.contains(&(Signal::SIGTERM as i32))
+            || signals.contains(&(Signal::SIGKILL as i32))
+            || custom.is_some_and(|signal| signals.contains(&signal))
     }
 
     /// Handles a container event. Returns whether the container needs to be inspected.
@@ -233,21 +252,7 @@ impl Containers {
                 self.set(id, None);
                 false
             }
-            "kill" => {
-                let signal = event
-                    .actor
-                    .attributes
-                    .get("signal")
-                    .and_then(|signal| signal.parse::<i32>().ok());
-                self.signals
-                    .entry(id.to_owned())
-                    .or_default()
-                    .extend(signal);
-                self.changed = true;
-                // This may be the custom stop signal, which is only known after an inspection.
-                let known = self.running.get(id);
-                known.is_some_and(|known| known.detail.is_none() && !self.is_stopping(known))
-            }
+            "kill" => self.handle_kill(id, event),
             // State is retained for an exited container until it is removed, so notify receivers.
             "destroy" => {
                 self.changed = true;
@@ -256,6 +261,21 @@ impl Containers {
             // A container that is still starting is inspected after its `start` event.
             _ => self.running.contains_key(id) || !self.is_known,
         }
+    }
+
+    /// Records the signal of a `kill` event. Returns whether the container needs to be inspected.
+    fn handle_kill(&mut self, id: &str, event: &Event) -> bool {
+        let signals = self.signals.entry(id.to_owned()).or_default();
+        if let Some(text) = event.actor.attributes.get("signal")
+            && let Ok(signal) = text.parse::<i32>()
+        {
+            signals.insert(signal);
+        }
+        self.changed = true;
+
+        // This may be the custom stop signal, which is only known after an inspection.
+        let known = self.running.get(id);
+        known.is_some_and(|known| known.detail.is_none() && !self.is_stopping(known))
     }
 
     /// Handles the result of an inspection; `None` if the container does not exist.
@@ -273,16 +293,23 @@ impl Containers {
             .map(|container| (container.id.clone(), Container::listed(container)))
             .collect();
         let all: BTreeSet<String> = self.running.keys().chain(list.keys()).cloned().collect();
+
         let mut to_inspect = Vec::new();
         for id in all {
-            let (known, listed) = (self.running.get(&id), list.remove(&id));
+            let known = self.running.get(&id);
+            let listed = list.remove(&id);
+            let follows_recent_event = self.since_list.get(&id) == Some(&known.is_some());
+
             match (known, &listed) {
                 (Some(known), Some(listed)) if known.is_as_listed(listed) => {}
                 (Some(_), Some(_)) => to_inspect.push(id),
-                _ if self.since_list.get(&id) == Some(&known.is_some()) => to_inspect.push(id),
+                // They disagree on whether the container runs, and the list may be the older one.
+                _ if follows_recent_event => to_inspect.push(id),
+                // No event contradicts the list.
                 _ => self.set(&id, listed),
             }
         }
+
         // A list cannot distinguish a failing health check from the effect of a pause.
         let unverified = self.running().filter(|container| {
             container.state == TaskState::Unhealthy && container.detail.is_none()
@@ -292,8 +319,12 @@ impl Containers {
                 to_inspect.push(container.id.clone());
             }
         }
+
         self.since_list.clear();
-        self.changed |= !std::mem::replace(&mut self.is_known, true);
+        if !self.is_known {
+            self.is_known = true;
+            self.changed = true;
+        }
         to_inspect
     }
 
@@ -304,15 +335,17 @@ impl Containers {
 
     /// Returns the changes since the previous call. The first call returns all running containers.
     pub(super) fn take_changes(&mut self) -> ContainerChanges {
-        let all = || {
-            let running = self.running.iter();
-            running.map(|(id, container)| (id.clone(), Some(Arc::clone(container))))
-        };
-        let changes = self.changes.take().unwrap_or_else(|| all().collect());
-        self.changes = Some(ContainerChanges::new());
-        changes
+        if let Some(changes) = self.changes.replace(ContainerChanges::new()) {
+            return changes;
+        }
+
+        let running = self.running.iter();
+        running
+            .map(|(id, container)| (id.clone(), Some(Arc::clone(container))))
+            .collect()
     }
 
+    /// Replaces or removes a container, and records the change if there is one.
     fn set(&mut self, id: &str, container: Option<Container>) {
         let container = container.map(Arc::new);
         let old = match container.clone() {
@@ -322,17 +355,14 @@ impl Containers {
         if old == container {
             return;
         }
-        let is_same_run = |old: &Container, new: &Container| {
-            let mut endpoints = new.attachments.iter().map(|a| &a.endpoint_id);
-            old.attachments.is_empty()
-                || endpoints.any(|id| old.attachments.iter().any(|a| a.endpoint_id == *id))
-        };
+
         // The container may have restarted while the event stream was disconnected.
         if let (Some(old), Some(new)) = (&old, &container)
-            && !is_same_run(old, new)
+            && !new.is_same_run_as(old)
         {
             self.signals.remove(id);
         }
+
         if let Some(changes) = &mut self.changes {
             changes.insert(id.to_owned(), container);
         }

@@ -2,8 +2,8 @@
 //!
 //! A single task subscribes to Engine events and inspects the objects that they refer to. Events
 //! can be lost, so it also resynchronises from full lists periodically. Other modules read the
-//! cache through watch channels. While the Engine is unavailable, the cache keeps its last known
-//! state.
+//! cache through watch channels, and ask the Engine themselves for what it lacks or where it may be
+//! out of date. While the Engine is unavailable, the cache keeps its last known state.
 
 mod containers;
 mod services;
@@ -18,9 +18,9 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until};
 
-pub use self::containers::{Container, ContainerChanges, Containers, Detail};
-pub use self::services::{KnownServices, ServiceKeys};
-pub use self::swarm::Swarm;
+pub(crate) use self::containers::{Container, ContainerChanges, Containers, Detail};
+pub(crate) use self::services::{KnownServices, ServiceKeys};
+pub(crate) use self::swarm::Swarm;
 use self::work_queue::{Outcome, WorkQueue};
 use crate::common::types::NetworkId;
 use crate::docker::engine::{self, ContainerDetail, Engine, EngineError, Event, Network, found};
@@ -32,7 +32,7 @@ const EVENT_TYPES: [&str; 4] = ["container", "network", "node", "service"];
 
 /// A query that refreshes part of the cache.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Query {
+pub(crate) enum Query {
     /// List the running containers.
     Containers,
     /// List the networks.
@@ -50,11 +50,11 @@ pub enum Query {
 
 /// The containers' addresses on the gateway bridge, by container ID. Docker reports them only when
 /// that network is inspected.
-pub type Gateway = BTreeMap<String, Vec<IpAddr>>;
+pub(crate) type Gateway = BTreeMap<String, Vec<IpAddr>>;
 
 /// A cloneable handle to the cached state of the Engine.
 #[derive(Debug, Clone)]
-pub struct Mirror {
+pub(crate) struct Mirror {
     /// The running containers on this host.
     pub containers: watch::Receiver<Containers>,
     /// The networks; `None` until the first response.
@@ -76,7 +76,7 @@ pub struct Mirror {
 
 impl Mirror {
     /// Starts mirroring an Engine, which does not have to be running yet.
-    pub fn start(engine: Engine, tasks: &mut JoinSet<()>) -> Self {
+    pub(crate) fn start(engine: Engine, tasks: &mut JoinSet<()>) -> Self {
         let synchronizer = Synchronizer {
             engine,
             queries: WorkQueue::default(),
@@ -90,6 +90,7 @@ impl Mirror {
             is_connected: watch::Sender::default(),
             gateway: watch::Sender::default(),
         };
+
         let mirror = Self {
             containers: synchronizer.containers.subscribe(),
             networks: synchronizer.networks.subscribe(),
@@ -101,6 +102,7 @@ impl Mirror {
             changes: synchronizer.containers.clone(),
             low_priority: synchronizer.low_priority.clone(),
         };
+
         tasks.spawn(synchronizer.run());
         mirror
     }
@@ -109,24 +111,25 @@ impl Mirror {
     /// containers.
     ///
     /// The changes are consumed, so there must be only one caller.
-    pub fn take_changes(&self) -> ContainerChanges {
+    pub(crate) fn take_changes(&self) -> ContainerChanges {
         let mut changes = ContainerChanges::new();
         self.changes.send_if_modified(|containers| {
             changes = containers.take_changes();
+            // Receivers see no difference, so they are not notified.
             false
         });
         changes
     }
 
     /// Returns the network names by ID.
-    pub fn network_names(&self) -> BTreeMap<NetworkId, String> {
+    pub(crate) fn network_names(&self) -> BTreeMap<NetworkId, String> {
         let networks = self.networks.borrow();
         let named = |network: &Network| Some((network.id.parse().ok()?, network.name.clone()));
         networks.iter().flatten().filter_map(named).collect()
     }
 
     /// Queues low-priority queries, which are sent when no others are due.
-    pub fn request(&self, queries: BTreeSet<Query>) {
+    pub(crate) fn request(&self, queries: BTreeSet<Query>) {
         self.low_priority.send_if_modified(|low_priority| {
             let is_new = !queries.is_subset(low_priority);
             low_priority.extend(queries);
@@ -195,16 +198,12 @@ impl Synchronizer {
         for list in [Query::Containers, Query::Networks, Query::Swarm] {
             self.queries.request(list, Instant::now());
         }
+
         let mut low_priority_changes = self.low_priority.subscribe();
         loop {
             low_priority_changes.mark_unchanged();
-            while let Some(query) = self.next_query(Instant::now()) {
-                let engine = self.engine.clone();
-                self.responses.spawn(async move {
-                    let response = execute(&engine, &query).await;
-                    (query, response)
-                });
-            }
+            self.send_due_queries();
+
             let due = self.queries.poll_timeout();
             tokio::select! {
                 event = events.next() => match event? {
@@ -220,6 +219,18 @@ impl Synchronizer {
         }
     }
 
+    /// Sends each query that is due from a task of its own, so that none can hold up the events.
+    fn send_due_queries(&mut self) {
+        while let Some(query) = self.next_query(Instant::now()) {
+            let engine = self.engine.clone();
+            self.responses.spawn(async move {
+                let response = execute(&engine, &query).await;
+                (query, response)
+            });
+        }
+    }
+
+    /// Returns the next query that is due, or a low-priority one if the Engine is not busy.
     fn next_query(&mut self, now: Instant) -> Option<Query> {
         if self.queries.has_spare_capacity(now) {
             self.low_priority.send_if_modified(|low_priority| {
@@ -236,20 +247,31 @@ impl Synchronizer {
         if swarm::is_affected_by(event) {
             self.queries.request(Query::Swarm, now);
         }
-        let container = match (event.kind.as_str(), event.action.as_str()) {
-            ("container", action) if is_update(action) => Some(&event.actor.id),
-            ("network", "connect" | "disconnect") => event.actor.attributes.get("container"),
-            ("network", _) => return self.queries.request(Query::Networks, now),
-            ("service", _) => return self.queries.request(Query::Services, now),
-            _ => None,
-        };
-        if let Some(id) = container {
-            let query = Query::Container(id.clone());
-            if self.update(|containers| containers.handle_event(id, event)) {
-                self.queries.request(query, now);
-            } else {
-                self.queries.invalidate(&query);
+
+        match (event.kind.as_str(), event.action.as_str()) {
+            ("container", action) if is_update(action) => {
+                self.handle_container_event(&event.actor.id, event, now);
             }
+            ("network", "connect" | "disconnect") => {
+                if let Some(id) = event.actor.attributes.get("container") {
+                    self.handle_container_event(id, event, now);
+                }
+            }
+            ("network", _) => self.queries.request(Query::Networks, now),
+            ("service", _) => self.queries.request(Query::Services, now),
+            _ => {}
+        }
+    }
+
+    fn handle_container_event(&mut self, id: &str, event: &Event, now: Instant) {
+        let needs_inspection = self.update(|containers| containers.handle_event(id, event));
+
+        let query = Query::Container(id.to_owned());
+        if needs_inspection {
+            self.queries.request(query, now);
+        } else {
+            // An inspection that is in flight may describe the container before this event.
+            self.queries.invalidate(&query);
         }
     }
 
@@ -260,12 +282,14 @@ impl Synchronizer {
         now: Instant,
     ) {
         if !self.queries.handle_response(&query, now) {
+            tracing::trace!(?query, "discarding an outdated response from Docker");
             return;
         }
+
         let outcome = match response {
             Ok(response) => self.apply(&query, response, now),
             Err(error) => {
-                tracing::debug!(%error, "Docker query failed; retrying");
+                tracing::debug!(%error, ?query, "Docker query failed; retrying");
                 match error {
                     // Back off: the Engine may be joining or leaving a swarm, or lack a quorum, and
                     // it logs every rejected request.
@@ -277,19 +301,20 @@ impl Synchronizer {
         self.queries.handle_outcome(query, outcome, now);
     }
 
+    /// Stores a response in the cache. The outcome determines when the query is repeated.
     fn apply(&mut self, query: &Query, response: QueryResult, now: Instant) -> Outcome {
-        let is_new = match response {
+        match response {
             QueryResult::Containers(list) => {
                 for id in self.update(|containers| containers.handle_list(list)) {
                     self.queries.request(Query::Container(id), now);
                 }
-                return Outcome::Settled;
+                Outcome::Settled
             }
             QueryResult::Container(container) => {
                 if let Query::Container(id) = query {
                     self.update(|containers| containers.handle_inspected(id, container));
                 }
-                return Outcome::Done;
+                Outcome::Done
             }
             QueryResult::Gateway(bridge) => {
                 let addresses = bridge
@@ -298,26 +323,26 @@ impl Synchronizer {
                     .map(|(id, container)| (id, container.addresses()))
                     .collect();
                 replace(&self.gateway, addresses);
-                return Outcome::Done;
+                Outcome::Done
             }
             QueryResult::Networks(networks) => {
                 replace(&self.networks, Some(networks));
-                return Outcome::Settled;
+                Outcome::Settled
             }
-            QueryResult::Swarm(swarm) => return self.apply_swarm(swarm, now),
+            QueryResult::Swarm(swarm) => self.apply_swarm(swarm, now),
             QueryResult::Services((services, misplaced)) => {
                 replace(&self.service_keys, misplaced);
-                replace(&self.services, Some(services))
+                if replace(&self.services, Some(services)) {
+                    Outcome::Changed
+                } else {
+                    Outcome::Unchanged
+                }
             }
-        };
-        if is_new {
-            Outcome::Changed
-        } else {
-            Outcome::Unchanged
         }
     }
 
     fn apply_swarm(&mut self, swarm: Swarm, now: Instant) -> Outcome {
+        // Only managers can list services, so that query starts and stops with this node's role.
         if swarm.is_known_non_manager() {
             self.queries.cancel(&Query::Services);
             replace(&self.services, None);
@@ -325,6 +350,7 @@ impl Synchronizer {
         } else if swarm.info.control_available && !self.queries.contains(&Query::Services) {
             self.queries.request(Query::Services, now);
         }
+
         let is_standalone = swarm.info.is_member() == Some(false);
         let old = self.swarm.send_replace(Some(swarm));
         if is_standalone {

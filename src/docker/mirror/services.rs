@@ -11,10 +11,10 @@ use crate::services::{Service, ServiceId};
 const OVERLAY: &str = "overlay";
 
 /// The services by ID; `None` unless the Engine is a manager.
-pub type KnownServices = Option<BTreeMap<ServiceId, Service>>;
+pub(crate) type KnownServices = Option<BTreeMap<ServiceId, Service>>;
 
 /// The labels of services that are meant for Weave Net, by service name. None has an effect.
-pub type ServiceKeys = BTreeMap<String, Vec<UnknownKey>>;
+pub(crate) type ServiceKeys = BTreeMap<String, Vec<UnknownKey>>;
 
 /// Fetches the services that have an IPv4 virtual IP on a network other than an overlay, and the
 /// misplaced labels of all services.
@@ -33,24 +33,25 @@ pub(super) async fn find(
 
     let overlays = engine.networks(OVERLAY).await?.into_iter();
     let overlays: BTreeSet<String> = overlays.map(|network| network.id).collect();
-    let known = services.into_iter().map(|service| {
-        let vips = service
-            .endpoint
-            .virtual_ips
-            .iter()
-            .filter(|vip| !overlays.contains(&vip.network_id))
-            .filter_map(|vip| match parse_address(&vip.addr)? {
-                IpAddr::V4(address) => Some((vip.network_id.parse().ok()?, address)),
-                IpAddr::V6(_) => None,
-            });
-        let value = Service {
-            name: service.spec.name,
-            vips: vips.collect(),
-        };
-        (ServiceId(service.id), value)
-    });
-    let known = known.filter(|(_, service)| !service.vips.is_empty());
-    Ok((known.collect(), labelled))
+
+    let mut known = BTreeMap::new();
+    for service in services {
+        let mut vips = Vec::new();
+        for vip in &service.endpoint.virtual_ips {
+            if !overlays.contains(&vip.network_id)
+                && let Some(IpAddr::V4(address)) = parse_address(&vip.addr)
+                && let Ok(network) = vip.network_id.parse()
+            {
+                vips.push((network, address));
+            }
+        }
+
+        if !vips.is_empty() {
+            let name = service.spec.name;
+            known.insert(ServiceId(service.id), Service { name, vips });
+        }
+    }
+    Ok((known, labelled))
 }
 
 #[cfg(test)]

@@ -6,15 +6,17 @@ use nix::sys::signal::Signal;
 const SIGRTMIN: i32 = 34;
 
 /// Returns the number of a signal given as `SIGQUIT`, `QUIT`, `3` or `SIGRTMIN+3`.
-pub(crate) fn number(signal: &str) -> Option<i32> {
+pub(super) fn number(signal: &str) -> Option<i32> {
     if let Ok(number) = signal.parse() {
         return Some(number);
     }
-    let name = signal.to_ascii_uppercase();
-    let name = name.strip_prefix("SIG").unwrap_or(&name);
+
+    let uppercase = signal.to_ascii_uppercase();
+    let name = uppercase.strip_prefix("SIG").unwrap_or(&uppercase);
     if let Some(offset) = name.strip_prefix("RTMIN+") {
         return Some(SIGRTMIN + offset.parse::<i32>().ok()?);
     }
+
     let signal: Signal = format!("SIG{name}").parse().ok()?;
     Some(signal as i32)
 }

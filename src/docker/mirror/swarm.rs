@@ -8,7 +8,7 @@ use crate::docker::engine::{Engine, EngineError, Event, Node, SwarmInfo};
 
 /// The Engine's view of its swarm, if it is in one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Swarm {
+pub(crate) struct Swarm {
     /// The local node's swarm state.
     pub info: SwarmInfo,
     /// All nodes; `None` unless the Engine is a manager with a quorum.
@@ -20,39 +20,41 @@ pub struct Swarm {
 impl Swarm {
     /// Returns the addresses of all nodes by node ID, including nodes that are down. Returns `None`
     /// if the node list is unavailable.
-    pub fn node_addresses(&self) -> Option<BTreeMap<String, BTreeSet<IpAddr>>> {
-        let of = |node: &Node| {
-            (
-                node.id.clone(),
-                node_addresses(node).filter_map(parse_host).collect(),
-            )
-        };
-        Some(self.nodes.as_ref()?.iter().map(of).collect())
+    pub(crate) fn node_addresses(&self) -> Option<BTreeMap<String, BTreeSet<IpAddr>>> {
+        let mut by_node = BTreeMap::new();
+        for node in self.nodes.as_ref()? {
+            let addresses = node_addresses(node).filter_map(parse_host).collect();
+            by_node.insert(node.id.clone(), addresses);
+        }
+        Some(by_node)
     }
 
     /// Returns the IDs of the nodes that are known to be down.
-    pub fn down(&self) -> BTreeSet<String> {
+    pub(crate) fn down(&self) -> BTreeSet<String> {
         let down = self.nodes.iter().flatten().filter(|node| is_down(node));
         down.map(|node| node.id.clone()).collect()
     }
 
     /// Returns the addresses of other nodes. A worker knows only the managers; a manager also knows
     /// every node that is not down.
-    pub fn others(&self) -> BTreeSet<IpAddr> {
+    pub(crate) fn others(&self) -> BTreeSet<IpAddr> {
         let own = &self.info.node_id;
-        let managers = self
-            .info
-            .remote_managers
-            .iter()
-            .filter(|manager| manager.node_id != *own);
-        let nodes = self
-            .nodes
-            .iter()
-            .flatten()
-            .filter(|node| node.id != *own && !is_down(node));
-        managers
-            .map(|manager| manager.addr.as_str())
-            .chain(nodes.flat_map(node_addresses))
+
+        let mut reported = Vec::new();
+        for manager in &self.info.remote_managers {
+            if manager.node_id != *own {
+                reported.push(manager.addr.as_str());
+            }
+        }
+        for node in self.nodes.iter().flatten() {
+            if node.id != *own && !is_down(node) {
+                reported.extend(node_addresses(node));
+            }
+        }
+
+        // Skip the addresses that would lead back to this host.
+        reported
+            .into_iter()
             .filter_map(parse_host)
             .filter(|address| !address.is_unspecified() && !address.is_loopback())
             .filter(|address| address.to_string() != self.info.node_addr)
@@ -63,10 +65,11 @@ impl Swarm {
     ///
     /// Returns `None` if the Engine is starting or locked, has no quorum, or timed out listing the
     /// nodes.
-    pub fn leads(&self) -> Option<bool> {
+    pub(crate) fn leads(&self) -> Option<bool> {
         if self.is_known_non_manager() {
             return Some(false);
         }
+
         let leads = |node: &&Node| node.manager_status.as_ref().is_some_and(|m| m.leader);
         let leader = self.nodes.iter().flatten().find(leads)?;
         Some(leader.id == self.info.node_id)
@@ -74,7 +77,7 @@ impl Swarm {
 
     /// Returns whether the Engine is known not to be a manager. An Engine that is starting or
     /// locked may still turn out to be one.
-    pub fn is_known_non_manager(&self) -> bool {
+    pub(crate) fn is_known_non_manager(&self) -> bool {
         let state = self.info.local_node_state.as_str();
         matches!(state, "active" | "inactive") && !self.info.control_available
     }
@@ -85,12 +88,15 @@ pub(super) async fn find(engine: &Engine) -> Result<Swarm, EngineError> {
     let info = engine.info().await?;
     let nodes = if info.swarm.control_available {
         match engine.nodes().await {
+            Ok(nodes) => Some(nodes),
+            // A manager without a quorum cannot list the nodes.
             Err(EngineError::Refused { .. } | EngineError::Timeout { .. }) => None,
-            nodes => Some(nodes?),
+            Err(error) => return Err(error),
         }
     } else {
         None
     };
+
     Ok(Swarm {
         info: info.swarm,
         nodes,

@@ -80,10 +80,11 @@ impl WorkQueue {
 
     /// Marks the response to an in-flight query as stale. Returns whether the query is in flight.
     pub(super) fn invalidate(&mut self, query: &Query) -> bool {
-        let in_flight = self.in_flight.get_mut(query);
-        in_flight
-            .map(|in_flight| in_flight.is_stale = true)
-            .is_some()
+        let Some(in_flight) = self.in_flight.get_mut(query) else {
+            return false;
+        };
+        in_flight.is_stale = true;
+        true
     }
 
     /// Returns whether a query is scheduled or in flight.
@@ -104,6 +105,8 @@ impl WorkQueue {
         }
         let (_, query) = self.order.pop_first()?;
         self.due.remove(&query);
+        debug_assert_eq!(self.due.len(), self.order.len());
+
         let in_flight = InFlight {
             since: now,
             is_stale: false,
@@ -115,8 +118,10 @@ impl WorkQueue {
     /// Returns when the next query is due; `None` if there is none or the concurrency limit is
     /// reached.
     pub(super) fn poll_timeout(&self) -> Option<Instant> {
-        let (at, _) = self.order.first()?;
-        (self.in_flight.len() < MAX_IN_FLIGHT).then_some(*at)
+        if self.in_flight.len() >= MAX_IN_FLIGHT {
+            return None;
+        }
+        self.order.first().map(|(at, _)| *at)
     }
 
     /// Marks a query as completed. Returns whether its response is still valid.
@@ -124,8 +129,10 @@ impl WorkQueue {
         let Some(in_flight) = self.in_flight.remove(query) else {
             return false;
         };
+
         if in_flight.is_stale {
-            self.schedule(query.clone(), now + (now - in_flight.since));
+            let latency = now - in_flight.since;
+            self.schedule(query.clone(), now + latency);
         }
         !in_flight.is_stale
     }
@@ -139,20 +146,24 @@ impl WorkQueue {
                 self.polls.remove(&query);
                 return;
             }
-            Outcome::Changed | Outcome::Unchanged => {
-                let polls = self.polls.entry(query.clone()).or_default();
-                let retries = if outcome == Outcome::Changed {
-                    0
-                } else {
-                    *polls
-                };
-                *polls = retries.saturating_add(1);
-                POLL_BACKOFF.delay(retries)
+            Outcome::Changed => {
+                self.polls.remove(&query);
+                self.next_poll_delay(&query)
             }
+            Outcome::Unchanged => self.next_poll_delay(&query),
         };
         self.schedule(query, now + delay);
     }
 
+    /// Counts a poll of a list, and returns the delay before it.
+    fn next_poll_delay(&mut self, query: &Query) -> Duration {
+        let polls = self.polls.entry(query.clone()).or_default();
+        let delay = POLL_BACKOFF.delay(*polls);
+        *polls = polls.saturating_add(1);
+        delay
+    }
+
+    /// Schedules a query for `at`, unless it is already due earlier.
     fn schedule(&mut self, query: Query, at: Instant) {
         if let Some(known) = self.due.get(&query) {
             if *known <= at {
@@ -160,6 +171,7 @@ impl WorkQueue {
             }
             self.order.remove(&(*known, query.clone()));
         }
+
         self.due.insert(query.clone(), at);
         self.order.insert((at, query));
     }

@@ -10,7 +10,6 @@ use tracing::debug;
 use super::context::Context;
 use super::subnets::{adopt_subnets, forget_network, record_network};
 use super::suspects::Resource;
-use crate::ipam::gc::MISSES_TO_COLLECT;
 use crate::ipam::holder::Holder;
 use crate::ipam::range::address;
 use crate::ipam::state::{AddressKey, Entry};
@@ -156,10 +155,12 @@ fn adopt(cx: &mut Context, key: AddressKey, holder: &Holder) {
 /// number of resources freed.
 fn collect_garbage(cx: &mut Context, in_use: &InUse) -> usize {
     let missing = missing_from(cx, in_use);
+    let now = cx.now();
+    cx.ledger.suspects_mut().record_snapshot(&missing, now);
 
     let mut freed = 0;
-    for (resource, misses) in cx.ledger.suspects_mut().count_misses(missing) {
-        if misses < MISSES_TO_COLLECT && !is_copied(cx, &resource) {
+    for resource in missing {
+        if !cx.ledger.suspects().is_due(&resource) && !is_copied(cx, &resource) {
             continue;
         }
 
@@ -169,12 +170,7 @@ fn collect_garbage(cx: &mut Context, in_use: &InUse) -> usize {
             continue;
         }
 
-        debug!(
-            ?address,
-            ?resource,
-            misses,
-            "freeing what Docker no longer uses"
-        );
+        debug!(?address, ?resource, "freeing what Docker no longer uses");
         cx.ledger.suspects_mut().remove(&resource);
         free(cx, resource);
         freed += 1;

@@ -1,11 +1,14 @@
 //! Tracks for how long Docker's snapshots have not listed a recorded resource.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::time::Instant;
 
 use ipnet::IpNet;
 
+use crate::common::suspects::{self, Grace};
 use crate::ipam::Pool;
+use crate::ipam::gc::MISSES_TO_COLLECT;
 use crate::ipam::holder::Holder;
 use crate::ipam::range::address;
 use crate::ipam::state::{AddressKey, Entry, State};
@@ -15,8 +18,8 @@ use crate::ipam::state::{AddressKey, Entry, State};
 pub(super) struct Suspects {
     /// Addresses that have been allocated since before the daemon started.
     inherited: BTreeSet<AddressKey>,
-    /// Number of consecutive snapshots from which each resource has been missing.
-    misses: BTreeMap<Resource, u8>,
+    /// The resources that the latest snapshot does not list.
+    missing: suspects::Suspects<Resource>,
 }
 
 impl Suspects {
@@ -24,7 +27,7 @@ impl Suspects {
     pub(super) fn new(state: &State) -> Self {
         Self {
             inherited: state.in_use().map(|(key, _)| key).collect(),
-            misses: BTreeMap::new(),
+            missing: suspects::Suspects::new(Grace::Checks(MISSES_TO_COLLECT)),
         }
     }
 
@@ -43,38 +46,36 @@ impl Suspects {
 
     /// Restarts the grace period of an address, which may have been recorded already.
     pub(super) fn address_requested(&mut self, key: AddressKey, holder: &Holder) {
-        self.misses.remove(&Resource::Address(key, holder.clone()));
-        self.misses.remove(&Resource::Borrowed(key));
+        self.missing.remove(&Resource::Address(key, holder.clone()));
+        self.missing.remove(&Resource::Borrowed(key));
     }
 
     /// Restarts the grace period of a pool, which may have been recorded already.
     pub(super) fn pool_requested(&mut self, subnet: IpNet) {
-        self.misses.retain(|resource, _| match resource {
+        self.missing.retain(|resource| match resource {
             Resource::Subnet(_, other) | Resource::SwarmPool(other) => *other != subnet,
             Resource::Network(pools) => pools.iter().all(|pool| pool.subnet != subnet),
             Resource::Address(..) | Resource::Borrowed(_) => true,
         });
     }
 
-    /// Counts a miss for each of `missing`, and clears all other suspects. Returns the new counts.
-    pub(super) fn count_misses(&mut self, missing: Vec<Resource>) -> Vec<(Resource, u8)> {
-        let mut counts = Vec::new();
-        for resource in missing {
-            let previous = self.misses.get(&resource).copied().unwrap_or(0);
-            counts.push((resource, previous.saturating_add(1)));
-        }
+    /// Counts a miss for each of `missing`, and clears all other suspects.
+    pub(super) fn record_snapshot(&mut self, missing: &[Resource], now: Instant) {
+        self.missing.record_check(missing.iter().cloned(), now);
+    }
 
-        self.misses = counts.iter().cloned().collect();
-        counts
+    /// Returns whether enough snapshots in a row have missed a resource to free it.
+    pub(super) fn is_due(&self, resource: &Resource) -> bool {
+        self.missing.is_due(resource)
     }
 
     /// Stops tracking a resource. Returns whether it was a suspect.
     pub(super) fn remove(&mut self, resource: &Resource) -> bool {
-        self.misses.remove(resource).is_some()
+        self.missing.remove(resource)
     }
 
     pub(super) fn count(&self) -> usize {
-        self.misses.len()
+        self.missing.count()
     }
 
     /// Returns whether an address has been allocated since before the daemon started.

@@ -21,6 +21,7 @@ pub(super) fn config(container: &Value, network: &str) -> Value {
             config[field] = endpoint[field].clone();
         }
     }
+
     // Engine 28 ignores `MacAddress` in a connect request, but passes driver options on to us.
     if container["HostConfig"]["NetworkMode"] == network
         && let Some(mac) = container["Config"]["MacAddress"].as_str()

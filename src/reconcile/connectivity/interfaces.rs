@@ -3,11 +3,12 @@
 //! Docker's endpoints are compared with the kernel's devices rather than with the daemon's own
 //! state, so the check also works after that state is lost, as it is by `weave reset`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use super::{Context, arguments};
+use crate::common::suspects::{Grace, Suspects};
 use crate::common::tick;
 use crate::common::types::EndpointId;
 use crate::common::warnings::Warning;
@@ -16,6 +17,9 @@ use crate::docker::engine::Engine;
 
 /// The interval between checks. Each one lists the devices of the `weave` namespace.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
+
+/// A container that is stopping or being disconnected loses its port before Docker reports that.
+const GRACE: Grace = Grace::Checks(2);
 
 /// A running container's interface on one of our networks, according to Docker.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -27,25 +31,28 @@ struct Interface {
 }
 
 /// Checks the interfaces of all running containers periodically, until shutdown.
-pub async fn run(context: Context, datapath: Arc<HostDatapath>) {
-    let mut suspects = Suspects::default();
+pub(in crate::reconcile) async fn run(context: Context, datapath: Arc<HostDatapath>) {
+    let mut outages = Outages::new();
     loop {
         tick::sleep(POLL_INTERVAL).await;
+
         // Endpoints are read first, because a port exists before Docker reports its endpoint.
         let mut broken = interfaces(&context);
         if !broken.is_empty() {
-            match datapath.connected_ports().await {
-                Ok(ports) => broken.retain(|interface| {
-                    let port = interface.endpoint.as_ref().map(port_name);
-                    port.is_none_or(|port| !ports.contains(&port))
-                }),
+            let ports = match datapath.connected_ports().await {
+                Ok(ports) => ports,
                 Err(error) => {
                     tracing::debug!(%error, "failed to check the interfaces of containers");
                     continue;
                 }
-            }
+            };
+            broken.retain(|interface| match &interface.endpoint {
+                Some(endpoint) => !ports.contains(&port_name(endpoint)),
+                None => true,
+            });
         }
-        let names = suspects.update(&context.engine, &broken).await;
+
+        let names = outages.update(&context.engine, &broken).await;
         context
             .warnings
             .note("container interfaces", warning(&names));
@@ -56,6 +63,7 @@ pub async fn run(context: Context, datapath: Arc<HostDatapath>) {
 fn interfaces(context: &Context) -> BTreeSet<Interface> {
     let networks: BTreeSet<_> = context.own_networks().into_iter().map(|n| n.id).collect();
     let containers = context.docker.containers.borrow();
+
     let mut interfaces = BTreeSet::new();
     for container in containers.running() {
         for settings in &container.attachments {
@@ -71,39 +79,52 @@ fn interfaces(context: &Context) -> BTreeSet<Interface> {
     interfaces
 }
 
-/// The interfaces without a working port, and whether the Engine has confirmed each.
-///
-/// A container that is stopping or being disconnected loses its port before Docker reports the
-/// change. An endpoint therefore only counts once it has failed two checks in a row and an inspect
-/// request, which waits for the operation in progress, still shows it.
-#[derive(Debug, Default)]
-struct Suspects(BTreeMap<Interface, bool>);
+/// The interfaces without a working port.
+#[derive(Debug)]
+struct Outages {
+    suspects: Suspects<Interface>,
+    /// The suspects that the Engine has confirmed, and need not be asked about again.
+    confirmed: BTreeSet<Interface>,
+}
 
-impl Suspects {
+impl Outages {
+    fn new() -> Self {
+        Self {
+            suspects: Suspects::new(GRACE),
+            confirmed: BTreeSet::new(),
+        }
+    }
+
     /// Records the result of a check, and returns the names of the containers that are cut off.
     async fn update(&mut self, engine: &Engine, broken: &BTreeSet<Interface>) -> Vec<String> {
-        let previous = std::mem::take(&mut self.0);
-        let mut names = Vec::new();
+        self.suspects
+            .record_check(broken.iter().cloned(), Instant::now());
+        self.confirmed
+            .retain(|interface| broken.contains(interface));
+
         for interface in broken {
-            let is_confirmed = match previous.get(interface) {
-                None => false,
-                Some(true) => true,
-                Some(false) => confirm(engine, interface).await,
-            };
-            if is_confirmed {
-                names.push(interface.container_name.clone());
+            let needs_confirmation =
+                self.suspects.is_due(interface) && !self.confirmed.contains(interface);
+            if needs_confirmation && confirm(engine, interface).await {
+                tracing::debug!(?interface, "Docker confirms that an interface should exist");
+                self.confirmed.insert(interface.clone());
             }
-            self.0.insert(interface.clone(), is_confirmed);
         }
-        names
+
+        let confirmed = self.confirmed.iter();
+        confirmed
+            .map(|interface| interface.container_name.clone())
+            .collect()
     }
 }
 
 /// Returns whether the Engine confirms that a running container lacks a working interface.
 async fn confirm(engine: &Engine, interface: &Interface) -> bool {
+    // Unlike a list, an inspection waits for a stop or disconnect that is in progress.
     let Ok(container) = engine.container(&interface.container_id).await else {
         return false;
     };
+
     let settings = &container.network_settings;
     let is_broken = match &interface.endpoint {
         Some(endpoint) => settings
@@ -118,13 +139,15 @@ async fn confirm(engine: &Engine, interface: &Interface) -> bool {
 }
 
 fn warning(names: &[String]) -> Option<Warning> {
-    (!names.is_empty()).then(|| {
-        Warning::new(
-            "containers are cut off: their network interface was deleted or is down, for example \
-             after `weave reset` or `ip -all netns delete`",
-            format!("restart them with `docker restart {}`", arguments(names)),
-        )
-    })
+    if names.is_empty() {
+        return None;
+    }
+
+    Some(Warning::new(
+        "containers are cut off: their network interface was deleted or is down, for example after \
+         `weave reset` or `ip -all netns delete`",
+        format!("restart them with `docker restart {}`", arguments(names)),
+    ))
 }
 
 #[cfg(test)]
@@ -163,12 +186,12 @@ mod tests {
             container_name: name.to_owned(),
             endpoint: endpoint.parse().ok(),
         }));
-        let mut suspects = Suspects::default();
-        assert!(suspects.update(&engine, &broken).await.is_empty());
+        let mut outages = Outages::new();
+        assert!(outages.update(&engine, &broken).await.is_empty());
         assert_eq!(
-            suspects.update(&engine, &broken).await,
+            outages.update(&engine, &broken).await,
             ["broken", "no-sandbox"]
         );
-        assert!(suspects.update(&engine, &BTreeSet::new()).await.is_empty());
+        assert!(outages.update(&engine, &BTreeSet::new()).await.is_empty());
     }
 }

@@ -1,15 +1,15 @@
 //! Keeps containers connected across routine Docker operations, and reports those that are not.
 //!
-//! - [`attachable`] finds the local networks that `docker swarm leave` would empty.
+//! - [`attachable`] warns about the local networks that `docker swarm leave` would empty.
 //! - [`swarm_leave`] reconnects the containers that it has disconnected.
 //! - [`stopped`] lets stopped containers start after their network was removed.
 //! - [`interfaces`] reports running containers whose interface is gone.
 
-pub mod attachable;
+pub(super) mod attachable;
 mod endpoint;
-pub mod interfaces;
-pub mod stopped;
-pub mod swarm_leave;
+pub(super) mod interfaces;
+pub(super) mod stopped;
+pub(super) mod swarm_leave;
 
 use std::collections::BTreeSet;
 
@@ -20,14 +20,11 @@ use crate::docker::mirror::Mirror;
 
 /// The handles that the tasks of this module share.
 #[derive(Debug, Clone)]
-pub struct Context {
-    /// The Docker API client.
+pub(super) struct Context {
     pub engine: Engine,
-    /// The cached state of the Engine.
     pub docker: Mirror,
     /// The name of the managed plugin, which is also a driver name; `None` for a systemd service.
     pub plugin: Option<String>,
-    /// The warnings that `weave status` shows.
     pub warnings: Warnings,
 }
 
@@ -61,7 +58,7 @@ impl Context {
 }
 
 /// Returns whether `network` uses a legacy driver of ours, or the managed plugin named `plugin`.
-pub fn is_own(network: &Network, plugin: Option<&str>) -> bool {
+pub(crate) fn is_own(network: &Network, plugin: Option<&str>) -> bool {
     LEGACY_DRIVERS.contains(&network.driver.as_str()) || plugin == Some(&network.driver)
 }
 

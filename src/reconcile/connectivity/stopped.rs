@@ -8,6 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -42,7 +43,7 @@ struct Dangling<'a> {
 /// Networks for `WEAVE_CIDR` are recreated only while `may_create` is true. The list of networks
 /// is sent on `repaired` after each pass. The task that recreates the network `weave` waits for it,
 /// so stopped containers can start as soon as that network exists.
-pub async fn run(
+pub(in crate::reconcile) async fn run(
     context: Context,
     store: Store,
     may_create: watch::Receiver<bool>,
@@ -50,24 +51,27 @@ pub async fn run(
 ) {
     let mut networks = context.docker.networks.clone();
     let mut drivers: Drivers = store.load_or_default(DOCUMENT);
+    // The networks as of the last pass that left nothing to retry.
     let mut settled = None;
+
     while networks.wait_for(Option::is_some).await.is_ok() {
         let list = networks.borrow_and_update().clone();
-        let current: Drivers = context
-            .own_networks()
-            .into_iter()
-            .filter(|network| network.scope != "swarm")
-            .map(|network| (network.id, network.driver))
-            .collect();
+        let current = local_drivers(&context);
+
         if settled.as_ref() != Some(&current) {
             let before = drivers.clone();
             drivers.extend(current.clone());
+
             let may_create = *may_create.borrow();
-            let is_done = repair_all(&context, &mut drivers, may_create).await;
-            settled = is_done
-                .inspect_err(|error| tracing::debug!(%error, "failed to list stopped containers"))
-                .is_ok_and(|is_done| is_done)
-                .then_some(current);
+            settled = match repair_all(&context, &mut drivers, may_create).await {
+                Ok(true) => Some(current),
+                Ok(false) => None,
+                Err(error) => {
+                    tracing::debug!(%error, "failed to list stopped containers");
+                    None
+                }
+            };
+
             if drivers != before
                 && let Err(error) = store.save(DOCUMENT, &drivers)
             {
@@ -75,6 +79,7 @@ pub async fn run(
             }
         }
         repaired.send_replace(list);
+
         tokio::select! {
             changed = networks.changed() => if changed.is_err() {
                 return;
@@ -82,6 +87,17 @@ pub async fn run(
             () = sleep(POLL_INTERVAL), if settled.is_none() => {}
         }
     }
+}
+
+/// Returns the drivers of our local networks that currently exist.
+fn local_drivers(context: &Context) -> Drivers {
+    let mut drivers = Drivers::new();
+    for network in context.own_networks() {
+        if network.scope != "swarm" {
+            drivers.insert(network.id, network.driver);
+        }
+    }
+    drivers
 }
 
 /// Repairs the containers that can be repaired and warns of the others. Returns whether all are
@@ -96,53 +112,67 @@ async fn repair_all(
     let containers = engine.stopped_containers().await?;
     let networks = engine.all_networks().await?;
     let dangling = dangling(&containers, &networks);
+
+    // A removed network is remembered for as long as a container refers to it.
     drivers.retain(|id, _| {
         networks.iter().any(|network| network.id == *id)
             || dangling.iter().any(|reference| reference.network_id == id)
     });
+
     let mut is_done = true;
     let mut problems = Vec::new();
     for reference in &dangling {
+        let container = reference.container.name();
         let name = reference.network;
-        let is_automatic =
-            name == DEFAULT_NETWORK || default_network::subnet_of_name(name).is_some();
-        let is_repairable = match networks.iter().find(|network| network.name == name) {
-            Some(successor) => {
-                successor.scope != "swarm" && is_own(successor, context.plugin.as_deref())
-            }
-            None => is_automatic,
-        };
-        let problem = if is_repairable {
+
+        if is_repairable(context, name, &networks) {
             match repair(engine, reference, &networks, may_create).await {
-                Ok(is_repaired) => {
-                    is_done &= is_repaired;
-                    continue;
+                Ok(is_repaired) => is_done &= is_repaired,
+                Err(error) => {
+                    let problem = format!("reconnecting to {name} failed: {error}");
+                    problems.push((container.to_owned(), problem));
                 }
-                Err(error) => format!("reconnecting to {name} failed: {error}"),
             }
         } else if let Some(driver) = drivers.get(reference.network_id) {
-            format!(
+            // The network was ours, but only the user knows its options.
+            let problem = format!(
                 "recreate it with `docker network create -d {driver} {name}` and its former options"
-            )
-        } else {
-            continue;
-        };
-        problems.push((reference.container.name().to_owned(), problem));
+            );
+            problems.push((container.to_owned(), problem));
+        }
     }
+
     context
         .warnings
         .note("removed networks", warning(&problems));
     Ok(is_done && problems.is_empty())
 }
 
+/// Returns whether a local network of ours has this name, or the daemon would create one.
+fn is_repairable(context: &Context, name: &str, networks: &[Network]) -> bool {
+    match networks.iter().find(|network| network.name == name) {
+        Some(successor) => {
+            successor.scope != "swarm" && is_own(successor, context.plugin.as_deref())
+        }
+        None => default_network::is_automatic_name(name),
+    }
+}
+
+/// Returns the references of `containers` to networks that are not among `networks`.
 fn dangling<'a>(containers: &'a [Container], networks: &[Network]) -> Vec<Dangling<'a>> {
     let ids: BTreeSet<_> = networks.iter().map(|network| &network.id).collect();
     let names: BTreeSet<_> = networks.iter().map(|network| &network.name).collect();
+
     let mut dangling = Vec::new();
     for container in containers {
         for (network, settings) in &container.network_settings.networks {
             let network_id = &settings.network_id;
-            if !(ids.contains(network_id) || network_id.is_empty() && names.contains(network)) {
+            let exists = if network_id.is_empty() {
+                names.contains(network)
+            } else {
+                ids.contains(network_id)
+            };
+            if !exists {
                 dangling.push(Dangling {
                     container,
                     network,
@@ -161,37 +191,47 @@ async fn repair(
     networks: &[Network],
     may_create: bool,
 ) -> Result<bool, EngineError> {
-    let (id, network) = (&reference.container.id, reference.network);
+    let id = &reference.container.id;
+    let network = reference.network;
+
+    // Replace the ID of the removed network with its name.
     let mut needs_start = false;
     if !reference.network_id.is_empty() {
         let Some(container) = found(engine.container_json(id).await)? else {
             return Ok(true);
         };
-        let state = &container["State"];
+
         // Docker treats a container as running while it waits for its restart policy. That restart
         // fails for lack of the network, after which Docker gives up and we take over.
-        if state["Running"] == true {
+        if container["State"]["Running"] == true {
             return Ok(false);
         }
-        let policy = container["HostConfig"]["RestartPolicy"]["Name"].as_str();
-        let error = state["Error"].as_str().unwrap_or_default();
-        needs_start = !matches!(policy, None | Some("" | "no")) && error.contains("not found");
+        needs_start = has_failed_to_restart(&container);
+
         let config = endpoint::config(&container, network);
         engine.connect_container(network, id, &config).await?;
         let container = reference.container.name();
         tracing::info!(container, network, "reconnected stopped container");
     }
-    if may_create {
-        let default = networks.iter().find(|n| n.name == DEFAULT_NETWORK);
+
+    // The network `weave` has a task of its own, but nothing else recreates those for `WEAVE_CIDR`.
+    if may_create && let Some(subnet) = default_network::subnet_of_name(network) {
+        let default = networks.iter().find(|other| other.name == DEFAULT_NETWORK);
         let driver = default.map_or(LEGACY_DRIVER, |default| &default.driver);
-        if let Some(subnet) = default_network::subnet_of_name(network) {
-            default_network::ensure(engine, network, driver, subnet).await?;
-        }
+        default_network::ensure(engine, network, driver, subnet).await?;
     }
+
     if needs_start {
         tokio::spawn(start(engine.clone(), id.clone()));
     }
     Ok(true)
+}
+
+/// Returns whether Docker has given up restarting an inspected container for lack of a network.
+fn has_failed_to_restart(container: &Value) -> bool {
+    let restart_policy = container["HostConfig"]["RestartPolicy"]["Name"].as_str();
+    let error = container["State"]["Error"].as_str().unwrap_or_default();
+    !matches!(restart_policy, None | Some("" | "no")) && error.contains("not found")
 }
 
 /// Starts a container whose restart failed, as soon as its networks exist again.
@@ -204,17 +244,19 @@ async fn start(engine: Engine, container: String) {
 }
 
 fn warning(problems: &[(String, String)]) -> Option<Warning> {
+    if problems.is_empty() {
+        return None;
+    }
+
     let names = arguments(problems.iter().map(|(name, _)| name));
     let details: BTreeSet<_> = problems.iter().map(|(_, text)| text.as_str()).collect();
-    (!problems.is_empty()).then(|| {
-        Warning::new(
-            format!("stopped containers cannot start because their network was removed: {names}"),
-            format!(
-                "{}; or remove the containers",
-                Vec::from_iter(details).join("; ")
-            ),
-        )
-    })
+    Some(Warning::new(
+        format!("stopped containers cannot start because their network was removed: {names}"),
+        format!(
+            "{}; or remove the containers",
+            Vec::from_iter(details).join("; ")
+        ),
+    ))
 }
 
 #[cfg(test)]

@@ -19,6 +19,7 @@ use super::{Context, arguments, endpoint};
 use crate::common::store::Store;
 use crate::common::warnings::Warning;
 use crate::docker::engine::{Engine, EngineError, SwarmInfo, found};
+use crate::docker::mirror::Containers;
 use crate::reconcile::service_tasks::SERVICE_LABEL;
 
 /// The name of the stored document.
@@ -56,10 +57,13 @@ enum Outcome {
 }
 
 /// Tracks endpoints on attachable networks and restores them after a swarm leave, until shutdown.
-pub async fn run(context: Context, store: Store) {
+pub(in crate::reconcile) async fn run(context: Context, store: Store) {
     let mut docker = context.docker.clone();
     let mut records: Records = store.load_or_default(DOCUMENT);
-    let _ = docker.containers.wait_for(|all| all.is_known()).await;
+
+    // Until the containers are known, every recorded endpoint would look missing.
+    let _ = docker.containers.wait_for(Containers::is_known).await;
+
     loop {
         let before = records.clone();
         let mut needs_retry = restore(&context, &mut records).await;
@@ -67,11 +71,13 @@ pub async fn run(context: Context, store: Store) {
             tracing::debug!(%error, "failed to record endpoints on attachable networks");
             needs_retry = true;
         }
+
         if records != before
             && let Err(error) = store.save(DOCUMENT, &records)
         {
             tracing::warn!(%error, "failed to save the endpoints on attachable networks");
         }
+
         tokio::select! {
             Ok(()) = docker.networks.changed() => {}
             Ok(()) = docker.containers.changed() => {}
@@ -87,8 +93,11 @@ async fn record(context: &Context, records: &mut Records) -> Result<(), EngineEr
     if !context.is_in_swarm() {
         return Ok(());
     }
+
     let mut networks = context.own_networks();
     networks.retain(|network| network.attachable);
+
+    // Collected first, because the mirror must not stay borrowed during a request.
     let mut new = Vec::new();
     for container in context.docker.containers.borrow().running() {
         // Docker removes the containers of services when it leaves.
@@ -106,22 +115,28 @@ async fn record(context: &Context, records: &mut Records) -> Result<(), EngineEr
     if new.is_empty() {
         return Ok(());
     }
+
     // The cached state may be from before a leave, and these endpoints from after it.
     let node = context.engine.info().await?.swarm.node_id;
     if node.is_empty() {
         return Ok(());
     }
+
     for (container, attachment, network) in new {
         let Some(inspected) = found(context.engine.container_json(&container).await)? else {
             continue;
         };
-        let is_local = network.scope != "swarm";
+        let config = match network.scope.as_str() {
+            "swarm" => None,
+            _ => Some(endpoint::config(&inspected, &network.name)),
+        };
+
         let record = Record {
             container,
             network: network.name.clone(),
             node: node.clone(),
             address: attachment.addresses().first().copied(),
-            config: is_local.then(|| endpoint::config(&inspected, &network.name)),
+            config,
             remaining: None,
         };
         records.insert(attachment.endpoint_id, record);
@@ -143,6 +158,7 @@ async fn restore(context: &Context, records: &mut Records) -> bool {
         .flat_map(|container| &container.attachments)
         .map(|attachment| &attachment.endpoint_id)
         .collect();
+
     // Docker's allocator assigns the lowest free address, so this order preserves most addresses.
     let mut missing = BTreeMap::new();
     for (endpoint, record) in records.iter_mut() {
@@ -150,27 +166,36 @@ async fn restore(context: &Context, records: &mut Records) -> bool {
             missing.insert((record.address, endpoint), record);
         }
     }
-    let (mut resolved, mut stranded, mut failed) = (Vec::new(), Vec::new(), Vec::new());
+
+    let mut resolved = Vec::new();
+    let mut stranded = Vec::new();
+    let mut failed = Vec::new();
     let mut needs_retry = false;
     for ((_, endpoint), record) in missing {
-        let name = running
-            .iter()
-            .find(|container| container.id == record.container)
-            .map(|container| &container.name);
+        // Warnings name only the containers that are still running.
+        let container = running.iter().find(|other| other.id == record.container);
+
         match reconnect(&context.engine, endpoint, record).await {
             Ok(Outcome::Resolved) => resolved.push(endpoint.clone()),
             Ok(Outcome::Undecided) => needs_retry = true,
-            Ok(Outcome::Stranded) => stranded.extend(name.map(|n| (n, record.network.clone()))),
+            Ok(Outcome::Stranded) => {
+                if let Some(container) = container {
+                    stranded.push((&container.name, record.network.clone()));
+                }
+            }
             Err(error) => {
-                needs_retry = true;
                 tracing::debug!(endpoint, %error, "failed to restore endpoint");
-                if record.remaining.is_some() {
-                    failed.extend(name.map(|name| (name, record.network.clone(), error)));
+                needs_retry = true;
+
+                let is_due_to_leave = record.remaining.is_some();
+                if is_due_to_leave && let Some(container) = container {
+                    failed.push((&container.name, record.network.clone(), error));
                 }
             }
         }
     }
     records.retain(|endpoint, _| !resolved.contains(endpoint));
+
     let warnings = &context.warnings;
     warnings.note("lost swarm networks", stranded_warning(&stranded));
     warnings.note("reconnect after swarm leave", failure_warning(&failed));
@@ -186,17 +211,23 @@ async fn reconnect(
     let Some(container) = found(engine.container(&record.container).await)? else {
         return Ok(Outcome::Resolved);
     };
+
+    // If the container still lists the network, nothing has disconnected it. Either the cache is
+    // out of date, or the container has stopped or has a new endpoint.
     let networks = container.network_settings.networks;
     match networks.get(&record.network) {
         Some(settings) if settings.endpoint_id == endpoint => return Ok(Outcome::Undecided),
         Some(_) => return Ok(Outcome::Resolved),
         None => {}
     }
+
     let endpoints: BTreeSet<_> = networks
         .into_values()
         .map(|settings| settings.endpoint_id)
         .filter(|id| !id.is_empty())
         .collect();
+
+    // The cause is determined only once, and `remaining` records that it was a leave.
     if record.remaining.is_none() {
         match has_left(&engine.info().await?.swarm, &record.node) {
             None => return Ok(Outcome::Undecided),
@@ -204,15 +235,15 @@ async fn reconnect(
             Some(true) => record.remaining = Some(endpoints.clone()),
         }
     }
+
     let Some(config) = &record.config else {
         // A new endpoint shows that the user has moved the container to another network.
-        let is_stranded = record.remaining.iter().any(|old| endpoints.is_subset(old));
-        return Ok(if is_stranded {
-            Outcome::Stranded
-        } else {
-            Outcome::Resolved
-        });
+        return match &record.remaining {
+            Some(remaining) if endpoints.is_subset(remaining) => Ok(Outcome::Stranded),
+            _ => Ok(Outcome::Resolved),
+        };
     };
+
     let network = &record.network;
     engine
         .connect_container(network, &record.container, config)
@@ -229,26 +260,30 @@ async fn reconnect(
 /// Returns whether the Engine is no longer the swarm node `node`; `None` while it is starting,
 /// joining or locked.
 fn has_left(swarm: &SwarmInfo, node: &str) -> Option<bool> {
-    if swarm.node_id.is_empty() {
-        (swarm.is_member() == Some(false)).then_some(true)
-    } else {
-        Some(swarm.node_id != node)
+    if !swarm.node_id.is_empty() {
+        return Some(swarm.node_id != node);
+    }
+    match swarm.is_member() {
+        Some(false) => Some(true),
+        Some(true) | None => None,
     }
 }
 
 fn stranded_warning(stranded: &[(&String, String)]) -> Option<Warning> {
-    (!stranded.is_empty()).then(|| {
-        Warning::new(
-            format!(
-                "`docker swarm leave` disconnected containers from swarm networks ({}): {}",
-                arguments(stranded.iter().map(|(_, network)| network)),
-                arguments(stranded.iter().map(|(name, _)| *name)),
-            ),
-            // Engine 28 connects a container to no other network while its primary one is missing.
-            "create a network of the same name and run `docker network connect NETWORK CONTAINER` \
-             for each, or recreate the containers",
-        )
-    })
+    if stranded.is_empty() {
+        return None;
+    }
+
+    Some(Warning::new(
+        format!(
+            "`docker swarm leave` disconnected containers from swarm networks ({}): {}",
+            arguments(stranded.iter().map(|(_, network)| network)),
+            arguments(stranded.iter().map(|(name, _)| *name)),
+        ),
+        // Engine 28 connects a container to no other network while its primary one is missing.
+        "create a network of the same name and run `docker network connect NETWORK CONTAINER` for \
+         each, or recreate the containers",
+    ))
 }
 
 fn failure_warning(failed: &[(&String, String, EngineError)]) -> Option<Warning> {

@@ -27,15 +27,24 @@ pub(super) async fn watch(
     dns: Dns,
 ) {
     let mut names = Names::new(domain);
-    let containers = &mut docker.containers;
-    let mut is_open = containers.wait_for(Containers::is_known).await.is_ok();
+    if docker
+        .containers
+        .wait_for(Containers::is_known)
+        .await
+        .is_err()
+    {
+        return;
+    }
     names.handle_joined(&joined.borrow_and_update());
     names.handle_attached(&attached.borrow_and_update());
-    while is_open {
+
+    loop {
         names.handle_containers(docker.take_changes());
+
         // Publish what is already known without waiting for the Engine.
         dns.update_containers(names.poll_changes());
         docker.request(names.poll_queries());
+
         let changed = tokio::select! {
             changed = docker.containers.changed() => changed,
             changed = docker.gateway.changed() => {
@@ -51,7 +60,9 @@ pub(super) async fn watch(
                 changed
             }
         };
-        is_open = changed.is_ok();
+        if changed.is_err() {
+            return;
+        }
     }
 }
 
@@ -98,25 +109,39 @@ impl Names {
     /// Learns our networks and their segments from the joined endpoints.
     fn handle_joined(&mut self, joined: &JoinedEndpoints) {
         let known = self.segments.len();
-        for joined in joined.values() {
-            let network = joined.network.as_str();
+        for endpoint in joined.values() {
+            let network = endpoint.network.as_str();
             if self.segments.contains_key(network) {
                 continue;
             }
-            let segment = joined.segment.clone();
-            self.segments.insert(network.to_owned(), segment);
-            let is_on_it =
-                |c: &&Arc<Container>| c.attachments.iter().any(|a| a.network_id == network);
-            let containers = self.containers.values().filter(is_on_it);
-            let ids: Vec<_> = containers.map(|container| container.id.clone()).collect();
-            for id in ids {
+            self.segments
+                .insert(network.to_owned(), endpoint.segment.clone());
+
+            // Containers that were seen before their network have no names on it yet.
+            for id in self.containers_on(network) {
                 self.mark_changed(id);
             }
         }
+
         // This visits every container, so it is done only when the map has grown.
         if self.segments.len() > known {
             self.forget_unused_networks(joined);
         }
+    }
+
+    /// Returns the IDs of the containers that are connected to a network.
+    fn containers_on(&self, network: &str) -> Vec<String> {
+        let mut ids = Vec::new();
+        for container in self.containers.values() {
+            if container
+                .attachments
+                .iter()
+                .any(|a| a.network_id == network)
+            {
+                ids.push(container.id.clone());
+            }
+        }
+        ids
     }
 
     /// Forgets the networks that have neither a joined endpoint nor a container.
@@ -133,11 +158,10 @@ impl Names {
     fn handle_attached(&mut self, attached: &AttachedEndpoints) {
         let old = std::mem::replace(&mut self.attached, attached.clone());
         for endpoint in changed_keys(&old, attached) {
-            for attached in [&old, attached]
-                .into_iter()
-                .filter_map(|all| all.get(&endpoint))
-            {
-                self.mark_changed(attached.owner().to_owned());
+            for version in [&old, attached] {
+                if let Some(changed) = version.get(&endpoint) {
+                    self.mark_changed(changed.owner().to_owned());
+                }
             }
         }
     }
@@ -155,21 +179,18 @@ impl Names {
 
     /// Returns the current state of the containers that have changed since the previous call.
     fn poll_changes(&mut self) -> LocalChanges {
-        let changed = std::mem::take(&mut self.changed);
-        let now = |id: String| {
+        let mut changes = LocalChanges::new();
+        for id in std::mem::take(&mut self.changed) {
             let container = self.local_container(&id);
-            (id, container)
-        };
-        changed.into_iter().map(now).collect()
+            changes.insert(id, container);
+        }
+        changes
     }
 
+    /// Marks a container for publication, and asks for what the container list omits about it.
     fn mark_changed(&mut self, id: String) {
-        let container = self.containers.get(&id);
-        let mut networks = container.iter().flat_map(|c| &c.attachments);
-        let is_ours = networks.any(|a| self.segments.contains_key(&a.network_id))
-            || self.attached_to(&id).next().is_some();
-        if let Some(container) = container
-            && is_ours
+        if let Some(container) = self.containers.get(&id)
+            && self.is_ours(&id, container)
         {
             self.queries.insert(Query::Gateway);
             if container.detail.is_none() {
@@ -179,59 +200,107 @@ impl Names {
         self.changed.insert(id);
     }
 
+    /// Returns whether a container is on one of our segments, through Docker or `weave attach`.
+    fn is_ours(&self, id: &str, container: &Container) -> bool {
+        let mut attachments = container.attachments.iter();
+        attachments.any(|attachment| self.segments.contains_key(&attachment.network_id))
+            || self.attached_to(id).next().is_some()
+    }
+
     /// Computes the DNS state of a container or the host. Returns `None` if it no longer exists.
     fn local_container(&self, id: &str) -> Option<LocalContainer> {
-        let mut attached = self.attached_to(id).peekable();
-        let container = self.containers.get(id);
-        let name = match container {
-            Some(container) => &container.name,
-            None => &attached.peek().filter(|a| a.container.is_none())?.name,
-        };
-        let detail = container.and_then(|container| container.detail.as_ref());
+        match self.containers.get(id) {
+            Some(container) => Some(self.of_container(id, container)),
+            None => self.of_host(id),
+        }
+    }
+
+    /// Computes the DNS state of a running container.
+    fn of_container(&self, id: &str, container: &Container) -> LocalContainer {
+        let own_names = self.own_names(container);
         let mut local = LocalContainer {
-            name: name.clone(),
+            name: container.name.clone(),
             ..LocalContainer::default()
         };
-        let mut own_names = Vec::new();
-        if container.is_some() {
-            own_names.extend(qualify(name, &self.domain));
-            own_names.extend(detail.and_then(|detail| hostname_in(detail, &self.domain)));
-            local
-                .source_addresses
-                .extend(self.gateway.get(id).into_iter().flatten());
+
+        // A query can come from any of the container's addresses, also those on other drivers'
+        // networks and on the gateway bridge.
+        if let Some(addresses) = self.gateway.get(id) {
+            local.source_addresses.extend(addresses);
         }
-        for attachment in container.iter().flat_map(|c| &c.attachments) {
+        for attachment in &container.attachments {
             local.source_addresses.extend(attachment.addresses());
+        }
+
+        // Names are bound only to its addresses on our own networks.
+        for attachment in &container.attachments {
             let Some(segment) = self.segments.get(&attachment.network_id) else {
                 continue;
             };
             local.segments.insert(segment.clone());
-            let mut names = own_names.clone();
-            let aliases = detail
-                .and_then(|detail| detail.aliases.get(&attachment.endpoint_id))
-                .into_iter()
-                .flatten()
-                // Docker adds the short container ID as an alias.
-                .filter(|alias| alias.as_str() != short_id(id));
-            names.extend(aliases.filter_map(|alias| qualify(alias, &self.domain)));
-            let binding = binding(segment, attachment.addresses(), names);
-            local.bindings.extend(binding);
+
+            let mut names = self.aliases(id, container, &attachment.endpoint_id);
+            names.extend_from_slice(&own_names);
+            bind(&mut local, segment, attachment.addresses(), names);
         }
-        for attached in attached {
+
+        // Docker does not list the addresses that `weave attach` has added.
+        for attached in self.attached_to(id) {
+            local.segments.insert(attached.segment.clone());
+            local.source_addresses.insert(attached.address);
+
             let mut names: Vec<_> = attached.names.iter().cloned().collect();
-            if container.is_some() {
-                local.segments.insert(attached.segment.clone());
-                local.source_addresses.insert(attached.address);
-                if !attached.without_dns {
-                    names.extend(own_names.iter().cloned());
-                }
+            if !attached.without_dns {
+                names.extend_from_slice(&own_names);
             }
-            let address = vec![attached.address];
-            local
-                .bindings
-                .extend(binding(&attached.segment, address, names));
+            bind(&mut local, &attached.segment, vec![attached.address], names);
+        }
+        local
+    }
+
+    /// Computes the DNS state of the host, which has only the names given to `weave expose`.
+    /// Returns `None` if `id` is that of a container, or if nothing is exposed.
+    fn of_host(&self, id: &str) -> Option<LocalContainer> {
+        let first = self.attached_to(id).next()?;
+        if first.container.is_some() {
+            return None;
+        }
+
+        let mut local = LocalContainer {
+            name: first.name.clone(),
+            ..LocalContainer::default()
+        };
+        for attached in self.attached_to(id) {
+            let names = attached.names.iter().cloned().collect();
+            bind(&mut local, &attached.segment, vec![attached.address], names);
         }
         Some(local)
+    }
+
+    /// Returns the names that a container has on all networks: its name and its hostname.
+    fn own_names(&self, container: &Container) -> Vec<DnsName> {
+        let mut names = Vec::from_iter(qualify(&container.name, &self.domain));
+        if let Some(detail) = &container.detail
+            && let Some(hostname) = hostname_in(detail, &self.domain)
+        {
+            names.push(hostname);
+        }
+        names
+    }
+
+    /// Returns the aliases of one endpoint, which are unknown until the container is inspected.
+    fn aliases(&self, id: &str, container: &Container, endpoint: &str) -> Vec<DnsName> {
+        let detail = container.detail.as_ref();
+        let Some(aliases) = detail.and_then(|detail| detail.aliases.get(endpoint)) else {
+            return Vec::new();
+        };
+
+        aliases
+            .iter()
+            // Docker adds the short container ID as an alias.
+            .filter(|alias| alias.as_str() != short_id(id))
+            .filter_map(|alias| qualify(alias, &self.domain))
+            .collect()
     }
 
     /// Returns the endpoints attached to a container or to the host.
@@ -254,33 +323,42 @@ fn changed_keys<K: Ord + Clone, V: Ord>(
 /// Returns the container's hostname if it is a subdomain of `domain`.
 fn hostname_in(detail: &Detail, domain: &DnsName) -> Option<DnsName> {
     let hostname: DnsName = detail.hostname.parse().ok()?;
-    (hostname.is_within(domain) && hostname != *domain).then_some(hostname)
+    if !hostname.is_within(domain) || hostname == *domain {
+        return None;
+    }
+    Some(hostname)
 }
 
-/// Binds `names` to `addresses`. Returns `None` if either is empty.
-fn binding(
+/// Binds `names` to `addresses` on a segment, unless either is empty.
+fn bind(
+    local: &mut LocalContainer,
     segment: &SegmentId,
     addresses: Vec<IpAddr>,
     mut names: Vec<DnsName>,
-) -> Option<Binding> {
+) {
+    if addresses.is_empty() || names.is_empty() {
+        return;
+    }
+
     names.sort();
     names.dedup();
-    let segment = Some(segment.clone());
-    (!addresses.is_empty() && !names.is_empty()).then_some(Binding {
-        segment,
+    local.bindings.push(Binding {
+        segment: Some(segment.clone()),
         addresses,
         names,
-    })
+    });
 }
 
 /// Qualifies a container name with `domain`, unless it already ends in it.
 fn qualify(name: &str, domain: &DnsName) -> Option<DnsName> {
     let name: DnsName = name.parse().ok()?;
-    if name.is_within(domain) {
-        (name != *domain).then_some(name)
-    } else {
-        name.below(domain)
+    if !name.is_within(domain) {
+        return name.below(domain);
     }
+    if name == *domain {
+        return None;
+    }
+    Some(name)
 }
 
 #[cfg(test)]

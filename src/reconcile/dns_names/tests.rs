@@ -70,9 +70,9 @@ fn answer_queries(names: &mut Names) {
 fn apply_changes(names: &mut Names, known: &mut BTreeMap<String, LocalContainer>) {
     for (id, container) in names.poll_changes() {
         match container {
-            Some(container) => drop(known.insert(id, container)),
-            None => drop(known.remove(&id)),
-        }
+            Some(container) => known.insert(id, container),
+            None => known.remove(&id),
+        };
     }
 }
 

@@ -6,14 +6,9 @@
 
 endpoint() { d 1 inspect -f "{{with index .NetworkSettings.Networks \"$2\"}}{{.EndpointID}}{{end}}" "$1"; }
 is_connected() { [[ -n $(endpoint "$1" "$2") ]]; } # CONTAINER NETWORK
-is_not_attachable() { [[ $(d 1 network inspect -f '{{.Attachable}}' "$1") == false ]]; }
 scope_of() { d 1 network inspect -f '{{.Scope}}' "$1"; }
 
 launch_up 1
-# An attachable network as earlier versions created them for WEAVE_CIDR, and one of a user.
-old=weave-10.34.0.0-24
-d 1 network create -d weavemesh --ipam-driver weavemesh --subnet 10.34.0.0/24 --attachable \
-  -o works.weave.multicast=true $old >/dev/null
 network 1 compose --attachable --subnet 10.7.0.0/16
 run 1 plain weave
 p 1 run -d --name cidr -e WEAVE_CIDR=net:10.33.1.0/24 lab >/dev/null
@@ -25,7 +20,6 @@ before=$(endpoint plain weave)$(endpoint cidr weave-10.33.1.0-24)
 d 1 swarm init --advertise-addr $UNDERLAY.1 >/dev/null
 wait_for 40 network 1 shared --attachable
 assert_eq "$(scope_of shared)" swarm "scope of a network created right after swarm init"
-wait_for 20 is_not_attachable $old
 wait_for 20 has_warning 1 "recreate compose without --attachable"
 wait_for 40 d 1 run --rm --network shared lab true
 run 1 visitor shared
