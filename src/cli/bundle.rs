@@ -20,6 +20,7 @@ pub(super) type Variables = BTreeMap<String, String>;
 /// Returns the request body for `POST /plugins/create`. Docker creates the mount points itself.
 pub(super) fn archive(manifest: &str, program: &[u8]) -> io::Result<Vec<u8>> {
     let mut archive = tar::Builder::new(Vec::new());
+
     for (path, mode, content) in [
         ("config.json", 0o644, manifest.as_bytes()),
         ("rootfs/weave", 0o755, program),
@@ -32,18 +33,23 @@ pub(super) fn archive(manifest: &str, program: &[u8]) -> io::Result<Vec<u8>> {
         header.set_size(content.len() as u64);
         archive.append_data(&mut header, path, content)?;
     }
+
     archive.into_inner()
 }
 
 /// Returns the variables of a newly created plugin, as declared in the manifest.
 pub(super) fn default_variables() -> Variables {
     let manifest: Value = serde_json::from_str(MANIFEST).unwrap_or_default();
-    let variable = |entry: &Value| {
-        let (name, value) = (entry["name"].as_str()?, entry["value"].as_str()?);
-        Some((name.to_owned(), value.to_owned()))
-    };
-    let entries = manifest["env"].as_array().into_iter().flatten();
-    entries.filter_map(variable).collect()
+
+    let mut variables = Variables::new();
+    for entry in manifest["env"].as_array().into_iter().flatten() {
+        if let Some(name) = entry["name"].as_str()
+            && let Some(value) = entry["value"].as_str()
+        {
+            variables.insert(name.to_owned(), value.to_owned());
+        }
+    }
+    variables
 }
 
 /// Returns whether the plugin's executable is identical to `program`.

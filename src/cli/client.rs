@@ -1,5 +1,6 @@
 //! HTTP client for the daemon's control socket.
 
+use std::fmt::Display;
 use std::io;
 use std::time::Duration;
 
@@ -84,48 +85,58 @@ impl Client {
         Ok(serde_json::from_str(&response.concat()).map_err(io::Error::from)?)
     }
 
+    /// Sends a request, and returns the body of a successful response.
     async fn send(
         &self,
         url: &str,
         request: hyper::http::Result<Request<Bytes>>,
     ) -> Result<String, CommandError> {
-        let failed =
-            |reason: String| CommandError::Failed(format!("request to {url} failed: {reason}"));
-        let request = request.map_err(|error| failed(error.to_string()))?;
-        let path = self.paths.control_socket();
-        let exchange = async {
-            let response = http_client::request(&path, request).await;
-            let response = response.map_err(|error| match error {
-                RequestError::NotConnected(reason) => self.unreachable(reason),
-                RequestError::Broken(error) => failed(error.to_string()),
-            })?;
-            let status = response.status();
-            // The body size is not limited: a large mesh has a large report, and the daemon is
-            // trusted.
-            let body = response.into_body().collect().await;
-            let body = body.map_err(|error| failed(error.to_string()))?.to_bytes();
-            let text = String::from_utf8_lossy(&body).into_owned();
-            Ok::<_, CommandError>((status, text))
-        };
-        let Ok(result) = timeout(TIMEOUT, exchange).await else {
+        let request = request.map_err(|error| request_failed(url, error))?;
+
+        let Ok(response) = timeout(TIMEOUT, self.exchange(url, request)).await else {
             return Err(CommandError::Failed(format!(
                 "the daemon did not respond within {} s on {}\n\
                  to check its log, run: weave logs",
                 TIMEOUT.as_secs(),
-                path.display()
+                self.paths.control_socket().display()
             )));
         };
-        let (status, text) = result?;
-        let reason = text.trim_end();
-        match status {
-            _ if status.is_success() => Ok(text),
-            // The daemon's message is meant for the user, so omit the HTTP details.
-            StatusCode::CONFLICT => Err(CommandError::Failed(reason.to_owned())),
-            _ => Err(failed(format!("{status}: {reason}"))),
+        let (status, body) = response?;
+        if status.is_success() {
+            return Ok(body);
         }
+
+        let reason = body.trim_end();
+        if status == StatusCode::CONFLICT {
+            // The daemon's message is meant for the user, so omit the HTTP details.
+            return Err(CommandError::Failed(reason.to_owned()));
+        }
+        Err(request_failed(url, format!("{status}: {reason}")))
     }
 
-    fn unreachable(&self, reason: io::Error) -> CommandError {
+    /// Connects to the daemon, sends the request, and reads the whole response.
+    async fn exchange(
+        &self,
+        url: &str,
+        request: Request<Bytes>,
+    ) -> Result<(StatusCode, String), CommandError> {
+        let socket = self.paths.control_socket();
+        let response = match http_client::request(&socket, request).await {
+            Ok(response) => response,
+            Err(RequestError::NotConnected(reason)) => return Err(self.connect_error(reason)),
+            Err(RequestError::Broken(error)) => return Err(request_failed(url, error)),
+        };
+        let status = response.status();
+
+        // The body size is not limited: a large mesh has a large report, and the daemon is trusted.
+        let body = match response.into_body().collect().await {
+            Ok(body) => body.to_bytes(),
+            Err(error) => return Err(request_failed(url, error)),
+        };
+        Ok((status, String::from_utf8_lossy(&body).into_owned()))
+    }
+
+    fn connect_error(&self, reason: io::Error) -> CommandError {
         let path = self.paths.control_socket();
         if reason.kind() == io::ErrorKind::PermissionDenied {
             return CommandError::NotRoot { path, reason };
@@ -137,4 +148,8 @@ impl Client {
             failed_start: failed_start::cause(&self.paths),
         }
     }
+}
+
+fn request_failed(url: &str, reason: impl Display) -> CommandError {
+    CommandError::Failed(format!("request to {url} failed: {reason}"))
 }

@@ -31,7 +31,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 #[derive(Debug, Default)]
 pub(super) struct Components<'a> {
     /// The datapath, the mesh listener, and weaveDNS if it is enabled.
-    pub(super) core: bool,
+    pub(super) essential: bool,
     /// The network and IPAM driver sockets.
     pub(super) drivers: bool,
     pub(super) proxy: bool,
@@ -70,13 +70,10 @@ impl Components<'_> {
     /// Lists each component that is not serving, with the cause and the remedy.
     pub(super) async fn wait(&self, client: &Client) -> Result<(), CommandError> {
         let start = Instant::now();
+
         loop {
-            let failures = match client.overview().await {
-                Ok(report) => {
-                    let mut failures = self.listener_failures(&report);
-                    failures.extend(self.network_failure(&report).await);
-                    failures
-                }
+            let report = match client.overview().await {
+                Ok(report) => report,
                 Err(error) if start.elapsed() > STARTUP_TIMEOUT => return Err(error),
                 // The daemon restarts when the Engine joins or leaves a swarm.
                 Err(_) => {
@@ -84,26 +81,33 @@ impl Components<'_> {
                     continue;
                 }
             };
+
+            let failures = self.failures(&report).await;
             if failures.is_empty() {
                 return Ok(());
             }
-            if failures
-                .iter()
-                .all(|failure| start.elapsed() > failure.timeout)
-            {
-                let lines: Vec<_> = failures.into_iter().map(|f| f.message).collect();
+
+            // Wait for every failure to time out, so that the error lists only permanent ones.
+            let waited = start.elapsed();
+            if failures.iter().all(|failure| waited > failure.timeout) {
+                let lines: Vec<_> = failures
+                    .into_iter()
+                    .map(|failure| failure.message)
+                    .collect();
                 return Err(CommandError::Failed(format!(
                     "the daemon started, but these components are not serving:\n  {}",
                     lines.join("\n  ")
                 )));
             }
+
             sleep(POLL_INTERVAL).await;
         }
     }
 
-    fn listener_failures(&self, report: &Report) -> Vec<Failure> {
+    async fn failures(&self, report: &Report) -> Vec<Failure> {
         let mut failures = Vec::new();
-        if self.core {
+
+        if self.essential {
             if let Some(Err(cause)) = report.mesh.as_ref().map(|mesh| &mesh.listening) {
                 let remedy = "free the port, or change --port or --host";
                 failures.push(Failure::listener("mesh", cause, remedy, false));
@@ -112,20 +116,13 @@ impl Components<'_> {
             failures.extend(dns_failure(report));
         }
         if self.drivers {
-            failures.extend(report.plugin_sockets.iter().filter_map(|socket| {
-                let component = format!("driver socket {}", socket.path);
-                let remedy = "stop the program that uses the socket, or launch with --plugin=false";
-                Some(Failure::listener(
-                    &component,
-                    socket.error.as_ref()?,
-                    remedy,
-                    false,
-                ))
-            }));
+            failures.extend(driver_failures(report));
         }
         if self.proxy {
             failures.extend(proxy_failures(report));
         }
+        failures.extend(self.network_failure(report).await);
+
         failures
     }
 
@@ -136,14 +133,19 @@ impl Components<'_> {
                 .message
                 .strip_prefix(default_network::WARNING_PREFIX)
         });
+
         let (cause, timeout) = match (engine.network(DEFAULT_NETWORK).await, reported) {
+            // A network that exists but does not match will not change by waiting.
             (Ok(network), _) => (
                 default_network::check(&network, subnet).err()?.to_string(),
                 Duration::ZERO,
             ),
+            // The daemon has failed to create it, and retries.
             (Err(_), Some(cause)) => (cause.to_owned(), NETWORK_TIMEOUT),
+            // The daemon has not tried yet.
             (Err(error), None) => (error.to_string(), STARTUP_TIMEOUT),
         };
+
         let component = format!("network `{DEFAULT_NETWORK}`");
         let remedy = "remove the conflicting network, change --ipalloc-range, \
                       or launch with --default-network=false";
@@ -165,6 +167,7 @@ fn dns_failure(report: &Report) -> Option<Failure> {
     if *cause == dns::no_bridge_reason() {
         return None;
     }
+
     let remedy = "free the address, change --dns-listen-address, or launch with --no-dns";
     Some(Failure::listener(
         "weaveDNS",
@@ -174,16 +177,32 @@ fn dns_failure(report: &Report) -> Option<Failure> {
     ))
 }
 
+fn driver_failures(report: &Report) -> Vec<Failure> {
+    let remedy = "stop the program that uses the socket, or launch with --plugin=false";
+
+    let mut failures = Vec::new();
+    for socket in &report.plugin_sockets {
+        if let Some(cause) = &socket.error {
+            let component = format!("driver socket {}", socket.path);
+            failures.push(Failure::listener(&component, cause, remedy, false));
+        }
+    }
+    failures
+}
+
 fn proxy_failures(report: &Report) -> Vec<Failure> {
     let remedy = "correct -H and the TLS flags of `weave launch`, or launch with --proxy=false";
     let Some(proxy) = &report.proxy else {
         return vec![Failure::listener("API proxy", "not started", remedy, true)];
     };
-    let failure = |listener: &ListenerStatus| {
-        let cause = listener.error.as_ref()?;
-        let component = format!("API proxy on {}", listener.address);
-        let is_starting = cause.starts_with(ListenerStatus::STARTING);
-        Some(Failure::listener(&component, cause, remedy, is_starting))
-    };
-    proxy.listeners.iter().filter_map(failure).collect()
+
+    let mut failures = Vec::new();
+    for listener in &proxy.listeners {
+        if let Some(cause) = &listener.error {
+            let component = format!("API proxy on {}", listener.address);
+            let is_starting = cause.starts_with(ListenerStatus::STARTING);
+            failures.push(Failure::listener(&component, cause, remedy, is_starting));
+        }
+    }
+    failures
 }

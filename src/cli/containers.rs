@@ -41,11 +41,14 @@ pub(super) async fn warn_of_affected(engine: &Engine, paths: &Paths) {
     if engine.started().is_none() {
         return;
     }
+
     let names = on_our_networks(engine).await.unwrap_or_default();
     if names.is_empty() {
         return;
     }
     let names = Vec::from_iter(names).join(" ");
+
+    // The namespace holds the bridges, which keep forwarding without the daemon.
     if paths.run().join("netns").join(NAMESPACE).exists() {
         eprintln!(
             "weave: these containers have no encrypted traffic and no weaveDNS until you run \
@@ -62,10 +65,13 @@ pub(super) async fn warn_of_affected(engine: &Engine, paths: &Paths) {
 /// Returns the names of the containers that have an interface from `weave attach`; none if the
 /// daemon does not respond.
 pub(super) async fn attached(client: &Client) -> BTreeSet<String> {
-    let report = client.report(Section::Networks).await;
+    let Ok(report) = client.report(Section::Networks).await else {
+        return BTreeSet::new();
+    };
+
     report
+        .attachments
         .into_iter()
-        .flat_map(|report| report.attachments)
         .filter(|attachment| attachment.container != HOST)
         .map(|attachment| attachment.name)
         .collect()
@@ -79,13 +85,13 @@ async fn on_our_networks(engine: &Engine) -> Result<BTreeSet<String>, EngineErro
         .filter(|network| is_own(network, None) || network.driver.ends_with(install::NAME))
         .map(|network| &network.id)
         .collect();
-    let containers = engine.containers().await?;
-    Ok(containers
-        .iter()
-        .filter(|container| {
-            let mut attachments = container.network_settings.networks.values();
-            attachments.any(|attachment| ours.contains(&attachment.network_id))
-        })
-        .map(|container| container.name().to_owned())
-        .collect())
+
+    let mut names = BTreeSet::new();
+    for container in engine.containers().await?.iter() {
+        let mut attachments = container.network_settings.networks.values();
+        if attachments.any(|attachment| ours.contains(&attachment.network_id)) {
+            names.insert(container.name().to_owned());
+        }
+    }
+    Ok(names)
 }

@@ -32,9 +32,10 @@ impl DnsArgs {
         if self.without_dns {
             return Ok(());
         }
+
         // Every report includes the DNS listen address, so request a small one.
         let report = client.report(Section::Settings).await?;
-        let flags = self.flags(&report).map_err(CommandError::Failed)?;
+        let flags = self.flags(&report)?;
         if !flags.is_empty() {
             terminal::print(&format!("{}\n", flags.join(" ")))?;
         }
@@ -42,49 +43,61 @@ impl DnsArgs {
     }
 
     /// Returns the flags for `docker run`, or none if weaveDNS is disabled.
-    fn flags(&self, report: &Report) -> Result<Vec<String>, String> {
+    fn flags(&self, report: &Report) -> Result<Vec<String>, CommandError> {
         let Some(dns) = &report.dns else {
             return Ok(Vec::new());
         };
-        let address = dns
-            .listening
-            .as_ref()
-            .map_err(|reason| format!("weaveDNS is not listening: {reason}"))?;
+
+        let address = dns.listening.as_ref().map_err(|reason| {
+            CommandError::Failed(format!("weaveDNS is not listening: {reason}"))
+        })?;
         if address.port() != DNS_PORT {
-            return Err(format!(
+            return Err(CommandError::Failed(format!(
                 "weaveDNS listens on {address}, but Docker requires port {DNS_PORT}; \
                  change --dns-listen-address"
-            ));
+            )));
         }
+
         let mut flags = vec![format!("--dns={}", address.ip())];
         flags.extend(dns.fallbacks.iter().map(|server| format!("--dns={server}")));
+
         let hostname = match (&self.hostname, &self.name) {
             (Some(hostname), _) => Some(hostname.clone()),
             (None, Some(name)) => Some(format!("{name}.{}", dns.domain)),
             (None, None) => None,
         };
-        // Pass the domain separately. Docker's embedded DNS server would otherwise answer for the
-        // fully qualified name itself, with only the containers on its own host.
-        let in_domain = |(_, domain): &(&str, &str)| {
-            let parsed = domain.parse::<DnsName>();
-            parsed.is_ok_and(|parsed| parsed.is_within(&dns.domain))
+        if let Some(hostname) = &hostname {
+            flags.extend(hostname_flags(hostname, &dns.domain));
+        }
+
+        let search = if self.dns_search.is_empty() {
+            search_domains(hostname.as_deref(), &dns.domain)
+        } else {
+            self.dns_search.clone()
         };
-        let parts = hostname.as_deref().and_then(|name| name.split_once('.'));
-        match parts.filter(in_domain) {
-            Some((host, domain)) => {
-                flags.push(format!("--hostname={host}"));
-                flags.push(format!("--domainname={domain}"));
-            }
-            None => flags.extend(hostname.iter().map(|name| format!("--hostname={name}"))),
-        }
-        let mut search = self.dns_search.clone();
-        if search.is_empty() {
-            search = search_domains(hostname.as_deref(), &dns.domain);
-        }
         flags.extend(search.iter().map(|domain| format!("--dns-search={domain}")));
         flags.push(format!("--dns-option={SEARCH_FIRST}"));
+
         Ok(flags)
     }
+}
+
+/// Returns the flags that give a container this hostname.
+///
+/// A domain within that of weaveDNS is passed separately. Docker's embedded DNS server would
+/// otherwise answer for the fully qualified name itself, with only the containers on its own host.
+fn hostname_flags(hostname: &str, weave_domain: &DnsName) -> Vec<String> {
+    if let Some((host, domain)) = hostname.split_once('.')
+        && let Ok(parsed) = domain.parse::<DnsName>()
+        && parsed.is_within(weave_domain)
+    {
+        return vec![
+            format!("--hostname={host}"),
+            format!("--domainname={domain}"),
+        ];
+    }
+
+    vec![format!("--hostname={hostname}")]
 }
 
 #[cfg(test)]

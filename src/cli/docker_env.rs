@@ -1,7 +1,8 @@
 //! `weave env` and `weave config`: point Docker clients at the API proxy.
 
-use clap::Args;
 use std::borrow::Cow;
+
+use clap::Args;
 
 use super::client::Client;
 use super::error::CommandError;
@@ -36,26 +37,24 @@ impl Env {
 }
 
 /// Prints the `docker` flags that select the proxy.
-pub(super) async fn flag(client: &Client, paths: &Paths) -> Result<(), CommandError> {
+pub(super) async fn print_flags(client: &Client, paths: &Paths) -> Result<(), CommandError> {
     let shell = Shell::from_env();
     let endpoint = find_endpoint(client, paths, &shell).await?;
-    let is_set = !shell.tls.is_empty();
-    if is_set && !endpoint.tls {
+
+    if shell.uses_tls() && !endpoint.tls {
         // The Docker CLI has no flag that overrides the variable.
         eprintln!(
             "weave: {TLS} is set, but the proxy does not use TLS; to unset it, run: \
              eval $(weave env)"
         );
     }
-    let verify = if endpoint.tls && !is_set {
-        " --tlsverify"
-    } else {
-        ""
-    };
-    Ok(terminal::print(&format!(
-        "-H={}{verify}\n",
-        endpoint.address
-    ))?)
+
+    let mut flags = format!("-H={}", endpoint.address);
+    if endpoint.tls && !shell.uses_tls() {
+        flags += " --tlsverify";
+    }
+    terminal::print(&format!("{flags}\n"))?;
+    Ok(())
 }
 
 /// Returns the TCP address that the proxy should listen on, if this shell reaches Docker over TCP.
@@ -66,8 +65,11 @@ pub(super) fn implied_tcp_address() -> Option<ProxyAddress> {
 /// Returns the socket that `DOCKER_HOST` named before `weave env`, unless it is the default one.
 pub(super) fn docker_socket() -> Option<DockerSocket> {
     let shell = Shell::from_env();
-    let socket = shell.docker().strip_prefix("unix://")?.parse().ok()?;
-    (socket != DockerSocket::default()).then_some(socket)
+    let socket: DockerSocket = shell.docker().strip_prefix("unix://")?.parse().ok()?;
+    if socket == DockerSocket::default() {
+        return None;
+    }
+    Some(socket)
 }
 
 /// The address of the API proxy, as a client must specify it.
@@ -86,36 +88,36 @@ async fn find_endpoint(
     let report = match client.report(Section::Proxy).await {
         // Non-root Docker users cannot query the daemon, but can still use the proxy.
         Err(CommandError::NotRoot { .. }) if default_socket_exists(paths) => {
-            let address = ProxyAddress::default().to_string();
             return Ok(Endpoint {
-                address,
+                address: ProxyAddress::default().to_string(),
                 tls: false,
             });
         }
         report => report?,
     };
-    let failed = |reason: &str| CommandError::Failed(reason.to_owned());
     let Some(proxy) = report.proxy else {
-        return Err(failed(
-            "the proxy is off; to enable it, run `weave launch-proxy`",
-        ));
+        let text = "the proxy is off; to enable it, run `weave launch-proxy`";
+        return Err(CommandError::Failed(text.to_owned()));
     };
+
     let active: Vec<_> = proxy
         .listeners
         .iter()
         .filter(|listener| listener.error.is_none())
         .collect();
     let over_tcp = shell.docker().starts_with("tcp://");
-    let preferred = active.iter().find(|l| l.address.is_tcp() == over_tcp);
-    match preferred.or(active.first()) {
-        Some(listener) => Ok(Endpoint {
-            address: shell.address(&listener.address),
-            tls: listener.tls,
-        }),
-        None => Err(failed(
-            "the proxy is not listening; see `weave status proxy`",
-        )),
-    }
+    let preferred = active
+        .iter()
+        .find(|listener| listener.address.is_tcp() == over_tcp);
+    let Some(listener) = preferred.or(active.first()) else {
+        let text = "the proxy is not listening; see `weave status proxy`";
+        return Err(CommandError::Failed(text.to_owned()));
+    };
+
+    Ok(Endpoint {
+        address: shell.address(&listener.address),
+        tls: listener.tls,
+    })
 }
 
 fn default_socket_exists(paths: &Paths) -> bool {
@@ -152,43 +154,57 @@ impl Shell {
         self.saved_host.as_deref().unwrap_or(&self.host)
     }
 
+    /// Returns the hostname in the original `DOCKER_HOST`, if that is a TCP address.
+    fn docker_hostname(&self) -> Option<&str> {
+        let address = self.docker().strip_prefix("tcp://")?;
+        match address.rsplit_once(':') {
+            Some((host, _port)) => Some(host),
+            None => Some(address),
+        }
+    }
+
+    fn uses_tls(&self) -> bool {
+        !self.tls.is_empty()
+    }
+
     /// Returns the address at which this shell's Docker client can reach `listener`.
     ///
     /// For a wildcard listener, this reuses the hostname in `DOCKER_HOST`, because the host's
     /// certificate is valid for that name.
     fn address(&self, listener: &ProxyAddress) -> String {
-        let docker = self.docker().strip_prefix("tcp://");
-        let host = docker.map(|docker| docker.rsplit_once(':').map_or(docker, |(host, _)| host));
-        match (listener, host) {
-            (ProxyAddress::Tcp(address), Some(host))
-                if address.ip().is_unspecified() && !host.is_empty() =>
-            {
-                format!("tcp://{host}:{}", address.port())
-            }
-            _ => listener.clone().for_local_client().to_string(),
+        if let ProxyAddress::Tcp(address) = listener
+            && address.ip().is_unspecified()
+            && let Some(host) = self.docker_hostname()
+            && !host.is_empty()
+        {
+            return format!("tcp://{host}:{}", address.port());
         }
+
+        listener.clone().for_local_client().to_string()
     }
 
     /// Returns shell commands that point Docker clients at the proxy. Original values that are
     /// already saved are not overwritten.
     fn export_script(&self, endpoint: &Endpoint) -> String {
         let mut text = format!("export {HOST}={}", shell_quote(&endpoint.address));
-        let is_new = ![&endpoint.address, ""].contains(&self.host.as_str());
-        if self.saved_host.is_none() && is_new {
+        let replaces_host = !self.host.is_empty() && self.host != endpoint.address;
+        if replaces_host && self.saved_host.is_none() {
             text += &format!(" {SAVED_PREFIX}{HOST}={}", shell_quote(&self.host));
         }
-        if endpoint.tls != self.tls.is_empty() {
-            return text + "\n";
+
+        if endpoint.tls != self.uses_tls() {
+            if self.saved_tls.is_none() {
+                text += &format!(" {SAVED_PREFIX}{TLS}={}", shell_quote(&self.tls));
+            }
+            if endpoint.tls {
+                text += &format!(" {TLS}=1");
+            } else {
+                // Docker clients would otherwise use TLS even on a Unix socket.
+                text += &format!("; unset {TLS}");
+            }
         }
-        if self.saved_tls.is_none() {
-            text += &format!(" {SAVED_PREFIX}{TLS}={}", shell_quote(&self.tls));
-        }
-        if endpoint.tls {
-            text + &format!(" {TLS}=1\n")
-        } else {
-            // Docker clients would otherwise use TLS even on a Unix socket.
-            text + &format!("; unset {TLS}\n")
-        }
+
+        text + "\n"
     }
 
     /// Returns shell commands that undo `weave env`.
@@ -200,6 +216,7 @@ impl Shell {
                 shell_quote(saved)
             ),
         };
+
         let host = match &self.saved_host {
             None => format!("unset {HOST}"),
             Some(saved) => restore(HOST, saved),

@@ -63,6 +63,7 @@ impl DockerHost {
             return Ok(docker);
         }
 
+        // The plugin may be missing only because this is not the Engine that it was launched on.
         let saved = saved_settings(paths)?;
         if let Some(configured) = daemon_socket(client).await.or(saved.docker_socket)
             && configured != docker.socket
@@ -99,6 +100,7 @@ impl DockerHost {
             .docker_socket();
         let engine = Engine::new(path).with_timeout(ENGINE_TIMEOUT);
         check_supported(&engine, &socket).await?;
+
         Ok(Self {
             engine,
             socket,
@@ -109,14 +111,22 @@ impl DockerHost {
 
 /// Returns whether the proxy, configured with `settings`, would listen on `socket`.
 pub(super) fn is_proxy_address(socket: &DockerSocket, settings: &Settings) -> bool {
-    let is_same = |address: &ProxyAddress| {
-        let Ok(other) = address.to_string().parse::<DockerSocket>() else {
-            return false;
-        };
-        let canonical = |socket: &DockerSocket| socket.path().canonicalize().ok();
-        other == *socket || canonical(&other).is_some_and(|path| Some(path) == canonical(socket))
-    };
-    settings.proxy_addresses().iter().any(is_same)
+    settings.proxy_addresses().iter().any(|address| {
+        let listener = address.to_string().parse::<DockerSocket>();
+        listener.is_ok_and(|listener| is_same_socket(&listener, socket))
+    })
+}
+
+/// Compares two sockets, following symbolic links such as `/var/run`.
+fn is_same_socket(a: &DockerSocket, b: &DockerSocket) -> bool {
+    if a == b {
+        return true;
+    }
+
+    match (a.path().canonicalize(), b.path().canonicalize()) {
+        (Ok(a), Ok(b)) => a == b,
+        _ => false,
+    }
 }
 
 /// What accepts connections on a socket.
@@ -127,27 +137,23 @@ enum Listener {
     Other,
 }
 
+/// Returns the Engine's socket: `requested` unless that is the proxy's, or else the one that the
+/// daemon is configured with.
 async fn locate(requested: Option<DockerSocket>, paths: &Paths, client: &Client) -> DockerSocket {
     // An unreadable record must not block `weave reset`; launch reports it.
     let saved = saved_settings(paths).unwrap_or_default();
-    if let Some(socket) = requested {
-        let is_proxy = match probe(&socket, paths).await {
-            Listener::Proxy => true,
-            Listener::Other => false,
-            // After `weave stop`, DOCKER_HOST may still point to the proxy.
-            Listener::None if DEDICATED_PROXY_SOCKET.parse().as_ref() == Ok(&socket) => true,
-            Listener::None => [&saved, &Settings::default()]
-                .into_iter()
-                .any(|settings| is_proxy_address(&socket, settings)),
-        };
-        if !is_proxy {
-            return socket;
-        }
+
+    if let Some(socket) = requested
+        && !belongs_to_proxy(&socket, &saved, paths).await
+    {
+        return socket;
     }
+
     let configured = daemon_socket(client).await.or(saved.docker_socket);
     let Some(configured) = configured else {
         return DockerSocket::default();
     };
+
     // Docker may have moved back to its default socket since the last launch.
     let has_moved = probe(&configured, paths).await != Listener::Other
         && probe(&DockerSocket::default(), paths).await == Listener::Other;
@@ -155,6 +161,20 @@ async fn locate(requested: Option<DockerSocket>, paths: &Paths, client: &Client)
         DockerSocket::default()
     } else {
         configured
+    }
+}
+
+/// Returns whether the proxy listens on `socket`, or would if it were running.
+async fn belongs_to_proxy(socket: &DockerSocket, saved: &Settings, paths: &Paths) -> bool {
+    match probe(socket, paths).await {
+        Listener::Proxy => true,
+        Listener::Other => false,
+        // After `weave stop`, DOCKER_HOST may still point to the proxy.
+        Listener::None => {
+            DEDICATED_PROXY_SOCKET.parse().as_ref() == Ok(socket)
+                || is_proxy_address(socket, saved)
+                || is_proxy_address(socket, &Settings::default())
+        }
     }
 }
 
@@ -167,49 +187,54 @@ fn saved_settings(paths: &Paths) -> Result<Settings, StoreError> {
 
 /// Returns the socket through which the running daemon reaches Docker.
 async fn daemon_socket(client: &Client) -> Option<DockerSocket> {
-    let report = timeout(DAEMON_TIMEOUT, client.report(Section::Settings)).await;
-    report
-        .ok()?
-        .ok()?
-        .setting("WEAVE_DOCKER_SOCKET")?
-        .parse()
-        .ok()
+    let request = client.report(Section::Settings);
+    let Ok(Ok(report)) = timeout(DAEMON_TIMEOUT, request).await else {
+        return None;
+    };
+    report.setting("WEAVE_DOCKER_SOCKET")?.parse().ok()
 }
 
+/// Finds out what listens on `socket`. The proxy is the process that also has the control socket.
 async fn probe(socket: &DockerSocket, paths: &Paths) -> Listener {
-    match listener_pid(&paths.resolve(socket.path())).await {
-        None => Listener::None,
-        // The kernel reports 0 for a process outside this PID namespace.
-        Some(pid) if pid != 0 && listener_pid(&paths.control_socket()).await == Some(pid) => {
-            Listener::Proxy
-        }
-        Some(_) => Listener::Other,
+    let Some(pid) = listener_pid(&paths.resolve(socket.path())).await else {
+        return Listener::None;
+    };
+
+    // The kernel reports 0 for a process outside this PID namespace.
+    if pid != 0 && listener_pid(&paths.control_socket()).await == Some(pid) {
+        Listener::Proxy
+    } else {
+        Listener::Other
     }
 }
 
 /// Returns the ID of the process that listens on a Unix socket (`SO_PEERCRED`).
-async fn listener_pid(path: &Path) -> Option<i32> {
+pub(super) async fn listener_pid(path: &Path) -> Option<i32> {
     let stream = UnixStream::connect(path).await.ok()?;
     stream.peer_cred().ok()?.pid()
 }
 
+/// Checks that the engine can run the plugin.
 async fn check_supported(engine: &Engine, socket: &DockerSocket) -> Result<(), CommandError> {
-    let reason = if found(engine.plugins().await)?.is_none() {
-        "has no plugin API; Podman and other Docker-compatible engines are not supported"
-    } else if engine
-        .info()
-        .await?
-        .security_options
-        .iter()
-        .any(|o| o == "name=rootless")
-    {
-        "runs in rootless mode; rootless Docker is not supported, because the plugin must \
-         configure the host's network"
-    } else {
-        return Ok(());
+    let unsupported = |reason: &str| {
+        CommandError::Failed(format!(
+            "the container engine at {socket} {reason}\n\
+             use a Docker Engine that runs as root, and select it with DOCKER_HOST=unix:///PATH"
+        ))
     };
-    Err(CommandError::Failed(format!(
-        "the container engine at {socket} {reason}\n\
-         use a Docker Engine that runs as root, and select it with DOCKER_HOST=unix:///PATH"
-    )))
+
+    if found(engine.plugins().await)?.is_none() {
+        return Err(unsupported(
+            "has no plugin API; Podman and other Docker-compatible engines are not supported",
+        ));
+    }
+
+    let options = engine.info().await?.security_options;
+    if options.iter().any(|option| option == "name=rootless") {
+        return Err(unsupported(
+            "runs in rootless mode; rootless Docker is not supported, because the plugin must \
+             configure the host's network",
+        ));
+    }
+    Ok(())
 }

@@ -1,4 +1,4 @@
-//! Checks that `weave launch` reads the settings that earlier versions saved.
+//! Checks that `weave launch` reads the settings that each release has saved.
 
 use std::fs;
 
@@ -6,7 +6,7 @@ use super::saved_settings::SavedSettings;
 use crate::common::store::Store;
 
 #[test]
-fn saved_settings_of_earlier_versions_are_loaded() {
+fn saved_settings_of_each_release_are_loaded() {
     let captures = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/golden/state");
     for capture in fs::read_dir(captures).unwrap() {
         let dir = capture.unwrap().path().join("var/lib/weave");

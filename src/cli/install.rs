@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::fs::{File, TryLockError};
 use std::io;
+use std::path::Path;
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
@@ -63,32 +64,34 @@ pub(super) fn lock_launch(store: &Store) -> io::Result<File> {
 /// Finds the managed plugin, whether it was created locally or pulled from a registry.
 ///
 /// Waits if Docker is currently enabling the plugin, because it is then listed as disabled for at
-/// least 0.5 s although its daemon is running. This state is detected by the socket directory,
-/// which Docker creates first.
+/// least 0.5 s although its daemon is running.
 pub(super) async fn find(engine: &Engine, paths: &Paths) -> Result<Option<Plugin>, EngineError> {
     let from_registry = format!("/{NAME}");
     let is_ours = |plugin: &Plugin| plugin.name == NAME || plugin.name.ends_with(&from_registry);
-    let is_starting = |plugin: &Plugin| {
-        let socket = paths.managed_socket(&plugin.id);
-        // Check the age, because a failed start may have left the directory behind.
-        let age = || {
-            socket
-                .parent()?
-                .metadata()
-                .ok()?
-                .modified()
-                .ok()?
-                .elapsed()
-                .ok()
-        };
-        !plugin.enabled && age().is_some_and(|age| age < ENABLE_TIMEOUT)
-    };
+
     loop {
         match engine.plugins().await?.into_iter().find(is_ours) {
-            Some(plugin) if is_starting(&plugin) => sleep(POLL_INTERVAL).await,
+            Some(plugin) if is_being_enabled(&plugin, paths) => sleep(POLL_INTERVAL).await,
             found => return Ok(found),
         }
     }
+}
+
+/// Detects that Docker is enabling the plugin by its socket directory, which Docker creates first.
+fn is_being_enabled(plugin: &Plugin, paths: &Paths) -> bool {
+    if plugin.enabled {
+        return false;
+    }
+
+    // Check the age, because a failed start may have left the directory behind.
+    let socket = paths.managed_socket(&plugin.id);
+    let directory_age = socket.parent().and_then(time_since_modified);
+    directory_age.is_some_and(|age| age < ENABLE_TIMEOUT)
+}
+
+fn time_since_modified(path: &Path) -> Option<Duration> {
+    let modified = path.metadata().ok()?.modified().ok()?;
+    modified.elapsed().ok()
 }
 
 /// Returns all of the plugin's variables, with the manifest's default for those that are not set.
@@ -122,13 +125,20 @@ pub(super) async fn retry<T>(
 /// Returns whether `error` was caused by a concurrent operation on the plugin.
 ///
 /// Docker returns 404 if the plugin was removed, 409 if it was created, enabled or disabled, and
-/// 503 while it is being created. Two conflicts can be recognized only by their message: changing
+/// 503 while it is being created. Two conflicts can be recognised only by their message: changing
 /// the settings of an enabled plugin, and creating a plugin whose name was taken during the upload
 /// (moby, `plugin/v2/plugin.go` and `plugin/manager_linux.go`).
 fn is_concurrent_change(error: &EngineError) -> bool {
-    let texts = ["on an active plugin", "already exists"];
-    matches!(error, EngineError::Refused { status, message, .. }
-        if matches!(status, 404 | 409 | 503) || texts.iter().any(|text| message.contains(text)))
+    let EngineError::Refused {
+        status, message, ..
+    } = error
+    else {
+        return false;
+    };
+
+    matches!(status, 404 | 409 | 503)
+        || message.contains("on an active plugin")
+        || message.contains("already exists")
 }
 
 /// Installs `program` as the plugin, applies `settings`, and starts or restarts it.
@@ -141,9 +151,9 @@ pub(super) async fn install(
     paths: &Paths,
     configured: Configured<'_>,
 ) -> Result<LogReader, CommandError> {
-    let first = find(engine, paths).await?;
     // Keep the name of a plugin from a registry, because networks refer to their driver by name.
-    let name = first.as_ref().map_or(NAME, |plugin| &plugin.name);
+    let existing = find(engine, paths).await?;
+    let name = existing.as_ref().map_or(NAME, |plugin| &plugin.name);
 
     retry(async || {
         prepare(engine, name, program, settings, paths).await?;
@@ -166,27 +176,33 @@ async fn prepare(
     settings: &RawSettings,
     paths: &Paths,
 ) -> Result<(), CommandError> {
-    let mut is_same = false;
+    let mut is_reusable = false;
     if let Some(plugin) = find(engine, paths).await? {
-        is_same = bundle::has_program(&plugin, program, engine, paths).await?;
+        is_reusable = bundle::has_program(&plugin, program, engine, paths).await?;
+
+        // Docker changes the settings of a plugin only while it is disabled.
         if plugin.enabled {
             terminal::progress("stopping the running daemon");
             engine.disable_plugin(name).await?;
         }
-        if !is_same {
+        if !is_reusable {
             engine.remove_plugin(name).await?;
         }
     }
-    if !is_same {
+
+    if !is_reusable {
         terminal::progress("creating the plugin");
         let archive = bundle::archive(bundle::MANIFEST, program)?;
         engine.create_plugin(name, archive.into()).await?;
     }
+
+    // Set every variable, because Docker keeps the old value of one that is omitted.
     let environment: Vec<String> = variables(settings)
         .iter()
         .map(|(name, value)| format!("{name}={value}"))
         .collect();
-    Ok(engine.set_plugin(name, &environment).await?)
+    engine.set_plugin(name, &environment).await?;
+    Ok(())
 }
 
 /// Enables the plugin, and returns a reader for what it logs.
@@ -196,6 +212,7 @@ async fn enable(engine: &Engine, name: &str, paths: &Paths) -> Result<LogReader,
 
     match engine.enable_plugin(name).await {
         Ok(()) => Ok(log),
+        // Keep the type of this error, so that `retry` recognises it.
         Err(error) if error.is_conflict() => Err(error.into()),
         Err(error) => Err(start_error(&error, &log.read().unwrap_or_default())),
     }
@@ -271,6 +288,7 @@ pub(super) async fn wait_for_daemon(
 ) -> Result<(), CommandError> {
     let deadline = Instant::now() + READY_TIMEOUT;
     let mut logged = String::new();
+
     loop {
         match client.get("/healthz").await {
             Ok(_) => return Ok(()),
@@ -281,6 +299,7 @@ pub(super) async fn wait_for_daemon(
                 let text = format!("the plugin failed to start: {cause}");
                 return Err(CommandError::Failed(text));
             }
+            // The daemon may still be starting.
             Err(_) => {}
         }
 

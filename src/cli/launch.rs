@@ -58,13 +58,13 @@ pub(super) struct Launch {
 }
 
 impl Launch {
-    /// Launches the plugin. `parts` is the default for `--plugin` and `--proxy`; with `None`, they
-    /// keep their previous state, which is initially enabled.
+    /// Launches the plugin. `enable_by_default` applies to `--plugin` and `--proxy`; with `None`,
+    /// they keep their previous state, which is initially enabled.
     pub(super) async fn run(
         self,
         paths: &Paths,
         client: &Client,
-        parts: Option<bool>,
+        enable_by_default: Option<bool>,
     ) -> Result<(), CommandError> {
         terminal::notices(self.settings.validate(std::env::vars_os())?);
         if !nix::unistd::geteuid().is_root() {
@@ -75,18 +75,16 @@ impl Launch {
             )));
         }
 
-        let environment = std::env::vars_os().filter_map(|(name, value)| {
-            Some((name.into_string().ok()?, value.into_string().ok()?))
-        });
-        let requested = RawSettings::new(environment, &self.settings.arguments());
+        let requested = RawSettings::new(unicode_environment(), &self.settings.arguments());
         let (given, _) = requested.load(paths);
         warn_ignored(&requested);
 
         let docker = DockerHost::connect(given.docker_socket.clone(), paths, client).await?;
         let paths = &paths.clone().with_docker_socket(Some(&docker.socket));
+
+        // Lock before reading the plugin and the saved settings, which another launch may change.
         let store = Store::open(paths.state())?;
         let _lock = install::lock_launch(&store)?;
-
         let plugin = install::find(&docker.engine, paths).await?;
         let launcher = Launcher {
             engine: &docker.engine,
@@ -96,51 +94,43 @@ impl Launch {
             store,
             plugin,
         };
+
         let previous = launcher.previous_settings(&requested, &given, &docker.socket);
         // Naming peers replaces those that `weave connect` added.
         let reset_targets = !given.peers.is_empty() && self.resume != Some(true);
         let plan = launcher.plan(&requested, &previous, reset_targets).await?;
-        let switches = self.switches(parts, &requested, &given, &plan.wanted.load(paths).0);
+        let (planned, _) = plan.wanted.load(paths);
+        let switches = self.switches(enable_by_default, &requested, &given, &planned);
 
-        if !plan.needs_restart {
-            // The plugin's settings may have been changed with `docker plugin set`.
-            if let Some(plugin) = &launcher.plugin {
-                launcher.save_applied(&plan, plugin)?;
-            }
-            install::wait_for_daemon(client, install::log_from_now(paths)).await?;
-            return launcher.verify_or_switch_back(&plan, switches).await;
-        }
-
-        let snapshot = launcher.snapshot().await?;
-        let launched = async {
-            launcher.restart(&plan).await?;
-            launcher.verify(&plan, switches).await
-        };
-        match launched.await {
-            Ok(()) => Ok(()),
-            Err(error) => Err(snapshot.roll_back(error, client).await),
+        if plan.needs_restart {
+            launcher.launch_with_restart(&plan, switches).await
+        } else {
+            launcher.launch_in_place(&plan, switches).await
         }
     }
 
     /// Returns which components this launch enables or disables.
     fn switches(
         &self,
-        parts: Option<bool>,
+        enable_by_default: Option<bool>,
         requested: &RawSettings,
         given: &Settings,
         settings: &Settings,
     ) -> Switches {
         // Configuring a component implies a request for it, even after `weave stop-proxy`.
-        let configures_drivers = ["WEAVE_LEGACY_SOCKETS", "WEAVE_DEFAULT_NETWORK"]
-            .iter()
-            .any(|name| requested.contains(name));
-        let needs_drivers = settings.default_network || !settings.legacy_sockets.is_empty();
-        let implied_drivers = configures_drivers.then_some(needs_drivers);
-        let implied_proxy = (!given.proxy_listen.is_empty()).then_some(true);
+        let mut implied_drivers = None;
+        if requested.contains("WEAVE_LEGACY_SOCKETS") || requested.contains("WEAVE_DEFAULT_NETWORK")
+        {
+            implied_drivers = Some(settings.default_network || !settings.legacy_sockets.is_empty());
+        }
+        let mut implied_proxy = None;
+        if !given.proxy_listen.is_empty() {
+            implied_proxy = Some(true);
+        }
 
         Switches {
-            drivers: self.plugin.or(parts).or(implied_drivers),
-            proxy: self.proxy.or(parts).or(implied_proxy),
+            drivers: self.plugin.or(enable_by_default).or(implied_drivers),
+            proxy: self.proxy.or(enable_by_default).or(implied_proxy),
         }
     }
 }
@@ -156,27 +146,33 @@ pub(super) async fn setup(paths: &Paths, client: &Client) -> Result<(), CommandE
         Ok(())
     })
     .await?;
-    Ok(terminal::print(&format!(
+
+    terminal::print(&format!(
         "the plugin {NAME} is ready; next: weave launch [peers...]\n"
-    ))?)
+    ))?;
+    Ok(())
 }
 
 /// Stops the plugin. Kernel forwarding continues, but traffic through the tunnel is interrupted.
 pub(super) async fn stop(paths: &Paths, client: &Client) -> Result<(), CommandError> {
     let docker = DockerHost::from_env(paths, client).await?;
-    let plugin = install::find(&docker.engine, paths).await?;
-    if let Some(plugin) = plugin.filter(|plugin| plugin.enabled) {
+    if let Some(plugin) = install::find(&docker.engine, paths).await?
+        && plugin.enabled
+    {
         docker.engine.disable_plugin(&plugin.name).await?;
         docker.warn_proxy_stopped();
         return Ok(());
     }
-    match client.get("/healthz").await {
-        Ok(_) => Err(CommandError::Failed(format!(
+
+    if client.get("/healthz").await.is_ok() {
+        return Err(CommandError::Failed(format!(
             "the running daemon is not the plugin\n{}",
             advice::stop_service("stop")
-        ))),
-        Err(_) => Ok(terminal::print("weave is not running\n")?),
+        )));
     }
+
+    terminal::print("weave is not running\n")?;
+    Ok(())
 }
 
 /// Whether to enable each optional component. `None` keeps its state.
@@ -218,10 +214,12 @@ impl<'a> Launcher<'a> {
         docker: &DockerSocket,
     ) -> RawSettings {
         let mut previous = self.saved.merge(self.plugin.as_ref());
+
         if !self.saved.is_applied_to(self.plugin.as_ref()) {
             if !self.saved.is_empty() {
                 eprintln!("weave: restoring the settings of the previous launch");
             }
+
             // A password that is still on disk must not be dropped just because the plugin that
             // referred to it is gone.
             let (merged, _) = requested.clone().or(previous.clone()).load(self.paths);
@@ -232,14 +230,18 @@ impl<'a> Launcher<'a> {
                 previous = previous.with_password_file(PASSWORD_FILE);
             }
         }
+
         // The daemon must use the socket that this command found, unless it has one that works.
-        let needs_socket = match previous.load(self.paths).0.docker_socket {
+        let (settings, _) = previous.load(self.paths);
+        let needs_socket = match settings.docker_socket {
             Some(socket) => UnixStream::connect(self.paths.resolve(socket.path())).is_err(),
             None => *docker != DockerSocket::default(),
         };
         if needs_socket {
-            previous = RawSettings::new([], &[format!("--docker-socket={docker}")]).or(previous);
+            let found = RawSettings::new([], &[format!("--docker-socket={docker}")]);
+            previous = found.or(previous);
         }
+
         previous.or(RawSettings::new([], &implied_listeners(given, self.paths)))
     }
 
@@ -257,23 +259,18 @@ impl<'a> Launcher<'a> {
 
         let program = fs::read("/proc/self/exe")?;
         let running = plugin.filter(|plugin| plugin.enabled);
-        let is_same_program = match running {
-            Some(plugin) => bundle::has_program(plugin, &program, self.engine, paths).await?,
-            None => false,
-        };
-        match running {
-            Some(_) if is_same_program => {}
-            Some(_) => install::check_not_downgrade(self.client).await?,
-            None => install::check_no_other_daemon(self.client).await?,
-        }
+        let is_same_program = self.check_replaceable(running, &program).await?;
 
+        // The running daemon releases its ports when it restarts, so they do not count as taken.
         let current = running.map(saved_settings::variables);
         let current_settings = current
             .clone()
-            .map(|env| RawSettings::new(env, &[]).load(paths).0);
+            .map(|variables| RawSettings::new(variables, &[]).load(paths).0);
         let has_status_addr = requested.contains("WEAVE_STATUS_ADDR");
         preflight::check_ports(&settings, has_status_addr, current_settings.as_ref())?;
 
+        // The plugin's settings only name the password's file, because anyone who can inspect the
+        // plugin sees them.
         let merged = requested.clone().or(previous.clone());
         let password = PasswordFile::new(&settings, paths);
         let mut wanted = merged.with_enabled(&ENABLED_BY_LAUNCH);
@@ -281,6 +278,7 @@ impl<'a> Launcher<'a> {
             wanted = wanted.with_password_file(&password.name);
         }
 
+        // A restart interrupts the tunnel, so skip it if nothing has changed.
         let modified = password.as_ref().and_then(PasswordFile::modified);
         let reset_targets = reset_targets && !Targets::load(&self.store)?.is_empty();
         let is_up_to_date = is_same_program
@@ -298,6 +296,68 @@ impl<'a> Launcher<'a> {
             reset_targets,
             needs_restart: !is_up_to_date,
         })
+    }
+
+    /// Checks that `program` may take the place of the daemon that is running, if there is one.
+    /// Returns whether the `running` plugin already has this executable.
+    async fn check_replaceable(
+        &self,
+        running: Option<&Plugin>,
+        program: &[u8],
+    ) -> Result<bool, CommandError> {
+        let Some(plugin) = running else {
+            install::check_no_other_daemon(self.client).await?;
+            return Ok(false);
+        };
+
+        let is_same = bundle::has_program(plugin, program, self.engine, self.paths).await?;
+        if !is_same {
+            install::check_not_downgrade(self.client).await?;
+        }
+        Ok(is_same)
+    }
+
+    /// Carries out a plan that needs a restart, and restores the previous plugin if that fails.
+    async fn launch_with_restart(
+        &self,
+        plan: &Plan,
+        switches: Switches,
+    ) -> Result<(), CommandError> {
+        let snapshot = self.snapshot().await?;
+
+        let launch = async {
+            self.restart(plan).await?;
+            self.verify(plan, switches).await
+        };
+        match launch.await {
+            Ok(()) => Ok(()),
+            Err(error) => Err(snapshot.roll_back(error, self.client).await),
+        }
+    }
+
+    /// Carries out a plan that changes nothing but the switches, and restores them if that fails.
+    async fn launch_in_place(&self, plan: &Plan, switches: Switches) -> Result<(), CommandError> {
+        // The plugin's settings may have been changed with `docker plugin set`.
+        if let Some(plugin) = &self.plugin {
+            self.save_applied(plan, plugin)?;
+        }
+        install::wait_for_daemon(self.client, install::log_from_now(self.paths)).await?;
+
+        let had_drivers = switch(self.client, Component::Plugin, None).await?;
+        let had_proxy = switch(self.client, Component::Proxy, None).await?;
+        let Err(error) = self.verify(plan, switches).await else {
+            return Ok(());
+        };
+
+        let switch_back = async {
+            switch(self.client, Component::Plugin, Some(had_drivers)).await?;
+            switch(self.client, Component::Proxy, Some(had_proxy)).await
+        };
+        let outcome = match switch_back.await {
+            Ok(_) => "the plugin is as it was before".to_owned(),
+            Err(error) => format!("undoing the launch failed as well: {error}"),
+        };
+        Err(CommandError::Failed(format!("{error}\n{outcome}")))
     }
 
     /// Records everything that [`Self::restart`] and [`Self::verify`] change.
@@ -331,6 +391,7 @@ impl<'a> Launcher<'a> {
             &configured,
         )
         .await?;
+
         install::check_log_is_shared(self.paths)?;
         install::wait_for_daemon(self.client, log).await
     }
@@ -338,29 +399,6 @@ impl<'a> Launcher<'a> {
     fn save_applied(&self, plan: &Plan, plugin: &Plugin) -> Result<(), StoreError> {
         let modified = plan.password.as_ref().and_then(PasswordFile::modified);
         SavedSettings::applied(&plan.wanted, plugin, modified).save(&self.store)
-    }
-
-    /// Like [`Self::verify`], for a launch that changes nothing but the switches.
-    async fn verify_or_switch_back(
-        &self,
-        plan: &Plan,
-        switches: Switches,
-    ) -> Result<(), CommandError> {
-        let drivers = switch(self.client, Component::Plugin, None).await?;
-        let proxy = switch(self.client, Component::Proxy, None).await?;
-        let Err(error) = self.verify(plan, switches).await else {
-            return Ok(());
-        };
-
-        let switched_back = async {
-            switch(self.client, Component::Plugin, Some(drivers)).await?;
-            switch(self.client, Component::Proxy, Some(proxy)).await
-        };
-        let outcome = match switched_back.await {
-            Ok(_) => "the plugin is as it was before".to_owned(),
-            Err(error) => format!("undoing the launch failed as well: {error}"),
-        };
-        Err(CommandError::Failed(format!("{error}\n{outcome}")))
     }
 
     /// Applies the switches, checks that the daemon serves with the planned settings, and prints
@@ -372,7 +410,7 @@ impl<'a> Launcher<'a> {
         let proxy = switch(client, Component::Proxy, switches.proxy).await?;
 
         let mut components = Components {
-            core: true,
+            essential: true,
             drivers: true,
             proxy,
             network: None,
@@ -382,6 +420,7 @@ impl<'a> Launcher<'a> {
         }
         components.wait(client).await?;
 
+        // A peer that does not connect is only reported, because hosts are launched in any order.
         let targets = Targets::load(&self.store)?;
         let peers: Vec<PeerAddress> = targets
             .wanted(&settings.peers)
@@ -395,7 +434,8 @@ impl<'a> Launcher<'a> {
         print_warnings(&report, &lines, &settings, self.engine).await?;
 
         verify_settings(&settings, &report)?;
-        Ok(terminal::print(&next_steps(&peers, drivers, proxy))?)
+        terminal::print(&next_steps(&peers, drivers, proxy))?;
+        Ok(())
     }
 }
 
@@ -412,6 +452,7 @@ impl PasswordFile {
     /// Returns `None` if no password is set.
     fn new(settings: &Settings, paths: &Paths) -> Option<Self> {
         let password = settings.password.as_ref()?;
+
         let (name, contents) = match &settings.password_file {
             Some(file) => (file.as_path(), None),
             None => {
@@ -420,6 +461,7 @@ impl PasswordFile {
                 (Path::new(PASSWORD_FILE), Some(Secret::new(lines)))
             }
         };
+
         Some(Self {
             name: name.display().to_string(),
             path: paths.resolve(name),
@@ -427,10 +469,12 @@ impl PasswordFile {
         })
     }
 
+    /// Returns whether [`Self::write`] would change nothing.
     fn is_written(&self) -> bool {
-        self.contents.as_ref().is_none_or(|contents| {
-            fs::read(&self.path).is_ok_and(|stored| stored == contents.reveal().as_bytes())
-        })
+        let Some(contents) = &self.contents else {
+            return true;
+        };
+        fs::read(&self.path).is_ok_and(|stored| stored == contents.reveal().as_bytes())
     }
 
     /// Stores the password so that only root can read it.
@@ -438,6 +482,7 @@ impl PasswordFile {
         let Some(contents) = &self.contents else {
             return Ok(());
         };
+
         match store::replace(&self.path, contents.reveal().as_bytes()) {
             Ok(_) => Ok(()),
             Err(error) => Err(io::Error::other(format!(
@@ -452,15 +497,20 @@ impl PasswordFile {
     }
 }
 
+/// Returns the environment variables whose name and value are valid Unicode.
+fn unicode_environment() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+}
+
 /// Warns about valid input that has no effect.
 fn warn_ignored(requested: &RawSettings) {
     let docker_host = std::env::var("DOCKER_HOST").unwrap_or_default();
-    let is_local = ["unix://", "tcp://"]
-        .iter()
-        .any(|s| docker_host.starts_with(s));
+    let is_local = docker_host.starts_with("unix://") || docker_host.starts_with("tcp://");
     if docker_host.contains("://") && !is_local {
         eprintln!("weave: ignoring DOCKER_HOST={docker_host}: launching on this host");
     }
+
     for name in ["WEAVE_PASSWORD", "WEAVE_PASSWORD_OLD"] {
         if requested.contains(name) && requested.contains("WEAVE_PASSWORD_FILE") {
             eprintln!("weave: ignoring {name}: the password file takes precedence");
@@ -468,7 +518,7 @@ fn warn_ignored(requested: &RawSettings) {
     }
 }
 
-/// Enables or disables a part, or keeps its state if `on` is `None`. Returns the new state.
+/// Enables or disables a component, or keeps its state if `on` is `None`. Returns the new state.
 async fn switch(client: &Client, part: Component, on: Option<bool>) -> Result<bool, CommandError> {
     Ok(client.command(&Command::Switch { part, on }).await? == ["true"])
 }
@@ -481,6 +531,7 @@ async fn print_warnings(
     engine: &Engine,
 ) -> Result<(), CommandError> {
     let mut warnings = report.problems();
+
     // The daemon adds this warning only once it has determined that its scope is local.
     let open_mesh = no_password(settings.port.control());
     if settings.password.is_none()
@@ -489,6 +540,7 @@ async fn print_warnings(
     {
         warnings.push(open_mesh);
     }
+
     for warning in warnings {
         if !lines.iter().any(|line| line.covers(&warning)) {
             eprintln!("weave: warning: {warning}");
@@ -508,6 +560,7 @@ fn verify_settings(expected: &Settings, report: &Report) -> Result<(), CommandEr
             )));
         }
     }
+
     // A password file that the daemon cannot read shows up only here.
     if report.setting("WEAVE_PASSWORD") != Some(&expected.password_state.to_string()) {
         let text = "the daemon did not apply the password setting; check that dockerd can read the \
@@ -519,19 +572,22 @@ fn verify_settings(expected: &Settings, report: &Report) -> Result<(), CommandEr
 
 fn next_steps(peers: &[PeerAddress], drivers: bool, proxy: bool) -> String {
     let mut text = format!("weave {VERSION} is running.\n");
+
     if peers.is_empty() {
         text += "  weave connect HOST              connect to another host\n";
     }
-    text += if drivers {
-        "  docker run --net=weave ...      run a container on the network `weave`\n"
+    if drivers {
+        text += "  docker run --net=weave ...      run a container on the network `weave`\n";
     } else {
-        "  weave launch-plugin             enable the network `weave`\n"
-    };
+        text += "  weave launch-plugin             enable the network `weave`\n";
+    }
     if proxy {
         text +=
             "  eval $(weave env)               make `weave` the default network in this shell\n";
     }
-    text + "  weave status                    show status and warnings\n"
+    text += "  weave status                    show status and warnings\n";
+
+    text
 }
 
 /// Returns flags that add a TCP listener to the proxy, if this shell reaches Docker over TCP and
@@ -540,7 +596,27 @@ fn implied_listeners(settings: &Settings, paths: &Paths) -> Vec<String> {
     let Some(implied) = docker_env::implied_tcp_address() else {
         return Vec::new();
     };
-    let verifies = match settings.proxy_tls() {
+
+    // Verification is required on loopback too, where every local user can connect.
+    if verifies_clients(settings, paths) || settings.proxy_insecure {
+        return vec![
+            format!("-H={}", ProxyAddress::default()),
+            format!("-H={implied}"),
+        ];
+    }
+
+    if settings.proxy_listen.is_empty() {
+        eprintln!(
+            "weave: the proxy does not listen at {implied}: without TLS verification, any client \
+             would have root access; pass --proxy-insecure to allow this"
+        );
+    }
+    Vec::new()
+}
+
+/// Returns whether the proxy would verify the certificates of its TCP clients.
+fn verifies_clients(settings: &Settings, paths: &Paths) -> bool {
+    match settings.proxy_tls() {
         TlsSource::Given(files) => files.is_ok_and(|files| files.authority.is_some()),
         TlsSource::Docker => match daemon_tls::detect(paths) {
             Ok(files) => files.is_some_and(|files| files.authority.is_some()),
@@ -550,20 +626,7 @@ fn implied_listeners(settings: &Settings, paths: &Paths) -> Vec<String> {
             }
         },
         TlsSource::Off => false,
-    };
-    // Verification is required on loopback too, where every local user can connect.
-    if verifies || settings.proxy_insecure {
-        return [ProxyAddress::default(), implied]
-            .map(|address| format!("-H={address}"))
-            .into();
     }
-    if settings.proxy_listen.is_empty() {
-        eprintln!(
-            "weave: the proxy does not listen at {implied}: without TLS verification, any client \
-             would have root access; pass --proxy-insecure to allow this"
-        );
-    }
-    Vec::new()
 }
 
 #[cfg(test)]

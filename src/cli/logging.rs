@@ -19,9 +19,9 @@ use crate::config::LogFilter;
 /// logs stdout as `info` and stderr as `error`. The plugin therefore omits timestamps and writes
 /// only errors to stderr.
 pub(super) fn start(filter: &LogFilter, in_plugin: bool) {
-    let terminal = io::stderr().is_terminal();
-    let layer = fmt::layer().with_target(false).with_ansi(terminal);
-    let output = if in_plugin && !terminal {
+    let is_terminal = io::stderr().is_terminal();
+    let layer = fmt::layer().with_target(false).with_ansi(is_terminal);
+    let output = if in_plugin && !is_terminal {
         layer
             .with_writer(io::stderr.with_max_level(Level::ERROR).or_else(io::stdout))
             .without_time()
@@ -29,6 +29,7 @@ pub(super) fn start(filter: &LogFilter, in_plugin: bool) {
     } else {
         layer.with_writer(io::stderr).boxed()
     };
+
     registry()
         .with(output.with_filter(with_spans(filter)))
         .init();
@@ -53,6 +54,7 @@ fn log_panics() {
     panic::set_hook(Box::new(|panic| {
         let thread = thread::current();
         let name = thread.name().unwrap_or("<unnamed>");
+
         // Bypass the subscriber, in which the panic may have occurred. The message comes first in
         // case the backtrace fails. A failed write cannot be reported anywhere.
         let mut stderr = io::stderr().lock();

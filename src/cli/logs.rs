@@ -7,8 +7,8 @@ use std::{fs, io};
 use clap::Args;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
-use tokio::net::UnixStream;
 
+use super::docker_host::listener_pid;
 use super::error::CommandError;
 use super::{advice, terminal};
 use crate::config::Paths;
@@ -50,6 +50,7 @@ impl Logs {
         let failed = |error: io::Error| {
             CommandError::Failed(format!("cannot read {}: {error}", path.display()))
         };
+
         let mut reader = LogReader::new(path.clone());
         let history = reader.read().map_err(failed)?;
         if !reader.exists() {
@@ -62,6 +63,7 @@ impl Logs {
             }
             eprintln!("weave: {missing}; waiting for it to start");
         }
+
         terminal::print(tail(&history, self.tail.unwrap_or(usize::MAX)))?;
         while self.follow && !wait_for_closed_output()? {
             terminal::print(&reader.read().map_err(failed)?)?;
@@ -73,11 +75,15 @@ impl Logs {
 /// Returns whether `weave daemon` is listening on the control socket. Sends no request, because the
 /// log is needed most when the daemon does not respond.
 async fn is_standalone_daemon(socket: &Path) -> bool {
-    let stream = UnixStream::connect(socket).await.ok();
-    let pid = stream.and_then(|stream| stream.peer_cred().ok()?.pid());
-    let command_line = pid.and_then(|pid| fs::read(format!("/proc/{pid}/cmdline")).ok());
-    command_line
-        .is_some_and(|line| line.split(|byte| *byte == 0).nth(1) == Some(b"daemon".as_slice()))
+    let Some(pid) = listener_pid(socket).await else {
+        return false;
+    };
+    let Ok(command_line) = fs::read(format!("/proc/{pid}/cmdline")) else {
+        return false;
+    };
+
+    let subcommand = command_line.split(|byte| *byte == 0).nth(1);
+    subcommand == Some(b"daemon".as_slice())
 }
 
 /// Waits for one polling interval. Returns `true` as soon as standard output is closed, so that

@@ -31,6 +31,7 @@ fn write(share: &Path) -> io::Result<()> {
     let man = share.join("man/man1");
     fs::create_dir_all(&man)?;
     clap_mangen::generate_to(command(), &man)?;
+
     for (shell, directory, file) in [
         (Shell::Bash, "bash-completion/completions", "weave"),
         (Shell::Zsh, "zsh/site-functions", "_weave"),

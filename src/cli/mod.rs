@@ -97,14 +97,17 @@ Exit codes:
   4  network policy denies the connection
   5  the destination is unreachable for another reason, such as a closed port";
 
-/// The commands that take [`SettingArgs`], and whether their help lists them.
-const WITH_SETTINGS: [(&str, bool); 5] = [
-    ("launch", true),
-    ("launch-router", true),
-    ("daemon", true),
-    ("launch-plugin", false),
-    ("launch-proxy", false),
+/// Commands that take [`SettingArgs`].
+const WITH_SETTINGS: [&str; 5] = [
+    "launch",
+    "launch-router",
+    "daemon",
+    "launch-plugin",
+    "launch-proxy",
 ];
+
+/// Commands that parse settings only to explain what replaces them, and omit them from their help.
+const WITH_HIDDEN_SETTINGS: [&str; 2] = ["launch-plugin", "launch-proxy"];
 
 /// Groups of commands in the top-level help. Hidden commands belong to no group.
 const GROUPS: [(&str, &[&str]); 9] = [
@@ -225,6 +228,7 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
         eprintln!("weave: {message}");
         return ExitCode::from(USAGE);
     }
+
     let cli = match parse(args) {
         Ok(cli) => cli,
         Err(error) => {
@@ -234,88 +238,114 @@ pub fn main(args: impl IntoIterator<Item = OsString>) -> ExitCode {
             return ExitCode::from(u8::try_from(error.exit_code()).unwrap_or(FAILED));
         }
     };
-    let host_root = std::env::var(HOST_ROOT_VARIABLE);
-    let paths = host_root.map_or_else(|_| Paths::of_host(), Paths::below);
+
+    let paths = match std::env::var(HOST_ROOT_VARIABLE) {
+        Ok(root) => Paths::below(root),
+        Err(_) => Paths::of_host(),
+    };
     ExitCode::from(run(cli, paths))
 }
 
-fn parse(mut args: Vec<OsString>) -> Result<Cli, clap::Error> {
-    let name = args.get(1).and_then(|name| name.to_str());
-    if let Some("attach" | "detach") = name {
+fn parse(args: Vec<OsString>) -> Result<Cli, clap::Error> {
+    let matches = command().try_get_matches_from(normalize(args))?;
+    let mut cli = Cli::from_arg_matches(&matches)?;
+
+    if let Some((name, flags)) = matches.subcommand() {
+        cli.json = WITH_JSON.contains(&name) && flags.get_flag("json");
+    }
+    Ok(cli)
+}
+
+/// Rewrites the forms of arguments that clap would misread.
+fn normalize(mut args: Vec<OsString>) -> Vec<OsString> {
+    let Some(command) = args.get(1).and_then(|name| name.to_str()) else {
+        return args;
+    };
+
+    if WITH_SETTINGS.contains(&command) {
+        return args.into_iter().map(SettingArgs::normalize).collect();
+    }
+
+    if matches!(command, "attach" | "detach") {
         // Move flags to the front. Otherwise clap would parse an address that precedes a flag as
-        // the container.
+        // the container. The sort is stable, so the container stays last.
         args[2..].sort_by_key(|arg| !arg.as_encoded_bytes().starts_with(b"-"));
     }
-    if WITH_SETTINGS
-        .iter()
-        .any(|(command, _)| args.get(1).is_some_and(|name| name == command))
-    {
-        args = args.into_iter().map(SettingArgs::normalize).collect();
-    }
-    let matches = command().try_get_matches_from(args)?;
-    let mut cli = Cli::from_arg_matches(&matches)?;
-    cli.json = matches
-        .subcommand()
-        .is_some_and(|(name, flags)| WITH_JSON.contains(&name) && flags.get_flag("json"));
-    Ok(cli)
+    args
 }
 
 /// Builds the clap command, with subcommands grouped in its help.
 fn command() -> clap::Command {
-    let flag = |name| Arg::new(name).long(name);
-    let json = flag("json")
-        .help("Format output as JSON")
-        .global(true)
-        .action(ArgAction::SetTrue);
-    let help = flag("help").help("Print help").action(ArgAction::Help);
-    let command = Cli::command().mut_subcommands(|mut command| {
-        if WITH_JSON.contains(&command.get_name()) {
-            command = command.arg(&json);
-        }
-        if WITH_NAME.contains(&command.get_name()) {
-            command = command.disable_help_flag(true).arg(&help);
-        }
-        if WITH_SETTINGS.contains(&(command.get_name(), false)) {
-            command = command.mut_args(|arg| arg.hide(true));
-        }
-        command
-    });
-    let width = command
-        .get_subcommands()
-        .map(|c| c.get_name().len())
-        .max()
-        .unwrap_or_default();
-    let about = |name: &str| {
-        let about = command.find_subcommand(name).and_then(|c| c.get_about());
-        about.map_or_else(
-            || "Print help for a command".to_owned(),
-            ToString::to_string,
-        )
-    };
-    let groups = GROUPS.map(|(heading, names)| {
-        let lines: String = names
-            .iter()
-            .map(|name| format!("  {name:width$}  {}\n", about(name)))
-            .collect();
-        format!("{heading}:\n{lines}\n")
-    });
-    let template = format!(
-        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n{}Options:\n{{options}}{{after-help}}",
-        groups.concat()
-    );
-    command.help_template(template)
+    let command = Cli::command().mut_subcommands(adjust_flags);
+
+    // clap has headings for flags but not for subcommands, so the template lists them itself.
+    let groups = command_groups(&command);
+    command.help_template(format!(
+        "{{about-with-newline}}\n{{usage-heading}} {{usage}}\n\n\
+         {groups}Options:\n{{options}}{{after-help}}"
+    ))
 }
 
+/// Adds or hides the flags that a subcommand's own type does not control.
+fn adjust_flags(mut command: clap::Command) -> clap::Command {
+    if WITH_JSON.contains(&command.get_name()) {
+        let json = Arg::new("json")
+            .long("json")
+            .help("Format output as JSON")
+            .global(true)
+            .action(ArgAction::SetTrue);
+        command = command.arg(json);
+    }
+
+    if WITH_NAME.contains(&command.get_name()) {
+        let long_help_only = Arg::new("help")
+            .long("help")
+            .help("Print help")
+            .action(ArgAction::Help);
+        command = command.disable_help_flag(true).arg(long_help_only);
+    }
+
+    if WITH_HIDDEN_SETTINGS.contains(&command.get_name()) {
+        command = command.mut_args(|arg| arg.hide(true));
+    }
+    command
+}
+
+/// Lists the subcommands with their descriptions, under the headings of [`GROUPS`].
+fn command_groups(command: &clap::Command) -> String {
+    let width = command
+        .get_subcommands()
+        .map(|subcommand| subcommand.get_name().len())
+        .max()
+        .unwrap_or_default();
+
+    let mut text = String::new();
+    for (heading, names) in GROUPS {
+        text += &format!("{heading}:\n");
+        for &name in names {
+            let subcommand = command.find_subcommand(name);
+            let about = match subcommand.and_then(clap::Command::get_about) {
+                Some(about) => about.to_string(),
+                // clap adds `help` only when it builds the command.
+                None => "Print help for a command".to_owned(),
+            };
+            text += &format!("  {name:width$}  {about}\n");
+        }
+        text.push('\n');
+    }
+    text
+}
+
+/// Runs a subcommand and returns its exit code.
 fn run(cli: Cli, paths: Paths) -> u8 {
     let client = Client::new(&paths);
+
     match cli.command {
-        Command::Remote(command) => execute(remote::run(command, cli.json, &paths, &client)),
-        Command::Status(command) => execute(command.run(&paths, &client)),
-        Command::Report(command) => execute(command.run(&client)),
-        Command::Logs(command) => execute(command.run(&paths)),
-        Command::Flows(command) => execute(command.run(&client)),
-        Command::Policy(command) => execute(command.run(&client)),
-        Command::Trace(command) => execute(command.run(&paths, &client)),
+        // The daemon, which sets up a runtime of its own.
+        Command::Daemon(command) => command.run(paths),
+        Command::Plugin(command) => command.run(paths),
+
+        // Managing the plugin through Docker.
         Command::Launch(command) => execute(command.run(&paths, &client, None)),
         Command::LaunchRouter(command) => execute(command.run(&paths, &client, Some(false))),
         Command::Stop => execute(launch::stop(&paths, &client)),
@@ -323,18 +353,29 @@ fn run(cli: Cli, paths: Paths) -> u8 {
         Command::Reset(command) => execute(command.run(&paths, &client)),
         Command::Uninstall => execute(uninstall::uninstall(&paths, &client)),
         Command::Purge => execute(uninstall::purge(&paths, &client)),
-        Command::Ps(command) => execute(command.run(&paths, &client)),
+
+        // Changing the running daemon.
+        Command::Remote(command) => execute(remote::run(command, cli.json, &paths, &client)),
         Command::LaunchPlugin(command) => execute(command.run(Component::Plugin, &paths, &client)),
         Command::StopPlugin => execute(toggle::disable(Component::Plugin, &paths, &client)),
         Command::LaunchProxy(command) => execute(command.run(Component::Proxy, &paths, &client)),
         Command::StopProxy => execute(toggle::disable(Component::Proxy, &paths, &client)),
-        Command::Env(command) => execute(command.run(&client, &paths)),
-        Command::Config => execute(docker_env::flag(&client, &paths)),
-        Command::Manual(command) => command.run(),
-        Command::DnsArgs(command) => execute(command.run(&client)),
+
+        // Inspecting it.
+        Command::Status(command) => execute(command.run(&paths, &client)),
+        Command::Report(command) => execute(command.run(&client)),
+        Command::Logs(command) => execute(command.run(&paths)),
+        Command::Ps(command) => execute(command.run(&paths, &client)),
         Command::Version(command) => execute(command.run(&client)),
-        Command::Daemon(command) => command.run(paths),
-        Command::Plugin(command) => command.run(paths),
+        Command::Flows(command) => execute(command.run(&client)),
+        Command::Policy(command) => execute(command.run(&client)),
+        Command::Trace(command) => execute(command.run(&paths, &client)),
+
+        // Generating input for other programs.
+        Command::Env(command) => execute(command.run(&client, &paths)),
+        Command::Config => execute(docker_env::print_flags(&client, &paths)),
+        Command::DnsArgs(command) => execute(command.run(&client)),
+        Command::Manual(command) => command.run(),
     }
 }
 
@@ -347,6 +388,7 @@ fn execute(command: impl Future<Output = Result<(), CommandError>>) -> u8 {
         Ok(runtime) => runtime.block_on(command),
         Err(error) => Err(error.into()),
     };
+
     match result {
         Ok(()) => OK,
         Err(error) => error.report(),
@@ -387,7 +429,8 @@ mod tests {
 
     #[test]
     fn commands_with_settings_reject_mistakes_and_print_help() {
-        for (command, lists_settings) in WITH_SETTINGS {
+        for command in WITH_SETTINGS {
+            let lists_settings = !WITH_HIDDEN_SETTINGS.contains(&command);
             let parse = |arguments: &str| parse(&format!("weave {command} {arguments}"));
             parse("--mtu 1400 -host 192.0.2.1 --proxy=false --no-restart h1").unwrap();
             for arguments in ["--port 70000", "--verbose h1", "h1 --mtu", "--proxy false"] {

@@ -30,6 +30,34 @@ pub(super) struct PeerLine {
 }
 
 impl PeerLine {
+    fn new(peer: &str, state: &str, cause: Option<&str>, is_settled: bool) -> Self {
+        Self {
+            text: format!("{peer}: {state}"),
+            cause: cause.map(str::to_owned),
+            is_settled,
+        }
+    }
+
+    fn pending(peer: &str) -> Self {
+        let state = "still connecting; see `weave status connections`";
+        Self::new(peer, state, None, false)
+    }
+
+    /// Describes a peer whose name has not been resolved, either because of `cause` or not yet.
+    fn unresolved(peer: &str, cause: &str) -> Self {
+        let has_failed = cause != TargetStatus::RESOLVING;
+        let reason = if has_failed {
+            // The resolver's message starts with the name, which this line already has.
+            cause.split_once(": ").map_or(cause, |(_, reason)| reason)
+        } else {
+            // An unsettled line is printed only after the timeout.
+            "the lookup timed out"
+        };
+
+        let state = format!("name does not resolve: {reason}; check it, or use an IP address");
+        Self::new(peer, &state, Some(cause), has_failed)
+    }
+
     /// Returns whether `warning` only repeats this line.
     pub(super) fn covers(&self, warning: &Warning) -> bool {
         self.cause
@@ -45,6 +73,7 @@ pub(super) async fn wait(
     peers: &[PeerAddress],
 ) -> Result<(Report, Vec<PeerLine>), CommandError> {
     let deadline = Instant::now() + TIMEOUT;
+
     loop {
         let is_last = Instant::now() > deadline;
         match client.overview().await {
@@ -55,65 +84,55 @@ pub(super) async fn wait(
                 }
             }
             Err(error) if is_last => return Err(error),
+            // The daemon may be restarting.
             Err(_) => {}
         }
+
         sleep(POLL_INTERVAL).await;
     }
 }
 
+/// Describes the state of the connection to `peer`.
 fn line(peer: &PeerAddress, report: &Report) -> PeerLine {
     let name = peer.to_string();
-    let line = |state: &str, cause: Option<&String>, is_settled| PeerLine {
-        text: format!("{name}: {state}"),
-        cause: cause.cloned(),
-        is_settled,
-    };
-    let pending = || {
-        line(
-            "still connecting; see `weave status connections`",
-            None,
-            false,
-        )
-    };
     let Some(mesh) = &report.mesh else {
-        return pending();
+        return PeerLine::pending(&name);
     };
     let Some(target) = mesh.targets.iter().find(|target| target.target == name) else {
-        return pending();
+        return PeerLine::pending(&name);
     };
     if let Some(cause) = &target.error {
-        let is_settled = cause != TargetStatus::RESOLVING;
-        // The resolver's message starts with the name, which this line already has.
-        let reason = match cause.split_once(": ") {
-            _ if !is_settled => "the lookup timed out",
-            Some((_, reason)) => reason,
-            None => cause,
-        };
-        let state = format!("name does not resolve: {reason}; check it, or use an IP address");
-        return line(&state, Some(cause), is_settled);
+        return PeerLine::unresolved(&name, cause);
     }
-    // A name may have several addresses; one that works is enough.
+
+    // A name may have several addresses, and one that works is enough. Outcomes sort best first.
     let outcomes: Vec<_> = target
         .addresses
         .iter()
         .filter_map(|address| Some((mesh.dial_outcomes.get(address)?, address.port())))
         .collect();
-    let is_complete = outcomes.len() == target.addresses.len();
-    match outcomes.into_iter().min() {
-        None => pending(),
-        Some((DialOutcome::Reachable(id), _)) => {
+    let has_tried_all = outcomes.len() == target.addresses.len();
+    let Some((best, port)) = outcomes.into_iter().min() else {
+        return PeerLine::pending(&name);
+    };
+
+    match best {
+        DialOutcome::Reachable(id) => {
             let (state, is_settled) = connected(*id, mesh, report);
-            line(&state, None, is_settled)
+            PeerLine::new(&name, &state, None, is_settled)
         }
-        Some((DialOutcome::Local, _)) => line("this host", None, true),
-        Some((DialOutcome::PasswordRejected(cause), _)) => {
-            line(&format!("password rejected: {cause}"), Some(cause), true)
+        DialOutcome::Local => PeerLine::new(&name, "this host", None, true),
+        DialOutcome::PasswordRejected(cause) => {
+            let state = format!("password rejected: {cause}");
+            PeerLine::new(&name, &state, Some(cause.as_str()), true)
         }
-        Some((DialOutcome::Rejected(cause), _)) => {
-            line(&format!("not connected: {cause}"), Some(cause), is_complete)
+        DialOutcome::Rejected(cause) => {
+            let state = format!("not connected: {cause}");
+            PeerLine::new(&name, &state, Some(cause.as_str()), has_tried_all)
         }
-        Some((DialOutcome::Unreachable(cause), port)) => {
-            line(&unreachable(cause, port), Some(cause), is_complete)
+        DialOutcome::Unreachable(cause) => {
+            let state = unreachable(cause, port);
+            PeerLine::new(&name, &state, Some(cause.as_str()), has_tried_all)
         }
     }
 }
@@ -122,12 +141,14 @@ fn line(peer: &PeerAddress, report: &Report) -> PeerLine {
 fn connected(id: PeerId, mesh: &MeshStatus, report: &Report) -> (String, bool) {
     let peer = mesh.peers.iter().find(|peer| peer.id == id);
     let nickname = peer.map_or_else(|| id.short(), |peer| peer.nickname.clone());
+
     let status = report.transports.iter().find(|status| status.peer == id);
     let selected = status.map(|status| &status.selected);
     let Some(selected) = selected.filter(|selected| selected.transport != Transport::None) else {
         let state = format!("connected to {nickname} (no transport yet; see `weave status peers`)");
         return (state, false);
     };
+
     let security = match selected.transport {
         Transport::Tunnel if mesh.password || mesh.swarm => "encrypted",
         Transport::Tunnel => "encrypted, but not authenticated",
@@ -148,6 +169,7 @@ fn unreachable(cause: &str, port: u16) -> String {
              {port} (retrying in the background)"
         );
     }
+
     let prefix = if cause.contains("(os error") {
         "unreachable: "
     } else {

@@ -1,12 +1,14 @@
 //! Checks that `weave launch` runs before it changes anything.
 
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 
 use super::advice;
 use super::docker_host::is_proxy_address;
 use super::error::CommandError;
-use crate::config::{InvalidSetting, PasswordState, Paths, ProxyAddress, RawSettings, Settings};
+use crate::config::{
+    InvalidSetting, PasswordState, Paths, ProxyAddress, RawSettings, Rejected, Settings,
+};
 
 /// Checks the `requested` settings in combination with the `previous` ones, and returns the result
 /// of merging them.
@@ -19,41 +21,57 @@ pub(super) fn check_settings(
     paths: &Paths,
 ) -> Result<Settings, CommandError> {
     let (merged, rejected) = requested.clone().or(previous.clone()).load(paths);
+
+    // One setting can invalidate another, as a new range does a subnet outside it.
     let (_, already_rejected) = previous.load(paths);
-    let new = rejected.iter().find(|new| {
-        requested.contains(&new.setting)
-            || !already_rejected
-                .iter()
-                .any(|old| old.setting == new.setting)
-    });
-    if let Some(new) = new {
-        return Err(InvalidSetting::new(&new.setting, new.value.as_deref(), &new.reason).into());
+    for Rejected {
+        setting,
+        value,
+        reason,
+        ..
+    } in &rejected
+    {
+        let was_rejected = already_rejected.iter().any(|old| old.setting == *setting);
+        if requested.contains(setting) || !was_rejected {
+            return Err(InvalidSetting::new(setting, value.as_deref(), reason).into());
+        }
     }
+
     if merged.password_state == PasswordState::Lost {
-        // The rejection that concerns the password is always listed first.
-        let cause = rejected.first().map(|first| {
-            let value = first.value.as_deref().unwrap_or_default();
-            format!(": {} {value}: {}", first.setting, first.reason)
-        });
-        return Err(CommandError::Failed(format!(
-            "nothing was changed, because the configured password is unavailable{}\n\
-             set WEAVE_PASSWORD, or run: weave launch --password-file FILE",
-            cause.unwrap_or_default()
-        )));
+        return Err(password_unavailable(&rejected));
     }
+
     let (given, _) = requested.load(paths);
     if given.password_old.is_some() && given.password.is_none() {
         let reason = "the new password must be given as well; set WEAVE_PASSWORD";
         return Err(InvalidSetting::new("WEAVE_PASSWORD_OLD", None, reason).into());
     }
     check_local_addresses(&given)?;
+
     let docker = merged.docker_socket.clone().unwrap_or_default();
     if is_proxy_address(&docker, &merged) {
         let reason = "the proxy cannot listen on the socket through which it reaches Docker; \
                       move Docker to another socket and pass that to --docker-socket";
         return Err(InvalidSetting::new("-H", Some(&docker.to_string()), reason).into());
     }
+
     Ok(merged)
+}
+
+fn password_unavailable(rejected: &[Rejected]) -> CommandError {
+    // The rejection that concerns the password is always listed first.
+    let cause = match rejected.first() {
+        Some(first) => {
+            let value = first.value.as_deref().unwrap_or_default();
+            format!(": {} {value}: {}", first.setting, first.reason)
+        }
+        None => String::new(),
+    };
+
+    CommandError::Failed(format!(
+        "nothing was changed, because the configured password is unavailable{cause}\n\
+         set WEAVE_PASSWORD, or run: weave launch --password-file FILE"
+    ))
 }
 
 /// Checks that this command sees the files of the Engine that it talks to.
@@ -84,64 +102,83 @@ pub(super) fn check_ports(
     has_new_status_addr: bool,
     running: Option<&Settings>,
 ) -> Result<(), CommandError> {
-    let host = settings.host.unwrap_or(Ipv6Addr::UNSPECIFIED.into());
-    let mesh = Some(SocketAddr::new(host, settings.port.control()));
-    let status = settings.status_addr.filter(|_| has_new_status_addr);
-    let is_held = |port| {
+    let will_be_released = |port: u16| {
         running.is_some_and(|running| {
-            running.port.control() == port || running.status_addr.is_some_and(|a| a.port() == port)
+            let status_port = running.status_addr.map(|address| address.port());
+            running.port.control() == port || status_port == Some(port)
         })
     };
-    for (address, flag) in [(mesh, "--port"), (status, "--status-addr")] {
-        // The daemon reports other errors, for example on a host without IPv6.
-        if let Some(address) = address
-            && !is_held(address.port())
-            && TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-        {
-            let remedy = if advice::has_command("ss") {
-                "find it with `ss -ltnp`"
-            } else {
-                "stop it"
-            };
-            return Err(CommandError::Failed(format!(
-                "nothing was changed, because another program uses TCP port {}\n\
-                 {remedy}, or choose another port with {flag}",
-                address.port()
-            )));
-        }
+
+    let host = settings.host.unwrap_or(Ipv6Addr::UNSPECIFIED.into());
+    let mesh = SocketAddr::new(host, settings.port.control());
+    if !will_be_released(mesh.port()) {
+        check_tcp_port(mesh, "--port")?;
+    }
+
+    if has_new_status_addr
+        && let Some(status) = settings.status_addr
+        && !will_be_released(status.port())
+    {
+        check_tcp_port(status, "--status-addr")?;
     }
 
     // VXLAN can fall back to the tunnel, but the tunnel has no fallback for its own port.
-    let port = settings.port.control();
-    if !is_held(port)
-        && UdpSocket::bind((host, port)).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
-    {
+    if !will_be_released(mesh.port()) && is_in_use(UdpSocket::bind(mesh)) {
         return Err(CommandError::Failed(format!(
-            "nothing was changed, because another program uses UDP port {port}\n\
-             stop it, or choose another port with --port"
+            "nothing was changed, because another program uses UDP port {}\n\
+             stop it, or choose another port with --port",
+            mesh.port()
         )));
     }
     Ok(())
 }
 
+/// Checks that nothing listens on `address`, which the user can change with `flag`.
+fn check_tcp_port(address: SocketAddr, flag: &str) -> Result<(), CommandError> {
+    if !is_in_use(TcpListener::bind(address)) {
+        return Ok(());
+    }
+
+    let remedy = if advice::has_command("ss") {
+        "find it with `ss -ltnp`"
+    } else {
+        "stop it"
+    };
+    Err(CommandError::Failed(format!(
+        "nothing was changed, because another program uses TCP port {}\n\
+         {remedy}, or choose another port with {flag}",
+        address.port()
+    )))
+}
+
+/// Returns whether a bind failed because the address is taken. The daemon reports other errors, for
+/// example on a host without IPv6.
+fn is_in_use<T>(bound: io::Result<T>) -> bool {
+    bound.is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+}
+
 /// Checks that every listen address is assigned to this host.
 fn check_local_addresses(settings: &Settings) -> Result<(), InvalidSetting> {
-    let proxy = settings.proxy_listen.iter().map(|address| match address {
-        ProxyAddress::Tcp(address) => ("-H", Some(address.ip())),
-        ProxyAddress::Unix(_) => ("-H", None),
-    });
-    let others = [
-        ("--host", settings.host),
-        ("--status-addr", settings.status_addr.map(|a| a.ip())),
-        (
-            "--dns-listen-address",
-            settings.dns_listen_address.map(|a| a.ip()),
-        ),
-    ];
-    for (flag, ip) in others.into_iter().chain(proxy) {
-        if let Some(ip) = ip.filter(|ip| is_foreign(*ip)) {
+    let check = |flag: &str, ip: IpAddr| {
+        if is_foreign(ip) {
             let reason = "this host has no such address; use the address of one of its interfaces";
             return Err(InvalidSetting::new(flag, Some(&ip.to_string()), reason));
+        }
+        Ok(())
+    };
+
+    if let Some(ip) = settings.host {
+        check("--host", ip)?;
+    }
+    if let Some(address) = settings.status_addr {
+        check("--status-addr", address.ip())?;
+    }
+    if let Some(address) = settings.dns_listen_address {
+        check("--dns-listen-address", address.ip())?;
+    }
+    for listener in &settings.proxy_listen {
+        if let ProxyAddress::Tcp(address) = listener {
+            check("-H", address.ip())?;
         }
     }
     Ok(())

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::net::IpAddr;
 
 use clap::Args;
 use ipnet::IpNet;
@@ -45,17 +46,22 @@ impl Ps {
         if !self.containers.is_empty() {
             rows = select(rows, &self.containers)?;
         }
+
         if self.json {
             let text = serde_json::to_string_pretty(&rows).map_err(io::Error::from)?;
             return Ok(terminal::print(&(text + "\n"))?);
         }
-        Ok(terminal::print(
-            &rows.iter().map(Row::line).collect::<String>(),
-        )?)
+
+        let text: String = rows.iter().map(Row::line).collect();
+        Ok(terminal::print(&text)?)
     }
 }
 
 impl Row {
+    fn has_docker_id(&self) -> bool {
+        self.id != self.name && self.id != HOST
+    }
+
     /// Formats the row as Weave Net 2.x did, using the container's name if its ID is unknown.
     fn line(&self) -> String {
         let container = match self.container.as_str() {
@@ -73,11 +79,10 @@ fn select(mut rows: Vec<Row>, references: &[String]) -> Result<Vec<Row>, Ambiguo
     let mut ids = BTreeSet::new();
     for reference in references {
         // Only a real ID can be abbreviated.
-        let has_id = |row: &Row| row.id != row.name && row.id != HOST;
         let candidates = rows
             .iter()
-            .filter(|row| has_id(row) || row.id == *reference);
-        let candidates = candidates.map(|row| (row.id.as_str(), row.name.as_str()));
+            .filter(|row| row.has_docker_id() || row.id == *reference)
+            .map(|row| (row.id.as_str(), row.name.as_str()));
         if let Some(id) = lookup::resolve(reference, candidates)? {
             ids.insert(id.to_owned());
         }
@@ -87,42 +92,56 @@ fn select(mut rows: Vec<Row>, references: &[String]) -> Result<Vec<Row>, Ambiguo
     Ok(rows)
 }
 
+/// Returns one row for each container on this host, starting with those from `weave attach`.
 fn rows(report: &Report) -> Vec<Row> {
-    let mut rows: Vec<Row> = Vec::new();
+    let mut rows = Vec::new();
+
     let attached: BTreeMap<_, _> = report
         .attachments
         .iter()
-        .map(|a| (a.endpoint.short(), a))
+        .map(|attachment| (attachment.endpoint.short(), attachment))
         .collect();
-    let mut add = |id: &str, container: &str, name: &str, mac: String, addresses: Vec<IpNet>| {
-        let same = |row: &&mut Row| row.id == id && row.container == container;
-        match rows.iter_mut().find(same) {
-            Some(row) => row.addresses.extend(addresses),
-            None => rows.push(Row {
-                id: id.to_owned(),
-                container: container.to_owned(),
-                name: name.to_owned(),
-                mac,
-                addresses,
-            }),
-        }
-    };
     for attachment in attached.values() {
-        let mac = attachment.mac.to_string();
-        let (id, name) = (&attachment.container, &attachment.name);
-        add(id, id, name, mac, vec![attachment.address]);
+        let row = Row {
+            id: attachment.container.clone(),
+            container: attachment.container.clone(),
+            name: attachment.name.clone(),
+            mac: attachment.mac.to_string(),
+            addresses: vec![attachment.address],
+        };
+        merge(&mut rows, row);
     }
-    for endpoint in report.endpoints.iter().filter(|e| e.local) {
-        if attached.contains_key(endpoint.endpoint.short()) {
+
+    for endpoint in &report.endpoints {
+        // An attachment is an endpoint too, and must not be listed twice.
+        let short_id = endpoint.endpoint.short();
+        if !endpoint.local || attached.contains_key(short_id) {
             continue;
         }
-        let name = endpoint.container.as_deref();
-        let name = name.unwrap_or_else(|| endpoint.endpoint.short());
-        let addresses = with_prefix(report, endpoint);
-        let id = endpoint.container_id.as_deref().unwrap_or(name);
-        add(id, "", name, endpoint.mac.to_string(), addresses);
+
+        let name = endpoint.container.as_deref().unwrap_or(short_id);
+        let row = Row {
+            id: endpoint.container_id.as_deref().unwrap_or(name).to_owned(),
+            container: String::new(),
+            name: name.to_owned(),
+            mac: endpoint.mac.to_string(),
+            addresses: with_prefix(report, endpoint),
+        };
+        merge(&mut rows, row);
     }
+
     rows
+}
+
+/// Appends `new`, or only its addresses if the container already has a row.
+fn merge(rows: &mut Vec<Row>, new: Row) {
+    let existing = rows
+        .iter_mut()
+        .find(|row| row.id == new.id && row.container == new.container);
+    match existing {
+        Some(row) => row.addresses.extend(new.addresses),
+        None => rows.push(new),
+    }
 }
 
 /// Returns the endpoint's addresses, each with the prefix length of its subnet.
@@ -130,10 +149,11 @@ fn with_prefix(report: &Report, endpoint: &EndpointStatus) -> Vec<IpNet> {
     let segments = report.segments.iter().filter(|s| s.id == endpoint.segment);
     let networks = segments.flat_map(|segment| &segment.networks);
     let subnets: Vec<IpNet> = networks.flat_map(|n| n.subnets.clone()).collect();
-    let to_cidr = |address: &std::net::IpAddr| {
-        let subnet = subnets.iter().find(|subnet| subnet.contains(address));
-        let prefix = subnet.map_or(if address.is_ipv4() { 32 } else { 128 }, IpNet::prefix_len);
-        IpNet::new(*address, prefix).ok()
+
+    let to_cidr = |&address: &IpAddr| match subnets.iter().find(|subnet| subnet.contains(&address))
+    {
+        Some(subnet) => IpNet::new(address, subnet.prefix_len()).ok(),
+        None => Some(IpNet::from(address)),
     };
     endpoint.addresses.iter().filter_map(to_cidr).collect()
 }

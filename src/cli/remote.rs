@@ -33,10 +33,12 @@ pub(super) async fn run(
     Ok(terminal::print(&text)?)
 }
 
+/// Returns the text for standard output. Notes for the user go to standard error at once.
 fn format_response(command: &Command, response: &[String]) -> String {
     match command {
         Command::Connect { .. } => "to check progress, run: weave status connections\n".to_owned(),
         Command::Forget { .. } => {
+            // The response lists the peers that the daemon did not know.
             for peer in response {
                 eprintln!(
                     "weave: {peer} is not a configured peer; to list the configured peers, run \

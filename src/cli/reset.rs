@@ -26,6 +26,8 @@ use crate::reconcile::default_network::LEGACY_DRIVER;
 /// Maximum number of attempts to remove a network.
 const REMOVE_ATTEMPTS: u32 = 3;
 
+const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+
 #[derive(Debug, Args)]
 pub(super) struct Reset {
     /// Reset even if the daemon is not running or cannot transfer its IP ranges
@@ -38,21 +40,9 @@ impl Reset {
         // The transfer cannot be undone, so fail first if Docker is unreachable.
         let docker = DockerHost::from_env(paths, client).await?;
         let engine = &docker.engine;
-        terminal::progress("transferring this host's IP ranges");
-        let transferred = client.command(&Command::Reset).await;
-        match transferred {
-            Ok(_) => {}
-            Err(error) if self.force => eprintln!("weave: cannot transfer IP ranges: {error}"),
-            Err(CommandError::NotRunning { .. }) => {
-                return Err(CommandError::Failed(
-                    "cannot transfer this host's IP ranges: the daemon is not running\n\
-                     run `weave launch` first, or run `weave reset --force` and then reclaim the \
-                     ranges with `weave rmpeer` on another host"
-                        .to_owned(),
-                ));
-            }
-            Err(error) => return Err(error),
-        }
+        self.transfer_ranges(client).await?;
+
+        // A daemon that is not the plugin cannot be stopped from here, and still uses its state.
         let plugin = install::find(engine, paths).await?;
         let is_enabled = plugin.as_ref().is_some_and(|plugin| plugin.enabled);
         if !is_enabled && client.get("/healthz").await.is_ok() {
@@ -62,10 +52,14 @@ impl Reset {
                 advice::stop_service("disable --now")
             ))?);
         }
+
+        // These steps need the daemon, which may be down in a forced reset.
         let attached = containers::attached(client).await;
-        let addresses = Vec::new();
-        let hide = Command::Attachments(AttachCommand::Hide { addresses });
+        let hide = Command::Attachments(AttachCommand::Hide {
+            addresses: Vec::new(),
+        });
         let _ = client.command(&hide).await;
+
         if let Some(plugin) = plugin {
             terminal::progress("removing the plugin");
             // Docker needs the driver to remove its networks, so remove the plugin last.
@@ -75,6 +69,7 @@ impl Reset {
         }
         remove_runtime_state(paths)?;
         remove_directory(&paths.state())?;
+
         containers::warn_of_affected(engine, paths).await;
         if !attached.is_empty() {
             eprintln!(
@@ -85,15 +80,35 @@ impl Reset {
         }
         Ok(())
     }
+
+    /// Hands this host's IP ranges to another peer. With `--force`, a failure is only printed.
+    async fn transfer_ranges(&self, client: &Client) -> Result<(), CommandError> {
+        terminal::progress("transferring this host's IP ranges");
+
+        match client.command(&Command::Reset).await {
+            Ok(_) => Ok(()),
+            Err(error) if self.force => {
+                eprintln!("weave: cannot transfer IP ranges: {error}");
+                Ok(())
+            }
+            Err(CommandError::NotRunning { .. }) => Err(CommandError::Failed(
+                "cannot transfer this host's IP ranges: the daemon is not running\n\
+                 run `weave launch` first, or run `weave reset --force` and then reclaim the \
+                 ranges with `weave rmpeer` on another host"
+                    .to_owned(),
+            )),
+            Err(error) => Err(error),
+        }
+    }
 }
 
 /// Removes the networks that the daemon created, and warns about the local networks that remain.
 ///
 /// A network remains if it has containers or if a user created it. All networks remain if the
 /// daemon is not running, because Docker cannot remove a network without its driver.
-async fn remove_networks(engine: &Engine, driver: &str, is_running: bool) {
+async fn remove_networks(engine: &Engine, plugin: &str, is_running: bool) {
     let mut remaining = Vec::new();
-    for driver in [LEGACY_DRIVER, "weave", driver] {
+    for driver in [LEGACY_DRIVER, "weave", plugin] {
         for network in engine.networks(driver).await.unwrap_or_default() {
             if is_running && default_network::is_automatic(&network) {
                 remove_network(engine, &network.name).await;
@@ -102,6 +117,7 @@ async fn remove_networks(engine: &Engine, driver: &str, is_running: bool) {
             }
         }
     }
+
     if !remaining.is_empty() {
         eprintln!(
             "weave: these networks were not removed and no longer have a driver: {}; to remove \
@@ -119,15 +135,16 @@ pub(super) async fn remove_default_network(engine: &Engine) {
     }
 }
 
+/// Removes a network if it exists. Prints the error if every attempt fails.
 async fn remove_network(engine: &Engine, name: &str) {
-    for remaining in (0..REMOVE_ATTEMPTS).rev() {
+    for attempt in 1..=REMOVE_ATTEMPTS {
         match engine.remove_network(name).await {
             Ok(()) => return,
             Err(error) if error.is_not_found() => return,
-            Err(error) if remaining == 0 => {
-                eprintln!("weave: cannot remove network `{name}`: {error}")
+            Err(error) if attempt == REMOVE_ATTEMPTS => {
+                eprintln!("weave: cannot remove network `{name}`: {error}");
             }
-            Err(_) => tokio::time::sleep(Duration::from_millis(300)).await,
+            Err(_) => tokio::time::sleep(RETRY_INTERVAL).await,
         }
     }
 }

@@ -5,6 +5,23 @@ use std::ffi::{OsStr, OsString};
 /// Returns an error message with the replacement, if `args` uses a removed command or flag.
 pub(super) fn explain(args: &[OsString]) -> Option<String> {
     let command = args.get(1)?.to_str()?;
+    let rest = &args[2..];
+
+    if command == "--local" {
+        return Some(format!(
+            "`--local` has been removed, because all commands run locally; use: weave {}",
+            rest.join(OsStr::new(" ")).to_string_lossy()
+        ));
+    }
+
+    if command == "attach" && rest.iter().any(|arg| is_hosts_flag(arg)) {
+        return Some(
+            "`weave attach` no longer modifies /etc/hosts; use `docker run --add-host` or \
+             `weave dns-add`"
+                .to_owned(),
+        );
+    }
+
     let hint = match command {
         "run" => "use: docker run --net=weave ...",
         "start" | "restart" => {
@@ -14,20 +31,6 @@ pub(super) fn explain(args: &[OsString]) -> Option<String> {
             "this version does not support Kubernetes or Open vSwitch"
         }
         "docker-bridge-ip" => "use: docker network inspect bridge",
-        "--local" => {
-            let rest = args[2..].join(OsStr::new(" "));
-            return Some(format!(
-                "`--local` has been removed, because all commands run locally; use: weave {}",
-                rest.to_string_lossy()
-            ));
-        }
-        "attach" if args[2..].iter().any(|arg| is_hosts_flag(arg)) => {
-            return Some(
-                "`weave attach` no longer modifies /etc/hosts; use `docker run --add-host` or \
-                 `weave dns-add`"
-                    .to_owned(),
-            );
-        }
         _ => return None,
     };
     Some(format!("`weave {command}` has been removed; {hint}"))

@@ -90,6 +90,7 @@ impl<'a> Snapshot<'a> {
         if self.plugin.as_ref().is_some_and(|plugin| plugin.enabled) {
             install::wait_for_daemon(client, install::log_from_now(self.paths)).await?;
         } else if !self.has_namespace {
+            // The devices and firewall rules stem from the failed launch.
             reset::remove_runtime_state(self.paths)?;
         }
         Ok(())
@@ -133,7 +134,11 @@ impl<'a> Snapshot<'a> {
             return Ok(());
         };
 
-        if current.as_ref().map(|plugin| &plugin.id) != Some(&previous.id) {
+        // If the launch has replaced or removed the plugin, build a copy from the snapshot.
+        let was_kept = current
+            .as_ref()
+            .is_some_and(|plugin| plugin.id == previous.id);
+        if !was_kept {
             let Some(program) = &self.program else {
                 let text = "the executable of the previous plugin could not be read";
                 return Err(CommandError::Failed(text.to_owned()));
@@ -141,6 +146,7 @@ impl<'a> Snapshot<'a> {
             if let Some(current) = current {
                 self.engine.remove_plugin(&current.name).await?;
             }
+
             let archive = bundle::archive(&previous.config.to_string(), program)?;
             self.engine
                 .create_plugin(&previous.name, archive.into())
@@ -150,6 +156,8 @@ impl<'a> Snapshot<'a> {
         self.engine
             .set_plugin(&previous.name, &previous.settings.env)
             .await?;
+
+        // A copy has a new ID, which the saved settings must refer to.
         if let Some(restored) = install::find(self.engine, self.paths).await? {
             SavedSettings::follow_copy(&Store::at(self.paths.state()), previous, &restored)?;
         }

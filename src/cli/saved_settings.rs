@@ -17,9 +17,6 @@ use crate::docker::engine::Plugin;
 /// Name of the record in the store.
 pub(super) const DOCUMENT: &str = "launch";
 
-/// Name of the record that earlier versions wrote while they replaced the plugin.
-const LEGACY_DOCUMENT: &str = "replaced-plugin";
-
 /// The record of the last launch.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -61,18 +58,11 @@ impl SavedSettings {
 
     /// Loads the record, which is empty if this host has never been launched.
     pub(super) fn load(store: &Store) -> Result<Self, StoreError> {
-        if let Some(saved) = store.load(DOCUMENT)? {
-            return Ok(saved);
-        }
-        Ok(Self {
-            variables: store.load(LEGACY_DOCUMENT)?.unwrap_or_default(),
-            ..Self::default()
-        })
+        Ok(store.load(DOCUMENT)?.unwrap_or_default())
     }
 
     pub(super) fn save(&self, store: &Store) -> Result<(), StoreError> {
-        store.save(DOCUMENT, self)?;
-        store.remove(LEGACY_DOCUMENT)
+        store.save(DOCUMENT, self)
     }
 
     /// Makes the stored record refer to `copy` instead of the plugin that it replaces exactly.
@@ -116,6 +106,9 @@ impl SavedSettings {
         if self.is_applied_to(plugin) {
             return RawSettings::new(current, &[]);
         }
+
+        // What the plugin's settings would be if nobody had changed them: those that an interrupted
+        // launch was about to replace, or the defaults of a plugin that was created since.
         let base = match (&self.replacing, plugin) {
             (Some(replacing), Some(plugin)) if self.describes(plugin) => replacing.clone(),
             _ => bundle::default_variables(),
@@ -124,6 +117,7 @@ impl SavedSettings {
             .into_iter()
             .filter(|(name, value)| base.get(name) != Some(value))
             .collect();
+
         let mut unchanged = self.variables.clone();
         unchanged.retain(|name, _| !changed.contains_key(name));
         RawSettings::new(changed, &[]).or(RawSettings::new(unchanged, &[]))
@@ -197,15 +191,5 @@ mod tests {
             saved.merge(Some(&plugin("a", "--port=7000 h2"))),
             settings("--port=7001 --password-file=/pw h2")
         );
-    }
-
-    #[test]
-    fn the_record_of_earlier_versions_is_read() {
-        let dir = tempfile::tempdir().unwrap();
-        let store = Store::at(dir.path());
-        assert!(SavedSettings::load(&store).unwrap().is_empty());
-        let old = settings("--port=7000 h1");
-        store.save(LEGACY_DOCUMENT, &old.variables()).unwrap();
-        assert_eq!(SavedSettings::load(&store).unwrap().merge(None), old);
     }
 }

@@ -37,6 +37,7 @@ impl Daemon {
             );
             return FAILED;
         }
+
         start(&self.settings.arguments(), paths, None)
     }
 }
@@ -56,6 +57,7 @@ impl Plugin {
             let _ = SigSet::all().thread_unblock();
             return start(&[], paths, self.id);
         }
+
         match supervisor::supervise(&paths.plugin_log()) {
             Ok(()) => OK,
             Err(error) => {
@@ -69,20 +71,28 @@ impl Plugin {
 /// Returns the process environment. Outside the plugin, unset [`ENABLED_BY_LAUNCH`] variables
 /// default to `true`.
 fn environment(is_plugin: bool) -> impl Iterator<Item = (OsString, OsString)> {
-    let is_given = |name: &&str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    let on = ENABLED_BY_LAUNCH
-        .into_iter()
-        .filter(move |name| !is_plugin && !is_given(name));
-    std::env::vars_os().chain(on.map(|name| (name.into(), "true".into())))
+    let mut variables: Vec<_> = std::env::vars_os().collect();
+    if !is_plugin {
+        for name in ENABLED_BY_LAUNCH {
+            if std::env::var_os(name).is_none_or(|value| value.is_empty()) {
+                variables.push((name.into(), "true".into()));
+            }
+        }
+    }
+    variables.into_iter()
 }
 
+/// Runs the daemon until it stops, and returns the exit code. `plugin` is the ID of the plugin that
+/// it runs in, if any.
 fn start(args: &[String], paths: Paths, plugin: Option<String>) -> u8 {
     memory::share_heap();
+
     let (settings, rejected) = Settings::load(environment(plugin.is_some()), args, &paths);
     logging::start(&settings.log_level, plugin.is_some());
     for rejected in &rejected {
         tracing::warn!("setting {rejected}");
     }
+
     let paths = paths.with_docker_socket(settings.docker_socket.as_ref());
     match run(daemon::run(settings, rejected, paths, plugin)) {
         Ok(()) => OK,
@@ -98,6 +108,7 @@ fn run(daemon: impl Future<Output = io::Result<()>>) -> io::Result<()> {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
+
     let result = runtime.block_on(daemon);
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     result

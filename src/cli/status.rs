@@ -56,10 +56,12 @@ impl Status {
             let report = client.get(&url).await?;
             return Ok(terminal::print(&extract(&report, self.section)?)?);
         }
+
         let url = url(self.section, terminal::style());
         if !self.watch {
             return Ok(terminal::print(&client.get(&url).await?)?);
         }
+
         while terminal::has_reader() {
             // Keep watching after an error, since the daemon may be restarting.
             let text = client
@@ -78,6 +80,7 @@ impl Report {
         if self.json {
             return Ok(terminal::print(&client.get("/report").await?)?);
         }
+
         if let Some(format) = &self.format {
             let report = client.get("/report").await?;
             let report = serde_json::from_str(&report).map_err(io::Error::from)?;
@@ -85,6 +88,7 @@ impl Report {
                 .map_err(|error| CommandError::Usage(format!("invalid template: {error}")))?;
             return Ok(terminal::print(&(text + "\n"))?);
         }
+
         let style = terminal::style();
         let mut text = client.get(&url(None, style)).await?;
         for &section in Section::value_variants() {
@@ -111,6 +115,7 @@ impl Version {
             Err(CommandError::NotRoot { .. }) => "unknown (requires root)".to_owned(),
             Err(error) => return Err(error),
         };
+
         let command = env!("CARGO_PKG_VERSION");
         let text = if self.json {
             json!({"command": command, "daemon": daemon}).to_string() + "\n"

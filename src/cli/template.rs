@@ -53,21 +53,25 @@ impl<'a> Renderer<'a> {
         dot: Option<&Value>,
         depth: usize,
     ) -> Result<Option<Vec<Token<'a>>>, ParseError> {
+        // Blocks are parsed by recursion, which must not overflow the stack.
         if depth > MAX_DEPTH {
             return Err(ParseError::new(
                 "at most 64 nested blocks",
                 "deeper nesting",
             ));
         }
+
         while let Some((text, action)) = self.rest.split_once("{{") {
             self.write(dot, text);
             self.rest = action;
+
             let tokens = self.tokens()?;
             if let Some(Token::Word("end" | "else")) = tokens.first() {
                 return Ok(Some(tokens));
             }
             self.action(&tokens, dot, depth)?;
         }
+
         self.write(dot, self.rest);
         Ok(None)
     }
@@ -78,6 +82,7 @@ impl<'a> Renderer<'a> {
         }
     }
 
+    /// Executes an action. For `if` and `range`, this includes everything up to their `end`.
     fn action(
         &mut self,
         tokens: &[Token<'a>],
@@ -92,24 +97,7 @@ impl<'a> Renderer<'a> {
                     self.branches(None, dot, depth)
                 }
             }
-            [Token::Word("range"), over] => {
-                let elements: Vec<Value> = match operand(over, dot)? {
-                    Value::Null => Vec::new(),
-                    Value::Array(all) => all,
-                    Value::Object(all) => all.into_iter().map(|(_, value)| value).collect(),
-                    other => {
-                        return Err(ParseError::new("a list after `range`", other.to_string()));
-                    }
-                };
-                if elements.is_empty() {
-                    return self.branches(None, dot, depth);
-                }
-                let begin = self.rest;
-                elements.iter().try_for_each(|element| {
-                    self.rest = begin;
-                    self.branches(Some(element), None, depth)
-                })
-            }
+            [Token::Word("range"), over] => self.range(over, dot, depth),
             tokens => {
                 let text = match value(tokens, dot)? {
                     Value::Null => "<no value>".to_owned(),
@@ -120,6 +108,32 @@ impl<'a> Renderer<'a> {
                 Ok(())
             }
         }
+    }
+
+    /// Renders the following block once for each element, or its `else` branch if there are none.
+    fn range(
+        &mut self,
+        over: &Token<'a>,
+        dot: Option<&Value>,
+        depth: usize,
+    ) -> Result<(), ParseError> {
+        let elements: Vec<Value> = match operand(over, dot)? {
+            Value::Null => Vec::new(),
+            Value::Array(elements) => elements,
+            Value::Object(fields) => fields.into_iter().map(|(_, value)| value).collect(),
+            other => return Err(ParseError::new("a list after `range`", other.to_string())),
+        };
+        if elements.is_empty() {
+            return self.branches(None, dot, depth);
+        }
+
+        // There is no syntax tree, so each iteration parses the block again.
+        let block = self.rest;
+        for element in &elements {
+            self.rest = block;
+            self.branches(Some(element), None, depth)?;
+        }
+        Ok(())
     }
 
     /// Processes a block and its optional `else` branch, including the closing `end`.
@@ -138,13 +152,14 @@ impl<'a> Renderer<'a> {
             }
             _ => {}
         }
+
         match end.as_deref() {
             Some([Token::Word("end")]) => Ok(()),
             _ => Err(ParseError::new("{{end}}", "end of template")),
         }
     }
 
-    /// Tokenizes the current action and consumes its closing `}}`.
+    /// Tokenises the current action and consumes its closing `}}`.
     fn tokens(&mut self) -> Result<Vec<Token<'a>>, ParseError> {
         let mut tokens = Vec::new();
         loop {
@@ -153,46 +168,60 @@ impl<'a> Renderer<'a> {
                 self.rest = after;
                 return Ok(tokens);
             }
-            // Literals use JSON syntax.
-            let mut literals = Deserializer::from_str(self.rest).into_iter();
-            let literal = literals.next().and_then(Result::ok);
-            let is_word_char = |c: char| c.is_alphanumeric() || "._".contains(c);
-            let end = self
-                .rest
-                .find(|c| !is_word_char(c))
-                .unwrap_or(self.rest.len());
-            let (token, length) = match literal {
-                Some(literal) => (Token::Literal(literal), literals.byte_offset()),
-                None if end == 0 => return Err(ParseError::new(ACTION, self.rest)),
-                None if self.rest.starts_with('.') => (Token::Field(&self.rest[..end]), end),
-                None => (Token::Word(&self.rest[..end]), end),
-            };
+
+            let (token, rest) = split_token(self.rest)?;
             tokens.push(token);
-            self.rest = &self.rest[length..];
+            self.rest = rest;
         }
+    }
+}
+
+/// Splits `input` into its first token and the text after it.
+fn split_token(input: &str) -> Result<(Token<'_>, &str), ParseError> {
+    // Literals use JSON syntax.
+    let mut literals = Deserializer::from_str(input).into_iter::<Value>();
+    if let Some(Ok(literal)) = literals.next() {
+        return Ok((Token::Literal(literal), &input[literals.byte_offset()..]));
+    }
+
+    let is_word_char = |c: char| c.is_alphanumeric() || c == '.' || c == '_';
+    let end = input.find(|c| !is_word_char(c)).unwrap_or(input.len());
+    let (word, rest) = input.split_at(end);
+
+    if word.is_empty() {
+        Err(ParseError::new(ACTION, input))
+    } else if word.starts_with('.') {
+        Ok((Token::Field(word), rest))
+    } else {
+        Ok((Token::Word(word), rest))
     }
 }
 
 /// Evaluates an expression. If `dot` is `None`, all fields are null.
 fn value(tokens: &[Token<'_>], dot: Option<&Value>) -> Result<Value, ParseError> {
     use Token::Word;
-    Ok(match tokens {
-        [Word("eq"), one, two] => (operand(one, dot)? == operand(two, dot)?).into(),
-        [Word("ne"), one, two] => (operand(one, dot)? != operand(two, dot)?).into(),
-        [Word("json"), of] => operand(of, dot)?.to_string().into(),
-        [Word("len"), of] => match operand(of, dot)? {
-            Value::Null => 0.into(),
-            Value::String(text) => text.len().into(),
-            Value::Array(all) => all.len().into(),
-            Value::Object(all) => all.len().into(),
-            other => {
-                let got = other.to_string();
-                return Err(ParseError::new("a list or a string after `len`", got));
-            }
-        },
-        [of] => operand(of, dot)?,
-        _ => return Err(ParseError::new(ACTION, format!("{tokens:?}"))),
-    })
+
+    match tokens {
+        [Word("eq"), left, right] => Ok(Value::Bool(operand(left, dot)? == operand(right, dot)?)),
+        [Word("ne"), left, right] => Ok(Value::Bool(operand(left, dot)? != operand(right, dot)?)),
+        [Word("json"), argument] => Ok(Value::String(operand(argument, dot)?.to_string())),
+        [Word("len"), argument] => length(&operand(argument, dot)?).map(Value::from),
+        [token] => operand(token, dot),
+        _ => Err(ParseError::new(ACTION, format!("{tokens:?}"))),
+    }
+}
+
+fn length(value: &Value) -> Result<usize, ParseError> {
+    match value {
+        Value::Null => Ok(0),
+        Value::String(text) => Ok(text.len()),
+        Value::Array(elements) => Ok(elements.len()),
+        Value::Object(fields) => Ok(fields.len()),
+        other => Err(ParseError::new(
+            "a list or a string after `len`",
+            other.to_string(),
+        )),
+    }
 }
 
 /// Evaluates a literal or a field. A missing field is null.
@@ -202,6 +231,7 @@ fn operand(token: &Token<'_>, dot: Option<&Value>) -> Result<Value, ParseError> 
         Token::Literal(value) => return Ok(value.clone()),
         Token::Field(path) => path.split('.').filter(|name| !name.is_empty()),
     };
+
     let normalize = |name: &str| name.replace('_', "").to_lowercase();
     let mut value = dot.unwrap_or(&Value::Null);
     for name in path {
@@ -221,8 +251,8 @@ fn is_true(value: &Value) -> bool {
         Value::Bool(value) => *value,
         Value::Number(number) => number.as_f64() != Some(0.0),
         Value::String(text) => !text.is_empty(),
-        Value::Array(all) => !all.is_empty(),
-        Value::Object(all) => !all.is_empty(),
+        Value::Array(elements) => !elements.is_empty(),
+        Value::Object(fields) => !fields.is_empty(),
     }
 }
 

@@ -9,9 +9,10 @@ use crate::status::render::Style;
 
 /// Returns the style for standard output, honouring `NO_COLOR` (no-color.org).
 pub(super) fn style() -> Style {
-    let set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
-    let dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
-    if io::stdout().is_terminal() && !set("NO_COLOR") && !dumb {
+    let is_set = |name: &str| std::env::var_os(name).is_some_and(|value| !value.is_empty());
+    let is_dumb = std::env::var_os("TERM").is_some_and(|term| term == "dumb");
+
+    if io::stdout().is_terminal() && !is_set("NO_COLOR") && !is_dumb {
         Style::Coloured
     } else {
         Style::Plain
@@ -31,10 +32,8 @@ pub(super) fn print(text: &str) -> io::Result<()> {
 pub(super) fn has_reader() -> bool {
     let out = io::stdout();
     // Errors are reported without being requested (poll(2)).
-    poll(
-        &mut [PollFd::new(out.as_fd(), PollFlags::empty())],
-        PollTimeout::ZERO,
-    ) != Ok(1)
+    let mut fds = [PollFd::new(out.as_fd(), PollFlags::empty())];
+    poll(&mut fds, PollTimeout::ZERO) != Ok(1)
 }
 
 /// Prints notices to standard error.

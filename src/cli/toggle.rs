@@ -32,8 +32,10 @@ impl Enable {
             let text = "this command takes no settings; pass them to `weave launch`";
             return Err(CommandError::Usage(text.to_owned()));
         }
+
         let on = Some(true);
         client.command(&Command::Switch { part, on }).await?;
+
         let text = match part {
             Component::Plugin => {
                 wait_for_drivers(paths, client).await?;
@@ -63,6 +65,7 @@ pub(super) async fn disable(
         Component::Proxy => DockerHost::from_env(paths, client).await.ok(),
         Component::Plugin => None,
     };
+
     let on = Some(false);
     client.command(&Command::Switch { part, on }).await?;
     if let Some(docker) = docker {
@@ -74,10 +77,11 @@ pub(super) async fn disable(
 async fn wait_for_drivers(paths: &Paths, client: &Client) -> Result<(), CommandError> {
     let report = client.report(Section::Ipam).await?;
     let has_network = report.setting("WEAVE_DEFAULT_NETWORK") == Some("on");
-    let subnet = report
-        .ipam
-        .filter(|_| has_network)
-        .map(|ipam| ipam.default_subnet);
+    let subnet = match report.ipam {
+        Some(ipam) if has_network => Some(ipam.default_subnet),
+        _ => None,
+    };
+
     // The service starts before Docker, and creates the network once Docker is up.
     let docker = DockerHost::from_env(paths, client).await.ok();
     let components = Components {

@@ -118,21 +118,8 @@ async fn find_user(engine: &Engine, paths: &Paths) -> Result<Option<InUse>, Comm
         return Ok(Some(InUse::Plugin(plugin.name)));
     }
 
-    // A connection, unlike a request, also detects a daemon that hangs.
-    let socket = paths.control_socket();
-    match UnixStream::connect(&socket).await {
-        Ok(_) => return Ok(Some(InUse::Daemon)),
-        Err(error)
-            if matches!(
-                error.kind(),
-                ErrorKind::NotFound | ErrorKind::ConnectionRefused
-            ) => {}
-        Err(error) => {
-            let socket = socket.display();
-            return Err(CommandError::Failed(format!(
-                "cannot connect to {socket}: {error}"
-            )));
-        }
+    if is_daemon_listening(paths).await? {
+        return Ok(Some(InUse::Daemon));
     }
 
     if paths.resolve(Path::new(SERVICE_UNIT)).try_exists()? {
@@ -141,7 +128,23 @@ async fn find_user(engine: &Engine, paths: &Paths) -> Result<Option<InUse>, Comm
     Ok(None)
 }
 
-/// Recognizes the plugin by its settings, because it can be installed under any alias.
+/// Connects without sending a request, which also detects a daemon that hangs.
+async fn is_daemon_listening(paths: &Paths) -> Result<bool, CommandError> {
+    let socket = paths.control_socket();
+    let Err(error) = UnixStream::connect(&socket).await else {
+        return Ok(true);
+    };
+
+    match error.kind() {
+        ErrorKind::NotFound | ErrorKind::ConnectionRefused => Ok(false),
+        _ => Err(CommandError::Failed(format!(
+            "cannot connect to {}: {error}",
+            socket.display()
+        ))),
+    }
+}
+
+/// Recognises the plugin by its settings, because it can be installed under any alias.
 fn is_weave_net(plugin: &Plugin) -> bool {
     let mut settings = plugin.settings.env.iter();
     plugin.name.contains("weaveworks/net-plugin") || settings.any(|s| s.starts_with("WEAVE_"))

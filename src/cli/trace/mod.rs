@@ -234,6 +234,7 @@ impl<'a> Tracer<'a> {
         let text = format!("{subject}, which balances over {}", list(&tasks));
         print_step(Outcome::Passed, "service", &text)?;
 
+        // A connection may go to any task, so there is a forecast only if they all agree.
         let mut forecasts = Vec::new();
         for task in tasks {
             forecasts.push(self.follow_container(task).await?);
@@ -280,6 +281,7 @@ impl<'a> Tracer<'a> {
         }
     }
 
+    /// Describes how frames get to the host of `to`, and whether that path is sound.
     fn check_transport(&self, to: &EndpointStatus) -> (Outcome, String) {
         let segments = &self.report.segments;
         let segment = segments.iter().find(|segment| segment.id == to.segment);
@@ -316,6 +318,7 @@ impl<'a> Tracer<'a> {
         }
     }
 
+    /// Asks the daemon for the verdict of network policy, and prints it.
     async fn check_policy(
         &self,
         source: &EndpointStatus,
@@ -353,7 +356,11 @@ impl<'a> Tracer<'a> {
     fn probe(&self, mut forecasts: Vec<(IpAddr, Forecast)>) -> io::Result<Conclusion> {
         let traffic = self.traffic;
         let mut results = Vec::new();
-        for (address, _) in forecasts.extract_if(.., |(_, way)| *way == Forecast::Elsewhere) {
+
+        // A probe to an address on another network might reach an unrelated holder of it.
+        for (address, _) in
+            forecasts.extract_if(.., |(_, forecast)| *forecast == Forecast::Elsewhere)
+        {
             results.push((address, Conclusion::Unreachable));
         }
 
@@ -364,6 +371,7 @@ impl<'a> Tracer<'a> {
         }
         let conclusion = Conclusion::of_trace(&results);
 
+        // Print only now, because the conclusion decides whether a failed probe matters.
         for ((address, _), response) in forecasts.iter().zip(&responses) {
             let mut text = format!("{traffic} to {address}: {response}");
             let outcome = match response {
