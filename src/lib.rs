@@ -5,7 +5,7 @@
 //! | Layer | Modules |
 //! |---|---|
 //! | Entry points | [`cli`], [`daemon`] |
-//! | Interfaces | [`control`], [`status`], `proxy`, `reconcile`, `attach`, [`plugin`], `docker` |
+//! | Interfaces | `control`, `status`, `proxy`, `reconcile`, `attach`, `plugin`, `docker` |
 //! | Features | [`dns`], [`ipam`], [`policy`], `services`, `multicast`, [`transport`], [`network`] |
 //! | Mechanisms | [`firewall`], [`datapath`], [`tunnel`], [`mesh`] |
 //! | Base | [`linux`], [`resolver`], [`config`], [`common`] |
@@ -20,7 +20,7 @@ mod attach;
 pub mod cli;
 pub mod common;
 pub mod config;
-pub mod control;
+mod control;
 pub mod daemon;
 pub mod datapath;
 pub mod dns;
@@ -39,6 +39,6 @@ mod proxy;
 mod reconcile;
 pub mod resolver;
 mod services;
-pub mod status;
+mod status;
 pub mod transport;
 pub mod tunnel;

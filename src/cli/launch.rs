@@ -520,7 +520,13 @@ fn warn_ignored(requested: &RawSettings) {
 
 /// Enables or disables a component, or keeps its state if `on` is `None`. Returns the new state.
 async fn switch(client: &Client, part: Component, on: Option<bool>) -> Result<bool, CommandError> {
-    Ok(client.command(&Command::Switch { part, on }).await? == ["true"])
+    Ok(client
+        .command(&Command::Toggle {
+            component: part,
+            on,
+        })
+        .await?
+        == ["true"])
 }
 
 /// Prints the daemon's current warnings, except those that only repeat a line about a peer.

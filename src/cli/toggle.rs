@@ -23,7 +23,7 @@ impl Enable {
     /// Enables the component, and waits until it is serving.
     pub(super) async fn run(
         self,
-        part: Component,
+        component: Component,
         paths: &Paths,
         client: &Client,
     ) -> Result<(), CommandError> {
@@ -34,9 +34,14 @@ impl Enable {
         }
 
         let on = Some(true);
-        client.command(&Command::Switch { part, on }).await?;
+        client
+            .command(&Command::Toggle {
+                component,
+                on,
+            })
+            .await?;
 
-        let text = match part {
+        let text = match component {
             Component::Plugin => {
                 wait_for_drivers(paths, client).await?;
                 "the drivers `weave` and `weavemesh` are enabled\n"
@@ -56,18 +61,23 @@ impl Enable {
 
 /// Disables a component.
 pub(super) async fn disable(
-    part: Component,
+    component: Component,
     paths: &Paths,
     client: &Client,
 ) -> Result<(), CommandError> {
     // Docker is needed only for the warning, so it does not have to be running.
-    let docker = match part {
+    let docker = match component {
         Component::Proxy => DockerHost::from_env(paths, client).await.ok(),
         Component::Plugin => None,
     };
 
     let on = Some(false);
-    client.command(&Command::Switch { part, on }).await?;
+    client
+        .command(&Command::Toggle {
+            component,
+            on,
+        })
+        .await?;
     if let Some(docker) = docker {
         docker.warn_proxy_stopped();
     }

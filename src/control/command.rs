@@ -21,10 +21,10 @@ use crate::status::ReportSource;
 ///
 /// Ring bootstrap and takeovers wait for other peers, and the allocator itself gives up after eight
 /// seconds. The longer timeout also lets an operator get a response from an overloaded host.
-pub const COMMAND_TIMEOUT: Duration = Duration::from_secs(12);
+pub(crate) const COMMAND_TIMEOUT: Duration = Duration::from_secs(12);
 
 /// The daemon, as seen by the control socket.
-pub trait Control: ReportSource {
+pub(crate) trait Control: ReportSource {
     /// Executes a command and returns its output, as described in [`Command`].
     ///
     /// Callers drop the future after [`COMMAND_TIMEOUT`], so it may be cancelled at any await point.
@@ -39,7 +39,7 @@ pub trait Control: ReportSource {
 /// The response is a list of strings. Unless noted otherwise, they are the affected IP addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-pub enum Command {
+pub(crate) enum Command {
     /// Connect to other hosts, and reconnect after restarts
     Connect {
         /// Replace all previously configured peers with these
@@ -86,9 +86,9 @@ pub enum Command {
     Policy(PolicyCommand),
     /// Enables or disables a component. The response is its new state, `true` or `false`.
     #[command(skip)]
-    Switch {
+    Toggle {
         /// The component to enable or disable.
-        part: Component,
+        component: Component,
         /// The desired state. `None` keeps the stored state, and enables a component that has none.
         on: Option<bool>,
     },
@@ -97,7 +97,7 @@ pub enum Command {
 /// The requests behind `weave flows`, `weave policy` and `weave trace`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
-pub enum PolicyCommand {
+pub(crate) enum PolicyCommand {
     /// Counts the flows of all containers for a few seconds. The response is whether that was not
     /// the case already.
     Monitor,
@@ -123,7 +123,7 @@ pub enum PolicyCommand {
 /// Subcommands of `weave ipam`.
 #[derive(Debug, Clone, PartialEq, Eq, Subcommand, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase", deny_unknown_fields)]
-pub enum AddressCommand {
+pub(crate) enum AddressCommand {
     /// Allocate an IP address for a container, or print the one it already has in the subnet
     Allocate {
         /// Container ID
@@ -155,19 +155,19 @@ pub enum AddressCommand {
 /// Arguments of `weave dns-add` and `weave dns-remove`.
 #[derive(Debug, Clone, PartialEq, Eq, Args, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct DnsEntryArgs {
+pub(crate) struct DnsEntryArgs {
     /// IP addresses and a container name or ID (default: all of the container's addresses)
     #[arg(required = true, value_name = "ADDRESS|CONTAINER")]
-    pub what: Vec<String>,
+    pub(crate) what: Vec<String>,
     /// DNS name, with or without the domain (default: the container's name)
     #[arg(short = 'h', long, value_name = "NAME")]
-    pub name: Option<DnsName>,
+    pub(crate) name: Option<DnsName>,
 }
 
 /// A component of the daemon that can be enabled and disabled at runtime.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Component {
+pub(crate) enum Component {
     /// The legacy drivers `weave` and `weavemesh`, and the `weave` network.
     Plugin,
     /// The Docker API proxy.
@@ -176,8 +176,7 @@ pub enum Component {
 
 /// An error from executing a [`Command`].
 #[derive(Debug, Error)]
-#[non_exhaustive]
-pub enum ControlError {
+pub(crate) enum ControlError {
     /// The change could not be persisted and was not applied.
     #[error(
         "failed to save the change: {0}; make sure that the daemon can write to that directory"

@@ -28,7 +28,7 @@ use crate::status::{Collector, Report, ReportSource};
 
 /// Executes commands by calling the subsystems.
 #[derive(Debug)]
-pub struct Executor {
+pub(crate) struct Executor {
     pub(crate) status: Arc<Collector>,
     /// The peers from the settings.
     pub(crate) configured_peers: Vec<PeerAddress>,
@@ -54,55 +54,46 @@ impl ReportSource for Executor {
 impl Control for Executor {
     async fn command(&self, command: Command) -> Result<Vec<String>, ControlError> {
         match command {
-            Command::Connect { peers, replace } => {
-                let connect = |targets: &mut Targets, configured: &[PeerAddress]| {
-                    targets.connect(peers, replace, configured);
-                    Vec::new()
-                };
-                self.change_targets(connect)
-            }
-            Command::Forget { peers } => {
-                let forget = |targets: &mut Targets, configured: &[PeerAddress]| {
-                    let unknown = peers.iter().filter(|p| !targets.contains(p, configured));
-                    let unknown = to_strings(unknown);
-                    targets.forget(peers, configured);
-                    unknown
-                };
-                self.change_targets(forget)
-            }
+            Command::Connect { peers, replace } => self.connect(peers, replace),
+            Command::Forget { peers } => self.forget(peers),
             Command::Ipam(command) => self.addresses(command).await,
-            Command::Rmpeer { peer } => self.remove_peer(&peer).await.map(no_output),
-            Command::Prime => self.ipam.prime().await.map(no_output).map_err(ipam_error),
+            Command::Rmpeer { peer } => {
+                self.remove_peer(&peer).await?;
+                Ok(Vec::new())
+            }
+            Command::Prime => {
+                self.ipam.prime().await.map_err(ipam_error)?;
+                Ok(Vec::new())
+            }
             Command::Reset => {
                 self.toggles.leave();
-                self.ipam.reset().await.map(no_output).map_err(ipam_error)
+                self.ipam.reset().await.map_err(ipam_error)?;
+                Ok(Vec::new())
             }
             Command::Attachments(command) => self.attach(command).await,
             Command::DnsAdd(args) => {
-                let added = self.dns()?.add(request(args)?);
-                added.map(no_output).map_err(dns_error)
+                self.dns()?.add(request(args)?).map_err(dns_error)?;
+                Ok(Vec::new())
             }
             Command::DnsRemove(args) => {
-                let removed = self.dns()?.remove(request(args)?);
-                removed.map(no_output).map_err(dns_error)
+                self.dns()?.remove(request(args)?).map_err(dns_error)?;
+                Ok(Vec::new())
             }
             Command::DnsLookup { name } => Ok(to_strings(self.dns()?.lookup(&name))),
-            Command::Policy(command) => self
-                .policy(command)
-                .await
-                .map(|json| vec![json.to_string()]),
-            Command::Switch { part, on } => self.switch(part, on).map(to_strings),
+            Command::Policy(command) => {
+                let json = self.policy(command).await?;
+                Ok(vec![json.to_string()])
+            }
+            Command::Toggle { component, on } => {
+                let is_on = self.toggle(component, on)?;
+                Ok(vec![is_on.to_string()])
+            }
         }
     }
 }
 
 fn to_strings<T: ToString>(items: impl IntoIterator<Item = T>) -> Vec<String> {
     items.into_iter().map(|item| item.to_string()).collect()
-}
-
-/// The response to a command that has no output.
-fn no_output((): ()) -> Vec<String> {
-    Vec::new()
 }
 
 fn ipam_error(error: IpamError) -> ControlError {
@@ -118,6 +109,7 @@ fn request(args: DnsEntryArgs) -> Result<NameRequest, ControlError> {
         name: args.name,
         ..NameRequest::default()
     };
+
     for arg in args.what {
         if let Ok(address) = arg.parse::<IpAddr>() {
             request.addresses.insert(address);
@@ -144,24 +136,60 @@ fn dns_error(error: DnsError) -> ControlError {
     }
 }
 
+/// A peer that `weave rmpeer` may refer to.
+struct KnownPeer {
+    id: PeerId,
+    nickname: String,
+    is_reachable: bool,
+}
+
+/// Returns the peer whose ID, ID prefix or nickname is `name`. Fails if several peers match.
+fn resolve_peer(name: &str, peers: &[KnownPeer]) -> Result<Option<PeerId>, ControlError> {
+    let ids = to_strings(peers.iter().map(|peer| peer.id));
+    let candidates = ids
+        .iter()
+        .zip(peers)
+        .map(|(id, peer)| (id.as_str(), peer.nickname.as_str()));
+
+    let found = lookup::resolve(name, candidates)
+        .map_err(|error| ControlError::Refused(error.to_string()))?;
+    Ok(found.and_then(|id| id.parse().ok()))
+}
+
 impl Executor {
+    fn connect(&self, peers: Vec<PeerAddress>, replace: bool) -> Result<Vec<String>, ControlError> {
+        self.change_targets(|targets, configured| {
+            targets.connect(peers, replace, configured);
+            Vec::new()
+        })
+    }
+
+    /// Removes `peers` from the targets, and returns those that were not among them.
+    fn forget(&self, peers: Vec<PeerAddress>) -> Result<Vec<String>, ControlError> {
+        self.change_targets(|targets, configured| {
+            let unknown = to_strings(peers.iter().filter(|p| !targets.contains(p, configured)));
+            targets.forget(peers, configured);
+            unknown
+        })
+    }
+
     async fn addresses(&self, command: AddressCommand) -> Result<Vec<String>, ControlError> {
-        let ipam = &self.ipam;
         let result = match command {
             AddressCommand::Allocate { container, subnet } => {
-                let allocated = ipam.allocate(container, subnet).await;
+                let allocated = self.ipam.allocate(container, subnet).await;
                 allocated.map(|address| vec![address])
             }
             AddressCommand::Claim { container, address } => {
-                let claimed = ipam.claim(container, address, false).await;
+                let claimed = self.ipam.claim(container, address, false).await;
                 claimed.map(|()| vec![address])
             }
-            AddressCommand::Lookup { container } => ipam.lookup(&container),
+            AddressCommand::Lookup { container } => self.ipam.lookup(&container),
             AddressCommand::Release { container, address } => {
-                let released = ipam.release(&container, address).await;
+                let released = self.ipam.release(&container, address).await;
                 released.map(|()| Vec::new())
             }
         };
+
         result.map(to_strings).map_err(ipam_error)
     }
 
@@ -193,15 +221,17 @@ impl Executor {
         {
             *name = self.dns()?.qualify(name).map_err(dns_error)?;
         }
+
         let addresses = self.attachments.command(command).await;
         addresses.map(to_strings).map_err(attach_error)
     }
 
-    fn switch(&self, part: Component, on: Option<bool>) -> Result<[bool; 1], ControlError> {
-        let is_on = self.toggles.switch(part, on)?;
+    fn toggle(&self, component: Component, on: Option<bool>) -> Result<bool, ControlError> {
+        let is_on = self.toggles.switch(component, on)?;
+
         // Saving has replaced the document if it was unreadable.
         self.warnings.clear("parts");
-        Ok([is_on])
+        Ok(is_on)
     }
 
     fn dns(&self) -> Result<&Dns, ControlError> {
@@ -220,78 +250,91 @@ impl Executor {
     /// Resolves a nickname or ID to exactly one unreachable peer, searching both the mesh's peers
     /// and the owners of IP ranges.
     fn find_dead_peer(&self, name: &str) -> Result<PeerId, ControlError> {
-        let refuse = |reason| Err(ControlError::Refused(reason));
+        let mut known = self.known_peers();
+        let reachable: BTreeSet<_> = known
+            .iter()
+            .filter(|peer| peer.is_reachable)
+            .map(|peer| peer.id)
+            .collect();
 
-        let mut known = Vec::new();
-        for peer in self.mesh.status().peers {
-            known.push((peer.id, peer.nickname, peer.reachable));
-        }
-        for space in self.ipam.status().into_iter().flat_map(|ipam| ipam.spaces) {
-            for owner in space.peers {
-                known.push((owner.peer, owner.nickname, owner.reachable));
-            }
-        }
-
-        let mut reachable = BTreeSet::new();
-        for (id, _, is_reachable) in &known {
-            if *is_reachable {
-                reachable.insert(*id);
-            }
-        }
-
-        // A reinstalled host has the same nickname as the dead peer that it replaces.
-        let is_dead_duplicate =
-            |id: &PeerId, nickname: &str| nickname == name && !reachable.contains(id);
+        // A reinstalled host has the same nickname as the dead peer that it replaces. The name then
+        // refers to the dead one.
+        let is_dead = |peer: &KnownPeer| !reachable.contains(&peer.id);
         if known
             .iter()
-            .any(|(id, nickname, _)| is_dead_duplicate(id, nickname))
+            .any(|peer| peer.nickname == name && is_dead(peer))
         {
-            known.retain(|(id, nickname, _)| nickname != name || !reachable.contains(id));
+            known.retain(|peer| peer.nickname != name || is_dead(peer));
         }
 
-        let ids: Vec<_> = known.iter().map(|(id, ..)| id.to_string()).collect();
-        let objects = ids
-            .iter()
-            .zip(&known)
-            .map(|(id, (_, nickname, _))| (id.as_str(), nickname.as_str()));
-        let found = lookup::resolve(name, objects)
-            .map_err(|error| ControlError::Refused(error.to_string()))?;
-
-        match found.and_then(|id| id.parse::<PeerId>().ok()) {
-            None => refuse(format!(
+        let Some(peer) = resolve_peer(name, &known)? else {
+            return Err(ControlError::Refused(format!(
                 "no such peer: {name}; run `weave status ipam` to list the peers that own addresses"
-            )),
-            Some(peer) if peer == self.mesh.id() => refuse(format!(
+            )));
+        };
+        if peer == self.mesh.id() {
+            return Err(ControlError::Refused(format!(
                 "cannot remove {name}: it is this host; run `weave reset` to transfer its addresses"
-            )),
-            Some(peer) if reachable.contains(&peer) => refuse(format!(
-                "cannot remove {name}: it is still reachable; stop it first, or run `weave reset` on it"
-            )),
-            Some(peer) => Ok(peer),
+            )));
         }
+        if reachable.contains(&peer) {
+            return Err(ControlError::Refused(format!(
+                "cannot remove {name}: it is still reachable; stop it first, or run `weave reset` \
+                 on it"
+            )));
+        }
+        Ok(peer)
     }
 
+    /// Returns the mesh's peers and the owners of IP ranges. A peer may occur several times.
+    fn known_peers(&self) -> Vec<KnownPeer> {
+        let mut known = Vec::new();
+        for peer in self.mesh.status().peers {
+            known.push(KnownPeer {
+                id: peer.id,
+                nickname: peer.nickname,
+                is_reachable: peer.reachable,
+            });
+        }
+
+        let Ok(ipam) = self.ipam.status() else {
+            return known;
+        };
+        for owner in ipam.spaces.into_iter().flat_map(|space| space.peers) {
+            known.push(KnownPeer {
+                id: owner.peer,
+                nickname: owner.nickname,
+                is_reachable: owner.reachable,
+            });
+        }
+        known
+    }
+
+    /// Applies `change` to the stored targets and passes the result to the mesh.
     fn change_targets(
         &self,
         change: impl FnOnce(&mut Targets, &[PeerAddress]) -> Vec<String>,
     ) -> Result<Vec<String>, ControlError> {
-        let (store, warnings) = (&self.store, &self.warnings);
         let write = || -> Result<_, StoreError> {
             let _guard = self.targets.lock();
-            let mut overrides = Targets::load(store)?;
+            let mut overrides = Targets::load(&self.store)?;
             let output = change(&mut overrides, &self.configured_peers);
-            overrides.save(store)?;
+            overrides.save(&self.store)?;
+
+            // The mesh is told only after saving, so that a failed command changes nothing.
             for (source, targets) in overrides.by_source(&self.configured_peers) {
                 self.mesh.set_targets(source, targets);
             }
             Ok(output)
         };
+
         let output = run_blocking(write).map_err(|error| {
             let remedy = "free up disk space or repair the file, then repeat the command";
-            warnings.set("targets", Warning::new(error.to_string(), remedy));
+            self.warnings
+                .set("targets", Warning::new(error.to_string(), remedy));
             ControlError::Store(error.to_string())
         })?;
-        warnings.clear("targets");
+        self.warnings.clear("targets");
         Ok(output)
     }
 }

@@ -2,16 +2,16 @@
 
 mod command;
 mod executor;
-pub mod socket;
+pub(crate) mod socket;
 mod targets;
-pub mod toggles;
+pub(crate) mod toggles;
 
-pub use self::command::{
+pub(crate) use self::command::{
     AddressCommand, COMMAND_TIMEOUT, Command, Component, Control, ControlError, DnsEntryArgs,
     PolicyCommand,
 };
-pub use self::executor::Executor;
-pub use self::targets::Targets;
+pub(crate) use self::executor::Executor;
+pub(crate) use self::targets::Targets;
 
 /// The stored documents in which commands override the daemon's settings.
-pub const OVERRIDE_DOCUMENTS: [&str; 2] = [targets::DOCUMENT, toggles::DOCUMENT];
+pub(crate) const OVERRIDE_DOCUMENTS: [&str; 2] = [targets::DOCUMENT, toggles::DOCUMENT];

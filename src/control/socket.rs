@@ -22,13 +22,13 @@ use crate::status::http;
 use crate::status::serve::{self, HttpResponse, Routes};
 
 /// The start of the warning that the socket could not be bound. `weave launch` finds it in the log.
-pub const WARNING_PREFIX: &str = "failed to listen on the control socket ";
+pub(crate) const WARNING_PREFIX: &str = "failed to listen on the control socket ";
 
 const TOPIC: &str = "control socket";
 
 /// Serves the control socket until the future is dropped. If binding fails, sets a warning and
 /// retries.
-pub async fn serve(path: PathBuf, control: Arc<impl Control>, warnings: Warnings) {
+pub(crate) async fn serve(path: PathBuf, control: Arc<impl Control>, warnings: Warnings) {
     // Dropping `_file` removes the socket file.
     let (listener, _file) = loop {
         match bind(&path) {
@@ -44,22 +44,26 @@ pub async fn serve(path: PathBuf, control: Arc<impl Control>, warnings: Warnings
         }
     };
     warnings.clear(TOPIC);
+
     serve::serve(listener, routes(control)).await
 }
 
 fn routes<C: Control>(control: Arc<C>) -> Routes {
     let read_only_routes = http::read_only_routes(Arc::clone(&control), COMMAND_TIMEOUT);
     let reading = warp::get().or(warp::head()).unify();
+
     let execute = move |command: Command| {
         let control = Arc::clone(&control);
         async move { respond(control.command(command)).await }
     };
-    warp::path("command")
+    let command_route = warp::path("command")
         .and(warp::path::end())
         .and(warp::post())
         .and(warp::body::content_length_limit(serve::MAX_BODY_SIZE))
         .and(warp::body::json())
-        .then(execute)
+        .then(execute);
+
+    command_route
         .or(reading.and(read_only_routes))
         .unify()
         .recover(rejection_response)
@@ -89,16 +93,19 @@ async fn rejection_response(rejection: Rejection) -> Result<HttpResponse, Infall
 }
 
 async fn respond(command: impl Future<Output = Result<Vec<String>, ControlError>>) -> HttpResponse {
-    match timeout(COMMAND_TIMEOUT, command).await {
-        Ok(Ok(output)) => HttpResponse::json(serde_json::json!(output).to_string() + "\n"),
-        Ok(Err(error)) => {
+    let Ok(result) = timeout(COMMAND_TIMEOUT, command).await else {
+        return http::timed_out(COMMAND_TIMEOUT);
+    };
+
+    match result {
+        Ok(output) => HttpResponse::json(serde_json::json!(output).to_string() + "\n"),
+        Err(error) => {
             let status = match error {
                 ControlError::Refused(_) => StatusCode::CONFLICT,
-                _ => StatusCode::INTERNAL_SERVER_ERROR,
+                ControlError::Store(_) | ControlError::Stopped => StatusCode::INTERNAL_SERVER_ERROR,
             };
             HttpResponse::text(status, format!("{error}\n"))
         }
-        Err(_) => http::timed_out(COMMAND_TIMEOUT),
     }
 }
 
@@ -199,7 +206,7 @@ pub(crate) mod tests {
             r#"{"rmpeer":{"peer":"h1"}}"#,
             r#""reset""#,
             r#"{"attachments":{"hide":{"addresses":["net:default"]}}}"#,
-            r#"{"switch":{"part":"plugin","on":false}}"#,
+            r#"{"toggle":{"component":"plugin","on":false}}"#,
             r#"{"dns-lookup":{"name":"foo"}}"#,
         ];
         for command in valid {
@@ -228,7 +235,7 @@ pub(crate) mod tests {
                 "400",
             ),
             (r#"{"attachments":{"hide":{"addresses":["net:x"]}}}"#, "400"),
-            (r#"{"switch":{"part":"engine","on":false}}"#, "400"),
+            (r#"{"toggle":{"component":"engine","on":false}}"#, "400"),
             (r#"{"dns-add":{"what":["c"],"name":"a b"}}"#, "400"),
         ] {
             let response = post(&path, "/command", command).await;

@@ -14,48 +14,54 @@ pub(super) const DOCUMENT: &str = "targets";
 ///
 /// `true` adds a peer that is not in the settings, and `false` suppresses one that is.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Targets(BTreeMap<PeerAddress, bool>);
+pub(crate) struct Targets(BTreeMap<PeerAddress, bool>);
 
 impl Targets {
     /// Returns the mesh's connection targets, grouped by source.
-    pub fn by_source(&self, configured: &[PeerAddress]) -> Vec<(String, Vec<PeerAddress>)> {
+    pub(crate) fn by_source(&self, configured: &[PeerAddress]) -> Vec<(String, Vec<PeerAddress>)> {
+        let from_settings = self.wanted(configured).cloned().collect();
+        let from_commands = self.added().cloned().collect();
         vec![
-            (
-                "settings".to_owned(),
-                self.wanted(configured).cloned().collect(),
-            ),
-            ("command".to_owned(), self.added().cloned().collect()),
+            ("settings".to_owned(), from_settings),
+            ("command".to_owned(), from_commands),
         ]
     }
 
     /// Loads the overrides from the store. A missing document counts as empty.
-    pub fn load(store: &Store) -> Result<Self, StoreError> {
+    pub(crate) fn load(store: &Store) -> Result<Self, StoreError> {
         Ok(store.load(DOCUMENT)?.unwrap_or_default())
     }
 
     /// Returns whether there are no overrides.
-    pub fn is_empty(&self) -> bool {
+    pub(crate) fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
     /// Deletes the stored overrides.
-    pub fn forget_all(store: &Store) -> Result<(), StoreError> {
+    pub(crate) fn forget_all(store: &Store) -> Result<(), StoreError> {
         store.remove(DOCUMENT)
     }
 
     /// Saves the overrides to the store.
-    pub fn save(&self, store: &Store) -> Result<(), StoreError> {
+    pub(crate) fn save(&self, store: &Store) -> Result<(), StoreError> {
         store.save(DOCUMENT, self)
     }
 
     /// Adds targets. With `replace`, first removes all others, including the configured ones.
-    pub fn connect(&mut self, peers: Vec<PeerAddress>, replace: bool, configured: &[PeerAddress]) {
+    pub(crate) fn connect(
+        &mut self,
+        peers: Vec<PeerAddress>,
+        replace: bool,
+        configured: &[PeerAddress],
+    ) {
         if replace {
             self.0.retain(|_, wanted| !*wanted);
             self.forget(configured.to_vec(), configured);
         }
+
         for peer in peers {
             if configured.contains(&peer) {
+                // A configured peer is a target unless it is suppressed.
                 self.0.remove(&peer);
             } else {
                 self.0.insert(peer, true);
@@ -64,7 +70,7 @@ impl Targets {
     }
 
     /// Removes targets, whether they come from the settings or from a command.
-    pub fn forget(&mut self, peers: Vec<PeerAddress>, configured: &[PeerAddress]) {
+    pub(crate) fn forget(&mut self, peers: Vec<PeerAddress>, configured: &[PeerAddress]) {
         for peer in peers {
             if configured.contains(&peer) {
                 self.0.insert(peer, false);
@@ -76,7 +82,7 @@ impl Targets {
     }
 
     /// Returns whether `peer` is a target, through either the settings or a command.
-    pub fn contains(&self, peer: &PeerAddress, configured: &[PeerAddress]) -> bool {
+    pub(crate) fn contains(&self, peer: &PeerAddress, configured: &[PeerAddress]) -> bool {
         self.0
             .get(peer)
             .copied()
@@ -84,7 +90,7 @@ impl Targets {
     }
 
     /// Returns the targets that were added by commands.
-    pub fn added(&self) -> impl Iterator<Item = &PeerAddress> {
+    pub(crate) fn added(&self) -> impl Iterator<Item = &PeerAddress> {
         self.0
             .iter()
             .filter(|(_, wanted)| **wanted)
@@ -92,7 +98,7 @@ impl Targets {
     }
 
     /// Returns the configured peers that have not been forgotten.
-    pub fn wanted<'a>(
+    pub(crate) fn wanted<'a>(
         &'a self,
         configured: &'a [PeerAddress],
     ) -> impl Iterator<Item = &'a PeerAddress> {

@@ -23,7 +23,7 @@ struct StoredToggles {
 
 /// The current state of each component.
 #[derive(Debug)]
-pub struct Toggles {
+pub(crate) struct Toggles {
     store: Store,
     /// Locked for the duration of a change, including the write to disk.
     stored: Mutex<StoredToggles>,
@@ -40,16 +40,19 @@ impl Toggles {
     /// are configured.
     ///
     /// If the document is unreadable, returns the defaults together with the error.
-    pub fn load(store: Store, configured: &[LegacySocket]) -> (Self, Option<StoreError>) {
+    pub(crate) fn load(store: Store, configured: &[LegacySocket]) -> (Self, Option<StoreError>) {
         let (stored, error) = match store.load::<StoredToggles>(DOCUMENT) {
             Ok(stored) => (stored.unwrap_or_default(), None),
             Err(error) => (StoredToggles::default(), Some(error)),
         };
+
         let on = stored.plugin.unwrap_or(!configured.is_empty());
+        // Without configured sockets, `weave launch-plugin` serves both.
         let sockets = match configured {
             [] => vec![LegacySocket::Weave, LegacySocket::Weavemesh],
             given => given.to_vec(),
         };
+
         let toggles = Self {
             store,
             stored: Mutex::new(stored),
@@ -62,35 +65,39 @@ impl Toggles {
     }
 
     /// Returns the legacy sockets to serve while the plugin component is enabled.
-    pub fn sockets(&self) -> &[LegacySocket] {
+    pub(crate) fn sockets(&self) -> &[LegacySocket] {
         &self.sockets
     }
 
     /// Subscribes to whether the plugin component is enabled.
-    pub fn plugin(&self) -> watch::Receiver<bool> {
+    pub(crate) fn plugin(&self) -> watch::Receiver<bool> {
         self.plugin.subscribe()
     }
 
     /// Subscribes to whether the `weave` network should exist.
-    pub fn network(&self) -> watch::Receiver<bool> {
+    pub(crate) fn network(&self) -> watch::Receiver<bool> {
         self.network.subscribe()
     }
 
     /// Stops maintaining the `weave` network, so that `weave reset` can remove it. The plugin
     /// component stays enabled, because Docker calls the driver during the removal.
-    pub fn leave(&self) {
+    pub(crate) fn leave(&self) {
         self.network.send_replace(false);
     }
 
     /// Subscribes to whether the proxy is enabled.
-    pub fn proxy(&self) -> watch::Receiver<bool> {
+    pub(crate) fn proxy(&self) -> watch::Receiver<bool> {
         self.proxy.subscribe()
     }
 
     /// Enables or disables a component, persists the change and returns the new state.
     ///
     /// `None` keeps the stored state, and enables a component that has none.
-    pub fn switch(&self, component: Component, on: Option<bool>) -> Result<bool, ControlError> {
+    pub(crate) fn switch(
+        &self,
+        component: Component,
+        on: Option<bool>,
+    ) -> Result<bool, ControlError> {
         // Waiting for the lock can also block, because its holder is writing to disk.
         run_blocking(|| self.switch_and_save(component, on))
     }
@@ -101,6 +108,8 @@ impl Toggles {
         on: Option<bool>,
     ) -> Result<bool, ControlError> {
         let mut current = self.stored.lock();
+
+        // The change is made to a copy, so that it has no effect unless it can be saved.
         let mut stored = *current;
         let (switch, last) = match component {
             Component::Plugin => (&self.plugin, &mut stored.plugin),
@@ -112,6 +121,7 @@ impl Toggles {
             .save(DOCUMENT, &stored)
             .map_err(|error| ControlError::Store(error.to_string()))?;
         *current = stored;
+
         switch.send_replace(on);
         if component == Component::Plugin {
             self.network.send_replace(on);

@@ -46,30 +46,30 @@ use crate::docker::engine::EngineError;
 
 /// The state of the Docker API proxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ProxyStatus {
+pub(crate) struct ProxyStatus {
     /// The status of each listener.
-    pub listeners: Vec<ListenerStatus>,
+    pub(crate) listeners: Vec<ListenerStatus>,
     /// Number of connected clients.
-    pub connections: usize,
+    pub(crate) connections: usize,
     /// Number of containers put on Weave networks since the daemon started.
-    pub attached: u64,
+    pub(crate) attached: u64,
     /// Number of containers passed through unchanged since the daemon started.
-    pub skipped: u64,
+    pub(crate) skipped: u64,
     /// Number of containers rejected since the daemon started.
-    pub refused: u64,
+    pub(crate) refused: u64,
 }
 
 /// The state of one listener.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ListenerStatus {
+pub(crate) struct ListenerStatus {
     /// The address of the listener.
-    pub address: ProxyAddress,
+    pub(crate) address: ProxyAddress,
     /// Why the listener is not serving, or `None` if it is.
-    pub error: Option<String>,
+    pub(crate) error: Option<String>,
     /// Whether clients must use TLS.
-    pub tls: bool,
+    pub(crate) tls: bool,
     /// The error from reloading the certificates, while the previous ones remain in use.
-    pub stale: Option<String>,
+    pub(crate) stale: Option<String>,
 }
 
 impl ListenerStatus {

@@ -22,35 +22,35 @@ pub(crate) struct ServicesStatus {
 
 /// A service on one network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ServiceStatus {
+pub(crate) struct ServiceStatus {
     /// The service's name.
-    pub service: String,
+    pub(crate) service: String,
     /// The network.
-    pub network: NetworkId,
+    pub(crate) network: NetworkId,
     /// The network's name, if Docker is available. Filled in by the caller.
-    pub network_name: Option<String>,
+    pub(crate) network_name: Option<String>,
     /// The service's virtual address on the network.
-    pub vip: Ipv4Addr,
+    pub(crate) vip: Ipv4Addr,
     /// The running tasks.
     #[serde(rename = "tasks")]
-    pub backends: Vec<BackendStatus>,
+    pub(crate) backends: Vec<BackendStatus>,
 }
 
 /// A task of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackendStatus {
+pub(crate) struct BackendStatus {
     /// The task's address.
-    pub address: Ipv4Addr,
+    pub(crate) address: Ipv4Addr,
     /// The peer on whose host the task runs.
-    pub peer: PeerId,
+    pub(crate) peer: PeerId,
     /// The peer's nickname. Filled in by the caller.
-    pub host: String,
+    pub(crate) host: String,
     /// How certain this host is that the task is running.
-    pub certainty: Certainty,
+    pub(crate) certainty: Certainty,
     /// Whether the task accepts connections.
-    pub state: TaskState,
+    pub(crate) state: TaskState,
     /// Number of connections from local containers to the task through the VIP.
-    pub connections: usize,
+    pub(crate) connections: usize,
 }
 
 impl BackendStatus {
@@ -63,7 +63,7 @@ impl BackendStatus {
 /// How certain it is that a task is running, from most to least certain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Certainty {
+pub(crate) enum Certainty {
     /// The task's host reports it as running.
     Confirmed,
     /// The task's host has not confirmed it since its daemon restarted, or the swarm node is down

@@ -21,8 +21,10 @@ pub(super) struct StatusCache<T> {
 impl<T: Clone> StatusCache<T> {
     /// Creates an empty cache. `subsystem` names the subsystem in warnings.
     pub(super) const fn new(subsystem: &'static str) -> Self {
-        let cached = Mutex::new(None);
-        Self { subsystem, cached }
+        Self {
+            subsystem,
+            cached: Mutex::new(None),
+        }
     }
 
     /// Awaits a fresh status. On timeout, returns the cached one, if any, together with a warning.
@@ -36,21 +38,22 @@ impl<T: Clone> StatusCache<T> {
         if !is_wanted {
             return (None, None);
         }
-        let status = timeout(TIMEOUT, status).await;
-        let mut cached = self.cached.lock();
-        if let Ok(status) = status {
-            *cached = Some((Instant::now(), status.clone()));
+
+        if let Ok(status) = timeout(TIMEOUT, status).await {
+            *self.cached.lock() = Some((Instant::now(), status.clone()));
             return (Some(status), None);
         }
-        let fallback = match &*cached {
-            Some((at, _)) => format!(
-                "showing its status from {} ago",
-                render::duration(at.elapsed())
-            ),
-            None => "its status is omitted".to_owned(),
+
+        let Some((cached_at, status)) = self.cached.lock().clone() else {
+            let warning = timeout_warning(self.subsystem, "its status is omitted");
+            return (None, Some(warning));
         };
-        let warning = timeout_warning(self.subsystem, &fallback);
-        (cached.clone().map(|(_, status)| status), Some(warning))
+        let age = render::duration(cached_at.elapsed());
+        let fallback = format!("showing its status from {age} ago");
+        (
+            Some(status),
+            Some(timeout_warning(self.subsystem, &fallback)),
+        )
     }
 }
 

@@ -14,28 +14,31 @@ use super::{transports, vip_conflicts};
 use crate::attach::{AttachmentReport, Attachments};
 use crate::common::nicknames::Nicknames;
 use crate::common::task::run_blocking;
-use crate::common::types::{EndpointId, NetworkId};
+use crate::common::types::{EndpointId, NetworkId, SegmentId};
 use crate::common::warnings::{Warning, Warnings};
 use crate::config::{Rejected, Scope, Settings};
 use crate::datapath::{DatapathError, HostDatapath};
-use crate::dns::Dns;
+use crate::dns::{Dns, DnsStatus};
 use crate::docker::mirror::Mirror;
-use crate::ipam::Ipam;
+use crate::ipam::{Ipam, IpamStatus};
 use crate::linux::link::LinkTraffic;
 use crate::linux::tap;
 use crate::mesh::{Kind, Mesh, MeshStatus};
-use crate::network::{MulticastStatus, NetworkStatus, Networks, TransportStatus};
+use crate::network::{EndpointStatus, MulticastStatus, NetworkStatus, Networks, TransportStatus};
 use crate::plugin::scope::ScopeSelector;
 use crate::plugin::sockets::Sockets;
-use crate::policy::{Enforcer, NetworkView, PolicyStatus};
+use crate::policy::{Enforcer, Flow, NetworkView, PolicyStatus};
 use crate::proxy::Proxy;
-use crate::services::{Services, ServicesStatus};
+use crate::services::{ServiceStatus, Services, ServicesStatus};
 use crate::transport::path_mtu::PathMtus;
 use crate::tunnel::TunnelStatus;
 
+/// The names of this host's Docker networks.
+type NetworkNames = BTreeMap<NetworkId, String>;
+
 /// Builds status reports by querying the subsystems.
 #[derive(Debug)]
-pub struct Collector {
+pub(crate) struct Collector {
     pub(crate) started: Instant,
     pub(crate) settings: Settings,
     pub(crate) rejected: Vec<Rejected>,
@@ -88,138 +91,88 @@ impl Default for StatusCaches {
     }
 }
 
+/// The sections that a report is built for.
+#[derive(Debug, Clone, Copy)]
+struct Wanted<'a>(&'a [Section]);
+
+impl Wanted<'_> {
+    fn has(self, section: Section) -> bool {
+        self.0.contains(&section)
+    }
+
+    fn has_any(self, sections: &[Section]) -> bool {
+        sections.iter().any(|section| self.has(*section))
+    }
+
+    fn needs_datapath(self) -> bool {
+        use Section::{Connections, Networks, Peers, Plugin, Tunnel};
+        self.has_any(&[Connections, Peers, Networks, Tunnel, Plugin])
+    }
+
+    /// The datapath's status builds on the transports, which the networks select.
+    fn needs_networks(self) -> bool {
+        use Section::{Endpoints, Flows, Policy};
+        self.needs_datapath() || self.has_any(&[Endpoints, Policy, Flows])
+    }
+
+    /// Most sections need the mesh only for the nicknames of peers.
+    fn needs_mesh(self) -> bool {
+        use Section::{Dns, Endpoints, Ipam, Policy, Services, Targets};
+        self.needs_datapath() || self.has_any(&[Targets, Services, Dns, Policy, Endpoints, Ipam])
+    }
+}
+
 impl ReportSource for Collector {
     /// Builds a report, querying only the subsystems that `sections` need.
     ///
     /// Docker's requests contend with these queries, so cluster-wide lists are built only for the
     /// sections that display them.
     async fn report(&self, sections: &[Section]) -> Report {
-        use Section::{
-            Connections, Dns, Endpoints, Flows, Ipam, Multicast, Networks, Peers, Plugin, Policy,
-            Services, Targets, Tunnel,
-        };
-        let wanted = |of: &[Section]| sections.iter().any(|section| of.contains(section));
-        let caches = &self.caches;
-        // The datapath status includes nicknames and routes, so it needs the mesh and the networks.
-        let datapath_sections = [Connections, Peers, Networks, Tunnel, Plugin];
-        let needs_datapath = wanted(&datapath_sections);
-        let needs_networks = needs_datapath || wanted(&[Endpoints, Policy, Flows]);
-        let needs_mesh =
-            needs_datapath || wanted(&[Targets, Services, Dns, Policy, Endpoints, Ipam]);
-        let mesh = needs_mesh.then(|| self.mesh.status());
-        let network = needs_networks.then(|| self.networks.status());
-        let ipam = wanted(&[Ipam]).then(|| self.ipam.status().ok());
+        let wanted = Wanted(sections);
+
+        // These subsystems answer from memory.
+        let mesh = self.mesh_status(wanted);
+        let mut network = self.network_status(wanted);
+        let ipam = self.ipam_status(wanted);
+        let nicknames = mesh.as_ref().map(MeshStatus::nicknames).unwrap_or_default();
+
+        // These query the kernel. One that is slow yields its cached status and a warning.
         let ((services, services_warning), (attachments, attachments_warning)) = tokio::join!(
-            caches
+            self.caches
                 .services
-                .get_or_stale(wanted(&[Services]), self.services.status()),
-            caches
+                .get_or_stale(wanted.has(Section::Services), self.services.status()),
+            self.caches
                 .attachments
-                .get_or_stale(wanted(&[Networks]), self.attachments.report())
+                .get_or_stale(wanted.has(Section::Networks), self.attachments.report()),
         );
-        let mut network = network.unwrap_or_default();
         let services = services.unwrap_or_default();
-        let names = mesh.as_ref().map(MeshStatus::nicknames).unwrap_or_default();
-        let mut transports = std::mem::take(&mut network.transports);
-        for transport in &mut transports {
-            transport.nickname = names.get(transport.peer);
-        }
-        let datapath = self.datapath_status(transports.clone(), &names);
+        let transports = std::mem::take(&mut network.transports);
         let (datapath, datapath_warning) =
-            caches.datapath.get_or_stale(needs_datapath, datapath).await;
-        let datapath = datapath.unwrap_or(DatapathStatus {
-            transports,
-            ..DatapathStatus::default()
-        });
-        let mut warnings: Vec<_> = [services_warning, attachments_warning, datapath_warning]
-            .into_iter()
-            .flatten()
-            .collect();
+            self.datapath_status(wanted, transports, &nicknames).await;
+
+        let mut warnings = Vec::new();
+        warnings.extend(services_warning);
+        warnings.extend(attachments_warning);
+        warnings.extend(datapath_warning);
         warnings.extend(self.all_warnings(&network, &services));
-        let networks = self.docker.network_names();
-        let segments = network.segments.iter().map(|segment| {
-            let remote = network.remote_endpoint_counts.get(&segment.segment);
-            let networks = segment.networks.iter().map(|id| NetworkReport {
-                id: id.clone(),
-                name: networks.get(id).cloned(),
-                subnets: segment.subnets.clone(),
-                scope: if segment.segment.is_swarm() {
-                    Scope::Global
-                } else {
-                    Scope::Local
-                },
-                encrypted: segment.encrypted,
-            });
-            SegmentReport {
-                id: segment.segment.clone(),
-                vni: Some(segment.vni),
-                mtu: Some(segment.mtu),
-                networks: networks.collect(),
-                peers: segment
-                    .peers
-                    .iter()
-                    .map(|peer| names.unique(*peer))
-                    .collect(),
-                remote_endpoints: remote.copied().unwrap_or(0),
-                vxlan: datapath.vxlan.get(&segment.segment.tag()).copied(),
-            }
-        });
-        let segments: Vec<_> = segments.collect();
-        let views = network
-            .segments
-            .iter()
-            .zip(&segments)
-            .map(|(status, report)| NetworkView {
-                segment: report.id.clone(),
-                name: report.name(),
-                hosts: status
-                    .peers
-                    .iter()
-                    .map(|peer| (*peer, names.unique(*peer)))
-                    .collect(),
-            });
-        let policy = self.policy.status(views.collect());
-        let (policy, policy_warning) = caches.policy.get_or_stale(wanted(&[Policy]), policy).await;
-        let mut policy = policy.unwrap_or_default();
-        warnings.extend(policy.warnings.drain(..).chain(policy_warning));
+
+        // The subsystems know only IDs. Everything below adds the names that users know.
+        let network_names = self.docker.network_names();
+        let segments = segment_reports(&network, &datapath, &network_names, &nicknames);
+
+        let views = network_views(&network, &segments, &nicknames);
+        let mut policy = self.policy_status(wanted, views).await;
+        warnings.append(&mut policy.warnings);
+
         let mut endpoints = network.endpoints;
-        let network_name = |id: &str| {
-            let id: NetworkId = id.parse().ok()?;
-            Some(networks.get(&id).cloned().unwrap_or(id.short().to_owned()))
-        };
-        let mut container_ids = self.container_ids();
-        for endpoint in &mut endpoints {
-            endpoint.container_id = container_ids.remove(&endpoint.endpoint);
-            endpoint.network = endpoint.network.as_deref().and_then(network_name);
+        self.describe_local_endpoints(&mut endpoints, &network_names);
+        if wanted.has(Section::Endpoints) {
+            endpoints.extend(self.remote_endpoints(&segments));
         }
-        let multicast = wanted(&[Multicast]).then(|| self.multicast_status(network_name));
-        if wanted(&[Endpoints]) {
-            endpoints.extend(run_blocking(|| self.networks.remote_endpoints()));
-        }
-        for endpoint in &mut endpoints {
-            if names.is_shared(&endpoint.host) {
-                endpoint.host = names.unique(endpoint.peer.unwrap_or(self.mesh.id()));
-            }
-        }
-        let mut services = services.services;
-        for service in &mut services {
-            service.network_name = networks.get(&service.network).cloned();
-            for task in &mut service.backends {
-                task.host = names.unique(task.peer);
-            }
-        }
-        let dns = self.dns.as_ref().map(|dns| {
-            let mut status = dns.status();
-            if wanted(&[Dns]) {
-                status.entries = run_blocking(|| dns.entries());
-            }
-            let tombstones = mesh
-                .as_ref()
-                .and_then(|mesh| mesh.tombstones.get(&Kind::NAME.0));
-            status.tombstones = tombstones.copied().unwrap_or(0);
-            status
-        });
+        self.disambiguate_hosts(&mut endpoints, &nicknames);
+
         warnings.extend(self.tap_warning());
+
         let mut report = Report {
             version: env!("CARGO_PKG_VERSION").to_owned(),
             uptime_seconds: self.started.elapsed().as_secs(),
@@ -227,49 +180,80 @@ impl ReportSource for Collector {
             settings: self.settings.effective(),
             rejected: self.rejected.clone(),
             warnings,
+            dns: self.dns_status(wanted, mesh.as_ref()),
             mesh,
-            ipam: ipam.flatten(),
-            dns,
+            ipam,
             proxy: self.proxy.status(),
             transports: datapath.transports,
             tunnel: datapath.tunnel,
             segments,
             endpoints,
-            multicast: multicast.unwrap_or_default(),
+            multicast: self.multicast_status(wanted, &network_names),
             attachments: attachments.unwrap_or_default(),
-            services,
+            services: name_services(services.services, &network_names, &nicknames),
             capabilities: datapath.capabilities,
             plugin_sockets: self.sockets.report(),
             policy,
             flows: Vec::new(),
         };
-        let segment_names: BTreeMap<_, _> = report
-            .segments
-            .iter()
-            .map(|segment| (segment.id.clone(), segment.name()))
-            .collect();
-        for endpoint in &mut report.endpoints {
-            if !endpoint.local {
-                endpoint.network = segment_names.get(&endpoint.segment).cloned();
-            }
-        }
-        if wanted(&[Flows]) {
-            for mut flow in self.policy.flows().await {
-                flow.network = report.network_name(&flow.key.segment);
-                report.flows.push(flow);
-            }
+        if wanted.has(Section::Flows) {
+            report.flows = self.flows(&report).await;
         }
         report
     }
 }
 
 impl Collector {
+    fn mesh_status(&self, wanted: Wanted<'_>) -> Option<MeshStatus> {
+        if !wanted.needs_mesh() {
+            return None;
+        }
+        Some(self.mesh.status())
+    }
+
+    fn network_status(&self, wanted: Wanted<'_>) -> NetworkStatus {
+        if !wanted.needs_networks() {
+            return NetworkStatus::default();
+        }
+        self.networks.status()
+    }
+
+    fn ipam_status(&self, wanted: Wanted<'_>) -> Option<IpamStatus> {
+        if !wanted.has(Section::Ipam) {
+            return None;
+        }
+        self.ipam.status().ok()
+    }
+
+    /// Returns the status of the datapath, and a warning if it is stale.
     async fn datapath_status(
         &self,
+        wanted: Wanted<'_>,
         mut transports: Vec<TransportStatus>,
-        names: &Nicknames,
+        nicknames: &Nicknames,
+    ) -> (DatapathStatus, Option<Warning>) {
+        for transport in &mut transports {
+            transport.nickname = nicknames.get(transport.peer);
+        }
+
+        let query = self.query_datapath(transports.clone(), nicknames);
+        let cache = &self.caches.datapath;
+        let (status, warning) = cache.get_or_stale(wanted.needs_datapath(), query).await;
+
+        // Without the datapath, the transports are still known. Only their MTUs are missing.
+        let fallback = DatapathStatus {
+            transports,
+            ..DatapathStatus::default()
+        };
+        (status.unwrap_or(fallback), warning)
+    }
+
+    async fn query_datapath(
+        &self,
+        mut transports: Vec<TransportStatus>,
+        nicknames: &Nicknames,
     ) -> DatapathStatus {
-        let tunnel = transports::tunnel(&self.datapath, names).await;
+        let tunnel = transports::tunnel(&self.datapath, nicknames).await;
         transports::add_mtus(
             &mut transports,
             &self.path_mtus,
@@ -277,12 +261,81 @@ impl Collector {
             tunnel.as_ref(),
         )
         .await;
-        let vxlan = self.datapath.vxlan_traffic().await.unwrap_or_default();
+
         DatapathStatus {
             tunnel,
             transports,
-            vxlan,
+            vxlan: self.datapath.vxlan_traffic().await.unwrap_or_default(),
             capabilities: capabilities(&self.datapath).await,
+        }
+    }
+
+    /// Returns the status of network policy. If it is stale, its warnings say so.
+    async fn policy_status(&self, wanted: Wanted<'_>, views: Vec<NetworkView>) -> PolicyStatus {
+        let query = self.policy.status(views);
+        let cache = &self.caches.policy;
+        let (status, warning) = cache.get_or_stale(wanted.has(Section::Policy), query).await;
+
+        let mut status = status.unwrap_or_default();
+        status.warnings.extend(warning);
+        status
+    }
+
+    /// Returns the flows, with their networks named as in `report`.
+    async fn flows(&self, report: &Report) -> Vec<Flow> {
+        let mut flows = Vec::new();
+        for mut flow in self.policy.flows().await {
+            flow.network = report.network_name(&flow.key.segment);
+            flows.push(flow);
+        }
+        flows
+    }
+
+    fn dns_status(&self, wanted: Wanted<'_>, mesh: Option<&MeshStatus>) -> Option<DnsStatus> {
+        let dns = self.dns.as_ref()?;
+
+        let mut status = dns.status();
+        if wanted.has(Section::Dns) {
+            status.entries = run_blocking(|| dns.entries());
+        }
+
+        // Names are records of the mesh, which therefore keeps their tombstones.
+        let tombstones = mesh.and_then(|mesh| mesh.tombstones.get(&Kind::NAME.0));
+        status.tombstones = tombstones.copied().unwrap_or(0);
+        Some(status)
+    }
+
+    /// Adds the IDs of containers, and replaces the IDs of networks with their names.
+    fn describe_local_endpoints(&self, endpoints: &mut [EndpointStatus], names: &NetworkNames) {
+        let mut container_ids = self.container_ids();
+        for endpoint in endpoints {
+            endpoint.container_id = container_ids.remove(&endpoint.endpoint);
+            let network_id = endpoint.network.take();
+            endpoint.network = network_id.and_then(|id| network_name(names, &id));
+        }
+    }
+
+    /// Returns the endpoints of other hosts, each under the local name of its segment.
+    fn remote_endpoints(&self, segments: &[SegmentReport]) -> Vec<EndpointStatus> {
+        let segment_names: BTreeMap<&SegmentId, String> = segments
+            .iter()
+            .map(|segment| (&segment.id, segment.name()))
+            .collect();
+
+        let mut endpoints = run_blocking(|| self.networks.remote_endpoints());
+        for endpoint in &mut endpoints {
+            endpoint.network = segment_names.get(&endpoint.segment).cloned();
+        }
+        endpoints
+    }
+
+    /// Adds the peer's ID to each host name that several peers have.
+    fn disambiguate_hosts(&self, endpoints: &mut [EndpointStatus], nicknames: &Nicknames) {
+        for endpoint in endpoints {
+            if nicknames.is_shared(&endpoint.host) {
+                let peer = endpoint.peer.unwrap_or(self.mesh.id());
+                endpoint.host = nicknames.unique(peer);
+            }
         }
     }
 
@@ -312,11 +365,18 @@ impl Collector {
         ids
     }
 
-    fn multicast_status(&self, name: impl Fn(&str) -> Option<String>) -> Vec<MulticastStatus> {
+    fn multicast_status(&self, wanted: Wanted<'_>, names: &NetworkNames) -> Vec<MulticastStatus> {
+        if !wanted.has(Section::Multicast) {
+            return Vec::new();
+        }
+
         let limits = self.datapath.pruning_limits();
         let mut segments = run_blocking(|| self.networks.multicast_status());
         for segment in &mut segments {
-            segment.networks = segment.networks.iter().filter_map(|id| name(id)).collect();
+            let ids = segment.networks.iter();
+            segment.networks = ids.filter_map(|id| network_name(names, id)).collect();
+
+            // The kernel's limits are reported only if the segment has no reason of its own.
             if let Some(error) = &limits.multicast {
                 let reason = format!("pruning over VXLAN needs Linux 6.4 or later: {error}");
                 segment.multicast_flooded.get_or_insert(reason);
@@ -337,6 +397,7 @@ impl Collector {
             (Scope::Auto, _) => "the engine was in a swarm at startup",
             _ => "set by WEAVE_SCOPE",
         };
+
         Some(ScopeReport {
             configured,
             effective,
@@ -346,16 +407,20 @@ impl Collector {
 
     fn all_warnings(&self, network: &NetworkStatus, services: &ServicesStatus) -> Vec<Warning> {
         let mut warnings = self.warnings.all();
+
         // A swarm authenticates its nodes, so it needs no password.
         let is_standalone = *self.scope.subscribe().borrow() == Some(Scope::Local);
         if self.settings.password.is_none() && is_standalone {
             warnings.push(no_password(self.settings.port.control()));
         }
+
+        // These messages include their remedies, if there are any.
         let plain = |text: &String| Warning::new(text, "");
         warnings.extend(self.scope.warning().iter().map(plain));
         warnings.extend(network.warnings.iter().map(plain));
         warnings.extend(services.problems.iter().map(plain));
         warnings.extend(vip_conflicts::find(&network.endpoints, &services.services));
+
         if let Some(reason) = &services.unsupported {
             warnings.push(Warning::new(
                 format!("virtual IPs of swarm services do not work on this host: {reason}"),
@@ -373,19 +438,105 @@ impl Collector {
     }
 }
 
+/// Returns the name of the network with this ID, or the short ID if Docker has not reported one.
+fn network_name(names: &NetworkNames, id: &str) -> Option<String> {
+    let id: NetworkId = id.parse().ok()?;
+    match names.get(&id) {
+        Some(name) => Some(name.clone()),
+        None => Some(id.short().to_owned()),
+    }
+}
+
+/// Returns one report for each of `network.segments`, in the same order.
+fn segment_reports(
+    network: &NetworkStatus,
+    datapath: &DatapathStatus,
+    names: &NetworkNames,
+    nicknames: &Nicknames,
+) -> Vec<SegmentReport> {
+    let mut reports = Vec::new();
+    for status in &network.segments {
+        let scope = if status.segment.is_swarm() {
+            Scope::Global
+        } else {
+            Scope::Local
+        };
+        let networks = status.networks.iter().map(|id| NetworkReport {
+            id: id.clone(),
+            name: names.get(id).cloned(),
+            subnets: status.subnets.clone(),
+            scope,
+            encrypted: status.encrypted,
+        });
+        let peers = status.peers.iter().map(|peer| nicknames.unique(*peer));
+        let remote_endpoints = network.remote_endpoint_counts.get(&status.segment);
+
+        reports.push(SegmentReport {
+            id: status.segment.clone(),
+            vni: Some(status.vni),
+            mtu: Some(status.mtu),
+            networks: networks.collect(),
+            peers: peers.collect(),
+            remote_endpoints: remote_endpoints.copied().unwrap_or(0),
+            vxlan: datapath.vxlan.get(&status.segment.tag()).copied(),
+        });
+    }
+    reports
+}
+
+/// Returns the names that network policy needs for its warnings.
+fn network_views(
+    network: &NetworkStatus,
+    reports: &[SegmentReport],
+    nicknames: &Nicknames,
+) -> Vec<NetworkView> {
+    debug_assert_eq!(network.segments.len(), reports.len());
+
+    let mut views = Vec::new();
+    for (status, report) in network.segments.iter().zip(reports) {
+        let peers = status.peers.iter();
+        views.push(NetworkView {
+            segment: report.id.clone(),
+            name: report.name(),
+            hosts: peers.map(|peer| (*peer, nicknames.unique(*peer))).collect(),
+        });
+    }
+    views
+}
+
+/// Fills in the names of the services' networks and of their tasks' hosts.
+fn name_services(
+    mut services: Vec<ServiceStatus>,
+    names: &NetworkNames,
+    nicknames: &Nicknames,
+) -> Vec<ServiceStatus> {
+    for service in &mut services {
+        service.network_name = names.get(&service.network).cloned();
+        for task in &mut service.backends {
+            task.host = nicknames.unique(task.peer);
+        }
+    }
+    services
+}
+
+/// Returns the kernel features that the datapath lacks.
 async fn capabilities(datapath: &HostDatapath) -> Vec<Capability> {
-    let missing = |name: &str, detail: String| Capability {
-        name: name.to_owned(),
-        available: false,
-        detail,
+    let limitations = match datapath.limitations().await {
+        Ok(limitations) => limitations,
+        Err(error) => vec![error],
     };
-    let limits = datapath
-        .limitations()
-        .await
-        .unwrap_or_else(|error| vec![error]);
-    let limits = limits.into_iter().map(|limit| match limit {
-        DatapathError::Unsupported { what, reason } => missing(what, reason),
-        other => missing("a required feature", other.to_string()),
-    });
-    limits.collect()
+
+    let mut capabilities = Vec::new();
+    for limitation in limitations {
+        let (name, detail) = match limitation {
+            DatapathError::Unsupported { what, reason } => (what, reason),
+            other => ("a required feature", other.to_string()),
+        };
+        capabilities.push(Capability {
+            name: name.to_owned(),
+            available: false,
+            detail,
+        });
+    }
+    capabilities
 }

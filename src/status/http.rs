@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use serde::Deserialize;
+use thiserror::Error;
 use tokio::net::TcpListener;
 use tokio::time::timeout;
 use warp::Filter;
@@ -30,7 +31,7 @@ const PAGE: &str = include_str!("page.html");
 
 /// Serves the status page, `/status`, `/report`, `/metrics` and `/healthz` until the future is
 /// dropped. If binding fails, sets a warning and retries.
-pub async fn serve(address: SocketAddr, source: Arc<impl ReportSource>, warnings: Warnings) {
+pub(crate) async fn serve(address: SocketAddr, source: Arc<impl ReportSource>, warnings: Warnings) {
     let listener = loop {
         match TcpListener::bind(address).await {
             Ok(listener) => break listener,
@@ -43,6 +44,7 @@ pub async fn serve(address: SocketAddr, source: Arc<impl ReportSource>, warnings
         }
     };
     warnings.clear(TOPIC);
+
     tracing::info!("status server listening on http://{address}/status");
     serve::serve(listener, routes(source)).await
 }
@@ -56,6 +58,7 @@ fn routes(source: Arc<impl ReportSource>) -> Routes {
         }
     });
     let reading = warp::get().or(warp::head()).unify();
+
     host_check
         .untuple_one()
         .and(reading)
@@ -93,22 +96,31 @@ async fn rejection_response(rejection: Rejection) -> Result<HttpResponse, Infall
 /// This prevents DNS rebinding, in which a web page points its own domain at this host's address so
 /// that the browser lets it read the responses.
 fn is_this_host(host: Option<&str>) -> bool {
+    // Browsers always send the header.
     let Some(host) = host else { return true };
-    let name = match host.rsplit_once(':') {
-        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
-        _ => host,
-    };
-    let unwrapped = name
+
+    // An IP address cannot be rebound.
+    let name = without_port(host);
+    let in_brackets = name
         .strip_prefix('[')
         .and_then(|rest| rest.strip_suffix(']'));
-    if unwrapped.unwrap_or(name).parse::<IpAddr>().is_ok() {
+    if in_brackets.unwrap_or(name).parse::<IpAddr>().is_ok() {
         return true;
     }
-    let own = nix::unistd::gethostname().unwrap_or_default();
-    let own = own.to_string_lossy();
-    let short = own.split('.').next().unwrap_or_default();
-    let mut names = ["localhost", &own, short].into_iter();
-    names.any(|own| !own.is_empty() && own.eq_ignore_ascii_case(name))
+
+    let hostname = nix::unistd::gethostname().unwrap_or_default();
+    let qualified = hostname.to_string_lossy();
+    let unqualified = qualified.split('.').next().unwrap_or_default();
+    ["localhost", &qualified, unqualified]
+        .into_iter()
+        .any(|own| !own.is_empty() && own.eq_ignore_ascii_case(name))
+}
+
+fn without_port(host: &str) -> &str {
+    match host.rsplit_once(':') {
+        Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,
+        _ => host,
+    }
 }
 
 /// Returns the read-only routes, which the control socket also serves.
@@ -120,6 +132,8 @@ pub(crate) fn read_only_routes(source: Arc<impl ReportSource>, report_timeout: D
             Style::Plain
         }
     });
+
+    // Each path selects a view of the report.
     let health = warp::path!("healthz").map(|| Ok(View::Health));
     let metrics = warp::path!("metrics").map(|| Ok(View::Metrics));
     let report = warp::path!("report")
@@ -131,14 +145,22 @@ pub(crate) fn read_only_routes(source: Arc<impl ReportSource>, report_timeout: D
     let table = warp::path!("status" / String)
         .and(style)
         .map(|name: String, style| section(&name).map(|section| View::Table(section, style)));
-    let views = health.or(metrics).unify().or(report).unify();
-    let views = views.or(overview).unify().or(table).unify();
-    let views = views.then(move |view: Result<View, String>| {
+    let view = health
+        .or(metrics)
+        .unify()
+        .or(report)
+        .unify()
+        .or(overview)
+        .unify()
+        .or(table)
+        .unify();
+
+    let views = view.then(move |view: Result<View, UnknownSection>| {
         let source = Arc::clone(&source);
         async move {
             match view {
                 Ok(view) => view.respond(&*source, report_timeout).await,
-                Err(unknown) => HttpResponse::text(StatusCode::NOT_FOUND, unknown),
+                Err(error) => HttpResponse::text(StatusCode::NOT_FOUND, format!("{error}\n")),
             }
         }
     });
@@ -161,7 +183,7 @@ struct ReportQuery {
 }
 
 impl ReportQuery {
-    fn sections(&self) -> Result<Vec<Section>, String> {
+    fn sections(&self) -> Result<Vec<Section>, UnknownSection> {
         match &self.only {
             Some(only) => only.split(',').map(section).collect(),
             None => Ok(Section::value_variants().to_vec()),
@@ -185,12 +207,16 @@ impl View {
             Self::Json(sections) => sections.clone(),
             Self::Table(section, _) => vec![*section],
         };
+
         let Ok(report) = timeout(report_timeout, source.report(&sections)).await else {
+            let response = timed_out(report_timeout);
             return match self {
-                Self::Health => text(format!("degraded\n{}", timed_out(report_timeout).body)),
-                _ => timed_out(report_timeout),
+                // A health check always succeeds, and has its result in the body.
+                Self::Health => text(format!("degraded\n{}", response.body)),
+                _ => response,
             };
         };
+
         // Rendering every container of a large cluster would stall the worker thread.
         if sections.iter().any(|section| section.is_large()) {
             run_blocking(|| self.render(&report))
@@ -202,29 +228,33 @@ impl View {
     fn render(&self, report: &Report) -> HttpResponse {
         match self {
             Self::Health => text(health(report)),
-            Self::Metrics => {
-                metrics::page(report).map_or_else(internal_error, HttpResponse::metrics)
-            }
-            Self::Json(_) => serde_json::to_string_pretty(report)
-                .map_or_else(internal_error, |body| HttpResponse::json(body + "\n")),
+            Self::Metrics => match metrics::page(report) {
+                Ok(page) => HttpResponse::metrics(page),
+                Err(error) => internal_error(error),
+            },
+            Self::Json(_) => match serde_json::to_string_pretty(report) {
+                Ok(json) => HttpResponse::json(json + "\n"),
+                Err(error) => internal_error(error),
+            },
             Self::Overview(style) => text(render::overview(report, *style)),
             Self::Table(section, style) => text(render::section(report, *section, *style)),
         }
     }
 }
 
-/// Parses a section name. The error lists the valid names.
-fn section(name: &str) -> Result<Section, String> {
-    Section::from_str(name, false).map_err(|_| {
-        let all: Vec<_> = Section::value_variants()
-            .iter()
-            .map(ToString::to_string)
-            .collect();
-        format!(
-            "unknown section {name}: expected one of {}\n",
-            all.join(", ")
-        )
-    })
+/// A request named a section that does not exist.
+#[derive(Debug, Error)]
+#[error("unknown section {0}: expected one of {names}", names = section_names())]
+struct UnknownSection(String);
+
+fn section(name: &str) -> Result<Section, UnknownSection> {
+    Section::from_str(name, false).map_err(|_| UnknownSection(name.to_owned()))
+}
+
+fn section_names() -> String {
+    let sections = Section::value_variants().iter();
+    let names: Vec<_> = sections.map(ToString::to_string).collect();
+    names.join(", ")
 }
 
 /// Returns the response to a request that timed out after `waited`.
@@ -241,6 +271,7 @@ fn health(report: &Report) -> String {
     if problems.is_empty() {
         return "ok\n".to_owned();
     }
+
     let lines: String = problems.iter().map(|p| format!("{p}\n")).collect();
     format!("degraded\n{lines}")
 }

@@ -3,10 +3,10 @@
 
 mod cache;
 mod collector;
-pub mod http;
+pub(crate) mod http;
 mod metrics;
-pub mod render;
-pub mod report;
+pub(crate) mod render;
+pub(crate) mod report;
 pub(crate) mod serve;
 mod source;
 #[cfg(test)]
@@ -14,6 +14,6 @@ mod tests;
 mod transports;
 mod vip_conflicts;
 
-pub use self::collector::Collector;
-pub use self::report::Report;
-pub use self::source::ReportSource;
+pub(crate) use self::collector::Collector;
+pub(crate) use self::report::Report;
+pub(crate) use self::source::ReportSource;

@@ -24,117 +24,110 @@ use crate::tunnel::TunnelStatus;
 
 /// A snapshot of the daemon's state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub(crate) struct Report {
     /// The version of the daemon.
-    pub version: String,
+    pub(crate) version: String,
     /// Time since the daemon started, in seconds.
-    pub uptime_seconds: u64,
+    pub(crate) uptime_seconds: u64,
     /// The network scope reported to Docker, or `None` until it has been determined.
-    pub scope: Option<ScopeReport>,
+    pub(crate) scope: Option<ScopeReport>,
     /// The effective value of every setting.
-    pub settings: Vec<EffectiveSetting>,
+    pub(crate) settings: Vec<EffectiveSetting>,
     /// Settings that were ignored because they are invalid.
-    pub rejected: Vec<Rejected>,
+    pub(crate) rejected: Vec<Rejected>,
     /// Problems that need an operator's attention. [`Report::problems`] has the complete list.
-    pub warnings: Vec<Warning>,
+    pub(crate) warnings: Vec<Warning>,
     /// Peers and connections; `None` until the mesh has started.
-    pub mesh: Option<MeshStatus>,
+    pub(crate) mesh: Option<MeshStatus>,
     /// IP address allocation, or `None` if the allocator is not running.
-    pub ipam: Option<IpamStatus>,
+    pub(crate) ipam: Option<IpamStatus>,
     /// weaveDNS, or `None` if it is disabled.
-    pub dns: Option<DnsStatus>,
+    pub(crate) dns: Option<DnsStatus>,
     /// The Docker API proxy, or `None` if it is disabled.
-    #[serde(default)]
-    pub proxy: Option<ProxyStatus>,
+    pub(crate) proxy: Option<ProxyStatus>,
     /// The transport that carries frames to each peer.
-    pub transports: Vec<TransportStatus>,
+    pub(crate) transports: Vec<TransportStatus>,
     /// The encrypted tunnel, or `None` if it is unavailable.
-    pub tunnel: Option<TunnelStatus>,
+    pub(crate) tunnel: Option<TunnelStatus>,
     /// Segments that have local endpoints or that peers advertise.
-    pub segments: Vec<SegmentReport>,
+    pub(crate) segments: Vec<SegmentReport>,
     /// Container endpoints. Remote endpoints are included only on request.
-    pub endpoints: Vec<EndpointStatus>,
+    pub(crate) endpoints: Vec<EndpointStatus>,
     /// The multicast groups and listeners of each segment. Included only on request.
-    #[serde(default)]
-    pub multicast: Vec<MulticastStatus>,
+    pub(crate) multicast: Vec<MulticastStatus>,
     /// The protected containers on this host, and violations of their policies.
-    #[serde(default)]
-    pub policy: PolicyStatus,
+    pub(crate) policy: PolicyStatus,
     /// The flows that this host has seen. Included only on request.
-    #[serde(default)]
-    pub flows: Vec<Flow>,
+    pub(crate) flows: Vec<Flow>,
     /// Addresses added by `weave attach` and `weave expose`.
-    #[serde(default)]
-    pub attachments: Vec<AttachmentReport>,
+    pub(crate) attachments: Vec<AttachmentReport>,
     /// Virtual IPs of swarm services.
-    pub services: Vec<ServiceStatus>,
+    pub(crate) services: Vec<ServiceStatus>,
     /// Kernel features that this host lacks.
-    pub capabilities: Vec<Capability>,
+    pub(crate) capabilities: Vec<Capability>,
     /// The plugin sockets that Docker connects to.
-    pub plugin_sockets: Vec<SocketStatus>,
+    pub(crate) plugin_sockets: Vec<SocketStatus>,
 }
 
 /// The network scope and the reason for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ScopeReport {
+pub(crate) struct ScopeReport {
     /// The value of `WEAVE_SCOPE`.
-    pub configured: Scope,
+    pub(crate) configured: Scope,
     /// The scope reported to Docker.
-    pub effective: Scope,
+    pub(crate) effective: Scope,
     /// Why this scope was chosen.
-    pub reason: String,
+    pub(crate) reason: String,
 }
 
 /// The state of one segment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SegmentReport {
+pub(crate) struct SegmentReport {
     /// The segment's identifier.
-    pub id: SegmentId,
+    pub(crate) id: SegmentId,
     /// The segment's VXLAN network identifier; `None` until the peers have agreed on it.
-    pub vni: Option<Vni>,
+    pub(crate) vni: Option<Vni>,
     /// The largest IP packet that containers may send, in bytes.
-    pub mtu: Option<u16>,
+    pub(crate) mtu: Option<u16>,
     /// Docker networks of this host that belong to the segment.
-    pub networks: Vec<NetworkReport>,
+    pub(crate) networks: Vec<NetworkReport>,
     /// Nicknames of the participating peers.
-    pub peers: Vec<String>,
+    pub(crate) peers: Vec<String>,
     /// Number of endpoints on other hosts.
-    #[serde(default)]
-    pub remote_endpoints: usize,
+    pub(crate) remote_endpoints: usize,
     /// Traffic counters of the segment's VXLAN device, if it has one.
-    #[serde(default)]
-    pub vxlan: Option<LinkTraffic>,
+    pub(crate) vxlan: Option<LinkTraffic>,
 }
 
 /// A Docker network on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NetworkReport {
+pub(crate) struct NetworkReport {
     /// The network's identifier.
-    pub id: NetworkId,
+    pub(crate) id: NetworkId,
     /// The network's name, if Docker has reported it.
-    pub name: Option<String>,
+    pub(crate) name: Option<String>,
     /// The network's subnets.
-    pub subnets: Vec<IpNet>,
+    pub(crate) subnets: Vec<IpNet>,
     /// Global for a swarm network, local for one that this host's engine created.
-    pub scope: Scope,
+    pub(crate) scope: Scope,
     /// Whether all of the network's traffic between hosts is encrypted.
-    pub encrypted: bool,
+    pub(crate) encrypted: bool,
 }
 
 /// A kernel feature that this host lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Capability {
+pub(crate) struct Capability {
     /// The name of the feature.
-    pub name: String,
+    pub(crate) name: String,
     /// Always false, because available features are not listed.
-    pub available: bool,
+    pub(crate) available: bool,
     /// The fallback in use, or the kernel's error.
-    pub detail: String,
+    pub(crate) detail: String,
 }
 
 /// Returns the warning for a mesh that has neither a password nor swarm membership to authenticate
 /// peers.
-pub fn no_password(port: u16) -> Warning {
+pub(crate) fn no_password(port: u16) -> Warning {
     let message = format!(
         "no password is set: any host that can reach TCP port {port} can join the mesh, and \
          container traffic between hosts is not encrypted"
@@ -144,7 +137,7 @@ pub fn no_password(port: u16) -> Warning {
 
 impl SegmentReport {
     /// Returns the name of the segment's first Docker network, or its ID if there is none.
-    pub fn name(&self) -> String {
+    pub(crate) fn name(&self) -> String {
         let name = self
             .networks
             .iter()
@@ -155,13 +148,13 @@ impl SegmentReport {
 
 impl Report {
     /// Returns the effective value of the setting with this name, as status displays it.
-    pub fn setting(&self, name: &str) -> Option<&str> {
+    pub(crate) fn setting(&self, name: &str) -> Option<&str> {
         let setting = self.settings.iter().find(|entry| entry.setting == name)?;
         Some(&setting.value)
     }
 
     /// Returns the name under which the user knows a segment.
-    pub fn network_name(&self, id: &SegmentId) -> String {
+    pub(crate) fn network_name(&self, id: &SegmentId) -> String {
         let segment = self.segments.iter().find(|segment| segment.id == *id);
         segment.map_or_else(|| id.to_string(), SegmentReport::name)
     }
@@ -179,77 +172,42 @@ impl Report {
     }
 
     /// Returns the number of endpoints on other hosts, summed over all segments.
-    pub fn remote_endpoints(&self) -> usize {
+    pub(crate) fn remote_endpoints(&self) -> usize {
         self.segments.iter().map(|s| s.remote_endpoints).sum()
     }
 
     /// Collects the problems from all sections of the report, most urgent first.
-    pub fn problems(&self) -> Vec<Warning> {
-        let mut all = self.warnings.clone();
-        if let Some(mesh) = &self.mesh {
-            if let Err(reason) = &mesh.listening {
-                all.push(Warning::new(
-                    format!("peers cannot connect to this host: {reason}"),
-                    "free the port or set WEAVE_PORT; the daemon keeps retrying",
-                ));
-            }
-            all.extend(isolation_warning(&mesh.connections));
-            all.extend(mesh.warnings.iter().map(|text| Warning::new(text, "")));
+    pub(crate) fn problems(&self) -> Vec<Warning> {
+        let mut problems = self.warnings.clone();
+        problems.extend(self.mesh.iter().flat_map(mesh_problems));
+        problems.extend(self.ipam.iter().flat_map(ipam_problems));
+        problems.extend(self.dns.iter().filter_map(dns_problem));
+        problems.extend(self.proxy.iter().flat_map(proxy_problems));
+        problems.extend(self.plugin_sockets.iter().filter_map(socket_problem));
+
+        for rejected in &self.rejected {
+            problems.push(Warning::new(rejected.to_string(), ""));
         }
-        all.extend(self.ipam.iter().flat_map(ipam_problems));
-        if let Some(dns) = &self.dns
-            && let Err(reason) = &dns.listening
-        {
-            // `nmcli networking off` removes the addresses, and only dockerd's start restores them.
-            let remedy = if *reason == no_bridge_reason() {
-                "restart dockerd to restore the addresses of its bridges; if it runs with \
-                 --bridge=none, set WEAVE_DNS_LISTEN_ADDRESS instead"
-            } else {
-                "free the address or set WEAVE_DNS_LISTEN_ADDRESS; the daemon keeps retrying"
-            };
-            all.push(Warning::new(
-                format!("weaveDNS is not listening: {reason}"),
-                remedy,
-            ));
+        for capability in &self.capabilities {
+            let message = format!("this host lacks {}: {}", capability.name, capability.detail);
+            problems.push(Warning::new(message, ""));
         }
-        for listener in self.proxy.iter().flat_map(|proxy| &proxy.listeners) {
-            let address = &listener.address;
-            all.extend(listener.error.as_ref().map(|error| {
-                Warning::new(
-                    format!("the proxy is not listening on {address}: {error}"),
-                    "free the address, fix the TLS files or change the proxy's options; the \
-                     daemon keeps retrying",
-                )
-            }));
-            all.extend(listener.stale.as_ref().map(|error| {
-                Warning::new(
-                    format!(
-                        "the proxy on {address} is still using its previous certificates: {error}"
-                    ),
-                    "fix the TLS files; they are reloaded when they change",
-                )
-            }));
-        }
-        all.extend(self.plugin_sockets.iter().filter_map(|socket| {
-            let error = socket.error.as_ref()?;
-            Some(Warning::new(
-                format!("Docker cannot reach {}: {error}", socket.path),
-                "stop the process that is using this socket",
-            ))
-        }));
-        all.extend(
-            self.rejected
-                .iter()
-                .map(|rejected| Warning::new(rejected.to_string(), "")),
-        );
-        all.extend(self.capabilities.iter().map(|capability| {
-            Warning::new(
-                format!("this host lacks {}: {}", capability.name, capability.detail),
-                "",
-            )
-        }));
-        all
+        problems
     }
+}
+
+fn mesh_problems(mesh: &MeshStatus) -> Vec<Warning> {
+    let mut problems = Vec::new();
+    if let Err(reason) = &mesh.listening {
+        problems.push(Warning::new(
+            format!("peers cannot connect to this host: {reason}"),
+            "free the port or set WEAVE_PORT; the daemon keeps retrying",
+        ));
+    }
+
+    problems.extend(isolation_warning(&mesh.connections));
+    problems.extend(mesh.warnings.iter().map(|text| Warning::new(text, "")));
+    problems
 }
 
 /// Returns a warning if no connection is established and at least one attempt has failed.
@@ -260,6 +218,7 @@ fn isolation_warning(connections: &[ConnectionStatus]) -> Option<Warning> {
     if connections.iter().any(is_up) {
         return None;
     }
+
     // A connection keeps its failure reason while it is being retried.
     let failed = connections.iter().find(|c| !c.reason.is_empty())?;
     let message = format!(
@@ -271,7 +230,6 @@ fn isolation_warning(connections: &[ConnectionStatus]) -> Option<Warning> {
 }
 
 fn ipam_problems(ipam: &IpamStatus) -> Vec<Warning> {
-    let mut problems = Vec::new();
     let remedy = match ipam.state {
         IpamState::AwaitingConsensus => Some(
             "start the missing peers, or set --ipalloc-init=consensus=N to the actual number of \
@@ -283,14 +241,62 @@ fn ipam_problems(ipam: &IpamStatus) -> Vec<Warning> {
         IpamState::DiskFull => Some("free up space in /var/lib/weave; the daemon keeps retrying"),
         IpamState::Idle | IpamState::Ready => None,
     };
+
+    let mut problems = Vec::new();
     if let Some(remedy) = remedy {
         let message = format!("no new addresses: {}", ipam.reason);
         problems.push(Warning::new(message, remedy));
     }
+
     // Each conflict message includes its remedy.
-    let conflicts = ipam.conflicts.iter();
-    problems.extend(conflicts.map(|conflict| Warning::new(conflict, "")));
+    for conflict in &ipam.conflicts {
+        problems.push(Warning::new(conflict, ""));
+    }
     problems
+}
+
+fn dns_problem(dns: &DnsStatus) -> Option<Warning> {
+    let reason = dns.listening.as_ref().err()?;
+
+    // `nmcli networking off` removes the addresses, and only dockerd's start restores them.
+    let remedy = if *reason == no_bridge_reason() {
+        "restart dockerd to restore the addresses of its bridges; if it runs with --bridge=none, \
+         set WEAVE_DNS_LISTEN_ADDRESS instead"
+    } else {
+        "free the address or set WEAVE_DNS_LISTEN_ADDRESS; the daemon keeps retrying"
+    };
+    let message = format!("weaveDNS is not listening: {reason}");
+    Some(Warning::new(message, remedy))
+}
+
+fn proxy_problems(proxy: &ProxyStatus) -> Vec<Warning> {
+    let mut problems = Vec::new();
+    for listener in &proxy.listeners {
+        let address = &listener.address;
+
+        if let Some(error) = &listener.error {
+            problems.push(Warning::new(
+                format!("the proxy is not listening on {address}: {error}"),
+                "free the address, fix the TLS files or change the proxy's options; the daemon \
+                 keeps retrying",
+            ));
+        }
+        if let Some(error) = &listener.stale {
+            problems.push(Warning::new(
+                format!("the proxy on {address} is still using its previous certificates: {error}"),
+                "fix the TLS files; they are reloaded when they change",
+            ));
+        }
+    }
+    problems
+}
+
+fn socket_problem(socket: &SocketStatus) -> Option<Warning> {
+    let error = socket.error.as_ref()?;
+    Some(Warning::new(
+        format!("Docker cannot reach {}: {error}", socket.path),
+        "stop the process that is using this socket",
+    ))
 }
 
 #[cfg(test)]

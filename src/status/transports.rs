@@ -12,11 +12,14 @@ use crate::tunnel::TunnelStatus;
 /// Returns the tunnel's status with nicknames filled in, or `None` if there is no tunnel.
 pub(super) async fn tunnel(datapath: &HostDatapath, names: &Nicknames) -> Option<TunnelStatus> {
     let tunnel = datapath.tunnel()?;
+
+    // The call waits for the tunnel's control thread.
     let status = blocking(move || tunnel.status()).await;
     let mut status = status.unwrap_or_else(|error| TunnelStatus {
         problem: Some(error.to_string()),
         ..TunnelStatus::default()
     });
+
     for peer in &mut status.peers {
         peer.nickname = names.get(peer.peer);
         let via = peer.via.take().and_then(|id| id.parse().ok());
@@ -32,14 +35,20 @@ pub(super) async fn add_mtus(
     datapath: &HostDatapath,
     tunnel: Option<&TunnelStatus>,
 ) {
-    let uses_vxlan = |transport: &TransportStatus| transport.selected.transport == Transport::Vxlan;
-    let direct = transports.iter().filter(|transport| uses_vxlan(transport));
-    let addresses = direct.filter_map(|transport| transport.address).collect();
-    let mut paths = path_mtus.lock().await;
-    let kernel = |to| datapath.underlay_mtus(to);
-    let underlay = paths.update(&addresses, kernel).await;
+    // The MTU of VXLAN follows from that of the underlay.
+    let vxlan_addresses = transports
+        .iter()
+        .filter(|transport| transport.selected.transport == Transport::Vxlan)
+        .filter_map(|transport| transport.address)
+        .collect();
+    let mut path_mtus = path_mtus.lock().await;
+    let ask_kernel = |to| datapath.underlay_mtus(to);
+    let underlay = path_mtus.update(&vxlan_addresses, ask_kernel).await;
+
+    // The tunnel measures its own.
     let peers = tunnel.iter().flat_map(|tunnel| &tunnel.peers);
     let tunnel_mtus: BTreeMap<_, _> = peers.map(|peer| (peer.peer, peer.mtu)).collect();
+
     for transport in transports {
         transport.mtu = match transport.selected.transport {
             Transport::Vxlan => transport.address.and_then(|to| {

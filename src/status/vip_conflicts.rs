@@ -17,28 +17,32 @@ pub(super) fn find(endpoints: &[EndpointStatus], services: &[ServiceStatus]) -> 
         let segment = SegmentId::of_swarm_network(&service.network);
         owners.insert((segment, IpAddr::V4(service.vip)), &service.service);
     }
+
     let mut warnings = Vec::new();
     for endpoint in endpoints {
+        // Docker reports the name moments after it has created the endpoint.
+        let Some(container) = &endpoint.container else {
+            continue;
+        };
         for address in &endpoint.addresses {
-            // Docker reports the name moments after it has created the endpoint.
-            if let Some(container) = &endpoint.container
-                && let Some(service) = owners.get(&(endpoint.segment.clone(), *address))
-            {
-                warnings.push(Warning::new(
-                    format!(
-                        "address {address} of container {container} is also the virtual IP of \
-                         service {service}, which receives its traffic: swarm has allocated it \
-                         twice"
-                    ),
-                    format!(
-                        "restart the container (for a task, use `docker service update --force`), \
-                         and then {RELOAD_SWARM_ALLOCATOR}"
-                    ),
-                ));
+            if let Some(service) = owners.get(&(endpoint.segment.clone(), *address)) {
+                warnings.push(warning(*address, container, service));
             }
         }
     }
     warnings
+}
+
+fn warning(address: IpAddr, container: &str, service: &str) -> Warning {
+    let message = format!(
+        "address {address} of container {container} is also the virtual IP of service {service}, \
+         which receives its traffic: swarm has allocated it twice"
+    );
+    let remedy = format!(
+        "restart the container (for a task, use `docker service update --force`), and then \
+         {RELOAD_SWARM_ALLOCATOR}"
+    );
+    Warning::new(message, remedy)
 }
 
 #[cfg(test)]

@@ -10,12 +10,41 @@ use std::fmt;
 
 use self::snapshot::{Labels, Snapshot, labels, peer_labels};
 use super::Report;
-use crate::mesh::{ConnectionState, MeshStatus, PeerStatus};
+use crate::dns::DnsCounters;
+use crate::ipam::IpamStatus;
+use crate::mesh::{ConnectionState, MeshCounters, MeshStatus, PeerStatus};
 use crate::network::{EndpointStatus, Transport};
+use crate::tunnel::{TunnelPeerStatus, TunnelStatus};
 
 /// Renders all metrics for `report`.
 pub(super) fn page(report: &Report) -> Result<String, fmt::Error> {
     let mut metrics = Snapshot::default();
+
+    daemon(&mut metrics, report);
+    if let Some(mesh) = &report.mesh {
+        connections(&mut metrics, report, mesh);
+        peers(&mut metrics, report, mesh);
+        replica(&mut metrics, mesh);
+        sessions(&mut metrics, &mesh.counters);
+    }
+    if let Some(status) = &report.tunnel {
+        tunnel(&mut metrics, status);
+    }
+    segments(&mut metrics, report);
+    vxlan(&mut metrics, report);
+    attachments(&mut metrics, report);
+    services(&mut metrics, report);
+    policy(&mut metrics, report);
+    if let Some(ipam) = &report.ipam {
+        main_range(&mut metrics, report, ipam);
+        allocator(&mut metrics, ipam);
+    }
+    dns(&mut metrics, report);
+
+    metrics.encode()
+}
+
+fn daemon(metrics: &mut Snapshot, report: &Report) {
     let version = labels(&[("version", &report.version)]);
     metrics.gauges("weave_build_info", "Version of the daemon", [(version, 1)]);
     metrics.gauge(
@@ -23,6 +52,7 @@ pub(super) fn page(report: &Report) -> Result<String, fmt::Error> {
         "Time since the daemon started",
         report.uptime_seconds,
     );
+
     metrics.gauge(
         "weave_problems",
         "Number of warnings shown by `weave status`",
@@ -33,34 +63,19 @@ pub(super) fn page(report: &Report) -> Result<String, fmt::Error> {
         "Number of settings that were ignored because they are invalid",
         report.rejected.len(),
     );
-    mesh(&mut metrics, report);
-    tunnel(&mut metrics, report);
-    segments(&mut metrics, report);
-    services(&mut metrics, report);
-    policy(&mut metrics, report);
-    ipam(&mut metrics, report);
-    dns(&mut metrics, report);
-    metrics.encode()
 }
 
-fn mesh(metrics: &mut Snapshot, report: &Report) {
-    let Some(mesh) = &report.mesh else {
-        return;
-    };
-    connections(metrics, report, mesh);
-    let known = |reachable: bool| {
-        let count = mesh
-            .peers
-            .iter()
-            .filter(|peer| peer.reachable == reachable)
-            .count();
-        (labels(&[("reachable", &reachable)]), count)
-    };
-    metrics.gauges(
-        "weave_peers",
-        "Known peers, including this one",
-        [false, true].map(known),
-    );
+fn peers(metrics: &mut Snapshot, report: &Report, mesh: &MeshStatus) {
+    let reachable = mesh.peers.iter().filter(|peer| peer.reachable).count();
+    let known = [
+        (
+            labels(&[("reachable", &false)]),
+            mesh.peers.len() - reachable,
+        ),
+        (labels(&[("reachable", &true)]), reachable),
+    ];
+    metrics.gauges("weave_peers", "Known peers, including this one", known);
+
     let rtts = mesh.connections.iter().filter_map(|connection| {
         let labels = peer_labels(connection.nickname.as_deref()?, connection.peer?);
         Some((labels, connection.rtt?.as_secs_f64()))
@@ -70,6 +85,7 @@ fn mesh(metrics: &mut Snapshot, report: &Report) {
         "Round-trip time to each directly connected peer",
         rtts,
     );
+
     let transports = report.transports.iter().map(|transport| {
         let peer = peer_labels(&transport.nickname, transport.peer);
         let kind = labels(&[("transport", &transport.selected.transport)]);
@@ -80,10 +96,15 @@ fn mesh(metrics: &mut Snapshot, report: &Report) {
         "Transport that carries frames to each peer",
         transports,
     );
+}
+
+/// Adds the metrics of the local replica of the mesh's records.
+fn replica(metrics: &mut Snapshot, mesh: &MeshStatus) {
     let peer_samples = |value: fn(&PeerStatus) -> u64| {
         let sample = move |peer: &PeerStatus| (peer_labels(&peer.nickname, peer.id), value(peer));
         mesh.peers.iter().map(sample)
     };
+
     metrics.gauges(
         "weave_mesh_records",
         "Records of each peer in the local replica; equal on all peers once gossip has converged",
@@ -99,7 +120,9 @@ fn mesh(metrics: &mut Snapshot, report: &Report) {
         "Tombstones of deleted records in the local replica",
         mesh.tombstones.values().sum::<usize>(),
     );
-    let counters = &mesh.counters;
+}
+
+fn sessions(metrics: &mut Snapshot, counters: &MeshCounters) {
     metrics.counter(
         "weave_mesh_sessions_total",
         "Peer sessions established",
@@ -132,6 +155,7 @@ fn connections(metrics: &mut Snapshot, report: &Report, mesh: &MeshStatus) {
             ConnectionState::Retrying => "retrying",
             ConnectionState::Refused => "failed",
         };
+
         let transport = report
             .transports
             .iter()
@@ -142,12 +166,17 @@ fn connections(metrics: &mut Snapshot, report: &Report, mesh: &MeshStatus) {
             Some(Transport::Tunnel) => ("sleeve", "yes"),
             Some(Transport::None) | None => ("unknown", ""),
         };
+
         // Both series exist, so that an alert on unencrypted connections sees 0 and not "no data".
         for series in ["", "yes"] {
             let labels = labels(&[("state", &state), ("type", &kind), ("encryption", &series)]);
-            *counts.entry(labels).or_insert(0_usize) += usize::from(series == encryption);
+            let count = counts.entry(labels).or_insert(0_usize);
+            if series == encryption {
+                *count += 1;
+            }
         }
     }
+
     metrics.gauges(
         "weave_connections",
         "Peer connections by state, type (fastdp is VXLAN, sleeve is the tunnel) and encryption",
@@ -161,22 +190,19 @@ fn policy(metrics: &mut Snapshot, report: &Report) {
         "Local endpoints that have a network policy",
         report.policy.protected.len(),
     );
-    let samples = report.policy.violations.iter().flat_map(|violations| {
-        let (network, service) = (
-            report.network_name(&violations.segment),
-            &violations.service,
-        );
-        violations.packets.iter().map(move |(reason, packets)| {
-            (
-                labels(&[
-                    ("network", &network),
-                    ("service", service),
-                    ("reason", reason),
-                ]),
-                *packets,
-            )
-        })
-    });
+
+    let mut samples = Vec::new();
+    for violations in &report.policy.violations {
+        let network = report.network_name(&violations.segment);
+        for (reason, packets) in &violations.packets {
+            let labels = labels(&[
+                ("network", &network),
+                ("service", &violations.service),
+                ("reason", reason),
+            ]);
+            samples.push((labels, *packets));
+        }
+    }
     metrics.counters(
         "weave_policy_violations_total",
         "Packets that violated network policy or reached one of its limits",
@@ -184,96 +210,119 @@ fn policy(metrics: &mut Snapshot, report: &Report) {
     );
 }
 
-fn tunnel(metrics: &mut Snapshot, report: &Report) {
-    let Some(tunnel) = &report.tunnel else {
-        return;
-    };
+fn tunnel(metrics: &mut Snapshot, tunnel: &TunnelStatus) {
     let peers: Vec<_> = tunnel
         .peers
         .iter()
         .map(|peer| (peer_labels(&peer.nickname, peer.peer), peer))
         .collect();
+
+    tunnel_traffic(metrics, &peers);
+    tunnel_handshakes(metrics, &peers);
+    tunnel_drops(metrics, tunnel, &peers);
+}
+
+fn tunnel_traffic(metrics: &mut Snapshot, peers: &[(Labels, &TunnelPeerStatus)]) {
     metrics.counters(
         "weave_tunnel_sent_bytes_total",
         "Bytes sent to each peer through the tunnel",
-        samples(&peers, |p| p.sent.bytes),
+        samples(peers, |p| p.sent.bytes),
     );
     metrics.counters(
         "weave_tunnel_sent_packets_total",
         "Datagrams sent to each peer through the tunnel",
-        samples(&peers, |p| p.sent.packets),
+        samples(peers, |p| p.sent.packets),
     );
+
     metrics.counters(
         "weave_tunnel_received_bytes_total",
         "Bytes received from each peer through the tunnel",
-        samples(&peers, |p| p.received.bytes),
+        samples(peers, |p| p.received.bytes),
     );
     metrics.counters(
         "weave_tunnel_received_packets_total",
         "Datagrams received from each peer through the tunnel",
-        samples(&peers, |p| p.received.packets),
+        samples(peers, |p| p.received.packets),
     );
+
     metrics.counters(
         "weave_tunnel_relayed_bytes_total",
         "Bytes relayed to each peer on behalf of other peers",
-        samples(&peers, |p| p.relayed.bytes),
+        samples(peers, |p| p.relayed.bytes),
     );
     metrics.counters(
         "weave_tunnel_relayed_packets_total",
         "Datagrams relayed to each peer on behalf of other peers",
-        samples(&peers, |p| p.relayed.packets),
+        samples(peers, |p| p.relayed.packets),
     );
+}
+
+fn tunnel_handshakes(metrics: &mut Snapshot, peers: &[(Labels, &TunnelPeerStatus)]) {
     metrics.counters(
         "weave_tunnel_handshakes_total",
         "Handshakes completed with each peer, including rekeys",
-        samples(&peers, |p| p.handshakes),
+        samples(peers, |p| p.handshakes),
     );
     metrics.counters(
         "weave_tunnel_handshakes_retransmitted_total",
         "Handshake messages retransmitted to each peer",
-        samples(&peers, |p| p.handshakes_retransmitted),
+        samples(peers, |p| p.handshakes_retransmitted),
     );
     metrics.counters(
         "weave_tunnel_handshakes_refused_total",
         "Handshake messages from each peer that were rejected",
-        samples(&peers, |p| p.handshakes_refused),
+        samples(peers, |p| p.handshakes_refused),
     );
-    let drops = peers.iter().flat_map(|(peer_labels, peer)| {
-        peer.drops.iter().map(move |(cause, count)| {
+}
+
+fn tunnel_drops(
+    metrics: &mut Snapshot,
+    tunnel: &TunnelStatus,
+    peers: &[(Labels, &TunnelPeerStatus)],
+) {
+    let mut drops = Vec::new();
+    for (peer_labels, peer) in peers {
+        for (cause, count) in &peer.drops {
             let cause = labels(&[("cause", cause)]);
-            ([peer_labels.clone(), cause].concat(), *count)
-        })
-    });
-    let congestion =
-        Some(("congestion", &tunnel.congestion_drops)).filter(|(_, count)| **count > 0);
-    let unattributed = tunnel
-        .drops
-        .iter()
-        .map(|(cause, count)| (cause.as_str(), count));
-    let unattributed = unattributed.chain(congestion).map(|(cause, count)| {
-        let labels = labels(&[("peer", &""), ("id", &""), ("cause", &cause)]);
-        (labels, *count)
-    });
+            drops.push(([peer_labels.clone(), cause].concat(), *count));
+        }
+    }
+
+    // All series of a metric have the same labels, so those of an unknown peer are empty.
+    let without_peer = |cause: &str| labels(&[("peer", &""), ("id", &""), ("cause", &cause)]);
+    for (cause, count) in &tunnel.drops {
+        drops.push((without_peer(cause), *count));
+    }
+    if tunnel.congestion_drops > 0 {
+        drops.push((without_peer("congestion"), tunnel.congestion_drops));
+    }
+
     metrics.counters(
         "weave_tunnel_drops_total",
         "Packets dropped by the tunnel, by cause and, if known, by peer",
-        drops.chain(unattributed),
+        drops,
     );
 }
 
 fn segments(metrics: &mut Snapshot, report: &Report) {
-    let endpoints = report.segments.iter().flat_map(|segment| {
+    let mut endpoints = Vec::new();
+    for segment in &report.segments {
         let is_local = |e: &&EndpointStatus| e.local && e.segment == segment.id;
-        let here = report.endpoints.iter().filter(is_local).count();
-        let counts = [("elsewhere", segment.remote_endpoints), ("here", here)];
-        let labels = |place: &str| labels(&[("segment", &segment.id), ("place", &place)]);
-        counts.map(|(place, count)| (labels(place), count))
-    });
+        let local = report.endpoints.iter().filter(is_local).count();
+
+        for (place, count) in [("elsewhere", segment.remote_endpoints), ("here", local)] {
+            if count > 0 {
+                let labels = labels(&[("segment", &segment.id), ("place", &place)]);
+                endpoints.push((labels, count));
+            }
+        }
+    }
     metrics.gauges(
         "weave_segment_endpoints",
         "Local and remote container endpoints on each segment",
-        endpoints.filter(|(_, count)| *count > 0),
+        endpoints,
     );
+
     let mtus = report.segments.iter().filter_map(|segment| {
         let labels = labels(&[("segment", &segment.id)]);
         Some((labels, u32::from(segment.mtu?)))
@@ -283,11 +332,16 @@ fn segments(metrics: &mut Snapshot, report: &Report) {
         "MTU of each segment's containers",
         mtus,
     );
-    let vxlan = report.segments.iter().filter_map(|segment| {
-        let labels = labels(&[("segment", &segment.id)]);
-        Some((labels, segment.vxlan.as_ref()?))
-    });
-    let vxlan: Vec<_> = vxlan.collect();
+}
+
+fn vxlan(metrics: &mut Snapshot, report: &Report) {
+    let mut vxlan = Vec::new();
+    for segment in &report.segments {
+        if let Some(traffic) = &segment.vxlan {
+            vxlan.push((labels(&[("segment", &segment.id)]), traffic));
+        }
+    }
+
     metrics.counters(
         "weave_vxlan_sent_bytes_total",
         "Bytes sent over VXLAN, by segment",
@@ -298,6 +352,7 @@ fn segments(metrics: &mut Snapshot, report: &Report) {
         "Frames sent over VXLAN, by segment",
         samples(&vxlan, |p| p.sent.packets),
     );
+
     metrics.counters(
         "weave_vxlan_received_bytes_total",
         "Bytes received over VXLAN, by segment",
@@ -308,11 +363,15 @@ fn segments(metrics: &mut Snapshot, report: &Report) {
         "Frames received over VXLAN, by segment",
         samples(&vxlan, |p| p.received.packets),
     );
+
     metrics.counters(
         "weave_vxlan_drops_total",
         "VXLAN drops and errors in both directions, including unwanted multicast, by segment",
         samples(&vxlan, |p| p.dropped),
     );
+}
+
+fn attachments(metrics: &mut Snapshot, report: &Report) {
     metrics.gauge(
         "weave_attachments",
         "Addresses added by `weave attach` and `weave expose`",
@@ -326,6 +385,7 @@ fn services(metrics: &mut Snapshot, report: &Report) {
     for service in &report.services {
         let network = service.network.short();
         let service_labels = labels(&[("service", &service.service), ("network", &network)]);
+
         let ready = service
             .backends
             .iter()
@@ -335,9 +395,11 @@ fn services(metrics: &mut Snapshot, report: &Report) {
             let ready = labels(&[("ready", &is_ready)]);
             tasks.insert([service_labels.clone(), ready].concat(), count);
         }
+
         let open = service.backends.iter().map(|task| task.connections).sum();
         connections.insert(service_labels, open);
     }
+
     metrics.gauges(
         "weave_service_tasks",
         "Running tasks behind each virtual IP of a swarm service",
@@ -350,31 +412,32 @@ fn services(metrics: &mut Snapshot, report: &Report) {
     );
 }
 
-fn ipam(metrics: &mut Snapshot, report: &Report) {
-    let Some(ipam) = &report.ipam else {
-        return;
-    };
-    let mut spaces = ipam.spaces.iter();
-    let main = spaces.find(|space| space.subnet == ipam.range);
-    let unreachable = main.map_or(0, |space| space.unreachable.try_into().unwrap_or(u64::MAX));
+/// Adds the metrics of `IPALLOC_RANGE`, which exclude all other subnets.
+fn main_range(metrics: &mut Snapshot, report: &Report, ipam: &IpamStatus) {
+    let main = ipam.spaces.iter().find(|space| space.subnet == ipam.range);
+    let owners = main.map_or(&[][..], |space| &space.peers[..]);
     let all = size(ipam.range);
-    let owners = || main.into_iter().flat_map(|space| &space.peers);
+
     let own_id = report.mesh.as_ref().map(|mesh| mesh.id);
-    let own = owners().find(|owner| Some(owner.peer) == own_id);
+    let own = owners.iter().find(|owner| Some(owner.peer) == own_id);
     let local_used = own.map_or(0, |own| own.active);
     metrics.gauges(
         "weave_ips",
         "Addresses of IPALLOC_RANGE allocated by this peer",
         [(labels(&[("state", &"local-used")]), local_used)],
     );
-    let used: u64 = owners().map(|owner| owner.active).sum();
+    let used: u64 = owners.iter().map(|owner| owner.active).sum();
     metrics.gauge(
         "weave_ipam_used_addresses",
         "Addresses of IPALLOC_RANGE allocated by all peers",
         used,
     );
     metrics.gauge("weave_max_ips", "Size of IPALLOC_RANGE", all);
-    let unreachable_owners = owners().filter(|owner| !owner.reachable && owner.addresses > 0);
+
+    let unreachable = main.map_or(0, |space| space.unreachable.try_into().unwrap_or(u64::MAX));
+    let unreachable_owners = owners
+        .iter()
+        .filter(|owner| !owner.reachable && owner.addresses > 0);
     metrics.gauge(
         "weave_ipam_unreachable_count",
         "Unreachable peers that own addresses of IPALLOC_RANGE",
@@ -390,6 +453,9 @@ fn ipam(metrics: &mut Snapshot, report: &Report) {
         "Percentage of IPALLOC_RANGE owned by unreachable peers",
         unreachable as f64 * 100.0 / all as f64,
     );
+}
+
+fn allocator(metrics: &mut Snapshot, ipam: &IpamStatus) {
     let waiting = |kind: &str| ipam.pending.get(kind).copied().unwrap_or(0);
     metrics.gauge(
         "weave_ipam_pending_allocates",
@@ -401,22 +467,22 @@ fn ipam(metrics: &mut Snapshot, report: &Report) {
         "Pending address claims",
         waiting("claim"),
     );
+
     metrics.gauges(
         "weave_ipam_state",
         "State of the IP address allocator",
         [(labels(&[("state", &ipam.state)]), 1)],
     );
-    let owned = ipam.spaces.iter().flat_map(|space| {
+
+    let mut owned = Vec::new();
+    for space in &ipam.spaces {
         let subnet = labels(&[("subnet", &space.subnet)]);
-        space.peers.iter().map(move |peer| {
-            let peer_labels = peer_labels(&peer.nickname, peer.peer);
+        for owner in &space.peers {
+            let peer = peer_labels(&owner.nickname, owner.peer);
             // An IPv6 subnet can exceed the 64-bit integers that the encoder supports.
-            (
-                [subnet.clone(), peer_labels].concat(),
-                peer.addresses as f64,
-            )
-        })
-    });
+            owned.push(([subnet.clone(), peer].concat(), owner.addresses as f64));
+        }
+    }
     metrics.gauges(
         "weave_ipam_addresses",
         "Addresses owned by each peer, by subnet",
@@ -428,6 +494,7 @@ fn dns(metrics: &mut Snapshot, report: &Report) {
     let Some(dns) = &report.dns else {
         return;
     };
+
     metrics.gauge(
         "weave_dns_entries",
         "DNS entries registered on this peer",
@@ -448,28 +515,35 @@ fn dns(metrics: &mut Snapshot, report: &Report) {
         "Tombstones of deleted DNS entries",
         dns.tombstones,
     );
+
     metrics.gauge(
         "weave_dns_serving",
         "Whether weaveDNS is listening",
         u32::from(dns.listening.is_ok()),
     );
-    let counters = &dns.counters;
-    let queries = counters.by_type.iter().flat_map(|(query_type, outcomes)| {
-        outcomes.iter().map(move |(outcome, count)| {
+    dns_queries(metrics, &dns.counters);
+}
+
+fn dns_queries(metrics: &mut Snapshot, counters: &DnsCounters) {
+    let mut queries = Vec::new();
+    for (query_type, outcomes) in &counters.by_type {
+        for (outcome, count) in outcomes {
             let labels = labels(&[("type", query_type), ("outcome", outcome)]);
-            (labels, *count)
-        })
-    });
+            queries.push((labels, *count));
+        }
+    }
     metrics.counters(
         "weave_dns_queries_total",
         "DNS queries by type and outcome",
         queries,
     );
+
     metrics.histogram(
         "weave_dns_answer_seconds",
         "Latency of DNS queries that were answered without forwarding",
         &counters.answer_times,
     );
+
     let failures = counters.upstream_failures.iter().map(|(server, count)| {
         let labels = labels(&[("server", server)]);
         (labels, *count)
@@ -486,14 +560,15 @@ fn samples<T>(
     objects: &[(Labels, &T)],
     value: fn(&T) -> u64,
 ) -> impl Iterator<Item = (Labels, u64)> {
-    let objects = objects.iter();
-    objects.map(move |(labels, object)| (labels.clone(), value(object)))
+    objects
+        .iter()
+        .map(move |(labels, object)| (labels.clone(), value(object)))
 }
 
+/// Returns the number of addresses in a subnet, saturating at the largest value of a gauge.
 fn size(subnet: ipnet::IpNet) -> u64 {
-    1_u64
-        .checked_shl(u32::from(subnet.max_prefix_len() - subnet.prefix_len()))
-        .unwrap_or(u64::MAX)
+    let host_bits = u32::from(subnet.max_prefix_len() - subnet.prefix_len());
+    1_u64.checked_shl(host_bits).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

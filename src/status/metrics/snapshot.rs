@@ -82,8 +82,8 @@ pub(super) fn peer_labels(nickname: &str, id: PeerId) -> Labels {
 
 /// Formats the values of labels.
 pub(super) fn labels(pairs: &[(&'static str, &dyn Display)]) -> Labels {
-    let pairs = pairs.iter();
     pairs
+        .iter()
         .map(|(name, value)| (*name, value.to_string()))
         .collect()
 }
@@ -95,19 +95,19 @@ struct Series<M>(BTreeMap<Labels, M>);
 
 impl<M> Series<M> {
     fn new<V>(samples: impl IntoIterator<Item = (Labels, V)>, metric: fn(V) -> M) -> Self {
-        let samples = samples.into_iter();
-        Self(
-            samples
-                .map(|(labels, value)| (labels, metric(value)))
-                .collect(),
-        )
+        let series = samples
+            .into_iter()
+            .map(|(labels, value)| (labels, metric(value)));
+        Self(series.collect())
     }
 }
 
 impl<M: EncodeMetric + TypedMetric> EncodeMetric for Series<M> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        let mut series = self.0.iter();
-        series.try_for_each(|(labels, metric)| metric.encode(encoder.encode_family(labels)?))
+        for (labels, metric) in &self.0 {
+            metric.encode(encoder.encode_family(labels)?)?;
+        }
+        Ok(())
     }
 
     fn metric_type(&self) -> MetricType {
@@ -121,21 +121,18 @@ struct Histogram(AnswerTimes);
 
 impl EncodeMetric for Histogram {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
-        let AnswerTimes {
-            buckets,
-            count,
-            sum,
-        } = &self.0;
-        let finite = buckets
-            .iter()
-            .map(|(bound, total)| (bound.as_secs_f64(), *total));
+        let times = &self.0;
+
         // The report's buckets are cumulative, but the encoder accumulates them itself.
+        let mut buckets = Vec::new();
         let mut below = 0;
-        let buckets: Vec<_> = finite
-            .chain([(f64::INFINITY, *count)])
-            .map(|(bound, total)| (bound, total - std::mem::replace(&mut below, total)))
-            .collect();
-        encoder.encode_histogram::<NoLabelSet>(sum.as_secs_f64(), *count, &buckets, None)
+        for (bound, total) in &times.buckets {
+            buckets.push((bound.as_secs_f64(), total - below));
+            below = *total;
+        }
+        buckets.push((f64::INFINITY, times.count - below));
+
+        encoder.encode_histogram::<NoLabelSet>(times.sum.as_secs_f64(), times.count, &buckets, None)
     }
 
     fn metric_type(&self) -> MetricType {

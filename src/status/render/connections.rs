@@ -2,15 +2,18 @@
 
 use super::duration;
 use super::mesh::{reached, transport};
-use super::text::{State, Text, cell, optional, state_cell};
+use super::text::{Cell, State, Text, cell, optional, state_cell};
+use crate::common::nicknames::Nicknames;
 use crate::mesh::{ConnectionState, ConnectionStatus, MeshStatus, PeerStatus};
 use crate::network::TransportStatus;
 use crate::status::Report;
 
 pub(super) fn connections(report: &Report, text: &mut Text) {
     let Some(mesh) = &report.mesh else { return };
-    text.headers("DIR  ADDRESS  STATE  PEER  TRANSPORT  MTU  RTT  INFO");
+
+    text.start_table("DIR  ADDRESS  STATE  PEER  TRANSPORT  MTU  RTT  INFO");
     let names = mesh.nicknames();
+
     for connection in &mesh.connections {
         let transport = connection.peer.and_then(|peer| transport(report, peer));
         let direction = if connection.outbound { "->" } else { "<-" };
@@ -18,22 +21,22 @@ pub(super) fn connections(report: &Report, text: &mut Text) {
             cell(direction),
             cell(connection.address),
             state_cell(connection.state.to_string(), state(connection.state)),
-            match (connection.peer, &connection.nickname) {
-                (Some(peer), Some(nickname)) if names.is_shared(nickname) => {
-                    cell(names.unique(peer))
-                }
-                (_, nickname) => cell(nickname.as_deref().unwrap_or("-")),
-            },
+            peer_name(connection, &names),
             optional(transport.map(|t| t.selected.transport)),
             optional(transport.and_then(|t| t.mtu)),
             optional(connection.rtt.map(duration)),
             cell(info(connection, transport)),
         ]);
     }
+
     for peer in without_session(mesh) {
         let transport = transport(report, peer.id);
-        let mut info = vec![format!("reachable {}", reached(mesh, &names, peer).0)];
-        info.extend(transport.map(|t| t.selected.reason.clone()));
+        let (route, _) = reached(mesh, &names, peer);
+        let mut info = format!("reachable {route}");
+        if let Some(transport) = transport {
+            info += &format!("; {}", transport.selected.reason);
+        }
+
         text.add_row([
             cell(""),
             optional(peer.addresses.first()),
@@ -42,8 +45,15 @@ pub(super) fn connections(report: &Report, text: &mut Text) {
             optional(transport.map(|t| t.selected.transport)),
             optional(transport.and_then(|t| t.mtu)),
             cell("-"),
-            cell(info.join("; ")),
+            cell(info),
         ]);
+    }
+}
+
+fn peer_name(connection: &ConnectionStatus, names: &Nicknames) -> Cell {
+    match (connection.peer, &connection.nickname) {
+        (Some(peer), Some(nickname)) if names.is_shared(nickname) => cell(names.unique(peer)),
+        (_, nickname) => optional(nickname.as_ref()),
     }
 }
 
@@ -56,12 +66,13 @@ fn without_session(mesh: &MeshStatus) -> impl Iterator<Item = &PeerStatus> {
 
 fn info(connection: &ConnectionStatus, transport: Option<&TransportStatus>) -> String {
     let mut info = vec![connection.reason.clone()];
-    info.extend(transport.map(|t| t.selected.reason.clone()));
-    info.extend(
-        connection
-            .retry_in
-            .map(|after| format!("retrying in {}", duration(after))),
-    );
+    if let Some(transport) = transport {
+        info.push(transport.selected.reason.clone());
+    }
+    if let Some(delay) = connection.retry_in {
+        info.push(format!("retrying in {}", duration(delay)));
+    }
+
     info.retain(|part| !part.is_empty());
     info.join("; ")
 }

@@ -1,51 +1,66 @@
 //! `weave status dns`: the weaveDNS listener, query statistics and entries.
 
-use super::text::{Text, cell, counts, list, yes_or_no};
+use super::text::{Text, cell, counts, list, optional, yes_or_no};
+use crate::dns::DnsStatus;
 use crate::status::Report;
 
 pub(super) fn dns(report: &Report, text: &mut Text) {
     let Some(dns) = &report.dns else {
-        return text.add_line("weaveDNS is disabled: WEAVE_DNS is off");
+        text.add_line("weaveDNS is disabled: WEAVE_DNS is off");
+        return;
     };
-    text.add_line(match &dns.listening {
-        Ok(address) => format!("serving {} on {address}", dns.domain),
-        Err(reason) => format!("not serving {}: {reason}", dns.domain),
-    });
-    text.add_line(if dns.upstreams.is_empty() {
-        "upstream servers: none configured on the host".to_owned()
-    } else {
-        format!("upstream servers: {}", list(&dns.upstreams))
-    });
-    let counters = &dns.counters;
-    text.add_line(format!("queries: {}", counts(counters.total())));
-    let times = &counters.answer_times;
-    if times.count > 0 {
-        let mean = times.sum.as_nanos() / u128::from(times.count);
-        let (whole, tenths) = (mean / 1000, mean / 100 % 10);
-        text.add_line(format!("mean latency: {whole}.{tenths} µs"));
-    }
-    if let Some(failure) = &counters.last_failure {
-        text.add_line(format!("last failure: {failure}"));
-    }
-    if dns.unreachable > 0 {
-        text.add_line(format!("entries of unreachable hosts: {}", dns.unreachable));
-    }
-    text.add_line(format!("tombstones: {}", dns.tombstones));
-    text.headers("NAME  ADDRESS  CONTAINER  SEGMENT  HOST  REACHABLE");
+
+    server(dns, text);
+    statistics(dns, text);
+
+    text.start_table("NAME  ADDRESS  CONTAINER  SEGMENT  HOST  REACHABLE");
     let names = report.nicknames();
     for entry in &dns.entries {
+        let segment = match &entry.segment {
+            Some(segment) => segment.as_str(),
+            None => "all",
+        };
         text.add_row([
             cell(&entry.name),
             cell(entry.address),
-            cell(entry.container.as_deref().unwrap_or("-")),
-            cell(
-                entry
-                    .segment
-                    .as_ref()
-                    .map_or("all", |segment| segment.as_str()),
-            ),
+            optional(entry.container.as_ref()),
+            cell(segment),
             cell(names.unique(entry.peer)),
             yes_or_no(entry.reachable),
         ]);
     }
+}
+
+fn server(dns: &DnsStatus, text: &mut Text) {
+    match &dns.listening {
+        Ok(address) => text.add_line(format!("serving {} on {address}", dns.domain)),
+        Err(reason) => text.add_line(format!("not serving {}: {reason}", dns.domain)),
+    }
+
+    if dns.upstreams.is_empty() {
+        text.add_line("upstream servers: none configured on the host");
+    } else {
+        text.add_line(format!("upstream servers: {}", list(&dns.upstreams)));
+    }
+}
+
+fn statistics(dns: &DnsStatus, text: &mut Text) {
+    let counters = &dns.counters;
+    text.add_line(format!("queries: {}", counts(counters.total())));
+
+    let times = &counters.answer_times;
+    if times.count > 0 {
+        let mean_nanos = times.sum.as_nanos() / u128::from(times.count);
+        let micros = mean_nanos / 1000;
+        let tenths = mean_nanos / 100 % 10;
+        text.add_line(format!("mean latency: {micros}.{tenths} µs"));
+    }
+    if let Some(failure) = &counters.last_failure {
+        text.add_line(format!("last failure: {failure}"));
+    }
+
+    if dns.unreachable > 0 {
+        text.add_line(format!("entries of unreachable hosts: {}", dns.unreachable));
+    }
+    text.add_line(format!("tombstones: {}", dns.tombstones));
 }

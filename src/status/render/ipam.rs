@@ -5,6 +5,7 @@ use crate::status::Report;
 
 pub(super) fn ipam(report: &Report, text: &mut Text) {
     let Some(ipam) = &report.ipam else { return };
+
     text.add_line(format!("{}: {}", ipam.state, ipam.reason));
     if !ipam.pending.is_empty() {
         text.add_line(format!("pending: {}", counts(&ipam.pending)));
@@ -12,10 +13,13 @@ pub(super) fn ipam(report: &Report, text: &mut Text) {
     for conflict in &ipam.conflicts {
         text.add_line(format!("conflict: {conflict}"));
     }
+
+    // Nobody owns addresses until the ring has been bootstrapped.
     if ipam.ring.is_none() {
         return;
     }
-    text.headers("SUBNET  PEER  ADDRESSES  SHARE  IN USE  REACHABLE");
+
+    text.start_table("SUBNET  PEER  ADDRESSES  SHARE  IN USE  REACHABLE");
     let names = report.nicknames();
     let percent = |thousandths: u32| format!("{}.{} %", thousandths / 10, thousandths % 10);
     for space in &ipam.spaces {
@@ -30,6 +34,7 @@ pub(super) fn ipam(report: &Report, text: &mut Text) {
             ]);
         }
     }
+
     for space in &ipam.spaces {
         for (number, owner) in [
             (space.unreachable, "owned by unreachable peers"),

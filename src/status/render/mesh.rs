@@ -10,55 +10,54 @@ use crate::mesh::{MeshStatus, PeerStatus};
 use crate::network::TransportStatus;
 use crate::status::Report;
 
-pub(super) fn overview(
-    report: &Report,
-    mesh: &MeshStatus,
-    line: &mut impl FnMut(&str, String, State),
-) {
-    line("Peer", mesh.id.called(&mesh.nickname), State::Plain);
+pub(super) fn overview(report: &Report, mesh: &MeshStatus, text: &mut Text) {
+    text.add_field("Peer", mesh.id.called(&mesh.nickname), State::Plain);
     match &mesh.listening {
-        Ok(address) => line("Listening", address.to_string(), State::Plain),
-        Err(reason) => line("Listening", format!("no: {reason}"), State::Bad),
+        Ok(address) => text.add_field("Listening", address, State::Plain),
+        Err(reason) => text.add_field("Listening", format!("no: {reason}"), State::Bad),
     }
-    let password = match (mesh.password, mesh.swarm) {
-        (true, _) => "set: container traffic is encrypted",
-        (false, true) => {
-            "not set: only nodes of this swarm can join; only networks with `-o encrypted` are encrypted"
-        }
-        (false, false) => {
-            "not set: any host that can reach this one can join; container traffic is not encrypted"
-        }
-    };
-    line("Password", password.to_owned(), State::Plain);
-    let reachable = mesh.peers.iter().filter(|p| p.reachable).count();
-    let state = if reachable == mesh.peers.len() {
+    text.add_field("Password", password(mesh), State::Plain);
+
+    let known = mesh.peers.len();
+    let reachable = mesh.peers.iter().filter(|peer| peer.reachable).count();
+    let state = if reachable == known {
         State::Good
     } else {
         State::Bad
     };
-    let known = mesh.peers.len();
-    line("Peers", format!("{known} ({reachable} reachable)"), state);
+    text.add_field("Peers", format!("{known} ({reachable} reachable)"), state);
+
     let states = tally(mesh.connections.iter().map(|c| c.state));
-    line("Connections", states, State::Plain);
-    let failing = mesh.targets.iter().filter(|t| t.error.is_some()).count();
-    match failing {
-        0 => line("Targets", mesh.targets.len().to_string(), State::Plain),
-        _ => {
-            let all = mesh.targets.len();
-            line(
-                "Targets",
-                format!("{all} ({failing} unresolved)"),
-                State::Bad,
-            );
-        }
+    text.add_field("Connections", states, State::Plain);
+
+    let targets = mesh.targets.len();
+    let unresolved = mesh.targets.iter().filter(|t| t.error.is_some()).count();
+    if unresolved == 0 {
+        text.add_field("Targets", targets, State::Plain);
+    } else {
+        let value = format!("{targets} ({unresolved} unresolved)");
+        text.add_field("Targets", value, State::Bad);
     }
+
     let transports = tally(report.transports.iter().map(|t| t.selected.transport));
-    line("Transports", transports, State::Plain);
+    text.add_field("Transports", transports, State::Plain);
+}
+
+/// Describes whether a password is set, and what follows from that.
+fn password(mesh: &MeshStatus) -> &'static str {
+    if mesh.password {
+        "set: container traffic is encrypted"
+    } else if mesh.swarm {
+        "not set: only nodes of this swarm can join; only networks with `-o encrypted` are encrypted"
+    } else {
+        "not set: any host that can reach this one can join; container traffic is not encrypted"
+    }
 }
 
 pub(super) fn peers(report: &Report, text: &mut Text) {
     let Some(mesh) = &report.mesh else { return };
-    text.headers("PEER  ID  REACHABLE  TRANSPORT  MTU  LINKS  VERSION  ADDRESSES");
+
+    text.start_table("PEER  ID  REACHABLE  TRANSPORT  MTU  LINKS  VERSION  ADDRESSES");
     let names = mesh.nicknames();
     for peer in &mesh.peers {
         let transport = transport(report, peer.id);
@@ -76,9 +75,13 @@ pub(super) fn peers(report: &Report, text: &mut Text) {
     }
 }
 
+/// Describes the route to a peer.
 pub(super) fn reached(mesh: &MeshStatus, names: &Nicknames, peer: &PeerStatus) -> (String, State) {
+    if peer.id == mesh.id {
+        return ("this host".to_owned(), State::Good);
+    }
+
     match peer.via {
-        _ if peer.id == mesh.id => ("this host".to_owned(), State::Good),
         Some(hop) if peer.reachable && hop == peer.id => ("directly".to_owned(), State::Good),
         Some(hop) if peer.reachable => (format!("via {}", names.unique(hop)), State::Good),
         _ => ("no".to_owned(), State::Bad),
@@ -87,7 +90,8 @@ pub(super) fn reached(mesh: &MeshStatus, names: &Nicknames, peer: &PeerStatus) -
 
 pub(super) fn targets(report: &Report, text: &mut Text) {
     let Some(mesh) = &report.mesh else { return };
-    text.headers("TARGET  SOURCE  ADDRESSES");
+
+    text.start_table("TARGET  SOURCE  ADDRESSES");
     for target in &mesh.targets {
         let resolved = match &target.error {
             Some(error) => state_cell(error, State::Bad),

@@ -25,7 +25,7 @@ use crate::ipam::IpamState;
 
 /// Whether the output is coloured.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Style {
+pub(crate) enum Style {
     /// Plain text.
     Plain,
     /// Text with ANSI escape sequences for colours.
@@ -34,7 +34,7 @@ pub enum Style {
 
 /// A section of the status that can be shown on its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Section {
+pub(crate) enum Section {
     /// Peer connections and connection attempts.
     Connections,
     /// All known peers.
@@ -70,7 +70,7 @@ pub enum Section {
 impl Section {
     /// Returns whether the section grows with the number of containers in the cluster. The overview
     /// shows only counts for such sections.
-    pub const fn is_large(self) -> bool {
+    pub(crate) const fn is_large(self) -> bool {
         matches!(
             self,
             Self::Endpoints | Self::Multicast | Self::Flows | Self::Dns
@@ -78,7 +78,7 @@ impl Section {
     }
 
     /// Returns the sections that the overview needs.
-    pub fn short() -> Vec<Self> {
+    pub(crate) fn short() -> Vec<Self> {
         let all = Self::value_variants().iter().copied();
         all.filter(|section| !section.is_large()).collect()
     }
@@ -92,84 +92,85 @@ impl fmt::Display for Section {
 }
 
 /// Renders the overview: warnings first, then one line per subsystem.
-pub fn overview(report: &Report, style: Style) -> String {
+pub(crate) fn overview(report: &Report, style: Style) -> String {
     let mut text = Text::new(style);
     problems(report, &mut text);
-    let mut line = |label: &str, value: String, state: State| {
-        let label = format!("{label:>13}:");
-        text.add_row([
-            state_cell(&label, State::Heading),
-            state_cell(&value, state),
-        ]);
-    };
+
     let uptime = duration(Duration::from_secs(report.uptime_seconds));
-    line(
-        "Version",
-        format!("{}, up {uptime}", report.version),
-        State::Plain,
-    );
+    let version = format!("{}, up {uptime}", report.version);
+    text.add_field("Version", version, State::Plain);
+
     match &report.mesh {
-        Some(mesh) => mesh::overview(report, mesh, &mut line),
-        None => line("Mesh", "not started".to_owned(), State::Bad),
+        Some(mesh) => mesh::overview(report, mesh, &mut text),
+        None => text.add_field("Mesh", "not started", State::Bad),
     }
+
+    network_fields(report, &mut text);
+    listener_fields(report, &mut text);
+    text.finish()
+}
+
+/// Adds the overview's lines about networks, their endpoints and their addresses.
+fn network_fields(report: &Report, text: &mut Text) {
     let scope = match &report.scope {
         Some(scope) => format!("{} ({})", scope.effective, scope.reason),
         None => "not determined yet".to_owned(),
     };
-    line("Scope", scope, State::Plain);
+    text.add_field("Scope", scope, State::Plain);
+
     let networks: usize = report.segments.iter().map(|s| s.networks.len()).sum();
     let segments = counted(report.segments.len(), "segment");
-    line(
-        "Networks",
-        format!("{networks} local, {segments} known"),
-        State::Plain,
-    );
+    let value = format!("{networks} local, {segments} known");
+    text.add_field("Networks", value, State::Plain);
+
     let local = report.endpoints.iter().filter(|e| e.local).count();
-    let remote = report.remote_endpoints();
-    line(
-        "Endpoints",
-        format!("{local} local, {remote} remote"),
-        State::Plain,
-    );
+    let value = format!("{local} local, {} remote", report.remote_endpoints());
+    text.add_field("Endpoints", value, State::Plain);
+
     if let Some(summary) = policy::summary(&report.policy) {
-        line("Policy", summary, State::Plain);
+        text.add_field("Policy", summary, State::Plain);
     }
+
     if let Some(ipam) = &report.ipam {
         let state = match ipam.state {
             IpamState::Ready | IpamState::Idle => State::Plain,
             IpamState::AwaitingConsensus | IpamState::Fenced | IpamState::DiskFull => State::Bad,
         };
-        line("IPAM", format!("{} ({})", ipam.state, ipam.reason), state);
+        text.add_field("IPAM", format!("{} ({})", ipam.state, ipam.reason), state);
     }
+}
+
+/// Adds the overview's lines about the sockets of weaveDNS, the proxy and the plugin.
+fn listener_fields(report: &Report, text: &mut Text) {
     if let Some(dns) = &report.dns {
-        let known = dns.known;
         match &dns.listening {
-            Ok(address) => line(
-                "DNS",
-                format!("listening on {address}, {known} in {}", dns.domain),
-                State::Plain,
-            ),
-            Err(reason) => line("DNS", format!("not listening: {reason}"), State::Bad),
+            Ok(address) => {
+                let value = format!("listening on {address}, {} in {}", dns.known, dns.domain);
+                text.add_field("DNS", value, State::Plain);
+            }
+            Err(reason) => text.add_field("DNS", format!("not listening: {reason}"), State::Bad),
         }
     }
+
     for listener in report.proxy.iter().flat_map(|proxy| &proxy.listeners) {
         let address = &listener.address;
         match &listener.error {
-            None => line("Proxy", address.to_string(), State::Plain),
-            Some(error) => line("Proxy", format!("{address}: {error}"), State::Bad),
+            None => text.add_field("Proxy", address, State::Plain),
+            Some(error) => text.add_field("Proxy", format!("{address}: {error}"), State::Bad),
         }
     }
+
     for socket in &report.plugin_sockets {
+        let path = &socket.path;
         match &socket.error {
-            None => line("Plugin", socket.path.clone(), State::Plain),
-            Some(error) => line("Plugin", format!("{}: {error}", socket.path), State::Bad),
+            None => text.add_field("Plugin", path, State::Plain),
+            Some(error) => text.add_field("Plugin", format!("{path}: {error}"), State::Bad),
         }
     }
-    text.finish()
 }
 
 /// Renders one section in full.
-pub fn section(report: &Report, section: Section, style: Style) -> String {
+pub(crate) fn section(report: &Report, section: Section, style: Style) -> String {
     let show = match section {
         Section::Connections => connections::connections,
         Section::Peers => mesh::peers,
@@ -187,19 +188,22 @@ pub fn section(report: &Report, section: Section, style: Style) -> String {
         Section::Plugin => plugin::plugin,
         Section::Settings => settings::settings,
     };
+
     let mut text = Text::new(style);
     show(report, &mut text);
-    let text = text.finish();
-    if text.is_empty() {
-        format!("no {section}\n")
-    } else {
-        text
+
+    let output = text.finish();
+    if output.is_empty() {
+        return format!("no {section}\n");
     }
+    output
 }
 
 /// Formats a duration using at most its two largest units, such as `1h 5m`.
-pub fn duration(duration: Duration) -> String {
-    let (seconds, micros) = (duration.as_secs(), duration.subsec_micros());
+pub(crate) fn duration(duration: Duration) -> String {
+    let seconds = duration.as_secs();
+    let micros = duration.subsec_micros();
+
     match seconds {
         0 if (1..1000).contains(&micros) => format!("{micros} µs"),
         0 if micros > 0 => format!("{:.1} ms", f64::from(micros) / 1000.0),
@@ -211,22 +215,20 @@ pub fn duration(duration: Duration) -> String {
 }
 
 /// Formats a byte count with a decimal (SI) prefix, such as `1.5 MB`.
-pub fn bytes(bytes: u64) -> String {
-    const UNITS: [&str; 5] = ["kB", "MB", "GB", "TB", "PB"];
+pub(crate) fn bytes(bytes: u64) -> String {
     if bytes < 1000 {
         return format!("{bytes} B");
     }
+
     let mut value = bytes as f64 / 1000.0;
-    let mut units = UNITS.iter();
-    let mut unit = units.next();
-    // 999.95 would be shown as 1000.0.
-    while value >= 999.95
-        && let Some(larger) = units.next()
-    {
+    for unit in ["kB", "MB", "GB", "TB"] {
+        // 999.95 would be shown as 1000.0.
+        if value < 999.95 {
+            return format!("{value:.1} {unit}");
+        }
         value /= 1000.0;
-        unit = Some(larger);
     }
-    format!("{value:.1} {}", unit.unwrap_or(&UNITS[0]))
+    format!("{value:.1} PB")
 }
 
 fn problems(report: &Report, text: &mut Text) {
@@ -234,6 +236,7 @@ fn problems(report: &Report, text: &mut Text) {
     if !problems.is_empty() {
         text.add_row([state_cell("Warnings", State::Bad)]);
     }
+
     for problem in problems {
         text.add_row([state_cell(format!("  ! {}", problem.message), State::Plain)]);
         if !problem.remedy.is_empty() {

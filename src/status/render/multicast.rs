@@ -5,33 +5,37 @@ use crate::network::MulticastStatus;
 use crate::status::Report;
 
 pub(super) fn multicast(report: &Report, text: &mut Text) {
-    let networks = |segment: &MulticastStatus| cell(segment.networks.join(" "));
-    text.headers("NETWORK  GROUP  LISTENERS");
+    text.start_table("NETWORK  GROUP  LISTENERS");
     for segment in &report.multicast {
         for group in &segment.groups {
-            let hosts = cell(group.hosts.join(" "));
-            text.add_row([networks(segment), cell(group.group), hosts]);
+            text.add_row([
+                cell(segment.networks.join(" ")),
+                cell(group.group),
+                cell(group.hosts.join(" ")),
+            ]);
         }
     }
-    text.headers("NETWORK  FLOODED  TO  REASON");
+
+    text.start_table("NETWORK  FLOODED  TO  REASON");
     for segment in &report.multicast {
-        let to_all = [
-            ("multicast", &segment.multicast_flooded),
-            ("ARP, NDP", &segment.arp_flooded),
-        ];
-        for (what, reason) in to_all {
-            if let Some(reason) = reason {
-                text.add_row([
-                    networks(segment),
-                    cell(what),
-                    cell("all hosts"),
-                    cell(reason),
-                ]);
-            }
-        }
-        for host in &segment.flooded_hosts {
-            let (to, reason) = (cell(&host.host), cell(&host.reason));
-            text.add_row([networks(segment), cell("multicast"), to, reason]);
-        }
+        flooding(segment, text);
+    }
+}
+
+/// Adds a row for each kind of traffic that a segment floods.
+fn flooding(segment: &MulticastStatus, text: &mut Text) {
+    let networks = segment.networks.join(" ");
+    let mut add_row = |what: &str, to: &str, reason: &str| {
+        text.add_row([cell(&networks), cell(what), cell(to), cell(reason)]);
+    };
+
+    if let Some(reason) = &segment.multicast_flooded {
+        add_row("multicast", "all hosts", reason);
+    }
+    if let Some(reason) = &segment.arp_flooded {
+        add_row("ARP, NDP", "all hosts", reason);
+    }
+    for flooded in &segment.flooded_hosts {
+        add_row("multicast", &flooded.host, &flooded.reason);
     }
 }

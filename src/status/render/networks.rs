@@ -6,9 +6,9 @@ use crate::services::{BackendStatus, Certainty, TaskState};
 use crate::status::Report;
 
 pub(super) fn networks(report: &Report, text: &mut Text) {
-    text.headers("NETWORK  SCOPE  ENCRYPTED  SUBNETS  VNI  MTU  PEERS  SEGMENT");
+    text.start_table("NETWORK  SCOPE  ENCRYPTED  SUBNETS  VNI  MTU  PEERS  SEGMENT");
     for segment in &report.segments {
-        let shared = || {
+        let segment_cells = || {
             [
                 optional(segment.vni),
                 optional(segment.mtu),
@@ -16,18 +16,19 @@ pub(super) fn networks(report: &Report, text: &mut Text) {
                 cell(&segment.id),
             ]
         };
+
         if segment.networks.is_empty() {
             let nothing = [cell("-"), cell("-"), cell("-"), cell("-")];
-            text.add_row(nothing.into_iter().chain(shared()));
+            text.add_row(nothing.into_iter().chain(segment_cells()));
         }
         for network in &segment.networks {
-            let own = [
+            let network_cells = [
                 cell(name(&network.id, network.name.as_deref())),
                 cell(network.scope),
                 cell(if network.encrypted { "yes" } else { "no" }),
                 cell(list(&network.subnets)),
             ];
-            text.add_row(own.into_iter().chain(shared()));
+            text.add_row(network_cells.into_iter().chain(segment_cells()));
         }
     }
 }
@@ -38,11 +39,11 @@ fn name<'a>(id: &'a NetworkId, name: Option<&'a str>) -> &'a str {
 }
 
 pub(super) fn endpoints(report: &Report, text: &mut Text) {
-    text.headers("CONTAINER  NETWORK  ADDRESSES  MAC  HOST");
+    text.start_table("CONTAINER  NETWORK  ADDRESSES  MAC  HOST");
     for endpoint in &report.endpoints {
         let segment = endpoint.segment.as_str();
         text.add_row([
-            cell(endpoint.container.as_deref().unwrap_or("-")),
+            optional(endpoint.container.as_ref()),
             cell(endpoint.network.as_deref().unwrap_or(segment)),
             cell(list(&endpoint.addresses)),
             cell(endpoint.mac),
@@ -52,22 +53,23 @@ pub(super) fn endpoints(report: &Report, text: &mut Text) {
 }
 
 pub(super) fn services(report: &Report, text: &mut Text) {
-    text.headers("SERVICE  NETWORK  ADDRESS  READY  TASK  HOST  STATE  CONNECTIONS");
+    text.start_table("SERVICE  NETWORK  ADDRESS  READY  TASK  HOST  STATE  CONNECTIONS");
     for service in &report.services {
         let ready = service
             .backends
             .iter()
             .filter(|task| task.is_ready())
             .count();
-        let mut own = [
+        let mut service_cells = [
             cell(&service.service),
             cell(name(&service.network, service.network_name.as_deref())),
             cell(service.vip),
             cell(format!("{ready}/{}", service.backends.len())),
         ];
+
         if service.backends.is_empty() {
             let nothing = [cell("-"), cell("-"), cell("-"), cell("-")];
-            text.add_row(own.iter().cloned().chain(nothing));
+            text.add_row(service_cells.iter().cloned().chain(nothing));
         }
         for task in &service.backends {
             let (word, state) = task_state(task);
@@ -77,17 +79,24 @@ pub(super) fn services(report: &Report, text: &mut Text) {
                 state_cell(word, state),
                 cell(task.connections),
             ];
-            text.add_row(own.into_iter().chain(task_cells));
-            own = [cell(""), cell(""), cell(""), cell("")];
+            text.add_row(service_cells.into_iter().chain(task_cells));
+
+            // Only the row of the first task names the service.
+            service_cells = [cell(""), cell(""), cell(""), cell("")];
         }
     }
 }
 
 fn task_state(task: &BackendStatus) -> (&'static str, State) {
+    // The state of an unconfirmed task may be out of date.
+    match task.certainty {
+        Certainty::Unreachable => return ("host not reachable", State::Bad),
+        Certainty::Abandoned => return ("given up by swarm", State::Bad),
+        Certainty::Remembered => return ("not confirmed", State::Plain),
+        Certainty::Confirmed => {}
+    }
+
     match task.state {
-        _ if task.certainty == Certainty::Unreachable => ("host not reachable", State::Bad),
-        _ if task.certainty == Certainty::Abandoned => ("given up by swarm", State::Bad),
-        _ if task.certainty == Certainty::Remembered => ("not confirmed", State::Plain),
         TaskState::Ready => ("ready", State::Good),
         TaskState::Starting => ("starting", State::Plain),
         TaskState::Unhealthy => ("unhealthy", State::Bad),

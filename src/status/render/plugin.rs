@@ -11,16 +11,18 @@ pub(super) fn plugin(report: &Report, text: &mut Text) {
         ),
         None => "network scope is not determined yet".to_owned(),
     });
+
     for lacking in &report.capabilities {
         text.add_line(format!(
             "this host lacks {}: {}",
             lacking.name, lacking.detail
         ));
     }
+
     if report.plugin_sockets.is_empty() {
         text.add_line("no plugin sockets: run `weave launch-plugin` to create them");
     }
-    text.headers("SOCKET  STATE");
+    text.start_table("SOCKET  STATE");
     for socket in &report.plugin_sockets {
         let state = match &socket.error {
             None => state_cell("listening", State::Good),

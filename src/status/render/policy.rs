@@ -3,9 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::text::{State, Text, cell, state_cell};
+use super::text::{State, Text, cell, optional, state_cell};
 use super::{bytes, counted, duration};
-use crate::policy::{Flow, Mode, PolicyStatus, Rules, Verdict};
+use crate::policy::{Mode, PolicyStatus, Verdict};
 use crate::status::Report;
 
 /// Returns the line for the overview, unless no container has a policy.
@@ -50,12 +50,18 @@ pub(super) fn summary(status: &PolicyStatus) -> Option<String> {
 }
 
 pub(super) fn policy(report: &Report, text: &mut Text) {
-    let rules = |rules: &Option<Rules>| match rules {
-        Some(rules) => cell(rules),
-        None => cell("-"),
-    };
+    protected(report, text);
 
-    text.headers("CONTAINER  NETWORK  MODE  LABEL  NETWORK OPTION  MISSING SOURCES");
+    text.start_table("CONTAINER  NOT ENFORCED BECAUSE");
+    for gap in &report.policy.gaps {
+        text.add_row([cell(&gap.container), state_cell(&gap.reason, State::Bad)]);
+    }
+
+    violations(report, text);
+}
+
+fn protected(report: &Report, text: &mut Text) {
+    text.start_table("CONTAINER  NETWORK  MODE  LABEL  NETWORK OPTION  MISSING SOURCES");
     for protected in &report.policy.protected {
         let mut mode = protected.guard.mode.to_string();
         if protected.has_gaps {
@@ -65,18 +71,15 @@ pub(super) fn policy(report: &Report, text: &mut Text) {
             cell(&protected.container),
             cell(report.network_name(&protected.segment)),
             cell(mode),
-            rules(&protected.guard.label),
-            rules(&protected.guard.option),
+            optional(protected.guard.label.as_ref()),
+            optional(protected.guard.option.as_ref()),
             cell(protected.missing_sources.join(", ")),
         ]);
     }
+}
 
-    text.headers("CONTAINER  NOT ENFORCED BECAUSE");
-    for gap in &report.policy.gaps {
-        text.add_row([cell(&gap.container), state_cell(&gap.reason, State::Bad)]);
-    }
-
-    text.headers("SERVICE  NETWORK  VIOLATION  PACKETS");
+fn violations(report: &Report, text: &mut Text) {
+    text.start_table("SERVICE  NETWORK  VIOLATION  PACKETS");
     for violations in &report.policy.violations {
         let service = match violations.service.as_str() {
             "" => "-",
@@ -95,33 +98,35 @@ pub(super) fn policy(report: &Report, text: &mut Text) {
     }
 }
 
+/// The sums over the flows that share a row.
+struct FlowTotals {
+    packets: u64,
+    bytes: u64,
+    /// The time since any of the flows was last active.
+    idle_seconds: u64,
+}
+
 pub(super) fn flows(report: &Report, text: &mut Text) {
-    text.headers("FROM  TO  PORT  VERDICT  PACKETS  BYTES  IDLE  NETWORK");
-    // The replicas of a service share a row.
+    // The replicas of a service are displayed alike, and so share a row.
     let mut rows = BTreeMap::new();
-    for Flow {
-        key,
-        network,
-        packets,
-        bytes,
-        idle_seconds,
-    } in &report.flows
-    {
-        let row = (
-            key.client.to_string(),
-            key.server.to_string(),
-            key.port,
-            key.verdict,
-            network,
-        );
-        let totals = rows.entry(row).or_insert((0, 0, u64::MAX));
-        *totals = (
-            totals.0 + packets,
-            totals.1 + bytes,
-            totals.2.min(*idle_seconds),
-        );
+    for flow in &report.flows {
+        let key = &flow.key;
+        let client = key.client.to_string();
+        let server = key.server.to_string();
+        let row = (client, server, key.port, key.verdict, &flow.network);
+
+        let totals = rows.entry(row).or_insert(FlowTotals {
+            packets: 0,
+            bytes: 0,
+            idle_seconds: flow.idle_seconds,
+        });
+        totals.packets += flow.packets;
+        totals.bytes += flow.bytes;
+        totals.idle_seconds = totals.idle_seconds.min(flow.idle_seconds);
     }
-    for ((client, server, port, verdict, network), (packets, size, idle)) in rows {
+
+    text.start_table("FROM  TO  PORT  VERDICT  PACKETS  BYTES  IDLE  NETWORK");
+    for ((client, server, port, verdict, network), totals) in rows {
         let state = match verdict {
             Verdict::Allowed => State::Good,
             Verdict::Audited => State::Plain,
@@ -132,9 +137,9 @@ pub(super) fn flows(report: &Report, text: &mut Text) {
             cell(server),
             cell(port),
             state_cell(verdict, state),
-            cell(packets),
-            cell(bytes(size)),
-            cell(duration(Duration::from_secs(idle))),
+            cell(totals.packets),
+            cell(bytes(totals.bytes)),
+            cell(duration(Duration::from_secs(totals.idle_seconds))),
             cell(network),
         ]);
     }

@@ -6,14 +6,17 @@ use crate::status::Report;
 
 pub(super) fn proxy(report: &Report, text: &mut Text) {
     let Some(proxy) = &report.proxy else {
-        return text.add_line("the Docker API proxy is off: run `weave launch-proxy` to start it");
+        text.add_line("the Docker API proxy is off: run `weave launch-proxy` to start it");
+        return;
     };
+
     for listener in &proxy.listeners {
         text.add_line(match &listener.error {
             None => format!("serving {}{}", listener.address, with_tls(listener)),
             Some(error) => format!("not serving {}: {error}", listener.address),
         });
     }
+
     text.add_line(format!("clients: {}", proxy.connections));
     text.add_line(format!(
         "containers: {} attached, {} skipped, {} refused",

@@ -4,7 +4,7 @@ use super::text::{State, Text, cell, state_cell};
 use crate::status::Report;
 
 pub(super) fn settings(report: &Report, text: &mut Text) {
-    text.headers("SETTING  VALUE  SOURCE");
+    text.start_table("SETTING  VALUE  SOURCE");
     for setting in &report.settings {
         text.add_row([
             cell(&setting.setting),
@@ -12,7 +12,8 @@ pub(super) fn settings(report: &Report, text: &mut Text) {
             cell(setting.source),
         ]);
     }
-    text.headers("REJECTED  VALUE  REASON");
+
+    text.start_table("REJECTED  VALUE  REASON");
     for rejected in &report.rejected {
         text.add_row([
             state_cell(&rejected.setting, State::Bad),

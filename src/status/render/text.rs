@@ -5,6 +5,9 @@ use std::fmt::Display;
 
 use super::Style;
 
+/// The number of spaces between columns.
+const COLUMN_GAP: usize = 2;
+
 /// The role of a cell, which determines its colour.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum State {
@@ -62,16 +65,24 @@ impl Text {
     }
 
     /// Starts a table. Headers are separated by two spaces. A table without rows is omitted.
-    pub(super) fn headers(&mut self, headers: &str) {
+    pub(super) fn start_table(&mut self, headers: &str) {
         self.end_table();
-        let headers = headers.split("  ");
         self.headers = headers
+            .split("  ")
             .map(|header| state_cell(header, State::Heading))
             .collect();
     }
 
     pub(super) fn add_row(&mut self, cells: impl IntoIterator<Item = Cell>) {
         self.rows.push(cells.into_iter().collect());
+    }
+
+    /// Adds a row of the overview: a right-aligned label and its value.
+    pub(super) fn add_field(&mut self, label: &str, value: impl ToString, state: State) {
+        self.add_row([
+            state_cell(format!("{label:>13}:"), State::Heading),
+            state_cell(value, state),
+        ]);
     }
 
     /// Ends the current table. The next row starts a new one.
@@ -84,28 +95,30 @@ impl Text {
         if !headers.is_empty() {
             lines.insert(0, headers);
         }
+
+        // A blank line separates the table from what precedes it.
         if !self.text.is_empty() {
             self.text.push('\n');
         }
-        let mut widths = Vec::new();
+
+        let widths = column_widths(&lines);
         for line in &lines {
-            widths.resize(widths.len().max(line.len()), 0);
-            for (width, cell) in widths.iter_mut().zip(line) {
-                *width = cell.width().max(*width);
-            }
+            self.write_row(line, &widths);
         }
-        for line in &lines {
-            let mut padding = 0;
-            for (cell, width) in line.iter().zip(&widths) {
-                if !cell.text.is_empty() {
-                    self.text.extend(std::iter::repeat_n(' ', padding));
-                    padding = 0;
-                    cell.write(&mut self.text, self.style);
-                }
-                padding += width + 2 - cell.width();
+    }
+
+    fn write_row(&mut self, cells: &[Cell], widths: &[usize]) {
+        // Padding is written only in front of text, so that no line ends in spaces.
+        let mut padding = 0;
+        for (cell, width) in cells.iter().zip(widths) {
+            if !cell.text.is_empty() {
+                self.text.extend(std::iter::repeat_n(' ', padding));
+                padding = 0;
+                cell.write(&mut self.text, self.style);
             }
-            self.text.push('\n');
+            padding += width + COLUMN_GAP - cell.width();
         }
+        self.text.push('\n');
     }
 
     /// Returns the complete output.
@@ -125,6 +138,7 @@ impl Cell {
             Style::Plain => "",
             Style::Coloured => self.state.sequence(),
         };
+
         *text += sequence;
         *text += &self.text;
         if !sequence.is_empty() {
@@ -133,6 +147,19 @@ impl Cell {
     }
 }
 
+/// Returns the width of the widest cell in each column.
+fn column_widths(rows: &[Vec<Cell>]) -> Vec<usize> {
+    let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
+    let mut widths = vec![0; columns];
+    for row in rows {
+        for (width, cell) in widths.iter_mut().zip(row) {
+            *width = cell.width().max(*width);
+        }
+    }
+    widths
+}
+
+/// Returns a cell that shows a dash if there is no value.
 pub(super) fn optional<T: ToString>(value: Option<T>) -> Cell {
     match value {
         Some(value) => cell(value),

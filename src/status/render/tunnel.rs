@@ -6,12 +6,19 @@ use std::time::Duration;
 use super::text::{State, Text, cell, counts, optional, state_cell};
 use super::{bytes, duration};
 use crate::status::Report;
-use crate::tunnel::TunnelPeerStatus;
+use crate::tunnel::{TunnelPeerStatus, TunnelStatus};
 
 pub(super) fn tunnel(report: &Report, text: &mut Text) {
     let Some(tunnel) = &report.tunnel else {
-        return text.add_line("no tunnel: containers cannot be attached on this host");
+        text.add_line("no tunnel: containers cannot be attached on this host");
+        return;
     };
+
+    summary(tunnel, text);
+    peers(report, tunnel, text);
+}
+
+fn summary(tunnel: &TunnelStatus, text: &mut Text) {
     text.add_line(match &tunnel.listening {
         Some(address) => format!("listening on {address}"),
         None => "not listening".to_owned(),
@@ -22,6 +29,7 @@ pub(super) fn tunnel(report: &Report, text: &mut Text) {
     if !tunnel.offloads.is_empty() {
         text.add_line(format!("offloads: {}", tunnel.offloads.join(", ")));
     }
+
     if !tunnel.drops.is_empty() {
         text.add_line(format!("dropped (unknown peer): {}", drops(&tunnel.drops)));
     }
@@ -29,7 +37,10 @@ pub(super) fn tunnel(report: &Report, text: &mut Text) {
         let count = tunnel.congestion_drops;
         text.add_line(format!("dropped (congestion control): {count}"));
     }
-    text.headers("PEER  PATH  TO  RTT  MTU  CIPHER  KEY AGE  SENT  RECEIVED  RELAYED  DROPPED");
+}
+
+fn peers(report: &Report, tunnel: &TunnelStatus, text: &mut Text) {
+    text.start_table("PEER  PATH  TO  RTT  MTU  CIPHER  KEY AGE  SENT  RECEIVED  RELAYED  DROPPED");
     let names = report.nicknames();
     for peer in &tunnel.peers {
         let state = match peer.path.as_str() {
@@ -42,10 +53,11 @@ pub(super) fn tunnel(report: &Report, text: &mut Text) {
         } else {
             peer.nickname.clone()
         };
+
         text.add_row([
             cell(name),
             state_cell(&peer.path, state),
-            cell(to(peer)),
+            cell(destination(peer)),
             optional(rtt(report, peer).map(duration)),
             optional(peer.mtu),
             optional(peer.cipher.as_ref()),
@@ -58,7 +70,8 @@ pub(super) fn tunnel(report: &Report, text: &mut Text) {
     }
 }
 
-fn to(peer: &TunnelPeerStatus) -> String {
+/// Describes where the packets for a peer are sent.
+fn destination(peer: &TunnelPeerStatus) -> String {
     match (&peer.via, peer.address) {
         (Some(via), _) => format!("via {via}"),
         (None, Some(address)) => address.to_string(),
