@@ -426,7 +426,7 @@ async fn large_ring_state_reaches_other_peers() {
     let begin = Instant::now();
     loop {
         let status = two.status().unwrap();
-        let mut peers = status.spaces.iter().flat_map(|space| &space.peers);
+        let mut peers = status.subnets.iter().flat_map(|subnet| &subnet.peers);
         if peers.any(|peer| peer.nickname == "host1" && peer.active == 3) {
             return;
         }

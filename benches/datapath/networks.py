@@ -83,8 +83,8 @@ def weave(lab, binary, encrypted=True, relayed=False, workers=None):
         return host.sh(f"WEAVE_HOST_ROOT={host.directory} {binary} {command}")
 
     def uses_expected_transport(host, other):
-        routes = json.loads(run(host, "report -f '{{json .transports}}'"))
-        transports = {route["nickname"]: route["transport"] for route in routes}
+        peers = json.loads(run(host, "report -f '{{json .transports}}'"))
+        transports = {peer["nickname"]: peer["transport"] for peer in peers}
         return transports.get(f"host{other.number}") == ("tunnel" if encrypted else "vxlan")
 
     for host in lab.hosts[:2]:

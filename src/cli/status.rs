@@ -146,7 +146,7 @@ fn extract(report: &str, section: Option<Section>) -> Result<String, io::Error> 
         Some(Section::Plugin) => json!({
             "scope": report["scope"],
             "plugin_sockets": report["plugin_sockets"],
-            "capabilities": report["capabilities"],
+            "missing_features": report["missing_features"],
         }),
         Some(Section::Settings) => json!({
             "settings": report["settings"],

@@ -6,6 +6,7 @@ pub mod forwarding;
 pub(crate) mod golden;
 pub(crate) mod http_client;
 pub(crate) mod http_server;
+pub(crate) mod json;
 pub mod lookup;
 pub(crate) mod nicknames;
 pub(crate) mod socket_file;

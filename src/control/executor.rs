@@ -300,7 +300,7 @@ impl Executor {
         let Ok(ipam) = self.ipam.status() else {
             return known;
         };
-        for owner in ipam.spaces.into_iter().flat_map(|space| space.peers) {
+        for owner in ipam.subnets.into_iter().flat_map(|status| status.peers) {
             known.push(KnownPeer {
                 id: owner.peer,
                 nickname: owner.nickname,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use parking_lot::Mutex;
 
 use super::answer::{Outcome, QueryKind};
-use super::status::{AnswerTimes, DnsCounters, OUTCOMES};
+use super::status::{AnswerTimeBucket, AnswerTimes, DnsCounters, OUTCOMES};
 
 /// Labels for query types, in the order of [`QueryKind`].
 const QUERY_KINDS: [&str; QueryKind::Other as usize + 1] = ["A", "AAAA", "PTR", "other"];
@@ -40,8 +40,9 @@ impl Default for Counters {
         // Report every series from the start, even while it is zero.
         let zeros = BTreeMap::from(OUTCOMES.map(|outcome| (outcome.to_owned(), 0)));
         let by_type = QUERY_KINDS.map(|kind| (kind.to_owned(), zeros.clone()));
+        let buckets = BUCKET_BOUNDS.map(|bound| AnswerTimeBucket { bound, count: 0 });
         let answer_times = AnswerTimes {
-            buckets: BUCKET_BOUNDS.map(|bound| (bound, 0)).into(),
+            buckets: buckets.into(),
             ..AnswerTimes::default()
         };
 
@@ -106,7 +107,8 @@ mod tests {
         assert_eq!(times.sum, Duration::from_micros(1_000_008));
         let within = |micros| {
             let bound = Duration::from_micros(micros);
-            times.buckets.iter().find(|(b, _)| *b == bound).unwrap().1
+            let bucket = times.buckets.iter().find(|bucket| bucket.bound == bound);
+            bucket.unwrap().count
         };
         assert_eq!((within(2), within(5), within(100_000)), (0, 2, 2));
         assert_eq!(read.last_failure.as_deref(), Some("why"));

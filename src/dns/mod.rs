@@ -40,7 +40,7 @@ use self::local::{AddedName, Local};
 pub use self::local::{LocalChanges, LocalContainer};
 pub use self::record::Binding;
 use self::server::Server;
-pub use self::status::{AnswerTimes, DnsCounters, DnsEntry, DnsStatus};
+pub use self::status::{AnswerTimeBucket, AnswerTimes, DnsCounters, DnsEntry, DnsStatus};
 use self::table::{Table, tree_key};
 use self::upstream::Upstreams;
 use crate::common::lookup::Ambiguous;

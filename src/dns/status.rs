@@ -15,8 +15,10 @@ pub struct DnsStatus {
     /// The domain that weaveDNS is authoritative for.
     pub domain: DnsName,
     /// The TTL of answers in seconds.
+    #[serde(rename = "ttl_seconds")]
     pub ttl: u32,
     /// The listen address, or the reason why the server is not listening.
+    #[serde(flatten, with = "crate::common::json::listening")]
     pub listening: Result<SocketAddr, String>,
     /// The servers to which external names are forwarded.
     pub upstreams: Vec<SocketAddr>,
@@ -27,10 +29,13 @@ pub struct DnsStatus {
     /// Number of deleted name records that are retained for replication.
     pub tombstones: usize,
     /// Total number of entries, counting each name once per address.
+    #[serde(rename = "known_entries")]
     pub known: usize,
     /// Number of entries registered on this host.
+    #[serde(rename = "local_entries")]
     pub local: usize,
     /// Number of entries that do not resolve because their host is unreachable.
+    #[serde(rename = "unreachable_entries")]
     pub unreachable: usize,
     /// All entries, if they were requested.
     pub entries: Vec<DnsEntry>,
@@ -68,19 +73,30 @@ pub struct DnsCounters {
 /// A histogram of answer times.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AnswerTimes {
-    /// Cumulative buckets: each upper bound with the number of answers at or below it.
-    pub buckets: Vec<(Duration, u64)>,
+    /// Cumulative buckets, in ascending order.
+    pub buckets: Vec<AnswerTimeBucket>,
     /// The number of answers.
     pub count: u64,
     /// The sum of all answer times.
+    #[serde(rename = "sum_seconds", with = "crate::common::json::seconds")]
     pub sum: Duration,
+}
+
+/// A bucket of the histogram of answer times.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AnswerTimeBucket {
+    /// The upper bound.
+    #[serde(rename = "up_to_seconds", with = "crate::common::json::seconds")]
+    pub bound: Duration,
+    /// The number of answers that took at most this long.
+    pub count: u64,
 }
 
 impl AnswerTimes {
     pub(super) fn record(&mut self, elapsed: Duration) {
-        for (bound, count) in &mut self.buckets {
-            if elapsed <= *bound {
-                *count += 1;
+        for bucket in &mut self.buckets {
+            if elapsed <= bucket.bound {
+                bucket.count += 1;
             }
         }
         self.count += 1;

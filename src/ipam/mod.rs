@@ -82,7 +82,7 @@ pub(crate) mod wire;
 pub use allocator::MeshCommand;
 pub use gc::{InUse, Reconciled, SwarmUsage};
 pub use pools::{Pool, SubnetOrigin, SubnetPool};
-pub use status::{IpamState, IpamStatus, PeerShare, SpaceStatus};
+pub use status::{IpamState, IpamStatus, PeerShare, SubnetStatus};
 
 /// How the ring is bootstrapped.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -22,49 +22,54 @@ pub struct IpamStatus {
     /// The ring ID, once the ring has been bootstrapped.
     pub ring: Option<String>,
     /// The main range, followed by every other subnet from which any peer allocates.
-    pub spaces: Vec<SpaceStatus>,
+    pub subnets: Vec<SubnetStatus>,
     /// Number of pending requests, by kind.
     pub pending: BTreeMap<String, usize>,
     /// Problems that need an operator's attention.
     pub conflicts: Vec<String>,
 }
 
-/// Whether this host can allocate addresses. Displayed under its serialized name.
+/// Whether this host can allocate addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
 pub enum IpamState {
     /// There is no ring yet, and no request is waiting for one.
-    #[serde(rename = "idle")]
     Idle,
     /// A request is waiting for the ring bootstrap.
-    #[serde(rename = "awaiting consensus")]
     AwaitingConsensus,
     /// Addresses can be allocated.
-    #[serde(rename = "ready")]
     Ready,
     /// This host has been without a majority for so long that its ranges may have been taken over.
-    #[serde(rename = "cut off")]
+    #[serde(rename = "cut_off")]
     Fenced,
     /// The journal cannot be written.
-    #[serde(rename = "no space on the disk")]
     DiskFull,
 }
 
 impl fmt::Display for IpamState {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.serialize(f)
+        f.write_str(match self {
+            Self::Idle => "idle",
+            Self::AwaitingConsensus => "awaiting consensus",
+            Self::Ready => "ready",
+            Self::Fenced => "cut off",
+            Self::DiskFull => "no space on the disk",
+        })
     }
 }
 
 /// The state of one subnet from which addresses are allocated.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SpaceStatus {
+pub struct SubnetStatus {
     /// The subnet.
     pub subnet: IpNet,
     /// The peers' shares, largest first.
     pub peers: Vec<PeerShare>,
     /// Number of addresses owned by unreachable peers.
+    #[serde(rename = "unreachable_addresses")]
     pub unreachable: u128,
     /// Number of addresses with no known owner.
+    #[serde(rename = "unaccounted_addresses")]
     pub unaccounted: u128,
 }
 
@@ -78,10 +83,13 @@ pub struct PeerShare {
     /// Whether the peer is reachable; this host always is.
     pub reachable: bool,
     /// The number of addresses that the peer owns.
+    #[serde(rename = "owned_addresses")]
     pub addresses: u128,
     /// The peer's share of the subnet in thousandths (0 to 1000), rounded down.
+    #[serde(rename = "share_permille")]
     pub share: u32,
     /// Number of owned addresses in use. For other peers, this is the last published value.
+    #[serde(rename = "used_addresses")]
     pub active: u64,
 }
 
@@ -91,15 +99,19 @@ mod tests {
 
     #[test]
     fn state_names_are_stable() {
-        for (state, name) in [
-            (IpamState::Idle, "idle"),
-            (IpamState::AwaitingConsensus, "awaiting consensus"),
-            (IpamState::Ready, "ready"),
-            (IpamState::Fenced, "cut off"),
-            (IpamState::DiskFull, "no space on the disk"),
+        for (state, text, json) in [
+            (IpamState::Idle, "idle", "idle"),
+            (
+                IpamState::AwaitingConsensus,
+                "awaiting consensus",
+                "awaiting_consensus",
+            ),
+            (IpamState::Ready, "ready", "ready"),
+            (IpamState::Fenced, "cut off", "cut_off"),
+            (IpamState::DiskFull, "no space on the disk", "disk_full"),
         ] {
-            assert_eq!(state.to_string(), name);
-            assert_eq!(serde_json::to_value(state).unwrap(), name);
+            assert_eq!(state.to_string(), text);
+            assert_eq!(serde_json::to_value(state).unwrap(), json);
         }
     }
 }

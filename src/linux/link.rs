@@ -87,6 +87,7 @@ pub struct LinkTraffic {
     /// Received traffic.
     pub received: Traffic,
     /// Drops and errors in both directions.
+    #[serde(rename = "dropped_packets")]
     pub dropped: u64,
 }
 

@@ -216,8 +216,13 @@ pub struct ConnectionStatus {
     /// The remote peer's nickname, if known.
     pub nickname: Option<String>,
     /// The round-trip time of the last heartbeat.
+    #[serde(rename = "rtt_seconds", with = "crate::common::json::optional_seconds")]
     pub rtt: Option<Duration>,
     /// The time until the next connection attempt.
+    #[serde(
+        rename = "retry_in_seconds",
+        with = "crate::common::json::optional_seconds"
+    )]
     pub retry_in: Option<Duration>,
 }
 
@@ -242,6 +247,7 @@ pub struct PeerStatus {
     pub records: usize,
     /// The version of the peer's records in the local replica. All peers show the same value once
     /// gossip has converged.
+    #[serde(rename = "records_version")]
     pub changes: u64,
 }
 
@@ -266,6 +272,7 @@ pub struct MeshStatus {
     /// The nickname of this peer.
     pub nickname: String,
     /// The listening address, or the reason why binding failed.
+    #[serde(flatten, with = "crate::common::json::listening")]
     pub listening: Result<SocketAddr, String>,
     /// Whether sessions are authenticated with a password.
     pub password: bool,
@@ -281,8 +288,11 @@ pub struct MeshStatus {
     pub peers: Vec<PeerStatus>,
     /// Session statistics since the daemon started.
     pub counters: MeshCounters,
-    /// The number of tombstones in the local replica, by record kind.
-    pub tombstones: BTreeMap<u8, usize>,
+    /// The number of tombstones in the local replica.
+    pub tombstones: usize,
+    /// How many of the tombstones are of DNS names. Reports have this in the status of weaveDNS.
+    #[serde(skip)]
+    pub name_tombstones: usize,
     /// Problems that need an operator's attention, such as duplicate identities, rejected passwords
     /// and targets that do not resolve.
     pub warnings: Vec<String>,
@@ -297,7 +307,7 @@ impl MeshStatus {
 
 /// Outcome of dialling a target address, ordered from the most to the least conclusive.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
+#[serde(tag = "outcome", content = "detail", rename_all = "snake_case")]
 pub enum DialOutcome {
     /// The peer at this address is reachable, directly or through other peers.
     Reachable(PeerId),

@@ -13,7 +13,7 @@ use super::problems::Problems;
 use super::session::ConnId;
 use super::session::table::{Link, Sessions};
 use super::{
-    ConnectionState, ConnectionStatus, MeshCounters, MeshStatus, PeerStatus, TargetStatus,
+    ConnectionState, ConnectionStatus, Kind, MeshCounters, MeshStatus, PeerStatus, TargetStatus,
 };
 use crate::common::types::PeerId;
 
@@ -31,6 +31,8 @@ pub(super) struct StatusView<'a> {
 
 impl StatusView<'_> {
     pub(super) fn status(&self, now: Instant) -> MeshStatus {
+        let tombstones = self.replica.tombstones();
+
         MeshStatus {
             id: self.config.id,
             nickname: self.config.nickname.clone(),
@@ -39,7 +41,8 @@ impl StatusView<'_> {
             dial_outcomes: self.dialer.outcomes(|peer| self.topology.reaches(peer)),
             connections: self.connections(now),
             peers: self.peers(),
-            tombstones: self.replica.tombstones(),
+            tombstones: tombstones.values().sum(),
+            name_tombstones: tombstones.get(&Kind::NAME.0).copied().unwrap_or(0),
             warnings: self.warnings(now),
             // Only the shell knows these, and overwrites them.
             listening: Err("the listener has not started".to_owned()),

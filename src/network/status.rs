@@ -116,6 +116,7 @@ pub struct TransportStatus {
     /// The peer's underlay address.
     pub address: Option<IpAddr>,
     /// The largest container IP packet that the path carries, in bytes.
+    #[serde(rename = "mtu_bytes")]
     pub mtu: Option<u16>,
     /// The transport and the reason for it.
     #[serde(flatten)]

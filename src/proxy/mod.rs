@@ -69,6 +69,7 @@ pub(crate) struct ListenerStatus {
     /// Whether clients must use TLS.
     pub(crate) tls: bool,
     /// The error from reloading the certificates, while the previous ones remain in use.
+    #[serde(rename = "reload_error")]
     pub(crate) stale: Option<String>,
 }
 

@@ -73,6 +73,5 @@ pub(crate) enum Certainty {
     Unreachable,
     /// The task is unconfirmed and swarm has abandoned it: its node is down, or another task has
     /// taken its slot.
-    #[serde(rename = "given up")]
     Abandoned,
 }

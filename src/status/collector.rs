@@ -8,7 +8,9 @@ use tokio::sync::Mutex;
 
 use super::cache::StatusCache;
 use super::render::Section;
-use super::report::{Capability, NetworkReport, Report, ScopeReport, SegmentReport, no_password};
+use super::report::{
+    MissingFeature, NetworkReport, Report, ScopeReport, SegmentReport, no_password,
+};
 use super::source::ReportSource;
 use super::{transports, vip_conflicts};
 use crate::attach::{AttachmentReport, Attachments};
@@ -23,7 +25,7 @@ use crate::docker::mirror::Mirror;
 use crate::ipam::{Ipam, IpamStatus};
 use crate::linux::link::LinkTraffic;
 use crate::linux::tap;
-use crate::mesh::{Kind, Mesh, MeshStatus};
+use crate::mesh::{Mesh, MeshStatus};
 use crate::network::{EndpointStatus, MulticastStatus, NetworkStatus, Networks, TransportStatus};
 use crate::plugin::scope::ScopeSelector;
 use crate::plugin::sockets::Sockets;
@@ -77,7 +79,7 @@ struct DatapathStatus {
     transports: Vec<TransportStatus>,
     /// VXLAN traffic by segment tag.
     vxlan: BTreeMap<u32, LinkTraffic>,
-    capabilities: Vec<Capability>,
+    missing_features: Vec<MissingFeature>,
 }
 
 impl Default for StatusCaches {
@@ -191,7 +193,7 @@ impl ReportSource for Collector {
             multicast: self.multicast_status(wanted, &network_names),
             attachments: attachments.unwrap_or_default(),
             services: name_services(services.services, &network_names, &nicknames),
-            capabilities: datapath.capabilities,
+            missing_features: datapath.missing_features,
             plugin_sockets: self.sockets.report(),
             policy,
             flows: Vec::new(),
@@ -266,7 +268,7 @@ impl Collector {
             tunnel,
             transports,
             vxlan: self.datapath.vxlan_traffic().await.unwrap_or_default(),
-            capabilities: capabilities(&self.datapath).await,
+            missing_features: missing_features(&self.datapath).await,
         }
     }
 
@@ -300,8 +302,7 @@ impl Collector {
         }
 
         // Names are records of the mesh, which therefore keeps their tombstones.
-        let tombstones = mesh.and_then(|mesh| mesh.tombstones.get(&Kind::NAME.0));
-        status.tombstones = tombstones.copied().unwrap_or(0);
+        status.tombstones = mesh.map_or(0, |mesh| mesh.name_tombstones);
         Some(status)
     }
 
@@ -520,23 +521,22 @@ fn name_services(
 }
 
 /// Returns the kernel features that the datapath lacks.
-async fn capabilities(datapath: &HostDatapath) -> Vec<Capability> {
+async fn missing_features(datapath: &HostDatapath) -> Vec<MissingFeature> {
     let limitations = match datapath.limitations().await {
         Ok(limitations) => limitations,
         Err(error) => vec![error],
     };
 
-    let mut capabilities = Vec::new();
+    let mut missing_features = Vec::new();
     for limitation in limitations {
         let (name, detail) = match limitation {
             DatapathError::Unsupported { what, reason } => (what, reason),
             other => ("a required feature", other.to_string()),
         };
-        capabilities.push(Capability {
+        missing_features.push(MissingFeature {
             name: name.to_owned(),
-            available: false,
             detail,
         });
     }
-    capabilities
+    missing_features
 }

@@ -64,7 +64,7 @@ pub(crate) struct Report {
     /// Virtual IPs of swarm services.
     pub(crate) services: Vec<ServiceStatus>,
     /// Kernel features that this host lacks.
-    pub(crate) capabilities: Vec<Capability>,
+    pub(crate) missing_features: Vec<MissingFeature>,
     /// The plugin sockets that Docker connects to.
     pub(crate) plugin_sockets: Vec<SocketStatus>,
 }
@@ -88,6 +88,7 @@ pub(crate) struct SegmentReport {
     /// The segment's VXLAN network identifier; `None` until the peers have agreed on it.
     pub(crate) vni: Option<Vni>,
     /// The largest IP packet that containers may send, in bytes.
+    #[serde(rename = "mtu_bytes")]
     pub(crate) mtu: Option<u16>,
     /// Docker networks of this host that belong to the segment.
     pub(crate) networks: Vec<NetworkReport>,
@@ -116,11 +117,9 @@ pub(crate) struct NetworkReport {
 
 /// A kernel feature that this host lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Capability {
+pub(crate) struct MissingFeature {
     /// The name of the feature.
     pub(crate) name: String,
-    /// Always false, because available features are not listed.
-    pub(crate) available: bool,
     /// The fallback in use, or the kernel's error.
     pub(crate) detail: String,
 }
@@ -164,8 +163,8 @@ impl Report {
         let peers = self.mesh.iter().flat_map(|mesh| &mesh.peers);
         let peers = peers.map(|peer| (peer.id, peer.nickname.as_str()));
 
-        let spaces = self.ipam.iter().flat_map(|ipam| &ipam.spaces);
-        let owners = spaces.flat_map(|space| &space.peers);
+        let subnets = self.ipam.iter().flat_map(|ipam| &ipam.subnets);
+        let owners = subnets.flat_map(|status| &status.peers);
         let owners = owners.map(|owner| (owner.peer, owner.nickname.as_str()));
 
         Nicknames::new(owners.chain(peers))
@@ -188,8 +187,8 @@ impl Report {
         for rejected in &self.rejected {
             problems.push(Warning::new(rejected.to_string(), ""));
         }
-        for capability in &self.capabilities {
-            let message = format!("this host lacks {}: {}", capability.name, capability.detail);
+        for feature in &self.missing_features {
+            let message = format!("this host lacks {}: {}", feature.name, feature.detail);
             problems.push(Warning::new(message, ""));
         }
         problems
@@ -352,8 +351,8 @@ pub(crate) mod examples {
     use super::*;
     use crate::common::types::{Mac, PeerId};
     use crate::config::{Paths, ProxyAddress, Settings};
-    use crate::dns::{AnswerTimes, DnsCounters, DnsEntry};
-    use crate::ipam::{PeerShare, SpaceStatus};
+    use crate::dns::{AnswerTimeBucket, AnswerTimes, DnsCounters, DnsEntry};
+    use crate::ipam::{PeerShare, SubnetStatus};
     use crate::linux::link::Traffic;
     use crate::mesh::{MeshCounters, PeerStatus, TargetStatus};
     use crate::network::{FloodedHost, GroupStatus, SelectedTransport, Transport};
@@ -473,7 +472,7 @@ pub(crate) mod examples {
                     task(4, "node2", TaskState::Stopping),
                 ],
             }],
-            capabilities: Vec::new(),
+            missing_features: Vec::new(),
             plugin_sockets: vec![SocketStatus {
                 path: "/run/docker/plugins/weave.sock".into(),
                 error: None,
@@ -566,8 +565,14 @@ pub(crate) mod examples {
                 ]),
                 answer_times: AnswerTimes {
                     buckets: vec![
-                        (Duration::from_micros(5), 1),
-                        (Duration::from_micros(10), 4),
+                        AnswerTimeBucket {
+                            bound: Duration::from_micros(5),
+                            count: 1,
+                        },
+                        AnswerTimeBucket {
+                            bound: Duration::from_micros(10),
+                            count: 4,
+                        },
                     ],
                     count: 4,
                     sum: Duration::from_micros(28),
@@ -613,7 +618,7 @@ pub(crate) mod examples {
             range: "10.32.0.0/12".parse().unwrap(),
             default_subnet: "10.32.0.0/12".parse().unwrap(),
             ring: Some("r1".into()),
-            spaces: vec![SpaceStatus {
+            subnets: vec![SubnetStatus {
                 subnet: "10.32.0.0/12".parse().unwrap(),
                 peers: vec![share(1, 524_288, 3), share(2, 524_288, 0)],
                 unreachable: 524_288,
@@ -679,7 +684,8 @@ pub(crate) mod examples {
                 sent_bytes: 1_000,
                 received_bytes: 2_000,
             },
-            tombstones: BTreeMap::from([(5, 5)]),
+            tombstones: 5,
+            name_tombstones: 0,
             warnings: vec!["192.0.2.9 has another password".into()],
         }
     }

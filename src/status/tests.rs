@@ -263,8 +263,8 @@ fn report(peers: usize) -> Report {
             }
         })
         .collect();
-    let space = &mut report.ipam.as_mut().unwrap().spaces[0];
-    space.peers = (1..=peers)
+    let status = &mut report.ipam.as_mut().unwrap().subnets[0];
+    status.peers = (1..=peers)
         .map(|n| PeerShare {
             peer: id(n),
             nickname: name(n),

@@ -181,7 +181,8 @@ impl Host {
                 peer(OTHER, [192, 0, 2, 3]),
             ],
             counters: Default::default(),
-            tombstones: Default::default(),
+            tombstones: 0,
+            name_tombstones: 0,
             warnings: Vec::new(),
         }
     }

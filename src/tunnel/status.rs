@@ -39,6 +39,7 @@ pub struct TunnelPeerStatus {
     /// Peer ID of the relay, if any. The status report replaces it with the nickname.
     pub via: Option<String>,
     /// Largest container IP packet that is carried without fragmentation, in bytes.
+    #[serde(rename = "mtu_bytes")]
     pub mtu: Option<u16>,
     /// Whether path MTU discovery has finished.
     #[serde(skip)]

@@ -153,12 +153,13 @@ def no_leaked_addresses(context):
 def complete_ring(context):
     """Every range of every subnet belongs to exactly one reachable peer."""
     for state in context.snapshot.hosts:
-        for space in state.report["ipam"]["spaces"]:
-            owned = sum(peer["addresses"] for peer in space["peers"])
-            unreachable, unowned = space["unreachable"], space["unaccounted"]
-            if unreachable or unowned or owned > ip_network(space["subnet"]).num_addresses:
+        for status in state.report["ipam"]["subnets"]:
+            owned = sum(peer["owned_addresses"] for peer in status["peers"])
+            unreachable = status["unreachable_addresses"]
+            unowned = status["unaccounted_addresses"]
+            if unreachable or unowned or owned > ip_network(status["subnet"]).num_addresses:
                 detail = f"{owned} addresses owned, {unreachable} unreachable, {unowned} unowned"
-                yield Finding(f"{space['subnet']} on {state.host}", detail)
+                yield Finding(f"{status['subnet']} on {state.host}", detail)
 
 
 @invariant
@@ -282,10 +283,10 @@ def names(context):
         # This also covers swarm tasks, whose names are not queried.
         listed = {ip_address(entry["address"]) for entry in dns["entries"]}
         yield from _compare(f"DNS records on {state.host}", listed, [], optional=in_use)
-        if "Ok" not in dns["listening"]:
-            yield Finding(str(state.host), f"weaveDNS is not listening: {dns['listening']}")
+        if dns["listening"] is None:
+            yield Finding(str(state.host), f"weaveDNS is not listening: {dns['listen_error']}")
             continue
-        server = dns["listening"]["Ok"].rpartition(":")[0]
+        server = dns["listening"].rpartition(":")[0]
         expected = {name: addresses.get(name, []) for name in CONTAINERS}
         yield from state.host.in_netns(1, list, _check_names(state.host, server, expected))
 
@@ -448,9 +449,9 @@ def _pool_usage(context):
     for state in context.snapshot.hosts:
         # Only a host's own counter is exact; those of other peers arrive by gossip.
         allocated = Counter()
-        for space in state.report["ipam"]["spaces"]:
-            own = [peer for peer in space["peers"] if peer["nickname"] == str(state.host)]
-            allocated[ip_network(space["subnet"])] = sum(peer["active"] for peer in own)
+        for status in state.report["ipam"]["subnets"]:
+            own = [peer for peer in status["peers"] if peer["nickname"] == str(state.host)]
+            allocated[ip_network(status["subnet"])] = sum(peer["used_addresses"] for peer in own)
         allocated_for_swarm += allocated[swarm_subnet]
         for subnet in (subnet for subnets in SUBNETS.values() for subnet in subnets):
             if context.cluster.allocated_by_swarm(subnet.network_address):

@@ -11,7 +11,7 @@ use super::takeover::Takeovers;
 use crate::common::types::PeerId;
 use crate::ipam::range::{Range, address};
 use crate::ipam::ring::{Held, PeerRingState};
-use crate::ipam::{IpamState, IpamStatus, PeerShare, SpaceStatus};
+use crate::ipam::{IpamState, IpamStatus, PeerShare, SubnetStatus};
 
 /// Returns the allocator's status.
 pub(super) fn status(
@@ -26,9 +26,9 @@ pub(super) fn status(
         reason += "; no addresses in use (only networks created with --ipam-driver use them)";
     }
 
-    let mut spaces = vec![space_status(cx, &cx.state().range)];
+    let mut subnets = vec![subnet_status(cx, &cx.state().range)];
     for subnet in other_subnets(cx) {
-        spaces.push(space_status(cx, &subnet));
+        subnets.push(subnet_status(cx, &subnet));
     }
 
     IpamStatus {
@@ -37,7 +37,7 @@ pub(super) fn status(
         range: cx.state().range,
         default_subnet: cx.config().default_subnet,
         ring: cx.state().ring_id().map(|ring_id| ring_id.to_string()),
-        spaces,
+        subnets,
         pending: pending.counts(),
         conflicts: conflicts(cx, takeovers),
     }
@@ -214,7 +214,7 @@ fn unserved_claim(cx: &Context, claim: &Held) -> Option<String> {
     ))
 }
 
-fn space_status(cx: &Context, subnet: &IpNet) -> SpaceStatus {
+fn subnet_status(cx: &Context, subnet: &IpNet) -> SubnetStatus {
     let size = Range::of_net(subnet).len();
     let own = cx.state().owned(subnet);
     let mut peers = vec![PeerShare {
@@ -253,7 +253,7 @@ fn space_status(cx: &Context, subnet: &IpNet) -> SpaceStatus {
         None => 0,
     };
 
-    SpaceStatus {
+    SubnetStatus {
         subnet: *subnet,
         peers,
         unreachable,

@@ -118,7 +118,7 @@ fn replica(metrics: &mut Snapshot, mesh: &MeshStatus) {
     metrics.gauge(
         "weave_mesh_tombstones",
         "Tombstones of deleted records in the local replica",
-        mesh.tombstones.values().sum::<usize>(),
+        mesh.tombstones,
     );
 }
 
@@ -414,8 +414,11 @@ fn services(metrics: &mut Snapshot, report: &Report) {
 
 /// Adds the metrics of `IPALLOC_RANGE`, which exclude all other subnets.
 fn main_range(metrics: &mut Snapshot, report: &Report, ipam: &IpamStatus) {
-    let main = ipam.spaces.iter().find(|space| space.subnet == ipam.range);
-    let owners = main.map_or(&[][..], |space| &space.peers[..]);
+    let main = ipam
+        .subnets
+        .iter()
+        .find(|status| status.subnet == ipam.range);
+    let owners = main.map_or(&[][..], |status| &status.peers[..]);
     let all = size(ipam.range);
 
     let own_id = report.mesh.as_ref().map(|mesh| mesh.id);
@@ -434,7 +437,9 @@ fn main_range(metrics: &mut Snapshot, report: &Report, ipam: &IpamStatus) {
     );
     metrics.gauge("weave_max_ips", "Size of IPALLOC_RANGE", all);
 
-    let unreachable = main.map_or(0, |space| space.unreachable.try_into().unwrap_or(u64::MAX));
+    let unreachable = main.map_or(0, |status| {
+        status.unreachable.try_into().unwrap_or(u64::MAX)
+    });
     let unreachable_owners = owners
         .iter()
         .filter(|owner| !owner.reachable && owner.addresses > 0);
@@ -475,9 +480,9 @@ fn allocator(metrics: &mut Snapshot, ipam: &IpamStatus) {
     );
 
     let mut owned = Vec::new();
-    for space in &ipam.spaces {
-        let subnet = labels(&[("subnet", &space.subnet)]);
-        for owner in &space.peers {
+    for status in &ipam.subnets {
+        let subnet = labels(&[("subnet", &status.subnet)]);
+        for owner in &status.peers {
             let peer = peer_labels(&owner.nickname, owner.peer);
             // An IPv6 subnet can exceed the 64-bit integers that the encoder supports.
             owned.push(([subnet.clone(), peer].concat(), owner.addresses as f64));
@@ -581,10 +586,10 @@ mod tests {
     #[test]
     fn used_addresses_exclude_other_subnets() {
         let mut report = examples::report();
-        let spaces = &mut report.ipam.as_mut().unwrap().spaces;
-        let mut other = spaces[0].clone();
+        let subnets = &mut report.ipam.as_mut().unwrap().subnets;
+        let mut other = subnets[0].clone();
         other.subnet = "10.99.0.0/24".parse().unwrap();
-        spaces.push(other);
+        subnets.push(other);
         assert!(
             page(&report)
                 .unwrap()
@@ -595,7 +600,7 @@ mod tests {
     #[test]
     fn weave_net_metrics_count_this_peer_only() {
         let mut report = examples::report();
-        report.ipam.as_mut().unwrap().spaces[0].peers[1].active = 40;
+        report.ipam.as_mut().unwrap().subnets[0].peers[1].active = 40;
         report.dns.as_mut().unwrap().known = 50;
         let page = page(&report).unwrap();
         for line in [

@@ -126,9 +126,9 @@ impl EncodeMetric for Histogram {
         // The report's buckets are cumulative, but the encoder accumulates them itself.
         let mut buckets = Vec::new();
         let mut below = 0;
-        for (bound, total) in &times.buckets {
-            buckets.push((bound.as_secs_f64(), total - below));
-            below = *total;
+        for bucket in &times.buckets {
+            buckets.push((bucket.bound.as_secs_f64(), bucket.count - below));
+            below = bucket.count;
         }
         buckets.push((f64::INFINITY, times.count - below));
 

@@ -22,10 +22,10 @@ pub(super) fn ipam(report: &Report, text: &mut Text) {
     text.start_table("SUBNET  PEER  ADDRESSES  SHARE  IN USE  REACHABLE");
     let names = report.nicknames();
     let percent = |thousandths: u32| format!("{}.{} %", thousandths / 10, thousandths % 10);
-    for space in &ipam.spaces {
-        for share in &space.peers {
+    for status in &ipam.subnets {
+        for share in &status.peers {
             text.add_row([
-                cell(space.subnet),
+                cell(status.subnet),
                 cell(names.unique(share.peer)),
                 cell(share.addresses),
                 cell(percent(share.share)),
@@ -35,13 +35,13 @@ pub(super) fn ipam(report: &Report, text: &mut Text) {
         }
     }
 
-    for space in &ipam.spaces {
+    for status in &ipam.subnets {
         for (number, owner) in [
-            (space.unreachable, "owned by unreachable peers"),
-            (space.unaccounted, "without a known owner"),
+            (status.unreachable, "owned by unreachable peers"),
+            (status.unaccounted, "without a known owner"),
         ] {
             if number > 0 {
-                text.add_line(format!("{}: {number} addresses {owner}", space.subnet));
+                text.add_line(format!("{}: {number} addresses {owner}", status.subnet));
             }
         }
     }

@@ -12,7 +12,7 @@ pub(super) fn plugin(report: &Report, text: &mut Text) {
         None => "network scope is not determined yet".to_owned(),
     });
 
-    for lacking in &report.capabilities {
+    for lacking in &report.missing_features {
         text.add_line(format!(
             "this host lacks {}: {}",
             lacking.name, lacking.detail

@@ -13,7 +13,7 @@ ipam() { report "$1" | jq -c "$2 // empty" --raw-output; } # N JQ: of host N's r
 
 # Prints how many addresses of the main range host N owns, according to host M.
 owned() { # M N
-  ipam "$1" ".ipam.spaces[0].peers[] | select(.nickname == \"host$2\") | .addresses"
+  ipam "$1" ".ipam.subnets[0].peers[] | select(.nickname == \"host$2\") | .owned_addresses"
 }
 
 owns_something() { [[ $(owned "$1" "$2") -gt 0 ]]; }
@@ -24,7 +24,7 @@ has_ring() { [[ -n $(ring "$1") ]]; }
 
 # Succeeds if, according to host N, the whole main range has reachable owners.
 nothing_lost() { # N
-  [[ $(report "$1" | jq '.ipam.spaces[0] | .unreachable + .unaccounted') == 0 ]]
+  [[ $(report "$1" | jq '.ipam.subnets[0] | .unreachable_addresses + .unaccounted_addresses') == 0 ]]
 }
 
 conflicts_contain() { # N WORDS

@@ -3,7 +3,7 @@
 . "$(dirname "${BASH_SOURCE[0]}")/hosts.sh"
 
 # Prints the listen address of host N's DNS server.
-dns_server() { report "$1" | jq -r '.dns.listening.Ok // empty' | cut -d: -f1; }
+dns_server() { report "$1" | jq -r '.dns.listening // empty' | cut -d: -f1; }
 dns_serves() { [[ -n $(dns_server "$1") ]]; }
 
 dns_up() { # N [K=V...]: hosts with weaveDNS

@@ -19,7 +19,7 @@ pending() { # NAME REPLICAS
     --constraint node.role==worker lab >/dev/null
 }
 has_active() {
-  [[ $(ipam 2 '[.ipam.spaces[] | select(.subnet == "10.102.0.0/24").peers[].active] | add') == "$1" ]]
+  [[ $(ipam 2 '[.ipam.subnets[] | select(.subnet == "10.102.0.0/24").peers[].used_addresses] | add') == "$1" ]]
 }
 pending removed 10
 pending kept 1

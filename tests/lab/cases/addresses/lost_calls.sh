@@ -8,7 +8,7 @@
 mesh_up 1
 slow_runtime 1 10
 ipam_network 1 web --subnet 10.102.0.0/24 --ipv6 --subnet fd00:102::/64
-has_active() { [[ $(ipam 1 '[.ipam.spaces[].peers[].active] | add') == "$1" ]]; }
+has_active() { [[ $(ipam 1 '[.ipam.subnets[].peers[].used_addresses] | add') == "$1" ]]; }
 has_ports() { [[ $(links_in_weave_namespace 1 | grep -c '^vp') == "$1" ]]; }
 
 run 1 slow web --runtime slow &

@@ -14,7 +14,7 @@ everybody() { for number in 1 2 3; do echo "$(address $number fixed web) $(addre
 before=$(everybody)
 ring=$(ring 1)
 
-active() { ipam "$1" ".ipam.spaces[] | select(.subnet == \"10.40.0.0/24\").peers[] | select(.nickname == \"host$1\").active"; }
+active() { ipam "$1" ".ipam.subnets[] | select(.subnet == \"10.40.0.0/24\").peers[] | select(.nickname == \"host$1\").used_addresses"; }
 has_active() { [[ $(active "$1") == "$2" ]]; }
 
 # The daemon is killed. Containers keep running and their addresses stay allocated.

@@ -12,7 +12,7 @@ for number in 1 2 3; do
 done
 for number in 1 2 3; do wait_for 5 owns_something 1 $number; done
 lab poweroff 3
-lost() { [[ $(report "$1" | jq '.ipam.spaces[0].unreachable') -gt 0 ]]; }
+lost() { [[ $(report "$1" | jq '.ipam.subnets[0].unreachable_addresses') -gt 0 ]]; }
 wait_for 15 lost 1
 down() { [[ $(d 1 node inspect -f '{{.Status.State}}' host3) == down ]]; }
 wait_for 40 down

@@ -40,7 +40,7 @@ assert_contains "$(weave 3 logs)" 'evicted this host'
 # Manual takeover.
 assert_refused "is still reachable" weave 1 rmpeer host3
 lab poweroff 3
-unreachable() { [[ $(report 1 | jq '.ipam.spaces[0].unreachable') -gt 0 ]]; }
+unreachable() { [[ $(report 1 | jq '.ipam.subnets[0].unreachable_addresses') -gt 0 ]]; }
 wait_for 15 unreachable
 wait_for 9 weave 1 rmpeer host3
 wait_for 5 nothing_lost 1

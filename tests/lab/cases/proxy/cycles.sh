@@ -30,7 +30,7 @@ cycles "$CYCLES"
 echo "$((($(now_ms) - begin) / CYCLES)) ms for each of $CYCLES cycles; memory $before, then $(memory) KiB"
 assert_at_most "$(memory)" $((before + 8192)) 'memory in KiB'
 nothing_left() {
-  report 1 | jq -e '(.endpoints | length) == 0 and ([.ipam.spaces[].peers[].active] | add) == 0' &&
+  report 1 | jq -e '(.endpoints | length) == 0 and ([.ipam.subnets[].peers[].used_addresses] | add) == 0' &&
     [[ $(weave 1 status dns) != *cycle* ]]
 }
 wait_for 5 nothing_left
