@@ -12,7 +12,7 @@ packages=(
 )
 for_lab=(jq iperf3 socat tcpdump busybox-static iputils-ping curl procps util-linux perl-base)
 for_tests=(
-  ethtool nftables openssl python3 docker-compose python3-venv shellcheck
+  ethtool nftables openssl python3 python3-jsonschema docker-compose python3-venv shellcheck
   redis-tools wireguard-tools dnsperf # for the benches
 )
 # Tools that Debian does not package are installed here.

@@ -45,7 +45,7 @@ for arch in "${architectures[@]}"; do
   "$python" rootfs-build/third_party.py "$arch" "$notices" "$binary.cdx.json"
   rootfs-build/debian/build.sh "$version" "$arch" "$binary" "$notices" "$manual" "release/weave-net_${version}_$arch.deb"
 done
-cp LICENSE release/
+cp LICENSE docs/report.schema.json release/
 (cd release && sha256sum -- * >SHA256SUMS)
 echo "release/ has version $version:"
 ls -l release

@@ -17,6 +17,7 @@ doc=$share/doc/weave-net
 install -D -m 755 "$binary" "$root/usr/bin/weave"
 install -D -m 644 "$here/lintian-overrides" "$share/lintian/overrides/weave-net"
 install -D -m 644 -t "$doc" "$here/copyright" "$repo/README.md" "$repo/SECURITY.md"
+install -D -m 644 -t "$share/weave-net" "$repo/docs/report.schema.json"
 install -m 644 "$repo/CHANGELOG.md" "$doc/NEWS"
 install -m 644 "$notices" "$doc/THIRD-PARTY-NOTICES"
 cp -r "$repo/examples" "$doc/"

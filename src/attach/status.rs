@@ -7,6 +7,7 @@ use crate::common::types::{EndpointId, Mac};
 
 /// An address added by `weave attach` or `weave expose`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct AttachmentReport {
     /// The container's identifier; `weave:expose` for this host.
     pub container: String,
@@ -17,6 +18,7 @@ pub(crate) struct AttachmentReport {
     /// The name of the interface that has the address.
     pub interface: String,
     /// The address in CIDR notation.
+    #[cfg_attr(test, schemars(with = "String"))]
     pub address: IpNet,
     /// The endpoint's MAC address.
     pub mac: Mac,

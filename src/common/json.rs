@@ -52,6 +52,7 @@ pub(crate) mod listening {
     use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
     #[derive(Serialize, Deserialize)]
+    #[cfg_attr(test, derive(schemars::JsonSchema))]
     pub(crate) struct Fields {
         /// The address of the socket, unless it is not listening.
         listening: Option<SocketAddr>,

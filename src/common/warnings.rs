@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 
 /// A problem that needs the operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Warning {
     /// A description of the problem.
     pub message: String,

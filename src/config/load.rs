@@ -29,6 +29,7 @@ const NOT_UTF8: &str = "must be valid UTF-8";
 
 /// A setting that was ignored because it is invalid, unknown or obsolete.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Rejected {
     /// The name of the setting, as the user wrote it.
     pub setting: String,

@@ -397,6 +397,7 @@ fn stem(name: &str) -> &str {
 
 /// A setting and its effective value, as shown by `weave status settings`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct EffectiveSetting {
     /// The name of the setting's variable or flag.
     pub setting: String,

@@ -38,6 +38,7 @@ pub(super) type ParseResult<T> = Result<T, &'static str>;
 
 /// The network scope that the driver reports to Docker.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Scope {
     /// Global on a swarm node, local on a standalone host.

@@ -11,6 +11,7 @@ use crate::common::types::{DnsName, PeerId, SegmentId};
 
 /// The status of weaveDNS.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DnsStatus {
     /// The domain that weaveDNS is authoritative for.
     pub domain: DnsName,
@@ -19,6 +20,7 @@ pub struct DnsStatus {
     pub ttl: u32,
     /// The listen address, or the reason why the server is not listening.
     #[serde(flatten, with = "crate::common::json::listening")]
+    #[cfg_attr(test, schemars(with = "crate::common::json::listening::Fields"))]
     pub listening: Result<SocketAddr, String>,
     /// The servers to which external names are forwarded.
     pub upstreams: Vec<SocketAddr>,
@@ -59,6 +61,7 @@ pub(super) const OUTCOMES: [&str; Outcome::Failed as usize + 1] = [
 
 /// Query counters since startup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DnsCounters {
     /// Number of queries by type (`A`, `AAAA`, `PTR` or `other`) and outcome.
     pub by_type: BTreeMap<String, BTreeMap<String, u64>>,
@@ -72,6 +75,7 @@ pub struct DnsCounters {
 
 /// A histogram of answer times.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct AnswerTimes {
     /// Cumulative buckets, in ascending order.
     pub buckets: Vec<AnswerTimeBucket>,
@@ -79,14 +83,17 @@ pub struct AnswerTimes {
     pub count: u64,
     /// The sum of all answer times.
     #[serde(rename = "sum_seconds", with = "crate::common::json::seconds")]
+    #[cfg_attr(test, schemars(with = "f64"))]
     pub sum: Duration,
 }
 
 /// A bucket of the histogram of answer times.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct AnswerTimeBucket {
     /// The upper bound.
     #[serde(rename = "up_to_seconds", with = "crate::common::json::seconds")]
+    #[cfg_attr(test, schemars(with = "f64"))]
     pub bound: Duration,
     /// The number of answers that took at most this long.
     pub count: u64,
@@ -119,6 +126,7 @@ impl DnsCounters {
 
 /// A name with one of its addresses.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct DnsEntry {
     /// The name.
     pub name: DnsName,

@@ -72,6 +72,7 @@ pub struct VxlanSpec {
 
 /// Cumulative traffic counters for one direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Traffic {
     /// The number of UDP datagrams for the tunnel, or of frames for a device.
     pub packets: u64,
@@ -81,6 +82,7 @@ pub struct Traffic {
 
 /// A device's traffic counters since it was created.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct LinkTraffic {
     /// Transmitted traffic.
     pub sent: Traffic,

@@ -182,6 +182,7 @@ pub enum MeshEvent {
 
 /// The state of a connection to another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum ConnectionState {
     /// The TCP connect or the handshake is in progress.
@@ -202,6 +203,7 @@ impl fmt::Display for ConnectionState {
 
 /// The status of a session or of a connection attempt.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct ConnectionStatus {
     /// The remote address.
     pub address: SocketAddr,
@@ -217,17 +219,20 @@ pub struct ConnectionStatus {
     pub nickname: Option<String>,
     /// The round-trip time of the last heartbeat.
     #[serde(rename = "rtt_seconds", with = "crate::common::json::optional_seconds")]
+    #[cfg_attr(test, schemars(with = "Option<f64>"))]
     pub rtt: Option<Duration>,
     /// The time until the next connection attempt.
     #[serde(
         rename = "retry_in_seconds",
         with = "crate::common::json::optional_seconds"
     )]
+    #[cfg_attr(test, schemars(with = "Option<f64>"))]
     pub retry_in: Option<Duration>,
 }
 
 /// The status of one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct PeerStatus {
     /// The peer.
     pub id: PeerId,
@@ -253,6 +258,7 @@ pub struct PeerStatus {
 
 /// Session statistics since the daemon started.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct MeshCounters {
     /// The number of sessions established.
     pub sessions: u64,
@@ -266,6 +272,7 @@ pub struct MeshCounters {
 
 /// A snapshot of the mesh as seen by this peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct MeshStatus {
     /// The identifier of this peer.
     pub id: PeerId,
@@ -273,6 +280,7 @@ pub struct MeshStatus {
     pub nickname: String,
     /// The listening address, or the reason why binding failed.
     #[serde(flatten, with = "crate::common::json::listening")]
+    #[cfg_attr(test, schemars(with = "crate::common::json::listening::Fields"))]
     pub listening: Result<SocketAddr, String>,
     /// Whether sessions are authenticated with a password.
     pub password: bool,
@@ -307,6 +315,7 @@ impl MeshStatus {
 
 /// Outcome of dialling a target address, ordered from the most to the least conclusive.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(tag = "outcome", content = "detail", rename_all = "snake_case")]
 pub enum DialOutcome {
     /// The peer at this address is reachable, directly or through other peers.
@@ -323,6 +332,7 @@ pub enum DialOutcome {
 
 /// A host name or address that the mesh is configured to connect to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct TargetStatus {
     /// The target as the user wrote it: `host[:port]`.
     pub target: String,

@@ -47,6 +47,7 @@ pub struct SegmentStatus {
 
 /// The state of one endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct EndpointStatus {
     /// Docker's endpoint ID, truncated to 12 characters for remote endpoints.
     pub endpoint: EndpointId,
@@ -57,7 +58,9 @@ pub struct EndpointStatus {
     pub network: Option<String>,
     /// The container's name, once Docker has reported it.
     pub container: Option<String>,
-    /// The container's ID, for local endpoints only. Status reports fill it in.
+    /// The container's ID, for local endpoints only.
+    ///
+    /// Status reports fill it in.
     pub container_id: Option<String>,
     /// The endpoint's IP addresses.
     pub addresses: Vec<IpAddr>,
@@ -73,6 +76,7 @@ pub struct EndpointStatus {
 
 /// Where one segment's multicast and address resolution requests are sent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct MulticastStatus {
     /// The segment's identifier.
     pub segment: SegmentId,
@@ -90,6 +94,7 @@ pub struct MulticastStatus {
 
 /// A multicast group and its listeners.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct GroupStatus {
     /// The group's address.
     pub group: IpAddr,
@@ -99,6 +104,7 @@ pub struct GroupStatus {
 
 /// A host that receives all multicast groups.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct FloodedHost {
     /// The host's nickname.
     pub host: String,
@@ -106,8 +112,11 @@ pub struct FloodedHost {
     pub reason: String,
 }
 
-/// The transport to one peer. The caller fills in the nickname and the MTU.
+/// The transport to one peer.
+///
+/// The caller fills in the nickname and the MTU.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct TransportStatus {
     /// The peer.
     pub peer: PeerId,

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 /// The transport that carries frames to a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Transport {
     /// Unencrypted kernel VXLAN.
@@ -30,6 +31,7 @@ impl fmt::Display for Transport {
 
 /// The transport selected for a peer, with a human-readable reason.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct SelectedTransport {
     /// The transport that carries frames to the peer.
     pub transport: Transport,

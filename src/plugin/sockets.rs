@@ -16,6 +16,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// A plugin socket that Docker connects to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct SocketStatus {
     /// The path of the socket on the host.
     pub path: String,

@@ -29,6 +29,7 @@ pub(super) enum FlowSet {
 
 /// Why a packet violated the policy, or reached one of its limits.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Reason {
     /// No rule allowed it, and it was dropped.

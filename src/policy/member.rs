@@ -35,6 +35,7 @@ pub(super) struct Member {
 
 /// The rules that protect an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Guard {
     /// Whether the rules are enforced.
     pub mode: Mode,
@@ -46,6 +47,7 @@ pub struct Guard {
 
 /// What happens to connections that no rule allows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Mode {
     /// They are dropped.
@@ -58,6 +60,7 @@ pub enum Mode {
 
 /// What policy does with a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
     /// It is dropped.

@@ -13,6 +13,7 @@ use crate::common::warnings::Warning;
 
 /// The state of network policy on this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct PolicyStatus {
     /// The local containers that have a policy.
     pub protected: Vec<Protected>,
@@ -27,6 +28,7 @@ pub struct PolicyStatus {
 
 /// A local container with a policy, on one network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Protected {
     /// The container's name, or the ID of its endpoint until the name is known.
     pub container: String,
@@ -37,12 +39,13 @@ pub struct Protected {
     pub guard: Guard,
     /// The sources in the rules that match no container on the network.
     pub missing_sources: Vec<String>,
-    /// Whether the container has [gaps](PolicyStatus::gaps).
+    /// Whether the container has gaps.
     pub has_gaps: bool,
 }
 
 /// A way to reach a container that its policy does not cover.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Gap {
     /// The container's name.
     pub container: String,
@@ -52,6 +55,7 @@ pub struct Gap {
 
 /// The unicast packets that violated a policy at the local containers of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Violations {
     /// The segment on which they were seen.
     pub segment: SegmentId,
@@ -64,6 +68,7 @@ pub struct Violations {
 
 /// The two parties of a flow and its verdict.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct FlowKey {
     /// The party that opened the connections.
     pub client: Identity,
@@ -79,11 +84,14 @@ pub struct FlowKey {
 
 /// The traffic from one client to one port of a server, of which at least one is on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Flow {
     /// The parties and the verdict.
     #[serde(flatten)]
     pub key: FlowKey,
-    /// The name of the network. Filled in by the caller.
+    /// The name of the network.
+    ///
+    /// Filled in by the caller.
     pub network: String,
     /// The packets in both directions. A GSO super-packet counts as one.
     pub packets: u64,

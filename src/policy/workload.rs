@@ -42,6 +42,7 @@ pub struct Workload {
 
 /// The names by which rules refer to a container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct Identity {
     /// The container's name. In a flow, a party that is not a known container has its IP address
     /// here.

@@ -46,6 +46,7 @@ use crate::docker::engine::EngineError;
 
 /// The state of the Docker API proxy.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ProxyStatus {
     /// The status of each listener.
     pub(crate) listeners: Vec<ListenerStatus>,
@@ -61,6 +62,7 @@ pub(crate) struct ProxyStatus {
 
 /// The state of one listener.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ListenerStatus {
     /// The address of the listener.
     pub(crate) address: ProxyAddress,

@@ -22,12 +22,15 @@ pub(crate) struct ServicesStatus {
 
 /// A service on one network.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ServiceStatus {
     /// The service's name.
     pub(crate) service: String,
     /// The network.
     pub(crate) network: NetworkId,
-    /// The network's name, if Docker is available. Filled in by the caller.
+    /// The network's name, if Docker is available.
+    ///
+    /// Filled in by the caller.
     pub(crate) network_name: Option<String>,
     /// The service's virtual address on the network.
     pub(crate) vip: Ipv4Addr,
@@ -38,12 +41,15 @@ pub(crate) struct ServiceStatus {
 
 /// A task of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct BackendStatus {
     /// The task's address.
     pub(crate) address: Ipv4Addr,
     /// The peer on whose host the task runs.
     pub(crate) peer: PeerId,
-    /// The peer's nickname. Filled in by the caller.
+    /// The peer's nickname.
+    ///
+    /// Filled in by the caller.
     pub(crate) host: String,
     /// How certain this host is that the task is running.
     pub(crate) certainty: Certainty,
@@ -62,6 +68,7 @@ impl BackendStatus {
 
 /// How certain it is that a task is running, from most to least certain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Certainty {
     /// The task's host reports it as running.

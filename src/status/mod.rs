@@ -7,6 +7,8 @@ pub(crate) mod http;
 mod metrics;
 pub(crate) mod render;
 pub(crate) mod report;
+#[cfg(test)]
+mod schema;
 pub(crate) mod serve;
 mod source;
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The status report: the data model behind `weave status`, `/status`, `/report` and `/metrics`.
 //!
-//! The serialised field names are a public interface. A report must never contain a password or a
-//! key.
+//! The serialised field names are a public interface, which `docs/report.schema.json` describes. A
+//! report must never contain a password or a key.
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -24,6 +24,7 @@ use crate::tunnel::TunnelStatus;
 
 /// A snapshot of the daemon's state.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct Report {
     /// The version of the daemon.
     pub(crate) version: String,
@@ -35,7 +36,9 @@ pub(crate) struct Report {
     pub(crate) settings: Vec<EffectiveSetting>,
     /// Settings that were ignored because they are invalid.
     pub(crate) rejected: Vec<Rejected>,
-    /// Problems that need an operator's attention. [`Report::problems`] has the complete list.
+    /// Problems that need an operator's attention, other than those in the other sections.
+    ///
+    /// [`Report::problems`] has the complete list.
     pub(crate) warnings: Vec<Warning>,
     /// Peers and connections; `None` until the mesh has started.
     pub(crate) mesh: Option<MeshStatus>,
@@ -71,6 +74,7 @@ pub(crate) struct Report {
 
 /// The network scope and the reason for it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct ScopeReport {
     /// The value of `WEAVE_SCOPE`.
     pub(crate) configured: Scope,
@@ -82,6 +86,7 @@ pub(crate) struct ScopeReport {
 
 /// The state of one segment.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct SegmentReport {
     /// The segment's identifier.
     pub(crate) id: SegmentId,
@@ -102,12 +107,14 @@ pub(crate) struct SegmentReport {
 
 /// A Docker network on this host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct NetworkReport {
     /// The network's identifier.
     pub(crate) id: NetworkId,
     /// The network's name, if Docker has reported it.
     pub(crate) name: Option<String>,
     /// The network's subnets.
+    #[cfg_attr(test, schemars(with = "Vec<String>"))]
     pub(crate) subnets: Vec<IpNet>,
     /// Global for a swarm network, local for one that this host's engine created.
     pub(crate) scope: Scope,
@@ -117,6 +124,7 @@ pub(crate) struct NetworkReport {
 
 /// A kernel feature that this host lacks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub(crate) struct MissingFeature {
     /// The name of the feature.
     pub(crate) name: String,

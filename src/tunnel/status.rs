@@ -10,6 +10,7 @@ use crate::linux::link::Traffic;
 
 /// Status of the tunnel.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct TunnelStatus {
     /// The UDP address that the tunnel listens on.
     pub listening: Option<SocketAddr>,
@@ -27,10 +28,13 @@ pub struct TunnelStatus {
 
 /// Status of the tunnel to one peer.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(test, derive(schemars::JsonSchema))]
 pub struct TunnelPeerStatus {
     /// The peer's ID.
     pub peer: PeerId,
-    /// The peer's nickname. The tunnel leaves this empty for the caller to fill in.
+    /// The peer's nickname.
+    ///
+    /// The tunnel leaves this empty for the caller to fill in.
     pub nickname: String,
     /// `direct`, `relayed`, `tcp` or `down`.
     pub path: String,

@@ -101,6 +101,12 @@ status() { on "$1" curl -sf --max-time 60 http://127.0.0.1:6782/status; }
 # start.
 value() { weave "$1" report -f "$2"; } # N TEMPLATE
 
+assert_report_matches_schema() { # N
+  weave "$1" report --json >"$WORK/report.json"
+  /usr/bin/python3 -W ignore -m jsonschema --instance "$WORK/report.json" "$REPO/docs/report.schema.json" ||
+    fail "the report of host$1 does not match docs/report.schema.json"
+}
+
 # Whether a warning of host N contains the text. Both fail while the daemon does not respond.
 warning_lines() { value "$1" '{{range .warnings}}{{.message}}; {{.remedy}}{{"\n"}}{{end}}'; }
 has_warning() { warning_lines "$1" | matches -F -- "$2"; } # N TEXT

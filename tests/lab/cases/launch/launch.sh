@@ -51,6 +51,7 @@ assert_eq "$(weave 1 status networks --json | jq -r '.[].networks[].name')" weav
 weave 1 status endpoints | matches -E "^c1 +weave +$one " || fail 'c1 is not listed on the network weave'
 assert_eq "$(weave 1 report -f '{{.DNS.Domain}}{{range .mesh.peers}} {{.nickname}}{{end}}' | tr ' ' '\n' | sort | paste -sd' ')" 'host1 host2 weave.local'
 assert_eq "$(weave 1 report -f '{{json .version}}')" '"3.0.0"'
+assert_report_matches_schema 1
 assert_refused 'invalid template: expected' weave 1 report -f '{{'
 shown=$(on 1 timeout 60 "$WEAVE" status --watch | grep -m 2 -c 'Version:' || true)
 assert_eq "$shown" 2 'status refreshes'

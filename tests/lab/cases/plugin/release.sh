@@ -11,7 +11,7 @@ document=$REPO/docs/install.md
 sources=$WORK/sources release=$WORK/sources/release arch=$(dpkg --print-architecture)
 rm -rf "$sources"
 mkdir -p "$sources"
-cp -r "$REPO"/{Makefile,Cargo.*,config.json,LICENSE,*.md,rootfs-build,examples,src,benches} "$sources/"
+cp -r "$REPO"/{Makefile,Cargo.*,config.json,LICENSE,*.md,rootfs-build,docs,examples,src,benches} "$sources/"
 ln -s "$REPO/tests" "$sources/tests"
 MAINTAINER='Lab <lab@example.com>' BINARY=$WEAVE make -s -C "$sources" release
 
@@ -20,6 +20,8 @@ mkdir "$sources/bundle"
 tar -C "$sources/bundle" -xzf "$release/plugin-$arch.tar.gz"
 cmp "$sources/bundle/rootfs/weave" "$release/weave-$arch"
 assert_contains "$(tar -tzf "$release/manual.tar.gz")" man1/weave-launch.1
+cmp "$release/report.schema.json" "$REPO/docs/report.schema.json"
+assert_contains "$(dpkg-deb --contents "$release"/weave-net_*_"$arch".deb)" usr/share/weave-net/report.schema.json
 components=$(jq -r '.components[].name' "$release/weave-$arch.cdx.json")
 for name in spake2 ring rust-std libc6-dev; do
   grep -qx $name <<<"$components" || fail "the SBOM lacks $name"

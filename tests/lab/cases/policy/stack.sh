@@ -23,6 +23,9 @@ wait_for 30 web_host
 assert_shop_is_protected "$(web_host)"
 assert_exit 0 'is the virtual IP of shop_api' weave "$(web_host)" trace web api:8080
 
+# These reports have services, policies, violations and flows.
+for number in 1 2; do assert_report_matches_schema $number; done
+
 # The network's option applies on all nodes, and a service's own label is a mistake.
 network 1 public -o "$ALLOW=proxy:80"
 vip_service backend public 2 --label "$ALLOW=none"
